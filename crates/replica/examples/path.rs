@@ -162,7 +162,10 @@ impl Cluster {
                             self.nodes[at].objects.insert(place.key, object);
                         }
                     }
-                    self.inputs.push_back((at, Input::Committed { written: sequence, synced: sequence, log: sequence.0 }));
+                    self.inputs.push_back((
+                        at,
+                        Input::Committed { written: sequence, synced: sequence, log: sequence.0 },
+                    ));
                 }
                 Effect::Scan { .. }
                 | Effect::SetTimer(_)

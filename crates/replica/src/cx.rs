@@ -130,7 +130,6 @@ impl Cx {
         self.owed_since = self.journal.oldest();
     }
 
-
     /// The lane's number.
     pub(crate) const fn lane(&self) -> usize {
         self.part.prefix as usize

@@ -81,7 +81,8 @@ impl Whole<'_> {
 
     fn say_hello(&mut self, to: NodeId) {
         let (census, targets) = (self.census(), self.targets());
-        let mut uncounted: Vec<_> = self.lanes().flat_map(|lane| lane.shard.uncounted()).take(FEW + 1).collect();
+        let mut uncounted: Vec<_> =
+            self.lanes().flat_map(|lane| lane.shard.uncounted()).take(FEW + 1).collect();
         if uncounted.len() > FEW {
             uncounted.clear();
         }

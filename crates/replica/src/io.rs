@@ -11,9 +11,9 @@ use gramme_wire::peer::{Class, Room};
 
 use crate::account::Accounts;
 use crate::number::{Instant, RequestId, Sequence};
-use crate::place::{Place, made_in};
 #[cfg(doc)]
 use crate::place::sixteenth;
+use crate::place::{Place, made_in};
 use crate::request::{ClientRequest, Machine, Response};
 
 /// The time of an input, in microseconds.

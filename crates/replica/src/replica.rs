@@ -75,7 +75,9 @@ impl Replica {
             ClientRequest::Put(put) => of_key(&put.key),
             ClientRequest::Explain { key, .. } => of_key(key),
             ClientRequest::Keys(keys) => keys.after.as_ref().map_or(0, |cursor| at(cursor.partition)),
-            ClientRequest::Leaves { partition, .. } | ClientRequest::Excerpt { partition, .. } => at(*partition),
+            ClientRequest::Leaves { partition, .. } | ClientRequest::Excerpt { partition, .. } => {
+                at(*partition)
+            }
             _ => 0,
         }
     }

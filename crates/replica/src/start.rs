@@ -12,10 +12,10 @@ use gramme_vclock::Actor;
 use rand_chacha::ChaCha8Rng;
 
 use crate::config::Config;
+use crate::coordinator::Memory;
 use crate::cx::Cx;
 use crate::io::{Change, Effect, Now, Recovered, RecoveredPartition};
 use crate::lane::Lane;
-use crate::coordinator::Memory;
 use crate::node::{Buckets, LAYOUT, Lineage, Map, Members, Node, PROPERTIES};
 use crate::place::{MOST_LANES, lane_of, leaf_bits};
 use crate::replica::{Head, Replica};
@@ -93,7 +93,8 @@ impl Replica {
         lanes[0].cx.stats.hints_lost = hints_lost;
         lanes[0].cx.stats.partitions_damaged =
             recovered.partitions.values().filter(|row| row.is_damaged).count() as u64;
-        let (mut transfers, mut planning, mut deciding) = (Transfers::default(), Planning::default(), deciding);
+        let (mut transfers, mut planning, mut deciding) =
+            (Transfers::default(), Planning::default(), deciding);
         let (lane, others) = lanes.split_first_mut().unwrap_or_else(|| unreachable!("there is a lane"));
         let mut whole = Whole {
             node: &mut node,
@@ -195,7 +196,8 @@ fn find_hints(recovered: &Recovered) -> Result<FoundHints, StartError> {
     let all = all.map(|(target, &copies)| (*target, Backlog { copies, bytes: bytes(target) }));
     let backlogs: BTreeMap<_, _> = all.collect();
     let targets: BTreeSet<&(NodeId, u8)> = kept.keys().chain(backlogs.keys()).collect();
-    let row = |target: &(NodeId, u8)| HINTS.row_of(target, &backlogs.get(target).copied().unwrap_or_default());
+    let row =
+        |target: &(NodeId, u8)| HINTS.row_of(target, &backlogs.get(target).copied().unwrap_or_default());
     let rows = targets.into_iter().map(row).collect();
     Ok(FoundHints { backlogs, lost, rows })
 }

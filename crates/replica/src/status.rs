@@ -72,10 +72,8 @@ impl Whole<'_> {
             scrubbing: scrubs.reduce(Scrubbing::and),
             reclaim_waiting: sum(|lane| lane.cx.stats.reclaim_waiting),
             reclaim_blocked_by: self.blocking_reclaim(),
-            waits_for: node.not_drained(
-                cx.me(),
-                &distinct(amnesiac.flat_map(|partition| node.map.holders(partition))),
-            ),
+            waits_for: node
+                .not_drained(cx.me(), &distinct(amnesiac.flat_map(|partition| node.map.holders(partition)))),
             joined: joined.map(|joined| (joined, node.peers.state(joined))).collect(),
             details: node.members.details(),
             nodes: layout

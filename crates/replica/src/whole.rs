@@ -222,7 +222,8 @@ impl Whole<'_> {
         let delivered = keeps.map(|lane| lane.handing_on.delivered(target));
         // A lane without hints has delivered all.
         let now = self.lane.cx.now.monotonic;
-        let at = delivered.fold(Some(now), |earliest, at| earliest.zip(at).map(|(one, other)| one.min(other)));
+        let at =
+            delivered.fold(Some(now), |earliest, at| earliest.zip(at).map(|(one, other)| one.min(other)));
         if let Some(at) = at {
             self.node.peers.note_delivered(target, at);
         }

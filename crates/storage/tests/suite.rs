@@ -528,7 +528,10 @@ fn hints_are_kept_apart() {
             hints
         };
         let at = (hash >> 60) as u8;
-        assert_eq!(look(&mut bench), [((1, at), sum(digest(10, 1))), ((2, at), sum(digest(9_000, 2)))].into());
+        assert_eq!(
+            look(&mut bench),
+            [((1, at), sum(digest(10, 1))), ((2, at), sum(digest(9_000, 2)))].into()
+        );
         bench.commit(vec![Row::Removed { name: hint(2) }], true);
         let changed = Row::Data { name: hint(1), digest: digest(30, 1), value: value(hash, 30, 1) };
         bench.commit(vec![changed], true);

@@ -47,7 +47,8 @@ impl Homes {
     /// A place on the thread with the fewest links.
     pub(crate) fn take(&self) -> (Handle, Observer) {
         let emptiest = self.all.iter().min_by_key(|home| home.links.load(Ordering::Relaxed));
-        let Home { runtime, events, links } = emptiest.unwrap_or_else(|| unreachable!("links live somewhere"));
+        let Home { runtime, events, links } =
+            emptiest.unwrap_or_else(|| unreachable!("links live somewhere"));
         links.fetch_add(1, Ordering::Relaxed);
         let place = Arc::new(Place(Arc::clone(links)));
         (runtime.clone(), Observer { events: events.clone(), began: self.began, _place: place })

@@ -8,10 +8,10 @@ mod door;
 mod endpoint;
 mod error;
 mod frame;
-mod homes;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
 pub mod fuzz;
+mod homes;
 mod identity;
 mod link;
 #[cfg(feature = "memory")]

@@ -201,7 +201,11 @@ fn peer_messages() -> Vec<PeerMessage> {
         PeerMessage::Gossip(Gossip { said: said() }),
         PeerMessage::Hint(Hint { header: header(), key: key(), object: "o".into() }),
         PeerMessage::HintReply(HintReply { header: reply(Status::HintsFull) }),
-        PeerMessage::Roots(Roots { digest: 1, seen_of: vec![header().partition], within: header().partition }),
+        PeerMessage::Roots(Roots {
+            digest: 1,
+            seen_of: vec![header().partition],
+            within: header().partition,
+        }),
         PeerMessage::RootsReply(RootsReply {
             is_same: false,
             roots: vec![(header().partition, sum())],

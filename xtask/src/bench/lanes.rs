@@ -21,9 +21,14 @@ pub(super) fn run(gramme: &std::path::Path, lanes: &[u8], rounds: usize) -> anyh
             let directory = tempfile::tempdir()?;
             let args = ["--nodes", &NODES.to_string(), "--lanes", &count.to_string()];
             let dev = Dev::start(gramme, &directory.path().join("cluster"), &args)?;
-            Measured::by(gramme, &dev, &["--workload", "insert", "--prefix", "x", "--keys", "5000", "--once"])?;
+            Measured::by(
+                gramme,
+                &dev,
+                &["--workload", "insert", "--prefix", "x", "--keys", "5000", "--once"],
+            )?;
             for workload in ["put", "get"] {
-                let load = ["--workload", workload, "--in-flight", IN_FLIGHT, "--keys", "5000", "--for", "3s"];
+                let load =
+                    ["--workload", workload, "--in-flight", IN_FLIGHT, "--keys", "5000", "--for", "3s"];
                 let prefix: &[&str] = if workload == "get" { &["--prefix", "x"] } else { &[] };
                 let before = threads(&dev)?;
                 let measured = Measured::by(gramme, &dev, &[&load[..], prefix].concat())?;

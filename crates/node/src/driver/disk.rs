@@ -106,8 +106,8 @@ pub(crate) fn recovered(opened: &Opened) -> Recovered {
         partitions.entry(*damaged).or_default().is_damaged = true;
     }
     let hints = opened.hints.as_ref();
-    let hints =
-        hints.map(|hints| hints.iter().map(|((target, part), sum)| ((NodeId(*target), *part), *sum)).collect());
+    let hints = hints
+        .map(|hints| hints.iter().map(|((target, part), sum)| ((NodeId(*target), *part), *sum)).collect());
     let (meta, is_lost) = (opened.meta.clone(), opened.is_lost);
     Recovered { position: opened.position, partitions, meta, hints, is_lost }
 }

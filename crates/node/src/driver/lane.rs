@@ -59,7 +59,12 @@ pub(super) enum Passed {
 pub(super) enum News {
     Link(LinkEvent),
     /// A message that says who is behind its link, or came on a link that has not been accepted.
-    Message { link: Link, id: u64, message: Box<PeerMessage>, held: Option<Arc<Held>> },
+    Message {
+        link: Link,
+        id: u64,
+        message: Box<PeerMessage>,
+        held: Option<Arc<Held>>,
+    },
     /// An effect of the whole node.
     Effect(Effect),
     Fatal(&'static str),
@@ -334,7 +339,10 @@ impl Lane {
             Effect::SetTimer(at) => work.timer = Some(at.0),
             Effect::Damaged(partition) => self.disk.note_damage(partition),
             Effect::Fatal(why) => self.news.push_back(News::Fatal(why)),
-            Effect::Addresses { .. } | Effect::Accounts(_) | Effect::Removed { .. } | Effect::ForeignLayout => {
+            Effect::Addresses { .. }
+            | Effect::Accounts(_)
+            | Effect::Removed { .. }
+            | Effect::ForeignLayout => {
                 self.news.push_back(News::Effect(effect));
             }
         }
@@ -358,7 +366,12 @@ impl Work {
     }
 
     /// Answers a client of this process. Returns the answer to any other.
-    fn answer(&mut self, shared: &Shared, ticket: Ticket, response: Response) -> Option<(Link, u64, Response)> {
+    fn answer(
+        &mut self,
+        shared: &Shared,
+        ticket: Ticket,
+        response: Response,
+    ) -> Option<(Link, u64, Response)> {
         let Pending { asker, operation, began } = self.pending.remove(&ticket)?;
         shared.metrics.observe(operation, &response, began.elapsed());
         match asker {

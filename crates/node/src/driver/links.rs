@@ -113,7 +113,9 @@ impl Core {
             }
             Some(Change::Replaced(node)) => {
                 tracing::info!(peer = %node, "reconnected");
-                [Input::PeerDown(node), Input::PeerUp(node)].into_iter().for_each(|input| self.lane.input(input));
+                [Input::PeerDown(node), Input::PeerUp(node)]
+                    .into_iter()
+                    .for_each(|input| self.lane.input(input));
             }
             Some(Change::Down(node)) => {
                 self.note_connected(node, false);
@@ -135,7 +137,9 @@ impl Core {
         tracing::error!(peer = %node, what);
         self.lane.shared.note_conflict(format!("{node}: {what}"));
         if *is_replaced {
-            [Input::PeerDown(*node), Input::PeerUp(*node)].into_iter().for_each(|input| self.lane.input(input));
+            [Input::PeerDown(*node), Input::PeerUp(*node)]
+                .into_iter()
+                .for_each(|input| self.lane.input(input));
         }
         let claimed = PeerMessage::Claimed(Claimed { boot: *turned_away });
         self.lane.send(*node, 0, 0, &claimed);

@@ -254,7 +254,8 @@ impl Core {
         let disk = Disk::new(Arc::clone(&store), position, Arc::clone(&shared), waits);
         let (readers, reads) = Readers::start(&store, replica.lanes(), waits)?;
         drop(store);
-        let (reads, works): (Arc<[_]>, Arc<[_]>) = (reads.into(), (0..replica.lanes()).map(|_| Mutex::default()).collect());
+        let (reads, works): (Arc<[_]>, Arc<[_]>) =
+            (reads.into(), (0..replica.lanes()).map(|_| Mutex::default()).collect());
         let lane = |number| {
             let (replica, disk, shared) = (Arc::clone(&replica), disk.clone(), Arc::clone(&shared));
             let (reads, works, clocks) = (Arc::clone(&reads), Arc::clone(&works), (began, Arc::clone(&wall)));
@@ -322,7 +323,8 @@ fn start_lane(
     let home = (runtime.handle().clone(), events);
     let (core, name) = (lane.queues[0].clone(), format!("lane-{}", lane.number));
     let work = move || {
-        let run = std::panic::AssertUnwindSafe(|| runtime.block_on(lane.run(Sources::new(links, inbox), stop)));
+        let run =
+            std::panic::AssertUnwindSafe(|| runtime.block_on(lane.run(Sources::new(links, inbox), stop)));
         if std::panic::catch_unwind(run).is_err() {
             // The others cannot go on without its keys.
             let _ = core.send(Passed::News(News::Fatal("a lane's thread has panicked")));

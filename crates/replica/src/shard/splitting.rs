@@ -26,7 +26,9 @@ impl Shard {
         while self.depth < layout.depth() {
             // Includes dropped partitions, which left a record.
             let all = (0..1 << self.depth).map(|prefix| PartitionId { prefix, depth: self.depth });
-            rows.extend(all.filter(|partition| cx.has(*partition)).map(|partition| Change::Split { partition }));
+            rows.extend(
+                all.filter(|partition| cx.has(*partition)).map(|partition| Change::Split { partition }),
+            );
             self.depth += 1;
             self.leaf_bits -= 1;
             for whole in std::mem::take(&mut self.partitions).into_values() {

@@ -364,7 +364,11 @@ impl Bench {
             }
         }
         self.disk.position = self.base + self.committed;
-        self.step(Input::Committed { written: Sequence(self.committed), synced: Sequence(self.committed), log: self.committed });
+        self.step(Input::Committed {
+            written: Sequence(self.committed),
+            synced: Sequence(self.committed),
+            log: self.committed,
+        });
     }
 
     /// Under which number it has sent its last message of this name.
@@ -382,7 +386,11 @@ impl Bench {
     /// Only written, not synced.
     pub(crate) fn write_all(&mut self) {
         let written = self.committed + self.pending.len() as u64;
-        self.step(Input::Committed { written: Sequence(written), synced: Sequence(self.committed), log: self.committed });
+        self.step(Input::Committed {
+            written: Sequence(written),
+            synced: Sequence(self.committed),
+            log: self.committed,
+        });
     }
 
     pub(crate) fn put(&mut self, ticket: u64, put: ClientPut) {

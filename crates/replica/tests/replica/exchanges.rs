@@ -277,7 +277,11 @@ fn empty_replica_is_not_reported_as_equal() {
     empty.step(Input::Message {
         from: B,
         id: RequestId(5),
-        message: PeerMessage::Roots(Roots { digest: 1, seen_of: Vec::new(), within: PartitionId { prefix: 0, depth: 0 } }),
+        message: PeerMessage::Roots(Roots {
+            digest: 1,
+            seen_of: Vec::new(),
+            within: PartitionId { prefix: 0, depth: 0 },
+        }),
     });
     let Some((.., PeerMessage::RootsReply(reply))) = empty.sent.pop() else { panic!("a reply") };
     let mut full = bench(3);

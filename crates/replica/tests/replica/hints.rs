@@ -7,7 +7,8 @@ use gramme_object::{Content, Key, Object, Sibling, Stamp};
 use gramme_quorum::{Failure, PutError, Seat, Tenure, Threshold};
 use gramme_replica::{
     Bounds, ClientPut, ClientRequest, Input, Place, Recovered, RequestId, Response, Space, Status as Nodes,
-    Ticket, sixteenth};
+    Ticket, sixteenth,
+};
 use gramme_ring::{
     NodeId,
     change::{Move, Roster, Step},

@@ -149,7 +149,11 @@ fn node_slightly_behind_receives_steps_not_whole_layout() {
     // The layout before may have been another one, of a second cluster that began as a copy of this one.
     let foreign = PeerMessage::NewSteps(NewSteps { digest: 1, ..new.clone() });
     let (mut effects, now) = (Vec::new(), Now { monotonic: Instant(bench.now), wall: WALL });
-    bench.replica.turn(0).step(now, Input::Message { from: B, id: RequestId(1), message: foreign }, &mut effects);
+    bench.replica.turn(0).step(
+        now,
+        Input::Message { from: B, id: RequestId(1), message: foreign },
+        &mut effects,
+    );
     assert!(matches!(effects[..], [Effect::ForeignLayout]), "{effects:?}");
     bench.step(Input::Message { from: B, id: RequestId(1), message: PeerMessage::NewSteps(new.clone()) });
     bench.commit_all();

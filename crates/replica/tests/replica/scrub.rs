@@ -174,7 +174,14 @@ fn disk_life_changes_after_a_lost_row() {
             .find(|(to, id, _)| (*to, *id) == (B, RequestId(5)))
             .map(|(.., message)| message.clone())
     };
-    let roots = ask(&mut bench, PeerMessage::Roots(Roots { digest: 1, seen_of: vec![partition], within: PartitionId { prefix: 0, depth: 0 } }));
+    let roots = ask(
+        &mut bench,
+        PeerMessage::Roots(Roots {
+            digest: 1,
+            seen_of: vec![partition],
+            within: PartitionId { prefix: 0, depth: 0 },
+        }),
+    );
     let Some(PeerMessage::RootsReply(roots)) = roots else { panic!("{roots:?}") };
     assert!(roots.seen[0].dots.contains(d) && roots.uncounted.is_empty());
     let mut bench = restarted(&bench, &[&other]);
