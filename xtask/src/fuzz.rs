@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, ensure};
 use clap::Args as ClapArgs;
 
-use crate::run::{output, root};
+use crate::run::{cargo_command, output, root};
 
 /// Each fuzz target, and the crate that has its corpus.
 const TARGETS: [(&str, &str); 8] = [
@@ -67,8 +67,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
 }
 
 fn build(host: &str, target: &Path) -> anyhow::Result<()> {
-    let program = std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned());
-    let mut command = Command::new(program);
+    let mut command = cargo_command();
     command.args(["build", "--release", "--locked", "--manifest-path", "fuzz/Cargo.toml", "--target", host]);
     command.arg("--target-dir").arg(target).current_dir(root());
     let flags: Vec<_> = FLAGS.split_whitespace().collect();

@@ -28,6 +28,18 @@ impl Drop for Started {
     }
 }
 
+/// Cargo in the root, without the variables that describe this program's own package. The build script of `ring` watches those,
+/// so every task would compile it again, and all crates above it.
+pub(crate) fn cargo_command() -> Command {
+    let mut command = Command::new(std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned()));
+    let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    for name in names.filter(|name| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_")) {
+        command.env_remove(name);
+    }
+    command.current_dir(root());
+    command
+}
+
 /// Runs cargo in the root, and fails if it does.
 pub(crate) fn cargo(args: &[&str]) -> anyhow::Result<()> {
     cargo_with(args, &[])
@@ -35,10 +47,9 @@ pub(crate) fn cargo(args: &[&str]) -> anyhow::Result<()> {
 
 /// Runs cargo with additional environment variables.
 pub(crate) fn cargo_with(args: &[&str], environment: &[(&str, &str)]) -> anyhow::Result<()> {
-    let program = std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned());
     println!("$ cargo {}", args.join(" "));
-    let mut command = Command::new(program);
-    command.args(args).current_dir(root()).envs(environment.iter().copied());
+    let mut command = cargo_command();
+    command.args(args).envs(environment.iter().copied());
     let status = command.status().context("cannot start cargo")?;
     ensure!(status.success(), "cargo {} failed", args.first().unwrap_or(&""));
     Ok(())

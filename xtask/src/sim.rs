@@ -19,8 +19,7 @@ const PLANTED: &str = "target/planted";
 /// Runs `gramme-sim` with the arguments of this process, and ends with its exit code, which names the broken promise.
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let mut command = if args.planted {
-        let program = std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned());
-        let mut command = Command::new(program);
+        let mut command = run::cargo_command();
         command.args(["run", "--locked", "--package", "gramme-sim", "--"]);
         command.env("RUSTFLAGS", "--cfg gramme_planted");
         command.env("CARGO_TARGET_DIR", run::root().join(PLANTED));
