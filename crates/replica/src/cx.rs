@@ -4,7 +4,7 @@ use rand::RngExt;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use gramme_admission::{Limits, Pace};
+use gramme_admission::Pace;
 use gramme_base::planted;
 use gramme_object::Stamp;
 use gramme_ring::{NodeId, PartitionId};
@@ -95,11 +95,9 @@ impl Cx {
         boot: u64,
         mut rng: ChaCha8Rng,
     ) -> Self {
-        let Limits { least, most, target } = config.background;
-        let background = Limits { least: least >> part.depth, most: most >> part.depth, target };
         Self {
             part,
-            pace: Pace::new(background),
+            pace: Pace::new(config.background),
             bounds: config.bounds.share(part.depth),
             config,
             now,
@@ -142,7 +140,7 @@ impl Cx {
 
     /// The lane's share of the limit of concurrent client requests.
     pub(crate) fn max_requests(&self) -> usize {
-        self.config.max_requests >> self.part.depth.saturating_sub(1)
+        self.config.max_requests.div_ceil(1 << self.part.depth.saturating_sub(1))
     }
 
     /// This node.

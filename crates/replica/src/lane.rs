@@ -18,7 +18,7 @@ use crate::io::{Effect, Input, LoadFailed, Notice, Now, Page, Ticket};
 use crate::local::{Local, failure};
 use crate::node::Node;
 use crate::number::RequestId;
-use crate::pace;
+use crate::pace::Paced;
 use crate::request::{ClientRequest, Loss, Response};
 use crate::ring::early::Early;
 use crate::ring::leave::{Leaving, progress};
@@ -56,6 +56,10 @@ impl Lane {
 
     pub(crate) const fn local<'a>(&'a mut self, node: &'a Node) -> Local<'a> {
         Local { cx: &mut self.cx, node, shard: &mut self.shard }
+    }
+
+    pub(crate) fn paced(&mut self) -> Paced<'_> {
+        (&mut self.cx, [&mut self.handing_on, &mut self.exchanges, &mut self.scrub])
     }
 
     // Steps.
@@ -458,7 +462,6 @@ impl Lane {
                 exchanges.on_closing_timer(local);
                 scrub.on_time(local);
             }
-            Timer::Pace => pace::adapt(local, &mut [handing_on, exchanges, scrub]),
             Timer::AntiEntropy => exchanges.on_timer(local),
             Timer::Handoff => handing_on.on_timer(local),
             Timer::GetValue(id) => coordinator.on_get_value(local, id),
@@ -470,6 +473,7 @@ impl Lane {
             Timer::Excerpt(id) => coordinator.on_excerpt_timer(local, id),
             Timer::List(id) => coordinator.on_list_deadline(local.cx, id),
             Timer::Hello
+            | Timer::Pace
             | Timer::Prove
             | Timer::Gossip
             | Timer::Properties(_)

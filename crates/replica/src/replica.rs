@@ -5,7 +5,7 @@
 //! and it changes only while no lane works (`whole.rs`). So a step of the whole node is one step for all lanes, and none ever sees
 //! half a layout or half a loss. Such steps are rare: hellos, gossip, layouts, and questions of operators.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use gramme_object::Key;
 use gramme_ring::{Keyspace, Layout, NodeId, PartitionId};
@@ -23,6 +23,9 @@ use crate::ring::plan::Planning;
 use crate::ring::transfers::Transfers;
 use crate::stats::Stats;
 use crate::whole::Whole;
+
+/// A panic may leave half a layout, or a batch that was never handed to the log.
+const INTACT: &str = "no lane goes on after one has panicked";
 
 /// What exists once for each node.
 #[derive(Debug)]
@@ -89,16 +92,16 @@ impl Replica {
     }
 
     fn read(&self) -> RwLockReadGuard<'_, Head> {
-        self.head.read().unwrap_or_else(PoisonError::into_inner)
+        self.head.read().expect(INTACT)
     }
 
     fn lane(&self, lane: usize) -> MutexGuard<'_, Lane> {
-        self.lanes[lane].lock().unwrap_or_else(PoisonError::into_inner)
+        self.lanes[lane].lock().expect(INTACT)
     }
 
     /// Waits until no lane works.
     fn hold(&self) -> All<'_> {
-        let head = self.head.write().unwrap_or_else(PoisonError::into_inner);
+        let head = self.head.write().expect(INTACT);
         All { head, lanes: (0..self.lanes.len()).map(|lane| self.lane(lane)).collect() }
     }
 
@@ -116,7 +119,8 @@ impl Replica {
         let mut all = Stats::default();
         each.iter().for_each(|stats| all.add(stats));
         let slowest = each.iter().map(|stats| stats.foreground_p99_microseconds).max();
-        Stats { foreground_p99_microseconds: slowest.unwrap_or_default(), ..all }
+        let scrubs = each.iter().map(|stats| stats.scrubs).min().unwrap_or_default();
+        Stats { scrubs, foreground_p99_microseconds: slowest.unwrap_or_default(), ..all }
     }
 
     /// This node.

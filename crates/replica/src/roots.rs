@@ -18,7 +18,9 @@ impl Whole<'_> {
         let (mut shared, mut uncounted) = (Vec::new(), Vec::new());
         self.each(|node, lane| {
             let local = lane.local(node);
-            shared.extend(local.shared_with(from));
+            if is_within(local.cx.part, asked.within) || local.cx.has(asked.within) {
+                shared.extend(local.shared_with(from));
+            }
             uncounted.extend(local.uncounted_with(from));
         });
         shared.retain(|(partition, _)| is_within(*partition, asked.within));

@@ -159,10 +159,11 @@ impl Whole<'_> {
         self.transfers.on_layout(&mut self.lane.cx);
         let now = self.lane.cx.now.monotonic;
         self.lane.cx.timers.set(now, Timer::Hello);
+        self.lane.cx.timers.set(now, Timer::Pace);
         self.each(|node, lane| {
             lane.on_layout(node, &[], false);
             lane.on_fenced(node);
-            for timer in [Timer::HandoffRound, Timer::Reclaim, Timer::Pace] {
+            for timer in [Timer::HandoffRound, Timer::Reclaim] {
                 lane.cx.timers.set(now, timer);
             }
         });

@@ -68,7 +68,10 @@ impl Whole<'_> {
             is_held: node.peers.hold.1,
             leaves: 1 << leaf_bits(layout),
             amnesiac: self.census().amnesiac,
-            background: (sum(|lane| lane.cx.pace.rate()), sum(|lane| lane.cx.pace.limits().most)),
+            background: (
+                self.lanes().map(|lane| lane.cx.pace.rate()).min().unwrap_or_default(),
+                self.lane.cx.pace.limits().most,
+            ),
             scrubbing: scrubs.reduce(Scrubbing::and),
             reclaim_waiting: sum(|lane| lane.cx.stats.reclaim_waiting),
             reclaim_blocked_by: self.blocking_reclaim(),

@@ -42,6 +42,9 @@ impl Whole<'_> {
     pub(crate) fn step(&mut self, now: Now, out: &mut Vec<Effect>) {
         out.append(&mut self.lane.cx.out);
         std::mem::swap(&mut self.lane.cx.out, out);
+        // Other lanes may have worked since `now` was read, and this step comes after all that they did.
+        let monotonic = self.lanes().map(|lane| lane.cx.now.monotonic).fold(now.monotonic, Ord::max);
+        let now = Now { monotonic, ..now };
         self.node.census = self.census();
         self.each(|node, lane| {
             lane.cx.begin(now);
@@ -68,14 +71,23 @@ impl Whole<'_> {
         next.or_else(|| others.iter_mut().find_map(|other| other.cx.tasks.pop_front()))
     }
 
-    /// Effects of other lanes are left to them, except for commits. Whatever they stage later must follow these in the log.
+    /// Hands the other lanes' batches to the log, before any that are staged later.
+    fn gather_commits(&mut self) {
+        for other in &mut self.others {
+            self.lane
+                .cx
+                .out
+                .extend(other.cx.out.extract_if(.., |effect| matches!(effect, Effect::Commit { .. })));
+        }
+    }
+
+    /// Effects of other lanes are left to them, except for commits.
     fn end_step(&mut self) {
+        self.gather_commits();
         let Self { lane, others, .. } = self;
         lane.end_step();
         for (number, other) in (1..).zip(others) {
             other.end_step();
-            let is_commit = |effect: &mut Effect| matches!(effect, Effect::Commit { .. });
-            lane.cx.out.extend(other.cx.out.extract_if(.., is_commit));
             if !other.cx.out.is_empty() {
                 // A timer that comes early does no harm.
                 lane.cx.out.push(Effect::Pass { lane: number, input: Box::new(Input::Timer) });
@@ -98,6 +110,7 @@ impl Whole<'_> {
             keys: sum(|stats| stats.keys),
             bytes: sum(|stats| stats.object_bytes),
             amnesiac: sum(|stats| stats.amnesiac_partitions),
+            unproven: sum(|stats| stats.unproven_partitions),
             counts: self.all_count(),
         }
     }
@@ -121,6 +134,7 @@ impl Whole<'_> {
 
     /// Commits rows of several lanes as one batch. The others add an empty one, which is durable when this is.
     pub(crate) fn commit(&mut self, rows: Vec<Change>, writer: Writer) {
+        self.gather_commits();
         self.lane.cx.commit_and_tell(rows, Level::Synced, writer);
         for other in &mut self.others {
             other.cx.commit(Vec::new(), Level::Synced, Class::Foreground);
@@ -129,6 +143,7 @@ impl Whole<'_> {
 
     /// Tells the writer when all that any lane has staged survives a loss of power.
     pub(crate) fn confirm(&mut self, writer: Writer) {
+        self.gather_commits();
         if self.others.iter().any(|other| !other.cx.journal.last(Level::Synced).1) {
             // What the others have staged is in the log, so an empty batch comes after it.
             self.lane.cx.commit(Vec::new(), Level::Synced, Class::Foreground);
@@ -222,8 +237,7 @@ impl Whole<'_> {
         let delivered = keeps.map(|lane| lane.handing_on.delivered(target));
         // A lane without hints has delivered all.
         let now = self.lane.cx.now.monotonic;
-        let at =
-            delivered.fold(Some(now), |earliest, at| earliest.zip(at).map(|(one, other)| one.min(other)));
+        let at = delivered.chain([Some(now)]).min().flatten();
         if let Some(at) = at {
             self.node.peers.note_delivered(target, at);
         }
@@ -372,6 +386,10 @@ impl Whole<'_> {
         let Self { node, transfers, planning, deciding, lane, .. } = self;
         match timer {
             Timer::Hello => self.on_hello_timer(),
+            Timer::Pace => {
+                let others = self.others.iter_mut().map(|other| other.paced());
+                crate::pace::adapt(&mut std::iter::once(lane.paced()).chain(others).collect::<Vec<_>>());
+            }
             Timer::Prove => self.on_prove_timer(),
             Timer::Gossip => node.gossip(&mut lane.cx, Heard::Timer),
             Timer::Properties(id) => node.on_property_change_deadline(&mut lane.cx, id),

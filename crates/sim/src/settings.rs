@@ -8,6 +8,8 @@ use rand::RngExt;
 use crate::fault::{Fault, FaultSet};
 use crate::random::{Rng, fork};
 
+/// The most lanes of a simulated node.
+pub(crate) const LANES: usize = 4;
 /// The wall-clock time at the beginning of a run, in microseconds.
 pub(crate) const EPOCH: u64 = 1_700_000_000_000_000;
 

@@ -4,13 +4,12 @@
 //! new one goes to the thread that has the fewest.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::link::LinkEvent;
+use crate::link::{LinkEvent, Observer};
 
 /// Where an endpoint's links live, and who hears of them.
 ///
@@ -26,7 +25,8 @@ pub struct Homes {
 struct Home {
     runtime: Handle,
     events: mpsc::Sender<LinkEvent>,
-    links: Arc<AtomicUsize>,
+    /// Each link here holds a reference.
+    links: Arc<()>,
 }
 
 impl From<mpsc::Sender<LinkEvent>> for Homes {
@@ -46,29 +46,10 @@ impl FromIterator<(Handle, mpsc::Sender<LinkEvent>)> for Homes {
 impl Homes {
     /// A place on the thread with the fewest links.
     pub(crate) fn take(&self) -> (Handle, Observer) {
-        let emptiest = self.all.iter().min_by_key(|home| home.links.load(Ordering::Relaxed));
+        let emptiest = self.all.iter().min_by_key(|home| Arc::strong_count(&home.links));
         let Home { runtime, events, links } =
             emptiest.unwrap_or_else(|| unreachable!("links live somewhere"));
-        links.fetch_add(1, Ordering::Relaxed);
-        let place = Arc::new(Place(Arc::clone(links)));
+        let place = Arc::new(Arc::clone(links));
         (runtime.clone(), Observer { events: events.clone(), began: self.began, _place: place })
-    }
-}
-
-/// Who hears of a link.
-#[derive(Clone, Debug)]
-pub(crate) struct Observer {
-    pub(crate) events: mpsc::Sender<LinkEvent>,
-    pub(crate) began: Instant,
-    /// Held until the link has ended.
-    _place: Arc<Place>,
-}
-
-#[derive(Debug)]
-struct Place(Arc<AtomicUsize>);
-
-impl Drop for Place {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }

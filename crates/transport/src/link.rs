@@ -16,13 +16,21 @@ use tokio::time::Instant;
 use crate::clients::{Clients, Room, Share};
 use crate::error::{ConnectError, SendError};
 use crate::frame::{Decoder, Frame, Head, Kind, MAX_FRAME};
-use crate::homes::Observer;
 use crate::outbox::Outbox;
 use crate::role::Role;
 use crate::settings::{
     HANDSHAKE, LARGE, LARGE_AT_ONCE, LARGE_BYTES, LARGE_WITHIN, LOST, OUTBOX_BYTES, OUTBOX_FRAMES, Protocol,
     QUIET, RECEIVED_BYTES, SUSPECT, TICK, VIOLATION,
 };
+
+/// Who hears of a link.
+#[derive(Clone, Debug)]
+pub(crate) struct Observer {
+    pub(crate) events: mpsc::Sender<LinkEvent>,
+    pub(crate) began: Instant,
+    /// Counts the link once for its thread, until it has ended.
+    pub(crate) _place: Arc<dyn std::any::Any + Send + Sync>,
+}
 
 /// The first bytes of each stream, in both directions: a magic number, followed by the stream's.
 const PREFACE: &[u8; 4] = b"GRM1";

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use gramme_replica::{ClientRequest, LEAF_BITS};
 use gramme_storage::{EngineError, OpenError, Options, Store};
 use gramme_transport::TlsServer;
-use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
 
@@ -21,7 +20,9 @@ use crate::config::Config;
 use crate::driver::{self, Ended};
 use crate::exit::{REFUSED, USAGE, failure};
 use crate::founding::{LOST, has_store, holds_something, make_private};
-use crate::interfaces::http;
+use crate::interfaces::connections::{Connections, places, raise_limit};
+use crate::interfaces::threads::Threads;
+use crate::interfaces::{http, sockets};
 use crate::joining::door;
 use crate::logging;
 use crate::operator::Operator;
@@ -66,13 +67,13 @@ pub(crate) fn run(args: &NodeArgs) -> anyhow::Result<()> {
     if args.lost_disk || config.join.is_some() && !has_store(&config.data_dir) {
         begin_empty(&config)?;
     }
-    http::raise_limit();
+    raise_limit();
     let keeper = Keeper::new(&config);
     let driver = driver::start(&config).map_err(|error| say_what_to_do(error, &config))?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let requests = Requests::start()?;
-    let served = runtime.block_on(serve(&config, keeper, driver, &requests.handle));
-    drop((requests, runtime));
+    let threads = Arc::new(Threads::start(config.lanes)?);
+    let served = runtime.block_on(serve(&config, keeper, driver, threads));
+    drop(runtime);
     match served {
         Err(error) if matches!(error.downcast_ref(), Some(Ended::Ailing(_))) => Err(begin_anew(&error)),
         served => served,
@@ -141,29 +142,13 @@ fn say_what_to_do(error: anyhow::Error, config: &Config) -> anyhow::Error {
     }
 }
 
-/// The thread that answers HTTP requests, until this is dropped.
-struct Requests {
-    handle: Handle,
-    /// Its thread ends when this is dropped.
-    _until: oneshot::Sender<()>,
-}
-
-impl Requests {
-    fn start() -> std::io::Result<Self> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let (handle, (until, ended)) = (runtime.handle().clone(), oneshot::channel());
-        std::thread::Builder::new().name("http".to_owned()).spawn(move || runtime.block_on(ended))?;
-        Ok(Self { handle, _until: until })
-    }
-}
-
 async fn serve(
     config: &Config,
     mut keeper: Keeper,
     mut driver: driver::Driver,
-    requests: &Handle,
+    threads: Arc<Threads>,
 ) -> anyhow::Result<()> {
-    let listener = match http::bind(config.http).await {
+    let listener = match sockets::bind("http", config.http) {
         Ok(listener) => listener,
         Err(error) => {
             driver.stop()?;
@@ -185,7 +170,10 @@ async fn serve(
         is_local: false,
         operator: Arc::new(Operator::new(certificates::operator_key(config)?)),
     };
-    let serving = tokio::spawn(http::serve(listener, tls.clone(), served, requests.clone(), async move {
+    let shared = &driver.handle.shared;
+    let connections = Connections::new(places(shared.room.total()), Arc::clone(&shared.http_connections));
+    let clients = (connections, Arc::clone(&threads));
+    let serving = tokio::spawn(http::serve(listener, tls.clone(), served, clients, async move {
         // A dropped sender also stops HTTP.
         let _ = http_stopped.await;
     }));
@@ -208,8 +196,12 @@ async fn serve(
             _ = look.tick() => {
                 let shared = Arc::clone(&driver.handle.shared);
                 shared.history.note(Instant::now(), &shared.figures().replica);
-                // This thread accepts connections, the other one answers.
-                requests.spawn(async move { shared.note_serving() });
+                // This thread accepts connections, the others answer.
+                let threads = Arc::clone(&threads);
+                tokio::spawn(async move {
+                    threads.come_round().await;
+                    shared.note_serving();
+                });
                 if keeper.look(config) {
                     renew(config, &driver, tls.as_deref());
                 }

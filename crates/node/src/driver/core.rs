@@ -20,7 +20,6 @@ use super::lane::{Lane, News, Sources};
 use super::memory::Memory;
 use super::peers::Peers;
 use super::readers::Readers;
-use crate::access::Users;
 
 /// How often to check the disk's free space and publish metrics.
 const HOUSEKEEPING: Duration = Duration::from_millis(250);
@@ -89,7 +88,8 @@ impl Core {
         while let Some(news) = self.lane.news.pop_front() {
             match news {
                 News::Link(event) => self.on_link(event),
-                News::Message { link, id, message, held } => self.on_message(&link, id, *message, held),
+                News::Message { link, id, message } => self.on_message(&link, id, *message),
+                News::Held(held) => drop(held),
                 News::Effect(effect) => self.perform(effect),
                 News::Fatal(why) => self.fatal = Some(why),
             }
@@ -99,7 +99,6 @@ impl Core {
     fn perform(&mut self, effect: Effect) {
         match effect {
             Effect::Addresses { node, addresses } => self.note_addresses(node, addresses),
-            Effect::Accounts(accounts) => self.lane.shared.set_users(Users::new(accounts)),
             Effect::Removed { .. } if self.is_apart => {}
             Effect::Removed { is_given_up } => self.removed = Some(crate::removal::reason(is_given_up)),
             Effect::ForeignLayout => self.note_foreign(),
@@ -240,19 +239,20 @@ pub(super) async fn run(
     mut stop: oneshot::Receiver<()>,
 ) -> Result<(), Ended> {
     let mut housekeeping = tokio::time::interval(HOUSEKEEPING);
-    core.lane.work();
     loop {
         core.take_news();
+        core.lane.work();
         if core.fatal.is_some() || core.ailment.is_some() || core.removed.is_some() {
             break;
+        }
+        if !core.lane.news.is_empty() {
+            continue;
         }
         tokio::select! {
             () = core.lane.gather(&mut sources) => {}
             _ = housekeeping.tick() => core.housekeeping(),
             _ = &mut stop => break,
         }
-        core.take_news();
-        core.lane.work();
     }
     core.lane.shared.stopping.store(true, Ordering::Release);
     endpoint.close().await;

@@ -11,8 +11,6 @@ use gramme_storage::{Ailment, Batch, Commit, Hooks, Name, Opened, Row, Stats, St
 use gramme_wire::peer::Room;
 use tokio::sync::Notify;
 
-use super::handle::Shared;
-
 /// The estimated overhead per row in an engine: key, checksums and its part of the tree.
 const ROW_BYTES: u64 = 128;
 
@@ -59,7 +57,7 @@ impl Commits {
 #[derive(Clone)]
 pub(crate) struct Disk {
     store: Arc<Store>,
-    shared: Arc<Shared>,
+    commits: Arc<Commits>,
     /// The store's number of the last batch before this start.
     base: u64,
     /// Whether `commit` blocks until the batch is synced. Tests with paused time need this, because no other thread may work
@@ -68,10 +66,8 @@ pub(crate) struct Disk {
 }
 
 /// Notifies the lanes of commits.
-pub(crate) fn hooks(shared: &Arc<Shared>) -> Hooks {
-    let shared = Arc::clone(shared);
+pub(super) fn hooks(commits: Arc<Commits>) -> Hooks {
     Hooks::on_commit(move |commit| {
-        let commits = &shared.commits;
         match commit {
             Commit::Written { through } => {
                 commits.written.store(through, Ordering::Release);
@@ -113,8 +109,8 @@ pub(crate) fn recovered(opened: &Opened) -> Recovered {
 }
 
 impl Disk {
-    pub(crate) const fn new(store: Arc<Store>, position: u64, shared: Arc<Shared>, waits: bool) -> Self {
-        Self { store, shared, base: position, waits }
+    pub(super) const fn new(store: Arc<Store>, position: u64, commits: Arc<Commits>, waits: bool) -> Self {
+        Self { store, commits, base: position, waits }
     }
 
     /// A row, or its absence, if that is known without reading from disk. Otherwise `None`.
@@ -124,7 +120,7 @@ impl Disk {
 
     /// Commits a lane's batch.
     pub(crate) fn commit(&self, lane: usize, changes: Vec<Change>, sync: bool) {
-        let commits = &self.shared.commits;
+        let commits = &self.commits;
         let rows = changes.into_iter().map(row).collect();
         let number = self.store.submit(Batch { rows }, sync || self.waits);
         commits.staged(lane).numbers.push_back(number);
@@ -139,12 +135,12 @@ impl Disk {
 
     /// Resolves when [`Self::progress`] may have changed.
     pub(crate) async fn changed(&self, lane: usize) {
-        self.shared.commits.lanes[lane].changed.notified().await;
+        self.commits.lanes[lane].changed.notified().await;
     }
 
     /// A lane's last written and last synced batch, and how many batches of all lanes are synced.
     pub(crate) fn progress(&self, lane: usize) -> (u64, u64, u64) {
-        let commits = &self.shared.commits;
+        let commits = &self.commits;
         // Read `synced` first, because whatever is synced has been written by then.
         let synced = commits.synced.load(Ordering::Acquire);
         let written = commits.written.load(Ordering::Acquire).max(synced);
@@ -158,7 +154,7 @@ impl Disk {
 
     /// Whether a commit has failed.
     pub(crate) fn has_failed(&self) -> bool {
-        self.shared.commits.has_failed.load(Ordering::Acquire)
+        self.commits.has_failed.load(Ordering::Acquire)
     }
 
     /// Rows are missing that the store has not missed.

@@ -1,12 +1,11 @@
 //! Turns frames from links into inputs for the replica, and the replica's messages into frames.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use gramme_object::StoredObject;
 use gramme_replica::{Input, RequestId, Response};
 use gramme_ring::{Layout, NodeId};
-use gramme_transport::{Frame, Head, Held, Kind, Link, LinkEvent, Protocol, Role, SendError, Urgency};
+use gramme_transport::{Frame, Head, Kind, Link, LinkEvent, Protocol, Role, SendError, Urgency};
 use gramme_wire::peer::{Class, ReadReply, ReplyHeader, Status, Unsupported};
 use gramme_wire::{ClientMessage, PeerMessage, WireError, client};
 use tokio::time::Instant;
@@ -61,15 +60,11 @@ impl Lane {
         match event {
             LinkEvent::Frames { link, frames, received, held } => {
                 let frames = frames.into_iter().filter(|frame| !is_expired(frame, received));
-                let (lanes, role) = (self.queues.len(), link.role().clone());
-                match (link.protocol(), role) {
-                    // Released once the last message is where it belongs.
-                    (Protocol::Node, Role::Node(node)) if lanes > 1 => {
-                        self.on_peer_frames(node, &link, frames, Some(&Arc::new(held)));
-                    }
-                    (Protocol::Node, Role::Node(node)) => self.on_peer_frames(node, &link, frames, None),
+                match (link.protocol(), link.role()) {
+                    (Protocol::Node, Role::Node(node)) => self.on_peer_frames(*node, &link, frames),
                     _ => frames.for_each(|frame| self.on_client_frame(&link, frame)),
                 }
+                self.hold(held);
             }
             event => {
                 if let LinkEvent::Down { link, .. } = &event
@@ -82,17 +77,11 @@ impl Lane {
         }
     }
 
-    fn on_peer_frames(
-        &mut self,
-        node: NodeId,
-        link: &Link,
-        frames: impl Iterator<Item = Frame>,
-        held: Option<&Arc<Held>>,
-    ) {
+    fn on_peer_frames(&mut self, node: NodeId, link: &Link, frames: impl Iterator<Item = Frame>) {
         for frame in frames {
             let (method, id, kind) = (frame.method, frame.id, frame.kind);
             match PeerMessage::decode(method, frame.body) {
-                Ok(message) => self.on_peer_message(node, link, id, message, held),
+                Ok(message) => self.on_peer_message(node, link, id, message),
                 // A newer version may send unknown requests. Reply that they are not supported, and keep the connection.
                 Err(WireError::Method(method)) if kind == Kind::Request => {
                     let unsupported = PeerMessage::Unsupported(Unsupported { method });
@@ -107,23 +96,15 @@ impl Lane {
         }
     }
 
-    fn on_peer_message(
-        &mut self,
-        node: NodeId,
-        link: &Link,
-        id: u64,
-        message: PeerMessage,
-        held: Option<&Arc<Held>>,
-    ) {
-        let held = held.cloned();
+    fn on_peer_message(&mut self, node: NodeId, link: &Link, id: u64, message: PeerMessage) {
         let is_of_link = matches!(message, PeerMessage::Hello(_) | PeerMessage::Claimed(_));
         if is_of_link || !self.view.knows(node, link.id()) {
             let (link, message) = (link.clone(), Box::new(message));
-            return self.news.push_back(News::Message { link, id, message, held });
+            return self.news.push_back(News::Message { link, id, message });
         }
         let id = RequestId(id);
         let lane = self.replica.lane_for(id, &message);
-        self.pass(lane, Passed::Input(Input::Message { from: node, id, message }, held));
+        self.pass(lane, Passed::Input(Input::Message { from: node, id, message }));
     }
 
     fn on_client_frame(&mut self, link: &Link, frame: Frame) {

@@ -45,7 +45,7 @@ pub(crate) struct Shared {
     pub(crate) certificate_expires: AtomicU64,
     /// When the thread that serves HTTP has last come round.
     serving_at: Mutex<std::time::Instant>,
-    pub(super) commits: Commits,
+    pub(super) commits: Arc<Commits>,
     view: Mutex<Arc<View>>,
     /// How often it was replaced.
     views: AtomicU64,
@@ -79,7 +79,7 @@ impl Shared {
             listings: Room::new(LISTINGS),
             certificate_expires: AtomicU64::new(0),
             serving_at: Mutex::new(std::time::Instant::now()),
-            commits: Commits::default(),
+            commits: Arc::default(),
             view: Mutex::new(Arc::new(view)),
             views: AtomicU64::new(0),
             figures: Mutex::default(),

@@ -6,7 +6,7 @@
 //! (`core.rs`).
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use gramme_replica::{ClientRequest, Effect, Input, Now, Replica, Response, Sequence, Ticket};
@@ -21,6 +21,7 @@ use super::readers::{Job, Reads};
 use super::standstill::Standstill;
 use super::view::View;
 use super::watchdog::{self, Doing};
+use crate::access::Users;
 use crate::metrics::Operation;
 
 /// How many events are taken from a queue at once.
@@ -45,8 +46,9 @@ pub(super) type Wall = Arc<dyn Fn() -> u64 + Send + Sync>;
 
 /// What one lane's thread hands to another's.
 pub(super) enum Passed {
-    /// A message also has its share of the receive buffer.
-    Input(Input, Option<Arc<Held>>),
+    Input(Input),
+    /// The share of a link's receive buffer that the things before it have taken. It bounds the queue.
+    Held(Arc<Held>),
     Ask(ClientRequest, Asker),
     /// A client gives up one of its requests, or all, as its link has closed.
     Cancel(LinkId, Option<u64>),
@@ -63,8 +65,9 @@ pub(super) enum News {
         link: Link,
         id: u64,
         message: Box<PeerMessage>,
-        held: Option<Arc<Held>>,
     },
+    /// As [`Passed::Held`].
+    Held(Arc<Held>),
     /// An effect of the whole node.
     Effect(Effect),
     Fatal(&'static str),
@@ -130,7 +133,6 @@ pub(super) struct Lane {
 }
 
 impl Lane {
-    #[expect(clippy::too_many_arguments, reason = "each is made elsewhere")]
     pub(super) fn new(
         number: usize,
         replica: Arc<Replica>,
@@ -180,6 +182,7 @@ impl Lane {
 
     /// Waits for something to do, and takes all of its kind that has gathered.
     pub(super) async fn gather(&mut self, Sources { links, inbox, events, passed }: &mut Sources) {
+        debug_assert!(self.inputs.is_empty() && self.news.is_empty(), "a lane sleeps on its work");
         let due = lock(&self.works[self.number]).timer;
         let due = due.map_or(Duration::from_secs(86_400), Duration::from_micros);
         tokio::select! {
@@ -208,15 +211,26 @@ impl Lane {
     /// Has something handled by a lane, perhaps this one.
     pub(super) fn pass(&mut self, lane: usize, passed: Passed) {
         match passed {
-            // The replica's own limits apply from here on.
-            Passed::Input(input, _held) if lane == self.number => self.inputs.push_back(input),
+            Passed::Input(input) if lane == self.number => self.inputs.push_back(input),
             passed => self.parcels[lane].push(passed),
+        }
+    }
+
+    /// Keeps a link's share of its receive buffer until other threads have taken what was passed to them.
+    pub(super) fn hold(&mut self, held: Held) {
+        if self.parcels.len() > 1 {
+            let held = Arc::new(held);
+            let waiting = self.parcels.iter_mut().filter(|parcel| !parcel.is_empty());
+            waiting.for_each(|parcel| parcel.push(Passed::Held(Arc::clone(&held))));
+            if !self.news.is_empty() {
+                self.news.push_back(News::Held(held));
+            }
         }
     }
 
     /// Has an input of the whole node handled.
     pub(super) fn input(&mut self, input: Input) {
-        self.pass(0, Passed::Input(input, None));
+        self.pass(0, Passed::Input(input));
     }
 
     /// Does this lane's work, and sees to that of others which has come in here.
@@ -231,7 +245,11 @@ impl Lane {
             }
             let others = (0..works.len()).filter(|lane| *lane != self.number);
             for lane in others.filter(|lane| !self.parcels[*lane].is_empty()).collect::<Vec<_>>() {
-                let is_few = self.parcels[lane].len() <= FEW;
+                let is_few = self.parcels[lane]
+                    .iter()
+                    .filter(|passed| !matches!(passed, Passed::Held(_)))
+                    .nth(FEW)
+                    .is_none();
                 match works[lane].try_lock().ok().filter(|_| is_few) {
                     Some(mut work) => self.turn(lane, &mut work, &mut VecDeque::new()),
                     None => {
@@ -255,7 +273,9 @@ impl Lane {
     fn turn(&mut self, lane: usize, work: &mut Work, inputs: &mut VecDeque<Input>) {
         for passed in std::mem::take(&mut self.parcels[lane]) {
             match passed {
-                Passed::Input(input, _held) => inputs.push_back(input),
+                Passed::Input(input) => inputs.push_back(input),
+                // The replica's own limits apply from here on.
+                Passed::Held(held) => drop(held),
                 Passed::Ask(request, asker) => inputs.push_back(work.ask(request, asker)),
                 Passed::Cancel(link, id) => work.cancel(link, id),
                 Passed::News(news) => self.news.push_back(news),
@@ -312,7 +332,13 @@ impl Lane {
     pub(super) fn begin(&mut self, effects: Vec<Effect>) {
         let (works, mut inputs) = (Arc::clone(&self.works), VecDeque::new());
         let mut work = lock(&works[self.number]);
-        effects.into_iter().for_each(|effect| self.perform(self.number, &mut work, effect, &mut inputs));
+        for effect in effects {
+            match effect {
+                // Needed before the first node is dialled.
+                Effect::Addresses { .. } => self.news.push_back(News::Effect(effect)),
+                effect => self.perform(self.number, &mut work, effect, &mut inputs),
+            }
+        }
         self.inputs.extend(inputs);
     }
 
@@ -335,22 +361,21 @@ impl Lane {
                 self.reads[lane].read(Job::Scan { scan, rows, after, limit });
             }
             Effect::Commit { lane, changes, sync, .. } => self.disk.commit(lane, changes, sync),
-            Effect::Pass { lane, input } => self.pass(lane, Passed::Input(*input, None)),
+            Effect::Pass { lane, input } => self.pass(lane, Passed::Input(*input)),
             Effect::SetTimer(at) => work.timer = Some(at.0),
             Effect::Damaged(partition) => self.disk.note_damage(partition),
             Effect::Fatal(why) => self.news.push_back(News::Fatal(why)),
-            Effect::Addresses { .. }
-            | Effect::Accounts(_)
-            | Effect::Removed { .. }
-            | Effect::ForeignLayout => {
-                self.news.push_back(News::Effect(effect));
+            // Any thread may step lane 0, and an earlier state must not overtake a later one.
+            Effect::Accounts(accounts) => self.shared.set_users(Users::new(accounts)),
+            Effect::Addresses { .. } | Effect::Removed { .. } | Effect::ForeignLayout => {
+                self.send_to(0, Passed::News(News::Effect(effect)));
             }
         }
     }
 }
 
 fn lock(work: &Mutex<Work>) -> MutexGuard<'_, Work> {
-    work.lock().unwrap_or_else(PoisonError::into_inner)
+    work.lock().expect("no lane goes on after one has panicked")
 }
 
 impl Work {

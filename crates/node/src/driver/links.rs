@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use gramme_replica::{Input, RequestId};
 use gramme_ring::NodeId;
-use gramme_transport::{Held, Link, LinkEvent, Protocol, Role};
+use gramme_transport::{Link, LinkEvent, Protocol, Role};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::Claimed;
 
@@ -62,7 +62,7 @@ impl Core {
     }
 
     /// A message says who is behind its link, or came before this node had accepted the link.
-    pub(super) fn on_message(&mut self, link: &Link, id: u64, message: PeerMessage, held: Option<Arc<Held>>) {
+    pub(super) fn on_message(&mut self, link: &Link, id: u64, message: PeerMessage) {
         let Role::Node(node) = *link.role() else { return };
         if let PeerMessage::Hello(hello) = &message {
             let change = self.peers.note_process(node, link, hello.process);
@@ -86,7 +86,7 @@ impl Core {
         }
         let id = RequestId(id);
         let lane = self.lane.replica.lane_for(id, &message);
-        self.lane.pass(lane, Passed::Input(Input::Message { from: node, id, message }, held));
+        self.lane.pass(lane, Passed::Input(Input::Message { from: node, id, message }));
     }
 
     /// Shows all lanes the present links.

@@ -251,7 +251,7 @@ impl Core {
         let (queues, mut inboxes): (Vec<_>, VecDeque<_>) = (0..replica.lanes()).map(queue).unzip();
         let (queues, asks): (Vec<_>, Vec<_>) = queues.into_iter().unzip();
         let (queues, asks) = (queues.into(), Asks { replica: Arc::clone(&replica), lanes: asks.into() });
-        let disk = Disk::new(Arc::clone(&store), position, Arc::clone(&shared), waits);
+        let disk = Disk::new(Arc::clone(&store), position, Arc::clone(&shared.commits), waits);
         let (readers, reads) = Readers::start(&store, replica.lanes(), waits)?;
         drop(store);
         let (reads, works): (Arc<[_]>, Arc<[_]>) =
@@ -312,12 +312,14 @@ pub(super) struct Parts {
     stopped: oneshot::Receiver<()>,
 }
 
+type Home = (runtime::Handle, mpsc::Sender<LinkEvent>);
+
 /// Starts the thread of another lane than 0. Returns it, and where its links live.
 fn start_lane(
     lane: Lane,
     inbox: Inbox,
     stop: watch::Receiver<bool>,
-) -> std::io::Result<(JoinHandle<()>, (runtime::Handle, mpsc::Sender<LinkEvent>))> {
+) -> std::io::Result<(JoinHandle<()>, Home)> {
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
     let (events, links) = mpsc::channel(EVENTS);
     let home = (runtime.handle().clone(), events);
@@ -388,7 +390,7 @@ pub(super) async fn drive(
 /// Opens the store, and says what is missing in it.
 fn open(directory: &Path, options: Options, shared: &Arc<Shared>) -> anyhow::Result<gramme_storage::Opened> {
     let began = Instant::now();
-    let opened = Store::open(directory, options, disk::hooks(shared))?;
+    let opened = Store::open(directory, options, disk::hooks(Arc::clone(&shared.commits)))?;
     // One line, however many partitions there are.
     if let Some((partition, damage)) = opened.damaged.first_key_value() {
         let count = opened.damaged.len();

@@ -46,7 +46,7 @@ impl Node {
         let is_busy = changes.len() >= UNDER_WAY || changes.values().any(|other| other.scope == scope);
         // If the records may be lost here, a change would build on nothing, and could replace them.
         let is_lost_founder = self.census.amnesiac > 0 && self.map.members().len() == 1;
-        if is_busy || cx.room != Room::Enough || cx.stats.unproven_partitions > 0 || is_lost_founder {
+        if is_busy || cx.room != Room::Enough || self.census.unproven > 0 || is_lost_founder {
             return cx.reply(ticket, Response::SetProperties(Err(PropertiesError::Busy)));
         }
         if scope.bucket.is_some() && self.newest(&scope).is_none() && self.buckets.count() >= OF_THEIR_OWN {

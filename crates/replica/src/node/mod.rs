@@ -39,6 +39,8 @@ pub(crate) struct Census {
     pub(crate) bytes: u64,
     /// Partitions that may lack acknowledged writes.
     pub(crate) amnesiac: u64,
+    /// Partitions whose other owners have not confirmed this start yet.
+    pub(crate) unproven: u64,
     /// Whether all partitions count.
     pub(crate) counts: bool,
 }

@@ -12,7 +12,7 @@ use gramme_wire::peer::Class;
 use crate::cx::Cx;
 use crate::number::{Instant, RequestId};
 
-/// How many requests may wait, with how many bytes, and for how many microseconds. Beyond that they are dropped, as if lost
+/// How many requests may wait in all lanes, with how many bytes, and for how many microseconds. Beyond that they are dropped, as if lost
 /// on the way.
 const WAITING: usize = 4_096;
 const BYTES: usize = 64 << 20;
@@ -33,8 +33,10 @@ impl Early {
         }
         // Background work may use half, so that hints do not crowd out clients' requests.
         let is_background = message.class() == Class::Background;
-        let share = if is_background { 2 } else { 1 };
-        if self.waiting.len() < WAITING / share && self.bytes + more <= BYTES / share {
+        let share = if is_background { 2 } else { 1 } << cx.part.depth;
+        if self.waiting.is_empty()
+            || self.waiting.len() < WAITING / share && self.bytes + more <= BYTES / share
+        {
             cx.stats.requests_early += 1;
             self.bytes += more;
             self.waiting.push_back((now + PATIENCE, from, id, message));

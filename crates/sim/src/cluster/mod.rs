@@ -33,10 +33,8 @@ use crate::healed::Healed;
 use crate::history::{Broken, History, KeyRecord, Kind};
 use crate::network::{Network, Packet};
 use crate::random::{Rng, fork};
-use crate::settings::{Settings, keyspace};
+use crate::settings::{LANES, Settings, keyspace};
 
-/// The most lanes of a simulated node.
-pub(crate) const LANES: usize = 4;
 /// More events than this at one moment mean that a node never waits.
 const AT_ONCE: u64 = 1_000_000;
 

@@ -329,7 +329,10 @@ impl Cluster {
                 }
                 // Another thread takes it up some time later.
                 Effect::Pass { lane, input } => {
-                    let after = self.random.lanes.random_range(0..BETWEEN_LANES);
+                    // Now and then a lane's thread gets no processor for long.
+                    let rng = &mut self.random.lanes;
+                    let stall = if rng.random_range(0..200) == 0 { 100 } else { 1 };
+                    let after = rng.random_range(0..stall * BETWEEN_LANES);
                     self.schedule(after, Event::Own { node, life, lane, input });
                 }
                 Effect::Addresses { .. } | Effect::Accounts(_) => {}

@@ -11,7 +11,6 @@
 //! | `params` | query parameters and context headers |
 //! | `body` | reads bodies, up to a limit |
 //! | `room` | limits the memory for bodies and responses |
-//! | `connections` | limits their number |
 //! | `object` | get, put and delete of a key |
 //! | `listing` | keys and buckets |
 //! | `render` | formats the result of a read |
@@ -27,7 +26,6 @@
 mod accept;
 mod admin;
 mod body;
-mod connections;
 mod console;
 mod copies;
 mod error;
@@ -63,7 +61,7 @@ pub(crate) use crate::interfaces::http::copies::{MISSING, THROUGH};
 pub(crate) use crate::interfaces::http::guard::Guard;
 pub(crate) use crate::interfaces::http::path::encode as encode_segment;
 pub(crate) use crate::interfaces::http::served::Served;
-pub(crate) use crate::interfaces::http::server::{bind, raise_limit, serve};
+pub(crate) use crate::interfaces::http::server::serve;
 
 async fn answer(served: Served, request: Request) -> Response {
     let wants_text = error::wants_text(request.headers());

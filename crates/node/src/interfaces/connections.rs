@@ -5,15 +5,46 @@
 //! been sent for the longest time.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::Notify;
 
+/// The maximum number of connections that clients may keep open.
+pub(super) const CONNECTIONS: usize = 4_096;
+/// The size of a connection's buffer for what arrives. The headers of a request must fit into it.
+pub(super) const BUFFER: usize = 64 << 10;
+/// File descriptors that are reserved for the store, the links and the log.
+const OTHER_FILES: u64 = 512;
+
+/// Whom an address belongs to: one machine has a whole network of the version 6 for itself.
+pub(super) fn owner(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+        address @ IpAddr::V4(_) => address,
+    }
+}
+
+/// Raises the limit of open files to the most that the process may set. A store needs many.
+pub(crate) fn raise_limit() {
+    let limit = getrlimit(Resource::Nofile);
+    // If that is refused, there are fewer connections.
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum });
+}
+
+/// The number of connections for which there are file descriptors, and memory for their buffers. If the store could not open a
+/// file, the process would end. So we reserve some descriptors.
+pub(crate) fn places(room: u64) -> usize {
+    let files =
+        getrlimit(Resource::Nofile).current.map_or(u64::MAX, |files| files.saturating_sub(OTHER_FILES));
+    CONNECTIONS.min(files.min(room / (2 * BUFFER as u64)).max(64) as usize)
+}
+
 #[derive(Debug)]
-pub(super) struct Connections {
+pub(crate) struct Connections {
     most: usize,
     /// How many there are, for the metric.
     count: Arc<AtomicU64>,
@@ -39,7 +70,7 @@ struct Connection {
 }
 
 impl Connections {
-    pub(super) fn new(most: usize, count: Arc<AtomicU64>) -> Arc<Self> {
+    pub(crate) fn new(most: usize, count: Arc<AtomicU64>) -> Arc<Self> {
         Arc::new(Self { most, count, began: Instant::now(), open: Mutex::default() })
     }
 
