@@ -9,7 +9,8 @@ use clap::Args as ClapArgs;
 use crate::run::{cargo_command, output, root};
 
 /// Each fuzz target, and the crate that has its corpus.
-const TARGETS: [(&str, &str); 8] = [
+const TARGETS: [(&str, &str); 9] = [
+    ("resp", "resp"),
     ("vclock", "vclock"),
     ("object", "object"),
     ("wire", "wire"),

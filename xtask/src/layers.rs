@@ -10,12 +10,13 @@ use crate::imports::{circle, imports};
 use crate::run::root;
 
 /// Each crate's row. A dependency on the same or a higher row is an error.
-const ROWS: [(&str, u8); 17] = [
+const ROWS: [(&str, u8); 18] = [
     ("base", 0),
     ("vclock", 1),
     ("ring", 1),
     ("merkle", 1),
     ("admission", 1),
+    ("resp", 1),
     ("object", 2),
     ("storage", 2),
     ("gossip", 3),
@@ -51,7 +52,7 @@ const SANS_IO: [&str; 13] = [
     "object",
     "gossip",
     "paxos",
-    "antientropy",
+    "resp",
     "quorum",
     "router",
     "wire",

@@ -79,6 +79,19 @@ impl<H: Ord + Clone> Share<H> {
         }
         fits
     }
+
+    /// Gives some back, or takes more if the holder may have the new amount. Otherwise the share stays as it is.
+    #[must_use]
+    pub fn resize(&mut self, amount: u64) -> bool {
+        let mut lent = self.room.lent.lock().unwrap_or_else(PoisonError::into_inner);
+        let beside = lent.by.get(&self.holder).copied().unwrap_or(0) - self.amount;
+        lent.all -= self.amount;
+        let fits = amount <= self.amount || self.room.fits(&lent, beside, amount);
+        self.amount = if fits { amount } else { self.amount };
+        lent.all += self.amount;
+        lent.by.insert(self.holder.clone(), beside + self.amount);
+        fits
+    }
 }
 
 impl<H: Ord> Drop for Share<H> {

@@ -157,6 +157,34 @@ bugs! {
     HalfLoss,
     /// take a reply to the wrong lane
     WrongLane,
+    /// data types: keep an element that the other side has removed
+    TableUnheard,
+    /// data types: let a delete end only what it has heard of
+    TableNoFloor,
+    /// data types: let a deadline end only what its node has heard of
+    TableNoLapse,
+    /// data types: keep the deadline of a key that has become empty
+    TableKeepDeadline,
+    /// data types: show one of concurrent versions
+    TableNoJoin,
+    /// data types: let a delete leave no deadline
+    TableDropDeadline,
+    /// data types: give a count the stamp of its last increment
+    TableRestamp,
+    /// data types: count a lifetime from the clock, not from the stamp
+    TableByClock,
+    /// data types: remove or renew without a read at R
+    TableUnread,
+    /// data types: begin an expired key anew without a read at R
+    TableTrustLapse,
+    /// data types: collect a counter by overwriting it
+    TableReset,
+    /// data types: forget versions one by one
+    TableForgetPart,
+    /// data types: purge a version when it has expired
+    TablePurge,
+    /// data types: begin a forgotten key without a floor
+    TableNoEnd,
 }
 
 impl Bug {

@@ -30,6 +30,8 @@ integers! {
     u32, try_get_u32_le;
     u64, try_get_u64_le;
     u128, try_get_u128_le;
+    i64, try_get_i64_le;
+    i128, try_get_i128_le;
 }
 
 impl Codec for bool {

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use gramme_object::{Change, Content, Expiry, Key, Object, limits};
+use gramme_object::{Change, Command, Content, Expiry, Key, Object, limits};
 use gramme_quorum::{GetOptions, PutError, PutOptions, Threshold};
 use gramme_router::Operation;
 use gramme_wire::ClientMessage;
@@ -57,21 +57,27 @@ impl Bucket {
 
     /// Prepares a write of `value` under `key`. Without [`Put::context`], existing versions stay as siblings.
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Put {
-        self.write(key, Some(copy(value)))
+        self.write(key, Action::Put(copy(value)))
     }
 
     /// Prepares a delete of the versions of `key` that the context covers. Without a context, it deletes nothing.
     pub fn delete(&self, key: impl AsRef<[u8]>) -> Put {
-        self.write(key, None)
+        self.write(key, Action::Other(Change::Delete))
     }
 
-    fn write(&self, key: impl AsRef<[u8]>, value: Option<Bytes>) -> Put {
+    /// Prepares commands on a key of the type `redis`. They run in order, and are stored together. [`Written::replies`] has their
+    /// replies.
+    pub fn run(&self, key: impl AsRef<[u8]>, commands: impl IntoIterator<Item = Command>) -> Put {
+        self.write(key, Action::Other(Change::Commands(commands.into_iter().collect())))
+    }
+
+    fn write(&self, key: impl AsRef<[u8]>, action: Action) -> Put {
         let headers =
             vec![(Bytes::from_static(b"content-type"), Bytes::from_static(b"application/octet-stream"))];
         Put {
             bucket: self.clone(),
             key: copy(key),
-            value,
+            action,
             expiry: Expiry::AsBucket,
             headers,
             context: Context::default(),
@@ -99,7 +105,7 @@ impl Bucket {
     }
 }
 
-fn copy(bytes: impl AsRef<[u8]>) -> Bytes {
+pub(crate) fn copy(bytes: impl AsRef<[u8]>) -> Bytes {
     Bytes::copy_from_slice(bytes.as_ref())
 }
 
@@ -194,11 +200,18 @@ impl Get {
 pub struct Put {
     bucket: Bucket,
     key: Bytes,
-    value: Option<Bytes>,
+    action: Action,
     expiry: Expiry,
     headers: Vec<(Bytes, Bytes)>,
     context: Context,
     options: PutOptions,
+}
+
+#[derive(Clone, Debug)]
+enum Action {
+    /// A value, which gets its headers when it is sent.
+    Put(Bytes),
+    Other(Change),
 }
 
 impl Put {
@@ -299,7 +312,12 @@ impl Put {
                 }
                 let object = stored.object.as_ref().map(decode).transpose()?;
                 let read = object.map(|object| Read::new(stored.context.clone(), &object));
-                Ok(Written { context: Context(stored.context), receipt: stored.receipt, read })
+                Ok(Written {
+                    context: Context(stored.context),
+                    receipt: stored.receipt,
+                    read,
+                    replies: stored.replies,
+                })
             }
             other => Err(Error::Protocol(format!("a {} instead of the answer to a put", other.name()))),
         }
@@ -309,10 +327,21 @@ impl Put {
         let (origin, request) = self.bucket.client.name_put();
         let headers: Vec<(&[u8], &[u8])> =
             self.headers.iter().map(|(name, value)| (&name[..], &value[..])).collect();
-        let content = self.value.as_ref().map(|value| Content::new(&headers, value)).transpose();
-        let content = content.map_err(|error| Error::Protocol(error.to_string()))?;
+        let (change, bytes) = match self.action.clone() {
+            Action::Put(value) => {
+                let content =
+                    Content::new(&headers, &value).map_err(|error| Error::Protocol(error.to_string()))?;
+                (Change::Put(content), value.len())
+            }
+            Action::Other(Change::Commands(mut commands)) => {
+                commands.extend((self.expiry != Expiry::AsBucket).then_some(Command::expire(self.expiry)));
+                let bytes = commands.iter().map(Command::size).sum();
+                (Change::Commands(commands), bytes)
+            }
+            Action::Other(change) => (change, 0),
+        };
         // No node accepts a value above this limit, whatever its configuration.
-        if self.value.as_ref().is_some_and(|value| value.len() > limits::MAX_VALUE) {
+        if bytes > limits::MAX_VALUE {
             return Err(PutError::ValueTooLarge { limit: limits::MAX_VALUE as u64 }.into());
         }
         Ok(client::Put {
@@ -320,7 +349,7 @@ impl Put {
             request,
             key: key.clone(),
             context: self.context.0.clone(),
-            change: content.map_or(Change::Delete, Change::Put),
+            change,
             expiry: self.expiry,
             options: self.options,
         })

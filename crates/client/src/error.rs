@@ -1,6 +1,6 @@
 //! Errors, and whether a failed write may have been stored.
 
-use gramme_object::KeyError;
+use gramme_object::{CommandError, KeyError};
 use gramme_quorum::{Blame, GetError, PutError};
 use gramme_transport::BindError;
 
@@ -36,6 +36,9 @@ pub enum Error {
     /// The cluster did not acknowledge the write.
     #[error(transparent)]
     Put(#[from] PutError),
+    /// The key holds something else than the request needs. Nothing was changed.
+    #[error(transparent)]
+    Command(#[from] CommandError),
     /// A node sent an unexpected reply.
     #[error("a node sent an unexpected reply: {0}")]
     Protocol(String),
@@ -48,7 +51,7 @@ impl Error {
         match self {
             Self::OutcomeUnknown | Self::Protocol(_) => true,
             Self::Put(error) => error.blame() == Blame::Unsure,
-            Self::Key(_) | Self::Unreachable(_) | Self::TimedOut | Self::Get(_) => false,
+            Self::Key(_) | Self::Unreachable(_) | Self::TimedOut | Self::Get(_) | Self::Command(_) => false,
         }
     }
 }

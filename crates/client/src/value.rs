@@ -3,8 +3,8 @@
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use gramme_object::Object;
 use gramme_object::limits::LATEST_EXPIRY;
+use gramme_object::{CommandError, Object, Replies, Reply, Value as Data};
 use gramme_quorum::Receipt;
 
 /// Identifies the versions of a key that were read. Opaque, and valid only for that key.
@@ -30,6 +30,8 @@ impl Context {
 pub struct Read {
     pub(crate) context: Context,
     pub(crate) siblings: Vec<Sibling>,
+    /// The hash or the set, if the key holds one.
+    pub(crate) collection: Option<Data>,
 }
 
 /// One of the concurrent versions of a key.
@@ -42,7 +44,7 @@ pub struct Sibling {
 }
 
 impl Sibling {
-    /// The value, or `None` if this version is a delete.
+    /// The value, or `None` if this version is a delete. Empty for a hash or a set.
     #[must_use]
     pub const fn body(&self) -> Option<&Bytes> {
         self.body.as_ref()
@@ -79,7 +81,10 @@ fn at_millis(millis: u64) -> SystemTime {
 impl Read {
     pub(crate) fn new(context: Bytes, object: &Object) -> Self {
         let sibling = |sibling: &gramme_object::Sibling| Sibling {
-            body: sibling.content.as_ref().map(gramme_object::Content::body),
+            body: sibling
+                .content
+                .as_ref()
+                .map(|content| if content.is_table() { Bytes::new() } else { content.body() }),
             headers: sibling
                 .content
                 .iter()
@@ -89,7 +94,13 @@ impl Read {
             written: at_millis(sibling.stamp.millis()),
             expires: sibling.expires.map(|expires| at_millis(expires.min(LATEST_EXPIRY))),
         };
-        Self { context: Context(context), siblings: object.versions().values().map(sibling).collect() }
+        let mut contents = object.versions().values().flat_map(|sibling| &sibling.content);
+        let collection = contents.find(|content| content.is_table()).map(gramme_object::Content::value);
+        Self {
+            context: Context(context),
+            collection,
+            siblings: object.versions().values().map(sibling).collect(),
+        }
     }
 
     /// The context with which a write replaces all versions of this read.
@@ -124,9 +135,15 @@ pub struct Written {
     pub(crate) context: Context,
     pub(crate) receipt: Receipt,
     pub(crate) read: Option<Read>,
+    pub(crate) replies: Replies,
 }
 
 impl Written {
+    /// The replies to the commands of [`Bucket::run`](crate::Bucket::run), in their order.
+    pub fn replies(&self) -> &[Result<Reply, CommandError>] {
+        &self.replies
+    }
+
     /// The context for the next write. It covers this write and what its writer had read, so no further read is needed.
     #[must_use]
     pub const fn context(&self) -> &Context {

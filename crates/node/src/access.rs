@@ -5,10 +5,14 @@
 //! of the key ([`crate::operator`]) is always an admin's there, and nobody can lock himself out.
 
 use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
 
 use gramme_replica::{Account, Accounts, Role};
 
 use crate::wall::since_1970;
+
+/// How long somebody waits who may not do what he asks for, so that he neither guesses fast nor fills the log.
+pub(crate) const PENALTY: Duration = Duration::from_millis(500);
 
 /// What a request needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -102,6 +102,9 @@ pub(crate) struct DevArgs {
     /// The first node's HTTP port; the other nodes use the ports after it
     #[arg(long)]
     pub(crate) http_port: Option<u16>,
+    /// The same for Redis clients
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    pub(crate) redis_port: Option<u16>,
     /// The storage engine of a new cluster: fjall, sled or memory
     #[arg(long, default_value = "fjall")]
     pub(crate) engine: String,

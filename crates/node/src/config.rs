@@ -52,6 +52,11 @@ pub(crate) struct Config {
     /// The certificates and the key for that, beginning with the node's.
     pub(crate) http_cert: PathBuf,
     pub(crate) http_key: PathBuf,
+    /// Where Redis clients are served, if anywhere.
+    pub(crate) redis: Option<SocketAddr>,
+    /// The same as for HTTP. The certificate is that of HTTP.
+    pub(crate) insecure_redis: bool,
+    pub(crate) redis_tls: bool,
     /// Where to look for all other nodes, beside the addresses that they are known to have.
     pub(crate) peers: Vec<String>,
     /// Host names under which browsers may reach the node, beside its own.
@@ -73,7 +78,7 @@ const fn setting(name: &'static str, default: Option<&'static str>) -> Setting {
     Setting { name, default }
 }
 
-const SETTINGS: [Setting; 26] = [
+const SETTINGS: [Setting; 29] = [
     setting("name", Some("")),
     setting("data_dir", Some("data")),
     setting("http", None),
@@ -99,6 +104,9 @@ const SETTINGS: [Setting; 26] = [
     setting("http_cert", Some("node.pem")),
     setting("http_key", Some("node.key")),
     setting("http_hosts", Some("")),
+    setting("redis", Some("")),
+    setting("redis_tls", Some("")),
+    setting("insecure_redis", Some("false")),
     setting("peers", Some("")),
 ];
 
@@ -236,18 +244,13 @@ impl Reader {
         let background_mib = self.parse("background_mib", |value| number(value, 1, 1 << 14));
         let foreground_p99_ms = self.parse("foreground_p99_ms", |value| number(value, 1, 10_000));
         let scrub_hours = self.parse("scrub_hours", |value| number(value, 1, 24 * 366));
-        let truth = |value: &str| value.parse().map_err(|_| format!("expected true or false, not '{value}'"));
-        let insecure_http = self.parse("insecure_http", truth);
-        let is_reachable = http.is_some_and(|http| !http.ip().is_loopback());
-        let usual = is_reachable && insecure_http == Some(false);
-        let http_tls =
-            self.parse("http_tls", |value| if value.is_empty() { Ok(usual) } else { truth(value) });
+        let redis = self.parse("redis", |value| (!value.is_empty()).then(|| address(value)).transpose());
+        let (insecure_http, http_tls) = self.protection("http", http, "use --insecure-http");
+        let (insecure_redis, redis_tls) =
+            self.protection("redis", redis.flatten(), "set insecure_redis = true");
         let (http_cert, http_key) = (self.path("http_cert"), self.path("http_key"));
         let http_hosts = self.parse("http_hosts", hosts);
         let peers = self.parse("peers", |value| advertised(value).map(Option::unwrap_or_default));
-        if let (Some(http), Some(false), Some(false), true) = (http, insecure_http, http_tls, is_reachable) {
-            self.error("http_tls", &format!("{http} can be reached from other machines, which would see all data and secrets; encrypt it, listen on 127.0.0.1, or use --insecure-http"));
-        }
         Some(Config {
             name: name?,
             data_dir: data_dir?,
@@ -278,8 +281,29 @@ impl Reader {
             http_cert: http_cert?,
             http_key: http_key?,
             http_hosts: http_hosts?,
+            redis: redis?,
+            insecure_redis: insecure_redis?,
+            redis_tls: redis_tls?,
             peers: peers?,
         })
+    }
+
+    /// Whether an interface is open to strangers, and whether it is encrypted.
+    fn protection(
+        &mut self,
+        name: &str,
+        address: Option<SocketAddr>,
+        to_open: &str,
+    ) -> (Option<bool>, Option<bool>) {
+        let truth = |value: &str| value.parse().map_err(|_| format!("expected true or false, not '{value}'"));
+        let (is_open, setting) = (self.parse(&format!("insecure_{name}"), truth), format!("{name}_tls"));
+        let exposed = address.filter(|address| !address.ip().is_loopback() && is_open == Some(false));
+        let has_tls =
+            self.parse(&setting, |value| if value.is_empty() { Ok(exposed.is_some()) } else { truth(value) });
+        if let (Some(address), Some(false)) = (exposed, has_tls) {
+            self.error(&setting, &format!("{address} can be reached from other machines, which would see all data and secrets; encrypt it, listen on 127.0.0.1, or {to_open}"));
+        }
+        (is_open, has_tls)
     }
 
     fn parse<T>(&mut self, name: &str, parse: impl FnOnce(&str) -> Result<T, String>) -> Option<T> {

@@ -31,6 +31,7 @@ pub(crate) const LOST: &str = "lost-disk.txt";
 pub(crate) struct Plot {
     pub(crate) name: String,
     pub(crate) http: SocketAddr,
+    pub(crate) redis: SocketAddr,
     pub(crate) quic: SocketAddr,
 }
 
@@ -103,14 +104,14 @@ pub(crate) fn make_node<T>(
     engine: EngineKind,
     fill: impl FnOnce(&Config) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
-    let (Plot { name, http, quic }, engine) = (plot, engine.name());
+    let (Plot { name, http, redis, quic }, engine) = (plot, engine.name());
     let unfinished = parent.join(format!("new-{name}"));
     // Remove the remains of a failed attempt.
     let _ = fs::remove_dir_all(&unfinished);
     make_private(&unfinished)?;
     let settings = format!(
         "# The settings of one Gramme node, explained in docs/configuration.md.\n\
-         name = \"{name}\"\nhttp = \"{http}\"\nquic = \"{quic}\"\nengine = \"{engine}\"\n"
+         name = \"{name}\"\nhttp = \"{http}\"\nredis = \"{redis}\"\nquic = \"{quic}\"\nengine = \"{engine}\"\n"
     );
     let file = unfinished.join("gramme.toml");
     write_private(&file, settings.as_bytes())?;

@@ -5,6 +5,7 @@ mod about;
 mod access;
 mod certificates;
 mod cli;
+mod collection;
 mod commands;
 mod config;
 mod driver;

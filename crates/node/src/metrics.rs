@@ -4,5 +4,6 @@ mod process;
 mod render;
 mod requests;
 
+pub(crate) use process::resident_bytes;
 pub(crate) use render::{CONTENT_TYPE, figures, render};
 pub(crate) use requests::{Metrics, Operation};

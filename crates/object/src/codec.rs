@@ -3,7 +3,7 @@
 //! ```text
 //! u8 version = 1 | u8 flags = 0
 //! context (see gramme-vclock)
-//! u32 siblings | (u64 actor, u64 counter, u8 flags: 1 = tombstone, 2 = expires, 4 = past, u64 stamp, u64 write-id,
+//! u32 siblings | (u64 actor, u64 counter, u8 flags: 1 = tombstone, 2 = expires, 4 = past, 8 = table, u64 stamp, u64 write-id,
 //!                 with flag 2: u64 milliseconds since 1970 of the expiry, with flag 4: a context, u32 length, content)*
 //! u32 CRC-32 of all that precedes
 //! ```
@@ -13,6 +13,7 @@
 use bytes::{Buf, BufMut, Bytes, TryGetError};
 use gramme_vclock::{Actor, Context, Dot, VersionSet};
 
+use crate::table::Table;
 use crate::{Content, ContentError, Object, Sibling, Stamp};
 
 /// The version that this crate writes, and the only one so far.
@@ -21,6 +22,7 @@ pub const FORMAT_VERSION: u8 = 1;
 const TOMBSTONE: u8 = 1;
 const EXPIRES: u8 = 2;
 const PAST: u8 = 4;
+const TABLE: u8 = 8;
 const SIBLING_HEADER: usize = 8 + 8 + 1 + 8 + 8 + 4;
 
 /// Why bytes are not an object. Read from a disk, such bytes are damage, and never "no object".
@@ -76,9 +78,12 @@ impl Object {
             let content = encoded_content(sibling);
             out.put_u64_le(dot.actor.0);
             out.put_u64_le(dot.counter);
-            let tombstone = if sibling.is_tombstone() { TOMBSTONE } else { 0 };
+            let form = sibling
+                .content
+                .as_ref()
+                .map_or(TOMBSTONE, |content| if content.is_table() { TABLE } else { 0 });
             let past = if sibling.past.is_some() { PAST } else { 0 };
-            out.put_u8(tombstone | past | if sibling.expires.is_some() { EXPIRES } else { 0 });
+            out.put_u8(form | past | if sibling.expires.is_some() { EXPIRES } else { 0 });
             out.put_u64_le(sibling.stamp.0);
             out.put_u64_le(sibling.write_id);
             if let Some(expires) = sibling.expires {
@@ -153,6 +158,7 @@ fn decode_sibling(bytes: &Bytes, rest: &mut &[u8]) -> Result<(Dot, Sibling), Dec
     *rest = after;
     let content = match flags & !(EXPIRES | PAST) {
         0 => Some(Content::from_bytes(bytes.slice_ref(content))?),
+        TABLE => Some(Table::checked(Content::from_bytes(bytes.slice_ref(content))?)?),
         TOMBSTONE if content.is_empty() => None,
         _ => return Err(DecodeError::Malformed),
     };

@@ -18,6 +18,13 @@ fn read(bytes: Bytes) {
         let mut merged = object.clone();
         merged.merge(&object);
         assert_eq!(merged, object);
+        let _ = object.reclaimed_whole(1);
+        let shown = object.shown(crate::Resolution::Join, crate::Time::at(1)).unwrap_or_default();
+        shown
+            .versions()
+            .values()
+            .flat_map(|sibling| &sibling.content)
+            .for_each(|content| drop(content.value()));
     }
 }
 

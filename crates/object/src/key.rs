@@ -7,6 +7,9 @@ use gramme_base::{Codec, DecodeError};
 
 use crate::limits;
 
+/// The type of buckets whose keys hold strings, counters, hashes and sets that merge.
+pub const REDIS_TYPE: &str = "redis";
+
 /// Bucket type, bucket and key. Bucket and key are any bytes; a type's name is text.
 ///
 /// ```
@@ -90,6 +93,18 @@ impl Key {
     #[must_use]
     pub fn key(&self) -> &[u8] {
         self.parts().2
+    }
+
+    /// Whether it is of the [`REDIS_TYPE`].
+    #[must_use]
+    pub fn has_data_types(&self) -> bool {
+        self.is_of(REDIS_TYPE)
+    }
+
+    #[inline]
+    fn is_of(&self, bucket_type: &str) -> bool {
+        usize::from(self.encoded[0]) == bucket_type.len()
+            && self.encoded[1..].starts_with(bucket_type.as_bytes())
     }
 
     fn parts(&self) -> (&[u8], &[u8], &[u8]) {

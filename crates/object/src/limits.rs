@@ -18,3 +18,5 @@ pub const HEADERS: usize = 16 << 10;
 pub const LATEST_EXPIRY: u64 = 253_402_300_799_000;
 /// Siblings under one key before a put is refused, unless the bucket says otherwise.
 pub const SIBLINGS: u32 = 100;
+/// The most commands in one write.
+pub const COMMANDS: usize = 64;

@@ -13,7 +13,7 @@ use gramme_vclock::{Context, Dot};
 
 use crate::condition::Unmet;
 use crate::sibling::write_id;
-use crate::{Condition, Content, Expiry, Object, Sibling, Stamp, limits};
+use crate::{Command, Condition, Content, Expiry, Key, Object, Sibling, Stamp, limits};
 
 /// Up to how many bytes the siblings that remain are sent along with a new version.
 const WHOLE: u64 = 64 << 10;
@@ -29,6 +29,42 @@ pub enum Change {
     Delete,
     /// Gives the present value another expiry.
     Touch,
+    /// Changes a string, a counter, a hash or a set. At most [`limits::COMMANDS`], which are stored together.
+    Commands(Vec<Command>),
+}
+
+impl Change {
+    /// Whether it leaves a tombstone, for which even a nearly full disk has room.
+    #[must_use]
+    pub fn is_delete(&self) -> bool {
+        match self {
+            Self::Commands(commands) => matches!(commands.last(), Some(Command::Delete)),
+            other => matches!(other, Self::Delete),
+        }
+    }
+}
+
+/// What readers are shown of concurrent versions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Resolution {
+    /// All of them.
+    Siblings,
+    /// The one with the greatest stamp.
+    LastWriter,
+    /// One value of a data type, with what each has written.
+    Join,
+}
+
+impl Resolution {
+    /// That of a key whose bucket has this property `allow_mult`.
+    #[must_use]
+    pub fn of(key: &Key, allow_mult: bool) -> Self {
+        if key.has_data_types() { Self::Join } else { Self::plain(allow_mult) }
+    }
+
+    const fn plain(allow_mult: bool) -> Self {
+        if allow_mult { Self::Siblings } else { Self::LastWriter }
+    }
 }
 
 /// A write as its writer asks for it.
@@ -44,7 +80,7 @@ pub struct Mutation {
     pub condition: Condition,
 }
 
-gramme_base::enums! { Change { Put(content) = 1, Delete = 2, Touch = 3 } }
+gramme_base::enums! { Change { Put(content) = 1, Delete = 2, Touch = 3, Commands(commands) = 4 } }
 gramme_base::structs! { Mutation { change: Change, expiry: Expiry, read: Option<Context>, condition: Condition } }
 
 impl Mutation {
@@ -57,7 +93,10 @@ impl Mutation {
     /// Whether its outcome depends on the present value, which must then be read from R owners.
     #[must_use]
     pub fn depends_on_value(&self) -> bool {
-        match self.change {
+        match &self.change {
+            Change::Commands(commands) => {
+                self.condition.is_of_write() || commands.iter().any(Command::depends_on_value)
+            }
             Change::Touch => true,
             Change::Delete => self.read.is_none() || self.condition.is_of_write(),
             Change::Put(_) => self.condition.is_of_write(),
@@ -66,8 +105,12 @@ impl Mutation {
 
     /// The bytes of its value.
     #[must_use]
-    pub const fn size(&self) -> usize {
-        if let Change::Put(content) = &self.change { content.as_bytes().len() } else { 0 }
+    pub fn size(&self) -> usize {
+        match &self.change {
+            Change::Put(content) => content.as_bytes().len(),
+            Change::Commands(commands) => commands.iter().map(Command::size).sum(),
+            Change::Delete | Change::Touch => 0,
+        }
     }
 }
 
@@ -155,6 +198,17 @@ pub enum Refusal {
     /// The nodes' clocks are far apart, and a value has expired by one of them.
     #[error("the clocks of the nodes are far apart, and this one cannot tell whether the value has expired")]
     Clock,
+    /// The write has commands, and the key's bucket has no data types.
+    #[error("counters, hashes and sets are kept in buckets of the type `redis`; nothing was changed")]
+    NoDataTypes,
+    /// The write has more than [`limits::COMMANDS`].
+    #[error("a write has at most {} commands; nothing was changed", limits::COMMANDS)]
+    TooManyCommands,
+    /// A hash or a set would be over the node's limit.
+    #[error(
+        "a hash or a set has at most {limit} bytes: remove some of it, or use several keys; nothing was changed"
+    )]
+    TooLarge { limit: u64 },
 }
 
 gramme_base::enums! {
@@ -166,6 +220,9 @@ gramme_base::enums! {
         TooManySiblings { siblings, limit } = 4,
         SiblingsTooLarge { bytes, limit } = 5,
         Clock = 6,
+        NoDataTypes = 7,
+        TooManyCommands = 8,
+        TooLarge { limit } = 9,
     }
 }
 
@@ -180,8 +237,12 @@ impl Object {
     /// What a reader is shown: no expired value, and in a bucket that goes by the last writer no other. `None` if the nodes'
     /// clocks are far apart and a value has expired by one of them: if it were hidden, the reader's next write could replace it.
     #[must_use]
-    pub fn shown(self, allow_mult: bool, time: Time) -> Option<Self> {
-        let mut shown = if allow_mult { self } else { self.last_writer(time.now) };
+    pub fn shown(self, resolution: Resolution, time: Time) -> Option<Self> {
+        let mut shown = match resolution {
+            Resolution::Join if !self.is_plain() => return self.joined(time.earliest, time.latest),
+            Resolution::Siblings | Resolution::Join => self,
+            Resolution::LastWriter => self.last_writer(time.now),
+        };
         if shown.next_expiry().is_some() && !planted!(ShowExpired) {
             shown.purge(time.earliest);
             if shown.purge(time.latest) > 0 {
@@ -210,12 +271,14 @@ impl Object {
         };
         let mut repeated = None;
         if depends_on_value {
-            let shown = self.clone().shown(rules.allow_mult, time).ok_or(Refusal::Clock)?;
+            let shown =
+                self.clone().shown(Resolution::plain(rules.allow_mult), time).ok_or(Refusal::Clock)?;
             condition.check_write(&shown)?;
             repeated = (change == Change::Touch).then(|| shown.repeated()).transpose()?;
         }
         let (content, stamp, origin) = match (change, repeated) {
             (_, Some(Repeated { content, stamp, origin })) => (content, Some(stamp), Some(origin)),
+            (Change::Commands(_), None) => return Err(Refusal::NoDataTypes),
             (Change::Put(content), None) => (Some(content), None, None),
             (Change::Delete | Change::Touch, None) => (None, None, None),
         };
@@ -289,7 +352,7 @@ impl Object {
     /// dot with every write. A replica that merges it drops every older version by this coordinator that the state does not list.
     /// So the state must also contain the versions that replaced them. Normally only the new version is left. If large siblings
     /// remain, the new version is sent alone and raises nothing, as long as the context is short.
-    fn written(&self, read: &Context, dot: Dot, sibling: Sibling) -> (Self, Option<Self>) {
+    pub(crate) fn written(&self, read: &Context, dot: Dot, sibling: Sibling) -> (Self, Option<Self>) {
         let mut state = self.clone();
         state.versions_mut().put(read, dot, sibling.clone());
         state.settle();

@@ -90,7 +90,9 @@ pub const fn write_id(random: u64, ends_key: bool) -> u64 {
 #[derive(Clone, PartialEq, Eq)]
 pub struct Content {
     encoded: Bytes,
-    body_at: usize,
+    body_at: u32,
+    /// Whether the body is a table. Only a stored object says so, so that no client can write one.
+    is_table: bool,
 }
 
 /// Why bytes or headers are not a content.
@@ -122,7 +124,7 @@ impl Content {
             encoded.extend_from_slice(part);
         }
         encoded.extend_from_slice(body);
-        Ok(Self { body_at: 2 + size, encoded: encoded.into() })
+        Ok(Self { body_at: 2 + size as u32, is_table: false, encoded: encoded.into() })
     }
 
     /// A body without headers.
@@ -131,7 +133,7 @@ impl Content {
         let mut encoded = Vec::with_capacity(2 + body.len());
         encoded.put_u16_le(0);
         encoded.extend_from_slice(body);
-        Self { body_at: 2, encoded: encoded.into() }
+        Self { body_at: 2, is_table: false, encoded: encoded.into() }
     }
 
     /// Takes the bytes that [`Content::as_bytes`] gave.
@@ -148,7 +150,17 @@ impl Content {
         if body_at > 2 + limits::HEADERS {
             return Err(ContentError::HeadersTooLarge(body_at - 2));
         }
-        Ok(Self { body_at, encoded })
+        Ok(Self { body_at: body_at as u32, is_table: false, encoded })
+    }
+
+    pub(crate) fn marked_as_table(self) -> Self {
+        Self { is_table: true, ..self }
+    }
+
+    /// Whether its body is the inner form of a data type, which [`Self::value`] reads.
+    #[must_use]
+    pub const fn is_table(&self) -> bool {
+        self.is_table
     }
 
     /// The encoded form.
@@ -160,13 +172,13 @@ impl Content {
     /// The value itself.
     #[must_use]
     pub fn body(&self) -> Bytes {
-        self.encoded.slice(self.body_at..)
+        self.encoded.slice(self.body_at as usize..)
     }
 
     /// The headers, in order.
     pub fn headers(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         // `from_bytes` and `new` have checked that the parts are whole.
-        let mut rest = &self.encoded[2..self.body_at];
+        let mut rest = &self.encoded[2..self.body_at as usize];
         std::iter::from_fn(move || Some((take_part(&mut rest)?, take_part(&mut rest)?)))
     }
 
@@ -179,7 +191,7 @@ impl Content {
 
 impl std::fmt::Debug for Content {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Content({} bytes)", self.encoded.len() - self.body_at)
+        write!(f, "Content({} bytes)", self.encoded.len() - self.body_at as usize)
     }
 }
 

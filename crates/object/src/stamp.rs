@@ -40,6 +40,11 @@ impl Stamp {
         self.0 >> 16
     }
 
+    /// The last stamp before it.
+    pub(crate) const fn before(self) -> Self {
+        Self(self.0.saturating_sub(1))
+    }
+
     /// A stamp after `self`, at `wall_millis` if that is later: never goes back, whatever the clock does.
     ///
     /// ```

@@ -383,6 +383,8 @@ impl PutError {
                 Refusal::ExpiresAtOnce => "expires-at-once",
                 Refusal::TooManySiblings { .. } | Refusal::SiblingsTooLarge { .. } => "too-many-siblings",
                 Refusal::Clock => "clock-off",
+                Refusal::NoDataTypes | Refusal::TooManyCommands => "bad-operation",
+                Refusal::TooLarge { .. } => "value-too-large",
             },
             Self::Unread(_) => "unavailable",
             Self::ValueTooLarge { .. } => "value-too-large",

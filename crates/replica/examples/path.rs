@@ -88,6 +88,7 @@ impl Cluster {
                 addresses: std::collections::BTreeMap::new(),
                 max_requests: 100,
                 bounds: Bounds {
+                    collection: 1 << 20,
                     bytes: 1 << 20,
                     under_way: 1 << 28,
                     batches: 1_000,

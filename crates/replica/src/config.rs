@@ -54,6 +54,8 @@ pub struct Bounds {
     pub hints: u64,
     /// From this size in bytes on, a value is requested from one owner only. The others say whether they hold it.
     pub large: u32,
+    /// Bytes of a hash or a set, beyond which nothing is added to it.
+    pub collection: usize,
 }
 
 impl Bounds {
@@ -80,5 +82,6 @@ impl Bounds {
         cached: 16 << 20,
         hints: 1 << 30,
         large: 8_192,
+        collection: gramme_object::limits::VALUE,
     };
 }

@@ -77,7 +77,9 @@ impl Replica {
             ClientRequest::Get(get) => of_key(&get.key),
             ClientRequest::Put(put) => of_key(&put.key),
             ClientRequest::Explain { key, .. } => of_key(key),
-            ClientRequest::Keys(keys) => keys.after.as_ref().map_or(0, |cursor| at(cursor.partition)),
+            ClientRequest::Keys(keys) => {
+                keys.after.as_ref().map_or(0, |cursor| at(PartitionId::of(cursor.hash, self.bits)))
+            }
             ClientRequest::Leaves { partition, .. } | ClientRequest::Excerpt { partition, .. } => {
                 at(*partition)
             }

@@ -339,13 +339,13 @@ impl Reading {
             sum.replace(None, Some(digest));
         }
         let millis = self.millis.unwrap_or(0);
-        let has_expired = object.next_expiry().is_some_and(|expires| expires <= millis);
-        if is_newest && (has_expired || local.shard.may_forget(place, &object)) {
+        let has_expired = object.purged_at(&place.key).is_some_and(|expires| expires <= millis);
+        if is_newest && (has_expired || local.shard.may_forget(local.cx, place, &object)) {
             local.shard.take_found(place, &object, stored);
         }
         let Local { cx, node, shard } = local;
         let me = cx.me();
-        self.expiries.extend(object.clone().at_time(millis).next_expiry());
+        self.expiries.extend(object.next_due(&place.key, millis));
         if has_expired {
             let before = shard.leaf(place.partition, self.leaf);
             shard.purge(cx, place, millis, node.last_writer_by(me, place).is_some());

@@ -421,7 +421,10 @@ impl Client {
 
 /// Returns what is wrong with an answer that no fault can excuse. The clients only send valid requests.
 pub(crate) fn misconduct(request: &ClientRequest, response: &Response, replicas: u8) -> Option<String> {
-    if let (ClientRequest::Put(put), Response::Put(Ok(stored))) = (request, response) {
+    if let (ClientRequest::Put(put), Response::Put(Ok(stored))) = (request, response)
+// A removal from a key that does not exist writes nothing.
+&& !(stored.context.is_empty() && stored.replies == [Ok(gramme_object::Reply::Number(0))])
+    {
         // All buckets of a run have a quorum as default.
         let needed = put.options.w.resolve(replicas, Threshold::Quorum).unwrap_or_default();
         if stored.receipt.acks < needed {

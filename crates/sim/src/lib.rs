@@ -10,10 +10,12 @@ mod event;
 mod fault;
 mod healed;
 mod history;
+mod ledger;
 mod network;
 mod random;
 pub mod report;
 mod scenario;
+mod script;
 mod settings;
 mod shrink;
 
@@ -25,5 +27,6 @@ pub use history::{
     Broken, ChangeRecord, Damage, Fate, History, KeyRecord, Kind, ReadError, ReadRecord, WriteId, WriteRecord,
 };
 pub use scenario::Scenario;
+pub use script::wrong_history;
 pub use settings::Settings;
 pub use shrink::shrink;

@@ -33,7 +33,7 @@ const PATIENCE: u64 = 3_000_000;
 
 /// A cluster without random faults.
 pub struct Scenario {
-    cluster: Cluster,
+    pub(crate) cluster: Cluster,
     bucket_type: &'static str,
 }
 
@@ -138,7 +138,7 @@ impl Scenario {
         }
     }
 
-    fn answer(&mut self, ticket: Ticket) -> Option<Response> {
+    pub(crate) fn answer(&mut self, ticket: Ticket) -> Option<Response> {
         let until = self.cluster.now() + PATIENCE;
         while !self.cluster.has_answer(ticket) && self.cluster.now() < until {
             self.cluster.turn();

@@ -1,7 +1,7 @@
 //! Messages between native clients and nodes.
 
 use bytes::Bytes;
-use gramme_object::{Change, Expiry, Key};
+use gramme_object::{Change, Expiry, Key, Replies};
 use gramme_quorum::{GetError, GetOptions, PutError, PutOptions, Receipt};
 use gramme_ring::{Layout, NodeId};
 
@@ -68,6 +68,7 @@ messages! {
         pub receipt: Receipt,
         /// With `return_body`, the versions as a stored object.
         pub object: Option<Bytes>,
+        pub replies: Replies,
     }
 
     /// Answers [`Put`].

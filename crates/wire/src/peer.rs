@@ -5,7 +5,7 @@ mod exchange;
 mod header;
 
 use bytes::Bytes;
-use gramme_object::{Key, Mutation, StoredObject};
+use gramme_object::{Key, Mutation, Replies, StoredObject};
 use gramme_quorum::{GetOptions, PutError, PutOptions, Receipt, Seat};
 use gramme_ring::{NodeId, PartitionId, change::Rank};
 use gramme_vclock::{Context, Dot};
@@ -116,6 +116,7 @@ messages! {
     }
 
     /// A put that was acknowledged.
+    #[derive(Default)]
     pub struct PutDone {
         /// The writer's context with its own write. With `return_body`, the context of the returned object.
         pub context: Context,
@@ -123,8 +124,9 @@ messages! {
         pub receipt: Receipt,
         /// With `return_body`, the stored object.
         pub object: Option<Bytes>,
-        /// The new version's dot.
-        pub dot: Dot,
+        /// The new version's dot. `None` if commands have left the key as it was.
+        pub dot: Option<Dot>,
+        pub replies: Replies,
     }
 
     /// Answers [`Forward`].
@@ -241,6 +243,8 @@ messages! {
         pub bucket_type: String,
         /// Only keys of this bucket.
         pub bucket: Option<Bytes>,
+        /// Only keys from this hash on.
+        pub first: u64,
         /// Only keys that are placed after this one.
         pub after: Option<Key>,
     }

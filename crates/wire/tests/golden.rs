@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 use gramme_base::{Codec, DecodeError};
-use gramme_object::{Change, Condition, Content, Expiry, Key, Mutation, Tag};
+use gramme_object::{
+    Change, Command, CommandError, Condition, Content, Expiry, Key, Mutation, Replies, Reply, Tag,
+};
 use gramme_quorum::{
     ContextError, Failure, GetError, GetOptions, PutError, PutOptions, Receipt, Seat, Shortfall, Tenure,
     Threshold, ThresholdError,
@@ -120,9 +122,35 @@ fn put() -> Put {
     }
 }
 
+fn commands() -> Vec<Command> {
+    vec![
+        Command::set(content(), Expiry::Never),
+        Command::Delete,
+        Command::Take,
+        Command::expire(Expiry::At(1)),
+        Command::Renew(Expiry::After(2)),
+        Command::Increment { field: Some("f".into()), by: -3 },
+        Command::SetFields(vec![("f".into(), "v".into())]),
+        Command::SetNewField("f".into(), "v".into()),
+        Command::RemoveFields(vec!["f".into()]),
+        Command::Add(vec!["m".into()]),
+        Command::Remove(vec!["m".into()]),
+    ]
+}
+
+fn replies() -> Replies {
+    vec![Ok(Reply::Number(-1)), Ok(Reply::String(Some("s".into()))), Err(CommandError::Overflow)]
+}
+
 fn peer_messages() -> Vec<PeerMessage> {
     let receipt = Receipt { acks: 3, primaries: 3, fallbacks: 0, zones: 1, synced: 2 };
-    let done = PutDone { context: context(), receipt, object: Some("o".into()), dot: Dot::new(Actor(1), 2) };
+    let done = PutDone {
+        context: context(),
+        receipt,
+        object: Some("o".into()),
+        dot: Some(Dot::new(Actor(1), 2)),
+        replies: replies(),
+    };
     let forward_reply = |outcome| {
         PeerMessage::ForwardReply(Box::new(ForwardReply { header: reply(Status::DoneBuffered), outcome }))
     };
@@ -239,6 +267,7 @@ fn peer_messages() -> Vec<PeerMessage> {
             header: header(),
             bucket_type: "default".into(),
             bucket: Some("b".into()),
+            first: 5,
             after: Some(key()),
         }),
         PeerMessage::KeysReply(KeysReply {
@@ -367,7 +396,7 @@ fn client_messages() -> Vec<ClientMessage> {
             request: 2,
             key: key(),
             context: "c".into(),
-            change: Change::Put(content()),
+            change: Change::Commands(commands()),
             expiry: Expiry::At(1_700_000_000_000),
             options: PutOptions {
                 pw: Threshold::Count(1),
@@ -377,7 +406,7 @@ fn client_messages() -> Vec<ClientMessage> {
                 ..PutOptions::default()
             },
         }),
-        put_reply(Ok(Stored { context: "c".into(), receipt, object: None })),
+        put_reply(Ok(Stored { context: "c".into(), receipt, object: None, replies: replies() })),
         ClientMessage::Unsupported(ClientUnsupported { method: 99 }),
     ];
     messages.extend(put_errors().into_iter().map(|error| put_reply(Err(error))));

@@ -2,37 +2,36 @@
 //! limits what a node can do.
 
 use std::collections::BTreeMap;
-use std::fs;
 
 use anyhow::Context;
 
-use super::measured::Measured;
+use super::measured::{Measured, median, threads};
 use crate::cluster::dev::Dev;
 use crate::run::markdown;
 
 /// As many requests under way that every thread always has some.
 const IN_FLIGHT: &str = "600";
-const NODES: usize = 3;
 
-pub(super) fn run(gramme: &std::path::Path, lanes: &[u8], rounds: usize) -> anyhow::Result<()> {
+pub(super) fn run(gramme: &std::path::Path, lanes: &[u8], nodes: usize, rounds: usize) -> anyhow::Result<()> {
     let mut found: BTreeMap<(&str, u8), Vec<[f64; 2]>> = BTreeMap::new();
     for _ in 0..rounds {
         for &count in lanes {
             let directory = tempfile::tempdir()?;
-            let args = ["--nodes", &NODES.to_string(), "--lanes", &count.to_string()];
+            let args = ["--nodes", &nodes.to_string(), "--lanes", &count.to_string()];
             let dev = Dev::start(gramme, &directory.path().join("cluster"), &args)?;
             Measured::by(
                 gramme,
                 &dev,
                 &["--workload", "insert", "--prefix", "x", "--keys", "5000", "--once"],
             )?;
+            let processes: Vec<u32> = (0..nodes).map(|at| dev.node_pid(at)).collect();
             for workload in ["put", "get"] {
                 let load =
                     ["--workload", workload, "--in-flight", IN_FLIGHT, "--keys", "5000", "--for", "3s"];
                 let prefix: &[&str] = if workload == "get" { &["--prefix", "x"] } else { &[] };
-                let before = threads(&dev)?;
+                let before = threads(&processes)?;
                 let measured = Measured::by(gramme, &dev, &[&load[..], prefix].concat())?;
-                let after = threads(&dev)?;
+                let after = threads(&processes)?;
                 let operations = measured.figure("operations")?;
                 let used = after.iter().map(|(thread, time)| {
                     let before = before.get(thread).copied().unwrap_or_default();
@@ -45,18 +44,14 @@ pub(super) fn run(gramme: &std::path::Path, lanes: &[u8], rounds: usize) -> anyh
                     let most = busiest.entry(process).or_default();
                     *most = most.max(used);
                 }
-                let busiest = busiest.values().sum::<f64>() / NODES as f64;
+                let busiest = busiest.values().sum::<f64>() / nodes as f64;
                 found.entry((workload, count)).or_default().push([busiest, all]);
             }
         }
     }
     let mut table =
         markdown(["operation", "lanes", "busiest thread of a node, µs", "ratio", "all nodes, µs", "ratio"]);
-    let median = |figures: &[[f64; 2]], of: usize| {
-        let mut figures: Vec<f64> = figures.iter().map(|both| both[of]).collect();
-        figures.sort_by(f64::total_cmp);
-        figures[figures.len() / 2]
-    };
+    let median = |figures: &[[f64; 2]], of: usize| median(figures.iter().map(|both| both[of]).collect());
     for ((workload, count), figures) in &found {
         let first = found.get(&(workload, lanes[0])).context("the first row")?;
         let [busiest, all] = [0, 1].map(|of| (median(figures, of), median(figures, of) / median(first, of)));
@@ -71,18 +66,4 @@ pub(super) fn run(gramme: &std::path::Path, lanes: &[u8], rounds: usize) -> anyh
     }
     println!("{}", table.trim_fmt());
     Ok(())
-}
-
-/// The processor time of each thread of each node, in nanoseconds, by process and thread.
-fn threads(dev: &Dev) -> anyhow::Result<BTreeMap<(u32, String), u64>> {
-    let mut all = BTreeMap::new();
-    for process in (0..NODES).map(|at| dev.node_pid(at)) {
-        for thread in fs::read_dir(format!("/proc/{process}/task"))? {
-            let path = thread?.path();
-            let times = fs::read_to_string(path.join("schedstat"))?;
-            let used = times.split_whitespace().next().context("the time on a processor")?.parse()?;
-            all.insert((process, path.display().to_string()), used);
-        }
-    }
-    Ok(all)
 }

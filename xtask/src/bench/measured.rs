@@ -1,5 +1,7 @@
 //! What the measurements share: `gramme bench`, and the examples that measure one crate.
 
+use std::collections::BTreeMap;
+use std::fs;
 use std::path::Path;
 use std::process::Command;
 
@@ -57,4 +59,23 @@ impl Measured {
     pub(super) fn cpu(&self) -> anyhow::Result<f64> {
         self.figure("server_cpu_us_per_operation")
     }
+}
+
+/// The processor time of each thread of these processes, in nanoseconds, by process and thread.
+pub(super) fn threads(processes: &[u32]) -> anyhow::Result<BTreeMap<(u32, String), u64>> {
+    let mut all = BTreeMap::new();
+    for &process in processes {
+        for thread in fs::read_dir(format!("/proc/{process}/task"))? {
+            let path = thread?.path();
+            let times = fs::read_to_string(path.join("schedstat"))?;
+            let used = times.split_whitespace().next().context("the time on a processor")?.parse()?;
+            all.insert((process, path.display().to_string()), used);
+        }
+    }
+    Ok(all)
+}
+
+pub(super) fn median(mut figures: Vec<f64>) -> f64 {
+    figures.sort_by(f64::total_cmp);
+    figures[figures.len() / 2]
 }

@@ -9,6 +9,7 @@ pub(crate) mod measured;
 mod nodes;
 mod path;
 mod rebalance;
+mod redis;
 mod store;
 mod table;
 
@@ -59,10 +60,15 @@ enum What {
         /// How many lanes, one cluster after the other
         #[arg(default_values_t = [1, 2, 4])]
         lanes: Vec<u8>,
+        /// How many nodes each cluster has
+        #[arg(long, default_value_t = 3)]
+        nodes: usize,
         /// Number of runs for each
         #[arg(long, default_value_t = 3)]
         rounds: usize,
     },
+    /// Measure the Redis interface beside the native client, and Redis and Valkey if they are installed (needs redis-benchmark)
+    Redis,
     /// Measure what clients notice when one of three nodes is killed or paused
     Failover,
     /// Measure what depends on the amount of data: new keys, cold reads, starting a node
@@ -101,7 +107,8 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         Some(What::Admission { keys }) => admission::run(&gramme()?, *keys),
         Some(What::Rebalance { keys }) => rebalance::run(&gramme()?, *keys),
         Some(What::Nodes { nodes }) => nodes::run(&gramme()?, nodes),
-        Some(What::Lanes { lanes, rounds }) => lanes::run(&gramme()?, lanes, *rounds),
+        Some(What::Lanes { lanes, nodes, rounds }) => lanes::run(&gramme()?, lanes, *nodes, *rounds),
+        Some(What::Redis) => redis::run(&gramme()?, 3),
         Some(What::Failover) => failover::run(&gramme()?),
         Some(What::Store { keys }) => store::run(&gramme()?, *keys),
         Some(What::Engines { keys, only }) => engines::run(&gramme()?, *keys, only.as_deref()),

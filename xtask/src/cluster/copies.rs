@@ -54,7 +54,9 @@ fn start_copy(programs: &Programs, dev: &Dev, of: usize) -> anyhow::Result<(Runn
     let settings = copied.join("gramme.toml");
     let mut text = std::fs::read_to_string(&settings)?;
     let http = format!("127.0.0.1:{}", free_port()?);
-    for (name, address) in [("http", http.clone()), ("quic", format!("127.0.0.1:{}", free_port()?))] {
+    for (name, address) in
+        [("http", http.clone()), ("redis", String::new()), ("quic", format!("127.0.0.1:{}", free_port()?))]
+    {
         text = replaced(&text, name, &address).with_context(|| format!("{name} in {text}"))?;
     }
     std::fs::write(&settings, text)?;

@@ -140,6 +140,10 @@ impl Dev {
         Http::new(self.node(at)["http"].as_str().unwrap_or_default())
     }
 
+    pub(crate) fn redis(&self, at: usize) -> &str {
+        self.node(at)["redis"].as_str().unwrap_or_default()
+    }
+
     /// Kills a node with SIGKILL, and waits until the process is gone.
     pub(crate) fn kill(&mut self, at: usize) -> anyhow::Result<()> {
         self.stop(at, Signal::KILL)

@@ -28,6 +28,8 @@ pub(crate) mod processes;
 pub(crate) mod programs;
 mod protocol;
 pub(crate) mod proxy;
+mod recipes;
+mod redis;
 mod riak;
 mod ring;
 mod strangers;
@@ -70,6 +72,9 @@ pub(crate) struct Args {
     /// Save the history to this file
     #[arg(long, requires = "jepsen")]
     history: Option<std::path::PathBuf>,
+    /// Only run the recipes, with Flask, Django and Express (needs Python, Node.js, their registries, and redis-cli)
+    #[arg(long, conflicts_with_all = ["only", "jepsen"])]
+    recipes: bool,
     /// Only test an upgrade from this tag or commit, node by node, while clients write and read
     #[arg(long, value_name = "REVISION", conflicts_with_all = ["only", "jepsen"])]
     upgrade_from: Option<String>,
@@ -77,9 +82,13 @@ pub(crate) struct Args {
 
 type Test = fn(&Programs) -> anyhow::Result<()>;
 
-const TESTS: [(&str, Test); 29] = [
+const TESTS: [(&str, Test); 33] = [
     ("interface", interface::run),
     ("riak", riak::run),
+    ("redis-replies", redis::replies::run),
+    ("redis-limits", redis::limits::run),
+    ("redis-cuts", redis::cuts::run),
+    ("data-types", operations::data_types),
     ("protocol", protocol::run),
     ("errors", errors::run),
     ("causality", causality::run),
@@ -126,6 +135,9 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         sim: build("gramme-sim", &["--bin", "gramme-sim"], args.release)?,
         alone: args.only.is_some(),
     };
+    if args.recipes {
+        return recipes::run(&programs);
+    }
     if args.jepsen {
         let (lasts, keep) = (Duration::from_secs(args.seconds), args.history.as_deref());
         return jepsen::run(&programs, args.nodes, lasts, args.rate, keep);

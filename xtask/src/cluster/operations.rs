@@ -1,9 +1,9 @@
-//! Runs the commands of `docs/operations.md`, `losses.md`, `two-sites.md`, `founding.md` and `access.md` in order, and compares
-//! their output with these pages.
+//! Runs the commands of a page of `docs/` in order, and compares their output with the page.
 //!
 //! A line `…` stands for any number of lines, and `…` within a line for any text. A command that ends with `&` runs in the
 //! background until the end of the page.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
@@ -26,15 +26,45 @@ pub(crate) fn two_sites(programs: &Programs) -> anyhow::Result<()> {
     type_page(programs, "docs/two-sites.md", 4)
 }
 
+pub(crate) fn data_types(programs: &Programs) -> anyhow::Result<()> {
+    type_page(programs, "docs/data-types.md", 3)
+}
+
 fn type_page(programs: &Programs, page: &str, nodes: usize) -> anyhow::Result<()> {
-    let text = std::fs::read_to_string(root().join(page))?;
+    type_page_with(programs, page, nodes, Vec::new())
+}
+
+/// The same with environment variables. The page's ports from 6379 and 8098 on become those of the nodes, and those from 5001
+/// on free ones.
+pub(super) fn type_page_with(
+    programs: &Programs,
+    page: &str,
+    nodes: usize,
+    exported: Vec<(String, String)>,
+) -> anyhow::Result<()> {
     let dev = Dev::found(&programs.gramme, nodes)?;
+    let mut ports = BTreeMap::new();
+    for at in 0..nodes {
+        for (first, address) in
+            [(6379, dev.redis(at)), (8098, dev.node(at)["http"].as_str().unwrap_or_default())]
+        {
+            ports.insert((first + at).to_string(), address.rsplit(':').next().unwrap_or_default().to_owned());
+        }
+        ports.insert((5001 + at).to_string(), free_port()?.to_string());
+    }
+    let text = std::fs::read(root().join(page))?;
+    let pieces = text
+        .chunk_by(|one, other| one.is_ascii_digit() == other.is_ascii_digit())
+        .map(String::from_utf8_lossy);
+    let text: String =
+        pieces.map(|piece| ports.get(&*piece).cloned().unwrap_or_else(|| piece.into_owned())).collect();
+    std::os::unix::fs::symlink(root().join("examples"), dev.state.path().join("examples"))?;
     let directory = dev.cluster_json().parent().context("a file lies in a directory")?.to_owned();
     std::os::unix::fs::symlink(directory, dev.state.path().join("demo"))?;
     // The cluster is running already, so leave out the command that founds it.
     let typed: Vec<_> =
         steps(&text).into_iter().filter(|step| !step.command.starts_with("gramme dev --nodes")).collect();
-    Typist::at(programs, dev.state.path()).type_all(&typed)
+    Typist { programs, here: dev.state.path(), exported, beside: Vec::new() }.type_all(&typed)
 }
 
 pub(crate) fn founding(programs: &Programs) -> anyhow::Result<()> {

@@ -17,6 +17,7 @@ pub(crate) struct Processes {
     gramme: PathBuf,
     directories: Vec<PathBuf>,
     http: Vec<String>,
+    redis: Vec<String>,
     children: Vec<Option<Child>>,
     pub(crate) proxy: Proxy,
     _temporary: TempDir,
@@ -39,13 +40,14 @@ impl Processes {
         let http = (0..nodes).map(|at| address(at, &dev.node(at)["http"])).collect::<anyhow::Result<_>>()?;
         let named: Vec<String> =
             (0..nodes).map(|at| address(at, &dev.node(at)["quic"][0])).collect::<anyhow::Result<_>>()?;
+        let redis = (0..nodes).map(|at| dev.redis(at).to_owned()).collect();
         dev.end(Signal::TERM)?;
         drop(dev);
         let moved = directories.iter().zip(&named).map(|(directory, named)| move_node(directory, named));
         let proxy = Proxy::start(&moved.collect::<anyhow::Result<Vec<_>>>()?)?;
         let children = (0..nodes).map(|_| None).collect();
         let gramme = gramme.to_owned();
-        let mut this = Self { gramme, directories, http, children, proxy, _temporary: temporary };
+        let mut this = Self { gramme, directories, http, redis, children, proxy, _temporary: temporary };
         (0..nodes).try_for_each(|at| this.restart(at, &[]))?;
         this.wait_until_whole()?;
         Ok(this)
@@ -57,6 +59,10 @@ impl Processes {
 
     pub(crate) fn address(&self, at: usize) -> &str {
         &self.http[at]
+    }
+
+    pub(crate) fn redis(&self, at: usize) -> &str {
+        &self.redis[at]
     }
 
     pub(crate) const fn count(&self) -> usize {
@@ -90,11 +96,22 @@ impl Processes {
 
     /// Starts a node that is not running, with additional environment variables.
     pub(crate) fn restart(&mut self, at: usize, environment: &[(&str, &str)]) -> anyhow::Result<()> {
+        self.restart_with(at, environment, &[])
+    }
+
+    /// The same with additional arguments.
+    pub(crate) fn restart_with(
+        &mut self,
+        at: usize,
+        environment: &[(&str, &str)],
+        more: &[&str],
+    ) -> anyhow::Result<()> {
         ensure!(self.children[at].is_none(), "node {at} runs");
         let log = std::fs::File::options().create(true).append(true).open(self.log(at))?;
         let child = Command::new(&self.gramme)
             .args(["node", "--config"])
             .arg(self.directories[at].join("gramme.toml"))
+            .args(more)
             .env("GRAMME_LANES", next_lanes())
             .envs(environment.iter().copied())
             .stdin(Stdio::null())

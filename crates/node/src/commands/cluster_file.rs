@@ -23,6 +23,7 @@ pub(crate) struct ClusterFile {
 pub(crate) struct NodeEntry {
     pub(crate) id: String,
     pub(crate) http: String,
+    pub(crate) redis: Option<String>,
     pub(crate) quic: Vec<String>,
     pub(crate) dir: PathBuf,
     pub(crate) pid: u32,
@@ -35,6 +36,7 @@ impl ClusterFile {
             json!({
                 "id": node.id,
                 "http": node.http,
+                "redis": node.redis,
                 "quic": node.quic,
                 "dir": node.dir,
                 "pid": node.pid,
@@ -65,6 +67,7 @@ impl ClusterFile {
             Some(NodeEntry {
                 id: text(&value["id"])?,
                 http: text(&value["http"])?,
+                redis: text(&value["redis"]),
                 quic: texts(&value["quic"])?,
                 dir: text(&value["dir"])?.into(),
                 pid: u32::try_from(value["pid"].as_u64()?).ok()?,

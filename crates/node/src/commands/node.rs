@@ -10,7 +10,8 @@ use gramme_replica::{ClientRequest, LEAF_BITS};
 use gramme_storage::{EngineError, OpenError, Options, Store};
 use gramme_transport::TlsServer;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
 
 use crate::about::About;
 use crate::certificates::{self, Keeper};
@@ -22,7 +23,7 @@ use crate::exit::{REFUSED, USAGE, failure};
 use crate::founding::{LOST, has_store, holds_something, make_private};
 use crate::interfaces::connections::{Connections, places, raise_limit};
 use crate::interfaces::threads::Threads;
-use crate::interfaces::{http, sockets};
+use crate::interfaces::{http, redis, sockets};
 use crate::joining::door;
 use crate::logging;
 use crate::operator::Operator;
@@ -142,41 +143,56 @@ fn say_what_to_do(error: anyhow::Error, config: &Config) -> anyhow::Error {
     }
 }
 
-async fn serve(
+/// Serves HTTP and Redis clients until `stop` is dropped.
+fn listen(
     config: &Config,
-    mut keeper: Keeper,
-    mut driver: driver::Driver,
-    threads: Arc<Threads>,
-) -> anyhow::Result<()> {
-    let listener = match sockets::bind("http", config.http) {
-        Ok(listener) => listener,
-        Err(error) => {
-            driver.stop()?;
-            return Err(error);
-        }
-    };
-    let (http, quic) = (listener.local_addr()?, driver.address()?);
-    tracing::info!(name = %config.name, %http, %quic, "serving");
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut hangup = signal(SignalKind::hangup())?;
-    let (stop_http, http_stopped) = oneshot::channel::<()>();
-    let tls = config.http_tls.then(|| certificates::https(config)).transpose()?.map(Arc::new);
+    driver: &driver::Driver,
+    tls: Option<&Arc<TlsServer>>,
+    threads: &Arc<Threads>,
+    stop: &watch::Sender<()>,
+) -> anyhow::Result<JoinSet<()>> {
+    let (listener, mut serving) = (sockets::bind("http", config.http)?, JoinSet::new());
+    let (handle, shared) = (driver.handle.clone(), &driver.handle.shared);
+    let connections = Connections::new(places(shared.room.total()), Arc::clone(&shared.http_connections));
+    let clients = (connections, Arc::clone(threads));
+    let stopped = |mut stop: watch::Receiver<()>| async move { stop.changed().await.unwrap_or(()) };
+    if let Some(address) = config.redis {
+        let (listener, tls) = (sockets::bind("redis", address)?, tls.filter(|_| config.redis_tls).cloned());
+        let server = Arc::new(redis::Server::new(handle.clone(), config));
+        serving.spawn(redis::serve(listener, tls, server, clients.clone(), stopped(stop.subscribe())));
+    }
+    let (http, quic, redis) =
+        (listener.local_addr()?, driver.address()?, config.redis.map(tracing::field::display));
+    tracing::info!(name = %config.name, %http, %quic, redis, "serving");
     let served = http::Served {
-        handle: driver.handle.clone(),
+        handle,
         guard: Arc::new(http::Guard::new(config)),
         is_open: config.insecure_http,
         peer: config.http.ip(),
         is_local: false,
         operator: Arc::new(Operator::new(certificates::operator_key(config)?)),
     };
-    let shared = &driver.handle.shared;
-    let connections = Connections::new(places(shared.room.total()), Arc::clone(&shared.http_connections));
-    let clients = (connections, Arc::clone(&threads));
-    let serving = tokio::spawn(http::serve(listener, tls.clone(), served, clients, async move {
-        // A dropped sender also stops HTTP.
-        let _ = http_stopped.await;
-    }));
+    let tls = tls.filter(|_| config.http_tls).cloned();
+    serving.spawn(http::serve(listener, tls, served, clients, stopped(stop.subscribe())));
+    Ok(serving)
+}
+
+async fn serve(
+    config: &Config,
+    mut keeper: Keeper,
+    mut driver: driver::Driver,
+    threads: Arc<Threads>,
+) -> anyhow::Result<()> {
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut hangup = signal(SignalKind::hangup())?;
+    let tls =
+        (config.http_tls || config.redis_tls).then(|| certificates::https(config)).transpose()?.map(Arc::new);
+    let stop = watch::Sender::new(());
+    let mut serving = match listen(config, &driver, tls.as_ref(), &threads, &stop) {
+        Ok(serving) => serving,
+        Err(error) => return driver.stop().and(Err(error)),
+    };
     let (newcomer, newcomers) = mpsc::channel(door::QUEUE);
     driver.open_door(newcomer)?;
     tokio::spawn(door::answer(newcomers, driver.handle.clone(), config.clone()));
@@ -213,9 +229,9 @@ async fn serve(
         }
         break;
     }
-    let _ = stop_http.send(());
+    drop(stop);
     // Requests in progress still need the driver.
-    let _ = serving.await;
+    while serving.join_next().await.is_some() {}
     driver.stop()?;
     tracing::info!("stopped; all data is on disk");
     logging::flush();

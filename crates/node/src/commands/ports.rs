@@ -12,7 +12,7 @@ const TRIES: usize = 1_000;
 pub(crate) fn pick(count: usize) -> anyhow::Result<Vec<u16>> {
     let (low, high) = ephemeral_range();
     let mut picked = Vec::new();
-    for _ in 0..TRIES {
+    for _ in 0..TRIES + 4 * count {
         let port = rand::random_range(FIRST..u16::MAX);
         if !(low..=high).contains(&port) && !picked.contains(&port) && is_free(port) {
             picked.push(port);

@@ -117,6 +117,11 @@ impl Shared {
         Arc::clone(&self.view.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
+    /// How many members the cluster has.
+    pub(crate) fn members(&self) -> usize {
+        self.view().layout.members().len()
+    }
+
     /// Replaces a view if it is outdated. `seen` counts the views.
     pub(super) fn refresh(&self, seen: &mut u64, view: &mut Arc<View>) {
         let views = self.views.load(Ordering::Acquire);

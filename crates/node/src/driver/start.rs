@@ -165,6 +165,7 @@ pub(super) fn prepare(config: &Config, world: World) -> anyhow::Result<Prepared>
             bytes: budget.staged,
             under_way: budget.under_way,
             cached: budget.cached,
+            collection: config.max_value_bytes,
             ..Bounds::USUAL
         },
         background: config.background,

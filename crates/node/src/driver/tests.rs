@@ -54,8 +54,12 @@ fn address(node: u8) -> SocketAddr {
 /// Creates three nodes that have never been started, in a temporary directory.
 fn founded() -> tempfile::TempDir {
     let directory = tempfile::tempdir().expect("a directory");
-    let plot =
-        |node: u8| Plot { name: format!("n{node}"), http: ([127, 0, 0, 1], 1).into(), quic: address(node) };
+    let plot = |node: u8| Plot {
+        name: format!("n{node}"),
+        http: ([127, 0, 0, 1], 1).into(),
+        redis: ([127, 0, 0, 1], 2).into(),
+        quic: address(node),
+    };
     found(directory.path(), "test", &[plot(1), plot(2), plot(3)], EngineKind::Memory).expect("a cluster");
     directory
 }

@@ -3,5 +3,6 @@
 pub(crate) mod connections;
 pub(crate) mod http;
 pub(crate) mod native;
+pub(crate) mod redis;
 pub(crate) mod sockets;
 pub(crate) mod threads;

@@ -1,7 +1,7 @@
 //! The native protocol: converts between its messages and the replica's requests and responses.
 
 use bytes::Bytes;
-use gramme_object::{Change, Object};
+use gramme_object::{Change, Command, Object};
 use gramme_quorum::{GetError, GetOptions, PutError, PutOptions};
 use gramme_replica::{ClientGet, ClientPut, ClientRequest, Response};
 use gramme_wire::ClientMessage;
@@ -28,7 +28,12 @@ pub(crate) fn asked(message: ClientMessage, max_value: usize) -> Option<Asked> {
             Asked::Request(ClientRequest::Get(ClientGet::new(key, options)))
         }
         ClientMessage::Put(put) => {
-            if matches!(&put.change, Change::Put(content) if content.body().len() > max_value) {
+            let largest = match &put.change {
+                Change::Put(content) => content.body().len(),
+                Change::Commands(commands) => commands.iter().map(Command::size).max().unwrap_or(0),
+                Change::Delete | Change::Touch => 0,
+            };
+            if largest > max_value {
                 let error = PutError::ValueTooLarge { limit: max_value as u64 };
                 return Some(Asked::Refused(Response::Put(Err(error))));
             }
@@ -57,7 +62,12 @@ pub(crate) fn without_value(message: ClientMessage) -> ClientMessage {
             ClientMessage::GetReply(GetReply { outcome: Err(GetError::Busy), ..reply })
         }
         ClientMessage::PutReply(PutReply { ring, outcome }) => {
-            let outcome = outcome.map(|stored| Stored { object: None, context: Bytes::new(), ..stored });
+            let outcome = outcome.map(|stored| Stored {
+                object: None,
+                context: Bytes::new(),
+                replies: Vec::new(),
+                ..stored
+            });
             ClientMessage::PutReply(PutReply { ring, outcome })
         }
         other => other,
@@ -80,6 +90,7 @@ pub(crate) fn answer(ring: u64, response: Response) -> Option<ClientMessage> {
                 context: stored.context,
                 receipt: stored.receipt,
                 object: stored.object.map(encoded),
+                replies: stored.replies,
             };
             ClientMessage::PutReply(PutReply { ring, outcome: outcome.map(stored) })
         }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use gramme_object::{Expiry, Key, Object, Refusal, Sibling, Time};
+use gramme_object::{Change, Command, Expiry, Key, Object, Refusal, Resolution, Sibling, Time};
 use gramme_quorum::{GetError, GetOptions, PutError, PutOptions, Threshold};
 use gramme_replica::{
     ClientGet, ClientPut, ClientRequest, Excerpt, Found, LeafSums, Properties, Response, Scope,
@@ -118,7 +118,8 @@ pub(crate) async fn restore(
             add((key.clone(), Err(Failed::Row(key))));
             continue;
         };
-        let object = object.shown(properties.allow_mult, Time::at(now)).unwrap_or_default();
+        let object =
+            object.shown(Resolution::of(&key, properties.allow_mult), Time::at(now)).unwrap_or_default();
         if tasks.len() >= AT_ONCE
             && let Some(ended) = tasks.join_next().await
         {
@@ -199,5 +200,9 @@ async fn read_all(handle: &Handle, key: &Key, reading: &GetOptions) -> Result<Fo
 fn blind_put(key: Key, value: &Sibling, timeout: u32) -> ClientPut {
     let expiry = value.expires.map_or(Expiry::Never, Expiry::At);
     let options = PutOptions { timeout, ..PutOptions::default() };
-    ClientPut { expiry, options, restores: true, ..ClientPut::new(key, value.content.clone()) }
+    let change = match value.content.clone() {
+        Some(table) if table.is_table() => Change::Commands(Command::replace(table.value(), expiry)),
+        content => content.map_or(Change::Delete, Change::Put),
+    };
+    ClientPut { change, expiry, options, restores: true, ..ClientPut::new(key, None) }
 }

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use gramme_base::planted;
-use gramme_object::Key;
+use gramme_object::{Key, Reply};
 use gramme_quorum::PutError;
 use gramme_ring::NodeId;
 use gramme_vclock::Context;
@@ -20,6 +20,9 @@ use crate::number::{Instant, RequestId};
 
 /// The most puts remembered at once. Beyond that the oldest are forgotten early.
 const REMEMBERED: usize = 1 << 16;
+
+/// The most replies to commands that are remembered with a put.
+const REPLIES: usize = 4;
 
 /// The most entries checked at once. All those of a second would delay every request.
 const CHECKED: usize = 4;
@@ -78,13 +81,17 @@ pub(crate) enum Seen {
 
 /// A duplicate is answered without the object, since objects can be large and outcomes are kept. Its context must then not
 /// cover the object's versions, which the writer has not seen.
-fn without_object(done: PutDone, read: Context) -> PutDone {
-    if done.object.is_none() {
-        return done;
+/// If replies to commands are large, a duplicate learns only that the put may be stored.
+fn remembered(done: PutDone, read: Context) -> Outcome {
+    if done.replies.len() > REPLIES
+        || done.replies.iter().any(|reply| matches!(reply, Ok(Reply::String(Some(_)))))
+    {
+        return Err(PutError::Other);
     }
+    let Some(dot) = done.dot.filter(|_| done.object.is_some()) else { return Ok(done) };
     let mut context = read;
-    context.insert(done.dot);
-    PutDone { context, object: None, ..done }
+    context.insert(dot);
+    Ok(PutDone { context, object: None, ..done })
 }
 
 #[derive(Debug, Default)]
@@ -123,7 +130,9 @@ impl Duplicates {
     pub(crate) fn conclude(&mut self, identity: Identity, outcome: &Outcome) -> Askers {
         let Some(entry) = self.entries.get_mut(&identity) else { return Askers::new() };
         let read = std::mem::take(&mut entry.read);
-        entry.outcome.get_or_insert_with(|| Box::new(outcome.clone().map(|done| without_object(done, read))));
+        entry
+            .outcome
+            .get_or_insert_with(|| Box::new(outcome.clone().and_then(|done| remembered(done, read))));
         let askers = std::mem::take(&mut entry.askers);
         if planted!(ForgetPut) {
             self.entries.remove(&identity);

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use gramme_gossip::Opinion;
-use gramme_object::{Key, Object, StoredObject, limits};
+use gramme_object::{Key, Object, Resolution, StoredObject, limits};
 use gramme_quorum::{Beside, Failure, GetError, GetOptions, GetReply, GetRequest, GetVerdict, Question};
 use gramme_ring::{NodeId, PartitionId};
 use gramme_vclock::{Context, Dot};
@@ -518,7 +518,9 @@ fn send_read(local: &mut Local<'_>, id: RequestId, get: &Get, to: NodeId, (withh
 
 /// What a client is shown of the object that was found.
 fn found(cx: &Cx, node: &Node, get: &Get, object: Object) -> Result<Found, GetError> {
-    let object = object.shown(get.allow_mult, node.clock.time(cx.now)).ok_or(GetError::Clock)?;
+    let object = object
+        .shown(Resolution::of(&get.place.key, get.allow_mult), node.clock.time(cx.now))
+        .ok_or(GetError::Clock)?;
     let context = cx.config.secrets.seal(&get.place.key, object.context());
     Ok(Found { context, object, owners: get.request.owners_heard() })
 }

@@ -9,7 +9,7 @@
 
 use gramme_gossip::Opinion;
 use gramme_quorum::{Failure, GetError, Shortfall};
-use gramme_ring::{NodeId, PartitionId};
+use gramme_ring::{KeyHash, NodeId, PartitionId};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Keys, KeysReply, Status};
 
@@ -17,6 +17,7 @@ use super::under_way::{Coordinator, List};
 use crate::cx::Cx;
 use crate::io::Ticket;
 use crate::local::{Local, failure, request_header};
+use crate::node::Node;
 use crate::number::RequestId;
 use crate::place::Place;
 use crate::request::{ClientKeys, Cursor, KeysPage, Response};
@@ -25,6 +26,12 @@ use crate::work::PAGE_ROWS;
 
 /// Rows after which a page of keys is returned, however few of them match.
 const ANSWER_ROWS: usize = 8 * PAGE_ROWS;
+
+impl List {
+    fn partition(&self, node: &Node) -> PartitionId {
+        node.map.layout().partition_of(self.cursor.hash)
+    }
+}
 
 impl Coordinator {
     pub(crate) fn start_list(&mut self, local: &mut Local<'_>, ticket: Ticket, asked: ClientKeys) {
@@ -37,9 +44,7 @@ impl Coordinator {
             cx.stats.requests_busy += 1;
             return cx.reply(ticket, Response::Keys(Err(GetError::Busy)));
         }
-        let layout = node.map.layout();
-        let first = PartitionId { prefix: 0, depth: layout.depth() };
-        let cursor = after.map_or(Cursor { partition: first, after: None }, |cursor| cursor.under(layout));
+        let cursor = after.unwrap_or(Cursor::at(KeyHash(0)));
         let (id, deadline) = (cx.next_request(), cx.after(timeout));
         let (candidates, failed, keys) = (Vec::new(), Vec::new(), Vec::new());
         let list = List {
@@ -62,7 +67,7 @@ impl Coordinator {
     /// Begins with the present partition: sorts its owners, the best one last.
     fn list_partition(&mut self, local: &mut Local<'_>, id: RequestId) {
         let Some(list) = self.lists.get_mut(&id) else { return };
-        let partition = list.cursor.partition;
+        let partition = list.partition(local.node);
         let me = local.cx.me();
         let mut owners: Vec<NodeId> = local.node.map.owners(partition).collect();
         let counts = local.shard.counts(partition).is_ok();
@@ -80,10 +85,7 @@ impl Coordinator {
 
     /// Adapts listings to a new layout. In partitions with new owners, these are asked.
     pub(super) fn on_list_layout(&mut self, local: &mut Local<'_>, changed: &[PartitionId]) {
-        for list in self.lists.values_mut() {
-            list.cursor = list.cursor.clone().under(local.node.map.layout());
-        }
-        let is_changed = |list: &List| changed.binary_search(&list.cursor.partition).is_ok();
+        let is_changed = |list: &List| changed.binary_search(&list.partition(local.node)).is_ok();
         let lists = self.lists.iter().filter(|(_, list)| is_changed(list));
         for id in lists.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.list_partition(local, id);
@@ -108,13 +110,12 @@ impl Coordinator {
         cx.timers.cancel(list.deadline, Timer::List(before));
         cx.timers.set(list.deadline, Timer::List(id));
         let list = &*self.lists.entry(id).or_insert(list);
-        let Cursor { partition, after } = list.cursor.clone();
+        let (partition, first, after) = (list.partition(node), list.cursor.hash.0, list.cursor.after.clone());
         let Some(owner) = list.asked else { return };
         let header = request_header(node, partition);
         let (bucket_type, bucket) = (list.bucket_type.clone(), list.bucket.clone());
-        let after = after.map(|place| place.key);
         let ttl = list.deadline.since(cx.now.monotonic);
-        cx.send(owner, id, ttl, PeerMessage::Keys(Keys { header, bucket_type, bucket, after }));
+        cx.send(owner, id, ttl, PeerMessage::Keys(Keys { header, bucket_type, bucket, first, after }));
     }
 
     pub(crate) fn on_keys_reply(
@@ -125,7 +126,7 @@ impl Coordinator {
         reply: KeysReply,
     ) {
         let Some(list) = self.lists.get_mut(&id).filter(|list| list.asked == Some(from)) else { return };
-        let is_behind = local.hear_epoch(from, list.cursor.partition, &reply.header);
+        let is_behind = local.hear_epoch(from, list.partition(local.node), &reply.header);
         if is_behind && reply.header.status == Status::Stale {
             // This page is requested again once this node has that layout.
             return;
@@ -143,17 +144,20 @@ impl Coordinator {
     fn on_page(&mut self, local: &mut Local<'_>, id: RequestId, next: Option<Place>) {
         let Some(list) = self.lists.get_mut(&id) else { return };
         let has_more = next.is_some();
-        list.cursor.after = next;
-        if !has_more {
-            let next = list.cursor.partition.prefix + 1;
-            if next >> list.cursor.partition.depth > 0 {
-                let keys = std::mem::take(&mut list.keys);
-                return self.conclude_list(local.cx, id, Ok(KeysPage { keys, next: None }));
-            }
-            list.cursor.partition.prefix = next;
-        }
+        let next_partition =
+            || Some(Cursor::at(KeyHash(list.partition(local.node).range().1.checked_add(1)?)));
+        let Some(next) =
+            next.map(|Place { hash, key, .. }| Cursor { hash, after: Some(key) }).or_else(next_partition)
+        else {
+            let keys = std::mem::take(&mut list.keys);
+            return self.conclude_list(local.cx, id, Ok(KeysPage { keys, next: None }));
+        };
+        list.cursor = next;
         // The next page may be for another lane.
-        if !local.cx.has(list.cursor.partition) || list.rows >= ANSWER_ROWS || list.keys.len() >= PAGE_ROWS {
+        if !local.cx.has(list.partition(local.node))
+            || list.rows >= ANSWER_ROWS
+            || list.keys.len() >= PAGE_ROWS
+        {
             let (keys, next) = (std::mem::take(&mut list.keys), Some(list.cursor.clone()));
             return self.conclude_list(local.cx, id, Ok(KeysPage { keys, next }));
         }

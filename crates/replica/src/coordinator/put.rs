@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use gramme_base::planted;
-use gramme_object::{Minted, Mutation, Object, Refusal};
+use gramme_object::{Knows, Minted, Mutated, Mutation, Object, Occasion, Ran, Refusal, Replies};
 use gramme_quorum::{
     Ack, Failure, GetError, GetOptions, PutError, PutNeeds, PutRequest, PutVerdict, Seat, Tenure,
 };
@@ -67,8 +67,13 @@ impl Coordinator {
                 return local.shard.load_for_put(local.cx, &put.place, id);
             }
             PutEvent::Loaded(Err(LoadFailed)) => return self.abandon_put(local.cx, id, PutError::Disk),
-            PutEvent::Loaded(Ok(())) => match decide(local, id, put) {
-                Ok(()) => {
+            PutEvent::Loaded(Ok(())) => match decide(local, put) {
+                Ok(Ran::Unread) => return self.read_for_put(local, id),
+                Ok(Ran::Unchanged(replies)) => {
+                    return self.end_unwritten(local.cx, id, Ok(PutDone { replies, ..PutDone::default() }));
+                }
+                Ok(Ran::Changed(mutated, replies)) => {
+                    store(local, id, put, mutated, replies);
                     // A touch came without the value that it now keeps in memory.
                     let bytes = put.write.as_ref().map_or(0, |kept| kept.object.len());
                     put.memory = self.memory.take(bytes);
@@ -193,6 +198,7 @@ impl Coordinator {
             memory: self.memory.take(mutation.size()),
             mutation: Some(mutation),
             found: None,
+            decided_at: 0,
             properties,
             sloppy: options.sloppy.unwrap_or(properties.sloppy),
             need,
@@ -264,12 +270,16 @@ impl Coordinator {
         ready.for_each(|(caller, _)| cx.notice(Notice::PutsEnded(caller.node, caller.id)));
     }
 
-    /// Ends a put of which nothing was written.
     fn abandon_put(&mut self, cx: &mut Cx, id: RequestId, error: PutError) {
+        cx.stats.puts_too_many_siblings += u64::from(error.code() == "too-many-siblings");
+        self.end_unwritten(cx, id, Err(error));
+    }
+
+    /// Ends a put of which nothing was written.
+    fn end_unwritten(&mut self, cx: &mut Cx, id: RequestId, outcome: Result<PutDone, PutError>) {
         if let Some(put) = self.puts.remove(&id) {
-            cx.stats.puts_too_many_siblings += u64::from(error.code() == "too-many-siblings");
             cx.timers.cancel(put.deadline, Timer::Put(id));
-            self.conclude(cx, put.identity, Err(error));
+            self.conclude(cx, put.identity, outcome);
         }
     }
 
@@ -443,50 +453,64 @@ fn reschedule(cx: &mut Cx, id: RequestId, put: &mut Put, within: u64) {
     cx.timers.set(put.deadline, Timer::Put(id));
 }
 
-/// The key is loaded: decides the write on its newest state, stores the outcome here, and sends it to the other owners.
-fn decide(local: &mut Local<'_>, id: RequestId, put: &mut Put) -> Result<(), PutError> {
+/// The key is loaded: decides the write on its newest state.
+fn decide(local: &mut Local<'_>, put: &mut Put) -> Result<Ran, PutError> {
     let Local { cx, node, shard } = local;
-    let (Some(Ready { mut object, .. }), Some(mutation)) =
-        (shard.ready(&put.place).cloned(), put.mutation.take())
-    else {
+    let object = shard.ready(&put.place).map(|ready| Arc::clone(&ready.object));
+    let (Some(mut object), Some(mutation)) = (object, put.mutation.take()) else {
         debug_assert!(false, "a put is decided twice, or its key is not loaded");
         return Err(PutError::Disk);
     };
     if cx.journal.is_flooded(&cx.bounds) {
         return Err(PutError::Busy);
     }
-    let partition = put.place.partition;
+    let (partition, me, is_read) = (put.place.partition, cx.me(), put.found.is_some());
     if let Some(found) = put.found.take().filter(|_| !planted!(TrustOwnCopy)) {
         // What was seen here and is not live here was replaced, whoever still shows it.
         let is_news = |dot: &_| object.versions().is_live(*dot) || !shard.has_seen(partition, *dot);
         let found = found.versions_of(is_news);
         Arc::make_mut(&mut object).merge(&found);
     }
-    let time = node.clock.time(cx.now);
-    let newest = object.newest_stamp();
-    let mint = || {
-        let dot = shard.mint(cx, partition);
-        cx.observe(newest, time.now);
-        Minted { dot, stamp: cx.next_stamp(time.now), random: cx.random() }
+    let (time, rules) = (node.clock.time(cx.now), put.properties.rules());
+    put.decided_at = time.earliest;
+    cx.observe(object.newest_stamp(), time.now);
+    let minted =
+        Minted { dot: shard.mint(cx, partition), stamp: cx.next_stamp(time.now), random: cx.random() };
+    let ran = if put.place.key.has_data_types() {
+        let settled = || node.settled_by(me, partition).min(shard.settled(partition));
+        let settled = if object.versions().is_empty() { settled() } else { 0 };
+        let is_whole = node.map.is_in_all_sets(partition, me);
+        let knows = if is_read {
+            Knows::Quorum
+        } else if is_whole {
+            Knows::OwnCopy
+        } else {
+            Knows::Little
+        };
+        let ran = object.run(
+            &mutation,
+            Occasion { time, minted, knows, settled, ttl: rules.ttl, limit: cx.bounds.collection },
+        );
+        put.mutation = matches!(ran, Ok(Ran::Unread)).then_some(mutation);
+        ran
+    } else {
+        object.mutate(mutation, rules, time, || minted).map(|mutated| Ran::Changed(mutated, Vec::new()))
     };
-    let mutated =
-        object.mutate(mutation, put.properties.rules(), time, mint).map_err(|refusal| match refusal {
-            // Another owner may know the time.
-            Refusal::Clock => PutError::Clock,
-            refusal => refusal.into(),
-        })?;
+    if !matches!(ran, Ok(Ran::Changed(..))) {
+        shard.unmint(partition);
+    }
+    // Another owner may know the time.
+    ran.map_err(|refusal| if refusal == Refusal::Clock { PutError::Clock } else { refusal.into() })
+}
+
+/// Stores a key's new state here, and sends it to the other owners.
+fn store(local: &mut Local<'_>, id: RequestId, put: &mut Put, mutated: Mutated, replies: Replies) {
+    let (Local { cx, node, shard }, partition) = (local, put.place.partition);
     let state = Arc::new(mutated.state);
     let stored = Bytes::from(state.encode());
     let sent = mutated.sent.map_or_else(|| stored.clone(), |sent| sent.encode().into());
     let (dot, read) = (mutated.dot, mutated.read);
-    put.write = Some(Kept {
-        dot,
-        read,
-        object: sent,
-        state: Arc::clone(&state),
-        shown_at: time.earliest,
-        is_stored: false,
-    });
+    put.write = Some(Kept { dot, read, object: sent, state: Arc::clone(&state), replies, is_stored: false });
     let me = cx.me();
     for to in put.counted.members().filter(|&to| to != me) {
         send_write(cx, node, id, put, to);
@@ -496,7 +520,6 @@ fn decide(local: &mut Local<'_>, id: RequestId, put: &mut Put) -> Result<(), Put
     let demand = Demand { writer, level: put.levels.own, class: Class::Foreground };
     let new = Ready { object: state, stored, digest: None, staged: None };
     shard.stage_put(cx, &put.place, new, demand);
-    Ok(())
 }
 
 fn send_write(cx: &mut Cx, node: &Node, id: RequestId, put: &Put, to: NodeId) {

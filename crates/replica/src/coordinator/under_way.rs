@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use gramme_object::{Key, Mutation, Object, StoredObject};
+use gramme_object::{Key, Mutation, Object, Replies, StoredObject};
 use gramme_quorum::{Failure, GetOptions, GetRequest, PutOptions, PutRequest, Question, Receipt};
 use gramme_ring::{NodeId, PartitionId};
 use gramme_vclock::{Context, Dot};
@@ -101,6 +101,8 @@ pub(super) struct Put {
     pub(super) counted: PutRequest,
     pub(super) levels: Levels,
     pub(super) deadline: Instant,
+    /// Earliest possible time of the write, in milliseconds since 1970.
+    pub(super) decided_at: u64,
     /// The write as it was sent. `None` before that.
     pub(super) write: Option<Kept>,
     /// The acknowledgements known at the quorum, until the answer is sent.
@@ -117,10 +119,9 @@ pub(super) struct Kept {
     pub(super) object: Bytes,
     /// The state that is stored here.
     pub(super) state: Arc<Object>,
-    /// Earliest possible time of the write, in milliseconds since 1970.
-    pub(super) shown_at: u64,
     /// Whether it is as durable here as requested.
     pub(super) is_stored: bool,
+    pub(super) replies: Replies,
 }
 
 /// A put that this node has forwarded.

@@ -18,6 +18,7 @@ use gramme_base::{Codec, DecodeError};
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use gramme_object::REDIS_TYPE;
 use gramme_wire::peer::PropertiesHeld;
 
 use crate::account::{Account, Accounts};
@@ -112,12 +113,13 @@ pub(crate) struct Buckets {
 }
 
 impl Buckets {
-    /// The properties of a new cluster: the types `default` and `lww`, with nothing set.
+    /// The properties of a new cluster: the built-in types, with nothing set.
     pub(crate) fn founding() -> Self {
-        let types = [(DEFAULT_TYPE, true), (LWW_TYPE, false)].map(|(name, allow_mult)| {
-            let founding = Properties { allow_mult, ..Properties::default() };
-            (name.to_owned(), Type { founding, record: None, buckets: BTreeMap::new() })
-        });
+        let types =
+            [(DEFAULT_TYPE, true), (LWW_TYPE, false), (REDIS_TYPE, false)].map(|(name, allow_mult)| {
+                let founding = Properties { allow_mult, ..Properties::default() };
+                (name.to_owned(), Type { founding, record: None, buckets: BTreeMap::new() })
+            });
         Self { types: types.into(), users: BTreeMap::new(), digest: 0 }
     }
 
@@ -233,6 +235,11 @@ impl Buckets {
             PropertiesChange::Reset if is_user => Content::Account(None),
             PropertiesChange::Set(patch) if self.types.contains_key(&scope.bucket_type) => {
                 patch.check(replicas)?;
+                if scope.bucket_type == REDIS_TYPE && patch.allow_mult == Some(true) {
+                    return Err(PropertiesError::Invalid(
+                        "allow_mult: data types merge, and have no siblings".to_owned(),
+                    ));
+                }
                 Content::Properties(set.and(patch))
             }
             PropertiesChange::Reset if self.types.contains_key(&scope.bucket_type) => {

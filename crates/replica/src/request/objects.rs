@@ -2,12 +2,11 @@
 
 use bytes::Bytes;
 use gramme_gossip::Opinion;
-use gramme_object::{Change, Condition, Content, Expiry, Key, Mutation, Object};
+use gramme_object::{Change, Condition, Content, Expiry, Key, Mutation, Object, Replies};
 use gramme_quorum::{ContextError, Failure, GetOptions, PutOptions, Receipt};
-use gramme_ring::{KeyHash, Layout, NodeId, PartitionId};
+use gramme_ring::{KeyHash, NodeId, PartitionId};
 use gramme_wire::peer::{self, Sum};
 
-use crate::place::Place;
 use crate::seal::Secrets;
 
 /// A client's get.
@@ -80,7 +79,7 @@ impl ClientPut {
     /// Opens its contexts.
     pub(crate) fn open(self, secrets: &Secrets) -> Result<peer::Put, ContextError> {
         let Self { key, mut context, change, expiry, mut condition, mut options, reading, .. } = self;
-        if change == Change::Touch {
+        if change == Change::Touch && !key.has_data_types() {
             // It replaces the value that it finds. An owner must have it: a fallback could deliver it after a concurrent
             // delete is forgotten.
             (context, options.sloppy) = (None, Some(false));
@@ -106,17 +105,17 @@ pub struct Found {
 /// Where a listing of keys stands: everything up to here has been listed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cursor {
-    pub(crate) partition: PartitionId,
-    /// The last row that was looked at; `None` where the partition begins.
-    pub(crate) after: Option<Place>,
+    /// The first hash of which keys may be left.
+    pub hash: KeyHash,
+    /// The last key of that hash that was looked at.
+    pub(crate) after: Option<Key>,
 }
 
 impl Cursor {
-    /// The same position in a layout in which partitions may have been split.
-    pub(crate) fn under(self, layout: &Layout) -> Self {
-        let hash = self.after.as_ref().map_or(KeyHash(self.partition.range().0), |after| after.hash);
-        let partition = layout.partition_of(hash);
-        Self { partition, after: self.after.map(|after| Place { partition, ..after }) }
+    /// The position before all keys of a hash.
+    #[must_use]
+    pub const fn at(hash: KeyHash) -> Self {
+        Self { hash, after: None }
     }
 }
 
@@ -162,6 +161,8 @@ pub struct Stored {
     pub receipt: Receipt,
     /// The stored object, if `return_body` was set.
     pub object: Option<Object>,
+    /// The replies to commands. If those have left the key as it was, the context and the receipt are empty.
+    pub replies: Replies,
 }
 
 /// The nodes' copies of a key.

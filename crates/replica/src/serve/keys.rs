@@ -1,7 +1,7 @@
 //! A page of a partition's keys, for a listing.
 
 use bytes::Bytes;
-use gramme_object::{Key, Object, Time};
+use gramme_object::{Key, Object, Resolution, Time};
 use gramme_ring::NodeId;
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Keys, KeysReply, Status};
@@ -14,7 +14,7 @@ use crate::work::{Caller, KeyScan, Scanner};
 
 impl Local<'_> {
     pub(crate) fn on_keys(&mut self, from: NodeId, id: RequestId, keys: Keys) {
-        let Keys { header, bucket_type, bucket, after } = keys;
+        let Keys { header, bucket_type, bucket, first, after } = keys;
         let partition = header.partition;
         let scan = KeyScan { caller: Caller { node: from, id }, partition, bucket_type, bucket };
         let after = after.map(|key| self.node.map.place(key));
@@ -27,8 +27,8 @@ impl Local<'_> {
         if let Some(status) = refusal {
             return self.send_keys(&scan, status, Vec::new(), None);
         }
-        let (first, last) = partition.range();
-        let rows = Rows::Range { partition, first, last };
+        let (least, last) = partition.range();
+        let rows = Rows::Range { partition, first: first.clamp(least, last), last };
         self.shard.scan(self.cx, rows, after, Scanner::Keys(Box::new(scan)));
     }
 
@@ -63,7 +63,9 @@ fn wanted(node: &Node, now: Now, page: &Page, scan: &KeyScan) -> Vec<Key> {
     };
     let has_value = |key: &Key, stored: &Bytes| {
         let allow_mult = node.properties(key).is_none_or(|properties| properties.allow_mult);
-        let shown = Object::decode(stored).ok().and_then(|object| object.shown(allow_mult, Time::at(millis)));
+        let shown = Object::decode(stored)
+            .ok()
+            .and_then(|object| object.shown(Resolution::of(key, allow_mult), Time::at(millis)));
         // A damaged object counts as a value here. A read of the key will report the damage.
         shown.is_none_or(|shown| shown.has_value())
     };

@@ -11,6 +11,7 @@ use gramme_ring::{NodeId, PartitionId};
 use gramme_vclock::{Dot, SeenSet};
 use gramme_wire::peer::{Class, Status};
 
+use super::reclaim::last_change;
 use super::{Said, Shard};
 use crate::cx::Cx;
 use crate::io::Change;
@@ -133,6 +134,11 @@ impl Shard {
         self.reclaim.learn(partition, peer, said);
     }
 
+    /// Time up to which all writes that reached other owners of a partition are here, in milliseconds since 1970.
+    pub(crate) fn settled(&self, partition: PartitionId) -> u64 {
+        self.reclaim.settled(partition)
+    }
+
     /// The partitions that have keys to reclaim, with their other owners.
     pub(crate) fn reclaiming(&self) -> impl Iterator<Item = (PartitionId, Vec<NodeId>)> {
         self.reclaim.waiting()
@@ -168,9 +174,9 @@ impl Shard {
     }
 
     /// Whether a key can be reclaimed now, and is not already queued for it.
-    pub(crate) fn may_forget(&self, place: &Place, object: &Object) -> bool {
+    pub(crate) fn may_forget(&self, cx: &Cx, place: &Place, object: &Object) -> bool {
         let owned = self.owned(place.partition);
-        owned.is_some_and(|owned| self.reclaim.may_forget(place, object, owned.seen()))
+        owned.is_some_and(|owned| self.reclaim.may_forget(place, object, owned.seen(), cx.now))
     }
 
     /// Puts a key's newest state, read by a scan, in the overlay for the next operation.
@@ -190,10 +196,10 @@ impl Shard {
         object: &Object,
         by_clock: impl Fn() -> Option<u64>,
     ) {
-        if self.may_forget(place, object) {
+        if self.may_forget(cx, place, object) {
             self.with(cx, place, Operation::Reclaim(by_clock()));
         } else {
-            self.reclaim.note_found(place, object, cx.now.monotonic);
+            self.reclaim.note_found(place, object, cx.now);
         }
     }
 
@@ -245,14 +251,11 @@ impl Shard {
     /// older write may still arrive that has lost against this one.
     pub(super) fn purge_ready(&mut self, cx: &mut Cx, place: &Place, millis: u64, is_by_clock: bool) {
         let Some(old) = self.overlay.ready(place).cloned() else { return };
-        if !self.owns(place.partition) {
+        if !self.owns(place.partition) || old.object.purged_at(&place.key).is_none_or(|at| at > millis) {
             return;
         }
         let mut object = (*old.object).clone();
         let purged = object.purge(millis);
-        if purged == 0 {
-            return;
-        }
         cx.stats.values_purged += purged as u64;
         let has_ended =
             object.siblings().iter().all(|(_, sibling)| sibling.is_purged() && sibling.ends_key());
@@ -267,14 +270,15 @@ impl Shard {
         let Some(owned) = self.owned(place.partition) else { return };
         let is_in_floor = self.reclaim.is_in_floor(place.partition, owned.seen(), old.object.context());
         if !is_in_floor && !planted!(ReclaimEarly) {
-            return self.reclaim.note(place, &old.object, cx.now.monotonic);
+            return self.reclaim.note(place, &old.object, cx.now);
         }
         let by_clock = by_clock.map(|settled| settled.min(self.reclaim.settled(place.partition)));
-        if by_clock.is_some_and(|settled| old.object.newest_stamp().millis() > settled) {
+        if by_clock.is_some_and(|settled| last_change(place, &old.object, cx.now) > settled) {
             // An older write may still come, and would then be shown.
-            return self.reclaim.note(place, &old.object, cx.now.monotonic);
+            return self.reclaim.note(place, &old.object, cx.now);
         }
         let object = match by_clock {
+            Some(millis) if place.key.has_data_types() => old.object.reclaimed_whole(millis),
             Some(millis) => old.object.last_writer(millis).reclaimed(),
             None => old.object.reclaimed(),
         };
@@ -295,7 +299,7 @@ impl Shard {
             return;
         }
         let with = self.replace(cx, place, (old.entry(&place.key), Entry::default()), News::new());
-        self.reclaim.note(place, &object, cx.now.monotonic);
+        self.reclaim.note(place, &object, cx.now);
         self.remove(cx, place, old, with.into_iter().flatten().collect());
     }
 }

@@ -89,6 +89,10 @@ impl Hints {
         Dot::new(fallback.actor, fallback.counter)
     }
 
+    pub(super) fn unmint(&mut self, partition: PartitionId) {
+        self.fallbacks.entry(partition).and_modify(|fallback| fallback.counter -= 1);
+    }
+
     /// The actor under which this node writes as a fallback for a partition, if it does.
     pub(super) fn actor(&self, partition: PartitionId) -> Option<Actor> {
         self.fallbacks.get(&partition).map(|fallback| fallback.actor)

@@ -163,8 +163,8 @@ impl Shard {
                     "a live version was never seen"
                 );
                 changes.extend(self.replace(cx, place, entries, news).into_iter().flatten());
-                self.reclaim.note(place, &object, cx.now.monotonic);
-                if let Some(expires) = object.next_expiry() {
+                self.reclaim.note(place, &object, cx.now);
+                if let Some(expires) = object.next_due(&place.key, 0) {
                     self.expiring.note((place.partition, place.leaf(self.leaf_bits)), expires);
                 }
             }

@@ -298,6 +298,14 @@ impl Shard {
         }
     }
 
+    /// Takes back the dot that was just minted, as nothing was written. A gap would keep contexts from being forgotten.
+    pub(crate) fn unmint(&mut self, partition: PartitionId) {
+        match self.owned_mut(partition) {
+            Some(owned) => owned.unmint(),
+            None => self.hints.unmint(partition),
+        }
+    }
+
     /// Records the sender's tenure from a reply.
     pub(crate) fn learn(&mut self, partition: PartitionId, node: NodeId, tenure: Tenure) {
         if let Some(owned) = self.owned_mut(partition) {

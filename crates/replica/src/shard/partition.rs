@@ -283,6 +283,10 @@ impl Partition {
         Dot::new(self.actor, self.counter)
     }
 
+    pub(super) const fn unmint(&mut self) {
+        self.counter -= 1;
+    }
+
     /// Marks an object's live dots and the dots outside its vector as seen. Never its vector, which also covers dots that
     /// this replica has not received. Returns the new dots. `from` is the peer if an exchange brought the object.
     pub(crate) fn see(&mut self, object: &Object, from: Option<NodeId>) -> News {

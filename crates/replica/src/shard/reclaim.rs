@@ -20,6 +20,7 @@ use gramme_object::Object;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_vclock::{Actor, Context, SeenSet};
 
+use crate::io::Now;
 use crate::place::Place;
 use crate::request::Blocked;
 
@@ -35,7 +36,7 @@ const LONG: u64 = 15_000_000;
 #[derive(Debug)]
 struct Waiting {
     context: Context,
-    /// Stamp of the newest version, in milliseconds since 1970.
+    /// The time of the newest version, or the key's end, in milliseconds since 1970.
     written: u64,
     since: Instant,
 }
@@ -107,16 +108,19 @@ impl Reclaim {
     }
 
     /// Records a key's new state.
-    pub(super) fn note(&mut self, place: &Place, object: &Object, now: Instant) {
+    pub(super) fn note(&mut self, place: &Place, object: &Object, now: Now) {
         let Some(kept) = self.partitions.get_mut(&place.partition) else { return };
-        if !has_something_to_forget(object, kept.others.len()) {
+        if !kept.is_worth(place, object, now) {
             if !kept.waiting.is_empty() {
                 self.count -= usize::from(kept.waiting.remove(place).is_some());
             }
             return;
         }
-        let (context, written) = (object.context().clone(), object.newest_stamp().millis());
-        let waiting = Waiting { context, written, since: now };
+        let waiting = Waiting {
+            context: object.context().clone(),
+            written: last_change(place, object, now),
+            since: now.monotonic,
+        };
         self.changed.insert(place.partition);
         if let Some(before) = kept.waiting.get_mut(place) {
             *before = waiting;
@@ -149,18 +153,16 @@ impl Reclaim {
     }
 
     /// Whether a key can be reclaimed now, and does not wait here. `ours` is this node's seen-set.
-    pub(super) fn may_forget(&self, place: &Place, object: &Object, ours: &SeenSet) -> bool {
+    pub(super) fn may_forget(&self, place: &Place, object: &Object, ours: &SeenSet, now: Now) -> bool {
         let kept = self.partitions.get(&place.partition).filter(|kept| !kept.waiting.contains_key(place));
-        kept.is_some_and(|kept| {
-            has_something_to_forget(object, kept.others.len()) && kept.is_in_floor(ours, object.context())
-        })
+        kept.is_some_and(|kept| kept.is_worth(place, object, now) && kept.is_in_floor(ours, object.context()))
     }
 
     /// Records the state of a key read from disk. It may have changed since.
-    pub(super) fn note_found(&mut self, place: &Place, object: &Object, now: Instant) {
+    pub(super) fn note_found(&mut self, place: &Place, object: &Object, now: Now) {
         let kept = self.partitions.get(&place.partition);
         let Some(kept) = kept.filter(|kept| !kept.waiting.contains_key(place)) else { return };
-        if has_something_to_forget(object, kept.others.len()) {
+        if kept.is_worth(place, object, now) {
             self.note(place, object, now);
         }
     }
@@ -301,6 +303,12 @@ impl Reclaim {
 }
 
 impl Kept {
+    /// Whether a key has something to forget. One with data types goes as a whole when it has ended.
+    fn is_worth(&self, place: &Place, object: &Object, now: Now) -> bool {
+        has_something_to_forget(object, self.others.len())
+            || !object.is_empty() && ended(place, object, now).is_some()
+    }
+
     fn is_in_floor(&self, ours: &SeenSet, context: &Context) -> bool {
         let has = |said: &Option<Said>| said.as_ref().is_some_and(|said| said.seen.includes_context(context));
         ours.includes_context(context) && self.others.values().all(has)
@@ -314,6 +322,16 @@ impl Kept {
             .min()
             .unwrap_or(u64::MAX)
     }
+}
+
+/// When a key with data types has ended, if it has, in milliseconds since 1970.
+fn ended(place: &Place, object: &Object, now: Now) -> Option<u64> {
+    place.key.has_data_types().then(|| object.end())?.filter(|end| *end <= now.wall / 1_000)
+}
+
+/// When a key was last written, or has ended, in milliseconds since 1970.
+pub(super) fn last_change(place: &Place, object: &Object, now: Now) -> u64 {
+    object.newest_stamp().millis().max(ended(place, object, now).unwrap_or(0))
 }
 
 /// Whether a key is worth reclaiming: it has a tombstone, or nothing but a context, or a context longer than its versions
@@ -334,6 +352,8 @@ mod tests {
     use super::*;
     use crate::place::Space;
 
+    const FIRST: Now = Now { monotonic: Instant(0), wall: 0 };
+
     /// An owner of one partition is away, and more keys are deleted there than may wait.
     #[test]
     fn partition_waiting_for_reclaim_leaves_room_for_others() {
@@ -352,15 +372,15 @@ mod tests {
             let key = Key::new("default", "b", number.to_string()).expect("valid");
             Place { space: Space::Data, partition, hash: KeyHash(number), key }
         };
-        (0..20_000).for_each(|number| reclaim.note(&place(partitions[0], number), &object, Instant(0)));
+        (0..20_000).for_each(|number| reclaim.note(&place(partitions[0], number), &object, FIRST));
         // One delete elsewhere does not cause the waiting keys to be read again.
         let mut all = SeenSet::new();
         all.insert(Dot::new(Actor(1), 1));
-        reclaim.note(&place(partitions[1], 1), &object, Instant(0));
+        reclaim.note(&place(partitions[1], 1), &object, FIRST);
         reclaim.learn(partitions[1], NodeId(2), Said { seen: all.clone(), settled: u64::MAX });
         assert_eq!(reclaim.take_ready(partitions[1], &all, Instant(2 * REST), 9, |_| true).len(), 1);
         assert!(!reclaim.take_unknown().contains(&partitions[0]));
-        (0..20_000).for_each(|number| reclaim.note(&place(partitions[1], number), &object, Instant(0)));
+        (0..20_000).for_each(|number| reclaim.note(&place(partitions[1], number), &object, FIRST));
         let waiting = partitions.map(|id| reclaim.partitions[&id].waiting.len());
         assert!(reclaim.len() == waiting[0] + waiting[1] && reclaim.len() <= WAITING, "{waiting:?}");
         assert!(waiting.iter().all(|count| *count > WAITING / 8), "{waiting:?}");

@@ -61,6 +61,7 @@ pub(crate) struct Bench {
 }
 
 pub(crate) const BOUNDS: Bounds = Bounds {
+    collection: 1 << 20,
     bytes: 1 << 20,
     under_way: 1 << 26,
     batches: 1_000,

@@ -247,7 +247,7 @@ fn node_lists_only_partitions_that_it_owns() {
     let foreign = bench.foreign_key();
     let mut header = bench.header();
     header.partition = bench.replica.layout().partition_of(KEYSPACE.hash(foreign.as_bytes()));
-    let keys = Keys { header, bucket_type: "default".to_owned(), bucket: None, after: None };
+    let keys = Keys { first: 0, header, bucket_type: "default".to_owned(), bucket: None, after: None };
     bench.step(Input::Message { from: B, id: RequestId(7), message: PeerMessage::Keys(keys.clone()) });
     let reply = |bench: &mut Bench| match std::mem::take(&mut bench.sent).pop() {
         Some((B, RequestId(7), PeerMessage::KeysReply(reply))) => reply,

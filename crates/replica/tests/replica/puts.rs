@@ -218,8 +218,8 @@ fn owner_coordinates_forwarded_put_once() {
     bench.commit_all();
     bench.acknowledge(writes[0].0, writes[0].1, Status::DoneSynced);
     let done = told(&bench, RequestId(5)).expect("an answer");
-    assert_eq!((done.dot, done.receipt.acks), (writes[0].2.dot, 2));
-    assert!(done.context.covers(done.dot));
+    assert_eq!((done.dot, done.receipt.acks), (Some(writes[0].2.dot), 2));
+    assert!(done.context.covers(writes[0].2.dot));
     hand_on(&mut bench, RequestId(7));
     assert_eq!((told(&bench, RequestId(6)), told(&bench, RequestId(7))), (Some(done.clone()), Some(done)));
     assert!(bench.writes().is_empty());

@@ -33,6 +33,11 @@ impl Cluster {
         count
     }
 
+    /// Sets the error of a node's wall clock, in microseconds.
+    pub(crate) fn set_clock(&mut self, node: usize, offset: i64) {
+        self.nodes[node].clock_offset = offset;
+    }
+
     pub(crate) fn cut_power_now(&mut self, node: usize) {
         self.nodes[node].disk.lose_power(&mut self.random.disk);
         self.stop(node);

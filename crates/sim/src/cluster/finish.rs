@@ -231,6 +231,7 @@ impl Cluster {
         self.turn_until(self.now + DRAIN);
         self.demand_healing();
         self.demand_logged_out();
+        self.demand_sums();
     }
 
     /// An operator commits a plan at a node that is cut off, and is told that nothing was changed, or makes sure of that. Then the
@@ -316,8 +317,8 @@ impl Cluster {
         (0..self.members()).find_map(|node| {
             let mut objects = self.nodes[node].disk.objects().iter();
             let is_expiring =
-                |stored| Object::decode(stored).is_ok_and(|object| object.next_expiry().is_some());
-            let (key, _) = objects.find(|(_, stored)| is_expiring(stored))?;
+                |key, stored| Object::decode(stored).is_ok_and(|object| object.next_due(key, 0).is_some());
+            let (key, _) = objects.find(|(key, stored)| is_expiring(key, stored))?;
             let number = self.keys.iter().position(|known| known.key == *key);
             Some(Broken::Unbounded(format!("node {node} keeps an expired value of key {number:?}")))
         })
@@ -337,7 +338,12 @@ impl Cluster {
                 let has_tombstone = versions.values().any(gramme_object::Sibling::is_tombstone);
                 let number = self.keys.iter().position(|known| known.key == *key);
                 let what = format!("node {node} has not cleaned up key {number:?}: {object:?}");
-                (versions.is_empty() || has_tombstone || is_long).then_some(Broken::Unbounded(what))
+                let is_left = match key.has_data_types() {
+                    // Concurrent tables stay until the next write.
+                    true => object.end().is_some() || is_long && versions.len() == 1,
+                    false => versions.is_empty() || has_tombstone || is_long,
+                };
+                is_left.then_some(Broken::Unbounded(what))
             })
         })
     }

@@ -70,7 +70,7 @@ impl Cluster {
     }
 
     /// Cuts a node off from all others.
-    pub(super) fn cut_off(&mut self, node: usize) {
+    pub(crate) fn cut_off(&mut self, node: usize) {
         for other in self.there().into_iter().filter(|other| *other != node) {
             self.network.cut(node, other);
             self.network.cut(other, node);
@@ -78,7 +78,7 @@ impl Cluster {
         }
     }
 
-    pub(super) fn reconnect(&mut self, node: usize) {
+    pub(crate) fn reconnect(&mut self, node: usize) {
         for other in self.there().into_iter().filter(|other| *other != node) {
             self.network.heal(node, other);
             self.network.heal(other, node);

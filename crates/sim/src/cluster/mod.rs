@@ -6,6 +6,7 @@
 
 mod by_hand;
 mod clones;
+mod data_types;
 mod finish;
 mod histories;
 mod listing;
@@ -31,6 +32,7 @@ use crate::event::{Event, Queue};
 use crate::fault::{Counts, Fault};
 use crate::healed::Healed;
 use crate::history::{Broken, History, KeyRecord, Kind};
+use crate::ledger::Ledger;
 use crate::network::{Network, Packet};
 use crate::random::{Rng, fork};
 use crate::settings::{LANES, Settings, keyspace};
@@ -103,6 +105,7 @@ struct Randomness {
     splits: Rng,
     sessions: Rng,
     lanes: Rng,
+    ledgers: Rng,
 }
 
 pub(crate) struct Cluster {
@@ -153,6 +156,9 @@ pub(crate) struct Cluster {
     /// Answers to requests of the simulator itself.
     answers: BTreeMap<Ticket, Response>,
     sessions: Sessions,
+    ledgers: Vec<Ledger>,
+    /// The last read of a key with a deadline, and when it was sent.
+    timed_read: Option<(u64, Ticket)>,
     /// Messages held back by a test.
     held: Vec<Packet>,
     holds: Vec<Hold>,
@@ -211,6 +217,7 @@ impl Cluster {
             splits: fork(seed, "splits"),
             sessions: fork(seed, "sessions"),
             lanes: fork(seed, "lanes"),
+            ledgers: fork(seed, "ledgers"),
         };
         let (keys, records) = name_keys(settings.keys, &layout, &mut random.clients);
         let router = Router::new(layout.clone());
@@ -252,6 +259,8 @@ impl Cluster {
             listings: BTreeMap::new(),
             answers: BTreeMap::new(),
             sessions: Sessions::default(),
+            ledgers: Ledger::all(),
+            timed_read: None,
             held: Vec::new(),
             holds: Vec::new(),
         }

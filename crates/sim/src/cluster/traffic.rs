@@ -33,6 +33,7 @@ impl Cluster {
             self.left -= 1;
             self.list_now_and_then();
             self.log_in_or_out();
+            self.count_now_and_then();
             let (number, wish) = self.clients[client].wish(self.keys.len(), &mut self.random.clients);
             self.begin(client, number, wish);
         }
@@ -177,7 +178,7 @@ impl Cluster {
         self.hand_over(client.map_or(Asker::Nobody, Asker::Client), node, ticket, request);
     }
 
-    fn hand_over(&mut self, asker: Asker, node: usize, ticket: Ticket, request: ClientRequest) {
+    pub(super) fn hand_over(&mut self, asker: Asker, node: usize, ticket: Ticket, request: ClientRequest) {
         if self.nodes[node].replica.is_some() {
             let asked = Asked { asker, node, at: self.now, request: request.clone() };
             self.tickets.insert(ticket, asked);

@@ -16,7 +16,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, anyhow, bail};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use gramme_object::{Content, Key, Object, Sibling, Stamp};
+use gramme_object::{Content, Key, Object, Resolution, Sibling, Stamp, Time};
 use gramme_vclock::{Actor, Context as Causes, Dot};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -24,6 +24,7 @@ use serde_json::{Map, Value};
 use super::restore::{Batch, Target, check_refused};
 use super::source::Source;
 use crate::cli::{ExportArgs, ImportArgs};
+use crate::collection::Collection;
 use crate::exit::{USAGE, failure};
 use crate::rows::Row;
 use crate::shown::escaped;
@@ -51,6 +52,9 @@ struct Line {
     value: Option<Value>,
     #[serde(skip_serializing_if = "Option::is_none")]
     value_base64: Option<String>,
+    /// A hash or a set, in place of a value.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    collection: Option<Collection>,
     #[serde(skip_serializing_if = "Option::is_none")]
     content_type: Option<String>,
     /// Headers other than the content type.
@@ -93,7 +97,9 @@ impl Line {
         let content = sibling.content.as_ref()?;
         let ((bucket, bucket_base64), (key_text, key_base64)) =
             (text_or_base64(key.bucket()), text_or_base64(key.key()));
-        let (value, value_base64) = text_or_base64(&content.body());
+        let collection = Collection::of(content);
+        let (value, value_base64) =
+            if collection.is_some() { (None, None) } else { text_or_base64(&content.body()) };
         let (mut headers, mut content_type) = (Map::new(), None);
         for (name, text) in content.headers() {
             let (name, text) = (String::from_utf8_lossy(name), String::from_utf8_lossy(text).into_owned());
@@ -110,6 +116,7 @@ impl Line {
             key_base64,
             value: value.map(Value::from),
             value_base64,
+            collection,
             content_type,
             headers,
             expires: sibling.expires.map(instant),
@@ -121,6 +128,19 @@ impl Line {
         let bucket = bytes_of(self.bucket.as_deref(), self.bucket_base64.as_deref(), "bucket")?;
         let key = bytes_of(self.key.as_deref(), self.key_base64.as_deref(), "key")?;
         let key = Key::new(self.bucket_type.as_deref().unwrap_or("default"), bucket, key)?;
+        let stamp = Stamp::at_millis(self.modified.as_deref().map(millis).transpose()?.unwrap_or(now));
+        let expires = self.expires.as_deref().map(millis).transpose()?;
+        let content = match &self.collection {
+            Some(_) if self.value.is_some() || self.value_base64.is_some() => {
+                bail!("expected either value or collection")
+            }
+            Some(collection) => collection.value()?.into_content(stamp, expires),
+            None => Some(self.content()?),
+        };
+        Ok((key, Sibling { stamp, write_id: rand::random(), expires, content, past: None }))
+    }
+
+    fn content(&self) -> anyhow::Result<Content> {
         let (json, usual) = match &self.value {
             Some(Value::String(_)) | None => (None, BINARY),
             Some(value) => (Some(value.to_string()), JSON),
@@ -134,15 +154,7 @@ impl Line {
                 value.as_str().with_context(|| format!("headers: the value of {name} must be a string"))?;
             headers.push((name.as_bytes(), value.as_bytes()));
         }
-        let stamp = self.modified.as_deref().map(millis).transpose()?.unwrap_or(now);
-        let sibling = Sibling {
-            stamp: Stamp::at_millis(stamp),
-            write_id: rand::random(),
-            expires: self.expires.as_deref().map(millis).transpose()?,
-            content: Some(Content::new(&headers, &body)?),
-            past: Default::default(),
-        };
-        Ok((key, sibling))
+        Ok(Content::new(&headers, &body)?)
     }
 }
 
@@ -175,7 +187,8 @@ pub(crate) fn export(args: &ExportArgs) -> anyhow::Result<()> {
             };
             let object = Object::decode(&row.object)?;
             // Where siblings are not kept, clients see only the last write. If that is a delete, there is nothing to export.
-            let object = if keeps_siblings { object } else { object.last_writer(now) }.at_time(now);
+            let object =
+                object.shown(Resolution::of(&row.key, keeps_siblings), Time::at(now)).unwrap_or_default();
             for line in object.siblings().iter().filter_map(|(_, sibling)| Line::of(&row.key, sibling)) {
                 out.write_all(escaped(&serde_json::to_string(&line)?).as_bytes())?;
                 out.write_all(b"\n")?;

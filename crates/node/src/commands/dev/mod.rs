@@ -98,10 +98,10 @@ fn check_existing(nodes: Vec<PathBuf>, args: &DevArgs) -> anyhow::Result<Vec<Pat
             format!("the directory already contains a cluster of {} nodes; omit --nodes", nodes.len()),
         ));
     }
-    if args.http_port.is_some() {
+    if args.http_port.or(args.redis_port).is_some() {
         return Err(failure(
             USAGE,
-            "the directory already contains a cluster, which keeps its ports; omit --http-port",
+            "the directory already contains a cluster, which keeps its ports; omit --http-port and --redis-port",
         ));
     }
     Ok(nodes)
@@ -110,30 +110,44 @@ fn check_existing(nodes: Vec<PathBuf>, args: &DevArgs) -> anyhow::Result<Vec<Pat
 fn found_in(directory: &Path, args: &DevArgs) -> anyhow::Result<Vec<PathBuf>> {
     let count = args.nodes.unwrap_or(NODES);
     let engine = args.engine.parse().map_err(|why: String| failure(USAGE, format!("--engine: {why}")))?;
-    let mut ports = ports::pick(usize::from(count) * 2)?;
-    if let Some(first) = args.http_port {
-        let wanted: Vec<u16> = (0..count).filter_map(|at| first.checked_add(at)).collect();
-        ensure!(
-            wanted.len() == usize::from(count),
-            "--http-port {first}: {count} nodes need ports up to 65535 at most; choose a lower port"
-        );
-        if let Some(taken) = wanted.iter().find(|&&port| !ports::is_free(port)) {
-            bail!("port {taken} is in use; choose another --http-port");
-        }
-        ports.retain(|port| !wanted.contains(port));
-        ports.splice(0..0, wanted);
-    }
-    let local = |port: u16| std::net::SocketAddr::from(([127, 0, 0, 1], port));
-    let (http, quic) = ports.split_at(usize::from(count));
-    let plot = |(at, (&http, &quic)): (usize, (&u16, &u16))| Plot {
-        name: format!("n{}", at + 1),
-        http: local(http),
-        quic: local(quic),
+    let (http, redis) = (
+        named_ports("--http-port", args.http_port, count)?,
+        named_ports("--redis-port", args.redis_port, count)?,
+    );
+    ensure!(
+        !http.iter().any(|port| redis.contains(port)),
+        "--http-port and --redis-port must be {count} apart"
+    );
+    let picked = ports::pick(usize::from(count) * 3)?;
+    let mut picked = picked.iter().filter(|port| !http.contains(port) && !redis.contains(port));
+    let mut local = |named: Option<&u16>| {
+        let port = named.copied().or_else(|| picked.next().copied()).unwrap_or_default();
+        std::net::SocketAddr::from(([127, 0, 0, 1], port))
     };
-    let plots: Vec<Plot> = http.iter().zip(quic).enumerate().map(plot).collect();
+    let plot = |at: usize| Plot {
+        name: format!("n{}", at + 1),
+        http: local(http.get(at)),
+        redis: local(redis.get(at)),
+        quic: local(None),
+    };
+    let plots: Vec<Plot> = (0..usize::from(count)).map(plot).collect();
     let cluster = format!("dev-{:08x}", rand::random::<u32>());
     found(directory, &cluster, &plots, engine)?;
     Ok(plots.iter().map(|plot| directory.join(&plot.name)).collect())
+}
+
+/// The ports of all nodes if an option names the first one, otherwise none.
+fn named_ports(option: &str, first: Option<u16>, count: u16) -> anyhow::Result<Vec<u16>> {
+    let Some(first) = first else { return Ok(Vec::new()) };
+    let wanted: Vec<u16> = (0..count).filter_map(|at| first.checked_add(at)).collect();
+    ensure!(
+        wanted.len() == usize::from(count),
+        "{option} {first}: {count} nodes need ports up to 65535 at most; choose a lower port"
+    );
+    match wanted.iter().find(|&&port| !ports::is_free(port)) {
+        Some(taken) => bail!("port {taken} is in use; choose another {option}"),
+        None => Ok(wanted),
+    }
 }
 
 /// A node's child process.
@@ -204,6 +218,7 @@ impl Running {
         let entry = NodeEntry {
             id: id.to_string(),
             http: config.http.to_string(),
+            redis: config.redis.map(|address| address.to_string()),
             quic: vec![config.quic.to_string()],
             dir: directory.to_owned(),
             pid: child.id(),
@@ -309,12 +324,21 @@ fn all_alive(running: &mut Vec<Running>) -> anyhow::Result<()> {
 
 fn announce(directory: &Path, path: &Path, running: &[Running]) -> anyhow::Result<()> {
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_header(["node", "id", "HTTP", "QUIC", "directory", "pid"]);
+    table.load_preset(presets::NOTHING).set_header([
+        "node",
+        "id",
+        "HTTP",
+        "Redis",
+        "QUIC",
+        "directory",
+        "pid",
+    ]);
     for Running { config, entry, .. } in running {
         table.add_row([
             config.name.clone(),
             entry.id.clone(),
             entry.http.clone(),
+            entry.redis.clone().unwrap_or_default(),
             entry.quic.join(" "),
             entry.dir.display().to_string(),
             entry.pid.to_string(),

@@ -123,9 +123,9 @@ fn join_new(dev: &Dev) -> anyhow::Result<(NodeId, Plot)> {
     let token = Token::from_text(&make_token(&host, START, 1, false)?)?;
     let number = |path: &PathBuf| path.file_name()?.to_str()?.strip_prefix('n')?.parse::<u32>().ok();
     let next = node_directories(&dev.directory)?.iter().filter_map(number).max().unwrap_or(0) + 1;
-    let ports = ports::pick(2)?;
+    let ports = ports::pick(3)?;
     let local = |at: usize| SocketAddr::from(([127, 0, 0, 1], ports[at]));
-    let plot = Plot { name: format!("n{next}"), http: local(0), quic: local(1) };
+    let plot = Plot { name: format!("n{next}"), http: local(0), quic: local(1), redis: local(2) };
     let node =
         make_node(&dev.directory, &plot, host.engine.unwrap_or_default(), |config| join(config, &token))?;
     Ok((node, plot))

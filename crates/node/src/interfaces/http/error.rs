@@ -204,7 +204,10 @@ fn refused(refusal: Refusal, code: &str, message: String) -> HttpError {
     let (status, detail) = match refusal {
         Refusal::Unmet(_) => (StatusCode::PRECONDITION_FAILED, json!({})),
         Refusal::Absent => (StatusCode::NOT_FOUND, json!({})),
-        Refusal::ExpiresAtOnce => (StatusCode::BAD_REQUEST, json!({})),
+        Refusal::TooLarge { limit } => (StatusCode::PAYLOAD_TOO_LARGE, json!({ "limit": limit })),
+        Refusal::ExpiresAtOnce | Refusal::NoDataTypes | Refusal::TooManyCommands => {
+            (StatusCode::BAD_REQUEST, json!({}))
+        }
         Refusal::Clock => (StatusCode::SERVICE_UNAVAILABLE, json!({})),
         Refusal::Siblings(siblings) => (StatusCode::CONFLICT, json!({ "siblings": siblings })),
         Refusal::TooManySiblings { siblings, limit } => {

@@ -3,22 +3,17 @@
 //! A secret comes as `Authorization: Bearer SECRET`, or as the password of Basic authentication, which Riak's clients and
 //! browsers know. The user's name does not matter there: the secret alone says who it is.
 
-use std::time::Duration;
-
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use gramme_replica::Role;
 
-use crate::access::{Denied, Need, Users, digest};
+use crate::access::{Denied, Need, PENALTY, Users, digest};
 use crate::interfaces::http::error::HttpError;
 use crate::interfaces::http::path::{Page, Resource};
 use crate::interfaces::http::served::Served;
 use crate::logging::AUDIT;
-
-/// How long somebody waits who may not do what he asks for, so that he neither guesses fast nor fills the log.
-const PENALTY: Duration = Duration::from_millis(500);
 
 /// What a proxy on this machine adds to the requests of others.
 const PASSED_ON: [&str; 3] = ["forwarded", "x-forwarded-for", "via"];

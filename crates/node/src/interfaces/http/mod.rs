@@ -12,6 +12,7 @@
 //! | `body` | reads bodies, up to a limit |
 //! | `room` | limits the memory for bodies and responses |
 //! | `object` | get, put and delete of a key |
+//! | `operations` | changes of counters, hashes and sets |
 //! | `listing` | keys and buckets |
 //! | `render` | formats the result of a read |
 //! | `etag`, `accept` | headers for conditions and content negotiation |
@@ -36,6 +37,7 @@ mod guard;
 mod listing;
 mod login;
 mod object;
+mod operations;
 mod params;
 mod path;
 mod props;
@@ -105,6 +107,9 @@ async fn route(served: &Served, request: Request) -> Result<Response, HttpError>
     let handle = &served.handle.held_by(holder);
     match (resource, parts.method.clone()) {
         (Resource::Object(name), Method::GET | Method::HEAD) => object::get(handle, &name, &parts).await,
+        (Resource::Object(name), Method::POST) if name.bucket.bucket_type == gramme_object::REDIS_TYPE => {
+            operations::post(handle, &name, &parts, body).await
+        }
         (Resource::Object(name), Method::PUT | Method::POST) => {
             object::put(handle, &name, &parts, body).await
         }

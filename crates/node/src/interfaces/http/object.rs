@@ -83,7 +83,9 @@ async fn written(
 
 /// The memory that an object takes, of which a response is a part.
 fn size(object: &Object) -> usize {
-    object.siblings().iter().filter_map(|(_, sibling)| Some(sibling.content.as_ref()?.as_bytes().len())).sum()
+    // In JSON, one byte of a hash or a set may become six.
+    let size = |content: &Content| content.as_bytes().len() * if content.is_table() { 6 } else { 1 };
+    object.siblings().iter().filter_map(|(_, sibling)| sibling.content.as_ref().map(size)).sum()
 }
 
 /// Writes a value under a random key of 128 bits.
@@ -109,19 +111,19 @@ pub(super) async fn post(
 }
 
 /// The request line and headers of a write, parsed before its body is read.
-struct Asked {
+pub(super) struct Asked {
     key: Key,
     params: Params,
     context: Bytes,
     condition: Condition,
     covered_by: Option<Bytes>,
-    expiry: Expiry,
+    pub(super) expiry: Expiry,
     stored: Pairs,
     wanted: Wanted,
 }
 
 impl Asked {
-    fn of(name: &ObjectName, parts: &Parts) -> Result<Self, HttpError> {
+    pub(super) fn of(name: &ObjectName, parts: &Parts) -> Result<Self, HttpError> {
         let headers = &parts.headers;
         let asked = Self {
             key: key_of(name)?,
@@ -159,7 +161,7 @@ impl Asked {
         Ok(())
     }
 
-    async fn send(self, handle: &Handle, change: Change) -> Result<(Stored, Wanted), HttpError> {
+    pub(super) async fn send(self, handle: &Handle, change: Change) -> Result<(Stored, Wanted), HttpError> {
         let put = ClientPut {
             context: Some(self.context).filter(|context| !context.is_empty()),
             change,

@@ -10,6 +10,7 @@ use gramme_object::{Object, Sibling, object_tag, version_tag};
 use gramme_quorum::Receipt;
 use gramme_vclock::Dot;
 
+use crate::collection::Collection;
 use crate::interfaces::http::accept;
 use crate::interfaces::http::error::HttpError;
 use crate::interfaces::http::etag::quoted;
@@ -85,11 +86,14 @@ fn one_version(object: &Object, context: &Bytes, vtag: &str) -> Result<Response,
 
 fn version(dot: &Dot, sibling: &Sibling, context: &Bytes) -> Result<Response, HttpError> {
     let Some(content) = &sibling.content else { return Err(deleted(context)) };
-    let mut response = Response::new(Body::from(content.body()));
+    let json = Collection::of(content).map(|collection| serde_json::json!(collection).to_string());
+    let usual = if json.is_some() { "application/json" } else { "application/octet-stream" };
+    let mut response = Response::new(json.map_or_else(|| Body::from(content.body()), Body::from));
     let headers = response.headers_mut();
     for (name, value) in version_headers(*dot, sibling) {
         headers.append(name, value);
     }
+    headers.entry(header::CONTENT_TYPE).or_insert(HeaderValue::from_static(usual));
     put_context(headers, context);
     Ok(response)
 }

@@ -1,6 +1,5 @@
 //! Whether this node may take a put, and what the put needs. What it cannot do soon and well is left to another owner.
 
-use gramme_object::Change;
 use gramme_quorum::{Failure, PutError, PutNeeds, Shortfall, Threshold};
 use gramme_ring::PartitionId;
 use gramme_wire::peer::{self, Class};
@@ -45,7 +44,7 @@ impl Coordinator {
         put: &peer::Put,
     ) -> Result<(), PutError> {
         let Local { cx, node, shard } = local;
-        let has_value = put.mutation.change != Change::Delete;
+        let has_value = !put.mutation.change.is_delete();
         if !cx.has_room_for(has_value) {
             return Err(PutError::WriteStopped);
         }

@@ -6,7 +6,7 @@
 //! and synced the write. Until then a loss of power could bring them back, so they must be named.
 
 use gramme_base::planted;
-use gramme_object::{Key, Object, Time};
+use gramme_object::{Key, Object, Resolution, Time};
 use gramme_quorum::{PutError, Receipt};
 use gramme_vclock::Context;
 use gramme_wire::PeerMessage;
@@ -53,7 +53,9 @@ pub(super) fn answer(put: &Put, receipt: Receipt) -> Option<PutDone> {
     let kept = put.write.as_ref()?;
     let shown = (put.options.return_body && kept.is_stored).then(|| {
         let state = (*kept.state).clone();
-        state.shown(put.properties.allow_mult, Time::at(kept.shown_at)).unwrap_or_default()
+        state
+            .shown(Resolution::of(&put.place.key, put.properties.allow_mult), Time::at(put.decided_at))
+            .unwrap_or_default()
     });
     let is_sole = put.is_sole() && kept.is_stored || planted!(FullContext);
     let context = match &shown {
@@ -71,7 +73,7 @@ pub(super) fn answer(put: &Put, receipt: Receipt) -> Option<PutDone> {
         }
     };
     let object = shown.map(|object| object.encode().into());
-    Some(PutDone { context, receipt, object, dot: kept.dot })
+    Some(PutDone { context, receipt, object, dot: Some(kept.dot), replies: kept.replies.clone() })
 }
 
 /// Tells one asker the outcome of a put.
@@ -93,9 +95,9 @@ pub(super) fn tell(cx: &mut Cx, asker: Asker, outcome: Result<PutDone, PutError>
 
 fn put_response(cx: &Cx, key: &Key, outcome: Result<PutDone, PutError>) -> Response {
     Response::Put(outcome.and_then(|done| {
-        let context = cx.config.secrets.seal(key, &done.context);
+        let context = done.dot.map(|_| cx.config.secrets.seal(key, &done.context)).unwrap_or_default();
         let object = done.object.map(|object| Object::decode(&object)).transpose();
         let object = object.map_err(|_| PutError::Disk)?;
-        Ok(Stored { context, receipt: done.receipt, object })
+        Ok(Stored { context, receipt: done.receipt, object, replies: done.replies })
     }))
 }

@@ -1,0 +1,124 @@
+//! Counters, hashes and sets, in buckets of the type `redis`. Concurrent changes merge, so there are no contexts and no siblings.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use gramme_object::{Command, CommandError, Reply, Value, integer};
+
+use crate::bucket::{Bucket, copy};
+use crate::error::Error;
+
+/// Counters, hashes and sets. [`Bucket::run`] has all commands, with options.
+///
+/// ```no_run
+/// # async fn example(client: gramme_client::Client) -> Result<(), gramme_client::Error> {
+/// let shop = client.bucket_of_type("redis", "0");
+/// shop.increment("views", 1).await?;
+/// shop.add_members("cart:ann", ["apple", "pear"]).await?;
+/// assert_eq!(shop.members("cart:ann").await?.len(), 2);
+/// # Ok(()) }
+/// ```
+impl Bucket {
+    /// Adds to a counter, and returns the sum as its coordinator knows it. If it is repeated after an
+    /// [unknown outcome](Error::is_outcome_unknown), it may count twice.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn increment(&self, key: impl AsRef<[u8]>, by: i64) -> Result<i64, Error> {
+        self.number(key, Command::Increment { field: None, by }).await
+    }
+
+    /// Reads a counter. 0 if the key does not exist.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn counter(&self, key: impl AsRef<[u8]>) -> Result<i64, Error> {
+        let read = self.get(key).send().await?;
+        let wrong =
+            if read.collection.is_some() { CommandError::WrongType } else { CommandError::NotAnInteger };
+        Ok(read.values().next().map_or(Some(0), |digits| integer(digits)).ok_or(wrong)?)
+    }
+
+    /// Writes fields of a hash, and returns how many are new.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn set_fields(
+        &self,
+        key: impl AsRef<[u8]>,
+        fields: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>,
+    ) -> Result<i64, Error> {
+        let fields = fields.into_iter().map(|(field, value)| (copy(field), copy(value))).collect();
+        self.number(key, Command::SetFields(fields)).await
+    }
+
+    /// Removes fields of a hash, and returns how many existed.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn remove_fields(
+        &self,
+        key: impl AsRef<[u8]>,
+        fields: impl IntoIterator<Item: AsRef<[u8]>>,
+    ) -> Result<i64, Error> {
+        self.number(key, Command::RemoveFields(fields.into_iter().map(copy).collect())).await
+    }
+
+    /// Reads a hash. Empty if the key does not exist.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn fields(&self, key: impl AsRef<[u8]>) -> Result<BTreeMap<Bytes, Bytes>, Error> {
+        self.collection(key, |value| if let Value::Hash(fields) = value { Some(fields) } else { None }).await
+    }
+
+    /// Adds members to a set, and returns how many are new.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn add_members(
+        &self,
+        key: impl AsRef<[u8]>,
+        members: impl IntoIterator<Item: AsRef<[u8]>>,
+    ) -> Result<i64, Error> {
+        self.number(key, Command::Add(members.into_iter().map(copy).collect())).await
+    }
+
+    /// Removes members of a set, and returns how many existed.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn remove_members(
+        &self,
+        key: impl AsRef<[u8]>,
+        members: impl IntoIterator<Item: AsRef<[u8]>>,
+    ) -> Result<i64, Error> {
+        self.number(key, Command::Remove(members.into_iter().map(copy).collect())).await
+    }
+
+    /// Reads a set. Empty if the key does not exist.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn members(&self, key: impl AsRef<[u8]>) -> Result<BTreeSet<Bytes>, Error> {
+        self.collection(key, |value| if let Value::Set(members) = value { Some(members) } else { None }).await
+    }
+
+    async fn number(&self, key: impl AsRef<[u8]>, command: Command) -> Result<i64, Error> {
+        match self.run(key, [command]).send().await?.replies() {
+            [Ok(Reply::Number(number))] => Ok(*number),
+            [Err(error)] => Err((*error).into()),
+            other => Err(Error::Protocol(format!("{other:?} instead of a number"))),
+        }
+    }
+
+    async fn collection<T: Default>(
+        &self,
+        key: impl AsRef<[u8]>,
+        of: fn(Value) -> Option<T>,
+    ) -> Result<T, Error> {
+        let read = self.get(key).send().await?;
+        let absent = read.values().next().is_none().then(T::default);
+        Ok(read.collection.and_then(of).or(absent).ok_or(CommandError::WrongType)?)
+    }
+}

@@ -1,0 +1,139 @@
+//! What a command wants done, as a value. Plans of many commands can then share their gets and puts.
+
+use bytes::Bytes;
+use gramme_object::{Command, CommandError, Key, Value};
+use gramme_resp::{Pattern, Reply};
+
+use super::error::{Outcome, of_command};
+
+/// The memory of a step and of a small reply, in bytes.
+pub(super) const STEP: usize = 512;
+
+pub(super) enum Plan {
+    /// The reply needs no key.
+    Done(Reply),
+    /// Reads or writes of single keys, and how their replies become one.
+    Steps(Vec<Step>, Fold),
+    /// It runs after all earlier commands, and before all later ones.
+    Alone(Box<Alone>),
+}
+
+pub(super) enum Alone {
+    Rename(Key, Key),
+    Scan { bucket: &'static str, cursor: u64, options: ScanOptions },
+    Keys(&'static str, Pattern),
+    Size(&'static str),
+    Flush(&'static [&'static str]),
+}
+
+pub(super) struct ScanOptions {
+    pub(super) pattern: Pattern,
+    pub(super) count: usize,
+    /// Only keys of which `TYPE` says this.
+    pub(super) kind: Option<Bytes>,
+}
+
+pub(super) struct Step {
+    pub(super) key: Key,
+    pub(super) action: Action,
+}
+
+pub(super) enum Action {
+    Read(Query),
+    Write(Command, Render),
+}
+
+/// A key that exists.
+pub(super) struct Entry {
+    pub(super) value: Value,
+    /// Milliseconds since 1970.
+    pub(super) expires: Option<u64>,
+    /// Its stored bytes. A reply with any part of the value keeps them all in memory.
+    pub(super) bytes: usize,
+}
+
+pub(super) type Query = Box<dyn FnOnce(Option<&Entry>) -> Outcome + Send>;
+pub(super) type Render = fn(Result<gramme_object::Reply, CommandError>) -> Reply;
+
+#[derive(Clone, Copy)]
+pub(super) enum Fold {
+    First,
+    Sum,
+    Array,
+}
+
+impl Plan {
+    pub(super) fn read(key: Key, query: impl FnOnce(Option<&Entry>) -> Outcome + Send + 'static) -> Self {
+        Self::Steps(vec![Step { key, action: Action::Read(Box::new(query)) }], Fold::First)
+    }
+
+    pub(super) fn write(key: Key, command: Command, render: Render) -> Self {
+        Self::Steps(vec![Step { key, action: Action::Write(command, render) }], Fold::First)
+    }
+
+    /// Its memory beside that of the arguments, in bytes.
+    pub(super) fn memory(&self) -> usize {
+        match self {
+            Self::Done(reply) => reply.size(),
+            Self::Steps(steps, _) => steps.len() * STEP,
+            Self::Alone(_) => STEP,
+        }
+    }
+
+    /// How many of its replies may be large.
+    pub(super) fn reads(&self) -> usize {
+        let is_small =
+            |step: &&Step| matches!(&step.action, Action::Write(command, _) if !command.returns_string());
+        match self {
+            Self::Done(_) => 0,
+            Self::Steps(steps, _) => steps.len() - steps.iter().filter(is_small).count(),
+            Self::Alone(_) => 1,
+        }
+    }
+}
+
+impl From<Reply> for Plan {
+    fn from(reply: Reply) -> Self {
+        Self::Done(reply)
+    }
+}
+
+impl From<Alone> for Plan {
+    fn from(alone: Alone) -> Self {
+        Self::Alone(Box::new(alone))
+    }
+}
+
+impl Fold {
+    /// One reply of many. The first error stands for all.
+    pub(super) fn of(self, mut replies: Vec<Reply>) -> Reply {
+        let number = |reply: &Reply| if let Reply::Integer(number) = reply { *number } else { 0 };
+        match (replies.iter().position(|reply| matches!(reply, Reply::Error(_))), self) {
+            (Some(failed), _) => replies.swap_remove(failed),
+            (None, Self::First) => replies.into_iter().next().unwrap_or(Reply::Null),
+            (None, Self::Sum) => Reply::Integer(replies.iter().map(number).sum()),
+            (None, Self::Array) => Reply::Array(replies),
+        }
+    }
+}
+
+/// A command's number or string.
+pub(super) fn as_it_is(reply: Result<gramme_object::Reply, CommandError>) -> Reply {
+    reply.map_or_else(of_command, |reply| match reply {
+        gramme_object::Reply::Number(number) => Reply::Integer(number),
+        gramme_object::Reply::String(string) => string.into(),
+    })
+}
+
+pub(super) fn as_ok(reply: Result<gramme_object::Reply, CommandError>) -> Reply {
+    reply.map_or_else(of_command, |_| Reply::OK)
+}
+
+/// The reply to `TYPE`.
+pub(super) fn kind(entry: Option<&Entry>) -> Outcome {
+    Ok(Reply::Status(entry.map_or("none", |entry| match entry.value {
+        Value::String(_) => "string",
+        Value::Hash(_) => "hash",
+        Value::Set(_) => "set",
+    })))
+}

@@ -1,0 +1,85 @@
+//! The patterns of `KEYS` and `SCAN`.
+//!
+//! A matcher that tries every way to spread a name over the stars takes exponential time. It is enough to return to the last
+//! star (Russ Cox, "Glob matching can be simple and fast too", 2017).
+
+use bytes::Bytes;
+
+/// The most bytes of a pattern, and the most from its first `*` on.
+const LONGEST: (usize, usize) = (4_096, 256);
+
+/// A pattern with `*`, `?`, `[a-z]`, `[^a]`, and `\` before a byte that means itself.
+///
+/// ```
+/// let pattern = gramme_resp::Pattern::new("user:[0-9]*".into())?;
+/// assert!(pattern.matches(b"user:17") && !pattern.matches(b"user:ann"));
+/// # Ok::<(), gramme_resp::PatternTooLong>(())
+/// ```
+#[derive(Clone, Debug)]
+pub struct Pattern(Bytes);
+
+/// A pattern would take too long to match.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("a pattern has at most {} bytes, and {} from its first * on", LONGEST.0, LONGEST.1)]
+pub struct PatternTooLong;
+
+impl Pattern {
+    /// The pattern that matches everything.
+    pub const ANY: Self = Self(Bytes::from_static(b"*"));
+
+    /// Checks a pattern's length.
+    ///
+    /// # Errors
+    /// [`PatternTooLong`].
+    pub fn new(pattern: Bytes) -> Result<Self, PatternTooLong> {
+        let repeated = pattern.iter().skip_while(|byte| **byte != b'*').count();
+        if pattern.len() > LONGEST.0 || repeated > LONGEST.1 {
+            Err(PatternTooLong)
+        } else {
+            Ok(Self(pattern))
+        }
+    }
+
+    /// Whether it matches the whole name. At most 256 steps for each byte of the name.
+    #[must_use]
+    pub fn matches(&self, mut name: &[u8]) -> bool {
+        let (mut pattern, mut star) = (&self.0[..], None);
+        while let Some((&byte, rest)) = name.split_first() {
+            if let [b'*', after @ ..] = pattern {
+                (pattern, star) = (after, Some((after, rest)));
+            } else if let Some(after) = one(pattern, byte) {
+                (pattern, name) = (after, rest);
+            } else if let Some((after, rest)) = star {
+                (pattern, name, star) = (after, rest, rest.get(1..).map(|rest| (after, rest)));
+            } else {
+                return false;
+            }
+        }
+        pattern.iter().all(|byte| *byte == b'*')
+    }
+}
+
+/// The rest of a pattern whose beginning matches one byte.
+fn one(pattern: &[u8], byte: u8) -> Option<&[u8]> {
+    match pattern {
+        [] => None,
+        [b'?', rest @ ..] => Some(rest),
+        [b'[', b'^', rest @ ..] => class(rest, byte, false),
+        [b'[', rest @ ..] => class(rest, byte, true),
+        [b'\\', own, rest @ ..] | [own, rest @ ..] => (*own == byte).then_some(rest),
+    }
+}
+
+fn class(mut pattern: &[u8], byte: u8, is_wanted: bool) -> Option<&[u8]> {
+    let mut is_found = false;
+    loop {
+        let (one, other, rest) = match pattern {
+            [b']', rest @ ..] | rest @ [] => return (is_found == is_wanted).then_some(rest),
+            [b'\\', own, rest @ ..] => (own, own, rest),
+            [first, b'-', last, rest @ ..] => (first, last, rest),
+            [own, rest @ ..] => (own, own, rest),
+        };
+        is_found |= (one.min(other)..=one.max(other)).contains(&&byte);
+        pattern = rest;
+    }
+}

@@ -1,0 +1,120 @@
+//! Replies, in both versions of the protocol. RESP2 has fewer kinds, and writes the others as arrays and bulk strings.
+
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use bytes::Bytes;
+
+/// The version of the protocol that a client has asked for with `HELLO`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Version {
+    #[default]
+    Two = 2,
+    Three = 3,
+}
+
+/// The answer to a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Reply {
+    Status(&'static str),
+    /// A word in capitals for programs, and a sentence. Line ends become spaces.
+    Error(String),
+    Integer(i64),
+    Bulk(Bytes),
+    /// Lines for people.
+    Text(String),
+    Null,
+    Array(Vec<Self>),
+    /// The beginning of an array. So many replies must follow.
+    Head(usize),
+    Map(Vec<(Self, Self)>),
+    Set(Vec<Self>),
+    Push(Vec<Self>),
+}
+
+impl Reply {
+    /// `+OK`.
+    pub const OK: Self = Self::Status("OK");
+
+    /// A bulk string.
+    pub fn bulk(bytes: impl Into<Bytes>) -> Self {
+        Self::Bulk(bytes.into())
+    }
+
+    /// The bytes that it takes in memory. Its encoding is no longer.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        let own = match self {
+            Self::Integer(_) | Self::Null | Self::Head(_) => 0,
+            Self::Status(text) => text.len(),
+            Self::Error(text) | Self::Text(text) => text.len(),
+            Self::Bulk(bytes) => bytes.len(),
+            Self::Array(items) | Self::Set(items) | Self::Push(items) => items.iter().map(Self::size).sum(),
+            Self::Map(pairs) => pairs.iter().map(|(name, value)| name.size() + value.size()).sum(),
+        };
+        own + size_of::<Self>().max(32)
+    }
+
+    /// Appends its bytes.
+    pub fn encode(&self, version: Version, out: &mut Vec<u8>) {
+        let mut list = |kind, items: &[Self]| {
+            number(kind, items.len(), out);
+            items.iter().for_each(|item| item.encode(version, out));
+        };
+        match (self, version) {
+            (Self::Set(items), Version::Three) => list(b'~', items),
+            (Self::Push(items), Version::Three) => list(b'>', items),
+            (Self::Array(items) | Self::Set(items) | Self::Push(items), _) => list(b'*', items),
+            (Self::Status(text), _) => line(b'+', text, out),
+            (Self::Error(text), _) => line(b'-', text, out),
+            (Self::Integer(integer), _) => number(b':', *integer, out),
+            (Self::Bulk(bytes), _) => bulk(b'$', b"", bytes, out),
+            (Self::Text(text), Version::Two) => bulk(b'$', b"", text.as_bytes(), out),
+            (Self::Text(text), Version::Three) => bulk(b'=', b"txt:", text.as_bytes(), out),
+            (Self::Null, Version::Two) => number(b'$', -1, out),
+            (Self::Null, Version::Three) => line(b'_', "", out),
+            (Self::Head(count), _) => number(b'*', *count, out),
+            (Self::Map(pairs), _) => {
+                let (kind, each) = if version == Version::Two { (b'*', 2) } else { (b'%', 1) };
+                number(kind, each * pairs.len(), out);
+                pairs
+                    .iter()
+                    .flat_map(|(name, value)| [name, value])
+                    .for_each(|item| item.encode(version, out));
+            }
+        }
+    }
+}
+
+impl From<Option<Bytes>> for Reply {
+    fn from(bytes: Option<Bytes>) -> Self {
+        bytes.map_or(Self::Null, Self::Bulk)
+    }
+}
+
+impl From<usize> for Reply {
+    fn from(count: usize) -> Self {
+        Self::Integer(count as i64)
+    }
+}
+
+impl From<bool> for Reply {
+    fn from(truth: bool) -> Self {
+        Self::Integer(truth.into())
+    }
+}
+
+fn line(kind: u8, text: &str, out: &mut Vec<u8>) {
+    out.push(kind);
+    out.extend(text.bytes().map(|byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { byte }));
+    out.extend_from_slice(b"\r\n");
+}
+
+fn number(kind: u8, number: impl itoa::Integer, out: &mut Vec<u8>) {
+    line(kind, itoa::Buffer::new().format(number), out);
+}
+
+fn bulk(kind: u8, format: &[u8], bytes: &[u8], out: &mut Vec<u8>) {
+    number(kind, format.len() + bytes.len(), out);
+    [format, bytes, b"\r\n"].iter().for_each(|part| out.extend_from_slice(part));
+}

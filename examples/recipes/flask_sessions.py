@@ -1,0 +1,33 @@
+"""Log-in sessions with Flask-Session. Usage: flask_sessions.py PORT REDIS_URL"""
+import sys
+
+from flask import Flask, session
+from flask_session import Session
+from redis import Redis
+
+app = Flask(__name__)
+app.config["SESSION_TYPE"] = "redis"
+app.config["SESSION_REDIS"] = Redis.from_url(sys.argv[2])
+# Otherwise every request writes the whole session anew, and would undo a log-out at the other site.
+app.config["SESSION_REFRESH_EACH_REQUEST"] = False
+Session(app)
+
+
+@app.get("/")
+def who():
+    return session.get("user", "nobody") + "\n"
+
+
+@app.post("/login/<user>")
+def log_in(user):
+    session["user"] = user
+    return who()
+
+
+@app.post("/logout")
+def log_out():
+    session.clear()
+    return who()
+
+
+app.run(port=int(sys.argv[1]))

@@ -1,0 +1,169 @@
+//! The processor time of an operation through the Redis interface, beside that of the native client. Redis and Valkey are
+//! measured too, where they are installed.
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use anyhow::ensure;
+use redis::Client;
+
+use super::measured::{Measured, median, threads};
+use crate::cluster::dev::{Dev, free_port, wait_for};
+use crate::run::{Started, markdown, output, succeeds, text};
+
+const OPERATIONS: u32 = 64_000;
+const KEYS: &str = "10000";
+const TESTS: [&str; 3] = ["set", "get", "incr"];
+
+pub(super) fn run(gramme: &Path, rounds: usize) -> anyhow::Result<()> {
+    ensure!(
+        succeeds("redis-benchmark", &["--version"]),
+        "this needs redis-benchmark, of the package redis-tools"
+    );
+    let dev = Dev::found(gramme, 3)?;
+    let (nodes, address) =
+        ((0..3).map(|at| dev.node_pid(at)).collect::<Vec<_>>(), format!("redis://{}", dev.redis(0)));
+    let native = |test: &str, in_flight| {
+        let workload = if test == "get" { "get" } else { "put" };
+        Measured::by(
+            gramme,
+            &dev,
+            &["--workload", workload, "--in-flight", in_flight, "--keys", KEYS, "--for", "2s"],
+        )?
+        .cpu()
+    };
+    let mut rows: Vec<(&str, Row<'_>)> = vec![
+        ("Gramme, native client, 800 in flight (a put for INCR)", Box::new(|test| native(test, "800"))),
+        ("Gramme, `-P 16 -c 50`, 10,000 keys", Box::new(|test| benchmark(&nodes, &address, test, KEYS))),
+        ("Gramme, `-P 16 -c 50`, one key", Box::new(|test| benchmark(&nodes, &address, test, "1"))),
+    ];
+    if let Some(redis) = Servers::start("redis-server", 1, "everysec")? {
+        let row = move |test: &str| benchmark(&redis.processes(), &redis.address, test, KEYS);
+        rows.push((
+            "Redis and a replica, waiting for neither disk nor replica, `-P 16 -c 50`",
+            Box::new(row),
+        ));
+    }
+    if let Some(valkey) = Servers::start("valkey-server", 2, "always")? {
+        rows.push(("Gramme, native client, 64 in flight", Box::new(|test| native(test, "64"))));
+        rows.push((
+            "Valkey and two replicas, waiting for two disks, 64 in flight",
+            Box::new(move |test| valkey.durably(test)),
+        ));
+    }
+    let mut figures = vec![[const { Vec::new() }; 3]; rows.len()];
+    for at in (0..rounds).flat_map(|_| 0..TESTS.len()) {
+        for ((_, measure), figures) in rows.iter().zip(&mut figures) {
+            figures[at].push(measure(TESTS[at])?);
+        }
+    }
+    let mut table = markdown(["µs of all server processes", "SET", "GET", "INCR"]);
+    for ((name, _), figures) in rows.iter().zip(figures) {
+        table.add_row(
+            [(*name).to_owned()].into_iter().chain(figures.map(|all| format!("{:.1}", median(all)))),
+        );
+    }
+    println!("{}", table.trim_fmt());
+    Ok(())
+}
+
+type Row<'a> = Box<dyn Fn(&str) -> anyhow::Result<f64> + 'a>;
+
+/// Microseconds of these processes for each of the operations of a load.
+fn cost(processes: &[u32], load: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<f64> {
+    let before: u64 = threads(processes)?.values().sum();
+    load()?;
+    Ok(threads(processes)?.values().sum::<u64>().saturating_sub(before) as f64
+        / 1_000.0
+        / f64::from(OPERATIONS))
+}
+
+fn benchmark(processes: &[u32], address: &str, test: &str, keys: &str) -> anyhow::Result<f64> {
+    let args = [
+        "-u",
+        address,
+        "-t",
+        test,
+        "-r",
+        keys,
+        "-n",
+        &OPERATIONS.to_string(),
+        "-P",
+        "16",
+        "-c",
+        "50",
+        "-d",
+        "100",
+    ];
+    cost(processes, || output("redis-benchmark", &args).map(drop))
+}
+
+/// A primary with its replicas.
+struct Servers {
+    all: Vec<(Started, tempfile::TempDir)>,
+    address: String,
+}
+
+impl Servers {
+    /// `None` if the program is not installed.
+    fn start(program: &str, replicas: usize, sync: &str) -> anyhow::Result<Option<Self>> {
+        if !succeeds(program, &["--version"]) {
+            return Ok(None);
+        }
+        let (first, mut all) = (free_port()?.to_string(), Vec::new());
+        for at in 0..=replicas {
+            let (directory, mut command) = (tempfile::tempdir()?, Command::new(program));
+            command.args([
+                "--bind",
+                "127.0.0.1",
+                "--dir",
+                text(directory.path())?,
+                "--save",
+                "",
+                "--appendonly",
+                "yes",
+            ]);
+            command.args(["--appendfsync", sync, "--repl-diskless-sync-delay", "0", "--port"]);
+            match at {
+                0 => command.arg(&first),
+                _ => command.args([&free_port()?.to_string(), "--replicaof", "127.0.0.1", &first]),
+            };
+            all.push((Started(command.stdout(Stdio::null()).spawn()?), directory));
+        }
+        let address = format!("redis://127.0.0.1:{first}");
+        let info = || redis::cmd("INFO").query::<String>(&mut Client::open(&*address)?.get_connection()?);
+        wait_for("the replicas are online", || {
+            info().is_ok_and(|info| info.matches("state=online").count() == replicas)
+        })?;
+        Ok(Some(Self { all, address }))
+    }
+
+    fn processes(&self) -> Vec<u32> {
+        self.all.iter().map(|(server, _)| server.0.id()).collect()
+    }
+
+    /// Each write waits until the primary and one replica have synced it.
+    fn durably(&self, test: &str) -> anyhow::Result<f64> {
+        let client = || -> anyhow::Result<()> {
+            let mut connection = Client::open(&*self.address)?.get_connection()?;
+            for _ in 0..OPERATIONS / 64 {
+                let (mut pipeline, key) = (redis::pipe(), rand::random_range(0..10_000));
+                match test {
+                    "get" => pipeline.get(key),
+                    "set" => pipeline.set(key, "x".repeat(100)).cmd("WAITAOF").arg(&[1, 1, 0]),
+                    _ => pipeline.incr(-1 - key, 1).cmd("WAITAOF").arg(&[1, 1, 0]),
+                };
+                pipeline.exec(&mut connection)?;
+            }
+            Ok(())
+        };
+        cost(&self.processes(), || {
+            std::thread::scope(|scope| {
+                let clients: Vec<_> = (0..64).map(|_| scope.spawn(client)).collect();
+                clients.into_iter().try_for_each(|client| {
+                    client.join().map_err(|_| anyhow::anyhow!("a client has panicked"))?
+                })
+            })
+        })
+    }
+}

@@ -1,0 +1,118 @@
+//! The histories of `crates/sim/histories/cuts.txt` with the client redis-rs, real processes and a real cut. All are played at
+//! once, each on a key of its own. Their ends must also hold while a node is dead, and after it is back with an old or an empty disk.
+
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use redis::{Client, Value};
+
+use crate::cluster::dev::wait_for;
+use crate::cluster::processes::Processes;
+use crate::cluster::programs::Programs;
+use crate::cluster::proxy::Way;
+use crate::run::{output, text};
+
+const LINES: &str = include_str!("../../../../crates/sim/histories/cuts.txt");
+
+pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
+    let mut cluster = Processes::start_with(&programs.gramme, 3, "fjall")?;
+    let clients =
+        (0..3).map(|at| Client::open(format!("redis://{}/?protocol={}", cluster.redis(at), 2 + at % 2)));
+    let clients: Vec<Client> = clients.collect::<Result<_, _>>()?;
+    let node = cluster.address(1).to_owned();
+    let gramme = |args: &[&str]| output(text(&programs.gramme)?, &[args, &["--node", &node]].concat());
+    let (data, old) = (cluster.directory(0).join("data"), cluster.directory(0).join("old"));
+    gramme(&["props", "--type", "redis", "0", "w=all"])?;
+    play(&clients, |side, _| side == "first")?;
+    gramme(&["props", "--type", "redis", "0", "r=1", "w=1"])?;
+    for (from, to) in [(0, 1), (1, 0), (0, 2), (2, 0)] {
+        cluster.proxy.set(from, to, Way { is_cut: true, ..Way::default() });
+    }
+    play(&clients, |side, _| matches!(side, "A" | "B"))?;
+    cluster.kill(0)?;
+    output("cp", &["-a", text(&data)?, text(&old)?])?;
+    cluster.proxy.heal();
+    cluster.restart(0, &[])?;
+    cluster.wait_until_whole()?;
+    gramme(&["status", "--wait"])?;
+    play(&clients, |side, _| side == "then")?;
+    for is_empty in [false, true] {
+        gramme(&["status", "--wait"])?;
+        cluster.kill(0)?;
+        play(&clients[1..], |_, step| assertion(step).is_some())?;
+        std::fs::remove_dir_all(&data)?;
+        if !is_empty {
+            std::fs::rename(&old, &data)?;
+        }
+        cluster.restart_with(0, &[], if is_empty { &["--lost-disk"] } else { &[] })?;
+        cluster.wait_until_whole()?;
+        play(&clients, |_, step| assertion(step).is_some())?;
+    }
+    Ok(())
+}
+
+/// Plays some steps of all histories.
+fn play(clients: &[Client], is_due: fn(&str, &str) -> bool) -> anyhow::Result<()> {
+    let one = |number: usize, line: &'static str| {
+        let mut steps = line
+            .split(" | ")
+            .filter_map(|step| step.split_once(": "))
+            .filter(|(side, step)| is_due(side, step));
+        steps
+            .try_for_each(|(side, step)| {
+                take_step(clients, side, &step.replacen(" k", &format!(" k{number}"), 1))
+            })
+            .context(line)
+    };
+    std::thread::scope(|scope| {
+        let lines = LINES.lines().filter(|line| !line.starts_with('#')).enumerate();
+        let threads: Vec<_> = lines.map(|(number, line)| scope.spawn(move || one(number, line))).collect();
+        threads.into_iter().try_for_each(|thread| thread.join().ok().context("a history has panicked")?)
+    })
+}
+
+/// A read, and what it must answer: `None` for a number above 0.
+fn assertion(step: &str) -> Option<(&str, Option<&str>)> {
+    let equal = step.split_once(" = ").map(|(read, wanted)| (read, Some(wanted)));
+    equal.or_else(|| Some((step.strip_suffix(" > 0")?, None)))
+}
+
+fn take_step(clients: &[Client], side: &str, step: &str) -> anyhow::Result<()> {
+    if let Some(seconds) = step.strip_prefix("wait ") {
+        std::thread::sleep(Duration::from_secs(seconds.parse()?));
+    } else if let Some((read, wanted)) = assertion(step) {
+        let is_right = |said: &String| {
+            wanted.map_or_else(|| said.parse().is_ok_and(|left: i64| left > 0), |wanted| said == wanted)
+        };
+        let mut said = Vec::new();
+        // At W = 1, the last write may still be on its way.
+        let agreed = wait_for("all nodes answer alike", || {
+            said = clients
+                .iter()
+                .map(|client| ask(client, read).unwrap_or_else(|error| error.to_string()))
+                .collect();
+            said.iter().all(|one| *one == said[0] && !one.contains("TryAgain"))
+        });
+        ensure!(agreed.is_ok() && said.iter().all(is_right), "{step}, but the nodes answer {said:?}");
+    } else {
+        ask(&clients[usize::from(side == "B")], step)?;
+        // The next step is later, also by a stamp's milliseconds.
+        std::thread::sleep(Duration::from_millis(2));
+    }
+    Ok(())
+}
+
+fn ask(client: &Client, command: &str) -> anyhow::Result<String> {
+    let words: Vec<&str> = command.split(' ').collect();
+    Ok(shown(redis::cmd(words[0]).arg(&words[1..]).query(&mut client.get_connection()?)?))
+}
+
+fn shown(value: Value) -> String {
+    match value {
+        Value::Int(number) => number.to_string(),
+        Value::BulkString(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
+        Value::Array(items) | Value::Set(items) => items.into_iter().map(shown).collect::<Vec<_>>().join(" "),
+        Value::Map(pairs) => shown(Value::Array(pairs.into_iter().flat_map(<[_; 2]>::from).collect())),
+        other => format!("{other:?}"),
+    }
+}

@@ -1,0 +1,66 @@
+//! Redis clients that send too much, read too late, or may not do what they ask for.
+
+use std::io::Write;
+use std::net::TcpStream;
+
+use anyhow::{Context, ensure};
+
+use super::raw::Raw;
+use crate::cluster::dev::Dev;
+use crate::cluster::programs::Programs;
+use crate::run::{output, text};
+
+pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
+    let mut dev = Dev::found(&programs.gramme, 3)?;
+    sizes(&dev)?;
+    let mut client = users(programs, &dev)?;
+    // Only what has changed nothing may be repeated by a client.
+    (1..3).try_for_each(|at| dev.kill(at))?;
+    client.expect("GET k", "-TRYAGAIN ")?;
+    client.expect("DEL k", "-TRYAGAIN ")?;
+    client.expect("INCR n", "-UNAVAILABLE ")?;
+    client.expect("GET k\nINCR n", "-UNAVAILABLE ")
+}
+
+fn sizes(dev: &Dev) -> anyhow::Result<()> {
+    let (mut client, half) = (Raw::connect(dev.redis(0))?, "x".repeat(1 << 19));
+    client.expect(&format!("SET k {half}{half}x\nPING"), "-ERR a value has at most 1048576 bytes|+PONG|")?;
+    client
+        .expect(&format!("SET {half:.1025} v\nSET k {half}{half}"), "-ERR a key has 1 to 1024 bytes|+OK|")?;
+    client.expect(&format!("HSET h f {half}"), ":1|")?;
+    client.expect(&format!("HSET h g {half}"), "-ERR a hash or a set has at most 1048576 bytes")?;
+    client.expect(&format!("HMGET h{}", " f".repeat(10_000)), "-TRYAGAIN ")?;
+    // More than all buffers of the system hold, in both directions, before anything is read.
+    let replies = client.ask(&format!("ECHO {half}\n").repeat(40))?;
+    ensure!(replies.len() > 40 << 19, "{replies:.200}");
+    let mut browser = TcpStream::connect(dev.redis(0))?;
+    browser.write_all(b"POST / HTTP/1.1\r\nHost: localhost\r\n\r\nDEL h\r\nQUIT\r\n")?;
+    ensure!(std::io::read_to_string(browser)?.contains("not HTTP"));
+    client.expect("EXISTS h", ":1|")
+}
+
+/// Returns a client that is logged in.
+fn users(programs: &Programs, dev: &Dev) -> anyhow::Result<Raw> {
+    let config = dev.node_dir(0).join("gramme.toml");
+    let user = |args: &[&str]| {
+        output(text(&programs.gramme)?, &[&["user"], args, &["--config", text(&config)?]].concat())
+    };
+    let add = |args: &[&str]| {
+        user(&[&["add"], args].concat())?.lines().next().map(str::to_owned).context("a secret")
+    };
+    let mut client = Raw::connect(dev.redis(0))?;
+    client.expect("PING", "+PONG|")?;
+    let (root, web) =
+        (add(&["root", "--role", "admin"])?, add(&["web", "--role", "write", "--bucket", "1"])?);
+    client.expect("GET k\nHELLO 3", "-NOAUTH Authentication required.|-NOAUTH HELLO must")?;
+    client.expect("AUTH guess", "-WRONGPASS ")?;
+    client.expect(&format!("AUTH web {web}\nGET k"), "+OK|-NOPERM ")?;
+    client.expect("SELECT 1\nSET k v\nFLUSHALL", "+OK|+OK|-NOPERM ")?;
+    client.expect("MULTI\nSELECT 0\nDEL h\nEXEC", "+OK|+QUEUED|+QUEUED|*2|+OK|-NOPERM ")?;
+    user(&["remove", "web"])?;
+    client.expect("SELECT 1", "-NOAUTH ")?;
+    Raw::connect(dev.redis(0))?
+        .expect("MGET 1 2 3 4 5 6 7 8 9 10", "-ERR Protocol error: unauthenticated multibulk length|")?;
+    client.expect(&format!("HELLO 2 AUTH default {root}"), "*14|")?;
+    Ok(client)
+}

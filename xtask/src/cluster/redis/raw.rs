@@ -1,0 +1,60 @@
+//! A Redis client that shows replies as they are, with `|` for line ends.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+
+use anyhow::ensure;
+
+use crate::cluster::dev::PATIENCE;
+
+pub(super) struct Raw(BufReader<TcpStream>);
+
+impl Raw {
+    pub(super) fn connect(address: &str) -> anyhow::Result<Self> {
+        let stream = TcpStream::connect(address)?;
+        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_write_timeout(Some(PATIENCE))?;
+        Ok(Self(BufReader::new(stream)))
+    }
+
+    /// Sends commands, one a line, with one write. `_SP_` is a space within a word.
+    pub(super) fn send(&mut self, commands: &str) -> anyhow::Result<()> {
+        let mut out = String::new();
+        for command in commands.lines() {
+            out += &format!("*{}\r\n", command.split(' ').count());
+            let words = command.split(' ').map(|word| word.replace("_SP_", " "));
+            words.for_each(|word| out += &format!("${}\r\n{word}\r\n", word.len()));
+        }
+        Ok(self.0.get_mut().write_all(out.as_bytes())?)
+    }
+
+    pub(super) fn reply(&mut self) -> anyhow::Result<String> {
+        let mut reply = String::new();
+        if self.0.read_line(&mut reply)? == 0 {
+            return Ok("<CLOSED>".to_owned());
+        }
+        match (reply.as_bytes()[0], reply[1..].trim().parse::<u64>()) {
+            (b'$' | b'=', Ok(length)) => drop(self.0.by_ref().take(length + 2).read_to_string(&mut reply)?),
+            (kind @ (b'*' | b'~' | b'>' | b'%'), Ok(count)) => {
+                for _ in 0..count << u8::from(kind == b'%') {
+                    reply += &self.reply()?;
+                }
+            }
+            _ => {}
+        }
+        Ok(reply.replace("\r\n", "|"))
+    }
+
+    /// Sends commands, and returns all their replies.
+    pub(super) fn ask(&mut self, commands: &str) -> anyhow::Result<String> {
+        self.send(commands)?;
+        commands.lines().map(|_| self.reply()).collect()
+    }
+
+    /// Demands that the replies begin with this.
+    pub(super) fn expect(&mut self, commands: &str, wanted: &str) -> anyhow::Result<()> {
+        let replies = self.ask(commands)?;
+        ensure!(replies.starts_with(wanted), "{commands:.200}: {replies:.400}, and not {wanted:.200}");
+        Ok(())
+    }
+}
