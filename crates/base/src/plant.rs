@@ -157,6 +157,10 @@ bugs! {
     HalfLoss,
     /// take a reply to the wrong lane
     WrongLane,
+    /// cut a page of an exchange at a hash
+    CutAtHash,
+    /// show a page of a group as one owner has it
+    PageOfOne,
     /// data types: keep an element that the other side has removed
     TableUnheard,
     /// data types: let a delete end only what it has heard of

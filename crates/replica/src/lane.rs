@@ -153,14 +153,15 @@ impl Lane {
                 coordinator.start_explain(local, ticket, key, timeout);
             }
             ClientRequest::Leaves { partition, is_partial, timeout } => {
-                let asked = ClientExcerpt { partition, wanted: Wanted::Leaves, is_partial, timeout };
+                let asked =
+                    ClientExcerpt { partition, wanted: Wanted::Leaves, after: None, is_partial, timeout };
                 coordinator.start_excerpt(local, ticket, asked);
             }
-            ClientRequest::Excerpt { partition, first, last, is_partial, timeout } => {
+            ClientRequest::Excerpt { partition, first, last, after, is_partial, timeout } => {
                 match within(partition, first, last) {
                     Some((first, last)) => {
                         let wanted = Wanted::Rows(first, last);
-                        let asked = ClientExcerpt { partition, wanted, is_partial, timeout };
+                        let asked = ClientExcerpt { partition, wanted, after, is_partial, timeout };
                         coordinator.start_excerpt(local, ticket, asked);
                     }
                     None => cx.reply(ticket, Response::Excerpt(Err(GetError::Other))),

@@ -42,7 +42,7 @@ pub use io::{
     Change, Effect, Input, LoadFailed, Notice, Now, Page, Recovered, RecoveredPartition, Rows, Ticket,
 };
 pub use number::{Instant, RequestId, Sequence};
-pub use place::{LEAF_BITS, MOST_LANES, Place, Space, leaf_range, sixteenth};
+pub use place::{LEAF_BITS, MOST_LANES, Mark, Place, Space, leaf_range, sixteenth};
 pub use properties::{
     BucketDurability, DEFAULT_TYPE, LWW_TYPE, Properties, PropertiesChange, PropertiesError, PropertiesPatch,
     Scope, Setting, USERS,

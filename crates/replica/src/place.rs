@@ -3,6 +3,7 @@
 use std::cmp::Ordering;
 use std::hash::{Hash, Hasher};
 
+use gramme_base::planted;
 use gramme_object::Key;
 use gramme_ring::{KeyHash, Layout, NodeId, PartitionId, change::MAX_SPLITS};
 
@@ -61,6 +62,53 @@ impl PartialOrd for Place {
 impl Ord for Place {
     fn cmp(&self, other: &Self) -> Ordering {
         self.name().cmp(&other.name())
+    }
+}
+
+/// The end of a page of rows. A hash alone cannot say it, since all keys of a group have the same.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Mark {
+    pub hash: u64,
+    /// The last key of that hash. `None` for all of them.
+    pub key: Option<Key>,
+}
+
+impl Mark {
+    /// The end of all keys of a hash.
+    pub(crate) const fn end_of(hash: u64) -> Self {
+        Self { hash, key: None }
+    }
+
+    pub(crate) fn at(place: &Place) -> Self {
+        Self { hash: place.hash.0, key: Some(place.key.clone()).filter(|_| !planted!(CutAtHash)) }
+    }
+
+    /// Whether a row lies before it, or is the last one.
+    pub(crate) fn covers(&self, place: &Place) -> bool {
+        (place.hash.0, false, Some(&place.key)) <= self.order()
+    }
+
+    /// The first hash of the next page, and the key after which that begins. `None` if nothing is left up to the hash `last`.
+    #[must_use]
+    pub fn next(self, last: u64) -> Option<(u64, Option<Key>)> {
+        let first = self.hash.checked_add(self.key.is_none().into()).filter(|first| *first <= last)?;
+        Some((first, self.key))
+    }
+
+    const fn order(&self) -> (u64, bool, Option<&Key>) {
+        (self.hash, self.key.is_none(), self.key.as_ref())
+    }
+}
+
+impl PartialOrd for Mark {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Ord for Mark {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.order().cmp(&other.order())
     }
 }
 

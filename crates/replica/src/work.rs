@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 
 use crate::io::{LoadFailed, Page, Rows};
 use crate::number::{RequestId, Sequence};
-use crate::place::Place;
+use crate::place::{Mark, Place};
 use crate::properties::Scope;
 
 /// How durable a batch must be before it is acknowledged or shown.
@@ -193,7 +193,7 @@ pub(crate) struct KeyScan {
 pub(crate) struct RangeScan {
     pub(crate) caller: Caller,
     pub(crate) partition: PartitionId,
-    pub(crate) last: u64,
+    pub(crate) last: Mark,
     /// The caller's keys, with their clocks' digests.
     pub(crate) keys: Vec<(Key, u128)>,
 }

@@ -255,8 +255,16 @@ fn peer_messages() -> Vec<PeerMessage> {
                 leaves: vec![(63, sum())],
             }],
         }),
-        PeerMessage::Range(Range { header: header(), first: 1, last: 2, keys: vec![(key(), 3)] }),
+        PeerMessage::Range(Range {
+            after: Some(key()),
+            until: Some(key()),
+            header: header(),
+            first: 1,
+            last: 2,
+            keys: vec![(key(), 3)],
+        }),
         PeerMessage::RangeReply(RangeReply {
+            until: Some(key()),
             header: reply(Status::DoneSynced),
             objects: vec![(key(), "o".into())],
             wants: vec![key()],

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use gramme_object::{Change, Command, Expiry, Key, Object, Refusal, Resolution, Sibling, Time};
 use gramme_quorum::{GetError, GetOptions, PutError, PutOptions, Threshold};
 use gramme_replica::{
-    ClientGet, ClientPut, ClientRequest, Excerpt, Found, LeafSums, Properties, Response, Scope,
+    ClientGet, ClientPut, ClientRequest, Excerpt, Found, LeafSums, Mark, Properties, Response, Scope,
 };
 use gramme_ring::{NodeId, PartitionId};
 use tokio::task::JoinSet;
@@ -27,7 +27,7 @@ fn refused(error: GetError) -> Failed {
 /// Rows of a partition, up to the place `through`.
 pub(crate) struct Copied {
     pub(crate) rows: Vec<Row>,
-    pub(crate) through: u64,
+    pub(crate) through: Mark,
     pub(crate) missing: Vec<NodeId>,
 }
 
@@ -48,11 +48,12 @@ pub(crate) async fn leaves(
 pub(crate) async fn copy(
     handle: &Handle,
     partition: PartitionId,
-    (first, last): (Option<u64>, Option<u64>),
+    (first, after, last): (Option<u64>, Option<Key>, Option<u64>),
     is_partial: bool,
     reading: &GetOptions,
 ) -> Result<Copied, Failed> {
-    let asked = ClientRequest::Excerpt { partition, first, last, is_partial, timeout: reading.timeout };
+    let asked =
+        ClientRequest::Excerpt { partition, first, last, after, is_partial, timeout: reading.timeout };
     let Some(Response::Excerpt(result)) = handle.ask(asked).await else { return Err(GOING_DOWN) };
     let Excerpt { rows, unsettled, through, answered, missing } = result.map_err(refused)?;
     // A write may exist on only one of the owners, so read from all that answered.

@@ -13,7 +13,7 @@ use gramme_wire::peer::{Class, RangeReply, Repair};
 use crate::io::Rows;
 use crate::local::{Local, repair_level, request_header};
 use crate::number::{Instant, RequestId};
-use crate::place::Place;
+use crate::place::{Mark, Place};
 use crate::work::{Brought, Demand, Scanner, Writer};
 
 /// The timeout for answers, in microseconds.
@@ -27,12 +27,14 @@ pub(super) struct Task {
     /// The first hash that was not compared yet, and the last one of the leaf.
     pub(super) next: u64,
     pub(super) last: u64,
+    /// The last key of the hash `next` that was compared.
+    pub(super) after: Option<Key>,
     /// The rows being compared. The peer may request some.
     pub(super) rows: Vec<(Place, Bytes)>,
     pub(super) keys: u64,
     pub(super) bytes: u64,
-    /// The last hash that was compared.
-    pub(super) through: u64,
+    /// How far the present page was compared.
+    pub(super) through: Mark,
     /// How many rows are still being merged, here or at the peer.
     pub(super) merging: usize,
     /// Whether every state was merged.
@@ -40,8 +42,8 @@ pub(super) struct Task {
     /// Whether both sums of the leaf are as in the last exchange. The difference can then not be repaired, and is no reason to
     /// compare again soon.
     pub(super) is_as_before: bool,
-    /// When the peer counts as silent.
-    pub(super) until: Instant,
+    /// When the peer counts as silent. `None` while the next page waits for the budget.
+    pub(super) until: Option<Instant>,
 }
 
 impl Task {
@@ -53,7 +55,7 @@ impl Task {
         is_as_before: bool,
     ) -> (u64, Self) {
         let (next, last) = local.node.map.leaf_range(partition, leaf);
-        let task = Self {
+        let mut task = Self {
             peer,
             partition,
             next,
@@ -61,11 +63,12 @@ impl Task {
             rows: Vec::new(),
             keys: 0,
             bytes: 0,
-            through: 0,
+            after: None,
+            through: Mark::default(),
             merging: 0,
             is_whole: true,
             is_as_before,
-            until: local.cx.now.monotonic + PATIENCE,
+            until: None,
         };
         let number = local.cx.next_number();
         task.read(local, number);
@@ -73,14 +76,20 @@ impl Task {
     }
 
     /// Reads the next rows.
-    pub(super) fn read(&self, local: &mut Local<'_>, number: u64) {
+    pub(super) fn read(&mut self, local: &mut Local<'_>, number: u64) {
+        self.until = Some(local.cx.now.monotonic + PATIENCE);
         let rows = Rows::Range { partition: self.partition, first: self.next, last: self.last };
-        local.shard.scan(local.cx, rows, None, Scanner::Leaf(number, self.peer));
+        local.shard.scan(
+            local.cx,
+            rows,
+            self.after.clone().map(|key| local.node.map.place(key)),
+            Scanner::Leaf(number, self.peer),
+        );
     }
 
     /// Merges the received objects. Returns whether there was room for them.
     pub(super) fn take(&mut self, local: &mut Local<'_>, number: u64, reply: &RangeReply) -> bool {
-        self.through = reply.through;
+        self.through = Mark { hash: reply.through, key: reply.until.clone() };
         // The peer may hold acknowledged writes that it cannot read, and that are not here.
         self.is_whole &= !reply.is_damaged;
         reply.objects.iter().all(|(key, stored)| self.merge(local, number, key, stored))

@@ -35,7 +35,7 @@ use crate::local::{Local, failure, request_header};
 use crate::node::Node;
 use crate::number::{Instant, RequestId};
 use crate::pace::Background;
-use crate::place::{Place, leaf_bits};
+use crate::place::{Mark, Place, leaf_bits};
 use crate::request::{self, Loss};
 use crate::serve::compare::{PARTITIONS, digest, through};
 use crate::timers::Timer;
@@ -44,11 +44,8 @@ use amnesia::Proof;
 use closing::Closing;
 use leaf::{PATIENCE, Task, send_repair};
 use moving::{Moving, arrives};
-use peer::{Exchange, Peer};
+use peer::{Exchange, LEAVES, Peer};
 use pull::Pull;
-
-/// How many leaves of an exchange are compared at the same time.
-const LEAVES: usize = 4;
 
 /// The budget of all exchanges before the pace of background work is known, in bytes per second.
 const BYTES_PER_SECOND: u64 = 16 << 20;
@@ -316,6 +313,9 @@ impl Exchanges {
         self.budget.fill(local.cx.now.monotonic.0);
         for (&id, peer) in &mut self.peers {
             let Some(exchange) = &mut peer.exchange else { continue };
+            let waiting =
+                exchange.tasks.iter_mut().filter(|(_, task)| task.until.is_none() && self.budget.has_some());
+            waiting.for_each(|(number, task)| task.read(local, *number));
             while exchange.tasks.len() < LEAVES
                 && self.budget.has_some()
                 && let Some(leaf) = exchange.leaves.pop_front()
@@ -368,14 +368,20 @@ impl Exchanges {
         let Some(Exchange { tasks, requests, .. }) = self.exchange_with(peer) else { return };
         let Some(task) = tasks.get_mut(&number) else { return };
         let Ok(page) = result else { return self.pass_over(local, peer, number) };
-        let last = through(&page, task.last);
+        let Mark { hash: last, key: until } = through(&page, task.last);
         task.rows = page.rows;
         let key = |(place, stored): &(Place, Bytes)| Some((place.key.clone(), digest(place, stored).ok()??));
         let keys = task.rows.iter().filter_map(key).collect();
         let id = local.cx.next_request();
         requests.insert(id, (number, None));
-        let range =
-            Range { header: request_header(local.node, task.partition), first: task.next, last, keys };
+        let range = Range {
+            header: request_header(local.node, task.partition),
+            first: task.next,
+            last,
+            after: task.after.clone(),
+            until,
+            keys,
+        };
         local.cx.send(peer, id, PATIENCE, PeerMessage::Range(range));
     }
 
@@ -405,7 +411,7 @@ impl Exchanges {
             requests.insert(id, (number, Some(place)));
         }
         let bytes = std::mem::take(&mut task.bytes);
-        task.until = local.cx.now.monotonic + PATIENCE;
+        task.until = Some(local.cx.now.monotonic + PATIENCE);
         self.budget.take(bytes);
         local.cx.stats.exchange_bytes += bytes;
         self.advance(local, from, number);
@@ -460,7 +466,7 @@ impl Exchanges {
     fn pass_over(&mut self, local: &mut Local<'_>, peer: NodeId, number: u64) {
         let task = self.exchange_with(peer).and_then(|exchange| exchange.tasks.get_mut(&number));
         let Some(task) = task else { return };
-        (task.through, task.is_whole) = (task.last, false);
+        (task.through, task.is_whole) = (Mark::end_of(task.last), false);
         self.advance(local, peer, number);
     }
 
@@ -468,9 +474,9 @@ impl Exchanges {
     fn advance(&mut self, local: &mut Local<'_>, peer: NodeId, number: u64) {
         let Some(exchange) = self.exchange_with(peer) else { return };
         let Some(task) = exchange.tasks.get_mut(&number).filter(|task| task.merging == 0) else { return };
-        if task.through < task.last {
-            task.next = task.through + 1;
-            return task.read(local, number);
+        if let Some(next) = task.through.clone().next(task.last) {
+            (task.next, task.after, task.until) = (next.0, next.1, None);
+            return self.go_on(local);
         }
         let Some(Task { partition, keys, is_whole, is_as_before, .. }) = exchange.tasks.remove(&number)
         else {

@@ -25,6 +25,9 @@ const HURRY: u64 = 200_000;
 /// The longest pause, in microseconds.
 const LONGEST: u64 = 60_000_000;
 
+/// How many leaves of an exchange are compared at the same time.
+pub(super) const LEAVES: usize = 4;
+
 /// Differing leaves, with our sum and theirs.
 pub(super) type Sums = BTreeMap<(PartitionId, u32), (Sum, Sum)>;
 
@@ -191,8 +194,9 @@ impl Peer {
     /// When there is something to do next, if nobody answers before.
     pub(super) fn next_timer(&self, budget: &Budget) -> Option<Instant> {
         let Some(exchange) = &self.exchange else { return Some(self.next) };
-        let waits = !exchange.leaves.is_empty() && !budget.has_some();
-        exchange.deadline().into_iter().chain(waits.then(|| Instant(budget.ready_at()))).min()
+        let has_work = !exchange.leaves.is_empty() && exchange.tasks.len() < LEAVES
+            || exchange.tasks.values().any(|task| task.until.is_none());
+        exchange.deadline().into_iter().chain(has_work.then(|| Instant(budget.ready_at()))).min()
     }
 }
 
@@ -200,7 +204,7 @@ impl Exchange {
     /// When the peer counts as silent.
     pub(super) fn deadline(&self) -> Option<Instant> {
         let asked = self.question.iter().map(|(_, until)| *until);
-        asked.chain(self.tasks.values().map(|task| task.until)).min()
+        asked.chain(self.tasks.values().filter_map(|task| task.until)).min()
     }
 
     /// Asks for roots or leaves.

@@ -24,6 +24,7 @@ use super::under_way::{Asking, ClientExcerpt, Coordinator, Part, Wanted};
 use crate::io::Ticket;
 use crate::local::{Local, failure, request_header};
 use crate::number::RequestId;
+use crate::place::Mark;
 use crate::request::{Excerpt, LeafSums, Response};
 use crate::serve::compare::digest;
 use crate::timers::Timer;
@@ -36,7 +37,7 @@ type Copied = (Option<u128>, Bytes);
 
 impl Coordinator {
     pub(crate) fn start_excerpt(&mut self, local: &mut Local<'_>, ticket: Ticket, asked: ClientExcerpt) {
-        let ClientExcerpt { partition, wanted, is_partial, timeout } = asked;
+        let ClientExcerpt { partition, wanted, is_partial, timeout, .. } = asked;
         let is_there = local.node.map.layout().entry(partition).is_some();
         // Refused if the pace would hold the response back for more than half of the timeout.
         let is_late = self.excerpts_paced > local.cx.now.monotonic + u64::from(timeout) * 500;
@@ -61,7 +62,7 @@ impl Coordinator {
         local.cx.timers.set(deadline, Timer::Excerpt(id));
         for owner in owners {
             if owner == local.cx.me() || local.node.peers.state(owner) == Opinion::Alive {
-                ask(local, owner, id, asked);
+                ask(local, owner, id, asked.clone());
             } else {
                 self.on_excerpt_failure(local, id, owner, Failure::Down);
             }
@@ -83,7 +84,10 @@ impl Coordinator {
             Some(why) => self.on_excerpt_failure(local, id, from, why),
             None if !is_taken => self.on_excerpt_failure(local, id, from, Failure::Amnesiac),
             None => {
-                let part = Part::Rows { objects: std::mem::take(&mut reply.objects), through: reply.through };
+                let part = Part::Rows {
+                    objects: std::mem::take(&mut reply.objects),
+                    through: Mark { hash: reply.through, key: reply.until.take() },
+                };
                 self.on_part(local, id, from, part);
             }
         }
@@ -228,15 +232,16 @@ impl Asking {
     fn agreed_rows(&mut self, local: &Local<'_>, last: u64, missing: Vec<NodeId>) -> Excerpt {
         let parts = std::mem::take(&mut self.parts);
         let count = parts.len();
-        let through = |part: &Part| if let Part::Rows { through, .. } = part { *through } else { last };
-        let through = parts.values().map(through).min().unwrap_or(last);
+        let through =
+            |part: &Part| if let Part::Rows { through, .. } = part { Some(through.clone()) } else { None };
+        let through = parts.values().filter_map(through).min().unwrap_or(Mark::end_of(last));
         let mut found: BTreeMap<(u64, Key), Vec<Copied>> = BTreeMap::new();
         for part in parts.into_values() {
             let Part::Rows { objects, .. } = part else { continue };
             for (key, object) in objects {
                 let place = local.node.map.place(key);
                 let digest = digest(&place, &object).ok().flatten();
-                if place.hash.0 <= through {
+                if through.covers(&place) {
                     found.entry((place.hash.0, place.key)).or_default().push((digest, object));
                 }
             }
@@ -264,13 +269,13 @@ fn refused(wanted: Wanted, error: GetError) -> Response {
 }
 
 fn ask(local: &mut Local<'_>, owner: NodeId, id: RequestId, asked: ClientExcerpt) {
-    let ClientExcerpt { partition, wanted, timeout, .. } = asked;
+    let ClientExcerpt { partition, wanted, after, timeout, .. } = asked;
     let Local { cx, node, .. } = local;
     let message = match wanted {
         Wanted::Leaves => PeerMessage::Leaves(Leaves { partitions: vec![partition] }),
         Wanted::Rows(first, last) => {
             let header = request_header(node, partition);
-            PeerMessage::Range(Range { header, first, last, keys: Vec::new() })
+            PeerMessage::Range(Range { header, first, last, after, until: None, keys: Vec::new() })
         }
     };
     cx.send(owner, id, u64::from(timeout) * 1_000, message);

@@ -15,7 +15,7 @@ use super::memory::{Memory, Share};
 use crate::io::Ticket;
 use crate::node::Need;
 use crate::number::{Instant, RequestId};
-use crate::place::Place;
+use crate::place::{Mark, Place};
 use crate::properties::Properties;
 use crate::request::{Blocked, Cursor, Held, Response};
 use crate::work::{Caller, Level};
@@ -169,8 +169,10 @@ pub(super) struct Explain {
 }
 
 /// A client's request for an excerpt.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct ClientExcerpt {
+    /// Of the first hash, only the keys after this one.
+    pub(crate) after: Option<Key>,
     pub(crate) partition: PartitionId,
     pub(crate) wanted: Wanted,
     /// Whether one owner is enough, instead of a quorum.
@@ -192,7 +194,7 @@ pub(crate) enum Wanted {
 #[derive(Debug)]
 pub(super) enum Part {
     Leaves(Vec<(u32, Sum)>),
-    Rows { objects: Vec<(Key, Bytes)>, through: u64 },
+    Rows { objects: Vec<(Key, Bytes)>, through: Mark },
 }
 
 /// An excerpt under way.

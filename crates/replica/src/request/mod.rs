@@ -59,6 +59,8 @@ pub enum ClientRequest {
         partition: PartitionId,
         first: Option<u64>,
         last: Option<u64>,
+        /// Of the first hash, only the keys after this one.
+        after: Option<Key>,
         /// Whether one owner is enough, instead of a quorum.
         is_partial: bool,
         /// How long to wait for owners, in milliseconds.

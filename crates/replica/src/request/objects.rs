@@ -7,6 +7,7 @@ use gramme_quorum::{ContextError, Failure, GetOptions, PutOptions, Receipt};
 use gramme_ring::{KeyHash, NodeId, PartitionId};
 use gramme_wire::peer::{self, Sum};
 
+use crate::place::Mark;
 use crate::seal::Secrets;
 
 /// A client's get.
@@ -144,8 +145,7 @@ pub struct Excerpt {
     pub rows: Vec<(u64, Key, Bytes)>,
     /// Keys on which the owners differ at the moment. The requester must read them with ordinary gets.
     pub unsettled: Vec<(u64, Key)>,
-    /// The last hash that this excerpt covers.
-    pub through: u64,
+    pub through: Mark,
     /// How many owners have answered.
     pub answered: u8,
     /// Owners that have not answered, or whose copies do not count.

@@ -11,7 +11,7 @@ use gramme_wire::peer::{Range, RangeReply, Status, Sum};
 use crate::io::{LoadFailed, Page, Rows};
 use crate::local::{Local, reply_header};
 use crate::number::RequestId;
-use crate::place::Place;
+use crate::place::{Mark, Place};
 use crate::shard::sum_of;
 use crate::work::{Caller, RangeScan, Scanner, digest_of};
 
@@ -40,14 +40,19 @@ impl Local<'_> {
 
     /// Another node asks to compare its keys between two hashes.
     pub(crate) fn on_range(&mut self, from: NodeId, id: RequestId, range: Range) {
-        let Range { header, first, last, keys } = range;
+        let Range { header, first, last, after, until, keys } = range;
+        let after = after.map(|key| self.node.map.place(key));
         let partition = header.partition;
         let admitted = self.admit_partition(&header).and_then(|()| {
             let is_crowded = self.shard.is_crowded(self.cx);
             let is_within = |place| self.node.map.layout().partition_of(KeyHash(place)) == partition;
             if !self.shard.shows(partition) {
                 Err(Status::NotOwner)
-            } else if first > last || !is_within(first) || !is_within(last) {
+            } else if first > last
+                || !is_within(first)
+                || !is_within(last)
+                || after.iter().any(|after| after.hash.0 != first)
+            {
                 Err(Status::Refused)
             } else if is_crowded {
                 Err(Status::Busy)
@@ -55,11 +60,16 @@ impl Local<'_> {
                 Ok(())
             }
         });
-        let scan = RangeScan { caller: Caller { node: from, id }, partition, last, keys };
+        let scan = RangeScan {
+            caller: Caller { node: from, id },
+            partition,
+            last: Mark { hash: last, key: until },
+            keys,
+        };
         match admitted {
             Ok(()) => {
                 let rows = Rows::Range { partition, first, last };
-                self.shard.scan(self.cx, rows, None, Scanner::Range(Box::new(scan)));
+                self.shard.scan(self.cx, rows, after, Scanner::Range(Box::new(scan)));
             }
             Err(status) => self.answer_range(&scan, status, Compared::default()),
         }
@@ -84,9 +94,9 @@ impl Local<'_> {
         let theirs: BTreeMap<&Key, u128> = scan.keys.iter().map(|(key, digest)| (key, *digest)).collect();
         let is_owned = self.shard.owns(scan.partition);
         let mut is_damaged = is_owned && self.shard.counts(scan.partition).is_err();
-        let mut through = through(page, scan.last);
+        let mut through = through(page, scan.last.hash).min(scan.last.clone());
         let (mut ours, mut objects, mut bytes, mut last) = (BTreeMap::new(), Vec::new(), 0, None);
-        for (place, stored) in &page.rows {
+        for (place, stored) in page.rows.iter().take_while(|(place, _)| scan.last.covers(place)) {
             let digest = digest(place, stored);
             is_damaged |= digest.is_err();
             let Ok(Some(digest)) = digest else { continue };
@@ -94,18 +104,18 @@ impl Local<'_> {
             if theirs.get(&place.key) == Some(&digest) {
                 continue;
             }
-            if let Some(last) = last.filter(|last| *last < place.hash.0 && bytes + stored.len() > ANSWER) {
+            if let Some(last) = last.filter(|_| bytes + stored.len() > ANSWER) {
                 // The rest is compared in a later request.
-                through = last;
+                through = Mark::at(last);
                 break;
             }
-            last = Some(place.hash.0);
+            last = Some(place);
             bytes += stored.len();
             objects.push((place.key.clone(), stored.clone()));
         }
         // A former owner only gives its data away.
         let is_wanted = |(key, digest): &(&Key, u128)| {
-            is_owned && ours.get(key) != Some(digest) && self.node.map.place((*key).clone()).hash.0 <= through
+            is_owned && ours.get(key) != Some(digest) && through.covers(&self.node.map.place((*key).clone()))
         };
         let wants = theirs.into_iter().filter(is_wanted).map(|(key, _)| key.clone()).collect();
         Compared { objects, wants, through, is_damaged }
@@ -114,7 +124,8 @@ impl Local<'_> {
     fn answer_range(&mut self, scan: &RangeScan, status: Status, compared: Compared) {
         let header = reply_header(self.node, self.shard, scan.partition, status);
         let Compared { objects, wants, through, is_damaged } = compared;
-        let reply = RangeReply { header, objects, wants, through, is_damaged };
+        let reply =
+            RangeReply { header, objects, wants, through: through.hash, until: through.key, is_damaged };
         self.cx.answer(scan.caller, PeerMessage::RangeReply(reply));
     }
 }
@@ -124,7 +135,7 @@ impl Local<'_> {
 pub(crate) struct Compared {
     pub(crate) objects: Vec<(Key, Bytes)>,
     wants: Vec<Key>,
-    pub(crate) through: u64,
+    pub(crate) through: Mark,
     pub(crate) is_damaged: bool,
 }
 
@@ -134,8 +145,8 @@ pub(crate) fn digest(place: &Place, stored: &Bytes) -> Result<Option<u128>, Deco
     Ok((!object.versions().is_empty()).then(|| digest_of(&place.key, &object).0))
 }
 
-/// The last hash up to which a page has all rows.
-pub(crate) fn through(page: &Page, last: u64) -> u64 {
+/// The mark up to which a page has all rows.
+pub(crate) fn through(page: &Page, last: u64) -> Mark {
     // The last row that was looked at, whether it still exists or not.
-    page.next.as_ref().map_or(last, |place| place.hash.0)
+    page.next.as_ref().map_or(Mark::end_of(last), Mark::at)
 }

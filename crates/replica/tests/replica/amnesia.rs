@@ -140,6 +140,7 @@ fn amnesia_ends_only_after_missing_rows_are_durable() {
         let object = value(Dot::new(Actor(9), 1));
         let stored = if is_taken { object.encode().into() } else { "damaged".into() };
         let reply = RangeReply {
+            until: None,
             header: header(Status::DoneSynced),
             objects: vec![(key(), stored)],
             wants: Vec::new(),

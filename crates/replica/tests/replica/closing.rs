@@ -306,6 +306,8 @@ fn close_request_for_unknown_partition_stores_nothing() {
             PeerMessage::Roots(Roots { digest: 1, seen_of, within: PartitionId { prefix: 0, depth: 0 } }),
             PeerMessage::Leaves(Leaves { partitions: vec![partition] }),
             PeerMessage::Range(gramme_wire::peer::Range {
+                after: None,
+                until: None,
                 header,
                 first: 0,
                 last: u64::MAX,

@@ -21,15 +21,21 @@ impl Bench {
         // The last one has had its time.
         self.now += SECOND;
         self.sent.clear();
-        let request =
-            ClientRequest::Excerpt { partition, first: None, last: None, is_partial, timeout: 1_000 };
+        let request = ClientRequest::Excerpt {
+            after: None,
+            partition,
+            first: None,
+            last: None,
+            is_partial,
+            timeout: 1_000,
+        };
         self.step(Input::Client { ticket: Ticket(50), request });
     }
 
     fn has_rows(&mut self, from: NodeId, objects: Vec<(Key, Bytes)>, through: u64) {
         let header = header(Status::DoneSynced);
         let (id, wants) = (self.last_id("Range"), Vec::new());
-        let reply = RangeReply { header, objects, wants, through, is_damaged: false };
+        let reply = RangeReply { until: None, header, objects, wants, through, is_damaged: false };
         self.step(Input::Message { from, id, message: PeerMessage::RangeReply(reply) });
     }
 
@@ -94,7 +100,7 @@ fn excerpt_returns_only_the_key_where_owners_differ() {
     bench.has_rows(B, Vec::new(), before);
     bench.has_rows(C, vec![row], u64::MAX);
     let excerpt = bench.excerpt();
-    assert_eq!((excerpt.rows.len(), excerpt.unsettled.len(), excerpt.through), (0, 0, before));
+    assert_eq!((excerpt.rows.len(), excerpt.unsettled.len(), excerpt.through.hash), (0, 0, before));
 }
 
 #[test]
@@ -115,6 +121,7 @@ fn excerpt_needs_quorum_unless_partial_and_names_missing_owners() {
     let excerpt = bench.excerpt();
     assert_eq!((excerpt.rows.len(), excerpt.missing.len()), (1, 2));
     let request = ClientRequest::Excerpt {
+        after: None,
         partition,
         first: Some(1),
         last: Some(0),

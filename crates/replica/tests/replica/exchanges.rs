@@ -85,6 +85,7 @@ impl Bench {
                 let is_read = at.is_none_or(|at| !(range.first..=range.last).contains(&at));
                 let keys = range.keys.iter().map(|(key, _)| key.clone());
                 PeerMessage::RangeReply(RangeReply {
+                    until: None,
                     header: header(if is_read { Status::DoneSynced } else { Status::DiskError }),
                     objects: peer.objects.clone(),
                     wants: if peer.wants { keys.collect() } else { Vec::new() },
@@ -341,12 +342,13 @@ fn invalid_hash_range_is_refused() {
     let at = KEYSPACE.hash(key().as_bytes()).0;
     for (first, last) in [(at, at - 1), (0, u64::MAX), (u64::MAX, 0)] {
         bench.sent.clear();
-        let range = Range { header: bench.header(), first, last, keys: Vec::new() };
+        let range = Range { after: None, until: None, header: bench.header(), first, last, keys: Vec::new() };
         bench.step(Input::Message { from: B, id: RequestId(5), message: PeerMessage::Range(range) });
         let Some((.., PeerMessage::RangeReply(reply))) = bench.sent.pop() else { panic!("a reply") };
         assert_eq!((reply.header.status, reply.objects.len()), (Status::Refused, 0), "{first} {last}");
     }
-    let range = Range { header: bench.header(), first: at, last: at, keys: Vec::new() };
+    let range =
+        Range { after: None, until: None, header: bench.header(), first: at, last: at, keys: Vec::new() };
     bench.step(Input::Message { from: B, id: RequestId(5), message: PeerMessage::Range(range) });
     let Some((.., PeerMessage::RangeReply(reply))) = bench.sent.pop() else { panic!("a reply") };
     assert_eq!(reply.objects.len(), 1);

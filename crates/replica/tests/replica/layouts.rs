@@ -271,6 +271,7 @@ fn pull_ends_when_its_partition_is_dropped() {
                     return None;
                 }
                 PeerMessage::RangeReply(RangeReply {
+                    until: None,
                     header: header(Status::DoneSynced),
                     objects: vec![(key(), value(first).encode().into())],
                     wants: Vec::new(),
@@ -322,6 +323,7 @@ fn pull_ends_when_its_partition_is_dropped() {
     go(&mut bench, Move::Begin(vec![ME, NodeId(2), NodeId(3)]));
     let (from, id, through) = stuck;
     let reply = PeerMessage::RangeReply(RangeReply {
+        until: None,
         header: header(Status::DoneSynced),
         objects: vec![(late_key.clone(), value(second).encode().into())],
         wants: Vec::new(),
@@ -533,6 +535,7 @@ fn take_from_b(bench: &mut Bench, micros: u64, leaves: u32, mut range: impl FnMu
                 PeerMessage::LeavesReply(LeavesReply { leaves })
             }
             PeerMessage::Range(asked) => PeerMessage::RangeReply(RangeReply {
+                until: None,
                 header: header(range()?),
                 objects: Vec::new(),
                 wants: Vec::new(),

@@ -258,6 +258,7 @@ fn exchange_resumes_soon_after_rate_is_raised() {
                     })
                     .expect("one");
                 PeerMessage::RangeReply(RangeReply {
+                    until: None,
                     header: header(Status::DoneSynced),
                     objects: vec![(key, big(*asked).encode().into())],
                     wants: Vec::new(),

@@ -202,7 +202,14 @@ fn told_of_a_replacement(by: &Object) -> Bench {
                 let wants = range.keys.iter().map(|(key, _)| key.clone()).collect();
                 let (header, objects, through) = (header(status), Vec::new(), range.last);
                 let is_damaged = false;
-                PeerMessage::RangeReply(RangeReply { header, objects, wants, through, is_damaged })
+                PeerMessage::RangeReply(RangeReply {
+                    until: None,
+                    header,
+                    objects,
+                    wants,
+                    through,
+                    is_damaged,
+                })
             }
             PeerMessage::Repair(_) => {
                 let (header, seat, covered) = (header(status), Seat::default(), vec![value.dot]);

@@ -121,7 +121,14 @@ fn a_row_without_versions_is_not_damaged() {
     put_row(&mut bench, &key(), &value(Dot::new(Actor(2), 1)).versions_of(|_| false), RequestId(1));
     let (first, last) = (KEYSPACE.hash(key().as_bytes()).0, KEYSPACE.hash(key().as_bytes()).0);
     bench.sent.clear();
-    let range = gramme_wire::peer::Range { header: bench.header(), first, last, keys: Vec::new() };
+    let range = gramme_wire::peer::Range {
+        after: None,
+        until: None,
+        header: bench.header(),
+        first,
+        last,
+        keys: Vec::new(),
+    };
     bench.step(Input::Message { from: B, id: RequestId(5), message: PeerMessage::Range(range) });
     bench.commit_all();
     let reply = bench.sent.iter().find_map(|(_, _, message)| match message {

@@ -66,6 +66,10 @@ messages! {
         pub first: u64,
         /// The last hash, included.
         pub last: u64,
+        /// Of the first hash, only the keys after this one.
+        pub after: Option<Key>,
+        /// Of the last hash, only the keys up to this one.
+        pub until: Option<Key>,
         /// The sender's keys, with the digests of their clocks.
         pub keys: Vec<(Key, u128)>,
     }
@@ -79,6 +83,8 @@ messages! {
         pub wants: Vec<Key>,
         /// The last hash up to which all was compared.
         pub through: u64,
+        /// The last key of that hash that was compared. `None` for all.
+        pub until: Option<Key>,
         /// Whether the replica could not read some of these rows, or its copy does not count.
         pub is_damaged: bool,
     }

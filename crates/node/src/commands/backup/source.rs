@@ -15,7 +15,7 @@ use crate::cli::Endpoint;
 use crate::commands::names;
 use crate::commands::remote::{Answer, Call, Remote};
 use crate::exit::{UNWELL, failure};
-use crate::interfaces::http::{MISSING, THROUGH, encode_segment};
+use crate::interfaces::http::{MISSING, THROUGH, UNTIL, encode_segment};
 use crate::rows::Row;
 
 /// Timeout for one request.
@@ -100,24 +100,26 @@ impl Source {
         mut take: impl FnMut(Row) -> anyhow::Result<()>,
     ) -> anyhow::Result<u64> {
         let (mut first, last) = range.unzip();
-        let mut bytes = 0;
+        let (mut bytes, mut after) = (0, String::new());
         loop {
             let place = |name: &str, place: Option<u64>| {
                 place.map(|place| format!("&{name}={place:x}")).unwrap_or_default()
             };
             let (from, to) = (place("first", first), place("last", last));
             let (of, timeout) = (self.partitions, TIMEOUT.as_millis());
-            let path = format!("/admin/rows?partition={partition:x}&of={of:x}{from}{to}&timeout={timeout}");
+            let path =
+                format!("/admin/rows?partition={partition:x}&of={of:x}{from}{after}{to}&timeout={timeout}");
             let answer = self.get_from_all(&path)?;
             let through = answer.header(THROUGH).and_then(|through| u64::from_str_radix(through, 16).ok());
             let through = through.context("the node does not say how far its answer goes")?;
             bytes += answer.body.len() as u64;
             Row::read_all(&answer.body)?.into_iter().try_for_each(&mut take)?;
             let end = last.unwrap_or_else(|| self.id(partition).range().1);
-            if through >= end {
+            after = answer.header(UNTIL).map(|key| format!("&after={key}")).unwrap_or_default();
+            if through >= end && after.is_empty() {
                 return Ok(bytes);
             }
-            first = Some(through + 1);
+            first = Some(through + u64::from(after.is_empty()));
         }
     }
 

@@ -4,7 +4,7 @@ use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Uri};
 use axum::response::Response;
-use gramme_object::limits;
+use gramme_object::{Key, limits};
 use gramme_replica::{ClientRequest, PropertiesPatch, Response as Answer, Scope};
 use gramme_ring::{MAX_DEPTH, NodeId, PartitionId};
 use gramme_wire::peer::Sum;
@@ -24,6 +24,8 @@ use crate::wall::since_1970;
 
 /// The last place that a response covers.
 pub(crate) const THROUGH: &str = "x-gramme-through";
+/// The last key of that place that it covers, unless it covers all. The next request names it as `after`.
+pub(crate) const UNTIL: &str = "x-gramme-until";
 /// The owners that did not answer.
 pub(crate) const MISSING: &str = "x-gramme-missing";
 /// The largest body of rows. It has room for one row of the maximum size.
@@ -73,16 +75,25 @@ pub(super) async fn leaves(handle: &Handle, parts: &Parts) -> Result<Response, H
 
 /// The next rows of a partition.
 pub(super) async fn rows(handle: &Handle, parts: &Parts) -> Result<Response, HttpError> {
-    let reading = Params::parse(&parts.uri)?.get;
+    let Params { get: reading, after, .. } = Params::parse(&parts.uri)?;
+    let after = after.map(|after| Key::from_bytes(after.into())).transpose()?;
     let (first, last) = (number(&parts.uri, "first")?, number(&parts.uri, "last")?);
-    let copied =
-        requests::copy(handle, partition(&parts.uri)?, (first, last), is_partial(&parts.uri), &reading)
-            .await?;
+    let copied = requests::copy(
+        handle,
+        partition(&parts.uri)?,
+        (first, after, last),
+        is_partial(&parts.uri),
+        &reading,
+    )
+    .await?;
     let mut body = Vec::new();
     copied.rows.iter().for_each(|row| row.write_to(&mut body));
     let size = body.len();
     let mut response = room::keep(handle, Response::new(Body::from(body)), size).await?;
-    response.headers_mut().insert(THROUGH, header_value(&format!("{:x}", copied.through)));
+    response.headers_mut().insert(THROUGH, header_value(&format!("{:x}", copied.through.hash)));
+    if let Some(key) = &copied.through.key {
+        response.headers_mut().insert(UNTIL, header_value(&encode(key.as_bytes())));
+    }
     response.headers_mut().insert(MISSING, names(&copied.missing));
     Ok(response)
 }
@@ -92,7 +103,7 @@ fn names(nodes: &[NodeId]) -> HeaderValue {
     header_value(&nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "))
 }
 
-/// The text contains only digits and spaces, so it is always valid.
+/// The text is plain ASCII, so it is always valid.
 fn header_value(text: &str) -> HeaderValue {
     HeaderValue::from_str(text).unwrap_or_else(|_| HeaderValue::from_static(""))
 }

@@ -24,6 +24,8 @@ pub(super) struct Params {
     pub(super) vtag: Option<String>,
     /// Only list keys that begin like this.
     pub(super) prefix: Vec<u8>,
+    /// The key after which a page begins.
+    pub(super) after: Option<Vec<u8>>,
     /// The key that the console explains.
     pub(super) key: Option<String>,
     /// The requested format of a key or bucket listing.
@@ -39,6 +41,7 @@ impl Params {
             touch: false,
             vtag: None,
             prefix: Vec::new(),
+            after: None,
             key: None,
             keys: None,
             buckets: None,
@@ -46,9 +49,13 @@ impl Params {
         let pairs = uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
         for pair in pairs {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            let value = percent_decode_str(value).decode_utf8();
-            let value = value.map_err(|_| bad(name, "the value is not UTF-8"))?;
-            params.set(name, &value)?;
+            let value = percent_decode_str(value);
+            match name {
+                "prefix" => params.prefix = value.collect(),
+                "after" => params.after = Some(value.collect()),
+                _ => params
+                    .set(name, &value.decode_utf8().map_err(|_| bad(name, "the value is not UTF-8"))?)?,
+            }
         }
         Ok(params)
     }
@@ -74,7 +81,6 @@ impl Params {
             "w_zones" => self.put.zones = parse_zones(name, value)?,
             "r_zones" => self.get.zones = parse_zones(name, value)?,
             "vtag" => self.vtag = Some(value.to_owned()),
-            "prefix" => self.prefix = value.as_bytes().to_vec(),
             "key" => self.key = Some(value.to_owned()),
             "keys" => self.keys = Some(value.to_owned()),
             "buckets" => self.buckets = Some(value.to_owned()),
