@@ -31,7 +31,7 @@ impl Client {
 /// A bucket of a cluster. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Bucket {
-    client: Client,
+    pub(crate) client: Client,
     bucket_type: String,
     name: Bytes,
     session: Option<Session>,
@@ -100,7 +100,7 @@ impl Bucket {
         Ok(self.put(&key, merged.encode()).context(read.context()).send().await?)
     }
 
-    fn key(&self, key: &Bytes) -> Result<Key, Error> {
+    pub(crate) fn key(&self, key: &Bytes) -> Result<Key, Error> {
         Ok(Key::new(&self.bucket_type, &self.name, key)?)
     }
 }
@@ -109,11 +109,11 @@ pub(crate) fn copy(bytes: impl AsRef<[u8]>) -> Bytes {
     Bytes::copy_from_slice(bytes.as_ref())
 }
 
-fn millis(timeout: Duration) -> u32 {
+pub(crate) fn millis(timeout: Duration) -> u32 {
     u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX)
 }
 
-fn duration(millis: u32) -> Duration {
+pub(crate) fn duration(millis: u32) -> Duration {
     Duration::from_millis(millis.into())
 }
 
@@ -356,7 +356,7 @@ impl Put {
     }
 }
 
-fn decode(object: &Bytes) -> Result<Object, Error> {
+pub(crate) fn decode(object: &Bytes) -> Result<Object, Error> {
     if object.is_empty() {
         return Ok(Object::new());
     }

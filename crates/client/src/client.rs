@@ -122,7 +122,7 @@ impl Client {
     #[must_use]
     pub fn route(&self, key: &Key) -> Vec<NodeId> {
         let state = self.state();
-        state.router.candidates(state.keyspace.hash(key.as_bytes()), self.now())
+        state.router.candidates(state.keyspace.hash(key.placed_by()), self.now())
     }
 
     /// Closes all links. Returns when the nodes have been notified.
@@ -241,6 +241,7 @@ impl Client {
             ClientMessage::decode(method, body).map_err(|error| Error::Protocol(error.to_string()))?;
         let ring = match &reply {
             ClientMessage::GetReply(reply) => reply.ring,
+            ClientMessage::PageReply(reply) => reply.ring,
             ClientMessage::PutReply(reply) => reply.ring,
             _ => 0,
         };
@@ -335,6 +336,7 @@ fn blamed(method: u16, body: &Bytes) -> Option<Outcome> {
     }
     let blame = match ClientMessage::decode(method, body.clone()).ok()? {
         ClientMessage::GetReply(reply) => reply.outcome.err()?.blame(),
+        ClientMessage::PageReply(reply) => reply.outcome.err()?.blame(),
         ClientMessage::PutReply(reply) => reply.outcome.err()?.blame(),
         // An older version of the node. Nothing was changed, and another node may be newer.
         ClientMessage::Unsupported(_) => return Some(Outcome::Unable),

@@ -7,6 +7,7 @@ mod cluster_json;
 mod connections;
 mod data_types;
 mod error;
+mod page;
 mod session;
 mod value;
 
@@ -18,5 +19,6 @@ pub use gramme_object::{Command, CommandError, Content, Expiry, KeyError, Refusa
 pub use gramme_quorum::{GetError, PutError, Receipt, Threshold};
 pub use gramme_ring::NodeId;
 pub use gramme_transport::{CredentialError, Credentials};
+pub use page::{GetPage, Page};
 pub use session::Session;
 pub use value::{Context, Read, Sibling, Value, Written};

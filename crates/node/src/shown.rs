@@ -13,13 +13,14 @@ pub(crate) fn is_hidden(character: char) -> bool {
     turns || character.is_control()
 }
 
-/// One line for each name, whatever is in it. Those with hidden characters are percent-encoded.
+/// A name, percent-encoded if it has hidden characters.
+pub(crate) fn printed(name: &str) -> String {
+    if name.contains(is_hidden) { encode_segment(name.as_bytes()) } else { name.to_owned() }
+}
+
+/// One line for each name, whatever is in it.
 pub(crate) fn lines<'a>(names: impl Iterator<Item = &'a str>) -> String {
-    let line = |name: &str| match name.contains(is_hidden) {
-        true => encode_segment(name.as_bytes()) + "\n",
-        false => format!("{name}\n"),
-    };
-    names.map(line).collect()
+    names.map(|name| printed(name) + "\n").collect()
 }
 
 /// The same JSON with all hidden characters as numbers.

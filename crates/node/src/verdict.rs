@@ -54,6 +54,15 @@ const fn note(text: String) -> Remark {
     Remark { weight: Weight::Note, text }
 }
 
+fn large_group(group: &Value) -> Remark {
+    let [bucket, name] = ["bucket", "group"].map(|part| group[part].as_str().unwrap_or_default());
+    let (keys, megabytes) = (&group["keys"], group["bytes"].as_u64().unwrap_or(0) / 1_000_000);
+    note(format!(
+        "the group {bucket}/{name}/ has at least {keys} keys of {megabytes} MB, and more nodes cannot share it: write new keys to \
+         smaller groups, such as {name}.YEAR-MONTH/"
+    ))
+}
+
 /// Adds `well` and the `remarks` to a status. `is_whole` is [`gramme_replica::Status::is_well`].
 pub(crate) fn judge(status: &mut Value, is_whole: bool) {
     let mut remarks: Vec<Remark> =
@@ -76,6 +85,7 @@ pub(crate) fn judge(status: &mut Value, is_whole: bool) {
         remarks.insert(0, bad(unsettled(status)));
     }
     remarks.extend(ends(status));
+    remarks.extend(status["large_groups"].as_array().into_iter().flatten().map(large_group));
     remarks.extend(namesakes(status));
     remarks.extend(moving(status));
     remarks.extend(joined(status));

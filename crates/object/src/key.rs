@@ -10,6 +10,9 @@ use crate::limits;
 /// The type of buckets whose keys hold strings, counters, hashes and sets that merge.
 pub const REDIS_TYPE: &str = "redis";
 
+/// The type of buckets in which keys stand together, in order, if they are the same up to their first `/`.
+pub const GROUPED_TYPE: &str = "grouped";
+
 /// Bucket type, bucket and key. Bucket and key are any bytes; a type's name is text.
 ///
 /// ```
@@ -37,6 +40,9 @@ pub enum KeyError {
     /// A type's name of no bytes or more than [`limits::TYPE`].
     #[error("a bucket type's name has 1 to 255 bytes, this one {0}")]
     Type(usize),
+    /// A key of the [`GROUPED_TYPE`] begins with `/`.
+    #[error("a key of the type `grouped` begins with the name of its group, as in ann/17, and not with /")]
+    Group,
     /// The bytes are not an encoded key.
     #[error("the bytes are not an encoded key")]
     Malformed,
@@ -71,7 +77,7 @@ impl Key {
         Ok(Self { encoded })
     }
 
-    /// The encoded form: what is hashed and stored.
+    /// The encoded form: what is stored.
     #[must_use]
     pub const fn as_bytes(&self) -> &Bytes {
         &self.encoded
@@ -101,6 +107,29 @@ impl Key {
         self.is_of(REDIS_TYPE)
     }
 
+    /// What stands before its first `/`, if it has one and is of the [`GROUPED_TYPE`].
+    #[must_use]
+    #[inline]
+    pub fn group(&self) -> Option<&[u8]> {
+        let key = self.is_of(GROUPED_TYPE).then(|| self.key())?;
+        Some(&key[..key.iter().position(|byte| *byte == b'/')?])
+    }
+
+    /// The bytes whose hash is its place in the ring.
+    ///
+    /// ```
+    /// use gramme_object::Key;
+    /// let [one, other] = ["ann/1", "ann/2/3"].map(|key| Key::new("grouped", "orders", key));
+    /// assert_eq!(one?.placed_by(), other?.placed_by());
+    /// # Ok::<(), gramme_object::KeyError>(())
+    /// ```
+    #[must_use]
+    #[inline]
+    pub fn placed_by(&self) -> &[u8] {
+        let behind = self.group().map_or(0, |group| self.key().len() - group.len());
+        &self.encoded[..self.encoded.len() - behind]
+    }
+
     #[inline]
     fn is_of(&self, bucket_type: &str) -> bool {
         usize::from(self.encoded[0]) == bucket_type.len()
@@ -125,6 +154,9 @@ fn check(bucket_type: &[u8], bucket: &[u8], key: &[u8]) -> Result<(), KeyError> 
     }
     if !(1..=limits::NAME).contains(&key.len()) {
         return Err(KeyError::Key(key.len()));
+    }
+    if key[0] == b'/' && bucket_type == GROUPED_TYPE.as_bytes() {
+        return Err(KeyError::Group);
     }
     Ok(())
 }

@@ -20,3 +20,7 @@ pub const LATEST_EXPIRY: u64 = 253_402_300_799_000;
 pub const SIBLINGS: u32 = 100;
 /// The most commands in one write.
 pub const COMMANDS: usize = 64;
+/// The most keys in a page of a group.
+pub const PAGE: u32 = 1_000;
+/// The keys and the bytes of a group beyond which the status names it. Nothing is refused.
+pub const GROUP: (u64, u64) = (100_000, 1 << 30);

@@ -175,6 +175,12 @@ impl Content {
         self.encoded.slice(self.body_at as usize..)
     }
 
+    /// The same, borrowed.
+    #[must_use]
+    pub fn as_body(&self) -> &[u8] {
+        &self.encoded[self.body_at as usize..]
+    }
+
     /// The headers, in order.
     pub fn headers(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         // `from_bytes` and `new` have checked that the parts are whole.

@@ -177,6 +177,11 @@ pub enum GetError {
     /// This node has too much to do. Try again later, or another node.
     #[error("this node is overloaded and did not begin; try again later")]
     Busy,
+    /// The request for a page names no group, or too many keys.
+    #[error(
+        "a page has 1 to 1,000 keys of one group: it needs a bucket of the type `grouped`, and a prefix with a /, such as ann/"
+    )]
+    Page,
     /// The node gave a reason that this version does not know.
     #[error("the node refused for a reason that this version does not know")]
     Other,
@@ -270,6 +275,7 @@ gramme_base::enums! {
         Context(error) = 4,
         Behind = 5,
         Clock = 6,
+        Page = 7,
         Other = 255,
     } | Other
     PutError {
@@ -312,7 +318,7 @@ impl GetError {
         match self {
             Self::Busy => Blame::Busy,
             Self::Unavailable(_) | Self::Behind | Self::Clock | Self::Other => Blame::Unable,
-            Self::Threshold(_) | Self::UnknownType(_) | Self::Context(_) => Blame::Request,
+            Self::Threshold(_) | Self::UnknownType(_) | Self::Context(_) | Self::Page => Blame::Request,
         }
     }
 
@@ -324,6 +330,7 @@ impl GetError {
             Self::UnknownType(_) => "unknown-bucket-type",
             Self::Context(error) => error.code(),
             Self::Unavailable(_) => "unavailable",
+            Self::Page => "bad-page",
             Self::Behind => "session-behind",
             Self::Clock => "clock-off",
             Self::Busy => "busy",
@@ -341,7 +348,7 @@ impl From<GetError> for PutError {
             GetError::Context(error) => Self::Context(error),
             GetError::Unavailable(shortfall) => Self::Unread(shortfall),
             GetError::Clock => Self::Clock,
-            GetError::Behind | GetError::Busy | GetError::Other => Self::Busy,
+            GetError::Behind | GetError::Busy | GetError::Page | GetError::Other => Self::Busy,
         }
     }
 }

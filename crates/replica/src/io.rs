@@ -114,8 +114,10 @@ pub enum Notice {
 pub struct LoadFailed;
 
 /// Which rows to go through.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Rows {
+    /// The rows of a hash whose keys begin with that of `prefix`.
+    Group { prefix: Box<Place>, is_reversed: bool },
     /// The data of a partition between two hashes.
     Range {
         partition: PartitionId,

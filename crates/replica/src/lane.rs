@@ -148,6 +148,7 @@ impl Lane {
         match request {
             ClientRequest::Get(get) => coordinator.start_client_get(local, ticket, get),
             ClientRequest::Put(put) => coordinator.start_client_put(local, ticket, *put),
+            ClientRequest::Page(page) => coordinator.start_page(local, ticket, *page),
             ClientRequest::Keys(keys) => coordinator.start_list(local, ticket, keys),
             ClientRequest::Explain { key, timeout } => {
                 coordinator.start_explain(local, ticket, key, timeout);
@@ -331,6 +332,7 @@ impl Lane {
         let local = &mut Local { cx, node, shard };
         match scanner {
             Scanner::Keys(scan) => local.answer_keys(&scan, result),
+            Scanner::Span(scan) => local.on_span_page(scan, result),
             Scanner::Handoff(run, target) => handing_on.on_page(local, run, target, result),
             Scanner::Scrub(reading) => scrub.on_page(local, reading, result),
             Scanner::Leaf(leaf, peer) => exchanges.on_leaf_page(local, peer, leaf, result),
@@ -415,7 +417,9 @@ impl Lane {
     /// How far the partitions are that move.
     pub(crate) fn progress(&mut self, node: &Node) -> Progress {
         let Self { cx, shard, exchanges, .. } = self;
-        progress(&Local { cx, node, shard }, exchanges)
+        let mut progress = progress(&Local { cx, node, shard }, exchanges);
+        progress.health.large_groups = self.scrub.large_groups(shard);
+        progress
     }
 
     /// A layout is in force that changes the owners of the partitions `changed`. `has_forgotten` says whether it removes a node.

@@ -50,8 +50,9 @@ pub use properties::{
 pub use replica::{Replica, Turn};
 pub use request::{
     Backlog, Blocked, ClientGet, ClientKeys, ClientPut, ClientRequest, Cursor, Excerpt, Exchange, Explained,
-    Forfeits, Found, Held, Holder, KeysPage, LeafSums, Loss, Machine, NodeStatus, PlanChange, PlanCommand,
-    PlanError, PlanNode, PlanView, Response, Scrubbing, Status, Stored, TransferNode, TransfersView,
+    Forfeits, Found, Held, Holder, Items, KeysPage, LeafSums, Loss, Machine, NodeStatus, PlanChange,
+    PlanCommand, PlanError, PlanNode, PlanView, Response, Scrubbing, Status, Stored, TransferNode,
+    TransfersView,
 };
 pub use seal::Secrets;
 pub use start::StartError;

@@ -2,14 +2,15 @@
 //! headers of all requests and replies.
 
 use gramme_base::planted;
-use gramme_object::Key;
-use gramme_quorum::{Failure, Tenure};
+use gramme_object::{Key, Object, Resolution};
+use gramme_quorum::{Failure, GetError, Tenure};
 use gramme_ring::{NodeId, PartitionId, change::Rank};
 use gramme_wire::peer::{Point, ReplyHeader, RequestHeader, Status};
 
 use crate::cx::Cx;
 use crate::node::Node;
 use crate::properties::BucketDurability;
+use crate::request::Found;
 use crate::shard::{Shard, Uncounted};
 use crate::work::Level;
 
@@ -20,6 +21,20 @@ pub(crate) struct Local<'a> {
 }
 
 impl Local<'_> {
+    /// What a client is shown of an object that so many owners have answered with.
+    pub(crate) fn found(
+        &self,
+        key: &Key,
+        object: Object,
+        allow_mult: bool,
+        owners: u8,
+    ) -> Result<Found, GetError> {
+        let object = object
+            .shown(Resolution::of(key, allow_mult), self.node.clock.time(self.cx.now))
+            .ok_or(GetError::Clock)?;
+        Ok(Found { context: self.cx.config.secrets.seal(key, object.context()), object, owners })
+    }
+
     /// Whether this node may be a partition's fallback: a member that is neither an owner nor leaving.
     pub(crate) fn is_fallback(&self, partition: PartitionId) -> bool {
         let (layout, me) = (self.node.map.layout(), self.cx.me());

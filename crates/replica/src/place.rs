@@ -48,8 +48,11 @@ impl Eq for Place {}
 
 impl Hash for Place {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        // `hash` is a hash of the key already. Collisions are left to equality.
+        // `hash` is a hash of the key already, unless that is of a group. Collisions are left to equality.
         state.write_u64(self.hash.0);
+        if self.key.group().is_some() {
+            state.write(self.key.key());
+        }
     }
 }
 

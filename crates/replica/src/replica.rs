@@ -71,11 +71,12 @@ impl Replica {
     #[must_use]
     pub fn lane_of(&self, request: &ClientRequest) -> usize {
         let at = |partition| lane_of(partition, self.bits);
-        let of_key = |key: &Key| at(PartitionId::of(self.keyspace.hash(key.as_bytes()), self.bits));
+        let of_key = |key: &Key| at(PartitionId::of(self.keyspace.hash(key.placed_by()), self.bits));
         match request {
             _ if self.bits == 0 => 0,
             ClientRequest::Get(get) => of_key(&get.key),
             ClientRequest::Put(put) => of_key(&put.key),
+            ClientRequest::Page(page) => of_key(&page.prefix),
             ClientRequest::Explain { key, .. } => of_key(key),
             ClientRequest::Keys(keys) => {
                 keys.after.as_ref().map_or(0, |cursor| at(PartitionId::of(cursor.hash, self.bits)))

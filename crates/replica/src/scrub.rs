@@ -24,9 +24,9 @@ use bytes::Bytes;
 use gramme_admission::Budget;
 use gramme_base::planted;
 use gramme_merkle::Leaf;
-use gramme_object::{DecodeError, Object};
+use gramme_object::{DecodeError, Object, limits};
 use gramme_ring::PartitionId;
-use gramme_wire::peer::Class;
+use gramme_wire::peer::{Class, Group};
 
 use crate::cx::Cx;
 use crate::io::{Effect, LoadFailed, Page, Rows};
@@ -35,7 +35,7 @@ use crate::number::Instant;
 use crate::pace::Background;
 use crate::place::Place;
 use crate::request::Scrubbing;
-use crate::shard::Changes;
+use crate::shard::{Changes, Shard};
 use crate::timers::Timer;
 use crate::work::{Scanner, digest_of};
 
@@ -57,6 +57,9 @@ const DOUBTFUL: usize = 1_024;
 const TRIES: u8 = 8;
 /// A leaf is read again when one in `PART` of its rows has expired, not for each of them.
 const PART: usize = 8;
+
+/// How many groups that are too large are remembered.
+const GROUPS: usize = 8;
 
 /// A pass over partitions.
 #[derive(Debug)]
@@ -93,6 +96,8 @@ struct Reading {
     /// Bytes of all rows read, and the partition's change count at the beginning if the whole partition is read.
     bytes: u64,
     changes: Option<u64>,
+    /// The groups of the leaf that are too large, and the one that is being read.
+    groups: Vec<Group>,
 }
 
 #[derive(Debug)]
@@ -108,6 +113,8 @@ pub(crate) struct Scrub {
     doubtful: BTreeMap<(PartitionId, u32), u8>,
     /// Whether the pass continues next. It alternates with single leaves, so that neither delays the other.
     is_pass_next: bool,
+    /// Groups that were too large when they were last read.
+    large: Vec<(Place, Group)>,
 }
 
 impl Scrub {
@@ -120,6 +127,7 @@ impl Scrub {
             readings: 0,
             doubtful: BTreeMap::new(),
             is_pass_next: false,
+            large: Vec::new(),
         }
     }
 
@@ -133,6 +141,15 @@ impl Scrub {
         let pass = self.pass.as_ref()?;
         let (done, age) = (pass.total.saturating_sub(pass.left.len() + 1), now.since(pass.began));
         Some(Scrubbing { done: done as u64, total: pass.total as u64, age })
+    }
+
+    /// Groups that are too large, as far as their leaves still are.
+    pub(crate) fn large_groups(&self, shard: &Shard) -> Vec<Group> {
+        let now = |(place, group): &(Place, Group)| {
+            let keys = shard.leaf(place.partition, shard.leaf_of(place))?.count.min(group.keys);
+            Some(Group { keys, bytes: group.bytes / group.keys * keys, ..group.clone() })
+        };
+        self.large.iter().filter_map(now).filter(is_large).collect()
     }
 
     /// Goes on as far as the budget allows.
@@ -253,6 +270,7 @@ impl Scrub {
                 self.end_leaf(local, &mut reading);
             }
             reading.tend(local, place, stored, is_newest);
+            reading.weigh(place, stored.len() as u64);
         }
         if page.next.is_some() {
             reading.after = page.next;
@@ -283,6 +301,10 @@ impl Scrub {
             },
             _ => {}
         }
+        self.large.retain(|(place, _)| (place.partition, local.shard.leaf_of(place)) != (partition, number));
+        let large = reading.groups.drain(..).filter(is_large);
+        self.large.splice(..0, large.map(|group| (local.node.map.place(group.key.clone()), group)));
+        self.large.truncate(GROUPS);
         reading.expiries.sort_unstable();
         let most = reading.expiries.len().checked_sub(1);
         if let Some(expires) = most.map(|most| reading.expiries[most.min(reading.rows / PART)]) {
@@ -312,6 +334,7 @@ impl Reading {
             doubted: None,
             bytes: 0,
             changes: None,
+            groups: Vec::new(),
         }
     }
 
@@ -358,6 +381,19 @@ impl Reading {
         }
     }
 
+    /// Adds a row to its group, if it has one.
+    fn weigh(&mut self, Place { key, .. }: &Place, bytes: u64) {
+        match self.groups.last_mut() {
+            Some(group) if group.key.placed_by() == key.placed_by() => {
+                (group.keys, group.bytes) = (group.keys + 1, group.bytes + bytes);
+            }
+            _ => {
+                self.groups.retain(is_large);
+                self.groups.extend(key.group().map(|_| Group { key: key.clone(), keys: 1, bytes }));
+            }
+        }
+    }
+
     /// All rows were read. If nothing has changed meanwhile, their bytes are the partition's size.
     fn count(&self, local: &mut Local<'_>) {
         if self.changes.is_some() && local.shard.changes(local.cx, self.partition) == self.changes {
@@ -374,6 +410,10 @@ impl Background for Scrub {
     fn set_rate(&mut self, cx: &mut Cx, bytes_per_second: u64) {
         self.budget.set_rate(cx.now.monotonic.0, bytes_per_second);
     }
+}
+
+const fn is_large(group: &Group) -> bool {
+    group.keys > limits::GROUP.0 || group.bytes > limits::GROUP.1
 }
 
 /// What reading a page costs the budget.

@@ -6,6 +6,8 @@ gramme_base::stats! {
         counters {
             /// Gets that this node coordinated.
             gets_coordinated,
+            /// Pages of groups that this node coordinated.
+            pages_coordinated,
             /// Gets that too few replicas answered.
             gets_failed,
             /// Gets in which the owners' answers differed, and a second question was needed.
@@ -70,8 +72,10 @@ gramme_base::stats! {
             exchanges,
             /// Anti-entropy exchanges that failed.
             exchanges_failed,
-            /// Bytes that anti-entropy exchanges compared and sent.
+            /// Bytes that anti-entropy exchanges sent and received as objects.
             exchange_bytes,
+            /// Bytes of the sums that anti-entropy exchanges received, and of the rows that they read, to find differences.
+            exchange_compared_bytes,
             /// Merkle leaves whose keys were compared.
             leaves_compared,
             /// Keys that anti-entropy repaired, here or on another replica.

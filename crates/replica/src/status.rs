@@ -120,6 +120,7 @@ impl Whole<'_> {
                 is_mute: health.is_mute,
                 disk_used: health.disk_used,
             }),
+            large_groups: health.map(|(_, health)| health.large_groups.clone()).unwrap_or_default(),
             counts: node.peers.counts(id, now),
             abstains: hello.is_some_and(|hello| hello.has_lost_votes),
             clock_off: node.clock.is_off_at(id, cx.now).map(i64::unsigned_abs),

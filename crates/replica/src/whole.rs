@@ -316,6 +316,7 @@ impl Whole<'_> {
             ClientRequest::Get(_)
             | ClientRequest::Put(_)
             | ClientRequest::Keys(_)
+            | ClientRequest::Page(_)
             | ClientRequest::Explain { .. }
             | ClientRequest::Leaves { .. }
             | ClientRequest::Excerpt { .. } => debug_assert!(false, "a request for one lane"),

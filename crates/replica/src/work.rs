@@ -8,12 +8,12 @@ use gramme_object::{Key, Object, clock_bytes};
 use gramme_quorum::Seat;
 use gramme_ring::{NodeId, PartitionId, change::Rank};
 use gramme_vclock::{Context, Dot};
-use gramme_wire::peer::{Asked, Class, Progress, RootsReply, Status, Told};
+use gramme_wire::peer::{Asked, Class, Progress, RequestHeader, RootsReply, Slice, Span, Status, Told};
 use smallvec::SmallVec;
 
 use crate::io::{LoadFailed, Page, Rows};
 use crate::number::{RequestId, Sequence};
-use crate::place::{Mark, Place};
+use crate::place::{Mark, Place, Space};
 use crate::properties::Scope;
 
 /// How durable a batch must be before it is acknowledged or shown.
@@ -104,7 +104,14 @@ impl View {
         }
         self.stored = hollow.encode().into();
         self.object = Arc::new(hollow);
-        let nothing = || Box::new(Told { covered: Vec::new(), seen: Context::new(), withheld: Vec::new() });
+        let nothing = || {
+            Box::new(Told {
+                slice: Default::default(),
+                covered: Vec::new(),
+                seen: Context::new(),
+                withheld: Vec::new(),
+            })
+        };
         self.told.get_or_insert_with(nothing).withheld = withheld;
         count
     }
@@ -166,6 +173,8 @@ pub(crate) const ROWS: usize = 128;
 pub(crate) enum Scanner {
     /// A coordinator.
     Keys(Box<KeyScan>),
+    /// A coordinator that reads a page of a group.
+    Span(Box<SpanScan>),
     /// A run of handoff, which delivers the hints for this node.
     Handoff(u64, NodeId),
     /// A leaf that an exchange compares, and its peer.
@@ -186,6 +195,18 @@ pub(crate) struct KeyScan {
     pub(crate) bucket_type: String,
     /// `None` for all buckets of the type.
     pub(crate) bucket: Option<Bytes>,
+}
+
+/// Rows of a group that a coordinator asks for.
+#[derive(Clone, Debug)]
+pub(crate) struct SpanScan {
+    pub(crate) caller: Caller,
+    pub(crate) header: RequestHeader,
+    pub(crate) prefix: Place,
+    pub(crate) span: Span,
+    /// The spaces that are still to be read: an owner's data, or a fallback's hints for each node.
+    pub(crate) spaces: Vec<Space>,
+    pub(crate) found: Slice,
 }
 
 /// A comparison that another node asks for.
@@ -292,7 +313,11 @@ impl Operation {
 impl Scanner {
     /// How many rows it wants at once.
     pub(crate) const fn rows(&self) -> usize {
-        if matches!(self, Self::Keys(_)) { PAGE_ROWS } else { ROWS }
+        match self {
+            Self::Keys(_) => PAGE_ROWS,
+            Self::Span(scan) => scan.span.limit as usize,
+            _ => ROWS,
+        }
     }
 }
 

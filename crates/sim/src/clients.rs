@@ -81,6 +81,7 @@ impl Doing {
 pub(crate) const fn timeout_of(request: &ClientRequest) -> u32 {
     match request {
         ClientRequest::Get(get) => get.options.timeout,
+        ClientRequest::Page(page) => page.options.timeout,
         ClientRequest::Keys(keys) => keys.timeout,
         ClientRequest::Explain { timeout, .. }
         | ClientRequest::Leaves { timeout, .. }
@@ -442,6 +443,9 @@ pub(crate) fn misconduct(request: &ClientRequest, response: &Response, replicas:
     }
     let blame = match (request, response) {
         (ClientRequest::Get { .. }, Response::Get(answer)) => {
+            answer.as_ref().err().map(gramme_quorum::GetError::blame)
+        }
+        (ClientRequest::Page(_), Response::Page(answer)) => {
             answer.as_ref().err().map(gramme_quorum::GetError::blame)
         }
         (ClientRequest::Keys { .. }, Response::Keys(answer)) => {

@@ -46,10 +46,12 @@ gramme_base::structs! { Name { space: Space, hash: u64, key: Bytes } }
 
 impl Name {
     /// The hash that identifies this name in a filter.
-    pub(crate) const fn filter_hash(&self) -> u64 {
+    pub(crate) fn filter_hash(&self) -> u64 {
+        // Many keys may have one hash.
+        let hash = self.hash ^ xxhash_rust::xxh3::xxh3_64(&self.key);
         match self.space {
-            Space::Data => self.hash,
-            Space::Hint(target) => self.hash ^ target.rotate_left(32) ^ 0x68696e74,
+            Space::Data => hash,
+            Space::Hint(target) => hash ^ target.rotate_left(32) ^ 0x68696e74,
         }
     }
 }

@@ -118,27 +118,19 @@ impl Buffer {
         }
     }
 
-    /// The newest pending state of each object in a range, in order. Takes at most `limit` objects from each half. If a half
-    /// has more, also returns the name up to which the result is complete.
-    pub(crate) fn objects_after(
+    /// The first `limit` rows of each half between two names, or the last ones. Of two rows of one name, the newer comes first.
+    pub(crate) fn objects_within(
         &self,
-        from: (Bound<Name>, Bound<Name>),
+        names: (Bound<&Name>, Bound<&Name>),
+        is_reversed: bool,
         limit: usize,
-    ) -> (BTreeMap<Name, Pending>, Option<Name>) {
-        let mut rows = BTreeMap::new();
-        let mut complete_to: Option<Name> = None;
-        for half in self.frozen.iter().map(Arc::as_ref).chain([&self.active]) {
-            let mut taken = half.objects.range(from.clone());
-            let mut last = None;
-            for (name, pending) in taken.by_ref().take(limit) {
-                rows.insert(name.clone(), pending.clone());
-                last = Some(name);
-            }
-            if let Some(last) = last.filter(|_| taken.next().is_some()) {
-                complete_to = Some(complete_to.map_or(last.clone(), |before| before.min(last.clone())));
-            }
+    ) -> Vec<(Name, Pending)> {
+        let mut rows = Vec::new();
+        for half in std::iter::once(&self.active).chain(self.frozen.as_deref()) {
+            let all = half.objects.range(names).map(|(name, pending)| (name.clone(), pending.clone()));
+            if is_reversed { rows.extend(all.rev().take(limit)) } else { rows.extend(all.take(limit)) }
         }
-        (rows, complete_to)
+        rows
     }
 
     /// The node's own records in the log are of no use without the others.

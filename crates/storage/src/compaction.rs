@@ -88,18 +88,29 @@ impl Compaction {
     /// Leaves out rows that cannot be read, and returns the keys between which they are.
     pub(crate) fn skip(&mut self, from: &dyn Engine) -> Result<[Vec<u8>; 2], EngineError> {
         let first = self.next.take().unwrap_or_default();
-        // Sixteen bytes are enough to tell two keys apart: one for the type, eight of the hash, and the key's first ones.
-        let start =
-            first.iter().chain(&[0; 16]).take(16).fold(0, |number, byte| number << 8 | u128::from(*byte));
-        let key_at = |distance: u128| {
-            let bytes = start.saturating_add(distance).to_be_bytes();
-            let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
-            bytes[..end].to_vec()
-        };
-        let reads = |distance| match from.range(&key_at(distance), None, &mut |_, _| false) {
+        let reads_at = |key: &[u8]| match from.range(key, None, &mut |_, _| false) {
             Err(error) if !error.is_damage => Err(error),
             result => Ok(result.is_ok()),
         };
+        // Keys of one hash differ only near their ends. The damage lies within the keys that have this beginning.
+        let mut shared = &first[..];
+        while let Some(end) = crate::engine::end_of(shared)
+            && !reads_at(&end)?
+        {
+            shared = &shared[..end.len() - 1];
+        }
+        // Sixteen more bytes are enough to tell two keys apart.
+        let start = first[shared.len()..]
+            .iter()
+            .chain(&[0; 16])
+            .take(16)
+            .fold(0, |number, byte| number << 8 | u128::from(*byte));
+        let key_at = |distance: u128| {
+            let bytes = start.saturating_add(distance).to_be_bytes();
+            let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+            [shared, &bytes[..end]].concat()
+        };
+        let reads = |distance| reads_at(&key_at(distance));
         let (mut bad, mut good) = (0, 1);
         while good < u128::MAX - start && !reads(good)? {
             (bad, good) = (good, good.saturating_mul(2));
@@ -109,7 +120,7 @@ impl Compaction {
             if reads(middle)? { good = middle } else { bad = middle }
         }
         let next = key_at(good);
-        self.next = Some(next.clone()).filter(|_| good < u128::MAX - start);
+        self.next = if good < u128::MAX - start { Some(next.clone()) } else { crate::engine::end_of(shared) };
         Ok([first, next])
     }
 

@@ -3,7 +3,6 @@
 //! The buffer is read first. If a checkpoint moves a row to the engine at the same time, the row is seen twice, and never
 //! missed.
 
-use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
@@ -24,8 +23,36 @@ pub struct Range {
     pub space: Space,
     pub first: u64,
     pub last: u64,
-    /// Only rows after this one.
+    /// Only rows of the hash `first` whose keys begin like this, unless it is empty.
+    pub prefix: Bytes,
+    /// Whether the last row comes first.
+    pub is_reversed: bool,
+    /// Only rows that come after this one.
     pub after: Option<Name>,
+}
+
+impl Range {
+    /// All rows between two hashes, in ascending order.
+    #[must_use]
+    pub const fn new(space: Space, first: u64, last: u64) -> Self {
+        Self { space, first, last, prefix: Bytes::new(), is_reversed: false, after: None }
+    }
+
+    /// The least name within it, and the least name of its space beyond it, if there is one.
+    fn bounds(&self) -> (Name, Option<Name>) {
+        let name = |hash, key| Name { space: self.space, hash, key };
+        let (from, last) = (
+            name(self.first, self.prefix.clone()),
+            if self.prefix.is_empty() { self.last } else { self.first },
+        );
+        let to = end_of(&self.prefix).map(|end| name(last, end.into()));
+        let to = to.or_else(|| Some(name(last.checked_add(1)?, Bytes::new())));
+        match &self.after {
+            None => (from, to),
+            Some(after) if self.is_reversed => (from, to.into_iter().chain([after.clone()]).min()),
+            Some(after) => (from.max(name(after.hash, [&after.key[..], &[0]].concat().into())), to),
+        }
+    }
 }
 
 /// A page of rows, in order.
@@ -41,38 +68,41 @@ enum Found {
     Head(Vec<u8>, Bytes),
 }
 
+/// Looks at `limit` rows at most, removed ones included. Each source gives one more, which shows whether the page is the last.
 pub(crate) fn page(shared: &Shared, range: &Range, limit: usize) -> Result<Page, ReadError> {
-    let limit = limit.max(1);
-    let from = match &range.after {
-        Some(after) => Bound::Excluded(after.clone()),
-        None => Bound::Included(Name { space: range.space, hash: range.first, key: Bytes::new() }),
+    let (limit, (from, to)) = (limit.clamp(1, usize::MAX - 1), range.bounds());
+    if to.as_ref().is_some_and(|to| *to <= from) {
+        return Ok(Page::default());
+    }
+    let next_space = match range.space {
+        Space::Data => Some(0),
+        Space::Hint(target) => target.checked_add(1),
     };
-    let to = match range.last.checked_add(1) {
-        Some(hash) => Bound::Excluded(Name { space: range.space, hash, key: Bytes::new() }),
-        None => match range.space {
-            Space::Data => Bound::Excluded(Name { space: Space::Hint(0), hash: 0, key: Bytes::new() }),
-            Space::Hint(target) => match target.checked_add(1) {
-                Some(next) => Bound::Excluded(Name { space: Space::Hint(next), hash: 0, key: Bytes::new() }),
-                None => Bound::Unbounded,
-            },
-        },
+    let beyond =
+        to.clone().or_else(|| Some(Name { space: Space::Hint(next_space?), hash: 0, key: Bytes::new() }));
+    let names = (Bound::Included(&from), beyond.as_ref().map_or(Bound::Unbounded, Bound::Excluded));
+    let pending = shared.buffer().objects_within(names, range.is_reversed, limit + 1);
+    let mut rows: Vec<_> =
+        pending.into_iter().map(|(name, pending)| (name, Found::Pending(pending))).collect();
+    let buffered = rows.len();
+    let mut visit = |key: &[u8], head| {
+        rows.extend(
+            Name::of_engine_key(range.space, key).map(|name| (name, Found::Head(key.to_vec(), head))),
+        );
+        rows.len() - buffered <= limit
     };
-    let (pending, complete_to) = shared.buffer().objects_after((from, to), limit);
-    let mut rows: BTreeMap<Name, Found> = BTreeMap::new();
-    let is_cut = read_heads(shared, range, limit, complete_to.as_ref(), &mut rows)?;
-    let engine_to = rows.keys().next_back().filter(|_| is_cut).cloned();
-    let known_to = match (complete_to, engine_to) {
-        (Some(one), Some(other)) => Some(one.min(other)),
-        (one, other) => one.or(other),
-    };
-    rows.extend(pending.into_iter().map(|(name, pending)| (name, Found::Pending(pending))));
-    let mut page = Page { rows: Vec::new(), next: known_to.clone() };
-    let (mut bytes, mut last) = (0, None);
-    for (name, found) in rows {
-        if known_to.as_ref().is_some_and(|known_to| name > *known_to) {
-            break;
-        }
-        if page.rows.len() == limit || bytes >= PAGE_BYTES {
+    let end =
+        to.map(|to| to.engine_key()).or_else(|| end_of(&rows::space_prefix(range.space))).unwrap_or_default();
+    match range.is_reversed {
+        true => shared.engine().range_back(&from.engine_key(), &end, &mut visit)?,
+        false => shared.engine().range(&from.engine_key(), Some(&end), &mut visit)?,
+    }
+    // The sort is stable, so the newest row of each name stays.
+    rows.sort_by(|(one, _), (other, _)| if range.is_reversed { other.cmp(one) } else { one.cmp(other) });
+    rows.dedup_by(|(one, _), (other, _)| one == other);
+    let (mut page, mut bytes, mut last) = (Page::default(), 0, None);
+    for (looked_at, (name, found)) in rows.into_iter().enumerate() {
+        if looked_at == limit || bytes >= PAGE_BYTES {
             page.next = last;
             break;
         }
@@ -111,36 +141,4 @@ fn reread(shared: &Shared, name: &Name, key: &[u8]) -> Result<Option<Bytes>, Rea
         Some(head) => Ok(Some(rows::get_data(engine.as_ref(), key, &head)?.1)),
         None => Ok(None),
     }
-}
-
-/// Reads the heads of at most `limit` rows. Returns whether there are more.
-fn read_heads(
-    shared: &Shared,
-    range: &Range,
-    limit: usize,
-    to: Option<&Name>,
-    rows: &mut BTreeMap<Name, Found>,
-) -> Result<bool, ReadError> {
-    let from = match &range.after {
-        // The smallest key after that row.
-        Some(after) => [&after.engine_key()[..], &[0]].concat(),
-        None => rows::place_key(range.space, range.first),
-    };
-    let end = match (to, range.last.checked_add(1)) {
-        (Some(to), _) => Some([&to.engine_key()[..], &[0]].concat()),
-        (None, Some(next)) => Some(rows::place_key(range.space, next)),
-        (None, None) => end_of(&rows::space_prefix(range.space)),
-    };
-    let mut is_cut = false;
-    shared.engine().range(&from, end.as_deref(), &mut |key, head| {
-        if rows.len() == limit {
-            is_cut = true;
-            return false;
-        }
-        if let Some(name) = Name::of_engine_key(range.space, key) {
-            rows.insert(name, Found::Head(key.to_vec(), head));
-        }
-        true
-    })?;
-    Ok(is_cut)
 }

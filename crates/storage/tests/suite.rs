@@ -482,7 +482,7 @@ fn pages_go_through_buffer_and_engine_in_order() {
 }
 
 fn pages(store: &Store, first: u64, last: u64, limit: usize) -> Vec<(Name, bytes::Bytes)> {
-    let mut range = Range { space: Space::Data, first, last, after: None };
+    let mut range = Range::new(Space::Data, first, last);
     let mut rows = Vec::new();
     loop {
         let page = store.scan(&range, limit).expect("a readable store");
@@ -512,7 +512,7 @@ fn hints_are_kept_apart() {
         bench.check();
         assert_eq!(bench.store().get(&hint(2)).expect("readable"), Some(value(hash, 9_000, 2)));
         assert_eq!(bench.store().get(&hint(3)).expect("readable"), None);
-        let range = Range { space: Space::Hint(1), first: 0, last: u64::MAX, after: None };
+        let range = Range::new(Space::Hint(1), 0, u64::MAX);
         assert_eq!(bench.store().scan(&range, 9).expect("readable").rows, [(hint(1), value(hash, 10, 1))]);
         let digest = |size, target| common::digest(&key, &value(hash, size, target));
         let sum = |digest: Digest| Leaf { count: 1, sum: digest.0 };

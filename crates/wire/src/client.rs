@@ -6,6 +6,7 @@ use gramme_quorum::{GetError, GetOptions, PutError, PutOptions, Receipt};
 use gramme_ring::{Layout, NodeId};
 
 use crate::message::{messages, numbered};
+use crate::peer::Span;
 
 messages! {
     /// Asks for the ring.
@@ -44,6 +45,29 @@ messages! {
         pub ring: u64,
         /// The result. The object of a key that was never written has no versions.
         pub outcome: Result<Found, GetError>,
+    }
+
+    /// Reads keys of a group with their values, in order.
+    pub struct Page {
+        /// What all keys begin with: at least the group's name and a `/`.
+        pub prefix: Key,
+        pub span: Span,
+        pub options: GetOptions,
+    }
+
+    /// What a page found.
+    pub struct Items {
+        /// Keys that have a value.
+        pub items: Vec<(Key, Found)>,
+        /// The key after which the next page begins. `None` after the last.
+        pub next: Option<Key>,
+    }
+
+    /// Answers [`Page`].
+    pub struct PageReply {
+        /// The version of the node's layout.
+        pub ring: u64,
+        pub outcome: Result<Items, GetError>,
     }
 
     /// Writes or deletes a key.
@@ -95,5 +119,7 @@ numbered! {
         Put(Put) = 5,
         PutReply(PutReply) = 6,
         Unsupported(Unsupported) = 7,
+        Page(Page) = 8,
+        PageReply(PageReply) = 9,
     }
 }

@@ -11,7 +11,7 @@ use gramme_ring::{NodeId, PartitionId, change::Rank};
 use gramme_vclock::{Context, Dot};
 
 pub use change::{
-    AskLayout, AskProgress, Ballot, Health, NewLayout, NewSteps, Progress, TakeOver, TakeOverReply,
+    AskLayout, AskProgress, Ballot, Group, Health, NewLayout, NewSteps, Progress, TakeOver, TakeOverReply,
 };
 pub use exchange::{
     Close, CloseReply, Leaves, LeavesReply, PartitionLeaves, Range, RangeReply, Roots, RootsReply, Seen,
@@ -37,6 +37,27 @@ messages! {
         pub dots: Vec<Dot>,
         /// The context of the client's session. The reply says which part of it the replica has seen.
         pub session: Context,
+        /// If set, the key is a prefix within a group, and the reader wants the rows that begin with it.
+        pub span: Option<Span>,
+    }
+
+    /// Keys of a group that follow each other.
+    pub struct Span {
+        /// Only keys that come after this one.
+        pub after: Option<Key>,
+        /// Whether the greatest key comes first.
+        pub is_reversed: bool,
+        /// The most keys.
+        pub limit: u32,
+    }
+
+    /// A replica's rows of a [`Span`], tombstones included.
+    #[derive(Default)]
+    pub struct Slice {
+        /// Keys and stored objects. An object is empty if it is not durable yet, or very large. A fallback may have a key twice.
+        pub rows: Vec<(Key, Bytes)>,
+        /// The key up to which these are all. `None` if there are no more.
+        pub through: Option<Key>,
     }
 
     /// Answers [`Read`].
@@ -49,6 +70,7 @@ messages! {
     }
 
     /// A replica's answers beyond its object.
+    #[derive(Default)]
     pub struct Told {
         /// The dots in question that it has seen, and does not hold live.
         pub covered: Vec<Dot>,
@@ -56,6 +78,7 @@ messages! {
         pub seen: Context,
         /// Versions that it sent without their values.
         pub withheld: Vec<Dot>,
+        pub slice: Slice,
     }
 
     /// A new version for a replica, with what it replaces.
@@ -286,6 +309,14 @@ messages! {
     pub struct Unsupported {
         /// The number of the unknown request.
         pub method: u16,
+    }
+}
+
+impl Span {
+    /// The order in which keys come.
+    #[must_use]
+    pub fn order(&self, one: &Key, other: &Key) -> std::cmp::Ordering {
+        if self.is_reversed { other.cmp(one) } else { one.cmp(other) }
     }
 }
 

@@ -16,7 +16,7 @@ use gramme_ring::{
 };
 use gramme_vclock::{Actor, Context, Dot, SeenSet};
 use gramme_wire::client::{
-    Found, Get, GetReply, Put as ClientPut, PutReply, Ring, RingReply, Stored,
+    Found, Get, GetReply, Items, Page, PageReply, Put as ClientPut, PutReply, Ring, RingReply, Stored,
     Unsupported as ClientUnsupported,
 };
 use gramme_wire::join::{Join, Joined, Refusal};
@@ -138,6 +138,10 @@ fn commands() -> Vec<Command> {
     ]
 }
 
+fn span() -> gramme_wire::peer::Span {
+    gramme_wire::peer::Span { after: Some(key()), is_reversed: true, limit: 50 }
+}
+
 fn replies() -> Replies {
     vec![Ok(Reply::Number(-1)), Ok(Reply::String(Some("s".into()))), Err(CommandError::Overflow)]
 }
@@ -185,12 +189,17 @@ fn peer_messages() -> Vec<PeerMessage> {
             header: header(),
             key: key(),
             withhold: 8_192,
-            asked: Some(Box::new(Asked { dots: vec![Dot::new(Actor(1), 2)], session: context() })),
+            asked: Some(Box::new(Asked {
+                span: Some(span()),
+                dots: vec![Dot::new(Actor(1), 2)],
+                session: context(),
+            })),
         }),
         PeerMessage::ReadReply(ReadReply {
             header: reply(Status::DoneSynced),
             object: Bytes::from("o").into(),
             told: Some(Box::new(Told {
+                slice: gramme_wire::peer::Slice { rows: vec![(key(), "o".into())], through: Some(key()) },
                 covered: vec![Dot::new(Actor(1), 2)],
                 seen: context(),
                 withheld: vec![Dot::new(Actor(2), 3)],
@@ -299,7 +308,13 @@ fn peer_messages() -> Vec<PeerMessage> {
             complete: vec![header().partition],
             uncounted: vec![header().partition],
             keeps: true,
-            health: Health { is_behind: true, has_rival: true, is_mute: true, disk_used: 70 },
+            health: Health {
+                large_groups: vec![gramme_wire::peer::Group { key: key(), keys: 1, bytes: 2 }],
+                is_behind: true,
+                has_rival: true,
+                is_mute: true,
+                disk_used: 70,
+            },
         }),
         PeerMessage::TakeOver(TakeOver { header: header() }),
         PeerMessage::TakeOverReply(TakeOverReply { header: reply(Status::DoneSynced) }),
@@ -415,6 +430,14 @@ fn client_messages() -> Vec<ClientMessage> {
             },
         }),
         put_reply(Ok(Stored { context: "c".into(), receipt, object: None, replies: replies() })),
+        ClientMessage::Page(Page { prefix: key(), span: span(), options: GetOptions::default() }),
+        ClientMessage::PageReply(PageReply {
+            ring: 1,
+            outcome: Ok(Items {
+                items: vec![(key(), Found { context: "c".into(), object: "o".into() })],
+                next: Some(key()),
+            }),
+        }),
         ClientMessage::Unsupported(ClientUnsupported { method: 99 }),
     ];
     messages.extend(put_errors().into_iter().map(|error| put_reply(Err(error))));

@@ -4,6 +4,7 @@ mod admission;
 mod against;
 mod engines;
 mod failover;
+mod groups;
 mod lanes;
 pub(crate) mod measured;
 mod nodes;
@@ -69,6 +70,12 @@ enum What {
     },
     /// Measure the Redis interface beside the native client, and Redis and Valkey if they are installed (needs redis-benchmark)
     Redis,
+    /// Measure a page of a group beside a get and a listing, and what a busy group costs anti-entropy
+    Groups {
+        /// How long the group is written
+        #[arg(long, default_value_t = 600)]
+        seconds: u64,
+    },
     /// Measure what clients notice when one of three nodes is killed or paused
     Failover,
     /// Measure what depends on the amount of data: new keys, cold reads, starting a node
@@ -108,6 +115,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         Some(What::Rebalance { keys }) => rebalance::run(&gramme()?, *keys),
         Some(What::Nodes { nodes }) => nodes::run(&gramme()?, nodes),
         Some(What::Lanes { lanes, nodes, rounds }) => lanes::run(&gramme()?, lanes, *nodes, *rounds),
+        Some(What::Groups { seconds }) => groups::run(&gramme()?, *seconds),
         Some(What::Redis) => redis::run(&gramme()?, 3),
         Some(What::Failover) => failover::run(&gramme()?),
         Some(What::Store { keys }) => store::run(&gramme()?, *keys),

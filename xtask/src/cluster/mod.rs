@@ -12,6 +12,7 @@ mod errors;
 mod files;
 mod forcing;
 mod forgetting;
+pub(crate) mod groups;
 mod healing;
 pub(crate) mod http;
 mod interface;
@@ -82,13 +83,15 @@ pub(crate) struct Args {
 
 type Test = fn(&Programs) -> anyhow::Result<()>;
 
-const TESTS: [(&str, Test); 33] = [
+const TESTS: [(&str, Test); 35] = [
     ("interface", interface::run),
     ("riak", riak::run),
     ("redis-replies", redis::replies::run),
     ("redis-limits", redis::limits::run),
     ("redis-cuts", redis::cuts::run),
     ("data-types", operations::data_types),
+    ("groups", groups::run),
+    ("groups-page", operations::groups),
     ("protocol", protocol::run),
     ("errors", errors::run),
     ("causality", causality::run),

@@ -30,6 +30,10 @@ pub(crate) fn data_types(programs: &Programs) -> anyhow::Result<()> {
     type_page(programs, "docs/data-types.md", 3)
 }
 
+pub(crate) fn groups(programs: &Programs) -> anyhow::Result<()> {
+    type_page(programs, "docs/groups.md", 3)
+}
+
 fn type_page(programs: &Programs, page: &str, nodes: usize) -> anyhow::Result<()> {
     type_page_with(programs, page, nodes, Vec::new())
 }

@@ -125,6 +125,18 @@ pub(crate) struct KeysArgs {
     /// Only keys that begin like this
     #[arg(long, default_value = "")]
     pub(crate) prefix: String,
+    /// Within a group: the greatest key first
+    #[arg(long)]
+    pub(crate) reverse: bool,
+    /// Within a group: at most so many keys
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    pub(crate) limit: Option<u32>,
+    /// Within a group: only keys that come after this one, as it is printed
+    #[arg(long, value_name = "KEY")]
+    pub(crate) after: Option<String>,
+    /// Within a group: each value behind its key and a tab, one line for each sibling
+    #[arg(long)]
+    pub(crate) values: bool,
     /// The bucket's type
     #[arg(long = "type", default_value = "default")]
     pub(crate) bucket_type: String,

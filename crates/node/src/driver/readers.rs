@@ -138,7 +138,7 @@ fn read(store: &Store, job: Job) -> Input {
             Input::Loaded { load, result }
         }
         Job::Scan { scan, rows, after, limit } => {
-            let result = page(store, rows, after.as_ref(), limit).map_err(|error| {
+            let result = page(store, &rows, after.as_ref(), limit).map_err(|error| {
                 tracing::error!(%error, ?rows, "rows could not be read");
                 LoadFailed
             });
@@ -147,15 +147,19 @@ fn read(store: &Store, job: Job) -> Input {
     }
 }
 
-fn page(store: &Store, rows: Rows, after: Option<&Place>, limit: usize) -> Result<Page, String> {
-    let (space, partition, first, last) = match rows {
+fn page(store: &Store, rows: &Rows, after: Option<&Place>, limit: usize) -> Result<Page, String> {
+    let (space, partition, first, last) = match *rows {
+        Rows::Group { ref prefix, .. } => (prefix.space, prefix.partition, prefix.hash.0, prefix.hash.0),
         Rows::Range { partition, first, last } => (Space::Data, partition, first, last),
         Rows::Hints(target, part) => {
             let (first, last) = part.range();
             (Space::Hints(target), part, first, last)
         }
     };
-    let range = Range { space: space_of(space), first, last, after: after.map(name) };
+    let mut range = Range { after: after.map(name), ..Range::new(space_of(space), first, last) };
+    if let Rows::Group { prefix, is_reversed } = rows {
+        (range.prefix, range.is_reversed) = (prefix.key.as_bytes().clone(), *is_reversed);
+    }
     let page = store.scan(&range, limit).map_err(|error| error.to_string())?;
     let place = |name: Name| {
         let key = Key::from_bytes(name.key).map_err(|error| error.to_string())?;

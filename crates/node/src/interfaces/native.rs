@@ -5,7 +5,7 @@ use gramme_object::{Change, Command, Object};
 use gramme_quorum::{GetError, GetOptions, PutError, PutOptions};
 use gramme_replica::{ClientGet, ClientPut, ClientRequest, Response};
 use gramme_wire::ClientMessage;
-use gramme_wire::client::{self, Found, GetReply, PutReply, Stored};
+use gramme_wire::client::{self, Found, GetReply, Items, PageReply, PutReply, Stored};
 
 use crate::requests::clamp_timeout;
 
@@ -26,6 +26,10 @@ pub(crate) fn asked(message: ClientMessage, max_value: usize) -> Option<Asked> {
         ClientMessage::Get(client::Get { key, options }) => {
             let options = GetOptions { timeout: clamp_timeout(options.timeout), ..options };
             Asked::Request(ClientRequest::Get(ClientGet::new(key, options)))
+        }
+        ClientMessage::Page(mut page) => {
+            page.options.timeout = clamp_timeout(page.options.timeout);
+            Asked::Request(ClientRequest::Page(Box::new(page)))
         }
         ClientMessage::Put(put) => {
             let largest = match &put.change {
@@ -49,6 +53,7 @@ pub(crate) fn asked(message: ClientMessage, max_value: usize) -> Option<Asked> {
         }
         ClientMessage::RingReply(_)
         | ClientMessage::GetReply(_)
+        | ClientMessage::PageReply(_)
         | ClientMessage::PutReply(_)
         | ClientMessage::Unsupported(_) => return None,
     })
@@ -70,6 +75,9 @@ pub(crate) fn without_value(message: ClientMessage) -> ClientMessage {
             });
             ClientMessage::PutReply(PutReply { ring, outcome })
         }
+        ClientMessage::PageReply(reply) => {
+            ClientMessage::PageReply(PageReply { outcome: Err(GetError::Busy), ..reply })
+        }
         other => other,
     }
 }
@@ -77,13 +85,16 @@ pub(crate) fn without_value(message: ClientMessage) -> ClientMessage {
 /// Converts a response to a message. Returns `None` for responses that native clients cannot request.
 pub(crate) fn answer(ring: u64, response: Response) -> Option<ClientMessage> {
     let encoded = |object: Object| Bytes::from(object.encode());
+    let found =
+        |found: gramme_replica::Found| Found { context: found.context, object: encoded(found.object) };
     Some(match response {
-        Response::Get(outcome) => {
-            let found = |found: gramme_replica::Found| Found {
-                context: found.context,
-                object: encoded(found.object),
+        Response::Get(outcome) => ClientMessage::GetReply(GetReply { ring, outcome: outcome.map(found) }),
+        Response::Page(outcome) => {
+            let items = |page: gramme_replica::Items| Items {
+                items: page.items.into_iter().map(|(key, item)| (key, found(item))).collect(),
+                next: page.next,
             };
-            ClientMessage::GetReply(GetReply { ring, outcome: outcome.map(found) })
+            ClientMessage::PageReply(PageReply { ring, outcome: outcome.map(items) })
         }
         Response::Put(outcome) => {
             let stored = |stored: gramme_replica::Stored| Stored {

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use gramme_object::Change;
 use gramme_replica::{ClientRequest, Response};
 use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue};
 use prometheus_client::metrics::counter::Counter;
@@ -21,12 +20,13 @@ pub(crate) enum Operation {
 }
 
 impl Operation {
-    pub(crate) const fn of(request: &ClientRequest) -> Self {
+    pub(crate) fn of(request: &ClientRequest) -> Self {
         match request {
             ClientRequest::Get(_) => Self::get,
-            ClientRequest::Put(put) if matches!(put.change, Change::Delete) => Self::delete,
+            ClientRequest::Put(put) if put.change.is_delete() => Self::delete,
             ClientRequest::Put(_) => Self::put,
             ClientRequest::Properties { .. }
+            | ClientRequest::Page(_)
             | ClientRequest::Keys(_)
             | ClientRequest::SetProperties { .. }
             | ClientRequest::Losses
@@ -106,6 +106,7 @@ impl Metrics {
             Response::Get(result) => result.is_err(),
             Response::Put(result) => result.is_err(),
             Response::Keys(result) => result.is_err(),
+Response::Page(result) => result.is_err(),
             Response::Properties(result) => result.is_err(),
             Response::SetProperties(result) => result.is_err(),
             Response::Explained(result) => result.is_err(),

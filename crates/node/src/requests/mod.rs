@@ -4,7 +4,7 @@ mod copies;
 mod objects;
 
 pub(crate) use copies::{copy, leaves, restore};
-pub(crate) use objects::{Failed, keys_page, read, write};
+pub(crate) use objects::{Failed, keys_page, page, read, write};
 
 /// The longest timeout of a request, in milliseconds.
 pub(crate) const MAX_TIMEOUT: u32 = 600_000;

@@ -2,7 +2,10 @@
 
 use gramme_object::{Key, Unmet};
 use gramme_quorum::{GetError, PutError};
-use gramme_replica::{ClientGet, ClientKeys, ClientPut, ClientRequest, Found, KeysPage, Response, Stored};
+use gramme_replica::{
+    ClientGet, ClientKeys, ClientPut, ClientRequest, Found, Items, KeysPage, Response, Stored,
+};
+use gramme_wire::client::Page;
 
 use crate::driver::Handle;
 
@@ -43,6 +46,14 @@ pub(crate) async fn write(handle: &Handle, put: ClientPut) -> Result<Stored, Fai
 pub(crate) async fn keys_page(handle: &Handle, keys: ClientKeys) -> Result<KeysPage, Failed> {
     match handle.ask(ClientRequest::Keys(keys)).await {
         Some(Response::Keys(result)) => result.map_err(Failed::Get),
+        _ => Err(Failed::GoingDown { is_write: false }),
+    }
+}
+
+/// A page of a group.
+pub(crate) async fn page(handle: &Handle, page: Page) -> Result<Items, Failed> {
+    match handle.ask(ClientRequest::Page(Box::new(page))).await {
+        Some(Response::Page(result)) => result.map_err(Failed::Get),
         _ => Err(Failed::GoingDown { is_write: false }),
     }
 }

@@ -11,6 +11,7 @@
 
 mod amnesia;
 mod closing;
+mod large;
 mod leaf;
 mod moving;
 mod peer;
@@ -53,6 +54,8 @@ const BYTES_PER_SECOND: u64 = 16 << 20;
 const NUDGE: u64 = 5_000_000;
 /// Maximum number of leaves whose sums are recorded per exchange.
 const SUMS: usize = 4_096;
+/// The bytes of a sum with its name.
+const SUM: u64 = 28;
 /// Partitions that are pulled in one exchange.
 const PULLED: usize = 1_024;
 
@@ -252,6 +255,7 @@ impl Exchanges {
     ) {
         let Some(peer) = self.peers.get_mut(&from) else { return };
         let Some(exchange) = peer.on_answer(id) else { return };
+        local.cx.stats.exchange_compared_bytes += SUM * (1 + reply.roots.len() as u64);
         let differing = match reply.is_same {
             true => Vec::new(),
             false => differing(&local.shared_with(from), &reply.roots),
@@ -285,8 +289,9 @@ impl Exchanges {
         id: RequestId,
         reply: &LeavesReply,
     ) {
-        let exchange = self.peers.get_mut(&from).and_then(|peer| peer.on_answer(id));
-        let Some(exchange) = exchange else { return };
+        let Some(peer) = self.peers.get_mut(&from) else { return };
+        let is_level = peer.is_level();
+        let (true, Some(exchange)) = (peer.on_answer(id).is_some(), &mut peer.exchange) else { return };
         for PartitionLeaves { partition, life, leaves: theirs } in &reply.leaves {
             let mut pull = exchange.pulls.get_mut(partition);
             pull.iter_mut().for_each(|pull| pull.on_life(*life));
@@ -294,12 +299,19 @@ impl Exchanges {
                 continue;
             }
             let (ours, bits) = (local.shard.leaves(*partition), leaf_bits(local.node.map.layout()));
-            let mut leaves = differing(&ours, theirs);
-            leaves.retain(|leaf| *leaf >> bits == 0);
+            local.cx.stats.exchange_compared_bytes += SUM * theirs.len() as u64;
+            let leaves = differing(&ours, theirs).into_iter().filter(|leaf| *leaf >> bits == 0);
+            let leaves = leaves.map(|leaf| (leaf, sum_of(&ours, leaf), sum_of(theirs, leaf))).collect();
+            let Some(leaves) =
+                peer.large.sift(*partition, leaves, is_level && pull.is_none(), local.cx.now.monotonic)
+            else {
+                exchange.partitions.push_back(*partition);
+                continue;
+            };
             pull.iter_mut().for_each(|pull| pull.on_leaves(leaves.len()));
-            for leaf in leaves {
+            for (leaf, ours, theirs) in leaves {
                 if exchange.sums.len() < SUMS {
-                    exchange.sums.insert((*partition, leaf), (sum_of(&ours, leaf), sum_of(theirs, leaf)));
+                    exchange.sums.insert((*partition, leaf), (ours, theirs));
                 }
                 exchange.leaves.push_back((*partition, leaf));
             }
@@ -369,6 +381,8 @@ impl Exchanges {
         let Some(task) = tasks.get_mut(&number) else { return };
         let Ok(page) = result else { return self.pass_over(local, peer, number) };
         let Mark { hash: last, key: until } = through(&page, task.last);
+        local.cx.stats.exchange_compared_bytes +=
+            page.rows.iter().map(|(_, stored)| stored.len() as u64).sum::<u64>();
         task.rows = page.rows;
         let key = |(place, stored): &(Place, Bytes)| Some((place.key.clone(), digest(place, stored).ok()??));
         let keys = task.rows.iter().filter_map(key).collect();

@@ -10,6 +10,7 @@ use gramme_ring::{NodeId, PartitionId};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Seen, Sum};
 
+use super::large::Large;
 use super::leaf::{PATIENCE, Task};
 use super::pull::{Pull, Whole};
 use crate::cx::Cx;
@@ -50,6 +51,7 @@ pub(super) struct Peer {
     pub(super) asked_up_to: Option<PartitionId>,
     /// Seen-sets that could not be taken over because some of their versions were still on their way.
     pub(super) older: BTreeMap<PartitionId, Seen>,
+    pub(super) large: Large,
 }
 
 /// An exchange that this node has begun.
@@ -85,6 +87,7 @@ impl Peer {
             sums_before: BTreeMap::new(),
             asked_up_to: None,
             older: BTreeMap::new(),
+            large: Large::default(),
         }
     }
 
@@ -133,6 +136,7 @@ impl Peer {
     }
 
     pub(super) fn begin(&mut self, exchange: Exchange) {
+        self.large.begin(exchange.began);
         (self.is_needed, self.exchange) = (false, Some(exchange));
     }
 

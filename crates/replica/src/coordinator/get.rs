@@ -5,13 +5,14 @@
 
 use bytes::Bytes;
 use gramme_gossip::Opinion;
-use gramme_object::{Key, Object, Resolution, StoredObject, limits};
+use gramme_object::{Key, Object, StoredObject, limits};
 use gramme_quorum::{Beside, Failure, GetError, GetOptions, GetReply, GetRequest, GetVerdict, Question};
 use gramme_ring::{NodeId, PartitionId};
 use gramme_vclock::{Context, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{self, Read, ReadReply, Repair, ReplyHeader, Status};
 
+use super::page::{PageEvent, size};
 use super::put::PutEvent;
 use super::stand_in::{fallbacks, stand_in, stand_in_for_silent};
 use super::under_way::{Asked, Coordinator, Get, GetAsker, LINGER};
@@ -60,18 +61,29 @@ struct Checked {
 }
 
 impl Get {
+    fn found(&self, local: &Local<'_>, object: Object) -> Result<Found, GetError> {
+        local.found(&self.place.key, object, self.allow_mult, self.request.owners_heard())
+    }
+
     /// Forgets all replies.
     fn begin_anew(&mut self, node: &Node) {
         self.request = request_of(node, self.place.partition, self.r, self.pr);
         self.is_wide = false;
         self.last = StoredObject::default();
+        self.span.iter_mut().for_each(|span| span.1.clear());
         self.memory.release();
     }
 
     /// What owners are asked beyond the key's object.
     fn asked(&self) -> Option<Box<peer::Asked>> {
-        let asked = || Box::new(peer::Asked { dots: Vec::new(), session: self.session.clone() });
-        (!self.session.is_empty()).then(asked)
+        let asked = || {
+            Box::new(peer::Asked {
+                span: self.span.as_ref().map(|span| span.0.clone()),
+                dots: Vec::new(),
+                session: self.session.clone(),
+            })
+        };
+        (!self.session.is_empty() || self.span.is_some()).then(asked)
     }
 }
 
@@ -92,6 +104,9 @@ impl Coordinator {
             Err(error) => {
                 return match asker {
                     GetAsker::Put(put) => self.on_put(local, put, PutEvent::Read(Err(error))),
+                    GetAsker::Span(page) | GetAsker::Item(page) => {
+                        self.on_page_event(local, page, Err(error));
+                    }
                     GetAsker::Client(ticket) => local.cx.reply(ticket, Response::Get(Err(error))),
                 };
             }
@@ -115,6 +130,7 @@ impl Coordinator {
             pause,
             request,
             last: StoredObject::default(),
+            span: self.span_for(asker).map(|span| Box::new((span, Vec::new()))),
             deadline,
             memory: self.memory.take(0),
         };
@@ -163,7 +179,9 @@ impl Coordinator {
                 get.deadline = get.deadline.min(cx.now.monotonic + LINGER);
                 cx.timers.set(get.deadline, Timer::Get(id));
                 get.memory.release();
-                cx.stats.count_versions(object.siblings().len());
+                if get.span.is_none() {
+                    cx.stats.count_versions(object.siblings().len());
+                }
                 self.answer_get(local, id, Ok(object));
             }
             GetVerdict::Fail(shortfall) => {
@@ -320,7 +338,7 @@ impl Coordinator {
         local: &mut Local<'_>,
         from: NodeId,
         id: RequestId,
-        reply: ReadReply,
+        mut reply: ReadReply,
     ) {
         if let Some(asked) = self.questions.remove(&id) {
             return self.on_question_reply(local, from, asked, reply);
@@ -333,10 +351,17 @@ impl Coordinator {
             // The get begins again once this node has that layout.
             return;
         }
-        if !self.has_room_for(local.cx, id, reply.object.as_bytes().len()) {
+        let rows = reply.told.as_ref().map_or(0, |told| size(&told.slice));
+        if !self.has_room_for(local.cx, id, reply.object.as_bytes().len() + rows) {
             return self.on_get_failure(local, id, from, Failure::Busy);
         }
         let Some(get) = self.gets.get_mut(&id) else { return };
+        if let (Some(span), Some(told)) = (&mut get.span, &mut reply.told)
+            && get.request.awaits(from)
+        {
+            let is_whole = get.request.is_owner(from) && failure(reply.header.status).is_none();
+            span.1.push((std::mem::take(&mut told.slice), is_whole));
+        }
         // Most replicas have the same state, which is decoded once.
         if get.last != reply.object {
             get.last = reply.object;
@@ -373,7 +398,7 @@ impl Coordinator {
         let Some(get) = self.gets.get(&asked.get) else { return };
         let (number, to) = (local.cx.next_request(), asked.question.node);
         let dots = asked.question.dots.clone();
-        let wanted = Some(Box::new(peer::Asked { dots, session: Context::new() }));
+        let wanted = Some(Box::new(peer::Asked { span: None, dots, session: Context::new() }));
         send_read(local, number, get, to, (0, wanted));
         self.questions.insert(number, asked);
     }
@@ -416,11 +441,22 @@ impl Coordinator {
 
     /// Answers whoever waits for a get. A client is shown what it may see, a put gets all that was found.
     fn answer_get(&mut self, local: &mut Local<'_>, id: RequestId, answer: Result<Object, GetError>) {
-        let Some(get) = self.gets.get(&id) else { return };
+        let Some(get) = self.gets.get_mut(&id) else { return };
         match get.asker {
+            GetAsker::Span(page) => {
+                let (slices, owners) =
+                    (get.span.take().map(|span| span.1).unwrap_or_default(), get.request.owners_heard());
+                self.on_page_event(local, page, answer.map(|_| PageEvent::Rows(slices, owners)));
+            }
+            GetAsker::Item(page) => {
+                let event = answer
+                    .and_then(|object| get.found(local, object))
+                    .map(|found| PageEvent::Item(get.place.key.clone(), found));
+                self.on_page_event(local, page, event);
+            }
             GetAsker::Put(put) => self.on_put(local, put, PutEvent::Read(answer)),
             GetAsker::Client(ticket) => {
-                let found = answer.and_then(|object| found(local.cx, local.node, get, object));
+                let found = answer.and_then(|object| get.found(local, object));
                 local.cx.stats.gets_failed += u64::from(found.is_err());
                 local.cx.reply(ticket, Response::Get(found));
             }
@@ -514,15 +550,6 @@ fn send_read(local: &mut Local<'_>, id: RequestId, get: &Get, to: NodeId, (withh
     let header = request_header(node, get.place.partition);
     let read = Read { header, key: get.place.key.clone(), withhold, asked };
     cx.send(to, id, ttl, PeerMessage::Read(read));
-}
-
-/// What a client is shown of the object that was found.
-fn found(cx: &Cx, node: &Node, get: &Get, object: Object) -> Result<Found, GetError> {
-    let object = object
-        .shown(Resolution::of(&get.place.key, get.allow_mult), node.clock.time(cx.now))
-        .ok_or(GetError::Clock)?;
-    let context = cx.config.secrets.seal(&get.place.key, object.context());
-    Ok(Found { context, object, owners: get.request.owners_heard() })
 }
 
 /// A get that asks a partition's owners for R replies, of which `pr` must come from owners themselves.

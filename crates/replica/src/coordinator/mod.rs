@@ -7,6 +7,7 @@ mod forward;
 mod get;
 mod list;
 mod memory;
+mod page;
 mod put;
 mod stand_in;
 mod under_way;

@@ -1,6 +1,6 @@
 //! The state of each request under way. The other files of this folder process it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -8,7 +8,7 @@ use gramme_object::{Key, Mutation, Object, Replies, StoredObject};
 use gramme_quorum::{Failure, GetOptions, GetRequest, PutOptions, PutRequest, Question, Receipt};
 use gramme_ring::{NodeId, PartitionId};
 use gramme_vclock::{Context, Dot};
-use gramme_wire::peer::{self, Sum};
+use gramme_wire::peer::{self, Slice, Span, Sum};
 
 use super::duplicates::{Duplicates, Identity};
 use super::memory::{Memory, Share};
@@ -17,7 +17,7 @@ use crate::node::Need;
 use crate::number::{Instant, RequestId};
 use crate::place::{Mark, Place};
 use crate::properties::Properties;
-use crate::request::{Blocked, Cursor, Held, Response};
+use crate::request::{Blocked, Cursor, Found, Held, Response};
 use crate::work::{Caller, Level};
 
 /// Time for which a request waits for late replies after its quorum, in microseconds.
@@ -32,6 +32,7 @@ pub(crate) struct Coordinator {
     pub(super) puts: BTreeMap<RequestId, Box<Put>>,
     pub(super) forwards: BTreeMap<RequestId, Forward>,
     pub(super) lists: BTreeMap<RequestId, List>,
+    pub(super) pages: BTreeMap<RequestId, Paging>,
     pub(super) explains: BTreeMap<RequestId, Explain>,
     pub(super) excerpts: BTreeMap<RequestId, Asking>,
     /// When the pace of background work allows the next excerpt.
@@ -61,9 +62,14 @@ pub(super) struct Get {
     pub(super) request: GetRequest,
     /// The last state that a replica has sent.
     pub(super) last: StoredObject,
+    /// For a page: the rows that are asked for in place of the key, and each replica's reply.
+    pub(super) span: Option<Box<(Span, Vec<Sliced>)>>,
     pub(super) deadline: Instant,
     pub(super) memory: Share,
 }
+
+/// A replica's rows, and whether it is an owner whose copy counts.
+pub(super) type Sliced = (Slice, bool);
 
 /// Who waits for a get.
 #[derive(Clone, Copy, Debug)]
@@ -71,6 +77,35 @@ pub(crate) enum GetAsker {
     Client(Ticket),
     /// A put that depends on the present value.
     Put(RequestId),
+    /// A page, for the replicas' rows.
+    Span(RequestId),
+    /// A page, for a key on which they differ.
+    Item(RequestId),
+}
+
+/// A page of a group under way.
+#[derive(Debug)]
+pub(super) struct Paging {
+    pub(super) ticket: Ticket,
+    /// The request. Its span begins after the last key that was dealt with.
+    pub(super) asked: gramme_wire::client::Page,
+    pub(super) items: Vec<(Key, Found)>,
+    /// The bytes of `items`, and how many keys were looked at for them.
+    pub(super) bytes: usize,
+    pub(super) looked_at: u32,
+    /// The next keys, and the key up to which these are all.
+    pub(super) rows: VecDeque<(Key, Row)>,
+    pub(super) through: Option<Key>,
+    pub(super) deadline: Instant,
+    pub(super) memory: Share,
+}
+
+/// What is known of a key of a page.
+#[derive(Debug)]
+pub(super) enum Row {
+    Unsettled,
+    Asked,
+    Known(Found),
 }
 
 /// A question of a get about versions.

@@ -18,7 +18,7 @@ use gramme_base::{Codec, DecodeError};
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use gramme_object::REDIS_TYPE;
+use gramme_object::{GROUPED_TYPE, REDIS_TYPE};
 use gramme_wire::peer::PropertiesHeld;
 
 use crate::account::{Account, Accounts};
@@ -115,11 +115,12 @@ pub(crate) struct Buckets {
 impl Buckets {
     /// The properties of a new cluster: the built-in types, with nothing set.
     pub(crate) fn founding() -> Self {
-        let types =
-            [(DEFAULT_TYPE, true), (LWW_TYPE, false), (REDIS_TYPE, false)].map(|(name, allow_mult)| {
+        let types = [(DEFAULT_TYPE, true), (LWW_TYPE, false), (REDIS_TYPE, false), (GROUPED_TYPE, true)].map(
+            |(name, allow_mult)| {
                 let founding = Properties { allow_mult, ..Properties::default() };
                 (name.to_owned(), Type { founding, record: None, buckets: BTreeMap::new() })
-            });
+            },
+        );
         Self { types: types.into(), users: BTreeMap::new(), digest: 0 }
     }
 

@@ -113,7 +113,7 @@ impl Map {
 
     /// The [`Place`] of a key. Keys are hashed only here.
     pub(crate) fn place(&self, key: Key) -> Place {
-        let hash = self.keyspace.hash(key.as_bytes());
+        let hash = self.keyspace.hash(key.placed_by());
         Place { space: Space::Data, partition: self.layout.partition_of(hash), hash, key }
     }
 

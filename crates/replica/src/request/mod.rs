@@ -12,8 +12,8 @@ use gramme_ring::{Layout, NodeId, PartitionId};
 use crate::properties::{Properties, PropertiesChange, PropertiesError, PropertiesPatch, Scope};
 
 pub use objects::{
-    Blocked, ClientGet, ClientKeys, ClientPut, Cursor, Excerpt, Explained, Found, Held, Holder, KeysPage,
-    LeafSums, Stored,
+    Blocked, ClientGet, ClientKeys, ClientPut, Cursor, Excerpt, Explained, Found, Held, Holder, Items,
+    KeysPage, LeafSums, Stored,
 };
 pub(crate) use ring::MOST;
 pub use ring::{
@@ -28,6 +28,8 @@ pub enum ClientRequest {
     Get(ClientGet),
     /// Write or delete a key.
     Put(Box<ClientPut>),
+    /// Read keys of a group with their values, in order.
+    Page(Box<gramme_wire::client::Page>),
     /// A page of the keys of a bucket type, in the order of their hashes. Weak: one owner of each partition is asked.
     /// Costly: every row of the partition is read.
     Keys(ClientKeys),
@@ -97,6 +99,7 @@ impl ClientRequest {
         match self {
             Self::Get(_) => "Get",
             Self::Put(_) => "Put",
+            Self::Page(_) => "Page",
             Self::Keys(_) => "Keys",
             Self::Properties(_) => "Properties",
             Self::SetProperties { .. } => "SetProperties",
@@ -123,6 +126,7 @@ impl ClientRequest {
 pub enum Response {
     Get(Result<Found, GetError>),
     Put(Result<Stored, PutError>),
+    Page(Result<Items, GetError>),
     Keys(Result<KeysPage, GetError>),
     Properties(Result<Properties, PropertiesError>),
     SetProperties(Result<(), PropertiesError>),

@@ -103,6 +103,15 @@ pub struct Found {
     pub owners: u8,
 }
 
+/// A page of a group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Items {
+    /// Keys that have a value, in order, each with what a get would find.
+    pub items: Vec<(Key, Found)>,
+    /// The key after which the next page begins. `None` after the last.
+    pub next: Option<Key>,
+}
+
 /// Where a listing of keys stands: everything up to here has been listed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cursor {

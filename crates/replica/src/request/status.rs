@@ -82,6 +82,8 @@ impl Status {
 /// What a node knows of one member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeStatus {
+    /// Some of its groups that are too large.
+    pub large_groups: Vec<gramme_wire::peer::Group>,
     pub id: NodeId,
     /// This node's opinion of it. It is always alive for itself.
     pub state: Opinion,

@@ -157,7 +157,8 @@ pub(crate) fn progress(local: &Local<'_>, exchanges: &Exchanges) -> Progress {
     let uncounted = shard.totals().map(|(id, _)| id).filter(uncounted).collect();
     let Machine { is_mute, disk_used } = local.cx.machine;
     let is_behind = exchanges.is_behind(local.cx, node);
-    let health = Health { is_behind, has_rival: node.peers.has_rival(), is_mute, disk_used };
+    let health =
+        Health { large_groups: Vec::new(), is_behind, has_rival: node.peers.has_rival(), is_mute, disk_used };
     Progress { layout: fenced, complete, uncounted, keeps: shard.has_foreign(), health }
 }
 

@@ -47,6 +47,7 @@ impl Whole<'_> {
             one.uncounted.extend(other.uncounted);
             one.keeps |= other.keeps;
             one.health.is_behind |= other.health.is_behind;
+            one.health.large_groups.extend(other.health.large_groups);
             one
         };
         // The first lane knows the machine.

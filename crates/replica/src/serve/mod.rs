@@ -2,6 +2,7 @@
 
 pub(crate) mod compare;
 pub(crate) mod keys;
+mod span;
 
 use bytes::Bytes;
 use gramme_object::{Object, StoredObject};
@@ -25,8 +26,9 @@ impl Local<'_> {
             true => Err(Status::Busy),
             false => Ok(()),
         });
-        match admitted {
-            Ok(()) => {
+        match (admitted, asked.as_ref().and_then(|asked| asked.span.clone())) {
+            (Ok(()), Some(span)) => self.on_span(caller, header, place, span),
+            (Ok(()), None) => {
                 self.cx.stats.replica_reads += u64::from(from != self.cx.me());
                 let Self { cx, shard, .. } = self;
                 let reader = Reader { caller, withhold, asked };
@@ -35,7 +37,7 @@ impl Local<'_> {
                     false => shard.read_hints(cx, &place, reader),
                 }
             }
-            Err(status) => self.send_read_reply(caller, &place, status, None),
+            (Err(status), _) => self.send_read_reply(caller, &place, status, None),
         }
     }
 

@@ -142,6 +142,13 @@ impl Shard {
         }
     }
 
+    /// At once, if a new key may have made its group too large. Otherwise the scrub would notice that only in a day.
+    fn due_for_weighing(&self, place: &Place, old: &Ready) -> Option<u64> {
+        place.key.group().filter(|_| old.stored.is_empty())?;
+        let (keys, most) = (self.leaf(place.partition, self.leaf_of(place))?.count, limits::GROUP.0);
+        (keys % most == most / 100 && (keys / most).is_power_of_two()).then_some(0)
+    }
+
     /// Commits a key's new object as one batch with its leaf and its partition's note, or with the sum of its target's
     /// hints.
     pub(super) fn stage(&mut self, cx: &mut Cx, place: &Place, next: Next<'_>) -> Sequence {
@@ -164,7 +171,9 @@ impl Shard {
                 );
                 changes.extend(self.replace(cx, place, entries, news).into_iter().flatten());
                 self.reclaim.note(place, &object, cx.now);
-                if let Some(expires) = object.next_due(&place.key, 0) {
+                if let Some(expires) =
+                    self.due_for_weighing(place, old).or_else(|| object.next_due(&place.key, 0))
+                {
                     self.expiring.note((place.partition, place.leaf(self.leaf_bits)), expires);
                 }
             }

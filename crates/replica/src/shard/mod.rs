@@ -193,6 +193,12 @@ impl Shard {
         self.overlay.ready(place)
     }
 
+    /// Whether a crash could take back a key's newest state.
+    pub(crate) fn is_staged(&self, cx: &Cx, place: &Place) -> bool {
+        let staged = self.overlay.ready(place).and_then(|ready| ready.staged);
+        staged.is_some_and(|(sequence, level)| !cx.journal.is_durable(sequence, level))
+    }
+
     // Events.
 
     pub(crate) fn on_loaded(&mut self, cx: &mut Cx, load: u64, result: Result<Option<Bytes>, LoadFailed>) {
@@ -284,7 +290,7 @@ impl Shard {
         let (scan, limit) = (self.next_scan, scanner.rows());
         self.scans.insert(scan, scanner);
         let staged = cx.barrier(Level::Written);
-        match matches!(rows, Rows::Hints(..)) || cx.journal.is_durable(staged, Level::Written) {
+        match !matches!(rows, Rows::Range { .. }) || cx.journal.is_durable(staged, Level::Written) {
             true => cx.out.push(Effect::Scan { scan, rows, after, limit }),
             false => cx.journal.wait(staged, Level::Written, Waiter::Scan(scan, rows, after, limit)),
         }
@@ -404,7 +410,7 @@ impl Shard {
             let covered = asked.dots.iter().copied().filter(is_covered).collect();
             let owned = self.owned(place.partition);
             let seen = owned.map(|owned| owned.seen().part_of(&asked.session)).unwrap_or_default();
-            Box::new(Told { covered, seen, withheld: Vec::new() })
+            Box::new(Told { slice: Default::default(), covered, seen, withheld: Vec::new() })
         });
         View { told, ..View::of(ready) }
     }

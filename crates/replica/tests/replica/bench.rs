@@ -295,10 +295,11 @@ impl Bench {
         let (partition, hashes) = match rows {
             Rows::Range { partition, first, last } => (partition, first..=last),
             Rows::Hints(target, _) => return self.hint_page(target, after),
+Rows::Group { .. } => panic!("pages of groups are tested in the simulator"),
         };
         let there = self.objects.iter().map(|(key, stored)| (key, Some(stored.clone())));
         let rows = there.chain(self.removed.iter().map(|key| (key, None))).map(|(key, stored)| {
-            let hash = KEYSPACE.hash(key.as_bytes());
+            let hash = KEYSPACE.hash(key.placed_by());
             let partition = self.replica.layout().partition_of(hash);
             (Place { space: Space::Data, partition, hash, key: key.clone() }, stored)
         });
@@ -423,7 +424,7 @@ impl Bench {
     }
 
     pub(crate) fn partition_of(&self, key: &Key) -> PartitionId {
-        self.replica.layout().partition_of(KEYSPACE.hash(key.as_bytes()))
+        self.replica.layout().partition_of(KEYSPACE.hash(key.placed_by()))
     }
 
     /// The layout that follows ours when a partition begins to move to these owners.
@@ -483,7 +484,7 @@ impl Bench {
 
     pub(crate) fn owners_of(&self, key: &Key) -> Vec<NodeId> {
         let layout = self.replica.layout();
-        layout.owners(layout.partition_of(KEYSPACE.hash(key.as_bytes()))).collect()
+        layout.owners(layout.partition_of(KEYSPACE.hash(key.placed_by()))).collect()
     }
 
     /// A key that this node does not own.
@@ -524,7 +525,7 @@ pub(crate) fn header(status: Status) -> ReplyHeader {
 
 /// What a reader asks that wants to know what became of versions.
 pub(crate) fn ask(dots: Vec<Dot>) -> Option<Box<Asked>> {
-    Some(Box::new(Asked { dots, session: Context::new() }))
+    Some(Box::new(Asked { span: None, dots, session: Context::new() }))
 }
 
 pub(crate) fn key() -> Key {

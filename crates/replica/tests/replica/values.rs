@@ -107,7 +107,7 @@ fn asked_for(r: u8) -> Object {
     let whole = Object::from_write(&gramme_vclock::Context::new(), dot, sibling);
     let (hollow, withheld) = whole.withhold(8_192);
     let first = bench.last_id("Read");
-    let told = gramme_wire::peer::Told { covered: Vec::new(), seen: Default::default(), withheld };
+    let told = gramme_wire::peer::Told { withheld, ..Default::default() };
     let reply = |object: &Object, told: Option<gramme_wire::peer::Told>| {
         let object = Bytes::from(object.encode());
         PeerMessage::ReadReply(ReadReply {

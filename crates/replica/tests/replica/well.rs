@@ -11,7 +11,13 @@ use crate::hints::version;
 use crate::peers::SECOND;
 
 const fn progress() -> Progress {
-    let health = Health { is_behind: false, has_rival: false, is_mute: false, disk_used: 50 };
+    let health = Health {
+        large_groups: Vec::new(),
+        is_behind: false,
+        has_rival: false,
+        is_mute: false,
+        disk_used: 50,
+    };
     Progress { layout: Rank::new(1, 1), complete: Vec::new(), uncounted: Vec::new(), keeps: false, health }
 }
 
@@ -61,7 +67,8 @@ fn cluster_is_well_only_if_any_node_may_be_lost() {
     assert!(status(&mut bench, Some(progress())).is_well());
 
     assert!(!status(&mut bench, Some(Progress { keeps: true, ..progress() })).is_well());
-    let behind = Health { is_behind: true, has_rival: false, is_mute: false, disk_used: 50 };
+    let behind =
+        Health { large_groups: Vec::new(), is_behind: true, has_rival: false, is_mute: false, disk_used: 50 };
     assert!(!status(&mut bench, Some(Progress { health: behind, ..progress() })).is_well());
 
     // A frozen node passes for alive for a while.

@@ -232,6 +232,7 @@ impl Cluster {
         self.demand_healing();
         self.demand_logged_out();
         self.demand_sums();
+        self.demand_group();
     }
 
     /// An operator commits a plan at a node that is cut off, and is told that nothing was changed, or makes sure of that. Then the
@@ -298,7 +299,12 @@ impl Cluster {
         let kept = |(node, target, kept)| {
             Broken::NoProgress(format!("node {node} still keeps {kept} hints for node {target}"))
         };
-        let unequal = || Some(Broken::Unequal(format!("without any read: {}", self.unequal()?)));
+        let unequal = || {
+            Some(Broken::Unequal(format!(
+                "without any read: {}",
+                self.unequal().or_else(|| self.unequal_group())?
+            )))
+        };
         let forgetful = || {
             let node = (0..self.members()).find(|node| self.is_amnesiac(*node))?;
             Some(Broken::NoProgress(format!("node {node} has its lost data back, but does not count")))
@@ -476,7 +482,7 @@ impl Cluster {
         for node in 0..self.members() {
             let mut built = std::collections::BTreeMap::<_, Leaf>::new();
             for (key, stored) in self.nodes[node].disk.objects() {
-                let hash = keyspace().hash(key.as_bytes());
+                let hash = keyspace().hash(key.placed_by());
                 // Leaves are named by the partitions of the founding.
                 let partition = self.founding_partition(hash);
                 // Keys without versions are not in the tree.

@@ -8,6 +8,7 @@ mod by_hand;
 mod clones;
 mod data_types;
 mod finish;
+mod groups;
 mod histories;
 mod listing;
 mod nemesis;
@@ -25,7 +26,7 @@ use gramme_replica::{Input, Replica, Response, Ticket};
 use gramme_ring::{Layout, Member, NodeId, PlanRequest, change::Rank, plan};
 use gramme_router::Router;
 
-use self::under_way::{Asked, Listing, Sessions, Twin};
+use self::under_way::{Asked, Group, Listing, Sessions, Twin};
 use crate::clients::{self, Client, NamedKey};
 use crate::disk::Disk;
 use crate::event::{Event, Queue};
@@ -105,6 +106,7 @@ struct Randomness {
     splits: Rng,
     sessions: Rng,
     lanes: Rng,
+    groups: Rng,
     ledgers: Rng,
 }
 
@@ -156,6 +158,7 @@ pub(crate) struct Cluster {
     /// Answers to requests of the simulator itself.
     answers: BTreeMap<Ticket, Response>,
     sessions: Sessions,
+    group: Group,
     ledgers: Vec<Ledger>,
     /// The last read of a key with a deadline, and when it was sent.
     timed_read: Option<(u64, Ticket)>,
@@ -217,6 +220,7 @@ impl Cluster {
             splits: fork(seed, "splits"),
             sessions: fork(seed, "sessions"),
             lanes: fork(seed, "lanes"),
+            groups: fork(seed, "groups"),
             ledgers: fork(seed, "ledgers"),
         };
         let (keys, records) = name_keys(settings.keys, &layout, &mut random.clients);
@@ -259,6 +263,7 @@ impl Cluster {
             listings: BTreeMap::new(),
             answers: BTreeMap::new(),
             sessions: Sessions::default(),
+            group: Group::default(),
             ledgers: Ledger::all(),
             timed_read: None,
             held: Vec::new(),
@@ -384,7 +389,7 @@ fn name_keys(count: usize, layout: &Layout, rng: &mut Rng) -> (Vec<NamedKey>, Ve
             _ => Kind::Fsync,
         };
         let key = clients::key(number, kind);
-        let hash = keyspace().hash(key.as_bytes());
+        let hash = keyspace().hash(key.placed_by());
         let owners = layout.owners(layout.partition_of(hash)).map(node_of).collect();
         (NamedKey { key, hash }, KeyRecord { kind, owners, moves: Vec::new() })
     };

@@ -139,7 +139,7 @@ impl Cluster {
         }
         let foreign = |node: usize| {
             let partition = |key: &gramme_object::Key| -> PartitionId {
-                self.layout.partition_of(keyspace().hash(key.as_bytes()))
+                self.layout.partition_of(keyspace().hash(key.placed_by()))
             };
             let mut keys = self.nodes[node].disk.objects().keys();
             let key = keys.find(|key| !self.layout.is_holder(partition(key), id_of(node)))?;

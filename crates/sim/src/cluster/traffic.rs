@@ -33,6 +33,7 @@ impl Cluster {
             self.left -= 1;
             self.list_now_and_then();
             self.log_in_or_out();
+            self.page_now_and_then();
             self.count_now_and_then();
             let (number, wish) = self.clients[client].wish(self.keys.len(), &mut self.random.clients);
             self.begin(client, number, wish);

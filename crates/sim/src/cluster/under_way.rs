@@ -1,9 +1,11 @@
 //! What is under way: requests, listings, and a copied node.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use gramme_object::Key;
 use gramme_replica::{ClientRequest, Scope, Ticket};
+use gramme_wire::client::Page;
 
 /// The recipient of an answer.
 #[derive(Clone, Copy, Debug)]
@@ -53,4 +55,37 @@ pub(super) struct Sessions {
     /// The session of somebody who logs in or out, with the request that is under way.
     pub(super) present: Option<(Key, Ticket, bool)>,
     pub(super) logged_out: Vec<Key>,
+}
+
+/// The keys of one group (`groups.rs`). Each is put once, and perhaps deleted once.
+#[derive(Debug, Default)]
+pub(super) struct Group {
+    /// How many there are to be.
+    pub(super) size: u64,
+    pub(super) keys: BTreeMap<Key, [Change; 2]>,
+    /// Writes under way: the key, and 0 for its put or 1 for its delete.
+    pub(super) writes: BTreeMap<Ticket, (Key, usize)>,
+    pub(super) reader: Option<Reader>,
+}
+
+/// The put or the delete of a key of the group.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) enum Change {
+    #[default]
+    None,
+    Maybe,
+    /// It was acknowledged by this time, with this context.
+    Done {
+        at: u64,
+        is_strict: bool,
+        context: Bytes,
+    },
+}
+
+/// Somebody who pages through the group.
+#[derive(Debug)]
+pub(super) struct Reader {
+    pub(super) ticket: Ticket,
+    pub(super) sent: u64,
+    pub(super) asked: Page,
 }

@@ -126,6 +126,20 @@ impl Engine for FjallEngine {
         })
     }
 
+    fn range_back(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        visit: &mut dyn FnMut(&[u8], Bytes) -> bool,
+    ) -> Result<(), EngineError> {
+        let mut rows = guarded("scan", || Ok(self.rows.range(from..to)))?;
+        while let Some((key, value)) =
+            guarded("scan", || rows.next_back().map(fjall::Guard::into_inner).transpose())?
+            && visit(&key, Bytes::copy_from_slice(&value))
+        {}
+        Ok(())
+    }
+
     fn range(
         &self,
         from: &[u8],

@@ -33,6 +33,17 @@ impl Engine for MemoryEngine {
         Ok(())
     }
 
+    fn range_back(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        visit: &mut dyn FnMut(&[u8], Bytes) -> bool,
+    ) -> Result<(), EngineError> {
+        let rows = self.rows.read().unwrap_or_else(PoisonError::into_inner);
+        rows.range(from.to_vec()..to.to_vec()).rev().all(|(key, value)| visit(key, value.clone()));
+        Ok(())
+    }
+
     fn range(
         &self,
         from: &[u8],

@@ -95,6 +95,17 @@ pub trait Engine: Send + Sync + fmt::Debug {
         visit: &mut dyn FnMut(&[u8], Bytes) -> bool,
     ) -> Result<(), EngineError>;
 
+    /// [`Self::range`] from the last row to the first. `from` is before `to`.
+    ///
+    /// # Errors
+    /// As there.
+    fn range_back(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        visit: &mut dyn FnMut(&[u8], Bytes) -> bool,
+    ) -> Result<(), EngineError>;
+
     /// Makes all applied changes durable.
     ///
     /// # Errors

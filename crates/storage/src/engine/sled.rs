@@ -77,6 +77,19 @@ impl Engine for SledEngine {
         guarded("write", || self.db.apply_batch(batch))
     }
 
+    fn range_back(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        visit: &mut dyn FnMut(&[u8], Bytes) -> bool,
+    ) -> Result<(), EngineError> {
+        let mut rows = self.db.range(from..to);
+        while let Some((key, value)) = guarded("scan", || rows.next_back().transpose())?
+            && visit(&key, Bytes::copy_from_slice(&value))
+        {}
+        Ok(())
+    }
+
     fn range(
         &self,
         from: &[u8],

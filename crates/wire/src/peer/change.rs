@@ -66,6 +66,16 @@ messages! {
         pub is_mute: bool,
         /// How full its disk is, in percent.
         pub disk_used: u8,
+        /// Some of its groups that are too large.
+        pub large_groups: Vec<Group>,
+    }
+
+    /// The size of a group.
+    pub struct Group {
+        /// One of its keys.
+        pub key: gramme_object::Key,
+        pub keys: u64,
+        pub bytes: u64,
     }
 
     /// Asks an owner to take over the sender's data and seen-set of a partition. Either the sender no longer owns it, or the

@@ -160,6 +160,7 @@ fn render(status: &Status, handle: &Handle) -> Value {
         "nodes": nodes,
         "secret_ends_in_s": handle.shared.users().and_then(|users| users.first_ends_in()),
     });
+    rendered["large_groups"] = large_groups(status, handle);
     verdict::judge(&mut rendered, status.is_well());
     rendered
 }
@@ -257,6 +258,25 @@ fn index() -> Value {
         "live": "/livez",
         "ready": "/readyz",
     })
+}
+
+/// The groups that are too large. A group's name is a part of its keys, so only those see it who may read its bucket.
+fn large_groups(status: &gramme_replica::Status, handle: &Handle) -> Value {
+    let users = handle.shared.users().unwrap_or_default();
+    let account = if let crate::driver::Holder::User(name) = &handle.holder {
+        users.all().get(&**name).copied()
+    } else {
+        None
+    };
+    let all = status.nodes.iter().flat_map(|node| &node.large_groups);
+    let shown = all.filter(|group| account.is_none_or(|account| account.covers(Some(group.key.bucket()))));
+    let each: std::collections::BTreeMap<_, _> = shown.map(|group| (group.key.placed_by(), group)).collect();
+    let render = |gramme_wire::peer::Group { key, keys, bytes }: &_| {
+        let [bucket, group] =
+            [key.bucket(), key.group().unwrap_or_default()].map(|name| name.escape_ascii().to_string());
+        json!({ "bucket": bucket, "group": group, "keys": keys, "bytes": bytes })
+    };
+    each.into_values().map(render).collect()
 }
 
 pub(super) fn json_page(value: &Value) -> Response {

@@ -159,7 +159,7 @@ impl From<GetError> for HttpError {
     fn from(error: GetError) -> Self {
         let (code, message) = (error.code(), error.to_string());
         match error {
-            GetError::Threshold(_) | GetError::UnknownType(_) | GetError::Context(_) => {
+            GetError::Page | GetError::Threshold(_) | GetError::UnknownType(_) | GetError::Context(_) => {
                 Self::bad_request(code, message)
             }
             GetError::Unavailable(shortfall) => Self::new(StatusCode::SERVICE_UNAVAILABLE, code, message)

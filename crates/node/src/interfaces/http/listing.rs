@@ -1,5 +1,5 @@
 //! Lists keys and buckets. This is expensive, because it reads every row of every partition. It is also weakly consistent,
-//! because each partition is read from only one owner.
+//! because each partition is read from only one owner. The keys of one group are the exception: they are read in order, at R.
 
 use std::collections::BTreeSet;
 
@@ -8,17 +8,22 @@ use axum::http::request::Parts;
 use axum::http::{HeaderValue, StatusCode, Version, header};
 use axum::response::Response;
 use bytes::Bytes;
-use gramme_object::Key;
-use gramme_replica::{ClientKeys, KeysPage};
+use gramme_object::{GROUPED_TYPE, Key, limits};
+use gramme_quorum::GetError;
+use gramme_replica::ClientKeys;
+use gramme_wire::client::Page;
+use gramme_wire::peer::Span;
 use http_body_util::channel::{Channel, Sender};
+use serde::Serialize;
 use serde_json::json;
 
 use crate::driver::Handle;
 use crate::interfaces::http::error::HttpError;
+use crate::interfaces::http::item::Item;
 use crate::interfaces::http::params::Params;
 use crate::interfaces::http::path::{BucketName, encode};
 use crate::interfaces::http::room::{self, Share};
-use crate::requests;
+use crate::requests::{self, Failed};
 
 /// The maximum number of buckets in a listing: their names are kept in memory until it is complete.
 const BUCKETS: usize = 100_000;
@@ -26,16 +31,23 @@ const BUCKETS: usize = 100_000;
 /// What the pages of a listing take that are on their way: at most three, each with a thousand names of two kilobytes.
 const PAGES: usize = 6 << 20;
 
+/// The keys in a page of a group, unless the request says otherwise.
+const LIMIT: u32 = 100;
+
 type Cut = Sender<Bytes, std::io::Error>;
 
 /// Lists keys: `?keys=true` returns one JSON object, `?keys=stream` a sequence of them. Both are sent page by page.
 pub(super) async fn keys(handle: &Handle, bucket: &BucketName, parts: &Parts) -> Result<Response, HttpError> {
     let params = Params::parse(&parts.uri)?;
+    let is_paged = params.reverse || params.limit.is_some() || params.after.is_some();
     let is_stream = match params.keys.as_deref() {
         Some("true") => false,
         // In HTTP/1.0, a body ends with the connection, so a client could not tell an interrupted stream from a complete
         // one.
         Some("stream") => parts.version >= Version::HTTP_11,
+        None if bucket.bucket_type == GROUPED_TYPE || is_paged => {
+            return page(handle, asked(bucket, &params)?).await;
+        }
         _ => {
             let message = "listing keys reads all data; confirm with ?keys=true or ?keys=stream";
             return Err(HttpError::bad_request("bad-parameter", message));
@@ -44,31 +56,89 @@ pub(super) async fn keys(handle: &Handle, bucket: &BucketName, parts: &Parts) ->
     Key::new(&bucket.bucket_type, &bucket.bucket, b"-")?;
     let share = begin(handle)?;
     let (bucket_type, name) = (bucket.bucket_type.clone(), Some(bucket.bucket.clone().into()));
-    let keys = ClientKeys { bucket_type, bucket: name, after: None, timeout: params.get.timeout };
+    let source = match asked(bucket, &Params { limit: Some(limits::PAGE), ..params.clone() }) {
+        _ if params.limit.is_some() => {
+            return Err(HttpError::bad_request("bad-parameter", "limit: it is for pages; leave out `keys`"));
+        }
+        Ok(page) => Source::Group(page),
+        Err(error) if is_paged => return Err(error),
+        Err(_) => {
+            Source::All(ClientKeys { bucket_type, bucket: name, after: None, timeout: params.get.timeout })
+        }
+    };
     // Read the first page before answering, so that an error can still set the status.
-    let first = requests::keys_page(handle, keys.clone()).await?;
+    let (mut keys, mut next) = source.read(handle).await?;
     // One page waits here, one in the connection, and one is being read.
     let (mut sender, body) = Channel::<Bytes, std::io::Error>::new(1);
     let handle = handle.clone();
     tokio::spawn(async move {
         let _share = share;
-        let (mut page, mut writer) = (first, Writer::new(is_stream));
+        let mut writer = Writer::new(is_stream);
         loop {
-            let next = page.next.take();
-            page.keys.retain(|key| key.key().starts_with(&params.prefix));
-            let piece = writer.piece(&page, next.is_none());
+            keys.retain(|key| key.key().starts_with(&params.prefix));
+            let piece = writer.piece(&keys, next.is_none());
             // Skip empty pieces: an empty chunk would end the body.
             let is_sent = piece.is_empty() || sender.send_data(piece).await.is_ok();
-            if !is_sent || next.is_none() {
-                return;
-            }
-            match requests::keys_page(&handle, ClientKeys { after: next, ..keys.clone() }).await {
-                Ok(more) => page = more,
+            let Some(source) = next.filter(|_| is_sent) else { return };
+            match source.read(&handle).await {
+                Ok(more) => (keys, next) = more,
                 Err(_) => return cut_off(sender),
             }
         }
     });
     Ok(json_response(Body::new(body)))
+}
+
+/// The request for the next keys of a listing.
+enum Source {
+    All(ClientKeys),
+    Group(Page),
+}
+
+impl Source {
+    async fn read(self, handle: &Handle) -> Result<(Vec<Key>, Option<Self>), Failed> {
+        match self {
+            Self::All(asked) => {
+                let page = requests::keys_page(handle, asked.clone()).await?;
+                Ok((page.keys, page.next.map(|next| Self::All(ClientKeys { after: Some(next), ..asked }))))
+            }
+            Self::Group(mut asked) => {
+                let page = requests::page(handle, asked.clone()).await?;
+                asked.span.after = page.next;
+                let keys = page.items.into_iter().map(|(key, _)| key).collect();
+                Ok((keys, asked.span.after.is_some().then_some(Self::Group(asked))))
+            }
+        }
+    }
+}
+
+/// The page that a request asks for, if its prefix names a group.
+fn asked(bucket: &BucketName, params: &Params) -> Result<Page, HttpError> {
+    let key = |name| Key::new(&bucket.bucket_type, &bucket.bucket, name);
+    let prefix = key(&params.prefix)
+        .ok()
+        .filter(|prefix| prefix.group().is_some())
+        .ok_or(Failed::Get(GetError::Page))?;
+    let after = params.after.as_ref().map(key).transpose()?;
+    let span = Span { after, is_reversed: params.reverse, limit: params.limit.unwrap_or(LIMIT) };
+    Ok(Page { prefix, span, options: params.get.clone() })
+}
+
+/// Keys of a group with their values and contexts.
+async fn page(handle: &Handle, asked: Page) -> Result<Response, HttpError> {
+    #[derive(Serialize)]
+    struct Answer<'a> {
+        items: Vec<Item<'a>>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        next: Option<String>,
+    }
+    let page = requests::page(handle, asked).await?;
+    let items =
+        page.items.iter().map(|(key, found)| Item::new(Some(text(key.key())), &found.object, &found.context));
+    let answer = Answer { items: items.collect(), next: page.next.as_ref().map(|key| text(key.key())) };
+    // Strings and lists always have a JSON form.
+    let body = serde_json::to_vec(&answer).unwrap_or_default().into_boxed_slice();
+    room::keep(handle, json_response(Bytes::from(body).into()), 0).await
 }
 
 /// A place among the listings, and memory for its pages.
@@ -97,8 +167,8 @@ impl Writer {
     }
 
     /// The part of the body for one page.
-    fn piece(&mut self, page: &KeysPage, is_last: bool) -> Bytes {
-        let names = page.keys.iter().map(|key| json!(text(key.key())));
+    fn piece(&mut self, keys: &[Key], is_last: bool) -> Bytes {
+        let names = keys.iter().map(|key| json!(text(key.key())));
         if self.is_stream {
             return format!("{}", json!({ "keys": names.collect::<Vec<_>>() })).into();
         }
@@ -183,7 +253,7 @@ mod tests {
     fn pages_without_names_leave_the_json_whole() {
         let page = |names: &[&str]| {
             let keys = names.iter().map(|name| Key::new("default", "b", *name).expect("valid parts"));
-            KeysPage { keys: keys.collect(), next: None }
+            keys.collect::<Vec<_>>()
         };
         for pages in [
             &[&[][..], &["a"], &[], &["b", "c"]][..],

@@ -13,7 +13,8 @@
 //! | `room` | limits the memory for bodies and responses |
 //! | `object` | get, put and delete of a key |
 //! | `operations` | changes of counters, hashes and sets |
-//! | `listing` | keys and buckets |
+//! | `listing` | keys and buckets, and pages of groups |
+//! | `item` | values and siblings as JSON |
 //! | `render` | formats the result of a read |
 //! | `etag`, `accept` | headers for conditions and content negotiation |
 //! | `expires` | the header for a value's expiry |
@@ -34,6 +35,7 @@ mod etag;
 mod expires;
 mod explain;
 mod guard;
+mod item;
 mod listing;
 mod login;
 mod object;

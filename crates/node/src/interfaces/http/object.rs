@@ -1,11 +1,13 @@
 //! Get, put and delete of a key.
 
+use std::time::UNIX_EPOCH;
+
 use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::response::Response;
 use bytes::Bytes;
-use gramme_object::{Change, Condition, Content, Expiry, Key, Object, object_tag, version_tag};
+use gramme_object::{Change, Condition, Content, Expiry, GROUPED_TYPE, Key, Object, object_tag, version_tag};
 use gramme_quorum::GetOptions;
 use gramme_replica::{ClientGet, ClientPut, Stored};
 
@@ -19,6 +21,7 @@ use crate::interfaces::http::path::{BucketName, ObjectName};
 use crate::interfaces::http::render::{self, Pairs, Wanted};
 use crate::interfaces::http::room;
 use crate::requests::{self, Failed};
+use crate::wall::since_1970;
 
 fn key_of(name: &ObjectName) -> Result<Key, HttpError> {
     Ok(Key::new(&name.bucket.bucket_type, &name.bucket.bucket, &name.key)?)
@@ -88,19 +91,27 @@ fn size(object: &Object) -> usize {
     object.siblings().iter().filter_map(|(_, sibling)| sibling.content.as_ref().map(size)).sum()
 }
 
-/// Writes a value under a random key of 128 bits.
+/// Writes a value under a new key behind the prefix: a random one, which in groups begins with the time.
 pub(super) async fn post(
     handle: &Handle,
     bucket: &BucketName,
     parts: &Parts,
     body: Body,
 ) -> Result<Response, HttpError> {
-    if Params::parse(&parts.uri)?.touch {
+    let Params { touch, prefix, .. } = Params::parse(&parts.uri)?;
+    if touch {
         let error = bad_touch("a touch needs a key");
         return Err(body::Unread::new(&parts.headers, body).refuse(error).await);
     }
-    let picked = format!("{:032x}", rand::random::<u128>());
-    let name = ObjectName { bucket: bucket.clone(), key: picked.into_bytes() };
+    let picked = match bucket.bucket_type == GROUPED_TYPE {
+        true => format!(
+            "{}-{:016x}",
+            humantime::format_rfc3339_micros(UNIX_EPOCH + since_1970()),
+            rand::random::<u64>()
+        ),
+        false => format!("{:032x}", rand::random::<u128>()),
+    };
+    let name = ObjectName { bucket: bucket.clone(), key: [prefix, picked.into_bytes()].concat() };
     let (stored, wanted) = write(handle, &name, parts, body).await?;
     let mut response = written(handle, &stored, &wanted, StatusCode::CREATED).await?;
     *response.status_mut() = StatusCode::CREATED;

@@ -407,7 +407,7 @@ components:
   parameters:
     bucket: { name: bucket, in: path, required: true, description: "1 to 1,024 bytes, percent-encoded", schema: { type: string, minLength: 1 } }
     key: { name: key, in: path, required: true, description: "1 to 1,024 bytes, percent-encoded", schema: { type: string, minLength: 1 } }
-    type: { name: type, in: path, required: true, schema: { enum: [default, lww, redis] } }
+    type: { name: type, in: path, required: true, schema: { enum: [default, lww, redis, grouped] } }
     timeout: { name: timeout, in: query, description: In milliseconds, schema: { type: integer, minimum: 1, maximum: 600000, default: 5000 } }
     sloppy: { name: sloppy, in: query, description: Whether fallbacks may stand in for owners, schema: { type: boolean } }
     r: { name: r, in: query, description: How many replicas must answer, schema: { $ref: "#/components/schemas/Quorum" } }

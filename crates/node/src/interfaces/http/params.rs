@@ -22,10 +22,12 @@ pub(super) struct Params {
     /// Whether a write only changes the value's expiry.
     pub(super) touch: bool,
     pub(super) vtag: Option<String>,
-    /// Only list keys that begin like this.
+    /// The beginning of the keys that are listed, or of one that the node picks.
     pub(super) prefix: Vec<u8>,
     /// The key after which a page begins.
     pub(super) after: Option<Vec<u8>>,
+    pub(super) reverse: bool,
+    pub(super) limit: Option<u32>,
     /// The key that the console explains.
     pub(super) key: Option<String>,
     /// The requested format of a key or bucket listing.
@@ -42,6 +44,8 @@ impl Params {
             vtag: None,
             prefix: Vec::new(),
             after: None,
+            reverse: false,
+            limit: None,
             key: None,
             keys: None,
             buckets: None,
@@ -80,6 +84,8 @@ impl Params {
             }
             "w_zones" => self.put.zones = parse_zones(name, value)?,
             "r_zones" => self.get.zones = parse_zones(name, value)?,
+            "reverse" => self.reverse = parse_bool(name, value)?,
+            "limit" => self.limit = Some(value.parse().map_err(|_| bad(name, "expected a number"))?),
             "vtag" => self.vtag = Some(value.to_owned()),
             "key" => self.key = Some(value.to_owned()),
             "keys" => self.keys = Some(value.to_owned()),

@@ -71,7 +71,7 @@ impl Executor<'_> {
         // The next call begins with all keys of its cursor.
         let (next, keyspace) = (reached(&pages), Keyspace::new(self.server.handle.shared.ring.placement_key));
         keys.retain(|key| {
-            Some(keyspace.hash(key.as_bytes()).0 >> 1) != next && options.pattern.matches(key.key())
+            Some(keyspace.hash(key.placed_by()).0 >> 1) != next && options.pattern.matches(key.key())
         });
         if let Some(wanted) = options.kind {
             keys = self.of_kind(keys, &wanted).await?;

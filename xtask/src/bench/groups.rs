@@ -1,0 +1,89 @@
+//! What a page of a group costs beside a get and a listing, and what a busy group costs anti-entropy.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+
+use super::measured::{median, threads};
+use crate::cluster::dev::Dev;
+use crate::cluster::groups::import;
+use crate::run::markdown;
+
+const KEYS: u32 = 10_000;
+const PATH: &str = "/types/grouped/buckets/orders/keys";
+/// The time between two writes.
+const PAUSE: Duration = Duration::from_millis(5);
+
+pub(super) fn run(gramme: &Path, seconds: u64) -> anyhow::Result<()> {
+    // Without a /, each key is a group of its own.
+    let [group, singles] = ["/", "-"].map(|between| {
+        let dev = Dev::found(gramme, 3)?;
+        import(gramme, &dev, (0..KEYS).map(|number| format!("ann{between}{number:04}"))).map(|()| dev)
+    });
+    let (group, singles) = (group?, singles?);
+    let rows: [(&str, &Dev, u32, Query); 3] = [
+        ("one get", &group, 500, |number| format!("/ann%2F{number:04}")),
+        ("a page of 50, newest first", &group, 500, |number| {
+            format!("?prefix=ann/&reverse=true&limit=50&after=ann/{number:04}")
+        }),
+        ("100 single keys by their prefix, without values", &singles, 2, |number| {
+            format!("?keys=true&prefix=ann-{:02}", number / 100)
+        }),
+    ];
+    let mut figures = [const { (Vec::new(), Vec::new()) }; 3];
+    for _ in 0..7 {
+        for ((_, dev, count, query), (used, waited)) in rows.iter().zip(&mut figures) {
+            used.push(measure(dev, *count, *query, waited)?);
+        }
+    }
+    let mut table = markdown(["of 10,000 keys, over HTTP", "all nodes, µs", "median latency, µs"]);
+    for ((name, ..), (used, waited)) in rows.iter().zip(figures) {
+        table.add_row([(*name).to_owned(), format!("{:.0}", median(used)), format!("{:.0}", median(waited))]);
+    }
+    println!("{}\n", table.trim_fmt());
+    let (group, singles) = std::thread::scope(|scope| {
+        let group = scope.spawn(|| exchanged(&group, "%2F", seconds));
+        let singles = exchanged(&singles, "-", seconds);
+        anyhow::Ok((group.join().ok().context("a writer has panicked")??, singles?))
+    })?;
+    println!(
+        "at 200 writes a second for {seconds} s, anti-entropy read and sent {group} bytes for a group, {singles} for single keys"
+    );
+    Ok(())
+}
+
+type Query = fn(u32) -> String;
+
+/// Sends requests one after the other. Returns the nodes' processor time for each, in microseconds.
+fn measure(dev: &Dev, count: u32, query: Query, waited: &mut Vec<f64>) -> anyhow::Result<f64> {
+    let (http, nodes) = (dev.http(0), [0, 1, 2].map(|at| dev.node_pid(at)));
+    let before: u64 = threads(&nodes)?.values().sum();
+    for _ in 0..count {
+        let (path, began) = (format!("{PATH}{}", query(rand::random_range(100..KEYS))), Instant::now());
+        http.get(&path)?.is(200)?;
+        waited.push(began.elapsed().as_secs_f64() * 1e6);
+    }
+    Ok(threads(&nodes)?.values().sum::<u64>().saturating_sub(before) as f64 / 1_000.0 / f64::from(count))
+}
+
+/// Overwrites keys through all nodes, and returns the bytes of anti-entropy meanwhile.
+fn exchanged(dev: &Dev, between: &str, seconds: u64) -> anyhow::Result<u64> {
+    let nodes = [0, 1, 2].map(|at| dev.http(at));
+    let bytes = || -> anyhow::Result<u64> {
+        let stats =
+            nodes.iter().map(|http| http.get("/stats")?.json()).collect::<anyhow::Result<Vec<_>>>()?;
+        let of = |stats: &serde_json::Value| {
+            Some(stats["exchange_bytes"].as_u64()? + stats["exchange_compared_bytes"].as_u64()?)
+        };
+        stats.iter().map(of).sum::<Option<u64>>().context("the bytes of exchanges")
+    };
+    let (before, began) = (bytes()?, Instant::now());
+    for (count, http) in (1..=200 * seconds as u32).zip(nodes.iter().cycle()) {
+        let path = format!("{PATH}/ann{between}{:04}", rand::random_range(0..KEYS));
+        // With a condition, a write replaces what is there.
+        http.put(&path, &[("if-match", "*")], &[b'x'; 100])?.is(204)?;
+        std::thread::sleep((PAUSE * count).saturating_sub(began.elapsed()));
+    }
+    Ok(bytes()? - before)
+}

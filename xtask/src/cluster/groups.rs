@@ -1,0 +1,101 @@
+//! A group of many pages stays whole and in order: while an owner is away, after all its owners were replaced, and in a backup.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use anyhow::ensure;
+
+use super::dev::Dev;
+use super::programs::Programs;
+use crate::run::text;
+
+const KEYS: &str = "/types/grouped/buckets/orders/keys";
+
+pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
+    let mut dev = Dev::found(&programs.gramme, 3)?;
+    let mut keys: BTreeSet<String> = (0..1_500).map(|number| format!("ann/{number:04}")).collect();
+    let others = ["ann", "ann0/1", "bob/1"].map(str::to_owned);
+    import(&programs.gramme, &dev, keys.iter().chain(&others))?;
+    // A start finds its rows in the engine, and later ones in memory. This node lacks them until it is repaired.
+    dev.stop(2, rustix::process::Signal::TERM)?;
+    for key in keys.extract_if(.., |key| key.starts_with("ann/07") || key.ends_with("99")) {
+        dev.http(0).send("DELETE", &format!("{KEYS}/{}", key.replace('/', "%2F")), &[], b"")?.is(204)?;
+    }
+    dev.restart(2)?;
+    dev.wait_until_whole()?;
+    check(&programs.gramme, &dev, 2, &keys)?;
+    for at in 0..3 {
+        gramme(&programs.gramme, &dev, 0, &["status", "--wait"])?;
+        dev.kill(at)?;
+        check(&programs.gramme, &dev, (at + 1) % 3, &keys)?;
+        std::fs::remove_dir_all(dev.node_dir(at).join("data"))?;
+        dev.restart_with(at, &["--lost-disk"])?;
+        dev.wait_until_whole()?;
+    }
+    let (backup, other) = (dev.state.path().join("backup"), Dev::found(&programs.gramme, 1)?);
+    gramme(&programs.gramme, &dev, 0, &["backup", text(&backup)?])?;
+    gramme(&programs.gramme, &other, 0, &["restore", text(&backup)?])?;
+    check(&programs.gramme, &other, 0, &keys)?;
+    edges(&dev)
+}
+
+/// Writes these keys of the bucket `orders`, each with a value of 100 bytes.
+pub(crate) fn import(program: &Path, dev: &Dev, keys: impl Iterator<Item: AsRef<str>>) -> anyhow::Result<()> {
+    let line = |key: &str| serde_json::json!({ "type": "grouped", "bucket": "orders", "key": key, "value": format!("{key:100}") });
+    let file = dev.state.path().join("lines");
+    std::fs::write(&file, keys.map(|key| format!("{}\n", line(key.as_ref()))).collect::<String>())?;
+    gramme(program, dev, 0, &["import", text(&file)?]).map(drop)
+}
+
+fn gramme(program: &Path, dev: &Dev, at: usize, args: &[&str]) -> anyhow::Result<String> {
+    crate::run::output(
+        text(program)?,
+        &[args, &["--node", dev.node(at)["http"].as_str().unwrap_or_default()]].concat(),
+    )
+}
+
+fn check(program: &Path, dev: &Dev, at: usize, keys: &BTreeSet<String>) -> anyhow::Result<()> {
+    let list = |more: &[&str]| {
+        gramme(
+            program,
+            dev,
+            at,
+            &[&["keys", "orders", "--type", "grouped", "--prefix", "ann/"], more].concat(),
+        )
+    };
+    let wanted = keys.iter().rev().map(|key| format!("{key}\t{key:100}"));
+    ensure!(list(&["--reverse", "--values"])?.lines().eq(wanted), "node {at} pages other keys or values");
+    ensure!(list(&[])?.lines().eq(keys), "node {at} lists other keys");
+    Ok(())
+}
+
+fn edges(dev: &Dev) -> anyhow::Result<()> {
+    let http = dev.http(0);
+    for (query, keys, next) in [
+        ("prefix=ann/&after=ann/0697&limit=2", "ann/0698 ann/0800", Some("ann/0800")),
+        ("prefix=ann/&after=ann/1496&limit=2", "ann/1497 ann/1498", None),
+        ("prefix=ann/000&reverse=true&after=zoe&limit=1", "ann/0009", Some("ann/0009")),
+        ("prefix=ann/0001&after=a", "ann/0001", None),
+        ("prefix=ann/&after=bob/0", "", None),
+        ("prefix=nobody/", "", None),
+    ] {
+        let page = http.get(&format!("{KEYS}?{query}"))?.is(200)?.json()?;
+        let shown = page["items"].as_array().into_iter().flatten().filter_map(|item| item["key"].as_str());
+        ensure!(shown.eq(keys.split_whitespace()) && page["next"].as_str() == next, "{query}: {page}");
+    }
+    for query in ["prefix=ann", "prefix=/", "", "prefix=ann/&limit=0", "prefix=ann/&limit=1001"] {
+        http.get(&format!("{KEYS}?{query}"))?.fails(400, "bad-page")?;
+    }
+    // An item's context replaces its siblings.
+    let (path, page) = (format!("{KEYS}/bob%2F1"), || http.get(&format!("{KEYS}?prefix=bob/"))?.json());
+    http.put(&path, &[], b"\xff")?.is(204)?;
+    let item = page()?["items"][0].clone();
+    ensure!(
+        item["siblings"].as_array().is_some_and(|both| both.iter().any(|one| one["value_base64"] == "/w==")),
+        "{item}"
+    );
+    http.put(&path, &[("x-gramme-context", item["context"].as_str().unwrap_or_default())], b"merged")?
+        .is(204)?;
+    ensure!(page()?["items"][0]["value"] == "merged");
+    Ok(())
+}
