@@ -333,8 +333,7 @@ impl Put {
                     Content::new(&headers, &value).map_err(|error| Error::Protocol(error.to_string()))?;
                 (Change::Put(content), value.len())
             }
-            Action::Other(Change::Commands(mut commands)) => {
-                commands.extend((self.expiry != Expiry::AsBucket).then_some(Command::expire(self.expiry)));
+            Action::Other(Change::Commands(commands)) => {
                 let bytes = commands.iter().map(Command::size).sum();
                 (Change::Commands(commands), bytes)
             }

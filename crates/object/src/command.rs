@@ -11,6 +11,8 @@ use crate::{Content, Expiry, Stamp, Value};
 
 /// How long the counts of a collected counter are kept, in milliseconds: a node that is cut off may still add to its own.
 const TAKEN: u64 = 7 * 86_400_000;
+/// The least that a stored field or member takes beside its name, in bytes.
+const ELEMENT: usize = 14;
 
 /// A change of a string, a counter, a hash or a set.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -117,17 +119,19 @@ impl Command {
         vec![Self::Delete, fill, Self::expire(expiry)]
     }
 
-    /// The bytes of its values, fields and members.
+    /// The bytes of its values, fields and members, with the least that each of a list takes beside them.
     #[must_use]
     pub fn size(&self) -> usize {
         match self {
             Self::Set { content, .. } => content.body().len(),
             Self::Delete | Self::Take | Self::Expire { .. } | Self::Renew(_) => 0,
             Self::Increment { field, .. } => field.as_ref().map_or(0, Bytes::len),
-            Self::SetFields(fields) => fields.iter().map(|(field, value)| field.len() + value.len()).sum(),
+            Self::SetFields(fields) => {
+                fields.iter().map(|(field, value)| field.len() + value.len() + ELEMENT).sum()
+            }
             Self::SetNewField(field, value) => field.len() + value.len(),
             Self::RemoveFields(names) | Self::Add(names) | Self::Remove(names) => {
-                names.iter().map(Bytes::len).sum()
+                names.iter().map(|name| name.len() + ELEMENT).sum()
             }
         }
     }
@@ -179,8 +183,8 @@ impl Command {
 impl Value {
     /// The content of a version that holds this value alone. `expires` is in milliseconds since 1970. `None` if nothing is left.
     #[must_use]
-    pub fn into_content(self, stamp: Stamp, expires: Option<u64>) -> Option<Content> {
-        let by = Author { actor: Actor(stamp.0), stamp: stamp.next(0) };
+    pub fn into_content(self, actor: Actor, stamp: Stamp, expires: Option<u64>) -> Option<Content> {
+        let by = Author { actor, stamp: stamp.next(0) };
         let mut draft = Draft { table: Table::default(), by, ttl: 0, now: stamp.millis(), is_changed: false };
         for command in Command::replace(self, expires.map_or(Expiry::Never, Expiry::At)) {
             draft.run(&command).ok()?;

@@ -95,12 +95,19 @@ impl Mutation {
     pub fn depends_on_value(&self) -> bool {
         match &self.change {
             Change::Commands(commands) => {
-                self.condition.is_of_write() || commands.iter().any(Command::depends_on_value)
+                self.condition.is_of_write()
+                    || self.has_expiry_for_commands()
+                    || commands.iter().any(Command::depends_on_value)
             }
             Change::Touch => true,
             Change::Delete => self.read.is_none() || self.condition.is_of_write(),
             Change::Put(_) => self.condition.is_of_write(),
         }
+    }
+
+    /// Whether the key gets a deadline after its commands, unless all of them fail.
+    pub(crate) fn has_expiry_for_commands(&self) -> bool {
+        matches!(self.change, Change::Commands(_)) && self.expiry != Expiry::AsBucket
     }
 
     /// The bytes of its value.

@@ -76,6 +76,9 @@ impl Object {
         let now = if planted!(TableByClock) { time.now } else { stamp.millis() };
         let mut draft = Draft { table, by, ttl, now, is_changed: false };
         let replies: Replies = commands.iter().map(|command| draft.run(command)).collect();
+        if mutation.has_expiry_for_commands() && replies.iter().any(Result::is_ok) {
+            let _ = draft.run(&Command::expire(mutation.expiry));
+        }
         let is_behind = mutation.read.as_ref().is_some_and(|read| !self.context().includes(read));
         let is_blind = knows == Knows::Little && !overwrites;
         if knows != Knows::Quorum
@@ -92,6 +95,12 @@ impl Object {
         }
         let (content, expires) = draft.table.into_version(by);
         let bytes = content.as_ref().map_or(0, |content| content.body().len());
+        // Merges grow a key beyond the limit, and a restore must be able to put such a key back.
+        let limit = if commands.first() == Some(&Command::Delete) {
+            limits::MAX_VALUE.max(limit + 1_024)
+        } else {
+            limit
+        };
         if bytes > limit && commands.iter().any(Command::adds) {
             return Err(Refusal::TooLarge { limit: limit as u64 });
         }

@@ -77,8 +77,10 @@ fn holds(holder: &Value) -> String {
         match (version["bytes"].as_u64(), version["expires_ms"].as_u64()) {
             (Some(bytes), None) => format!("{dot} ({bytes} bytes)"),
             (Some(bytes), Some(at)) => format!("{dot} ({bytes} bytes, expires {})", instant(at)),
-            (None, None) => format!("{dot} (deleted)"),
-            (None, Some(at)) => format!("{dot} (expired {})", instant(at)),
+            (None, Some(at)) if Duration::from_millis(at) <= UNIX_EPOCH.elapsed().unwrap_or_default() => {
+                format!("{dot} (expired {})", instant(at))
+            }
+            (None, _) => format!("{dot} (deleted)"),
         }
     };
     let versions = versions.iter().map(version).collect::<Vec<_>>().join(", ");

@@ -62,7 +62,7 @@ pub(crate) fn run(args: &UserArgs) -> anyhow::Result<()> {
 fn warn_without_admin<'a>(mut users: impl Iterator<Item = &'a Value>) {
     if !users.any(|user| user["role"] == "admin" && user["until"] == 0) {
         eprintln!(
-            "gramme: no user is an admin for ever: `gramme user add NAME --role admin --config FILE` makes one on a node's machine"
+            "gramme: there is no admin whose secret never ends, and commands without --config need one: `gramme user add NAME --role admin --config FILE` makes one on a node's machine"
         );
     }
 }

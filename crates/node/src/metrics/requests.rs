@@ -106,7 +106,7 @@ impl Metrics {
             Response::Get(result) => result.is_err(),
             Response::Put(result) => result.is_err(),
             Response::Keys(result) => result.is_err(),
-Response::Page(result) => result.is_err(),
+            Response::Page(result) => result.is_err(),
             Response::Properties(result) => result.is_err(),
             Response::SetProperties(result) => result.is_err(),
             Response::Explained(result) => result.is_err(),

@@ -67,6 +67,11 @@ impl Coordinator {
                 return local.shard.load_for_put(local.cx, &put.place, id);
             }
             PutEvent::Loaded(Err(LoadFailed)) => return self.abandon_put(local.cx, id, PutError::Disk),
+            PutEvent::Loaded(Ok(()))
+                if self.memory.is_full(local.cx.bounds.under_way / 8) && swells(local, put) =>
+            {
+                return self.abandon_put(local.cx, id, PutError::Busy);
+            }
             PutEvent::Loaded(Ok(())) => match decide(local, put) {
                 Ok(Ran::Unread) => return self.read_for_put(local, id),
                 Ok(Ran::Unchanged(replies)) => {
@@ -451,6 +456,15 @@ fn reschedule(cx: &mut Cx, id: RequestId, put: &mut Put, within: u64) {
     cx.timers.cancel(put.deadline, Timer::Put(id));
     put.deadline = put.deadline.min(cx.now.monotonic + within);
     cx.timers.set(put.deadline, Timer::Put(id));
+}
+
+/// Whether a small command sends a large value. Many of them arrive faster than any network can send what they write.
+fn swells(local: &Local<'_>, put: &Put) -> bool {
+    let carried = put.mutation.as_ref().map_or(0, Mutation::size);
+    let siblings = local.shard.ready(&put.place).into_iter().flat_map(|ready| ready.object.siblings().iter());
+    let stored: usize =
+        siblings.filter_map(|(_, sibling)| Some(sibling.content.as_ref()?.as_bytes().len())).sum();
+    put.place.key.has_data_types() && stored > 2 * carried + (16 << 10)
 }
 
 /// The key is loaded: decides the write on its newest state.

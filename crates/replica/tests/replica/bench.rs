@@ -295,7 +295,7 @@ impl Bench {
         let (partition, hashes) = match rows {
             Rows::Range { partition, first, last } => (partition, first..=last),
             Rows::Hints(target, _) => return self.hint_page(target, after),
-Rows::Group { .. } => panic!("pages of groups are tested in the simulator"),
+            Rows::Group { .. } => panic!("pages of groups are tested in the simulator"),
         };
         let there = self.objects.iter().map(|(key, stored)| (key, Some(stored.clone())));
         let rows = there.chain(self.removed.iter().map(|key| (key, None))).map(|(key, stored)| {

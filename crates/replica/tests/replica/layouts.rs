@@ -640,10 +640,8 @@ fn layout_that_omits_a_known_member_is_refused() {
     let bench = bench(3);
     let before = gramme_ring::Layout::clone(&bench.replica.layout());
     // Somebody has made five plans at a founder that was started with an empty disk.
-    let mut alone = gramme_ring::Layout::clone(&crate::bench::bench(1).replica.layout());
-    for _ in 0..5 {
-        alone = alone.after(&alone.step()).expect("it follows");
-    }
+    let alone = gramme_ring::Layout::clone(&crate::bench::bench(1).replica.layout());
+    let alone = (0..5).fold(alone, |alone, _| alone.after(&alone.step()).expect("it follows"));
     let (mut effects, now) = (Vec::new(), Now { monotonic: Instant(bench.now), wall: WALL });
     let message = PeerMessage::NewLayout(Box::new(NewLayout { layout: alone }));
     bench.replica.turn(0).step(now, Input::Message { from: B, id: RequestId(0), message }, &mut effects);

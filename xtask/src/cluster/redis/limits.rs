@@ -30,6 +30,19 @@ fn sizes(dev: &Dev) -> anyhow::Result<()> {
     client.expect(&format!("HSET h f {half}"), ":1|")?;
     client.expect(&format!("HSET h g {half}"), "-ERR a hash or a set has at most 1048576 bytes")?;
     client.expect(&format!("HMGET h{}", " f".repeat(10_000)), "-TRYAGAIN ")?;
+    // Only the write that is too large fails, and all of its MULTI, however many writes came before that.
+    client.expect(&format!("HSET t f {}", "x".repeat(1_047_288)), ":1|")?;
+    client.expect(&format!("HSET t a 1\nHSET t g {half:.2000}"), ":1|-ERR ")?;
+    client.ask(&format!("{}MULTI\nHSET t b 1\nHSET t g {half:.2000}\nEXEC", "HSET t a 1\n".repeat(63)))?;
+    client.expect("HEXISTS t b", ":0|")?;
+    for pipeline in [
+        format!("MULTI\n{}EXEC", "HGET t a\n".repeat(200)),
+        format!("INCR c\n{}HMGET h{}", "GET no\n".repeat(32), " f".repeat(1_000)),
+    ] {
+        ensure!(!client.ask(&pipeline)?.contains("TRYAGAIN"), "{pipeline:.40}");
+    }
+    client.expect(&format!("HSET full f {}", "x".repeat(1_048_525)), ":1|")?;
+    client.expect("RENAME full moved", "+OK|")?;
     // More than all buffers of the system hold, in both directions, before anything is read.
     let replies = client.ask(&format!("ECHO {half}\n").repeat(40))?;
     ensure!(replies.len() > 40 << 19, "{replies:.200}");

@@ -134,7 +134,7 @@ impl Line {
             Some(_) if self.value.is_some() || self.value_base64.is_some() => {
                 bail!("expected either value or collection")
             }
-            Some(collection) => collection.value()?.into_content(stamp, expires),
+            Some(collection) => collection.value()?.into_content(Actor(rand::random()), stamp, expires),
             None => Some(self.content()?),
         };
         Ok((key, Sibling { stamp, write_id: rand::random(), expires, content, past: None }))
@@ -245,7 +245,7 @@ pub(crate) fn import(args: &ImportArgs) -> anyhow::Result<()> {
     target.send(&mut batch)?;
     let Batch { written, there, refused, .. } = batch;
     crate::commands::get::write_out(
-        format!("{written} values written, {there} already present\n").as_bytes(),
+        format!("{written} values written, {there} skipped as present or replaced\n").as_bytes(),
     )?;
     check_refused(refused)
 }

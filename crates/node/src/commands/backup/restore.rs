@@ -103,7 +103,10 @@ pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
     let batches = in_parallel(count, |at| restore(args, &target, of(at)))?;
     let written: u64 = batches.iter().map(|batch| batch.written).sum();
     let there: u64 = batches.iter().map(|batch| batch.there).sum();
-    write_out(format!("{written} values written, {there} already present: a backup {what}\n").as_bytes())?;
+    write_out(
+        format!("{written} values written, {there} skipped as present or replaced: a backup {what}\n")
+            .as_bytes(),
+    )?;
     check_refused(batches.iter().map(|batch| batch.refused).sum())?;
     ensure!(!has_failed, "not all buckets have got their properties: run this again when all nodes answer");
     Ok(())

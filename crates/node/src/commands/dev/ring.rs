@@ -104,7 +104,9 @@ pub(crate) fn add(directory: Option<&Path>, zone: &str, weight: u32) -> anyhow::
     let (node, plot) = join_new(&dev)?;
     drop(adding);
     let id = node.to_string();
-    write_out(format!("{} is {id}, at {}\n", plot.name, plot.http).as_bytes())?;
+    write_out(
+        format!("{} is {id}, at {}, for Redis clients at {}\n", plot.name, plot.http, plot.redis).as_bytes(),
+    )?;
     wait_for("the node to start", START, || {
         let cluster = ClusterFile::read(&dev.path).ok()?;
         let entry = cluster.nodes.into_iter().find(|entry| entry.id == id)?;

@@ -6,7 +6,7 @@ use axum::body::Body;
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::Response;
-use gramme_object::{Change, Command, CommandError, Expiry, Reply};
+use gramme_object::{Change, Command, CommandError, Reply};
 use serde::Deserialize;
 use serde_json::json;
 
@@ -84,8 +84,8 @@ pub(super) async fn post(
     let parsed = serde_json::from_slice(&body).map_err(Into::into).and_then(Operations::commands);
     let parsed = parsed
         .map_err(|error| HttpError::bad_request("bad-operation", format!("{error}; PUT writes a string")))?;
-    let (labels, mut commands): (Vec<_>, Vec<_>) = parsed.into_iter().unzip();
-    commands.extend((asked.expiry != Expiry::AsBucket).then_some(Command::expire(asked.expiry)));
+    let (labels, commands): (Vec<_>, Vec<_>) = parsed.into_iter().unzip();
+
     let (stored, _) = asked.send(handle, Change::Commands(commands)).await?;
     let mut answer = json!({});
     for ((name, field), reply) in labels.into_iter().zip(&stored.replies) {

@@ -57,7 +57,7 @@ impl Call<'_> {
     pub(super) fn each_key(&mut self, fold: Fold, action: fn(&mut Self) -> Outcome<Action>) -> Outcome<Plan> {
         let mut steps = Vec::with_capacity(self.arguments.len());
         while self.arguments.len() > 0 {
-            steps.push(Step { key: self.key()?, action: action(self)? });
+            steps.push(Step::new(self.key()?, action(self)?));
         }
         Ok(Plan::Steps(steps, fold))
     }

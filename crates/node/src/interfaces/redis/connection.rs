@@ -43,12 +43,25 @@ pub(super) struct Connection {
     buffered: usize,
     share: Option<Share<Holder>>,
     written: Written,
+    /// Whether more had arrived than the last batch took.
+    had_more: bool,
 }
 
 impl Connection {
     pub(super) fn new(session: Session, place: Place) -> Self {
         let (input, parser, batch, written) = Default::default();
-        Self { session, place, input, parser, batch, planned: 0, buffered: 0, share: None, written }
+        Self {
+            session,
+            place,
+            input,
+            parser,
+            batch,
+            planned: 0,
+            buffered: 0,
+            share: None,
+            written,
+            had_more: false,
+        }
     }
 
     /// The life of a connection. It never ends between a write and its reply by itself: clients would repeat the write.
@@ -146,12 +159,19 @@ impl Connection {
                 let Multi { commands, memory, .. } =
                     multi.take().filter(|multi| !multi.has_failed).ok_or_else(aborted)?;
                 self.add(Reply::Head(commands.len()).into(), memory)?;
-                commands.into_iter().try_for_each(|words| {
-                    // An earlier one may have selected another database.
-                    let row = Row::admit(&mut self.session, &words);
-                    let plan = row.map_or_else(Plan::Done, |row| row.plan(&mut self.session, words));
-                    self.add(plan, 0)
-                })
+                let (multi, database) = (Some(self.batch.len()), self.session.chosen.database);
+                commands
+                    .into_iter()
+                    .try_for_each(|words| {
+                        // An earlier one may have selected another database.
+                        let row = Row::admit(&mut self.session, &words);
+                        let mut plan = row.map_or_else(Plan::Done, |row| row.plan(&mut self.session, words));
+                        if let Plan::Steps(steps, _) = &mut plan {
+                            steps.iter_mut().for_each(|step| step.multi = multi);
+                        }
+                        self.add(plan, 0)
+                    })
+                    .inspect_err(|_| self.session.chosen.database = database)
             }
             ("auth" | "hello" | "subscribe" | "unsubscribe", Some(_)) => {
                 Err(error("Command not allowed inside a transaction"))
@@ -195,9 +215,12 @@ impl Connection {
 
     /// Runs the batch. Returns the bytes of its replies, and the memory that was taken for them.
     async fn run_batch(&mut self) -> (Vec<u8>, Vec<Share<Holder>>) {
+        // A client repeats a whole pipeline, whose other batches may write.
+        let has_more = !self.input.is_empty() || self.parser.memory() > 0;
+        let has_written = std::mem::replace(&mut self.had_more, has_more) || has_more;
         let (server, holder) = (&*self.session.server, self.session.holder());
         let mut executor =
-            Executor { server, holder, written: &mut self.written, shares: Vec::new(), has_written: false };
+            Executor { server, holder, written: &mut self.written, shares: Vec::new(), has_written };
         let mut replies = Vec::with_capacity(self.batch.len());
         let mut batch = std::mem::take(&mut self.batch);
         for part in batch.split_inclusive_mut(|(plan, _)| matches!(plan, Plan::Alone(_))) {

@@ -6,12 +6,13 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
 use gramme_admission::Share;
-use gramme_object::{Change, Command, Expiry, Key, limits};
-use gramme_quorum::{GetError, GetOptions};
+use gramme_object::{Change, Command, Expiry, Key, Refusal, limits};
+use gramme_quorum::{Blame, GetError, GetOptions, PutError};
 use gramme_replica::{ClientGet, ClientPut};
 use gramme_resp::Reply;
 
@@ -23,6 +24,11 @@ use crate::requests::{self, Failed};
 
 /// For how many keys a connection reads its own writes, whatever R and W are.
 const REMEMBERED: usize = 64;
+/// How often a write is repeated at a busy node, and by how much the pauses grow: three seconds in all.
+const TRIES: u32 = 16;
+const PAUSE: Duration = Duration::from_millis(22);
+/// Other connections get their turn between the queries of a value that has more bytes.
+const LARGE: usize = 16 << 10;
 
 /// The keys that a connection has written last, each with the context of its write.
 pub(super) type Written = VecDeque<(Key, Bytes)>;
@@ -43,6 +49,7 @@ struct Run {
     key: Key,
     /// How many runs of the key come before it.
     round: usize,
+    multi: Option<usize>,
     /// Each step's position among all.
     positions: Vec<usize>,
     queries: Vec<Query>,
@@ -61,16 +68,18 @@ struct Done {
 
 impl Run {
     /// Whether one more step fits, if a put may have about `most` bytes.
-    fn takes(&self, Step { key, action }: &Step, most: usize) -> bool {
-        let has_room = || {
+    fn takes(&self, Step { key, action, multi }: &Step, most: usize) -> bool {
+        let has_room = |command: &Command| {
             self.commands.len() < limits::COMMANDS
-                && self.commands.iter().map(Command::size).sum::<usize>() <= most
+                && (command.size() == 0 || self.commands.iter().map(Command::size).sum::<usize>() <= most)
         };
         self.key == *key
             && match action {
                 Action::Read(_) => (1..limits::COMMANDS).contains(&self.queries.len()),
-                Action::Write(..) => {
-                    self.commands.last().is_some_and(|last| !last.returns_string()) && has_room()
+                Action::Write(command, _) => {
+                    self.commands.last().is_some_and(|last| !last.returns_string())
+                        && self.multi == *multi
+                        && has_room(command)
                 }
             }
     }
@@ -85,7 +94,7 @@ fn runs(steps: Vec<Step>, most: usize) -> Vec<Run> {
         let mut run = runs.pop_if(|run| run.takes(&step, most)).unwrap_or_else(|| {
             let round = runs.last().filter(|run| run.key == step.key).map_or(0, |run| run.round + 1);
             let (positions, queries, commands, renders) = Default::default();
-            Run { key: step.key, round, positions, queries, commands, renders }
+            Run { key: step.key, round, multi: step.multi, positions, queries, commands, renders }
         });
         run.positions.push(position);
         match step.action {
@@ -112,11 +121,30 @@ impl Executor<'_> {
             let (wave, later) = rest.split_at_mut(count);
             let _permits = self.server.permits.acquire_many(count as u32).await;
             let outcomes = join_all(wave.iter_mut().map(|run| self.send(run)).collect::<Vec<_>>()).await;
-            for (run, outcome) in wave.iter().zip(outcomes) {
-                let own = self.note(run, outcome);
+            for (run, outcome) in wave.iter_mut().zip(outcomes) {
+                let own = match outcome {
+                    Err(Failed::Put(PutError::Refused(Refusal::TooLarge { .. })))
+                        if run.multi.is_none() && run.commands.len() > 1 =>
+                    {
+                        self.one_by_one(run).await
+                    }
+                    outcome => self.note(run, outcome),
+                };
                 run.positions.iter().zip(own).for_each(|(position, reply)| replies[*position] = reply);
             }
             rest = later;
+        }
+        replies
+    }
+
+    /// Runs each command by itself: one that is too large must not fail those of other callers of a shared connection.
+    async fn one_by_one(&mut self, run: &mut Run) -> Vec<Reply> {
+        let mut replies = Vec::new();
+        for (command, render) in run.commands.drain(..).zip(run.renders.drain(..)) {
+            for mut single in runs(vec![Step::new(run.key.clone(), Action::Write(command, render))], 0) {
+                let outcome = Box::pin(self.send(&mut single)).await;
+                replies.extend(self.note(&single, outcome));
+            }
         }
         replies
     }
@@ -136,8 +164,11 @@ impl Executor<'_> {
 
     /// Runs commands, and returns the first error.
     pub(super) async fn write_all(&mut self, commands: Vec<(Key, Command)>) -> Outcome<()> {
-        let steps =
-            commands.into_iter().map(|(key, command)| Step { key, action: Action::Write(command, as_ok) });
+        let steps = commands.into_iter().map(|(key, command)| Step {
+            key,
+            action: Action::Write(command, as_ok),
+            multi: Some(0),
+        });
         match Fold::First.of(self.run(steps.collect()).await) {
             failed @ Reply::Error(_) => Err(failed),
             _ => Ok(()),
@@ -157,19 +188,21 @@ impl Executor<'_> {
             let entry = self.read(&run.key).await?;
             let count = if entry.is_some() { &self.server.hits } else { &self.server.misses };
             count.fetch_add(run.queries.len() as u64, Ordering::Relaxed);
+            let bytes = entry.as_ref().map_or(0, |entry| entry.bytes);
             for query in run.queries.drain(..) {
                 let (Ok(reply) | Err(reply)) = query(entry.as_ref());
                 let has_bytes =
                     matches!(reply, Reply::Bulk(_) | Reply::Array(_) | Reply::Map(_) | Reply::Set(_));
-                let held = entry.as_ref().filter(|_| has_bytes).map_or(0, |entry| entry.bytes);
+                // The replies of a run hold on to the same bytes.
+                let held = if has_bytes && done.shares.is_empty() { bytes } else { 0 };
                 self.keep(&mut done, reply, held, no_room);
+                if bytes > LARGE {
+                    tokio::task::yield_now().await;
+                }
             }
             return Ok(done);
         }
-        let change = Change::Commands(std::mem::take(&mut run.commands));
-        let put =
-            ClientPut { change, reading: self.reading(&run.key), ..ClientPut::new(run.key.clone(), None) };
-        let stored = requests::write(&self.server.handle, put).await?;
+        let stored = self.write(&run.key, &run.commands).await?;
         for (render, reply) in run.renders.iter().zip(stored.replies) {
             self.keep(&mut done, render(reply), 0, done_without_room);
         }
@@ -181,6 +214,21 @@ impl Executor<'_> {
         let bytes = reply.size().max(held);
         let fits = bytes <= STEP / 2 || self.take(bytes).map(|share| done.shares.push(share)).is_some();
         done.replies.push(if fits { reply } else { instead() });
+    }
+
+    /// Waits while the node is busy: nothing was begun, and a client cannot repeat one command of a pipeline.
+    async fn write(&self, key: &Key, commands: &[Command]) -> Result<gramme_replica::Stored, Failed> {
+        let mut tries = 1..=TRIES;
+        loop {
+            let change = Change::Commands(commands.to_vec());
+            let put = ClientPut { change, reading: self.reading(key), ..ClientPut::new(key.clone(), None) };
+            match (requests::write(&self.server.handle, put).await, tries.next()) {
+                (Err(Failed::Put(error)), Some(nth)) if error.blame() == Blame::Busy => {
+                    Box::pin(tokio::time::sleep(PAUSE * nth)).await;
+                }
+                (outcome, _) => return outcome,
+            }
+        }
     }
 
     async fn read(&self, key: &Key) -> Result<Option<Entry>, Failed> {

@@ -81,10 +81,8 @@ impl Executor<'_> {
     }
 
     async fn of_kind(&mut self, keys: Vec<Key>, wanted: &[u8]) -> Outcome<Vec<Key>> {
-        let steps = keys
-            .iter()
-            .map(|key| Step { key: key.clone(), action: Action::Read(Box::new(plan::kind)) })
-            .collect();
+        let steps =
+            keys.iter().map(|key| Step::new(key.clone(), Action::Read(Box::new(plan::kind)))).collect();
         let kinds = self.run(steps).await;
         let kept = keys.into_iter().zip(kinds).filter_map(|(key, kind)| match kind {
             Reply::Status(kind) => wanted.eq_ignore_ascii_case(kind.as_bytes()).then_some(Ok(key)),

@@ -36,6 +36,14 @@ pub(super) struct ScanOptions {
 pub(super) struct Step {
     pub(super) key: Key,
     pub(super) action: Action,
+    /// Which `MULTI` of its batch it belongs to. Writes of one are stored together, and with no others.
+    pub(super) multi: Option<usize>,
+}
+
+impl Step {
+    pub(super) const fn new(key: Key, action: Action) -> Self {
+        Self { key, action, multi: None }
+    }
 }
 
 pub(super) enum Action {
@@ -64,11 +72,11 @@ pub(super) enum Fold {
 
 impl Plan {
     pub(super) fn read(key: Key, query: impl FnOnce(Option<&Entry>) -> Outcome + Send + 'static) -> Self {
-        Self::Steps(vec![Step { key, action: Action::Read(Box::new(query)) }], Fold::First)
+        Self::Steps(vec![Step::new(key, Action::Read(Box::new(query)))], Fold::First)
     }
 
     pub(super) fn write(key: Key, command: Command, render: Render) -> Self {
-        Self::Steps(vec![Step { key, action: Action::Write(command, render) }], Fold::First)
+        Self::Steps(vec![Step::new(key, Action::Write(command, render))], Fold::First)
     }
 
     /// Its memory beside that of the arguments, in bytes.
