@@ -31,6 +31,8 @@ pub(super) struct Task {
     pub(super) after: Option<Key>,
     /// The rows being compared. The peer may request some.
     pub(super) rows: Vec<(Place, Bytes)>,
+    /// The peer's rows that wait for room.
+    arrived: Vec<(Key, Bytes)>,
     pub(super) keys: u64,
     pub(super) bytes: u64,
     /// How far the present page was compared.
@@ -61,6 +63,7 @@ impl Task {
             next,
             last,
             rows: Vec::new(),
+            arrived: Vec::new(),
             keys: 0,
             bytes: 0,
             after: None,
@@ -87,12 +90,25 @@ impl Task {
         );
     }
 
-    /// Merges the received objects. Returns whether there was room for them.
-    pub(super) fn take(&mut self, local: &mut Local<'_>, number: u64, reply: &RangeReply) -> bool {
+    /// Keeps the received objects for [`Self::merge_arrived`].
+    pub(super) fn take(&mut self, reply: &RangeReply) {
         self.through = Mark { hash: reply.through, key: reply.until.clone() };
         // The peer may hold acknowledged writes that it cannot read, and that are not here.
         self.is_whole &= !reply.is_damaged;
-        reply.objects.iter().all(|(key, stored)| self.merge(local, number, key, stored))
+        self.arrived = reply.objects.iter().rev().cloned().collect();
+        self.bytes += self.arrived.iter().map(|(_, stored)| stored.len() as u64).sum::<u64>();
+    }
+
+    /// Merges as many as there is room for; the others follow when these are stored. A leaf that is given up begins again at its
+    /// first key, so that a large group would hardly ever end. Returns whether the leaf can go on.
+    pub(super) fn merge_arrived(&mut self, local: &mut Local<'_>, number: u64) -> bool {
+        while let Some((key, stored)) = self.arrived.last().cloned()
+            && self.merge(local, number, &key, &stored)
+        {
+            self.arrived.pop();
+            self.until = Some(local.cx.now.monotonic + PATIENCE);
+        }
+        self.arrived.is_empty() || self.merging > 0
     }
 
     /// The rows that the peer requests, except those that its own reply already includes. They count as being merged until
@@ -118,11 +134,12 @@ impl Task {
             return true;
         };
         let Local { cx, node, shard } = local;
-        if !cx.has_room_for(object.has_value()) || shard.is_full(cx, Class::Background) {
+        // Other leaves may have taken all the room of background work.
+        let room = if self.merging == 0 { Class::Foreground } else { Class::Background };
+        if !cx.has_room_for(object.has_value()) || shard.is_full(cx, room) {
             return false;
         }
         self.merging += 1;
-        self.bytes += stored.len() as u64;
         let writer = Writer::Exchange(number, self.peer);
         let demand = Demand { writer, level: repair_level(node, key), class: Class::Background };
         let brought = Brought { object, stored: stored.clone() };

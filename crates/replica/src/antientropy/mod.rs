@@ -417,9 +417,10 @@ impl Exchanges {
             return self.pass_over(local, from, number);
         }
         let is_done = failure(reply.header.status).is_none() && reply.through >= task.next;
-        if !is_done || !task.take(local, number, reply) {
+        if !is_done {
             return self.fail(local, from);
         }
+        task.take(reply);
         for (place, stored) in task.take_wanted(reply) {
             let id = send_repair(local, from, &place, stored);
             requests.insert(id, (number, Some(place)));
@@ -453,6 +454,7 @@ impl Exchanges {
         };
         // The replacement must be merged first. It may exist nowhere else, and the buried versions may be acknowledged.
         let has_both = reply.object.is_empty() || task.merge(local, number, &place.key, &reply.object);
+        task.bytes += reply.object.len() as u64;
         if !is_settled {
             self.peers.get_mut(&from).into_iter().for_each(|peer| peer.note_refusing(local.cx.now.monotonic));
         }
@@ -487,6 +489,9 @@ impl Exchanges {
     /// Continues a leaf once all received states are merged.
     fn advance(&mut self, local: &mut Local<'_>, peer: NodeId, number: u64) {
         let Some(exchange) = self.exchange_with(peer) else { return };
+        if exchange.tasks.get_mut(&number).is_some_and(|task| !task.merge_arrived(local, number)) {
+            return self.fail(local, peer);
+        }
         let Some(task) = exchange.tasks.get_mut(&number).filter(|task| task.merging == 0) else { return };
         if let Some(next) = task.through.clone().next(task.last) {
             (task.next, task.after, task.until) = (next.0, next.1, None);

@@ -230,7 +230,7 @@ impl Cluster {
     }
 
     /// Checks that a node never stages more batches than allowed, whatever its disk does. Apart from that it may stage a few
-    /// records of its own, and one of each partition.
+    /// records of its own, one of each partition, and a page of the group that it drops or scrubs.
     fn check_bounds(&mut self, node: usize) {
         const RECORDS: u64 = 200;
         if self.nodes[node].replica.is_none() {
@@ -252,7 +252,7 @@ impl Cluster {
         let Some(replica) = &self.nodes[node].replica else { return };
         let (staged, partitions) = (replica.stats().staged_batches, replica.layout().partitions().len());
         // Each lane may use twice its part of the bound.
-        if staged > 2 * self.settings.staged as u64 + RECORDS + partitions as u64 {
+        if staged > 2 * self.settings.staged as u64 + RECORDS + partitions as u64 + self.group.size.min(256) {
             self.broken(Broken::Unbounded(format!("node {node} has {staged} batches staged")));
         }
     }
