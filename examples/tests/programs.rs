@@ -75,6 +75,9 @@ fn a_shopping_list_keeps_what_nobody_has_removed() {
         shopping(&["phone", "add", "bread"]);
     }
     assert!(fs::metadata(home.path().join("phone")).expect("a file").len() < 1_000, "it stays short");
+    let list: serde_json::Value =
+        serde_json::from_slice(&fs::read(home.path().join("phone")).expect("a file")).expect("JSON");
+    assert!(list["writer"]["actor"].is_string(), "JavaScript would round a number");
 }
 
 #[test]
@@ -98,9 +101,10 @@ fn members_find_each_other_and_notice_a_kill() {
     let mut one = Running::start(members, &["one", "127.0.0.1:0"]);
     let address = one.line().replace("one is at ", "");
     let mut two = Running::start(members, &["two", "127.0.0.1:0", &address]);
-    let mut three = Running::start(members, &["three", "127.0.0.1:0", &address]);
-    two.wait_for(&NodeId::named("three").to_string());
-    three.wait_for(&NodeId::named("two").to_string());
+    let mut three =
+        Running::start(members, &["three", "127.0.0.1:0", &address.replace("127.0.0.1", "localhost")]);
+    two.wait_for("three knows 3");
+    three.wait_for("one knows 3");
     drop(two);
     let down = format!("{} is Down", NodeId::named("two"));
     one.wait_for(&down);
@@ -129,7 +133,10 @@ fn a_question_is_answered_and_a_stranger_is_not() {
     let shout = env!("CARGO_BIN_EXE_shout");
     let mut server = Running::start(shout, &["serve", &text(home.path())]);
     let address = server.line();
-    assert_eq!(run(shout, &home, &["ask", ".", &address, "hello"]), "HELLO\n");
+    assert_eq!(
+        run(shout, &home, &["ask", ".", &address.replace("127.0.0.1", "localhost"), "hello"]),
+        "HELLO\n"
+    );
     let mut other = Running::start(shout, &["serve", &text(elsewhere.path())]);
     other.line();
     let stranger = Command::new(shout).args(["ask", &text(elsewhere.path()), &address, "hello"]).output();

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{bail, ensure};
 
 use crate::run::{cargo, output, root};
-use crate::{layers, no_std, prose};
+use crate::{layers, names, no_std, prose};
 
 /// The most lines of a source file; a longer one has more than one concern.
 const MAX_LINES: usize = 650;
@@ -17,10 +17,11 @@ const FORBIDDEN: [(&str, &str); 4] =
 type Check = fn() -> anyhow::Result<()>;
 
 /// What is checked, the quickest first. The last three compile the workspace.
-const CHECKS: [(&str, Check); 8] = [
+const CHECKS: [(&str, Check); 9] = [
     ("formatting (`cargo xtask fix` repairs it)", || cargo(&["fmt", "--all", "--check"])),
     ("rules of the sources", check_sources),
     ("layers of crates and modules", layers::run),
+    ("names of types in public signatures", names::run),
     ("documentation", prose::run),
     ("lock files", check_locks),
     ("clippy", || cargo(&["clippy", "--workspace", "--all-targets", "--locked", "--", "-D", "warnings"])),

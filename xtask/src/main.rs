@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, reason = "it is a command")]
 
+mod archives;
 mod bench;
 mod book;
 mod browser;
@@ -12,6 +13,7 @@ mod imports;
 mod layers;
 mod lint;
 mod mutants;
+mod names;
 mod no_std;
 mod package;
 mod prose;
@@ -53,6 +55,8 @@ enum Command {
     Figures,
     /// Build the documentation of all crates, and a book of docs/ (needs mdbook)
     Doc,
+    /// Pack the crates, and compile the first example of each from its archive
+    Archives,
     /// Make a package for Debian and Ubuntu, an image with a compose file, and a chart for Kubernetes
     Package,
 }
@@ -71,6 +75,7 @@ fn main() -> anyhow::Result<()> {
         Command::Browser => browser::run(),
         Command::Figures => figures::run(),
         Command::Doc => doc(),
+        Command::Archives => archives::run(),
         Command::Package => package::run(),
     }
 }

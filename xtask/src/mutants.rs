@@ -33,7 +33,7 @@ const ROOMS: [(&str, &str, &str); 12] = [
     ("paxos", "gramme-paxos", "crates/paxos/src/**"),
     ("transfer", "gramme-ring", "crates/ring/src/transfer/**"),
     ("router", "gramme-router", "crates/router/src/**"),
-    ("log", "gramme-storage", "crates/storage/src/log/**"),
+    ("log", "gramme-log", "crates/log/src/**"),
     ("open", "gramme-storage", "crates/storage/src/open.rs"),
 ];
 /// The copy of the workspace. Its target directory is kept between runs.

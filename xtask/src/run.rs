@@ -13,6 +13,11 @@ pub(crate) fn root() -> PathBuf {
     manifest.parent().unwrap_or(manifest).to_owned()
 }
 
+/// Where cargo builds.
+pub(crate) fn target() -> PathBuf {
+    std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root().join("target"), PathBuf::from)
+}
+
 /// A path as an argument.
 pub(crate) fn text(path: &Path) -> anyhow::Result<&str> {
     path.to_str().context("a path in UTF-8")
@@ -101,8 +106,7 @@ pub(crate) fn build_as(package: &str, what: &[&str], profile: &str) -> anyhow::R
         cargo(&args)?;
         built.push(command);
     }
-    let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root().join("target"), PathBuf::from);
-    let profile = target.join(if profile == "dev" { "debug" } else { profile });
+    let profile = target().join(if profile == "dev" { "debug" } else { profile });
     Ok(match what {
         ["--example", name] => profile.join("examples").join(name),
         ["--bin", name] => profile.join(name),

@@ -22,6 +22,12 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         full_name.as_ref().map_or_else(|| vec!["--workspace"], |name| vec!["--package", name.as_str()]);
     let scope = [&scope[..], &["--locked"]].concat();
     let named: Vec<_> = args.names.iter().chain(&args.rest).map(String::as_str).collect();
+    if package.is_none() {
+        println!(
+            "Builds all crates with their tests, and runs them: about 8 minutes on two cores the first time."
+        );
+        println!("`cargo xtask test -p ring` does so for one crate.");
+    }
     if succeeds("cargo", &["nextest", "--version"]) {
         cargo(&[&["nextest", "run"], &scope[..], &named].concat())?;
     } else {

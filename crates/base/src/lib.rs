@@ -14,6 +14,9 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 pub use stats::Figure;
 
+// Public signatures have types of these.
+pub use bytes;
+
 /// Why bytes are not a value. Nothing was changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {

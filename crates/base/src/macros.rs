@@ -85,3 +85,26 @@ macro_rules! enums {
         }
     )*};
 }
+
+/// Implements serde's traits for an id of 64 bits. In formats for people it is hexadecimal text, since JavaScript rounds such
+/// numbers. The calling crate needs `serde` and `alloc`.
+#[macro_export]
+macro_rules! serde_id {
+    ($id:ident) => {
+        impl serde::Serialize for $id {
+            fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+                if to.is_human_readable() { to.collect_str(self) } else { to.serialize_u64(self.0) }
+            }
+        }
+
+        impl<'de> serde::Deserialize<'de> for $id {
+            fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+                if !from.is_human_readable() {
+                    return u64::deserialize(from).map(Self);
+                }
+                let text = alloc::string::String::deserialize(from)?;
+                u64::from_str_radix(&text, 16).map(Self).map_err(serde::de::Error::custom)
+            }
+        }
+    };
+}

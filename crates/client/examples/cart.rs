@@ -9,38 +9,17 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use gramme_client::{Bucket, Client, Config, Value};
+use gramme_client::{Client, Config};
 
 /// A cart is a set of items. Carts are merged by union, so an added item is never lost. A removed item may come back, as the
 /// paper admits.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Cart(BTreeSet<String>);
+type Cart = BTreeSet<String>;
 
-impl Value for Cart {
-    type Error = serde_json::Error;
-
-    fn encode(&self) -> Vec<u8> {
-        let things: Vec<&String> = self.0.iter().collect();
-        serde_json::json!(things).to_string().into_bytes()
-    }
-
-    fn decode(bytes: &[u8]) -> Result<Self, Self::Error> {
-        let things: serde_json::Value = serde_json::from_slice(bytes)?;
-        let texts = things.as_array().into_iter().flatten().filter_map(serde_json::Value::as_str);
-        Ok(Self(texts.map(str::to_owned).collect()))
-    }
-}
-
-fn merge(carts: Vec<Cart>) -> Cart {
-    Cart(carts.into_iter().flat_map(|cart| cart.0).collect())
-}
-
-fn with(cart: &Cart, thing: &str) -> Cart {
-    let mut cart = cart.clone();
-    cart.0.insert(thing.to_owned());
-    cart
+fn with(carts: Vec<Cart>, thing: &str) -> Cart {
+    carts.into_iter().flatten().chain([thing.to_owned()]).collect()
 }
 
 #[tokio::main(flavor = "current_thread")]
@@ -50,35 +29,36 @@ async fn main() -> anyhow::Result<()> {
     let carts = client.bucket("carts");
     let key = format!("demo-{}", std::process::id());
 
-    carts.update(&key, |carts| with(&merge(carts), "book")).await?;
+    carts.update(&key, |carts| with(carts, "book")).await?;
 
     // Both read the same cart, and each adds an item without seeing the other's.
-    let read = carts.get(&key).send().await?;
-    let cart = merge(read.decode()?);
-    let hers = carts.put(&key, with(&cart, "pen").encode()).context(read.context()).send();
-    let his = carts.put(&key, with(&cart, "ink").encode()).context(read.context()).send();
-    let (hers, his) = tokio::join!(hers, his);
-    println!("her write: {:?}\nhis write: {:?}", hers?.receipt(), his?.receipt());
+    let read = carts.get(&key).await?;
+    let hers = carts.put_json(&key, &with(read.json()?, "pen")).context(read.context());
+    let his = carts.put_json(&key, &with(read.json()?, "ink")).context(read.context());
+    tokio::try_join!(hers, his)?;
+    let siblings: Vec<Cart> = carts.get(&key).await?.json()?;
+    println!("siblings: {siblings:?}");
+    ensure!(siblings.len() == 2, "two concurrent writes are two siblings");
 
-    let siblings = show(&carts, &key).await?;
-    ensure!(siblings == 2, "two concurrent writes are two siblings, not {siblings}");
+    // The next writer merges the siblings. A cart that nobody looks at expires.
+    let day = Duration::from_secs(86_400);
+    carts.update(&key, |carts| with(carts, "lamp")).expires_after(day).await?;
+    let read = carts.get(&key).await?;
+    let merged: Vec<Cart> = read.json()?;
+    ensure!(merged.len() == 1 && merged[0].len() == 4, "an added item is lost: {merged:?}");
+    println!("merged, and nothing is lost: {:?}", merged[0]);
+    carts.touch(&key, 2 * day).await?;
+    let until = read.siblings()[0].expires().context("the cart expires")?;
+    ensure!(carts.get(&key).await?.siblings()[0].expires() > Some(until));
 
-    // The next writer merges the siblings.
-    carts.update(&key, merge).await?;
-    let siblings = show(&carts, &key).await?;
-    let merged = merge(carts.get(&key).send().await?.decode()?);
-    let all = Cart(["book", "ink", "pen"].map(str::to_owned).into());
-    ensure!(siblings == 1 && merged == all, "an added item is lost: {merged:?}");
-    println!("merged, and nothing is lost: {:?}", merged.0);
+    // The cart becomes an order, which is counted.
+    let (orders, sales) = (client.bucket_of_type("grouped", "orders"), client.bucket_of_type("redis", "0"));
+    orders.put_json(format!("{key}/0001"), &merged[0]).await?;
+    carts.delete(&key).await?;
+    sales.increment(&key, 4).await?;
+    let newest = orders.page(format!("{key}/")).reverse().limit(1).await?;
+    ensure!(newest.items[0].1.json::<Cart>()? == merged && sales.counter(&key).await? == 4);
+    ensure!(carts.get(&key).await?.values().next().is_none(), "the cart is gone");
     client.close().await;
     Ok(())
-}
-
-/// Prints the siblings of a key and returns their number.
-async fn show(carts: &Bucket, key: &str) -> anyhow::Result<usize> {
-    let carts: Vec<Cart> = carts.get(key).send().await?.decode()?;
-    for cart in &carts {
-        println!("sibling: {:?}", cart.0);
-    }
-    Ok(carts.len())
 }

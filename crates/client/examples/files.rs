@@ -47,8 +47,8 @@ async fn store(bucket: &Bucket, name: &str) -> anyhow::Result<()> {
     for _ in 0..ATTEMPTS {
         // Read first: if an earlier attempt was stored after all, its version must be replaced.
         let attempt = async {
-            let read = bucket.get(name).send().await?;
-            bucket.put(name, &bytes).context(read.context()).send().await
+            let read = bucket.get(name).await?;
+            bucket.put(name, &bytes).context(read.context()).await
         };
         match attempt.await {
             Ok(_) => {
@@ -65,7 +65,7 @@ async fn store(bucket: &Bucket, name: &str) -> anyhow::Result<()> {
 
 async fn check(bucket: &Bucket, name: &str) -> anyhow::Result<()> {
     let bytes = std::fs::read(name).with_context(|| name.to_owned())?;
-    let read = bucket.get(name).send().await.with_context(|| name.to_owned())?;
+    let read = bucket.get(name).await.with_context(|| name.to_owned())?;
     let values: Vec<_> = read.values().collect();
     ensure!(values.len() == 1, "{name}: {} values are stored", values.len());
     ensure!(*values[0] == bytes, "{name}: the stored content differs from the file");

@@ -1,5 +1,6 @@
 //! Buckets, and the requests on them.
 
+use std::pin::Pin;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -8,11 +9,18 @@ use gramme_quorum::{GetOptions, PutError, PutOptions, Threshold};
 use gramme_router::Operation;
 use gramme_wire::ClientMessage;
 use gramme_wire::client;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use crate::client::Client;
-use crate::error::{Error, UpdateError};
+use crate::error::Error;
 use crate::session::{MOST, Session};
-use crate::value::{Context, Read, Value, Written};
+use crate::value::{Context, Read, Written};
+
+const JSON: &str = "application/json";
+
+/// A request under way.
+pub(crate) type Sent<'a, T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send + 'a>>;
 
 impl Client {
     /// A bucket of the type `default`, which keeps siblings.
@@ -55,23 +63,45 @@ impl Bucket {
         Get { bucket: self.clone(), key: copy(key), options }
     }
 
-    /// Prepares a write of `value` under `key`. Without [`Put::context`], existing versions stay as siblings.
-    pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Put {
-        self.write(key, Action::Put(copy(value)))
+    /// Prepares a write of `value` under `key`. In a bucket that keeps siblings, existing versions stay unless [`Put::context`]
+    /// covers them.
+    pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Put<'static> {
+        self.write(key, Action::Put(Ok(copy(value))))
     }
 
-    /// Prepares a delete of the versions of `key` that the context covers. Without a context, it deletes nothing.
-    pub fn delete(&self, key: impl AsRef<[u8]>) -> Put {
+    /// The same for a value as JSON, which [`Read::json`] decodes.
+    pub fn put_json(&self, key: impl AsRef<[u8]>, value: &impl Serialize) -> Put<'static> {
+        self.write(key, Action::Put(json(value))).content_type(JSON)
+    }
+
+    /// Prepares a read of all siblings of `key` as JSON, and a write of what `merge` makes of them in their place. A concurrent write
+    /// becomes a sibling, which the next update merges. The read and the write each have the timeout.
+    pub fn update<'a, T: Serialize + DeserializeOwned>(
+        &self,
+        key: impl AsRef<[u8]>,
+        merge: impl FnOnce(Vec<T>) -> T + Send + 'a,
+    ) -> Put<'a> {
+        self.write(key, Action::Update(Box::new(move |read| json(&merge(read.json()?))))).content_type(JSON)
+    }
+
+    /// Prepares a delete of what [`Put::context`] covers, or else of what a read finds. In the type `redis` it is `DEL`.
+    pub fn delete(&self, key: impl AsRef<[u8]>) -> Put<'static> {
         self.write(key, Action::Other(Change::Delete))
+    }
+
+    /// Prepares a new lifetime for the value of `key`. It is [refused](crate::Refusal) if there is no value, or several. A
+    /// concurrent delete holds.
+    pub fn touch(&self, key: impl AsRef<[u8]>, lifetime: Duration) -> Put<'static> {
+        self.write(key, Action::Other(Change::Touch)).expires_after(lifetime)
     }
 
     /// Prepares commands on a key of the type `redis`. They run in order, and are stored together. [`Written::replies`] has their
     /// replies.
-    pub fn run(&self, key: impl AsRef<[u8]>, commands: impl IntoIterator<Item = Command>) -> Put {
+    pub fn run(&self, key: impl AsRef<[u8]>, commands: impl IntoIterator<Item = Command>) -> Put<'static> {
         self.write(key, Action::Other(Change::Commands(commands.into_iter().collect())))
     }
 
-    fn write(&self, key: impl AsRef<[u8]>, action: Action) -> Put {
+    fn write<'a>(&self, key: impl AsRef<[u8]>, action: Action<'a>) -> Put<'a> {
         let headers =
             vec![(Bytes::from_static(b"content-type"), Bytes::from_static(b"application/octet-stream"))];
         Put {
@@ -80,24 +110,9 @@ impl Bucket {
             action,
             expiry: Expiry::AsBucket,
             headers,
-            context: Context::default(),
+            context: None,
             options: PutOptions { timeout: millis(self.client.timeout()), ..PutOptions::default() },
         }
-    }
-
-    /// Reads all siblings of `key`, merges them with `merge`, and writes the result with the context of the read. A
-    /// concurrent write becomes a sibling, which the next update merges.
-    ///
-    /// # Errors
-    /// [`UpdateError`]. For errors of requests, see [`Error::is_outcome_unknown`].
-    pub async fn update<T: Value>(
-        &self,
-        key: impl AsRef<[u8]>,
-        merge: impl FnOnce(Vec<T>) -> T,
-    ) -> Result<Written, UpdateError<T::Error>> {
-        let read = self.get(&key).send().await?;
-        let merged = merge(read.decode().map_err(UpdateError::Decode)?);
-        Ok(self.put(&key, merged.encode()).context(read.context()).send().await?)
     }
 
     pub(crate) fn key(&self, key: &Bytes) -> Result<Key, Error> {
@@ -109,6 +124,10 @@ pub(crate) fn copy(bytes: impl AsRef<[u8]>) -> Bytes {
     Bytes::copy_from_slice(bytes.as_ref())
 }
 
+fn json(value: &impl Serialize) -> Result<Bytes, Error> {
+    Ok(serde_json::to_vec(value)?.into())
+}
+
 pub(crate) fn millis(timeout: Duration) -> u32 {
     u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX)
 }
@@ -117,9 +136,9 @@ pub(crate) fn duration(millis: u32) -> Duration {
     Duration::from_millis(millis.into())
 }
 
-/// A read that has not been sent yet.
+/// A read that has not been sent yet. A key that does not exist is not an error: the result has no siblings.
 #[derive(Clone, Debug)]
-#[must_use = "nothing is read before `send`"]
+#[must_use = "nothing is read before `.await`"]
 pub struct Get {
     bucket: Bucket,
     key: Bytes,
@@ -157,11 +176,7 @@ impl Get {
         self
     }
 
-    /// Sends the read.
-    ///
-    /// # Errors
-    /// [`Error`]. A key that does not exist is not an error: the result has no siblings.
-    pub async fn send(self) -> Result<Read, Error> {
+    async fn send(self) -> Result<Read, Error> {
         let key = self.bucket.key(&self.key)?;
         if let Some(session) = &self.bucket.session {
             // Writes without reads add one context each. A read merges them into one.
@@ -194,30 +209,40 @@ impl Get {
     }
 }
 
-/// A write that has not been sent yet.
-#[derive(Clone, Debug)]
-#[must_use = "nothing is written before `send`"]
-pub struct Put {
+impl IntoFuture for Get {
+    type Output = Result<Read, Error>;
+    type IntoFuture = Sent<'static, Read>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.send())
+    }
+}
+
+/// A write that has not been sent yet. If it fails, see [`Error::is_outcome_unknown`].
+#[must_use = "nothing is written before `.await`"]
+pub struct Put<'a> {
     bucket: Bucket,
     key: Bytes,
-    action: Action,
+    action: Action<'a>,
     expiry: Expiry,
     headers: Vec<(Bytes, Bytes)>,
-    context: Context,
+    context: Option<Context>,
     options: PutOptions,
 }
 
-#[derive(Clone, Debug)]
-enum Action {
+type Merge<'a> = Box<dyn FnOnce(&Read) -> Result<Bytes, Error> + Send + 'a>;
+
+enum Action<'a> {
     /// A value, which gets its headers when it is sent.
-    Put(Bytes),
+    Put(Result<Bytes, Error>),
+    Update(Merge<'a>),
     Other(Change),
 }
 
-impl Put {
+impl Put<'_> {
     /// Replaces the versions that the context covers, and nothing else.
     pub fn context(mut self, context: &Context) -> Self {
-        self.context = context.clone();
+        self.context = Some(context.clone());
         self
     }
 
@@ -295,64 +320,73 @@ impl Put {
         self
     }
 
-    /// Sends the write.
-    ///
-    /// # Errors
-    /// [`Error`]. See [`Error::is_outcome_unknown`].
-    pub async fn send(self) -> Result<Written, Error> {
-        let key = self.bucket.key(&self.key)?;
-        let session = self.bucket.session.as_ref();
-        let message = ClientMessage::Put(self.message(&key)?);
-        let client = &self.bucket.client;
-        match client.request(Operation::Write, &key, &message, duration(self.options.timeout)).await? {
-            ClientMessage::PutReply(reply) => {
-                let stored = reply.outcome?;
-                if let Some(session) = session {
-                    session.note_write(key, stored.context.clone());
-                }
-                let object = stored.object.as_ref().map(decode).transpose()?;
-                let read = object.map(|object| Read::new(stored.context.clone(), &object));
-                Ok(Written {
-                    context: Context(stored.context),
-                    receipt: stored.receipt,
-                    read,
-                    replies: stored.replies,
-                })
+    async fn send(self) -> Result<Written, Error> {
+        let Self { bucket, key, action, expiry, headers, context, options } = self;
+        let (key, within) = (bucket.key(&key)?, duration(options.timeout));
+        let read = || bucket.get(key.key()).timeout(within);
+        let (change, context) = match action {
+            Action::Put(value) => (value_with(&headers, &value?)?, context),
+            Action::Update(merge) => {
+                let read = read().await?;
+                (value_with(&headers, &merge(&read)?)?, Some(read.context))
             }
-            other => Err(Error::Protocol(format!("a {} instead of the answer to a put", other.name()))),
-        }
-    }
-
-    fn message(&self, key: &Key) -> Result<client::Put, Error> {
-        let (origin, request) = self.bucket.client.name_put();
-        let headers: Vec<(&[u8], &[u8])> =
-            self.headers.iter().map(|(name, value)| (&name[..], &value[..])).collect();
-        let (change, bytes) = match self.action.clone() {
-            Action::Put(value) => {
-                let content =
-                    Content::new(&headers, &value).map_err(|error| Error::Protocol(error.to_string()))?;
-                (Change::Put(content), value.len())
+            Action::Other(Change::Delete) if context.is_none() && !key.has_data_types() => {
+                (Change::Delete, Some(read().await?.context))
             }
-            Action::Other(Change::Commands(commands)) => {
-                let bytes = commands.iter().map(Command::size).sum();
-                (Change::Commands(commands), bytes)
-            }
-            Action::Other(change) => (change, 0),
+            Action::Other(change) => (change, context),
+        };
+        let (bytes, commands) = match &change {
+            Change::Put(content) => (content.as_body().len(), 0),
+            Change::Commands(commands) => (commands.iter().map(Command::size).sum(), commands.len()),
+            Change::Delete | Change::Touch => (0, 0),
         };
         // No node accepts a value above this limit, whatever its configuration.
         if bytes > limits::MAX_VALUE {
             return Err(PutError::ValueTooLarge { limit: limits::MAX_VALUE as u64 }.into());
         }
-        Ok(client::Put {
-            origin,
-            request,
-            key: key.clone(),
-            context: self.context.0.clone(),
-            change,
-            expiry: self.expiry,
-            options: self.options,
+        let ((origin, request), context) = (bucket.client.name_put(), context.unwrap_or_default().0);
+        let put = client::Put { origin, request, key: key.clone(), context, change, expiry, options };
+        let stored = match bucket
+            .client
+            .request(Operation::Write, &key, &ClientMessage::Put(put), within)
+            .await?
+        {
+            ClientMessage::PutReply(reply) => reply.outcome?,
+            other => {
+                return Err(Error::Protocol(format!("a {} instead of the answer to a put", other.name())));
+            }
+        };
+        if let Some(session) = &bucket.session {
+            session.note_write(key, stored.context.clone());
+        }
+        if stored.replies.len() < commands {
+            return Err(Error::Protocol(
+                "the commands have run, but there was no room for their replies".to_owned(),
+            ));
+        }
+        let object = stored.object.as_ref().map(decode).transpose()?;
+        let read = object.map(|object| Read::new(stored.context.clone(), &object));
+        Ok(Written {
+            context: Context(stored.context),
+            receipt: stored.receipt,
+            read,
+            replies: stored.replies,
         })
     }
+}
+
+impl<'a> IntoFuture for Put<'a> {
+    type Output = Result<Written, Error>;
+    type IntoFuture = Sent<'a, Written>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.send())
+    }
+}
+
+fn value_with(headers: &[(Bytes, Bytes)], value: &[u8]) -> Result<Change, Error> {
+    let headers: Vec<(&[u8], &[u8])> = headers.iter().map(|(name, value)| (&name[..], &value[..])).collect();
+    Content::new(&headers, value).map(Change::Put).map_err(|error| Error::Protocol(error.to_string()))
 }
 
 pub(crate) fn decode(object: &Bytes) -> Result<Object, Error> {

@@ -12,9 +12,10 @@ use gramme_object::Key;
 use gramme_quorum::Blame;
 use gramme_ring::{Keyspace, NodeId};
 use gramme_router::{Call, Operation, Outcome, Router, Step, Verdict};
-use gramme_transport::{CallError, Caller, Credentials, Dialler};
+use gramme_transport::{CallError, Caller, Credentials, Dialler, Role};
 use gramme_wire::ClientMessage;
 use gramme_wire::client::{Ring, RingReply};
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::connections::Connections;
@@ -22,6 +23,8 @@ use crate::error::{ConnectError, Error};
 
 /// How much longer than the node's timeout we wait, so that its answer can still arrive.
 const GRACE: Duration = Duration::from_millis(250);
+/// How many seeds are asked at once.
+const SEEDS: usize = 16;
 
 /// The settings of a client.
 #[derive(Debug)]
@@ -40,7 +43,8 @@ impl Config {
         Self { credentials: Arc::new(credentials), seeds, timeout: Duration::from_secs(5), zone: None }
     }
 
-    /// The client's zone. Nodes in this zone are preferred, unless they are much slower.
+    /// The client's zone. Nodes in this zone are preferred, unless they are much slower. By default it is the zone of the
+    /// seed that answers first.
     #[must_use]
     pub fn zone(mut self, zone: impl Into<String>) -> Self {
         self.zone = Some(zone.into());
@@ -63,7 +67,7 @@ pub struct Client {
 
 #[derive(Debug)]
 struct Inner {
-    connections: Connections,
+    connections: Arc<Connections>,
     state: Mutex<State>,
     timeout: Duration,
     /// The random id of this client. With the number of a put, it identifies that put.
@@ -89,11 +93,13 @@ impl Client {
     /// [`ConnectError`] if no seed answers.
     pub async fn connect(config: Config) -> Result<Self, ConnectError> {
         let to = config.seeds.first().copied().unwrap_or_else(|| SocketAddr::from(([0, 0, 0, 0], 0)));
-        let connections = Connections::new(Dialler::bind(to, Arc::clone(&config.credentials))?);
-        let ring = first_ring(&connections, &config).await?;
+        let connections = Arc::new(Connections::new(Dialler::bind(to, Arc::clone(&config.credentials))?));
+        let (nearest, ring) = first_ring(&connections, &config).await?;
+        let member = ring.layout.members().iter().find(|member| Role::Node(member.id) == nearest);
+        let zone = config.zone.or_else(|| Some(member?.zone.clone()));
         connections.set_addresses(&ring.addresses);
         let mut router = Router::new(ring.layout);
-        config.zone.into_iter().for_each(|zone| router.prefer_zone(zone));
+        zone.into_iter().for_each(|zone| router.prefer_zone(zone));
         let state = State {
             router,
             keyspace: Keyspace::new(ring.placement_key),
@@ -350,23 +356,38 @@ fn blamed(method: u16, body: &Bytes) -> Option<Outcome> {
     }
 }
 
-async fn first_ring(connections: &Connections, config: &Config) -> Result<RingReply, ConnectError> {
+/// Asks the seeds at once, so that the nearest answers first, and none that is down costs time.
+async fn first_ring(
+    connections: &Arc<Connections>,
+    config: &Config,
+) -> Result<(Role, RingReply), ConnectError> {
     let mut why = "there are no seeds".to_owned();
-    for &seed in &config.seeds {
-        let fetched = match connections.dial(seed, None).await {
-            Ok(caller) => {
-                let fetched = fetch_ring(&caller, config.timeout).await;
-                caller.link().close("the ring was fetched");
-                fetched
+    for seeds in config.seeds.chunks(SEEDS) {
+        let ask = |seed: &SocketAddr| ask_seed(Arc::clone(connections), *seed, config.timeout);
+        let mut asked: JoinSet<_> = seeds.iter().map(ask).collect();
+        while let Some(Ok(answer)) = asked.join_next().await {
+            match answer {
+                Ok(answer) => {
+                    // The others close their links in good order.
+                    asked.detach_all();
+                    return Ok(answer);
+                }
+                Err(error) => why = error,
             }
-            Err(error) => Err(error),
-        };
-        match fetched {
-            Ok(ring) => return Ok(ring),
-            Err(error) => why = error,
         }
     }
     Err(ConnectError::Unreachable(why))
+}
+
+async fn ask_seed(
+    connections: Arc<Connections>,
+    seed: SocketAddr,
+    within: Duration,
+) -> Result<(Role, RingReply), String> {
+    let caller = connections.dial(seed, None).await?;
+    let fetched = fetch_ring(&caller, within).await;
+    caller.link().close("the ring was fetched");
+    Ok((caller.link().role().clone(), fetched?))
 }
 
 async fn fetch_ring(caller: &Caller, within: Duration) -> Result<RingReply, String> {

@@ -33,7 +33,7 @@ impl Bucket {
     /// # Errors
     /// [`Error`].
     pub async fn counter(&self, key: impl AsRef<[u8]>) -> Result<i64, Error> {
-        let read = self.get(key).send().await?;
+        let read = self.get(key).await?;
         let wrong =
             if read.collection.is_some() { CommandError::WrongType } else { CommandError::NotAnInteger };
         Ok(read.values().next().map_or(Some(0), |digits| integer(digits)).ok_or(wrong)?)
@@ -105,7 +105,7 @@ impl Bucket {
     }
 
     async fn number(&self, key: impl AsRef<[u8]>, command: Command) -> Result<i64, Error> {
-        match self.run(key, [command]).send().await?.replies() {
+        match self.run(key, [command]).await?.replies() {
             [Ok(Reply::Number(number))] => Ok(*number),
             [Err(error)] => Err((*error).into()),
             other => Err(Error::Protocol(format!("{other:?} instead of a number"))),
@@ -117,7 +117,7 @@ impl Bucket {
         key: impl AsRef<[u8]>,
         of: fn(Value) -> Option<T>,
     ) -> Result<T, Error> {
-        let read = self.get(key).send().await?;
+        let read = self.get(key).await?;
         let absent = read.values().next().is_none().then(T::default);
         Ok(read.collection.and_then(of).or(absent).ok_or(CommandError::WrongType)?)
     }

@@ -39,6 +39,9 @@ pub enum Error {
     /// The key holds something else than the request needs. Nothing was changed.
     #[error(transparent)]
     Command(#[from] CommandError),
+    /// A value does not fit its type. Nothing was written.
+    #[error("a value cannot be converted from or to JSON: {0}")]
+    Json(#[from] serde_json::Error),
     /// A node sent an unexpected reply.
     #[error("a node sent an unexpected reply: {0}")]
     Protocol(String),
@@ -51,18 +54,12 @@ impl Error {
         match self {
             Self::OutcomeUnknown | Self::Protocol(_) => true,
             Self::Put(error) => error.blame() == Blame::Unsure,
-            Self::Key(_) | Self::Unreachable(_) | Self::TimedOut | Self::Get(_) | Self::Command(_) => false,
+            Self::Key(_)
+            | Self::Unreachable(_)
+            | Self::TimedOut
+            | Self::Get(_)
+            | Self::Command(_)
+            | Self::Json(_) => false,
         }
     }
-}
-
-/// Why [`crate::Bucket::update`] failed.
-#[derive(Debug, thiserror::Error)]
-pub enum UpdateError<E: std::error::Error + 'static> {
-    /// A stored sibling is not a valid value of this type. Nothing was written.
-    #[error("a sibling cannot be decoded: {0}")]
-    Decode(#[source] E),
-    /// The read or the write failed.
-    #[error(transparent)]
-    Request(#[from] Error),
 }

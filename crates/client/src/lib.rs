@@ -14,11 +14,20 @@ mod value;
 pub use bucket::{Bucket, Get, Put};
 pub use client::{Client, Config};
 pub use cluster_json::ConfigError;
-pub use error::{ConnectError, Error, UpdateError};
-pub use gramme_object::{Command, CommandError, Content, Expiry, KeyError, Refusal, Reply};
+pub use error::{ConnectError, Error};
+pub use gramme_object::{Command, CommandError, Content, Expiry, Key, KeyError, Refusal, Reply};
 pub use gramme_quorum::{GetError, PutError, Receipt, Threshold};
 pub use gramme_ring::NodeId;
-pub use gramme_transport::{CredentialError, Credentials};
+pub use gramme_transport::{Authority, CredentialError, Credentials, Issued, Role};
 pub use page::{GetPage, Page};
 pub use session::Session;
-pub use value::{Context, Read, Sibling, Value, Written};
+pub use value::{Context, Read, Sibling, Written};
+
+// Public signatures have types of these.
+pub use bytes;
+pub use gramme_object;
+pub use gramme_quorum;
+pub use gramme_ring;
+pub use gramme_transport;
+pub use serde;
+pub use serde_json;

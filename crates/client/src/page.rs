@@ -8,7 +8,7 @@ use gramme_router::Operation;
 use gramme_wire::peer::Span;
 use gramme_wire::{ClientMessage, client};
 
-use crate::bucket::{Bucket, copy, decode, duration, millis};
+use crate::bucket::{Bucket, Sent, copy, decode, duration, millis};
 use crate::error::Error;
 use crate::value::Read;
 
@@ -19,9 +19,9 @@ impl Bucket {
     /// ```no_run
     /// # async fn example(client: gramme_client::Client) -> Result<(), gramme_client::Error> {
     /// let newest = client.bucket_of_type("grouped", "orders").page("ann/").reverse().limit(50);
-    /// let page = newest.clone().send().await?;
+    /// let page = newest.clone().await?;
     /// if let Some(next) = page.next {
-    ///     let older = newest.after(next).send().await?;
+    ///     let older = newest.after(next).await?;
     /// }
     /// # Ok(()) }
     /// ```
@@ -40,7 +40,7 @@ impl Bucket {
 
 /// A read of a page that has not been sent yet.
 #[derive(Clone, Debug)]
-#[must_use = "nothing is read before `send`"]
+#[must_use = "nothing is read before `.await`"]
 pub struct GetPage {
     bucket: Bucket,
     prefix: Bytes,
@@ -90,11 +90,7 @@ impl GetPage {
         self
     }
 
-    /// Sends the read.
-    ///
-    /// # Errors
-    /// [`Error`]. A group without keys is not an error: the page is empty.
-    pub async fn send(self) -> Result<Page, Error> {
+    async fn send(self) -> Result<Page, Error> {
         let Self { bucket, prefix, after, is_reversed, limit, options } = self;
         let (prefix, within) = (bucket.key(&prefix)?, duration(options.timeout));
         let span = Span { after: after.map(|after| bucket.key(&after)).transpose()?, is_reversed, limit };
@@ -108,5 +104,14 @@ impl GetPage {
             .into_iter()
             .map(|(key, found)| Ok((copy(key.key()), Read::new(found.context, &decode(&found.object)?))));
         Ok(Page { items: items.collect::<Result<_, Error>>()?, next: page.next.map(|key| copy(key.key())) })
+    }
+}
+
+impl IntoFuture for GetPage {
+    type Output = Result<Page, Error>;
+    type IntoFuture = Sent<'static, Page>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.send())
     }
 }

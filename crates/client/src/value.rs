@@ -4,8 +4,11 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use gramme_object::limits::LATEST_EXPIRY;
-use gramme_object::{CommandError, Object, Replies, Reply, Value as Data};
+use gramme_object::{CommandError, Object, Replies, Reply, Value};
 use gramme_quorum::Receipt;
+use serde::de::DeserializeOwned;
+
+use crate::error::Error;
 
 /// Identifies the versions of a key that were read. Opaque, and valid only for that key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -31,7 +34,7 @@ pub struct Read {
     pub(crate) context: Context,
     pub(crate) siblings: Vec<Sibling>,
     /// The hash or the set, if the key holds one.
-    pub(crate) collection: Option<Data>,
+    pub(crate) collection: Option<Value>,
 }
 
 /// One of the concurrent versions of a key.
@@ -120,12 +123,12 @@ impl Read {
         self.siblings.iter().filter_map(Sibling::body)
     }
 
-    /// All values, decoded.
+    /// All values, decoded from JSON.
     ///
     /// # Errors
-    /// The type's error for a value that it cannot decode.
-    pub fn decode<T: Value>(&self) -> Result<Vec<T>, T::Error> {
-        self.values().map(|body| T::decode(body)).collect()
+    /// [`Error::Json`].
+    pub fn json<T: DeserializeOwned>(&self) -> Result<Vec<T>, Error> {
+        self.values().map(|body| Ok(serde_json::from_slice(body)?)).collect()
     }
 }
 
@@ -160,32 +163,5 @@ impl Written {
     #[must_use]
     pub const fn read(&self) -> Option<&Read> {
         self.read.as_ref()
-    }
-}
-
-/// A type that can be stored.
-pub trait Value: Sized {
-    /// Why bytes are not a valid value of this type.
-    type Error: std::error::Error + 'static;
-
-    /// The value's bytes.
-    fn encode(&self) -> Vec<u8>;
-
-    /// Decodes a value.
-    ///
-    /// # Errors
-    /// If the bytes are not a valid encoding.
-    fn decode(bytes: &[u8]) -> Result<Self, Self::Error>;
-}
-
-impl Value for String {
-    type Error = std::string::FromUtf8Error;
-
-    fn encode(&self) -> Vec<u8> {
-        self.clone().into_bytes()
-    }
-
-    fn decode(bytes: &[u8]) -> Result<Self, Self::Error> {
-        Self::from_utf8(bytes.to_vec())
     }
 }

@@ -5,6 +5,8 @@ mod detector;
 mod exchange;
 mod gossip;
 mod io;
+#[cfg(feature = "tokio")]
+mod member;
 mod membership;
 mod message;
 mod record;
@@ -13,6 +15,15 @@ mod table;
 pub use gossip::{Gossip, Stats};
 pub use gramme_ring::NodeId;
 pub use io::{Config, Effect, Input, Opinion};
-pub use membership::{Event, Foreign, Membership, NoAddress};
+#[cfg(feature = "tokio")]
+pub use member::Member;
+pub use membership::{DetailsTooLong, Event, Foreign, Membership, NoAddress};
 pub use message::Message;
 pub use record::{ADDRESS, ADDRESSES, DETAILS, Profile, Record};
+
+// Public signatures have types of these.
+pub use bytes;
+pub use gramme_ring;
+pub use rand;
+#[cfg(feature = "tokio")]
+pub use tokio;

@@ -19,7 +19,7 @@ use rand::rngs::StdRng;
 use crate::gossip::Gossip;
 use crate::io::{Config, Effect, Input, Opinion};
 use crate::message::Message;
-use crate::record::Record;
+use crate::record::{DETAILS, Record};
 
 const VERSION: u8 = 1;
 const SEAL: usize = 16;
@@ -44,7 +44,7 @@ gramme_base::enums! { Said { Message(message) = 1, Join(record) = 2, Record(reco
 pub enum Event {
     /// Send this datagram. It may get lost.
     Send { to: String, datagram: Vec<u8> },
-    /// Somebody joined, moved to another address, or was removed.
+    /// Somebody joined, has another address or other details, or was removed.
     Changed(Record),
     /// This member's opinion of another one has changed.
     Opinion { node: NodeId, opinion: Opinion },
@@ -60,6 +60,11 @@ pub struct Foreign;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("others cannot reach a member at '{0}'")]
 pub struct NoAddress(String);
+
+/// Details were refused, and the old ones stay.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the details of a member have at most {DETAILS} bytes")]
+pub struct DetailsTooLong;
 
 /// A member of a group, which finds the others and watches them. Times are in microseconds, on any clock that never goes back.
 pub struct Membership {
@@ -96,6 +101,18 @@ impl Membership {
     /// restarted one knows nobody. Addresses of members that are down do no harm.
     pub fn join(&mut self, addresses: impl IntoIterator<Item = impl Into<String>>) {
         self.seeds.extend(addresses.into_iter().map(Into::into));
+    }
+
+    /// Tells the others something about this member, such as a port or its load, within the next rounds.
+    ///
+    /// # Errors
+    /// [`DetailsTooLong`].
+    pub fn set_details(&mut self, now: u64, details: impl Into<Bytes>) -> Result<(), DetailsTooLong> {
+        let details =
+            Some(details.into()).filter(|details| details.len() <= DETAILS).ok_or(DetailsTooLong)?;
+        let addresses = self.record().map(|record| record.profile.addresses).unwrap_or_default();
+        self.gossip.step(now, Input::Publish { addresses, details }, &mut Vec::new());
+        Ok(())
     }
 
     /// When to call [`Membership::step`] again if no datagram arrives.

@@ -32,3 +32,7 @@ pub use sibling::{Content, ContentError, Sibling, write_id};
 pub use stamp::Stamp;
 pub use stored::StoredObject;
 pub use value::{Value, integer};
+
+// Public signatures have types of these.
+pub use bytes;
+pub use gramme_vclock;

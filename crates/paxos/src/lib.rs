@@ -9,3 +9,7 @@ mod voter;
 pub use message::{Ballot, Message};
 pub use paxos::{Config, Effect, Input, Paxos};
 pub use voter::Vote;
+
+// Public signatures have types of these.
+pub use bytes;
+pub use gramme_ring;

@@ -14,3 +14,9 @@ pub use options::{GetOptions, PutOptions, TIMEOUT};
 pub use put::{Ack, PutNeeds, PutRequest, PutVerdict, Receipt, Tenure};
 pub use roll::{MAX_SLOTS, ReplicaSet, Seat, Sets, Zones};
 pub use threshold::{Threshold, ThresholdError};
+
+// Public signatures have types of these.
+pub use bytes;
+pub use gramme_object;
+pub use gramme_ring;
+pub use gramme_vclock;

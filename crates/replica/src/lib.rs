@@ -58,3 +58,15 @@ pub use seal::Secrets;
 pub use start::StartError;
 pub use stats::Stats;
 pub use work::digest_of;
+
+// Public signatures have types of these.
+pub use bytes;
+pub use gramme_admission;
+pub use gramme_base;
+pub use gramme_gossip;
+pub use gramme_merkle;
+pub use gramme_object;
+pub use gramme_quorum;
+pub use gramme_ring;
+pub use gramme_vclock;
+pub use gramme_wire;

@@ -15,3 +15,6 @@ mod reply;
 pub use parser::{Limits, Parser, ProtocolError, Request};
 pub use pattern::{Pattern, PatternTooLong};
 pub use reply::{Reply, Version};
+
+// Public signatures have types of these.
+pub use bytes;

@@ -12,8 +12,10 @@ use core::str::FromStr;
 /// assert_eq!(NodeId(255).to_string(), "00000000000000ff");
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct NodeId(pub u64);
+
+#[cfg(feature = "serde")]
+gramme_base::serde_id!(NodeId);
 
 impl NodeId {
     /// An id made from a name, for machines that have one and no key: the first 64 bits of its hash.

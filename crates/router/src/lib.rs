@@ -9,6 +9,9 @@ pub use call::{ATTEMPTS, Call, Step, Verdict};
 
 use gramme_ring::{KeyHash, Layout, NodeId};
 
+// Public signatures have types of these.
+pub use gramme_ring;
+
 /// How long a failed node is avoided, in microseconds.
 const AVOID_MICROS: u64 = 1_000_000;
 /// The cost of a hedged read. Each answered request adds 1 to the budget, so at most a tenth of requests are hedged.

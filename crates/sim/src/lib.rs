@@ -24,9 +24,15 @@ pub use cluster::{Outcome, run};
 pub use fault::{Counts, Fault, FaultSet};
 pub use healed::Healed;
 pub use history::{
-    Broken, ChangeRecord, Damage, Fate, History, KeyRecord, Kind, ReadError, ReadRecord, WriteId, WriteRecord,
+    Broken, ChangeRecord, CountRecord, Damage, Fate, History, KeyRecord, Kind, ReadError, ReadRecord,
+    WriteId, WriteRecord,
 };
 pub use scenario::Scenario;
 pub use script::wrong_history;
 pub use settings::Settings;
 pub use shrink::shrink;
+
+// Public signatures have types of these.
+pub use bytes;
+pub use gramme_replica;
+pub use serde_json;

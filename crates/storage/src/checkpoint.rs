@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
+use gramme_log::parts::{put_in_place, write_beside};
 use gramme_ring::PartitionId;
 
 use crate::batch::Name;
@@ -17,7 +18,6 @@ use crate::commands::{Command, Request};
 use crate::compaction::{self, Compaction, Due, Retired};
 use crate::engine::{EngineError, EngineOp, NICE, disk_bytes};
 use crate::error::CommitError;
-use crate::files::{put_in_place, write_beside};
 use crate::key_scan::KeyScan;
 use crate::manifest::Manifest;
 use crate::report::{Commit, Event};

@@ -11,9 +11,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use gramme_log::parts::{make_private, remove_directory, sync_directory};
+
 use crate::directory::Directory;
 use crate::engine::{Engine, EngineError, EngineKind, EngineOp};
-use crate::files::{make_private, remove_directory, sync_directory};
 
 /// The engine may use this many times the size of the data, plus [`Options::spare_bytes`](crate::Options::spare_bytes).
 const MOST: u64 = 3;

@@ -5,12 +5,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use bytes::{Buf, BufMut, Bytes};
+use gramme_log::parts::{is_nearly_full, private_options, space, sync_directory, write_atomically};
 use gramme_merkle::MAX_BITS;
-use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock};
+use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::engine::EngineKind;
 use crate::error::OpenError;
-use crate::files::{is_nearly_full, private_options, space, sync_directory, write_atomically};
 use crate::verdict::Verdict;
 
 const MAGIC: &[u8; 8] = b"GRMSTORE";
@@ -39,17 +39,7 @@ pub(crate) struct Directory {
 impl Directory {
     /// Locks the directory.
     pub(crate) fn lock(path: &Path) -> Result<Self, OpenError> {
-        let lock_path = path.join("LOCK");
-        let lock = private_options()
-            .create(true)
-            .truncate(false)
-            .open(&lock_path)
-            .map_err(OpenError::io(&lock_path))?;
-        match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => Ok(Self { path: path.to_owned(), _lock: lock }),
-            Err(rustix::io::Errno::WOULDBLOCK) => Err(OpenError::Locked(path.to_owned())),
-            Err(error) => Err(OpenError::Io { path: lock_path, error: error.into() }),
-        }
+        Ok(Self { path: path.to_owned(), _lock: gramme_log::parts::lock(path)? })
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -97,7 +87,7 @@ impl Directory {
     pub(crate) fn keep_copy(&self, log: &Path) -> io::Result<()> {
         let mut kept = (1..).map(|number| self.path.join(format!("damaged-log-{number}")));
         let kept = kept.find(|kept| !kept.exists()).unwrap_or_else(|| self.path.join("damaged-log"));
-        crate::files::make_private(&kept)?;
+        gramme_log::parts::make_private(&kept)?;
         for file in fs::read_dir(log)? {
             let file = file?;
             fs::copy(file.path(), kept.join(file.file_name()))?;

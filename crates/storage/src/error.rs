@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use crate::engine::{EngineError, is_damage};
+use crate::engine::EngineError;
 
 /// Why a store could not be opened. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
@@ -35,11 +35,7 @@ pub enum OpenError {
 impl OpenError {
     /// A part of the store cannot be read, because it is damaged or for another reason.
     pub(crate) fn unreadable(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
-        let path = path.into();
-        move |error| match is_damage(&error) {
-            true => Self::damaged(path, error.to_string()),
-            false => Self::Io { path, error },
-        }
+        move |error| gramme_log::OpenError::unreadable(path)(error).into()
     }
 
     pub(crate) fn io(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
@@ -54,6 +50,16 @@ impl OpenError {
 
     pub(crate) fn damaged(path: impl Into<PathBuf>, what: impl Into<String>) -> Self {
         Self::Damaged { path: path.into(), what: what.into() }
+    }
+}
+
+impl From<gramme_log::OpenError> for OpenError {
+    fn from(error: gramme_log::OpenError) -> Self {
+        match error {
+            gramme_log::OpenError::Locked(path) => Self::Locked(path),
+            gramme_log::OpenError::Damaged { path, what } => Self::Damaged { path, what },
+            gramme_log::OpenError::Io { path, error } => Self::Io { path, error },
+        }
     }
 }
 

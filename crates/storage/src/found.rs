@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use gramme_log::parts::{self as log, LogWriter};
 use gramme_ring::PartitionId;
 
 use crate::batch::{Batch, Row};
@@ -16,7 +17,6 @@ use crate::compaction;
 use crate::directory::{Directory, Identity};
 use crate::engine::{Engine, EngineError, EngineKind, EngineOp, scan};
 use crate::error::OpenError;
-use crate::log::{self, LogWriter};
 use crate::manifest::Manifest;
 use crate::options::Options;
 use crate::rows;
@@ -154,13 +154,13 @@ fn replay(
     let mut rewritten = BTreeSet::new();
     let replay = |frame: log::Frame| {
         let batch = Batch::decode(&frame.batch)
-            .map_err(|_| OpenError::damaged(directory.log(), "a batch is not well formed"))?;
+            .map_err(|_| gramme_log::OpenError::damaged(directory.log(), "a batch is not well formed"))?;
         rewritten.extend(batch.rows.iter().filter_map(whole_record));
         buffer.apply(frame.sequence, batch);
         Ok(())
     };
     let recovered = log::recover(&path, manifest.store, manifest.first_segment, manifest.sequence, replay);
-    let writer = match (recovered, verdict) {
+    let writer = match (recovered.map_err(OpenError::from), verdict) {
         (Err(error), Some(verdict)) if error.is_damage() => {
             tracing::error!(%error, "the end of the commit log is lost");
             if !options.has_copies {

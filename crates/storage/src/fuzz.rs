@@ -2,7 +2,7 @@
 use bytes::Bytes;
 
 use crate::batch::Batch;
-use crate::{directory, log, manifest, rows};
+use crate::{directory, manifest, rows};
 
 /// Decodes batches, log frames, manifests, identities and sealed rows.
 pub fn files(input: &[u8]) {
@@ -12,7 +12,7 @@ pub fn files(input: &[u8]) {
         batch.encode(&mut out);
         assert_eq!(out, input);
     }
-    log::fuzz(&bytes);
+    gramme_log::parts::fuzz(&bytes);
     manifest::fuzz(&bytes);
     directory::fuzz(&bytes);
     let _ = rows::unseal(b"name", &bytes);

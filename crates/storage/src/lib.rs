@@ -10,14 +10,12 @@ mod compaction;
 mod directory;
 mod engine;
 mod error;
-mod files;
 mod filter;
 mod found;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
 pub mod fuzz;
 mod key_scan;
-mod log;
 mod manifest;
 mod open;
 mod options;
@@ -34,7 +32,6 @@ mod verify;
 pub use batch::{Batch, Name, Row, Space};
 pub use engine::{Engine, EngineError, EngineKind, EngineOp};
 pub use error::{CommitError, OpenError, ReadError};
-pub use log::Log;
 pub use open::{Opened, PartitionRow};
 pub use options::Options;
 pub use report::{Commit, Event, Hooks, Room};
@@ -42,3 +39,8 @@ pub use scan::{Page, Range};
 pub use stats::Stats;
 pub use store::{Ailment, Store};
 pub use verify::Damage;
+
+// Public signatures have types of these.
+pub use bytes;
+pub use gramme_merkle;
+pub use gramme_ring;

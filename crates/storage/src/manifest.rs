@@ -11,12 +11,12 @@ use std::path::Path;
 
 use bytes::{Buf, BufMut, Bytes};
 use gramme_base::Codec;
+use gramme_log::parts::write_atomically;
 use gramme_merkle::Leaf;
 use gramme_ring::PartitionId;
 
 use crate::batch::get_leaf;
 use crate::error::OpenError;
-use crate::files::write_atomically;
 
 const MAGIC: &[u8; 8] = b"GRMMANIF";
 const VERSION: u32 = 3;

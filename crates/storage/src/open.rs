@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use bytes::Bytes;
+use gramme_log::parts::LogWriter;
+use gramme_log::parts::make_private;
 use gramme_merkle::Leaf;
 use gramme_ring::PartitionId;
 
@@ -11,9 +13,7 @@ use crate::buffer::Buffer;
 use crate::directory::{Directory, Identity};
 use crate::engine::EngineKind;
 use crate::error::OpenError;
-use crate::files::make_private;
 use crate::found::Found;
-use crate::log::LogWriter;
 use crate::manifest::Manifest;
 use crate::options::Options;
 use crate::report::Hooks;
@@ -84,7 +84,7 @@ impl Store {
         directory.make_reserve();
         // Sync the parent directory too. Otherwise the whole store could disappear after a loss of power.
         if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-            crate::files::sync_directory(parent).map_err(OpenError::io(parent))?;
+            gramme_log::parts::sync_directory(parent).map_err(OpenError::io(parent))?;
         }
         directory.write_identity(&Identity { id, leaf_bits: options.leaf_bits, engine: kind })
     }

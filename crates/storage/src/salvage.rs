@@ -55,7 +55,7 @@ pub(crate) fn salvage(
     let copied = copy(directory, manifest, (number, kind), old.as_deref(), verdict);
     if copied.is_err() {
         // An unfinished copy must not fill the disk.
-        let _ = crate::files::remove_directory(&directory.engine(number));
+        let _ = gramme_log::parts::remove_directory(&directory.engine(number));
     }
     let copied = copied?;
     verdict.copies = false;

@@ -7,6 +7,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
+use gramme_log::parts::LogWriter;
 
 use crate::batch::{Batch, Name};
 use crate::buffer::Known;
@@ -14,7 +15,6 @@ use crate::checkpoint::Checkpointer;
 use crate::commands::{Command, Request};
 use crate::committer::Committer;
 use crate::error::{OpenError, ReadError};
-use crate::log::LogWriter;
 use crate::report::Room;
 use crate::rows;
 use crate::scan::{self, Page};

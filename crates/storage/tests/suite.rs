@@ -474,15 +474,45 @@ fn pages_go_through_buffer_and_engine_in_order() {
                 for limit in [1, 7, 1_000] {
                     let inside = |(name, _): &&(Name, _)| (first..=last).contains(&name.hash);
                     let wanted: Vec<_> = expected.iter().filter(inside).cloned().collect();
-                    assert_eq!(pages(bench.store(), first, last, limit), wanted, "pages of {limit}");
+                    assert_eq!(
+                        pages(bench.store(), Range::new(Space::Data, first, last), limit),
+                        wanted,
+                        "pages of {limit}"
+                    );
                 }
             }
         }
     });
 }
 
-fn pages(store: &Store, first: u64, last: u64, limit: usize) -> Vec<(Name, bytes::Bytes)> {
-    let mut range = Range::new(Space::Data, first, last);
+#[test]
+fn pages_of_a_prefix_go_both_ways_through_buffer_and_engine() {
+    each(|engine| {
+        let (bench, mut rng, mut model) = (Bench::new(engine), ChaCha8Rng::seed_from_u64(6), BTreeMap::new());
+        for round in 0..200 {
+            let key: bytes::Bytes =
+                (0..rng.random_range(1..4)).map(|_| [0, 1, 255][rng.random_range(0..3)]).collect();
+            let name = Name { space: Space::Hint(1), hash: rng.random_range(6..9), key };
+            let value = value(name.hash, if round % 9 == 0 { 9_000 } else { 30 }, round);
+            model.insert(name.clone(), value.clone());
+            bench.commit(vec![Row::Data { digest: common::digest(&name.key, &value), name, value }], false);
+            if round == 120 {
+                bench.store().checkpoint();
+            }
+        }
+        for prefix in [&[0][..], &[1, 255], &[255]] {
+            let inside = |(name, _): &(Name, _)| name.hash == 7 && name.key.starts_with(prefix);
+            let mut wanted: Vec<_> = model.clone().into_iter().filter(inside).collect();
+            for (is_reversed, limit) in [(false, 1), (true, 1), (false, 5), (true, 5)] {
+                let range = Range { prefix: prefix.into(), is_reversed, ..Range::new(Space::Hint(1), 7, 7) };
+                assert_eq!(pages(bench.store(), range, limit), wanted, "{engine:?} {prefix:?}");
+                wanted.reverse();
+            }
+        }
+    });
+}
+
+fn pages(store: &Store, mut range: Range, limit: usize) -> Vec<(Name, bytes::Bytes)> {
     let mut rows = Vec::new();
     loop {
         let page = store.scan(&range, limit).expect("a readable store");

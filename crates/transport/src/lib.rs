@@ -38,3 +38,12 @@ pub use role::Role;
 pub use rpc::{Client, Request, Server};
 pub use settings::Protocol;
 pub use tls::TlsServer;
+
+// Public signatures have types of these.
+pub use bytes;
+pub use gramme_ring;
+pub use quinn;
+pub use rcgen;
+pub use rustls;
+pub use tokio;
+pub use tokio_rustls;

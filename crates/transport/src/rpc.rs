@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{Mutex, Semaphore, mpsc};
-use tokio::task::AbortHandle;
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
 use crate::caller::{CallError, Caller};
@@ -140,22 +140,22 @@ pub struct Client {
 
 #[derive(Debug)]
 struct Inner {
-    dialler: Dialler,
-    server: SocketAddr,
+    server: String,
+    credentials: Arc<Credentials>,
     /// Locked while the server is dialled, so that this happens only once.
-    caller: Mutex<Caller>,
+    connection: Mutex<(Dialler, Caller)>,
 }
 
 impl Client {
-    /// Connects to a server whose certificate is from the same authority. Must be called in a tokio runtime.
+    /// Connects to a server whose certificate is from the same authority. `server` is an address, or a name with a port,
+    /// which is looked up again for each new connection. Must be called in a tokio runtime.
     ///
     /// # Errors
     /// [`ConnectError`] if no server or a stranger answers.
-    pub async fn connect(server: SocketAddr, credentials: Arc<Credentials>) -> Result<Self, ConnectError> {
-        let dialler =
-            Dialler::bind(server, credentials).map_err(|error| ConnectError::Failed(error.to_string()))?;
-        let caller = Mutex::new(dialler.dial(server, None).await?);
-        Ok(Self { inner: Arc::new(Inner { dialler, server, caller }) })
+    pub async fn connect(server: impl ToString, credentials: Arc<Credentials>) -> Result<Self, ConnectError> {
+        let server = server.to_string();
+        let connection = Mutex::new(dial(&server, &credentials).await?);
+        Ok(Self { inner: Arc::new(Inner { server, credentials, connection }) })
     }
 
     /// Sends a request and waits for the reply. Connects again if the connection was lost before. Dropping the future cancels
@@ -176,14 +176,34 @@ impl Client {
 
 impl Inner {
     async fn connected(self: Arc<Self>) -> Result<Caller, SendError> {
-        let mut caller = self.caller.lock().await;
-        if !self.dialler.is_open(&caller) {
-            let dialled = self.dialler.dial(self.server, None).await;
-            *caller = dialled.map_err(|error| {
+        let mut connection = self.connection.lock().await;
+        if !connection.0.is_open(&connection.1) {
+            *connection = dial(&self.server, &self.credentials).await.map_err(|error| {
                 tracing::debug!(%error, server = %self.server, "cannot connect again");
                 SendError::Closed
             })?;
         }
-        Ok(caller.clone())
+        Ok(connection.1.clone())
     }
+}
+
+/// Tries all addresses of a name at once: one at which nobody listens fails only after seconds.
+async fn dial(server: &str, credentials: &Arc<Credentials>) -> Result<(Dialler, Caller), ConnectError> {
+    let failed = |why: &dyn std::fmt::Display| ConnectError::Failed(format!("{server}: {why}"));
+    let (mut tries, mut last) = (JoinSet::new(), failed(&"the name has no address"));
+    for address in tokio::net::lookup_host(server).await.map_err(|error| failed(&error))? {
+        match Dialler::bind(address, Arc::clone(credentials)) {
+            Ok(dialler) => drop(
+                tries.spawn(async move { dialler.dial(address, None).await.map(|caller| (dialler, caller)) }),
+            ),
+            Err(error) => last = failed(&error),
+        }
+    }
+    while let Some(Ok(tried)) = tries.join_next().await {
+        match tried {
+            Ok(connection) => return Ok(connection),
+            Err(error) => last = error,
+        }
+    }
+    Err(last)
 }

@@ -8,8 +8,10 @@ use core::fmt;
 /// that it has issued before, and two different writes would carry one name; a new id cannot. In the store, an actor is one
 /// start of one node on one partition.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Actor(pub u64);
+
+#[cfg(feature = "serde")]
+gramme_base::serde_id!(Actor);
 
 impl fmt::Debug for Actor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

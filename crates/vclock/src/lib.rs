@@ -18,7 +18,11 @@ mod writer;
 
 pub use context::Context;
 pub use dot::{Actor, Dot};
+pub use gramme_base::DecodeError;
 pub use seen::SeenSet;
 pub use version_set::VersionSet;
 pub use version_vector::VersionVector;
 pub use writer::{Reused, Writer};
+
+// Public signatures have types of these.
+pub use gramme_base;

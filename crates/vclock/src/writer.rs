@@ -75,15 +75,23 @@ impl<V> VersionSet<V> {
         Ok(dot)
     }
 
+    /// Writes a value in place of all that this copy has.
+    ///
+    /// # Errors
+    /// As for [`write`](Self::write).
+    pub fn write_over(&mut self, writer: &mut Writer, value: V) -> Result<Dot, Reused> {
+        self.write(writer, &self.context().clone(), value)
+    }
+
     /// Removes the versions that `read` covers. Versions that the author had not seen stay, here and in other copies.
     ///
     /// ```
     /// use gramme_vclock::{Actor, VersionSet, Writer};
     /// let (mut ann, mut bob) = (Writer::new(Actor(1)), Writer::new(Actor(2)));
     /// let mut note = VersionSet::new();
-    /// note.write(&mut ann, &note.context().clone(), "buy milk")?;
+    /// note.write_over(&mut ann, "buy milk")?;
     /// let mut copy = note.clone();
-    /// copy.write(&mut bob, &copy.context().clone(), "buy milk and eggs")?;
+    /// copy.write_over(&mut bob, "buy milk and eggs")?;
     /// note.remove(&note.context().clone());
     /// note.merge(&copy);
     /// assert_eq!(note.values().collect::<Vec<_>>(), [&"buy milk and eggs"]);

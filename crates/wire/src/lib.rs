@@ -13,3 +13,13 @@ pub use client::ClientMessage;
 pub use join::JoinMessage;
 pub use message::{OLDEST, VERSION, WireError};
 pub use peer::PeerMessage;
+
+// Public signatures have types of these.
+pub use bytes;
+pub use gramme_base;
+pub use gramme_gossip;
+pub use gramme_object;
+pub use gramme_paxos;
+pub use gramme_quorum;
+pub use gramme_ring;
+pub use gramme_vclock;

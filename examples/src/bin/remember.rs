@@ -1,4 +1,4 @@
-//! A small database in memory that survives `kill -9` (gramme-storage).
+//! A small database in memory that survives `kill -9` (gramme-log).
 //!
 //! `remember DIRECTORY` reads lines such as `colour=blue` and `colour`. It prints `colour=blue` when that is on the disk, and as the
 //! answer to `colour`.
@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::io::{BufRead, Write};
 
 use anyhow::Context;
-use gramme_storage::Log;
+use gramme_log::Log;
 
 fn main() -> anyhow::Result<()> {
     let path = std::env::args().nth(1).context("usage: remember DIRECTORY")?;

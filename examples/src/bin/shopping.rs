@@ -31,7 +31,7 @@ fn main() -> anyhow::Result<()> {
     match what.as_str() {
         "add" => {
             let entry = list.things.entry(thing.clone()).or_default();
-            entry.write(&mut list.writer, &entry.context().clone(), ())?;
+            entry.write_over(&mut list.writer, ())?;
         }
         "remove" => {
             let entry = list.things.get_mut(thing).context("it is not on the list")?;

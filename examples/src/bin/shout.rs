@@ -21,7 +21,7 @@ async fn main() -> anyhow::Result<()> {
     match &arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["serve", directory] => serve(Path::new(directory)).await,
         ["ask", directory, address, text] => {
-            let client = Client::connect(address.parse()?, credentials(Path::new(directory))?).await?;
+            let client = Client::connect(address, credentials(Path::new(directory))?).await?;
             let answer = client.call((*text).to_owned(), Duration::from_secs(5)).await?;
             println!("{}", String::from_utf8_lossy(&answer));
             Ok(())

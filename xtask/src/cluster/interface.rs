@@ -47,6 +47,10 @@ fn all_others(a: &Http) -> anyhow::Result<()> {
         ("GET", "/types/default/buckets?buckets=true", "", 200),
         ("PUT", "/types/lww/props", r#"{"props": {"ttl": 0}}"#, 204),
         ("GET", "/types/lww/props", "", 200),
+        ("DELETE", "/types/lww/props", "", 204),
+        ("POST", "/types/grouped/buckets/b/keys?prefix=g/", "1", 201),
+        ("GET", "/types/grouped/buckets/b/keys?prefix=g/", "", 200),
+        ("POST", "/types/redis/buckets/b/keys/k", r#"{"increment": 1}"#, 200),
         ("GET", "/admin/ring", "", 200),
         ("GET", &format!("/admin/leaves?{partition}"), "", 200),
         ("GET", &format!("/admin/rows?{partition}"), "", 200),
@@ -179,6 +183,8 @@ fn siblings(a: &Http, b: &Http) -> anyhow::Result<()> {
     let tags: Vec<&str> = lines.collect();
     ensure!(tags.len() == 2, "{text}");
     ensure!(list.header("etag").is_some() && list.header("vary") == Some("accept"), "an etag of the whole");
+    let json = a.send("GET", path, &[("accept", "application/json")], b"")?.is(300)?.json()?;
+    ensure!(json["context"] == list.context()? && json["siblings"][1]["value"].is_string(), "{json}");
 
     // Each sibling by its tag.
     let mut values = Vec::new();

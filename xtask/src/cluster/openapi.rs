@@ -45,7 +45,9 @@ impl Openapi {
         let kind = kind.split(';').next().unwrap_or_default();
         let content = response["content"].get(kind).or_else(|| response["content"].get("*/*"));
         let content = content.with_context(|| format!("a body of the type '{kind}' is not described"))?;
-        let Some(schema) = content.get("schema") else { return Ok(()) };
+        let Some(schema) = content.get("schema").filter(|_| kind == "application/json") else {
+            return Ok(());
+        };
         self.fits(schema, &serde_json::from_slice(body)?)
     }
 
@@ -98,7 +100,10 @@ impl Openapi {
                     .zip(&path)
                     .all(|(part, typed)| part == typed || part.starts_with('{') && !typed.is_empty())
         };
-        let mut paths = self.described["paths"].as_object()?.iter();
+        let mut paths = self.described["paths"]
+            .as_object()?
+            .iter()
+            .filter(|(_, operations)| operations.get(method).is_some());
         // Fixed paths come before those with names in them.
         let (template, operations) = paths
             .clone()

@@ -52,7 +52,8 @@ fn properties(a: &Http, b: &Http) -> anyhow::Result<()> {
     b.send("DELETE", of_bucket, &[], b"")?.is(204)?;
     b.send("DELETE", of_bucket, &[], b"")?.is(204)?;
     ensure!(limit_of(a, of_bucket)? == 50, "{}", limit_of(a, of_bucket)?);
-    a.send("DELETE", of_type, &[], b"")?.fails(405, "method-not-allowed")?;
+    a.send("DELETE", of_type, &[], b"")?.is(204)?;
+    ensure!(limit_of(b, of_bucket)? == 100 && b.get(of_type)?.json()?["props"]["allow_mult"] == false);
     a.get("/types/none/props")?.fails(400, "unknown-bucket-type")?;
     Ok(())
 }

@@ -161,17 +161,18 @@ pub(crate) struct BucketsArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct PropsArgs {
-    /// The bucket
-    pub(crate) bucket: String,
+    /// The bucket. Without one, the defaults of all buckets of the --type
+    #[arg(required_unless_present = "bucket_type")]
+    pub(crate) bucket: Option<String>,
     /// Properties to set, such as w=all or ttl=1h
     #[arg(value_name = "PROPERTY=VALUE")]
     pub(crate) set: Vec<String>,
-    /// Go back to the defaults of the bucket's type
+    /// Go back to the defaults
     #[arg(long, conflicts_with = "set")]
     pub(crate) reset: bool,
-    /// The bucket's type
-    #[arg(long = "type", default_value = "default")]
-    pub(crate) bucket_type: String,
+    /// The bucket's type, if it is not `default`
+    #[arg(long = "type")]
+    pub(crate) bucket_type: Option<String>,
     #[command(flatten)]
     pub(crate) endpoint: Endpoint,
 }

@@ -28,13 +28,23 @@ pub(crate) fn run(args: &BucketsArgs) -> anyhow::Result<()> {
 
 pub(crate) fn props(args: &PropsArgs) -> anyhow::Result<()> {
     let remote = Remote::new(&args.endpoint, PATIENCE)?;
-    let [bucket_type, bucket] = [&args.bucket_type, &args.bucket].map(|name| encode_segment(name.as_bytes()));
-    let path = format!("/types/{bucket_type}/buckets/{bucket}/props");
+    let (first, bucket): (Vec<_>, Vec<_>) = args.bucket.iter().cloned().partition(|word| word.contains('='));
+    // A forgotten name must not change all buckets.
+    if bucket.is_empty() && args.bucket_type.is_none() {
+        return Err(failure(
+            USAGE,
+            "name a bucket first, or change all buckets of a type with `--type default`",
+        ));
+    }
+    let set = parse(&[first, args.set.clone()].concat())?;
+    let bucket_type = encode_segment(args.bucket_type.as_deref().unwrap_or("default").as_bytes());
+    let bucket = bucket.first().map(|name| format!("/buckets/{}", encode_segment(name.as_bytes())));
+    let path = format!("/types/{bucket_type}{}/props", bucket.unwrap_or_default());
     if args.reset {
         ask(&remote, &Call { method: "DELETE", path: path.clone(), ..Call::default() })?;
     }
-    if !args.set.is_empty() {
-        let body = json!({ "props": parse(&args.set)? }).to_string().into_bytes();
+    if !set.is_empty() {
+        let body = json!({ "props": set }).to_string().into_bytes();
         ask(&remote, &Call { method: "PUT", ..Call::json(&path, body) })?;
     }
     let all = ask(&remote, &Call { method: "GET", path, ..Call::default() })?;

@@ -10,10 +10,10 @@ use std::{fmt, thread};
 
 use bytes::Bytes;
 use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions, LsmError, PersistMode};
+use gramme_log::parts::{is_nearly_full, make_private, sync_directory};
 
 use super::NICE;
 use super::{Engine, EngineError, EngineOp, is_damage};
-use crate::files::{is_nearly_full, make_private, sync_directory};
 
 const CACHE_BYTES: u64 = 64 << 20;
 /// How many runs may wait to be merged.

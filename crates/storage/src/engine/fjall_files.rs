@@ -10,10 +10,10 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use gramme_log::parts::{private_options, sync_directory};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::{EngineError, is_damage};
-use crate::files::{private_options, sync_directory};
 
 /// The content of fjall's file `version`.
 const VERSION: &[u8] = b"FJL\x03";

@@ -9,11 +9,11 @@ mod memory;
 #[cfg(feature = "sled")]
 mod sled;
 
+use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::{fmt, io};
 
 use bytes::Bytes;
-use rustix::io::Errno;
+pub(crate) use gramme_log::parts::is_damage;
 
 pub use kind::EngineKind;
 
@@ -147,17 +147,6 @@ fn guarded<T, E: fmt::Display>(
         Err(_) => ("it panicked".to_owned(), true),
     };
     Err(EngineError { engine, action, message, is_damage })
-}
-
-/// Whether an error of the operating system says that a file is damaged: it is missing or too short, a sector cannot be read,
-/// or the file system has found damage itself.
-pub(crate) fn is_damage(error: &io::Error) -> bool {
-    const DAMAGE: [Errno; 5] = [Errno::NOENT, Errno::IO, Errno::BADMSG, Errno::ILSEQ, Errno::NODATA];
-    match error.raw_os_error() {
-        Some(code) => DAMAGE.contains(&Errno::from_raw_os_error(code)),
-        // An engine has decoded something.
-        None => matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData),
-    }
 }
 
 /// Visits the rows whose keys begin with `prefix`.

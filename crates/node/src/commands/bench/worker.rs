@@ -78,7 +78,7 @@ impl Worker {
                 if let Some(Held::Native(context)) = held {
                     put = put.context(context);
                 }
-                Ok(Held::Native(put.send().await?.context().clone()))
+                Ok(Held::Native(put.await?.context().clone()))
             }
             Way::Http { sender, host } => {
                 let mut request = Request::put(format!("/buckets/{}/keys/{name}", self.bucket))
@@ -100,7 +100,7 @@ impl Worker {
         let name = self.name(key);
         match &mut self.way {
             Way::Native(client) => {
-                let read = client.bucket(&self.bucket).get(name.as_str()).send().await?;
+                let read = client.bucket(&self.bucket).get(name.as_str()).await?;
                 ensure!(read.values().next().is_some(), "{name} was not found");
             }
             Way::Http { sender, host } => {

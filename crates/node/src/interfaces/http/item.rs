@@ -23,7 +23,7 @@ pub(super) struct Item<'a> {
 struct Shown<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<&'a str>,
-    /// In place of a value that is not UTF-8.
+    /// In place of a value that is not text.
     #[serde(skip_serializing_if = "Option::is_none")]
     value_base64: Option<String>,
     content_type: Cow<'a, str>,
@@ -43,7 +43,9 @@ impl<'a> Item<'a> {
 impl<'a> Shown<'a> {
     fn of(content: &'a Content) -> Self {
         let header = |name: &str| content.header(name.as_bytes()).map(String::from_utf8_lossy);
-        let value = std::str::from_utf8(content.as_body()).ok();
+        // JSON needs six bytes for each of the others.
+        let is_text = |text: &&str| text.bytes().all(|byte| byte >= b' ' || byte.is_ascii_whitespace());
+        let value = std::str::from_utf8(content.as_body()).ok().filter(is_text);
         Self {
             value,
             value_base64: value.is_none().then(|| STANDARD.encode(content.as_body())),

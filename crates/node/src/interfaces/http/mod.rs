@@ -133,14 +133,19 @@ async fn route(served: &Served, request: Request) -> Result<Response, HttpError>
         (Resource::Properties(bucket), Method::DELETE) => {
             props::delete(handle, props::of_bucket(&bucket)?, &parts).await
         }
-        (Resource::Properties(_), _) => Err(HttpError::method("GET, HEAD, PUT, DELETE")),
+
         (Resource::TypeProperties(name), Method::GET | Method::HEAD) => {
             props::get(handle, props::of_type(name)).await
         }
         (Resource::TypeProperties(name), Method::PUT) => {
             props::put(handle, props::of_type(name), &parts, body).await
         }
-        (Resource::TypeProperties(_), _) => Err(HttpError::method("GET, HEAD, PUT")),
+        (Resource::TypeProperties(name), Method::DELETE) => {
+            props::delete(handle, props::of_type(name), &parts).await
+        }
+        (Resource::Properties(_) | Resource::TypeProperties(_), _) => {
+            Err(HttpError::method("GET, HEAD, PUT, DELETE"))
+        }
         (Resource::Explain(name), Method::GET | Method::HEAD) => explain::get(handle, &name).await,
         (Resource::Explain(_), _) => Err(HttpError::method("GET, HEAD")),
         (Resource::AcceptLoss, Method::GET | Method::HEAD) => admin::losses(handle, false).await,

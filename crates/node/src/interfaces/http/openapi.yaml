@@ -4,21 +4,23 @@ info:
   summary: A leaderless, always-writable, replicated key-value store
   description: >
     Any node takes any request. A read returns a context in X-Gramme-Context; a write with that context replaces what was read,
-    and a write without one is kept beside it, as a sibling. docs/http.md explains everything.
+    and a write without one is kept beside it, as a sibling. Send `Accept: application/json` to get siblings as JSON.
+    docs/http.md explains everything.
   version: VERSION
   license: { name: MIT OR Apache-2.0, identifier: MIT OR Apache-2.0 }
 servers: [{ url: / }]
 security: [{}, { token: [] }, { password: [] }]
 tags:
   - { name: objects, description: Keys and their values }
-  - { name: buckets, description: What keys there are, and what a bucket promises }
-  - { name: cluster, description: Its state, and who owns what }
+  - { name: buckets, description: "What keys there are, and what a bucket promises" }
+  - { name: cluster, description: "Its state, and who owns what" }
   - { name: node, description: Health and figures of the node that is asked }
 
 paths:
   /buckets/{bucket}/keys/{key}:
     parameters: [{ $ref: "#/components/parameters/bucket" }, { $ref: "#/components/parameters/key" }]
     get: &get
+      operationId: getValue
       tags: [objects]
       summary: Read a key
       parameters: &reading
@@ -33,15 +35,17 @@ paths:
         "200":
           description: The value, with the content type and the headers that were stored with it
           headers: &context { X-Gramme-Context: { description: For the next write of this key, schema: { type: string } } }
-          content: { "*/*": {} }
+          content: &value { application/octet-stream: &bytes { schema: { type: string, format: binary } }, "*/*": {} }
         "300":
-          description: "Siblings. With `Accept: multipart/mixed` each is a part, else the body has their tags"
+          description: Siblings, in the form that Accept names. As text, only their tags
           headers: *context
-          content: { multipart/mixed: {}, text/plain: {} }
+          content: &siblings
+            { application/json: { schema: { $ref: "#/components/schemas/Siblings" } }, multipart/mixed: {}, text/plain: {} }
         "304": { description: The condition in the request says that the client has this version }
         "404": { $ref: "#/components/responses/error" }
         default: { $ref: "#/components/responses/error" }
     put: &put
+      operationId: putValue
       tags: [objects]
       summary: Write a key, or change when its value expires
       parameters: &writing
@@ -58,15 +62,16 @@ paths:
           in: header
           description: Seconds from now, an instant such as 2030-01-31T12:00:00Z, or never
           schema: { type: string, minLength: 1 }
-      requestBody: { description: The value, content: { "*/*": {} } }
+      requestBody: { description: "The value, of any content type", content: { application/octet-stream: *bytes } }
       responses: &written
-        "200": { description: What a read would now return, headers: *context, content: { "*/*": {} } }
+        "200": { description: What a read would now return, headers: *context, content: *value }
         "204": { description: The write is stored, headers: *context }
-        "300": { description: What a read would now return, headers: *context, content: { multipart/mixed: {}, text/plain: {} } }
+        "300": { description: What a read would now return, headers: *context, content: *siblings }
         "409": { $ref: "#/components/responses/error" }
         default: { $ref: "#/components/responses/error" }
-    post: *put
+    post: { <<: *put, operationId: postValue }
     delete: &delete
+      operationId: deleteValue
       tags: [objects]
       summary: Delete what the context covers, or else what a read finds
       parameters: *writing
@@ -76,6 +81,7 @@ paths:
   /buckets/{bucket}/keys:
     parameters: [{ $ref: "#/components/parameters/bucket" }]
     get: &keys
+      operationId: listKeys
       tags: [buckets]
       summary: List the keys of a bucket. This reads all data of the cluster
       parameters:
@@ -88,15 +94,17 @@ paths:
           content: { application/json: { schema: { $ref: "#/components/schemas/Keys" } } }
         default: { $ref: "#/components/responses/error" }
     post: &post
+      operationId: createValue
       tags: [objects]
       summary: Write a new key, which the server names
       parameters: *writing
-      requestBody: { description: The value, content: { "*/*": {} } }
+      requestBody: { description: "The value, of any content type", content: { application/octet-stream: *bytes } }
       responses:
         "201": { description: The key is in the header Location, headers: { Location: { schema: { type: string } } } }
         default: { $ref: "#/components/responses/error" }
   /buckets:
     get: &buckets
+      operationId: listBuckets
       tags: [buckets]
       summary: List the buckets that have keys. This reads all data of the cluster
       parameters:
@@ -110,14 +118,16 @@ paths:
   /buckets/{bucket}/props:
     parameters: [{ $ref: "#/components/parameters/bucket" }]
     get: &properties
+      operationId: getProperties
       tags: [buckets]
-      summary: What a bucket promises
+      summary: What a bucket promises, or all of a type
       responses:
         "200":
           description: All properties
           content: { application/json: { schema: { $ref: "#/components/schemas/Properties" } } }
         default: { $ref: "#/components/responses/error" }
     put: &set
+      operationId: setProperties
       tags: [buckets]
       summary: Set some properties
       requestBody:
@@ -126,48 +136,65 @@ paths:
       responses: &done
         "204": { description: Every node has stored the change }
         default: { $ref: "#/components/responses/error" }
-    delete: &reset { tags: [buckets], summary: Go back to the defaults of the type, responses: *done }
+    delete: &reset { operationId: resetProperties, tags: [buckets], summary: Go back to the defaults, responses: *done }
   /types/{type}/props:
     parameters: [{ $ref: "#/components/parameters/type" }]
+    get: { <<: *properties, operationId: getTypeProperties }
+    put: { <<: *set, operationId: setTypeProperties }
+    delete: { <<: *reset, operationId: resetTypeProperties }
+  /types/grouped/buckets/{bucket}/keys:
+    parameters: [{ $ref: "#/components/parameters/bucket" }]
     get:
-      tags: [buckets]
-      summary: The defaults of a type's buckets
+      operationId: getPage
+      tags: [objects]
+      summary: Read keys of a group in order, with their values
+      parameters:
+        - &group { name: prefix, in: query, required: true, description: "The group, its /, and perhaps more", schema: { type: string } }
+        - { name: reverse, in: query, schema: { type: boolean } }
+        - { name: limit, in: query, schema: { type: integer, minimum: 1, maximum: 1000, default: 100 } }
+        - { name: after, in: query, description: The next of the page before, schema: { type: string } }
+        - { $ref: "#/components/parameters/r" }
+        - { $ref: "#/components/parameters/timeout" }
       responses:
-        "200":
-          description: All properties
-          content: { application/json: { schema: { $ref: "#/components/schemas/Properties" } } }
+        "200": { description: A page, content: { application/json: { schema: { $ref: "#/components/schemas/Page" } } } }
         default: { $ref: "#/components/responses/error" }
-    put:
-      tags: [buckets]
-      summary: Set some of them
-      requestBody:
-        required: true
-        content: { application/json: { schema: { $ref: "#/components/schemas/Properties" } } }
-      responses: *done
+    post: { operationId: appendToGroup, <<: *post, summary: Write a new key of a group that sorts by the clock, parameters: [*group] }
+  /types/redis/buckets/{bucket}/keys/{key}:
+    parameters: [{ $ref: "#/components/parameters/bucket" }, { $ref: "#/components/parameters/key" }]
+    post:
+      operationId: runOperations
+      tags: [objects]
+      summary: Change a counter, a hash or a set
+      parameters: *writing
+      requestBody: { required: true, content: { application/json: { schema: { $ref: "#/components/schemas/Operations" } } } }
+      responses:
+        "200": { description: The reply to each under its name, content: { application/json: { schema: { type: object } } } }
+        default: { $ref: "#/components/responses/error" }
   /types/{type}/buckets/{bucket}/keys/{key}:
     parameters:
       - { $ref: "#/components/parameters/type" }
       - { $ref: "#/components/parameters/bucket" }
       - { $ref: "#/components/parameters/key" }
-    get: *get
-    put: *put
-    post: *put
-    delete: *delete
+    get: { <<: *get, operationId: getValueInType }
+    put: { <<: *put, operationId: putValueInType }
+    post: { <<: *put, operationId: postValueInType }
+    delete: { <<: *delete, operationId: deleteValueInType }
   /types/{type}/buckets/{bucket}/keys:
     parameters: [{ $ref: "#/components/parameters/type" }, { $ref: "#/components/parameters/bucket" }]
-    get: *keys
-    post: *post
+    get: { <<: *keys, operationId: listKeysInType }
+    post: { <<: *post, operationId: createValueInType }
   /types/{type}/buckets/{bucket}/props:
     parameters: [{ $ref: "#/components/parameters/type" }, { $ref: "#/components/parameters/bucket" }]
-    get: *properties
-    put: *set
-    delete: *reset
+    get: { <<: *properties, operationId: getPropertiesInType }
+    put: { <<: *set, operationId: setPropertiesInType }
+    delete: { <<: *reset, operationId: resetPropertiesInType }
   /types/{type}/buckets:
     parameters: [{ $ref: "#/components/parameters/type" }]
-    get: *buckets
+    get: { <<: *buckets, operationId: listBucketsInType }
 
   /admin/status:
     get:
+      operationId: getStatus
       tags: [cluster]
       summary: Whether all is well, and every node, as this one sees it
       responses:
@@ -177,6 +204,7 @@ paths:
         default: { $ref: "#/components/responses/error" }
   /admin/ring:
     get:
+      operationId: getRing
       tags: [cluster]
       summary: The members, and how many partitions each owns
       responses:
@@ -187,6 +215,7 @@ paths:
   /admin/explain/{bucket}/{key}:
     parameters: [{ $ref: "#/components/parameters/bucket" }, { $ref: "#/components/parameters/key" }]
     get: &explain
+      operationId: explain
       tags: [cluster]
       summary: What each node holds of a key
       responses:
@@ -199,9 +228,10 @@ paths:
       - { $ref: "#/components/parameters/type" }
       - { $ref: "#/components/parameters/bucket" }
       - { $ref: "#/components/parameters/key" }
-    get: *explain
+    get: { <<: *explain, operationId: explainInType }
   /admin/plan:
     get:
+      operationId: getPlan
       tags: [cluster]
       summary: The changes that are staged at this node, and their effect
       responses: &plan
@@ -210,6 +240,7 @@ paths:
           content: { application/json: { schema: { $ref: "#/components/schemas/Plan" } } }
         default: { $ref: "#/components/responses/error" }
     post:
+      operationId: stageChanges
       tags: [cluster]
       summary: Stage changes
       requestBody:
@@ -221,9 +252,10 @@ paths:
               required: [changes]
               properties: { changes: { type: array, items: { $ref: "#/components/schemas/Change" } } }
       responses: *plan
-    delete: { tags: [cluster], summary: Drop the plan, responses: *plan }
+    delete: { operationId: abortPlan, tags: [cluster], summary: Drop the plan, responses: *plan }
   /admin/plan/commit:
     post:
+      operationId: commitPlan
       tags: [cluster]
       summary: Have the members decide on the plan
       # Without this content type, any web page could send it.
@@ -231,6 +263,7 @@ paths:
       responses: *plan
   /admin/plan/force:
     post:
+      operationId: forcePlan
       tags: [cluster]
       summary: Go on without members when a majority is gone for good
       requestBody:
@@ -248,6 +281,7 @@ paths:
         default: { $ref: "#/components/responses/error" }
   /admin/transfers:
     get:
+      operationId: getTransfers
       tags: [cluster]
       summary: Which partitions move
       responses: &transfers
@@ -256,6 +290,7 @@ paths:
           content: { application/json: { schema: { $ref: "#/components/schemas/Transfers" } } }
         default: { $ref: "#/components/responses/error" }
     post:
+      operationId: holdTransfers
       tags: [cluster]
       summary: Pause or resume copying to new owners
       requestBody:
@@ -263,9 +298,10 @@ paths:
         content:
           application/json: { schema: { type: object, required: [hold], properties: { hold: { type: boolean } } } }
       responses: *transfers
-    delete: { tags: [cluster], summary: Return partitions that are being copied to their old owners, responses: *plan }
+    delete: { operationId: cancelTransfers, tags: [cluster], summary: Return partitions that are being copied to their old owners, responses: *plan }
   /admin/users:
     get:
+      operationId: listUsers
       tags: [cluster]
       summary: The users
       responses:
@@ -276,15 +312,17 @@ paths:
   /admin/users/{name}:
     parameters: [{ name: name, in: path, required: true, schema: { type: string, minLength: 1, maxLength: 64 } }]
     put:
+      operationId: addUser
       tags: [cluster]
       summary: Add a user, or give a known one another secret
       requestBody:
         required: true
         content: { application/json: { schema: { $ref: "#/components/schemas/NewUser" } } }
       responses: *done
-    delete: { tags: [cluster], summary: Remove a user, responses: *done }
+    delete: { operationId: removeUser, tags: [cluster], summary: Remove a user, responses: *done }
   /admin/accept-loss:
     get:
+      operationId: getLosses
       tags: [node]
       summary: The partitions whose copies here do not count, because this node has lost data
       responses: &losses
@@ -293,12 +331,14 @@ paths:
           content: { application/json: { schema: { $ref: "#/components/schemas/Losses" } } }
         default: { $ref: "#/components/responses/error" }
     post:
+      operationId: acceptLoss
       tags: [node]
       summary: Let them count again, whatever they lack
       requestBody: *nothing
       responses: *losses
   /admin/properties:
     get:
+      operationId: getAllProperties
       tags: [cluster]
       summary: The properties that were set for buckets and types, with the requests that set them
       responses:
@@ -306,6 +346,7 @@ paths:
         default: { $ref: "#/components/responses/error" }
   /admin/leaves:
     get:
+      operationId: getLeaves
       tags: [cluster]
       summary: Digests of a partition's keys, for backups
       parameters: &partition
@@ -321,6 +362,7 @@ paths:
         default: { $ref: "#/components/responses/error" }
   /admin/rows:
     get:
+      operationId: getRows
       tags: [cluster]
       summary: The rows of a partition, for backups
       parameters:
@@ -328,20 +370,23 @@ paths:
         - { name: of, in: query, required: true, description: The number of partitions, schema: *hexadecimal }
         - { name: first, in: query, description: The first place, schema: *hexadecimal }
         - { name: last, in: query, description: The last place, schema: *hexadecimal }
+        - { name: after, in: query, description: X-Gramme-Until of an answer that ended within the first place, schema: { type: string } }
         - { name: partial, in: query, description: Whether one owner is enough instead of a quorum, schema: { type: boolean } }
       responses:
-        "200": { description: Rows in the format of backups, content: { application/octet-stream: {} } }
+        "200": { description: Rows in the format of backups, content: { application/octet-stream: *bytes } }
         default: { $ref: "#/components/responses/error" }
     post:
+      operationId: writeRows
       tags: [cluster]
       summary: Write rows of a backup
-      requestBody: { required: true, content: { application/octet-stream: {} } }
+      requestBody: { required: true, content: { application/octet-stream: *bytes } }
       responses:
         "200": { description: How many were written, content: { application/json: { schema: { type: object } } } }
         default: { $ref: "#/components/responses/error" }
 
   /admin/operator/{number}:
     get:
+      operationId: proveNode
       tags: [node]
       summary: Proves to a command of the node's operator that this is the node
       security: []
@@ -354,6 +399,7 @@ paths:
 
   /livez:
     get:
+      operationId: isLive
       tags: [node]
       summary: Whether the process runs
       security: []
@@ -361,11 +407,12 @@ paths:
         "200": { description: "Yes", content: { text/plain: {} } }
         default: { $ref: "#/components/responses/error" }
   /readyz:
-    get: { tags: [node], summary: Whether every key has a quorum of owners, security: [], responses: *text }
+    get: { operationId: isReady, tags: [node], summary: Whether every key has a quorum of owners, security: [], responses: *text }
   /ping:
-    get: { tags: [node], summary: Says OK, security: [], responses: *text }
+    get: { operationId: ping, tags: [node], summary: Says OK, security: [], responses: *text }
   /metrics:
     get:
+      operationId: getMetrics
       tags: [node]
       summary: Figures for Prometheus
       responses:
@@ -373,27 +420,31 @@ paths:
         default: { $ref: "#/components/responses/error" }
   /stats:
     get:
+      operationId: getStats
       tags: [node]
       summary: The same counters as JSON
       responses:
         "200": { description: Names and numbers, content: { application/json: { schema: { type: object } } } }
         default: { $ref: "#/components/responses/error" }
   /console.css:
-    get: { tags: [node], summary: For the console, security: [], responses: { "200": { description: Its style, content: { text/css: {} } } } }
+    get: { operationId: getConsoleStyle, tags: [node], summary: For the console, security: [], responses: { "200": { description: Its style, content: { text/css: {} } } } }
   /console.js:
     get:
+      operationId: getConsoleScript
       tags: [node]
       summary: For the console
       security: []
       responses: { "200": { description: Its script, content: { text/javascript: {} } } }
   /openapi.yaml:
     get:
+      operationId: getOpenapi
       tags: [node]
       summary: This description
       security: []
-      responses: { "200": { description: In YAML, content: { application/yaml: {} } } }
+      responses: { "200": { description: In YAML, content: { application/yaml: {}, text/yaml: {} } } }
   /:
     get:
+      operationId: getResources
       tags: [node]
       summary: The console for browsers, and a list of resources for others
       responses:
@@ -433,6 +484,38 @@ components:
     Threshold: { anyOf: [{ type: integer, minimum: 0 }, { enum: [one, quorum, all, default] }] }
     NodeId: { type: string, pattern: "^[0-9a-f]{16}$" }
     Opinion: { enum: [alive, suspect, down] }
+    Sibling:
+      type: object
+      properties: &sibling
+        value: { type: string }
+        value_base64: { type: string, description: In place of a value that is not text }
+        content_type: { type: string }
+        content_encoding: { type: string }
+    Siblings:
+      type: object
+      required: [context, siblings]
+      properties: &versions
+        context: { type: string }
+        siblings: { type: array, items: { $ref: "#/components/schemas/Sibling" } }
+    Item:
+      type: object
+      description: A key with its value, or with siblings
+      required: [key, context]
+      properties: { <<: [*sibling, *versions], key: { type: string } }
+    Page:
+      type: object
+      required: [items]
+      properties: { items: { type: array, items: { $ref: "#/components/schemas/Item" } }, next: { type: string } }
+    Operations:
+      type: object
+      properties:
+        increment: { type: integer }
+        set: { type: object, additionalProperties: { type: string } }
+        increment_fields: { type: object, additionalProperties: { type: integer } }
+        unset: &names { type: array, items: { type: string } }
+        add: *names
+        remove: *names
+        base64: { type: boolean, description: Whether all names and values are in base64 }
     Keys: { type: object, required: [keys], properties: { keys: { type: array, items: { type: string } } } }
     Buckets: { type: object, required: [buckets], properties: { buckets: { type: array, items: { type: string } } } }
     Properties:
@@ -570,4 +653,4 @@ components:
     Losses:
       type: object
       required: [partitions, losses]
-      properties: { partitions: { type: integer }, losses: { type: array } }
+      properties: { partitions: { type: integer }, losses: { type: array, items: { type: object } } }

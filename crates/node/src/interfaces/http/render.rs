@@ -15,6 +15,7 @@ use crate::interfaces::http::accept;
 use crate::interfaces::http::error::HttpError;
 use crate::interfaces::http::etag::quoted;
 use crate::interfaces::http::expires::{EXPIRES, http_date};
+use crate::interfaces::http::item::Item;
 use crate::interfaces::http::params::{CONTEXT, VCLOCK};
 
 const DELETED: &str = "x-gramme-deleted";
@@ -29,19 +30,27 @@ const TOMBSTONES: HeaderName = HeaderName::from_static("x-gramme-tombstones");
 pub(super) struct Wanted {
     /// All siblings in one multipart body.
     pub(super) multipart: bool,
+    /// Otherwise, all siblings as JSON.
+    json: bool,
     /// Only the sibling with this tag.
     pub(super) vtag: Option<String>,
 }
 
 impl Wanted {
     pub(super) fn of(headers: &HeaderMap, vtag: Option<String>) -> Self {
-        // Without an explicit `multipart/…`, the client gets a list of tags, like in Riak.
-        let is_named = headers.get_all(header::ACCEPT).iter().any(|accept| {
-            accept.to_str().is_ok_and(|accept| accept.to_ascii_lowercase().contains("multipart/"))
-        });
-        let multipart = accept::weight(headers, "multipart", "mixed");
-        let is_wanted = multipart > 0 && multipart >= accept::weight(headers, "text", "plain");
-        Self { multipart: is_named && is_wanted, vtag }
+        // A client that names neither gets a list of tags, like in Riak.
+        let is_wanted = |name: &str, kind, subtype| {
+            let names = |accept: &HeaderValue| {
+                accept.to_str().is_ok_and(|accept| accept.to_ascii_lowercase().contains(name))
+            };
+            headers.get_all(header::ACCEPT).iter().any(names)
+                && accept::weight(headers, kind, subtype) >= accept::weight(headers, "text", "plain").max(1)
+        };
+        Self {
+            multipart: is_wanted("multipart/", "multipart", "mixed"),
+            json: is_wanted("/json", "application", "json"),
+            vtag,
+        }
     }
 }
 
@@ -114,6 +123,11 @@ fn siblings(object: &Object, context: &Bytes, wanted: &Wanted) -> Response {
     let (content_type, body) = if wanted.multipart {
         let boundary = format!("gramme-{:032x}", rand::random::<u128>());
         (format!("multipart/mixed; boundary={boundary}"), multipart(object, &boundary))
+    } else if wanted.json {
+        (
+            "application/json".to_owned(),
+            serde_json::to_vec(&Item::new(None, object, context)).unwrap_or_default(),
+        )
     } else {
         let tags: String = object.siblings().iter().map(|(dot, _)| version_tag(*dot) + "\n").collect();
         ("text/plain; charset=utf-8".to_owned(), format!("Siblings:\n{tags}").into_bytes())

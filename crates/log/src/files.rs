@@ -5,8 +5,23 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
+use rustix::fs::{FlockOperation, flock};
+
+use crate::error::OpenError;
+
+/// Keeps other processes out of a directory until the file is dropped.
+pub fn lock(directory: &Path) -> Result<File, OpenError> {
+    let path = directory.join("LOCK");
+    let lock = private_options().create(true).truncate(false).open(&path).map_err(OpenError::io(&path))?;
+    match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
+        Ok(()) => Ok(lock),
+        Err(rustix::io::Errno::WOULDBLOCK) => Err(OpenError::Locked(directory.to_owned())),
+        Err(error) => Err(OpenError::Io { path, error: error.into() }),
+    }
+}
+
 /// Creates a directory that only its owner may enter. Refuses an existing one that others may enter.
-pub(crate) fn make_private(path: &Path) -> io::Result<()> {
+pub fn make_private(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
     let mode = fs::metadata(path)?.permissions().mode();
     if mode & 0o077 != 0 {
@@ -17,37 +32,38 @@ pub(crate) fn make_private(path: &Path) -> io::Result<()> {
 }
 
 /// Options to open a file that only its owner may read.
-pub(crate) fn private_options() -> OpenOptions {
+pub fn private_options() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.read(true).write(true).mode(0o600);
     options
 }
 
 /// Replaces a file. After a crash, either the old or the new file is there.
-pub(crate) fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
+pub fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     write_beside(path, bytes)?;
     put_in_place(path)
 }
 
 /// Writes and syncs the replacement of a file without changing the file itself.
-pub(crate) fn write_beside(path: &Path, bytes: &[u8]) -> io::Result<()> {
+pub fn write_beside(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut file = private_options().create(true).truncate(true).open(path.with_extension("new"))?;
     file.write_all(bytes)?;
     file.sync_all()
 }
 
 /// Replaces a file with the one that [`write_beside`] wrote.
-pub(crate) fn put_in_place(path: &Path) -> io::Result<()> {
+pub fn put_in_place(path: &Path) -> io::Result<()> {
     fs::rename(path.with_extension("new"), path)?;
     path.parent().map_or(Ok(()), sync_directory)
 }
 
-pub(crate) fn sync_directory(path: &Path) -> io::Result<()> {
+/// Makes the names in a directory durable.
+pub fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
 /// Removes a directory with all that is in it, if it exists.
-pub(crate) fn remove_directory(path: &Path) -> io::Result<()> {
+pub fn remove_directory(path: &Path) -> io::Result<()> {
     match fs::remove_dir_all(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
@@ -55,13 +71,13 @@ pub(crate) fn remove_directory(path: &Path) -> io::Result<()> {
 }
 
 /// How many bytes are free on the disk of a path, and how many there are.
-pub(crate) fn space(path: &Path) -> Option<(u64, u64)> {
+pub fn space(path: &Path) -> Option<(u64, u64)> {
     let stat = rustix::fs::statvfs(path).ok()?;
     Some((stat.f_bavail.saturating_mul(stat.f_frsize), stat.f_blocks.saturating_mul(stat.f_frsize)))
 }
 
 /// Whether less than `minimum` bytes are free.
-pub(crate) fn is_nearly_full(path: &Path, minimum: u64) -> bool {
+pub fn is_nearly_full(path: &Path, minimum: u64) -> bool {
     // If the file system does not answer, wait for a write to fail.
     space(path).is_some_and(|(free, _)| free < minimum)
 }

@@ -8,37 +8,38 @@ use std::path::{Path, PathBuf};
 
 use bytes::BufMut;
 
+use crate::error::AppendError;
 use crate::files::{private_options, sync_directory};
 
-pub(super) const MAGIC: &[u8; 8] = b"GRMLOG02";
-pub(super) const HEADER: usize = 8 + 8 + 16 + 8 + 4;
+pub(crate) const MAGIC: &[u8; 8] = b"GRMLOG02";
+pub(crate) const HEADER: usize = 8 + 8 + 16 + 8 + 4;
 /// How many zeros are written ahead at once.
 const AHEAD: usize = 1 << 20;
 static ZEROS: [u8; AHEAD] = [0; AHEAD];
 
 #[derive(Debug)]
-pub(super) struct Segment {
-    pub(super) number: u64,
+pub(crate) struct Segment {
+    pub(crate) number: u64,
     /// The last sequence in the segment. If it is empty, the last one before it.
-    pub(super) last: u64,
-    pub(super) bytes: u64,
+    pub(crate) last: u64,
+    pub(crate) bytes: u64,
 }
 
 /// Appends to the log and deletes old segments.
 #[derive(Debug)]
-pub(crate) struct LogWriter {
-    pub(super) directory: PathBuf,
-    pub(super) store: [u8; 16],
-    pub(super) file: File,
+pub struct LogWriter {
+    pub(crate) directory: PathBuf,
+    pub(crate) store: [u8; 16],
+    pub(crate) file: File,
     /// The length of the open segment's file, including the zeros.
-    pub(super) reserved: u64,
+    pub(crate) reserved: u64,
     /// The segments, oldest first. The last one is open.
-    pub(super) segments: VecDeque<Segment>,
+    pub(crate) segments: VecDeque<Segment>,
 }
 
 impl LogWriter {
     /// Creates segment `number`, whose first frame will follow the sequence `last`.
-    pub(crate) fn create(directory: &Path, store: [u8; 16], number: u64, last: u64) -> io::Result<Self> {
+    pub fn create(directory: &Path, store: [u8; 16], number: u64, last: u64) -> io::Result<Self> {
         let file = create_segment(directory, store, number, last)?;
         let segments = [Segment { number, last, bytes: HEADER as u64 }].into();
         Ok(Self { directory: directory.to_owned(), store, file, reserved: HEADER as u64, segments })
@@ -46,7 +47,7 @@ impl LogWriter {
 
     /// Appends complete frames, the last of which has the sequence `last`. After [`AppendError::Full`], the log is
     /// unchanged.
-    pub(crate) fn append(&mut self, frames: &[u8], last: u64) -> Result<(), AppendError> {
+    pub fn append(&mut self, frames: &[u8], last: u64) -> Result<(), AppendError> {
         let Some(open) = self.segments.back_mut() else { return Err(AppendError::Final) };
         let end = open.bytes + frames.len() as u64;
         if let Err(error) = self.file.write_all_at(frames, open.bytes) {
@@ -74,22 +75,22 @@ impl LogWriter {
     }
 
     /// Makes all appended frames durable.
-    pub(crate) fn sync(&mut self) -> io::Result<()> {
+    pub fn sync(&mut self) -> io::Result<()> {
         self.file.sync_data()
     }
 
     /// The size of the open segment in bytes.
-    pub(crate) fn open_bytes(&self) -> u64 {
+    pub fn open_bytes(&self) -> u64 {
         self.segments.back().map_or(0, |segment| segment.bytes)
     }
 
     /// The size of all segments in bytes.
-    pub(crate) fn total_bytes(&self) -> u64 {
+    pub fn total_bytes(&self) -> u64 {
         self.segments.iter().map(|segment| segment.bytes).sum()
     }
 
     /// Syncs the open segment and begins the next one. If the disk has no room for that, the open one goes on.
-    pub(crate) fn rotate(&mut self) -> io::Result<()> {
+    pub fn rotate(&mut self) -> io::Result<()> {
         self.reserved = self.open_bytes();
         self.file.set_len(self.reserved)?;
         self.sync()?;
@@ -106,13 +107,13 @@ impl LogWriter {
     }
 
     /// The first segment with a frame after `sequence`, or the open one if there is none.
-    pub(crate) fn first_needed(&self, sequence: u64) -> u64 {
+    pub fn first_needed(&self, sequence: u64) -> u64 {
         let open = self.segments.back().map_or(1, |open| open.number);
         self.segments.iter().find(|segment| segment.last > sequence).map_or(open, |segment| segment.number)
     }
 
     /// Deletes the segments before `number`.
-    pub(crate) fn drop_before(&mut self, number: u64) -> io::Result<()> {
+    pub fn drop_before(&mut self, number: u64) -> io::Result<()> {
         while let Some(oldest) = self.segments.front().filter(|oldest| oldest.number < number) {
             if self.segments.len() == 1 {
                 break;
@@ -124,16 +125,7 @@ impl LogWriter {
     }
 }
 
-/// Why frames could not be appended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum AppendError {
-    /// The disk is full. The log is unchanged.
-    Full,
-    /// The state of the disk is unknown.
-    Final,
-}
-
-pub(super) fn segment_path(directory: &Path, number: u64) -> PathBuf {
+pub(crate) fn segment_path(directory: &Path, number: u64) -> PathBuf {
     directory.join(format!("{number:016x}.log"))
 }
 

@@ -1,4 +1,4 @@
-//! The commit log: append-only segments that consist of checksummed frames.
+//! What a [`Log`](crate::Log) is made of, for a store with a thread that commits, as Gramme's: segments of checksummed frames.
 //!
 //! ```text
 //! segment  "GRMLOG02" | u64 number | store id (16) | u64 first sequence | u32 CRC-32 | frame* | zeros
@@ -8,14 +8,10 @@
 //! the file's new length as well (and wait for a journal, if there is one). Overwriting zeros needs only one write. A
 //! completed segment has no zeros after its last frame.
 
-mod door;
-mod frame;
-mod recover;
-mod writer;
-
-pub use door::Log;
-#[cfg(any(test, fuzzing))]
-pub(crate) use frame::fuzz;
-pub(crate) use frame::{Frame, put_frame};
-pub(crate) use recover::{continue_after_damage, recover};
-pub(crate) use writer::{AppendError, LogWriter};
+pub use crate::error::is_damage;
+pub use crate::files::*;
+#[doc(hidden)]
+pub use crate::frame::fuzz;
+pub use crate::frame::{Frame, put_frame};
+pub use crate::recover::{Recovered, continue_after_damage, recover};
+pub use crate::writer::LogWriter;

@@ -12,23 +12,23 @@ use std::path::Path;
 
 use bytes::{Buf, Bytes};
 
-use super::frame::{Frame, Header, take_frame};
-use super::writer::{HEADER, LogWriter, MAGIC, Segment, segment_path};
 use crate::error::OpenError;
 use crate::files::{make_private, private_options, sync_directory};
+use crate::frame::{Frame, Header, take_frame};
+use crate::writer::{HEADER, LogWriter, MAGIC, Segment, segment_path};
 
 /// Where a log begins.
-pub(super) struct Oldest {
+pub(crate) struct Oldest {
     /// The number of the segment.
-    pub(super) number: u64,
-    pub(super) store: [u8; 16],
+    pub(crate) number: u64,
+    pub(crate) store: [u8; 16],
     /// The sequence of its first frame.
-    pub(super) first: u64,
+    pub(crate) first: u64,
 }
 
 /// The oldest segment of a log, or `None` if there is no log yet. A crash may have interrupted the creation of the first
 /// segment, before its header was durable. Then nothing was ever appended, and it is removed.
-pub(super) fn oldest(directory: &Path) -> Result<Option<Oldest>, OpenError> {
+pub(crate) fn oldest(directory: &Path) -> Result<Option<Oldest>, OpenError> {
     let numbers = list_segments(directory)?;
     let Some(&number) = numbers.first() else { return Ok(None) };
     let path = segment_path(directory, number);
@@ -48,14 +48,14 @@ pub(super) fn oldest(directory: &Path) -> Result<Option<Oldest>, OpenError> {
 }
 
 /// The result of reading a log.
-pub(crate) struct Recovered {
-    pub(crate) last: u64,
-    pub(crate) writer: LogWriter,
+pub struct Recovered {
+    pub last: u64,
+    pub writer: LogWriter,
 }
 
 /// Reads the log from segment `first` on and passes each frame after `after` to `replay`. Then cuts off a torn tail and
 /// opens the log for appending.
-pub(crate) fn recover(
+pub fn recover(
     directory: &Path,
     store: [u8; 16],
     first: u64,
@@ -123,11 +123,7 @@ pub(crate) fn recover(
 
 /// Begins a new segment behind a log that is damaged. The segments before it are deleted by the next checkpoint, like any that
 /// are no longer needed.
-pub(crate) fn continue_after_damage(
-    directory: &Path,
-    store: [u8; 16],
-    last: u64,
-) -> Result<LogWriter, OpenError> {
+pub fn continue_after_damage(directory: &Path, store: [u8; 16], last: u64) -> Result<LogWriter, OpenError> {
     make_private(directory).map_err(OpenError::io(directory))?;
     let old = list_segments(directory)?;
     let number = old.last().map_or(1, |newest| newest + 1);

@@ -8,34 +8,16 @@ use std::hash::{BuildHasher, RandomState};
 use std::path::Path;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
-use super::frame::put_frame;
-use super::recover::{Oldest, oldest, recover};
-use super::writer::{AppendError, LogWriter};
-use crate::directory::Directory;
-use crate::error::{CommitError, OpenError};
-use crate::files::make_private;
+use crate::error::{AppendError, OpenError};
+use crate::files::{lock, make_private};
+use crate::frame::put_frame;
+use crate::recover::{Oldest, oldest, recover};
+use crate::writer::LogWriter;
 
 /// A new file begins when the current one reaches this size, in bytes.
 const SEGMENT: u64 = 32 << 20;
 
 /// A durable log of records, which are bytes.
-///
-/// ```
-/// use gramme_storage::Log;
-/// # let directory = tempfile::tempdir()?;
-/// # let path = directory.path().join("jobs");
-/// let log = Log::open(&path, |_, _| ())?;
-/// let first = log.append(b"resize photo 17")?;
-/// log.append(b"resize photo 18")?;
-/// drop(log);
-///
-/// // After a crash, everything that was appended is there.
-/// let mut jobs = Vec::new();
-/// let log = Log::open(&path, |number, job| jobs.push((number, job.to_vec())))?;
-/// assert_eq!((jobs.len(), &jobs[0].1[..]), (2, &b"resize photo 17"[..]));
-/// log.forget_through(first)?;
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
 #[derive(Debug)]
 pub struct Log {
     store: [u8; 16],
@@ -43,7 +25,7 @@ pub struct Log {
     written: Condvar,
     /// Locked by the thread that writes, and by [`Log::forget_through`].
     writer: Mutex<LogWriter>,
-    _lock: Directory,
+    _lock: std::fs::File,
 }
 
 /// Records that are not on the disk yet, as frames.
@@ -53,7 +35,7 @@ struct Waiting {
     last: u64,
     synced: u64,
     is_writing: bool,
-    failed: Option<CommitError>,
+    failed: Option<AppendError>,
 }
 
 impl Log {
@@ -65,7 +47,7 @@ impl Log {
     pub fn open(path: impl AsRef<Path>, mut replay: impl FnMut(u64, &[u8])) -> Result<Self, OpenError> {
         let path = path.as_ref();
         make_private(path).map_err(OpenError::io(path))?;
-        let lock = Directory::lock(path)?;
+        let lock = lock(path)?;
         let (store, last, writer) = match oldest(path)? {
             None => {
                 // Nobody may guess it: a record that looks like a frame of this log would hide damage.
@@ -94,8 +76,8 @@ impl Log {
     /// that append at the same time share a sync. A record must be smaller than 4 GiB.
     ///
     /// # Errors
-    /// [`CommitError`]. The log must be dropped and opened again, which shows whether the record is there.
-    pub fn append(&self, record: &[u8]) -> Result<u64, CommitError> {
+    /// [`AppendError`]. The log must be dropped and opened again, which shows whether the record is there.
+    pub fn append(&self, record: &[u8]) -> Result<u64, AppendError> {
         self.append_all([record])
     }
 
@@ -104,7 +86,7 @@ impl Log {
     ///
     /// # Errors
     /// As for [`Log::append`].
-    pub fn append_all<'a>(&self, records: impl IntoIterator<Item = &'a [u8]>) -> Result<u64, CommitError> {
+    pub fn append_all<'a>(&self, records: impl IntoIterator<Item = &'a [u8]>) -> Result<u64, AppendError> {
         let mut waiting = self.waiting();
         if let Some(error) = waiting.failed {
             return Err(error);
@@ -165,14 +147,11 @@ impl Log {
 }
 
 /// Never tries again after a failed sync: the kernel may have dropped the data, and would then report success.
-fn write_and_sync(writer: &mut LogWriter, frames: &[u8], last: u64) -> Result<(), CommitError> {
-    writer.append(frames, last).map_err(|error| match error {
-        AppendError::Full => CommitError::DiskFull,
-        AppendError::Final => CommitError::Fatal,
-    })?;
+fn write_and_sync(writer: &mut LogWriter, frames: &[u8], last: u64) -> Result<(), AppendError> {
+    writer.append(frames, last)?;
     let synced =
         writer.sync().and_then(|()| if writer.open_bytes() > SEGMENT { writer.rotate() } else { Ok(()) });
-    synced.map_err(|_| CommitError::Fatal)
+    synced.map_err(|_| AppendError::Final)
 }
 
 /// Each `RandomState` has keys of its own.

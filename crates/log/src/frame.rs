@@ -10,12 +10,12 @@
 
 use bytes::{Buf, BufMut, Bytes};
 
-pub(super) const MAGIC: &[u8; 4] = b"GRFM";
+pub(crate) const MAGIC: &[u8; 4] = b"GRFM";
 const CHECKED: usize = 4 + 4 + 8 + 8;
-pub(super) const HEADER: usize = CHECKED + 4 + 4;
+pub(crate) const HEADER: usize = CHECKED + 4 + 4;
 
 /// Appends a frame to `out`. `encode` writes the batch.
-pub(crate) fn put_frame(
+pub fn put_frame(
     out: &mut Vec<u8>,
     store: &[u8; 16],
     sequence: u64,
@@ -46,17 +46,17 @@ fn checksum(store: &[u8; 16], bytes: &[u8]) -> u32 {
 
 /// The header of a frame, with a valid checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Header {
+pub(crate) struct Header {
     length: usize,
-    pub(super) sequence: u64,
+    pub(crate) sequence: u64,
     /// Everything up to this sequence was synced when the frame was written.
-    pub(super) synced: u64,
+    pub(crate) synced: u64,
     batch: u32,
 }
 
 impl Header {
     /// The header at the start of `bytes`, if it is valid.
-    pub(super) fn read(store: &[u8; 16], bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn read(store: &[u8; 16], bytes: &[u8]) -> Option<Self> {
         let header = bytes.get(..HEADER).filter(|header| header.starts_with(MAGIC))?;
         let (checked, mut sums) = header.split_at(CHECKED);
         if checksum(store, checked) != sums.get_u32_le() {
@@ -69,19 +69,19 @@ impl Header {
     }
 
     /// The size of the whole frame in bytes.
-    pub(super) const fn size(&self) -> usize {
+    pub(crate) const fn size(&self) -> usize {
         HEADER + self.length
     }
 }
 
 /// A frame that was read from the log.
-pub(crate) struct Frame {
-    pub(crate) sequence: u64,
-    pub(crate) batch: Bytes,
+pub struct Frame {
+    pub sequence: u64,
+    pub batch: Bytes,
 }
 
 /// Takes a complete, valid frame from the front of `rest`.
-pub(super) fn take_frame(store: &[u8; 16], rest: &mut Bytes) -> Option<Frame> {
+pub(crate) fn take_frame(store: &[u8; 16], rest: &mut Bytes) -> Option<Frame> {
     let header = Header::read(store, rest)?;
     let batch = rest.get(HEADER..header.size())?;
     if checksum(store, batch) != header.batch {
@@ -91,8 +91,8 @@ pub(super) fn take_frame(store: &[u8; 16], rest: &mut Bytes) -> Option<Frame> {
     Some(Frame { sequence: header.sequence, batch })
 }
 
-#[cfg(any(test, fuzzing))]
-pub(crate) fn fuzz(bytes: &Bytes) {
+/// Decodes any bytes as a frame, and as its content.
+pub fn fuzz(bytes: &Bytes) {
     let store = [1; 16];
     let _ = take_frame(&store, &mut bytes.clone());
     let mut framed = Vec::new();
@@ -110,7 +110,7 @@ mod tests {
         let mut out = Vec::new();
         put_frame(&mut out, &[7; 16], 3, 2, |out| out.extend_from_slice(b"batch"));
         let hex: String = out.iter().map(|byte| format!("{byte:02x}")).collect();
-        assert_eq!(hex, include_str!("../../tests/golden/frame-2.hex").trim());
+        assert_eq!(hex, include_str!("../tests/golden/frame-2.hex").trim());
         let mut bytes = Bytes::from(out);
         assert!(take_frame(&[8; 16], &mut bytes.clone()).is_none(), "a frame of another store");
         let header = Header::read(&[7; 16], &bytes).expect("a header");

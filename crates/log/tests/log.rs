@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use gramme_storage::{Log, OpenError};
+use gramme_log::{Log, OpenError};
 
 fn replayed(path: &Path) -> Result<Vec<(u64, String)>, OpenError> {
     let mut records = Vec::new();

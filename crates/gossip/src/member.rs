@@ -1,0 +1,130 @@
+//! A [`Membership`] with a socket, a clock and a task of its own: the loop that every program for tokio would write.
+#![allow(clippy::disallowed_types, reason = "this is the one module with a clock")]
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use gramme_ring::NodeId;
+use tokio::net::{ToSocketAddrs, UdpSocket};
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use crate::io::Opinion;
+use crate::membership::{DetailsTooLong, Event, Membership};
+use crate::record::Record;
+
+/// How many datagrams may wait for a name to be looked up. More are dropped.
+const LOOKUPS: usize = 64;
+
+/// A running member of a group. When it is dropped, the others see it go down.
+pub struct Member {
+    shared: Arc<Shared>,
+    address: SocketAddr,
+    _task: JoinSet<()>,
+}
+
+struct Shared {
+    membership: Mutex<Membership>,
+    began: Instant,
+    changed: Notify,
+}
+
+impl Member {
+    /// Listens at an address that others can reach, and joins whoever answers at `others` with the same secret, now or later.
+    ///
+    /// # Errors
+    /// If the address is in use, or is `0.0.0.0`.
+    pub async fn start(
+        name: &str,
+        address: impl ToSocketAddrs,
+        others: impl IntoIterator<Item: Into<String>>,
+        secret: [u8; 32],
+    ) -> io::Result<Self> {
+        let socket = UdpSocket::bind(address).await?;
+        let address = socket.local_addr()?;
+        let started = SystemTime::UNIX_EPOCH.elapsed().map_err(io::Error::other)?.as_micros() as u64;
+        let mut membership = Membership::new(NodeId::named(name), &address.to_string(), started, secret)
+            .map_err(io::Error::other)?;
+        membership.join(others);
+        let shared =
+            Arc::new(Shared { membership: membership.into(), began: Instant::now(), changed: Notify::new() });
+        let task = JoinSet::from_iter([Arc::clone(&shared).run(socket.into())]);
+        Ok(Self { shared, address, _task: task })
+    }
+
+    /// Where it listens.
+    #[must_use]
+    pub const fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// All members, this one included, each with whether it seems to be alive.
+    #[must_use]
+    pub fn members(&self) -> Vec<(Record, Opinion)> {
+        let membership = self.shared.lock();
+        membership.members().map(|record| (record.clone(), membership.opinion(record.node))).collect()
+    }
+
+    /// Waits until [`Self::members`] has news of others since the last call, and returns it. For one task at a time.
+    pub async fn changed(&self) -> Vec<(Record, Opinion)> {
+        self.shared.changed.notified().await;
+        self.members()
+    }
+
+    /// See [`Membership::set_details`].
+    ///
+    /// # Errors
+    /// [`DetailsTooLong`].
+    pub fn set_details(&self, details: impl Into<Bytes>) -> Result<(), DetailsTooLong> {
+        self.shared.lock().set_details(self.shared.now(), details)
+    }
+
+    /// Removes another member for good. The rest hear of it within the next rounds.
+    pub fn remove(&self, node: NodeId) {
+        self.shared.lock().remove(self.shared.now(), node, &mut Vec::new());
+    }
+}
+
+impl Shared {
+    fn lock(&self) -> MutexGuard<'_, Membership> {
+        self.membership.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn now(&self) -> u64 {
+        self.began.elapsed().as_micros() as u64
+    }
+
+    /// Datagrams that are lost, or come from strangers, do no harm, so no error ends this.
+    async fn run(self: Arc<Self>, socket: Arc<UdpSocket>) {
+        let (mut buffer, mut events, mut lookups) = (vec![0; 1 << 16], Vec::new(), JoinSet::new());
+        loop {
+            let wait = Duration::from_micros(self.lock().next_timer().saturating_sub(self.now()));
+            let received = tokio::time::timeout(wait, socket.recv(&mut buffer)).await;
+            let datagram = received.ok().and_then(Result::ok).map(|length| &buffer[..length]);
+            let _ = self.lock().step(self.now(), datagram, &mut events);
+            while lookups.try_join_next().is_some() {}
+            for event in events.drain(..) {
+                let Event::Send { to, datagram } = event else {
+                    self.changed.notify_one();
+                    continue;
+                };
+                if let Ok(address) = to.parse::<SocketAddr>() {
+                    let _ = socket.send_to(&datagram, address).await;
+                } else if lookups.len() < LOOKUPS {
+                    // A slow name server must not make this member look dead.
+                    lookups.spawn(send_by_name(Arc::clone(&socket), to, datagram));
+                }
+            }
+        }
+    }
+}
+
+async fn send_by_name(socket: Arc<UdpSocket>, name: String, datagram: Vec<u8>) {
+    for address in tokio::net::lookup_host(name).await.into_iter().flatten() {
+        let _ = socket.send_to(&datagram, address).await;
+    }
+}

@@ -1,0 +1,16 @@
+#![doc = include_str!("../README.md")]
+#![forbid(unsafe_code)]
+
+mod error;
+mod files;
+mod frame;
+mod log;
+pub mod parts;
+mod recover;
+mod writer;
+
+pub use error::{AppendError, OpenError};
+pub use log::Log;
+
+// Public signatures have types of these.
+pub use bytes;

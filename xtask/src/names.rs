@@ -1,0 +1,58 @@
+//! Whoever depends on one crate must be able to name every type in its public signatures.
+//!
+//! The lint `unnameable_types` sees to a crate's own types. For those of others, a crate re-exports each dependency that its
+//! signatures mention. Because of the lint `unreachable_pub`, whatever says `pub` is public.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use anyhow::ensure;
+
+use crate::layers::dependencies;
+use crate::run::{output, root};
+
+pub(crate) fn run() -> anyhow::Result<()> {
+    let mut wrong = BTreeSet::new();
+    for path in output("git", &["ls-files", "crates/*/src/*.rs"])?.lines() {
+        let name = path.split('/').nth(1).unwrap_or_default();
+        let lib = format!("crates/{name}/src/lib.rs");
+        let Ok(text) = fs::read_to_string(root().join(path)) else { continue };
+        let (exports, public) = (fs::read_to_string(root().join(&lib))?, public_text(&text));
+        for dependency in dependencies(name)?.iter().map(|name| name.replace('-', "_")) {
+            let (import, export) = (format!("\nuse {dependency}::"), format!("pub use {dependency};"));
+            let imported = text.split(&import).skip(1).filter_map(|rest| rest.split(';').next());
+            let mut names = imported.flat_map(|list| list.split(',')).filter_map(|path| words(path).last());
+            let is_named = |name: &str| match name.starts_with(char::is_uppercase) {
+                true => words(&public).any(|word| word == name),
+                false => public.contains(&format!("{name}::")),
+            };
+            if (is_named(&dependency) || names.any(is_named)) && !exports.contains(&export) {
+                wrong.insert(format!("\n  {lib} lacks `{export}`"));
+            }
+        }
+    }
+    ensure!(wrong.is_empty(), "types in public signatures cannot be named:{}", String::from_iter(wrong));
+    Ok(())
+}
+
+fn words(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|letter: char| !letter.is_alphanumeric() && letter != '_').filter(|word| !word.is_empty())
+}
+
+/// The public signatures, fields, enums and traits of a formatted file.
+fn public_text(text: &str) -> String {
+    let mut lines = text.lines().map(str::trim).filter(|line| !line.starts_with(['/', '#']));
+    let mut public = String::new();
+    while let Some(first) = lines.find(|line| line.starts_with("pub ")) {
+        let has_public_body = first.starts_with("pub enum") || first.starts_with("pub trait");
+        let [open, close] = if has_public_body { ['{', '}'] } else { ['(', ')'] };
+        let mut item = first.to_owned();
+        while item.matches(open).count() > item.matches(close).count()
+            && let Some(line) = lines.next()
+        {
+            item += line;
+        }
+        public += &item;
+    }
+    public
+}
