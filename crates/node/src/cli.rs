@@ -48,7 +48,7 @@ pub(crate) enum Command {
     Touch(TouchArgs),
     /// Delete a key
     Delete(DeleteArgs),
-    /// Print the keys of a bucket, one per line. This reads all data of the cluster
+    /// Print the keys of a bucket, one per line. Unless they are of one group, this reads all data of the cluster
     Keys(KeysArgs),
     /// Print the buckets that have keys, one per line. This reads all data of the cluster
     Buckets(BucketsArgs),

@@ -179,7 +179,8 @@ pub enum GetError {
     Busy,
     /// The request for a page names no group, or too many keys.
     #[error(
-        "a page has 1 to 1,000 keys of one group: it needs a bucket of the type `grouped`, and a prefix with a /, such as ann/"
+        "a page has 1 to 1,000 keys of one group: it needs a bucket of the type `grouped`, and a prefix with a /, such as ann/; \
+         `after` is a whole key of that group"
     )]
     Page,
     /// The node gave a reason that this version does not know.

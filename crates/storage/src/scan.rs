@@ -14,7 +14,7 @@ use crate::error::ReadError;
 use crate::rows;
 use crate::shared::Shared;
 
-/// A page ends when its objects reach this size, even if it has fewer rows than requested.
+/// A page ends when its objects reach this size, even if it has fewer rows than requested. One of a prefix ends at a quarter.
 const PAGE_BYTES: usize = 4 << 20;
 
 /// The rows of a space whose hashes are between `first` and `last`, both included.
@@ -102,7 +102,7 @@ pub(crate) fn page(shared: &Shared, range: &Range, limit: usize) -> Result<Page,
     rows.dedup_by(|(one, _), (other, _)| one == other);
     let (mut page, mut bytes, mut last) = (Page::default(), 0, None);
     for (looked_at, (name, found)) in rows.into_iter().enumerate() {
-        if looked_at == limit || bytes >= PAGE_BYTES {
+        if looked_at == limit || bytes >= if range.prefix.is_empty() { PAGE_BYTES } else { PAGE_BYTES / 4 } {
             page.next = last;
             break;
         }

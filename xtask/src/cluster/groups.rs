@@ -14,7 +14,7 @@ const KEYS: &str = "/types/grouped/buckets/orders/keys";
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     let mut dev = Dev::found(&programs.gramme, 3)?;
     let mut keys: BTreeSet<String> = (0..1_500).map(|number| format!("ann/{number:04}")).collect();
-    let others = ["ann", "ann0/1", "bob/1"].map(str::to_owned);
+    let others = ["ann", "ann0/1", "bob/1", "cem/1 2%", "cem/1 3"].map(str::to_owned);
     import(&programs.gramme, &dev, keys.iter().chain(&others))?;
     // A start finds its rows in the engine, and later ones in memory. This node lacks them until it is repaired.
     dev.stop(2, rustix::process::Signal::TERM)?;
@@ -74,18 +74,29 @@ fn edges(dev: &Dev) -> anyhow::Result<()> {
     for (query, keys, next) in [
         ("prefix=ann/&after=ann/0697&limit=2", "ann/0698 ann/0800", Some("ann/0800")),
         ("prefix=ann/&after=ann/1496&limit=2", "ann/1497 ann/1498", None),
-        ("prefix=ann/000&reverse=true&after=zoe&limit=1", "ann/0009", Some("ann/0009")),
-        ("prefix=ann/0001&after=a", "ann/0001", None),
-        ("prefix=ann/&after=bob/0", "", None),
+        ("prefix=ann/000&reverse=true&after=ann/zoe&limit=1", "ann/0009", Some("ann/0009")),
+        ("prefix=ann/0001&after=ann/", "ann/0001", None),
+        ("prefix=ann/&after=ann/zoe", "", None),
+        ("prefix=cem/&after=cem/1+1&limit=1", "cem%2F1%202%25", Some("cem%2F1%202%25")),
+        ("prefix=cem/&after=cem%252F1%25202%2525", "cem/1 3", None),
         ("prefix=nobody/", "", None),
     ] {
         let page = http.get(&format!("{KEYS}?{query}"))?.is(200)?.json()?;
         let shown = page["items"].as_array().into_iter().flatten().filter_map(|item| item["key"].as_str());
         ensure!(shown.eq(keys.split_whitespace()) && page["next"].as_str() == next, "{query}: {page}");
     }
-    for query in ["prefix=ann", "prefix=/", "", "prefix=ann/&limit=0", "prefix=ann/&limit=1001"] {
+    for query in [
+        "prefix=ann/&after=0001",
+        "prefix=ann",
+        "prefix=/",
+        "",
+        "prefix=ann/&limit=0",
+        "prefix=ann/&limit=1001",
+    ] {
         http.get(&format!("{KEYS}?{query}"))?.fails(400, "bad-page")?;
     }
+    http.send("POST", &format!("{KEYS}?prefix=ann"), &[("content-type", "text/plain")], b"")?
+        .fails(400, "bad-key")?;
     // An item's context replaces its siblings.
     let (path, page) = (format!("{KEYS}/bob%2F1"), || http.get(&format!("{KEYS}?prefix=bob/"))?.json());
     http.put(&path, &[], b"\xff")?.is(204)?;

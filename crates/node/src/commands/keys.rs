@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use gramme_object::limits;
-use percent_encoding::percent_decode_str;
+
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
@@ -76,8 +76,7 @@ pub(crate) fn run(args: &KeysArgs) -> anyhow::Result<()> {
 fn pages(args: &KeysArgs, remote: &Remote, path: &str) -> anyhow::Result<usize> {
     let (most, mut count, mut after) = (args.limit.unwrap_or(u32::MAX) as usize, 0, args.after.clone());
     loop {
-        let from = after
-            .map(|key| format!("&after={}", encode_segment(&percent_decode_str(&key).collect::<Vec<_>>())));
+        let from = after.map(|key| format!("&after={}", encode_segment(key.as_bytes())));
         let (limit, from) = ((most - count).min(limits::PAGE as usize), from.unwrap_or_default());
         let Page { items, next } =
             get(remote, format!("{path}&reverse={}&limit={limit}{from}", args.reverse))?;
@@ -85,7 +84,10 @@ fn pages(args: &KeysArgs, remote: &Remote, path: &str) -> anyhow::Result<usize> 
         (count, after) = (count + items.len(), next);
         match &after {
             Some(_) if count < most => continue,
-            Some(next) => logging::say(&format!("gramme: more keys follow: --after {}", printed(next))),
+            Some(next) => logging::say(&format!(
+                "gramme: more keys follow: --after '{}'",
+                printed(next).replace('\'', "%27")
+            )),
             None => {}
         }
         return Ok(count);

@@ -201,8 +201,13 @@ impl Lane {
         events.drain(..).for_each(|event| self.on_link(event));
         passed.drain(..).for_each(|passed| self.pass(self.number, passed));
         let waits = self.standstill.turn(Instant::now(), self.shared.is_ready());
-        let is_due =
-            |ask: &mut Ask| !waits || !matches!(ask.request, ClientRequest::Get(_) | ClientRequest::Put(_));
+        let is_due = |ask: &mut Ask| {
+            !waits
+                || !matches!(
+                    ask.request,
+                    ClientRequest::Get(_) | ClientRequest::Put(_) | ClientRequest::Page(_)
+                )
+        };
         let due = self.asks.extract_if(.., is_due);
         let due = due.map(|Ask { request, reply }| Passed::Ask(request, Asker::Local(reply)));
         self.parcels[self.number].extend(due);

@@ -19,9 +19,9 @@ use crate::local::Local;
 use crate::number::RequestId;
 use crate::request::{Found, Items, Response};
 
-/// A page ends early after so many bytes, or so many deleted keys.
+/// A page ends early after so many bytes, or so many rounds through deleted keys.
 const BYTES: usize = 1 << 20;
-const DELETED: u32 = 10_000;
+const ROUNDS: u32 = 20;
 /// The most gets of one page at the same time.
 const GETS: usize = 16;
 
@@ -34,7 +34,9 @@ pub(super) enum PageEvent {
 
 impl Coordinator {
     pub(crate) fn start_page(&mut self, local: &mut Local<'_>, ticket: Ticket, mut asked: Page) {
-        if asked.prefix.group().is_none() || !(1..=limits::PAGE).contains(&asked.span.limit) {
+        let is_elsewhere =
+            asked.span.after.as_ref().is_some_and(|after| after.placed_by() != asked.prefix.placed_by());
+        if asked.prefix.group().is_none() || is_elsewhere || !(1..=limits::PAGE).contains(&asked.span.limit) {
             return local.cx.reply(ticket, Response::Page(Err(GetError::Page)));
         }
         local.cx.stats.pages_coordinated += 1;
@@ -45,7 +47,7 @@ impl Coordinator {
         let (items, rows, memory) = (Vec::new(), VecDeque::new(), self.memory.take(0));
         self.pages.insert(
             id,
-            Paging { ticket, asked, items, bytes: 0, looked_at: 0, rows, through: None, deadline, memory },
+            Paging { ticket, asked, items, bytes: 0, rounds: 0, rows, through: None, deadline, memory },
         );
         self.read_for_page(local, GetAsker::Span(id), prefix);
     }
@@ -65,7 +67,6 @@ impl Coordinator {
         while let Some((key, Row::Known(found))) =
             page.rows.pop_front_if(|(_, row)| matches!(row, Row::Known(_)))
         {
-            page.looked_at += 1;
             if !found.object.has_value() {
                 continue;
             }
@@ -83,19 +84,21 @@ impl Coordinator {
                 .for_each(|key| self.read_for_page(local, GetAsker::Item(id), key));
         }
         let (through, prefix) = (page.through.take(), page.asked.prefix.clone());
-        if through.is_none() || page.looked_at >= DELETED + page.items.len() as u32 {
+        page.rounds += 1;
+        if through.is_none() || page.rounds == ROUNDS {
             return self.end_page(local, id, Ok(through));
         }
         (page.asked.span.after, page.memory) = (through, self.memory.take(page.bytes));
         self.read_for_page(local, GetAsker::Span(id), prefix);
     }
 
-    /// The rows that a get must ask for. One more than the page lacks shows whether it is the last. Each deleted key so far asks
-    /// for another, so that many of them need few rounds.
+    /// The rows that a get must ask for. One more than the page lacks shows whether it is the last. Each round asks for twice as
+    /// many, to get through deleted keys.
     pub(super) fn span_for(&self, asker: GetAsker) -> Option<Span> {
         let GetAsker::Span(id) = asker else { return None };
-        let Paging { asked, items, looked_at, .. } = self.pages.get(&id)?;
-        Some(Span { limit: asked.span.limit + 1 + looked_at - 2 * items.len() as u32, ..asked.span.clone() })
+        let Paging { asked, items, bytes, rounds, .. } = self.pages.get(&id)?;
+        let lacking = if *bytes < BYTES { asked.span.limit - items.len() as u32 } else { 0 };
+        Some(Span { limit: (lacking + 1) << rounds, ..asked.span.clone() })
     }
 
     fn read_for_page(&mut self, local: &mut Local<'_>, asker: GetAsker, key: Key) {

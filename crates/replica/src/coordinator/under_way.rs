@@ -92,7 +92,7 @@ pub(super) struct Paging {
     pub(super) items: Vec<(Key, Found)>,
     /// The bytes of `items`, and how many keys were looked at for them.
     pub(super) bytes: usize,
-    pub(super) looked_at: u32,
+    pub(super) rounds: u32,
     /// The next keys, and the key up to which these are all.
     pub(super) rows: VecDeque<(Key, Row)>,
     pub(super) through: Option<Key>,

@@ -29,7 +29,7 @@ fn sizes(dev: &Dev) -> anyhow::Result<()> {
         .expect(&format!("SET {half:.1025} v\nSET k {half}{half}"), "-ERR a key has 1 to 1024 bytes|+OK|")?;
     client.expect(&format!("HSET h f {half}"), ":1|")?;
     client.expect(&format!("HSET h g {half}"), "-ERR a hash or a set has at most 1048576 bytes")?;
-    client.expect(&format!("HMGET h{}", " f".repeat(10_000)), "-TRYAGAIN ")?;
+    client.expect(&format!("HMGET h{}", " f".repeat(1_000)), "-TRYAGAIN ")?;
     // Only the write that is too large fails, and all of its MULTI, however many writes came before that.
     client.expect(&format!("HSET t f {}", "x".repeat(1_047_288)), ":1|")?;
     client.expect(&format!("HSET t a 1\nHSET t g {half:.2000}"), ":1|-ERR ")?;

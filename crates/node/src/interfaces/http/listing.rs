@@ -119,7 +119,10 @@ fn asked(bucket: &BucketName, params: &Params) -> Result<Page, HttpError> {
         .ok()
         .filter(|prefix| prefix.group().is_some())
         .ok_or(Failed::Get(GetError::Page))?;
-    let after = params.after.as_ref().map(key).transpose()?;
+    // It is written as keys are shown.
+    let after: Option<Vec<u8>> =
+        params.after.as_ref().map(|shown| percent_encoding::percent_decode(shown).collect());
+    let after = after.as_ref().map(key).transpose()?;
     let span = Span { after, is_reversed: params.reverse, limit: params.limit.unwrap_or(LIMIT) };
     Ok(Page { prefix, span, options: params.get.clone() })
 }

@@ -99,8 +99,10 @@ pub(super) async fn post(
     body: Body,
 ) -> Result<Response, HttpError> {
     let Params { touch, prefix, .. } = Params::parse(&parts.uri)?;
-    if touch {
-        let error = bad_touch("a touch needs a key");
+    let has_group = prefix.iter().position(|byte| *byte == b'/') > Some(0);
+    if touch || bucket.bucket_type == GROUPED_TYPE && !has_group {
+        let no_group = || HttpError::bad_request("bad-key", "name the new key's group, such as ?prefix=ann/");
+        let error = if touch { bad_touch("a touch needs a key") } else { no_group() };
         return Err(body::Unread::new(&parts.headers, body).refuse(error).await);
     }
     let picked = match bucket.bucket_type == GROUPED_TYPE {

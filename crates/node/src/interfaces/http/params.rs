@@ -53,7 +53,9 @@ impl Params {
         let pairs = uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
         for pair in pairs {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            let value = percent_decode_str(value);
+            // As forms, and most libraries, write a space.
+            let value = value.replace('+', " ");
+            let value = percent_decode_str(&value);
             match name {
                 "prefix" => params.prefix = value.collect(),
                 "after" => params.after = Some(value.collect()),
