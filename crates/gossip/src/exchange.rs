@@ -160,7 +160,8 @@ fn fitting(
     let mut records = Vec::new();
     for record in nodes.into_iter().filter_map(|node| table.get(node)) {
         let bytes = record.to_bytes().len();
-        if size + bytes <= room {
+        // One that fits into no message goes alone.
+        if size + bytes <= room || records.is_empty() && beside == 0 && room >= crate::record::DETAILS {
             size += bytes;
             records.push(record.clone());
         } else if room < size + LEAST {

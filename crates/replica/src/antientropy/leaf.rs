@@ -103,7 +103,7 @@ impl Task {
     /// first key, so that a large group would hardly ever end. Returns whether the leaf can go on.
     pub(super) fn merge_arrived(&mut self, local: &mut Local<'_>, number: u64) -> bool {
         while let Some((key, stored)) = self.arrived.last().cloned()
-            && self.merge(local, number, &key, &stored)
+            && self.merge(local, number, &key, &stored, self.merging > 0)
         {
             self.arrived.pop();
             self.until = Some(local.cx.now.monotonic + PATIENCE);
@@ -126,7 +126,14 @@ impl Task {
         wanted
     }
 
-    pub(super) fn merge(&mut self, local: &mut Local<'_>, number: u64, key: &Key, stored: &Bytes) -> bool {
+    pub(super) fn merge(
+        &mut self,
+        local: &mut Local<'_>,
+        number: u64,
+        key: &Key,
+        stored: &Bytes,
+        can_wait: bool,
+    ) -> bool {
         let place = local.node.map.place(key.clone());
         let decoded = Object::decode(stored).ok().filter(|_| place.partition == self.partition);
         let Some(object) = decoded else {
@@ -134,8 +141,8 @@ impl Task {
             return true;
         };
         let Local { cx, node, shard } = local;
-        // Other leaves may have taken all the room of background work.
-        let room = if self.merging == 0 { Class::Foreground } else { Class::Background };
+        // Rows that can wait keep the room of background work full.
+        let room = if can_wait { Class::Background } else { Class::Foreground };
         if !cx.has_room_for(object.has_value()) || shard.is_full(cx, room) {
             return false;
         }

@@ -453,7 +453,7 @@ impl Exchanges {
             Some(_) => (false, false),
         };
         // The replacement must be merged first. It may exist nowhere else, and the buried versions may be acknowledged.
-        let has_both = reply.object.is_empty() || task.merge(local, number, &place.key, &reply.object);
+        let has_both = reply.object.is_empty() || task.merge(local, number, &place.key, &reply.object, false);
         task.bytes += reply.object.len() as u64;
         if !is_settled {
             self.peers.get_mut(&from).into_iter().for_each(|peer| peer.note_refusing(local.cx.now.monotonic));

@@ -112,8 +112,13 @@ impl Cluster {
         is_healed: bool,
     ) -> Option<String> {
         let Page { prefix, span, options } = asked;
+        // A page ends early after twenty rounds, and this disk may return one row in each.
+        let is_early = |next: &Key| {
+            let is_after = |key: &Key| span.after.as_ref().is_none_or(|after| span.order(after, key).is_lt());
+            self.group.keys.keys().filter(|key| is_after(key) && span.order(key, next).is_le()).count() < 20
+        };
         if page.items.len() > span.limit as usize
-            || page.next.is_some() && page.items.len() < span.limit as usize
+            || page.items.len() < span.limit as usize && page.next.as_ref().is_some_and(is_early)
         {
             return Some(format!("the page has {} keys", page.items.len()));
         }

@@ -23,7 +23,7 @@ use crate::verdict;
 use crate::wall::since_1970;
 
 /// Timeout for the status. It may wait for two rounds of reports, each of half a second if a member has just died.
-const PATIENCE: Duration = Duration::from_millis(1_800);
+const PATIENCE: Duration = Duration::from_millis(1_400);
 
 pub(super) async fn get(handle: &Handle, page: Page, headers: &HeaderMap) -> Result<Response, HttpError> {
     match page {
