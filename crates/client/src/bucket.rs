@@ -70,12 +70,13 @@ impl Bucket {
     }
 
     /// The same for a value as JSON, which [`Read::json`] decodes.
-    pub fn put_json(&self, key: impl AsRef<[u8]>, value: &impl Serialize) -> Put<'static> {
+    pub fn put_json(&self, key: impl AsRef<[u8]>, value: &(impl Serialize + ?Sized)) -> Put<'static> {
         self.write(key, Action::Put(json(value))).content_type(JSON)
     }
 
     /// Prepares a read of all siblings of `key` as JSON, and a write of what `merge` makes of them in their place. A concurrent write
-    /// becomes a sibling, which the next update merges. The read and the write each have the timeout.
+    /// becomes a sibling, which the next update merges. **In the types `lww` and `redis` only the last of them stays.** As any put,
+    /// it sets the expiry and the headers anew. The read and the write each have the timeout.
     pub fn update<'a, T: Serialize + DeserializeOwned>(
         &self,
         key: impl AsRef<[u8]>,
@@ -124,7 +125,7 @@ pub(crate) fn copy(bytes: impl AsRef<[u8]>) -> Bytes {
     Bytes::copy_from_slice(bytes.as_ref())
 }
 
-fn json(value: &impl Serialize) -> Result<Bytes, Error> {
+fn json(value: &(impl Serialize + ?Sized)) -> Result<Bytes, Error> {
     Ok(serde_json::to_vec(value)?.into())
 }
 
@@ -323,7 +324,11 @@ impl Put<'_> {
     async fn send(self) -> Result<Written, Error> {
         let Self { bucket, key, action, expiry, headers, context, options } = self;
         let (key, within) = (bucket.key(&key)?, duration(options.timeout));
-        let read = || bucket.get(key.key()).timeout(within);
+        let PutOptions { timeout, sloppy, zones, .. } = options;
+        let read = || Get {
+            options: GetOptions { timeout, sloppy, zones, ..GetOptions::default() },
+            ..bucket.get(key.key())
+        };
         let (change, context) = match action {
             Action::Put(value) => (value_with(&headers, &value?)?, context),
             Action::Update(merge) => {
@@ -386,7 +391,7 @@ impl<'a> IntoFuture for Put<'a> {
 
 fn value_with(headers: &[(Bytes, Bytes)], value: &[u8]) -> Result<Change, Error> {
     let headers: Vec<(&[u8], &[u8])> = headers.iter().map(|(name, value)| (&name[..], &value[..])).collect();
-    Content::new(&headers, value).map(Change::Put).map_err(|error| Error::Protocol(error.to_string()))
+    Ok(Change::Put(Content::new(&headers, value)?))
 }
 
 pub(crate) fn decode(object: &Bytes) -> Result<Object, Error> {

@@ -1,6 +1,6 @@
 //! Errors, and whether a failed write may have been stored.
 
-use gramme_object::{CommandError, KeyError};
+use gramme_object::{CommandError, ContentError, KeyError};
 use gramme_quorum::{Blame, GetError, PutError};
 use gramme_transport::BindError;
 
@@ -21,6 +21,9 @@ pub enum Error {
     /// The length of the bucket or key is invalid. Nothing was sent.
     #[error(transparent)]
     Key(#[from] KeyError),
+    /// The headers are too long. Nothing was sent.
+    #[error(transparent)]
+    Content(#[from] ContentError),
     /// No node could be reached. Nothing was sent.
     #[error("no node could be reached: {0}")]
     Unreachable(String),
@@ -55,6 +58,7 @@ impl Error {
             Self::OutcomeUnknown | Self::Protocol(_) => true,
             Self::Put(error) => error.blame() == Blame::Unsure,
             Self::Key(_)
+            | Self::Content(_)
             | Self::Unreachable(_)
             | Self::TimedOut
             | Self::Get(_)

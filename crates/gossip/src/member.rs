@@ -29,15 +29,17 @@ pub struct Member {
 
 struct Shared {
     membership: Mutex<Membership>,
+    socket: Arc<UdpSocket>,
     began: Instant,
     changed: Notify,
 }
 
 impl Member {
     /// Listens at an address that others can reach, and joins whoever answers at `others` with the same secret, now or later.
+    /// Its id is [`NodeId::named`] of `name`, which no other member may have.
     ///
     /// # Errors
-    /// If the address is in use, or is `0.0.0.0`.
+    /// If the address is in use, or is `0.0.0.0`, or if one of the others has no port.
     pub async fn start(
         name: &str,
         address: impl ToSocketAddrs,
@@ -49,10 +51,18 @@ impl Member {
         let started = SystemTime::UNIX_EPOCH.elapsed().map_err(io::Error::other)?.as_micros() as u64;
         let mut membership = Membership::new(NodeId::named(name), &address.to_string(), started, secret)
             .map_err(io::Error::other)?;
+        let others: Vec<String> = others.into_iter().map(Into::into).collect();
+        if let Some(other) = others.iter().find(|other| !other.contains(':')) {
+            return Err(io::Error::other(format!("{other} lacks a port")));
+        }
         membership.join(others);
-        let shared =
-            Arc::new(Shared { membership: membership.into(), began: Instant::now(), changed: Notify::new() });
-        let task = JoinSet::from_iter([Arc::clone(&shared).run(socket.into())]);
+        let shared = Arc::new(Shared {
+            membership: membership.into(),
+            socket: socket.into(),
+            began: Instant::now(),
+            changed: Notify::new(),
+        });
+        let task = JoinSet::from_iter([Arc::clone(&shared).run()]);
         Ok(Self { shared, address, _task: task })
     }
 
@@ -83,9 +93,12 @@ impl Member {
         self.shared.lock().set_details(self.shared.now(), details)
     }
 
-    /// Removes another member for good. The rest hear of it within the next rounds.
-    pub fn remove(&self, node: NodeId) {
-        self.shared.lock().remove(self.shared.now(), node, &mut Vec::new());
+    /// Removes a member for good: it can only come back under another name. To leave, a member removes itself.
+    pub async fn remove(&self, node: NodeId) {
+        let (mut events, mut lookups) = (Vec::new(), JoinSet::new());
+        self.shared.lock().remove(self.shared.now(), node, &mut events);
+        self.shared.carry_out(events, &mut lookups).await;
+        lookups.join_all().await;
     }
 }
 
@@ -99,25 +112,30 @@ impl Shared {
     }
 
     /// Datagrams that are lost, or come from strangers, do no harm, so no error ends this.
-    async fn run(self: Arc<Self>, socket: Arc<UdpSocket>) {
-        let (mut buffer, mut events, mut lookups) = (vec![0; 1 << 16], Vec::new(), JoinSet::new());
+    async fn run(self: Arc<Self>) {
+        let (mut buffer, mut lookups) = (vec![0; 1 << 16], JoinSet::new());
         loop {
             let wait = Duration::from_micros(self.lock().next_timer().saturating_sub(self.now()));
-            let received = tokio::time::timeout(wait, socket.recv(&mut buffer)).await;
+            let received = tokio::time::timeout(wait, self.socket.recv(&mut buffer)).await;
             let datagram = received.ok().and_then(Result::ok).map(|length| &buffer[..length]);
+            let mut events = Vec::new();
             let _ = self.lock().step(self.now(), datagram, &mut events);
             while lookups.try_join_next().is_some() {}
-            for event in events.drain(..) {
-                let Event::Send { to, datagram } = event else {
-                    self.changed.notify_one();
-                    continue;
-                };
-                if let Ok(address) = to.parse::<SocketAddr>() {
-                    let _ = socket.send_to(&datagram, address).await;
-                } else if lookups.len() < LOOKUPS {
-                    // A slow name server must not make this member look dead.
-                    lookups.spawn(send_by_name(Arc::clone(&socket), to, datagram));
-                }
+            self.carry_out(events, &mut lookups).await;
+        }
+    }
+
+    async fn carry_out(&self, events: Vec<Event>, lookups: &mut JoinSet<()>) {
+        for event in events {
+            let Event::Send { to, datagram } = event else {
+                self.changed.notify_one();
+                continue;
+            };
+            if let Ok(address) = to.parse::<SocketAddr>() {
+                let _ = self.socket.send_to(&datagram, address).await;
+            } else if lookups.len() < LOOKUPS {
+                // A slow name server must not make this member look dead.
+                lookups.spawn(send_by_name(Arc::clone(&self.socket), to, datagram));
             }
         }
     }
@@ -126,5 +144,23 @@ impl Shared {
 async fn send_by_name(socket: Arc<UdpSocket>, name: String, datagram: Vec<u8>) {
     for address in tokio::net::lookup_host(name).await.into_iter().flatten() {
         let _ = socket.send_to(&datagram, address).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_member_that_leaves_is_gone_and_not_down() {
+        let one = Member::start("one", "127.0.0.1:0", None::<String>, [7; 32]).await.expect("a port");
+        let two =
+            Member::start("two", "127.0.0.1:0", [one.address().to_string()], [7; 32]).await.expect("a port");
+        while two.changed().await.len() < 2 {}
+        two.remove(NodeId::named("two")).await;
+        drop(two);
+        while let [(_, first), (_, second)] = one.changed().await[..] {
+            assert!(first != Opinion::Down && second != Opinion::Down);
+        }
     }
 }

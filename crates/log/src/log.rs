@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
 use crate::error::{AppendError, OpenError};
-use crate::files::{lock, make_private};
+use crate::files::{lock, make_private, sync_directory};
 use crate::frame::put_frame;
 use crate::recover::{Oldest, oldest, recover};
 use crate::writer::LogWriter;
@@ -43,10 +43,15 @@ impl Log {
     /// crash has cut off was never acknowledged, and is dropped. Damage in the very last write looks the same.
     ///
     /// # Errors
-    /// [`OpenError`] if another process uses the log, or if an acknowledged record is damaged or missing.
+    /// [`OpenError`] if another process uses the log, if other users may enter its directory,
+    /// or if an acknowledged record is damaged or missing.
     pub fn open(path: impl AsRef<Path>, mut replay: impl FnMut(u64, &[u8])) -> Result<Self, OpenError> {
         let path = path.as_ref();
+        let whole = std::path::absolute(path).map_err(OpenError::io(path))?;
+        let new = whole.ancestors().take_while(|directory| !directory.exists()).count();
         make_private(path).map_err(OpenError::io(path))?;
+        // Otherwise the whole log could be gone after a loss of power.
+        whole.ancestors().skip(1).take(new).try_for_each(sync_directory).map_err(OpenError::io(path))?;
         let lock = lock(path)?;
         let (store, last, writer) = match oldest(path)? {
             None => {

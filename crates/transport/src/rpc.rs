@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::{Mutex, Semaphore, mpsc};
+use tokio::sync::{Mutex, OwnedMutexGuard, Semaphore, mpsc};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
@@ -143,7 +143,7 @@ struct Inner {
     server: String,
     credentials: Arc<Credentials>,
     /// Locked while the server is dialled, so that this happens only once.
-    connection: Mutex<(Dialler, Caller)>,
+    connection: Arc<Mutex<(Dialler, Caller)>>,
 }
 
 impl Client {
@@ -154,7 +154,7 @@ impl Client {
     /// [`ConnectError`] if no server or a stranger answers.
     pub async fn connect(server: impl ToString, credentials: Arc<Credentials>) -> Result<Self, ConnectError> {
         let server = server.to_string();
-        let connection = Mutex::new(dial(&server, &credentials).await?);
+        let connection = Arc::new(Mutex::new(dial(&server, &credentials).await?));
         Ok(Self { inner: Arc::new(Inner { server, credentials, connection }) })
     }
 
@@ -165,8 +165,11 @@ impl Client {
     /// [`CallError`], which says whether the server may have received the request.
     pub async fn call(&self, body: impl Into<Bytes>, within: Duration) -> Result<Bytes, CallError> {
         let began = Instant::now();
-        // In a task of its own, because a connection may take longer than this call waits.
-        let connected = tokio::spawn(Arc::clone(&self.inner).connected());
+        let connected = async {
+            let connection = Arc::clone(&self.inner.connection).lock_owned().await;
+            // In a task of its own, because a connection may take longer than this call waits.
+            tokio::spawn(Arc::clone(&self.inner).connected(connection)).await
+        };
         let connected = tokio::time::timeout(within, connected).await;
         let caller = connected.ok().and_then(Result::ok).unwrap_or(Err(SendError::Closed))?;
         let (_, reply) = caller.call(0, body.into(), within.saturating_sub(began.elapsed())).await?;
@@ -175,8 +178,10 @@ impl Client {
 }
 
 impl Inner {
-    async fn connected(self: Arc<Self>) -> Result<Caller, SendError> {
-        let mut connection = self.connection.lock().await;
+    async fn connected(
+        self: Arc<Self>,
+        mut connection: OwnedMutexGuard<(Dialler, Caller)>,
+    ) -> Result<Caller, SendError> {
         if !connection.0.is_open(&connection.1) {
             *connection = dial(&self.server, &self.credentials).await.map_err(|error| {
                 tracing::debug!(%error, server = %self.server, "cannot connect again");

@@ -36,6 +36,14 @@ pub(crate) fn props(args: &PropsArgs) -> anyhow::Result<()> {
             "name a bucket first, or change all buckets of a type with `--type default`",
         ));
     }
+    if let ([name], None) = (&bucket[..], &args.bucket_type)
+        && ["default", "lww", "redis", "grouped"].contains(&name.as_str())
+    {
+        return Err(failure(
+            USAGE,
+            format!("did you mean `--type {name}`? For a bucket of this name, add `--type default`"),
+        ));
+    }
     let set = parse(&[first, args.set.clone()].concat())?;
     let bucket_type = encode_segment(args.bucket_type.as_deref().unwrap_or("default").as_bytes());
     let bucket = bucket.first().map(|name| format!("/buckets/{}", encode_segment(name.as_bytes())));

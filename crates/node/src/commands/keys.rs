@@ -67,7 +67,10 @@ pub(crate) fn run(args: &KeysArgs) -> anyhow::Result<()> {
         keys.len()
     };
     if count == 0 {
-        logging::say(&format!("gramme: there are no such keys in the bucket '{}'", args.bucket));
+        logging::say(&format!(
+            "gramme: there are no such keys in the bucket '{}' of the --type {}",
+            args.bucket, args.bucket_type
+        ));
     }
     Ok(())
 }
