@@ -13,3 +13,4 @@ pub use voter::Vote;
 // Public signatures have types of these.
 pub use bytes;
 pub use gramme_ring;
+pub use rand;

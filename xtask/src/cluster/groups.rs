@@ -14,7 +14,7 @@ const KEYS: &str = "/types/grouped/buckets/orders/keys";
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     let mut dev = Dev::found(&programs.gramme, 3)?;
     let mut keys: BTreeSet<String> = (0..1_500).map(|number| format!("ann/{number:04}")).collect();
-    let others = ["ann", "ann0/1", "bob/1", "cem/1 2%", "cem/1 3"].map(str::to_owned);
+    let others = ["ann", "ann0/1", "bob/1", "cem/1 2%", "cem/2"].map(str::to_owned);
     import(&programs.gramme, &dev, keys.iter().chain(&others))?;
     // A start finds its rows in the engine, and later ones in memory. This node lacks them until it is repaired.
     dev.stop(2, rustix::process::Signal::TERM)?;
@@ -78,7 +78,7 @@ fn edges(dev: &Dev) -> anyhow::Result<()> {
         ("prefix=ann/0001&after=ann/", "ann/0001", None),
         ("prefix=ann/&after=ann/zoe", "", None),
         ("prefix=cem/&after=cem/1+1&limit=1", "cem%2F1%202%25", Some("cem%2F1%202%25")),
-        ("prefix=cem/&after=cem%252F1%25202%2525", "cem/1 3", None),
+        ("prefix=cem/&after=cem%252F1%25202%2525", "cem/2", None),
         ("prefix=nobody/", "", None),
     ] {
         let page = http.get(&format!("{KEYS}?{query}"))?.is(200)?.json()?;

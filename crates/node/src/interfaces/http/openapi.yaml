@@ -588,35 +588,33 @@ components:
               node: { $ref: "#/components/schemas/NodeId" }
               slot: { type: [integer, "null"], description: Null for a fallback }
               state: { $ref: "#/components/schemas/Opinion" }
-    Change:
-      description: One change
-      oneOf:
-        - { const: split }
-        - type: object
-          minProperties: 1
-          maxProperties: 1
-          additionalProperties: false
-          properties:
-            add:
-              type: object
-              required: [node]
-              properties: { node: { $ref: "#/components/schemas/NodeId" }, zone: { type: string }, weight: { type: integer } }
-            remove: { $ref: "#/components/schemas/OneNode" }
-            forget: { $ref: "#/components/schemas/OneNode" }
-            replace:
-              type: object
-              required: [old, new]
-              properties: { old: { $ref: "#/components/schemas/NodeId" }, new: { $ref: "#/components/schemas/NodeId" } }
-            revoke: { type: object, required: [client], properties: { client: { type: string } } }
-            weight:
-              type: object
-              required: [node, weight]
-              properties: { node: { $ref: "#/components/schemas/NodeId" }, weight: { type: integer, minimum: 0 } }
-            zone:
-              type: object
-              required: [node, zone]
-              properties: { node: { $ref: "#/components/schemas/NodeId" }, zone: { type: string } }
-            replicas: { type: object, required: [n], properties: { n: { type: integer, minimum: 1 } } }
+    Change: { oneOf: [{ const: split }, { $ref: "#/components/schemas/RosterChange" }] }
+    RosterChange:
+      type: object
+      minProperties: 1
+      maxProperties: 1
+      additionalProperties: false
+      properties:
+        add:
+          type: object
+          required: [node]
+          properties: { node: { $ref: "#/components/schemas/NodeId" }, zone: { type: string }, weight: { type: integer } }
+        remove: { $ref: "#/components/schemas/OneNode" }
+        forget: { $ref: "#/components/schemas/OneNode" }
+        replace:
+          type: object
+          required: [old, new]
+          properties: { old: { $ref: "#/components/schemas/NodeId" }, new: { $ref: "#/components/schemas/NodeId" } }
+        revoke: { type: object, required: [client], properties: { client: { type: string } } }
+        weight:
+          type: object
+          required: [node, weight]
+          properties: { node: { $ref: "#/components/schemas/NodeId" }, weight: { type: integer, minimum: 0 } }
+        zone:
+          type: object
+          required: [node, zone]
+          properties: { node: { $ref: "#/components/schemas/NodeId" }, zone: { type: string } }
+        replicas: { type: object, required: [n], properties: { n: { type: integer, minimum: 1 } } }
     OneNode: { type: object, required: [node], properties: { node: { $ref: "#/components/schemas/NodeId" } } }
     Plan:
       type: object
