@@ -24,7 +24,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let named: Vec<_> = args.names.iter().chain(&args.rest).map(String::as_str).collect();
     if package.is_none() {
         println!(
-            "Builds all crates with their tests, and runs them: about 8 minutes on two cores the first time."
+            "Builds all crates with their tests, and runs them: about 9 minutes on two cores the first time."
         );
         println!("`cargo xtask test -p ring` does so for one crate.");
     }

@@ -10,6 +10,8 @@ use crate::limits;
 /// The type of buckets whose keys hold strings, counters, hashes and sets that merge.
 pub const REDIS_TYPE: &str = "redis";
 
+/// The type of buckets that keep siblings.
+pub const DEFAULT_TYPE: &str = "default";
 /// The type of buckets in which keys stand together, in order, if they are the same up to their first `/`.
 pub const GROUPED_TYPE: &str = "grouped";
 
@@ -72,7 +74,9 @@ impl Key {
     /// [`KeyError`] if they are not an encoded key, or one with parts out of range.
     pub fn from_bytes(encoded: Bytes) -> Result<Self, KeyError> {
         let (bucket_type, bucket, key) = split(&encoded).ok_or(KeyError::Malformed)?;
-        std::str::from_utf8(bucket_type).map_err(|_| KeyError::Malformed)?;
+        if bucket_type != DEFAULT_TYPE.as_bytes() {
+            std::str::from_utf8(bucket_type).map_err(|_| KeyError::Malformed)?;
+        }
         check(bucket_type, bucket, key)?;
         Ok(Self { encoded })
     }
@@ -86,7 +90,12 @@ impl Key {
     /// The bucket type's name.
     #[must_use]
     pub fn bucket_type(&self) -> &str {
-        std::str::from_utf8(self.parts().0).unwrap_or_default()
+        // A request asks several times, and comparing is quicker than validating.
+        if self.is_of(DEFAULT_TYPE) {
+            DEFAULT_TYPE
+        } else {
+            std::str::from_utf8(self.parts().0).unwrap_or_default()
+        }
     }
 
     /// The bucket.

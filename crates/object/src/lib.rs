@@ -24,7 +24,7 @@ pub use codec::{DecodeError, FORMAT_VERSION};
 pub use command::{Command, CommandError, Replies, Reply};
 pub use condition::{Condition, Tag, Unmet, object_tag, version_tag};
 pub use expiry::Expiry;
-pub use key::{GROUPED_TYPE, Key, KeyError, REDIS_TYPE};
+pub use key::{DEFAULT_TYPE, GROUPED_TYPE, Key, KeyError, REDIS_TYPE};
 pub use mutation::{Change, Minted, Mutated, Mutation, Refusal, Resolution, Rules, Time};
 pub use object::{Object, clock_bytes};
 pub use run::{Knows, Occasion, Ran};

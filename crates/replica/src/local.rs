@@ -22,6 +22,7 @@ pub(crate) struct Local<'a> {
 
 impl Local<'_> {
     /// What a client is shown of an object that so many owners have answered with.
+    #[inline]
     pub(crate) fn found(
         &self,
         key: &Key,
@@ -76,6 +77,7 @@ pub(crate) fn request_header(node: &Node, partition: PartitionId) -> RequestHead
     RequestHeader { epoch: node.map.epoch(partition), partition, point: node.lineage.point() }
 }
 
+#[inline]
 pub(crate) fn reply_header(
     node: &Node,
     shard: &Shard,

@@ -13,11 +13,10 @@ use gramme_ring::NodeId;
 
 use crate::account::Account;
 
+pub use gramme_object::DEFAULT_TYPE;
 pub use setting::Setting;
 use setting::Value;
 
-/// The type of buckets that keep siblings.
-pub const DEFAULT_TYPE: &str = "default";
 /// The type whose scopes name users. It has no buckets.
 pub const USERS: &str = "users";
 /// The type of buckets that show the last writer.

@@ -112,6 +112,7 @@ impl Map {
     }
 
     /// The [`Place`] of a key. Keys are hashed only here.
+    #[inline]
     pub(crate) fn place(&self, key: Key) -> Place {
         let hash = self.keyspace.hash(key.placed_by());
         Place { space: Space::Data, partition: self.layout.partition_of(hash), hash, key }
