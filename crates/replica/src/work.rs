@@ -294,18 +294,13 @@ impl Operation {
         }
     }
 
-    /// The bytes that the operation keeps in memory while it waits.
+    /// The bytes that the operation keeps in memory while it waits. With at least one, it counts as a batch to come.
     pub(crate) fn bytes(&self) -> u64 {
         match self {
             Self::Merge { brought, .. } => brought.stored.len() as u64,
             Self::Forget(stored) => stored.len() as u64,
-            Self::Read(_)
-            | Self::ReadHint(_)
-            | Self::Coordinate(_)
-            | Self::Bury(..)
-            | Self::Reclaim(_)
-            | Self::Purge { .. }
-            | Self::Drop => 0,
+            Self::Bury(..) | Self::Reclaim(_) | Self::Purge { .. } | Self::Drop => 1,
+            Self::Read(_) | Self::ReadHint(_) | Self::Coordinate(_) => 0,
         }
     }
 }

@@ -39,6 +39,10 @@ fn seeds_that_once_broke_a_promise_break_none() {
         once(42, 2_000, "duplicate,busy,one-way-cut,power-loss,lost-request,lost-reply"),
         // Clients stayed with a node that was cut off and said so quickly.
         once(81, 2_000, "duplicate,delay,one-way-cut,partial-cut,swizzle,disk-lost"),
+        // A page of a group was more than its new owner would stage, so the partition never arrived.
+        Settings::of_seed(8, 5_000),
+        // A partition was dropped as fast as its pages were read, however many rows still waited.
+        Settings::of_seed(1_349, 5_000),
         // Copies of a put that was under way waited, however many.
         Settings::of_seed(519, 683),
         // Nobody remembered a directory whose name they had just heard, so its loss went unnoticed.

@@ -14,6 +14,7 @@ use crate::antientropy::Exchanges;
 use crate::io::{LoadFailed, Page};
 use crate::local::{Local, failure, reply_header, request_header};
 use crate::number::{Instant, RequestId};
+use crate::place::Place;
 use crate::request::Machine;
 use crate::work::Caller;
 
@@ -36,6 +37,8 @@ pub(crate) struct Leaving {
 struct Dropping {
     partition: PartitionId,
     has_found: bool,
+    /// Where it goes on when there is room for more batches.
+    paused: Option<Place>,
 }
 
 impl Leaving {
@@ -102,12 +105,19 @@ impl Leaving {
         }
     }
 
-    /// Begins a pass over a partition to drop, if none is under way.
+    /// Begins a pass over a partition to drop, or goes on with it, if there is room.
     fn drop_next(&mut self, local: &mut Local<'_>) {
         let Local { cx, shard, .. } = local;
-        if self.dropping.is_none() && !shard.is_full(cx, Class::Background) {
+        if shard.is_full(cx, Class::Background) {
+            return;
+        }
+        if let Some(pass) = &mut self.dropping {
+            if let Some(after) = pass.paused.take() {
+                shard.scan_dropped(cx, pass.partition, Some(after));
+            }
+        } else {
             let next = shard.next_to_drop();
-            self.dropping = next.map(|partition| Dropping { partition, has_found: false });
+            self.dropping = next.map(|partition| Dropping { partition, has_found: false, paused: None });
             if let Some(partition) = next {
                 shard.scan_dropped(cx, partition, None);
             }
@@ -133,8 +143,8 @@ impl Leaving {
         // A page may be empty and not the last: its rows may have been removed since.
         let is_last = page.next.is_none() || planted!(StopAtGap) && page.rows.is_empty();
         if !is_last {
-            self.dropping = Some(pass);
-            return shard.scan_dropped(cx, partition, page.next);
+            self.dropping = Some(Dropping { paused: page.next, ..pass });
+            return self.drop_next(local);
         }
         if !pass.has_found || planted!(StopAtGap) {
             shard.end_dropping(cx, node.map.layout(), partition);

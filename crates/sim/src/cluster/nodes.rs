@@ -230,7 +230,7 @@ impl Cluster {
     }
 
     /// Checks that a node never stages more batches than allowed, whatever its disk does. Apart from that it may stage a few
-    /// records of its own, one of each partition, and a page of the group that it drops or scrubs.
+    /// records of its own, one of each partition, and as many keys of the group as it reclaims at once.
     fn check_bounds(&mut self, node: usize) {
         const RECORDS: u64 = 200;
         if self.nodes[node].replica.is_none() {
