@@ -12,7 +12,7 @@ use gramme_object::Key;
 use gramme_quorum::Blame;
 use gramme_ring::{Keyspace, NodeId};
 use gramme_router::{Call, Operation, Outcome, Router, Step, Verdict};
-use gramme_transport::{CallError, Caller, Credentials, Dialler, Role};
+use gramme_transport::{CallError, Caller, Credentials, Role};
 use gramme_wire::ClientMessage;
 use gramme_wire::client::{Ring, RingReply};
 use tokio::task::JoinSet;
@@ -92,8 +92,7 @@ impl Client {
     /// # Errors
     /// [`ConnectError`] if no seed answers.
     pub async fn connect(config: Config) -> Result<Self, ConnectError> {
-        let to = config.seeds.first().copied().unwrap_or_else(|| SocketAddr::from(([0, 0, 0, 0], 0)));
-        let connections = Arc::new(Connections::new(Dialler::bind(to, Arc::clone(&config.credentials))?));
+        let connections = Arc::new(Connections::new(Arc::clone(&config.credentials)));
         let (nearest, ring) = first_ring(&connections, &config).await?;
         let member = ring.layout.members().iter().find(|member| Role::Node(member.id) == nearest);
         let zone = config.zone.or_else(|| Some(member?.zone.clone()));
@@ -384,7 +383,7 @@ async fn ask_seed(
     seed: SocketAddr,
     within: Duration,
 ) -> Result<(Role, RingReply), String> {
-    let caller = connections.dial(seed, None).await?;
+    let caller = connections.dial(seed).await?;
     let fetched = fetch_ring(&caller, within).await;
     caller.link().close("the ring was fetched");
     Ok((caller.link().role().clone(), fetched?))

@@ -2,14 +2,10 @@
 
 use gramme_object::{CommandError, ContentError, KeyError};
 use gramme_quorum::{Blame, GetError, PutError};
-use gramme_transport::BindError;
 
 /// Why the client could not connect to a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
-    /// The local socket or the credentials cannot be used.
-    #[error(transparent)]
-    Bind(#[from] BindError),
     /// No node answered with a ring.
     #[error("no node answered: {0}")]
     Unreachable(String),

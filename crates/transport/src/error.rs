@@ -18,7 +18,7 @@ pub enum BindError {
 }
 
 /// Why a connection failed. No request was sent.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConnectError {
     /// The connection timed out.

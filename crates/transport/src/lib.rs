@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 mod caller;
+mod client;
 mod clients;
 mod dialler;
 mod door;
@@ -20,11 +21,12 @@ mod outbox;
 mod per_address;
 mod pki;
 mod role;
-mod rpc;
+mod server;
 mod settings;
 mod tls;
 
 pub use caller::{CallError, Caller, ServerMessage};
+pub use client::Client;
 pub use dialler::Dialler;
 pub use door::{Newcomer, ask_at_door};
 pub use endpoint::Endpoint;
@@ -35,7 +37,7 @@ pub use identity::{CredentialError, Credentials};
 pub use link::{Held, Link, LinkEvent, LinkId, Urgency};
 pub use pki::{Anchor, Authority, Issued, NodeKey, PkiError, node_id_of};
 pub use role::Role;
-pub use rpc::{Client, Request, Server};
+pub use server::{Request, Server};
 pub use settings::Protocol;
 pub use tls::TlsServer;
 

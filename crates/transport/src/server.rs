@@ -1,7 +1,7 @@
-//! A server and a client, for programs that only want to ask and answer.
+//! A server, for programs that only want to ask and answer.
 //!
 //! A node needs to see links, frames and their order, so [`Endpoint`] reports them as events. Most programs have a function from
-//! a request to a reply, and somebody who calls it. Both are here, on top of the same links.
+//! a request to a reply. It is served here, on top of the same links.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -11,14 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::{Mutex, OwnedMutexGuard, Semaphore, mpsc};
-use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::Instant;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::task::AbortHandle;
 
-use crate::caller::{CallError, Caller};
-use crate::dialler::Dialler;
 use crate::endpoint::Endpoint;
-use crate::error::{BindError, ConnectError, SendError};
+use crate::error::{BindError, SendError};
 use crate::frame::{Frame, Head, Kind, MAX_FRAME};
 use crate::identity::Credentials;
 use crate::link::{Link, LinkEvent, LinkId};
@@ -130,85 +127,4 @@ impl Drop for Server {
         // Also ends the task that accepts links, which keeps the port.
         self.endpoint.close_now();
     }
-}
-
-/// Calls a [`Server`]. Cheap to clone; all clones share a connection.
-#[derive(Clone, Debug)]
-pub struct Client {
-    inner: Arc<Inner>,
-}
-
-#[derive(Debug)]
-struct Inner {
-    server: String,
-    credentials: Arc<Credentials>,
-    /// Locked while the server is dialled, so that this happens only once.
-    connection: Arc<Mutex<(Dialler, Caller)>>,
-}
-
-impl Client {
-    /// Connects to a server whose certificate is from the same authority. `server` is an address, or a name with a port,
-    /// which is looked up again for each new connection. Must be called in a tokio runtime.
-    ///
-    /// # Errors
-    /// [`ConnectError`] if no server or a stranger answers.
-    pub async fn connect(server: impl ToString, credentials: Arc<Credentials>) -> Result<Self, ConnectError> {
-        let server = server.to_string();
-        let connection = Arc::new(Mutex::new(dial(&server, &credentials).await?));
-        Ok(Self { inner: Arc::new(Inner { server, credentials, connection }) })
-    }
-
-    /// Sends a request and waits for the reply. Connects again if the connection was lost before. Dropping the future cancels
-    /// the request.
-    ///
-    /// # Errors
-    /// [`CallError`], which says whether the server may have received the request.
-    pub async fn call(&self, body: impl Into<Bytes>, within: Duration) -> Result<Bytes, CallError> {
-        let began = Instant::now();
-        let connected = async {
-            let connection = Arc::clone(&self.inner.connection).lock_owned().await;
-            // In a task of its own, because a connection may take longer than this call waits.
-            tokio::spawn(Arc::clone(&self.inner).connected(connection)).await
-        };
-        let connected = tokio::time::timeout(within, connected).await;
-        let caller = connected.ok().and_then(Result::ok).unwrap_or(Err(SendError::Closed))?;
-        let (_, reply) = caller.call(0, body.into(), within.saturating_sub(began.elapsed())).await?;
-        Ok(reply)
-    }
-}
-
-impl Inner {
-    async fn connected(
-        self: Arc<Self>,
-        mut connection: OwnedMutexGuard<(Dialler, Caller)>,
-    ) -> Result<Caller, SendError> {
-        if !connection.0.is_open(&connection.1) {
-            *connection = dial(&self.server, &self.credentials).await.map_err(|error| {
-                tracing::debug!(%error, server = %self.server, "cannot connect again");
-                SendError::Closed
-            })?;
-        }
-        Ok(connection.1.clone())
-    }
-}
-
-/// Tries all addresses of a name at once: one at which nobody listens fails only after seconds.
-async fn dial(server: &str, credentials: &Arc<Credentials>) -> Result<(Dialler, Caller), ConnectError> {
-    let failed = |why: &dyn std::fmt::Display| ConnectError::Failed(format!("{server}: {why}"));
-    let (mut tries, mut last) = (JoinSet::new(), failed(&"the name has no address"));
-    for address in tokio::net::lookup_host(server).await.map_err(|error| failed(&error))? {
-        match Dialler::bind(address, Arc::clone(credentials)) {
-            Ok(dialler) => drop(
-                tries.spawn(async move { dialler.dial(address, None).await.map(|caller| (dialler, caller)) }),
-            ),
-            Err(error) => last = failed(&error),
-        }
-    }
-    while let Some(Ok(tried)) = tries.join_next().await {
-        match tried {
-            Ok(connection) => return Ok(connection),
-            Err(error) => last = error,
-        }
-    }
-    Err(last)
 }

@@ -1,0 +1,128 @@
+//! The client of one server: finds it by its names, connects when there is something to ask, and again after a loss.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use gramme_ring::NodeId;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use crate::caller::{CallError, Caller};
+use crate::dialler::{Dialler, lock};
+use crate::error::{ConnectError, SendError};
+use crate::identity::Credentials;
+
+/// Calls a [`Server`](crate::Server), or a node. Cheap to clone; all clones share a connection.
+#[derive(Clone, Debug)]
+pub struct Client {
+    inner: Arc<Inner>,
+}
+
+#[derive(Debug)]
+struct Inner {
+    dialler: Arc<Dialler>,
+    node: Option<NodeId>,
+    addresses: Mutex<Vec<String>>,
+    /// How the last attempt ended, and when. Locked while the server is dialled, so that many calls dial it once.
+    dialled: Arc<tokio::sync::Mutex<Option<Dialled>>>,
+}
+
+type Dialled = (Result<Caller, ConnectError>, Instant);
+
+impl Client {
+    /// Connects to a server whose certificate is from the same authority. `server` is an address, or a name with a port,
+    /// which is looked up again for each new connection. Must be called in a tokio runtime.
+    ///
+    /// # Errors
+    /// [`ConnectError`] if no server or a stranger answers.
+    pub async fn connect(server: impl ToString, credentials: Arc<Credentials>) -> Result<Self, ConnectError> {
+        let client = Self::new(&Dialler::new(credentials), None, vec![server.to_string()]);
+        client.caller().await.map(|_| client)
+    }
+
+    /// A client that connects at its first call, and shares its socket with others. Any server may answer at the addresses,
+    /// unless `node` is given.
+    #[must_use]
+    pub fn new(dialler: &Arc<Dialler>, node: Option<NodeId>, addresses: Vec<String>) -> Self {
+        let (dialler, addresses) = (Arc::clone(dialler), addresses.into());
+        Self { inner: Arc::new(Inner { dialler, node, addresses, dialled: Arc::default() }) }
+    }
+
+    /// Sets the addresses for the next connection.
+    pub fn set_addresses(&self, addresses: Vec<String>) {
+        *lock(&self.inner.addresses) = addresses;
+    }
+
+    /// Sends a request and waits for the reply. Connects again if the connection was lost before. Dropping the future cancels
+    /// the request.
+    ///
+    /// # Errors
+    /// [`CallError`], which says whether the server may have received the request.
+    pub async fn call(&self, body: impl Into<Bytes>, within: Duration) -> Result<Bytes, CallError> {
+        let began = Instant::now();
+        let connected = tokio::time::timeout(within, self.caller()).await;
+        let caller = connected.ok().and_then(Result::ok).ok_or(SendError::Closed)?;
+        let (_, reply) = caller.call(0, body.into(), within.saturating_sub(began.elapsed())).await?;
+        Ok(reply)
+    }
+
+    /// The present connection, or a new one.
+    ///
+    /// # Errors
+    /// [`ConnectError`] of the last address that was tried.
+    pub async fn caller(&self) -> Result<Caller, ConnectError> {
+        let began = Instant::now();
+        let mut dialled = Arc::clone(&self.inner.dialled).lock_owned().await;
+        match &*dialled {
+            Some((Ok(caller), _)) if self.inner.dialler.is_open(caller) => return Ok(caller.clone()),
+            // It failed while this call waited.
+            Some((Err(error), at)) if *at > began => return Err(error.clone()),
+            _ => {}
+        }
+        let inner = Arc::clone(&self.inner);
+        // In a task of its own, because a connection may take longer than this call waits.
+        let dial =
+            tokio::spawn(async move { dialled.insert((inner.dial().await, Instant::now())).0.clone() });
+        dial.await.unwrap_or_else(|_| Err(ConnectError::Failed("the runtime is ending".to_owned())))
+    }
+}
+
+impl Inner {
+    /// Tries all addresses at once: one at which nobody listens fails only after seconds.
+    async fn dial(&self) -> Result<Caller, ConnectError> {
+        let (tell, mut told) = mpsc::unbounded_channel();
+        for name in lock(&self.addresses).clone() {
+            tokio::spawn(dial_name(Arc::clone(&self.dialler), name, self.node, tell.clone()));
+        }
+        drop(tell);
+        let mut outcome = Err(ConnectError::Failed("no address is known".to_owned()));
+        while outcome.is_err()
+            && let Some(tried) = told.recv().await
+        {
+            outcome = tried;
+        }
+        tokio::spawn(async move {
+            while let Some(late) = told.recv().await {
+                late.iter().for_each(|caller| caller.link().close("another address was faster"));
+            }
+        });
+        outcome
+    }
+}
+
+async fn dial_name(
+    dialler: Arc<Dialler>,
+    name: String,
+    node: Option<NodeId>,
+    tell: mpsc::UnboundedSender<Result<Caller, ConnectError>>,
+) {
+    let addresses = match tokio::net::lookup_host(&name).await {
+        Ok(addresses) => addresses,
+        Err(error) => return drop(tell.send(Err(ConnectError::Failed(format!("{name}: {error}"))))),
+    };
+    for address in addresses {
+        let (dialler, tell) = (Arc::clone(&dialler), tell.clone());
+        tokio::spawn(async move { drop(tell.send(dialler.dial(address, node).await)) });
+    }
+}
