@@ -14,9 +14,11 @@ macro_rules! integers {
     ($($type:ty, $take:ident;)*) => {$(
         impl Codec for $type {
             const MIN_SIZE: usize = size_of::<$type>();
+            #[inline]
             fn encode_to(&self, out: &mut Vec<u8>) {
                 out.extend_from_slice(&self.to_le_bytes());
             }
+            #[inline]
             fn parse(input: &mut Bytes) -> Result<Self, DecodeError> {
                 Ok(input.$take()?)
             }
@@ -94,7 +96,12 @@ impl<T: Codec> Codec for Vec<T> {
         if count.saturating_mul(T::MIN_SIZE.max(1)) > input.len() {
             return Err(DecodeError::Truncated);
         }
-        (0..count).map(|_| T::parse(input)).collect()
+        // A value may be far larger in memory than its fewest bytes.
+        let mut all = Self::with_capacity(count.min(16));
+        for _ in 0..count {
+            all.push(T::parse(input)?);
+        }
+        Ok(all)
     }
 }
 

@@ -405,11 +405,11 @@ fn number(value: &str, least: usize, most: usize) -> Result<usize, String> {
     parsed.ok_or_else(|| format!("expected a number from {least} to {most}, not '{value}'"))
 }
 
-/// By default, one lane for two processors: the log, HTTP, the engine and the system's network need some, too.
+/// By default, one lane for each processor.
 fn lanes(value: &str) -> Result<u8, String> {
     let most = usize::from(MOST_LANES);
     let lanes = match value {
-        "" => (std::thread::available_parallelism().map_or(1, NonZero::get) / 2).clamp(1, most),
+        "" => std::thread::available_parallelism().map_or(1, NonZero::get).min(most),
         value => number(value, 1, most)?,
     };
     Ok(lanes as u8)

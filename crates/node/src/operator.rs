@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use axum::http::header;
-use axum::http::request::Parts;
+use hyper::http::header;
+use hyper::http::request::Parts;
 use serde::{Deserialize, Serialize};
 
 use crate::access::digest;
@@ -110,7 +110,7 @@ impl Operator {
 
 #[cfg(test)]
 mod tests {
-    use axum::http::Request;
+    use hyper::http::Request;
 
     use super::*;
 

@@ -10,7 +10,7 @@ use gramme_object::Stamp;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Class, Room, Status};
-use rand_chacha::ChaCha8Rng;
+use rand::rngs::ChaCha8Rng;
 
 use crate::config::{Bounds, Config};
 use crate::io::{Change, Effect, Input, Notice, Now, Ticket};

@@ -84,21 +84,15 @@ pub(crate) fn reply_header(
     partition: PartitionId,
     status: Status,
 ) -> ReplyHeader {
-    let (tenure, life, known) = tenures(node, shard, partition);
+    let (tenure, life) = shard.tenure(partition);
     let (epoch, point) = (node.map.epoch(partition), node.lineage.point());
-    ReplyHeader { epoch, tenure, life, known, point, ..bare_header(status) }
+    ReplyHeader { epoch, tenure, life, point, ..bare_header(status) }
 }
 
-/// This node's tenure on a partition, its disk's life there, and the owners' tenures as far as known. A fallback only knows
-/// when each owner started. Acknowledgements of an owner from before that start do not count together with this node's.
-pub(crate) fn tenures(
-    node: &Node,
-    shard: &Shard,
-    partition: PartitionId,
-) -> (Tenure, u64, Vec<(NodeId, Tenure)>) {
-    let (tenure, life, known) = shard.tenures(partition);
-    let known = if shard.owns(partition) { known } else { node.peers.starts(node.map.holders(partition)) };
-    (tenure, life, known)
+/// The owners' tenures as far as known, for an acknowledgement. A fallback only knows when each owner started. Acknowledgements of
+/// an owner from before that start do not count together with this node's.
+pub(crate) fn known_tenures(node: &Node, shard: &Shard, partition: PartitionId) -> Vec<(NodeId, Tenure)> {
+    shard.known_tenures(partition).unwrap_or_else(|| node.peers.starts(node.map.holders(partition)))
 }
 
 /// The status `done` if this replica's copy counts, else why it does not.

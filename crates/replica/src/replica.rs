@@ -207,8 +207,14 @@ impl Turn<'_> {
         }
     }
 
-    /// Handles one input at `now`, and appends the effects to `out`. They must be performed before the next step, and before the
-    /// turn ends: the order of commits is that of the steps.
+    /// Whether the last step was one of the whole node. No other lane works until the next step, or the end of the turn.
+    #[must_use]
+    pub const fn holds_all(&self) -> bool {
+        matches!(self.held, Held::All(_))
+    }
+
+    /// Handles one input at `now`, and appends the effects to `out`. Commits must reach the log in the order of their steps: all of
+    /// them before the turn ends, and before the next step if it [holds all](Self::holds_all) lanes.
     ///
     /// Messages may come in at any lane. Clients' requests go to that of [`Replica::lane_of`], and the answers to a lane's effects
     /// to that lane. Everything else is for lane 0.

@@ -81,11 +81,11 @@ impl Secrets {
 
 fn seal(secret: &[u8; 32], id: u8, key: &Key, context: &[u8]) -> blake3::Hash {
     let key = key.as_bytes();
-    let mut sealed = SmallVec::<[u8; 256]>::new();
-    sealed.extend_from_slice(&[VERSION, id]);
-    sealed.extend_from_slice(&(key.len() as u64).to_le_bytes());
-    sealed.extend_from_slice(key);
-    sealed.extend_from_slice(context);
+    let mut sealed = SmallVec::<[u8; 256]>::from_elem(0, 10 + key.len() + context.len());
+    sealed[..2].copy_from_slice(&[VERSION, id]);
+    sealed[2..10].copy_from_slice(&(key.len() as u64).to_le_bytes());
+    sealed[10..10 + key.len()].copy_from_slice(key);
+    sealed[10 + key.len()..].copy_from_slice(context);
     blake3::keyed_hash(secret, &sealed)
 }
 

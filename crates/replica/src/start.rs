@@ -9,7 +9,7 @@ use gramme_merkle::{Leaf, Tree};
 use gramme_quorum::Tenure;
 use gramme_ring::{KeyHash, Layout, NodeId, PartitionId};
 use gramme_vclock::Actor;
-use rand_chacha::ChaCha8Rng;
+use rand::rngs::ChaCha8Rng;
 
 use crate::config::Config;
 use crate::coordinator::Memory;

@@ -5,8 +5,8 @@ use gramme_base::Codec;
 use gramme_ring::change::{Move, Roster, Step};
 use gramme_ring::{Layout, Member, NodeId, PlanRequest, plan};
 use rand::RngExt;
-use rand_chacha::ChaCha8Rng;
-use rand_chacha::rand_core::SeedableRng;
+use rand::SeedableRng;
+use rand::rngs::ChaCha8Rng;
 
 const DEPTH: u8 = 9;
 const REPLICAS: usize = 3;

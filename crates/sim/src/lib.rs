@@ -8,6 +8,7 @@ mod cluster;
 mod disk;
 mod event;
 mod fault;
+mod hasty_move;
 mod healed;
 mod history;
 mod ledger;
@@ -22,6 +23,7 @@ mod shrink;
 pub use batch::{Judged, judge, judge_all};
 pub use cluster::{Outcome, run};
 pub use fault::{Counts, Fault, FaultSet};
+pub use hasty_move::wrong_move;
 pub use healed::Healed;
 pub use history::{
     Broken, ChangeRecord, CountRecord, Damage, Fate, History, KeyRecord, Kind, ReadError, ReadRecord,

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use gramme_base::plant::{Bug, plant};
 use gramme_sim::check::Promise;
-use gramme_sim::{Settings, judge_all, wrong_history};
+use gramme_sim::{Settings, judge_all, wrong_history, wrong_move};
 
 /// Prints the table of `docs/testing.md` for the bugs with `only` in their name. Fails if `seeds` seeds do not find one.
 pub(crate) fn run(seeds: u64, operations: u64, only: &str) -> ExitCode {
@@ -13,9 +13,14 @@ pub(crate) fn run(seeds: u64, operations: u64, only: &str) -> ExitCode {
     let mut missed = 0;
     for &bug in Bug::ALL.iter().filter(|bug| bug.what().contains(only)) {
         plant(bug);
-        if bug.what().contains("data types")
-            && std::panic::catch_unwind(wrong_history).map_or(true, |wrong| wrong.is_some())
-        {
+        let is_written = match bug {
+            Bug::OneSource => wrong_move().is_some(),
+            _ => {
+                bug.what().contains("data types")
+                    && std::panic::catch_unwind(wrong_history).map_or(true, |wrong| wrong.is_some())
+            }
+        };
+        if is_written {
             println!("|{} | none | a written history |", bug.what());
             continue;
         }

@@ -2,7 +2,7 @@
 //! the others.
 
 use rand::SeedableRng;
-use rand_chacha::ChaCha8Rng;
+use rand::rngs::ChaCha8Rng;
 
 /// A random generator.
 pub(crate) type Rng = ChaCha8Rng;

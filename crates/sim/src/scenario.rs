@@ -153,8 +153,7 @@ impl Scenario {
     }
 
     /// The nodes that own the keys, and the others.
-    #[must_use]
-    pub fn owners_and_others(&self) -> (Vec<usize>, Vec<usize>) {
+    pub fn owners_and_others(&mut self) -> (Vec<usize>, Vec<usize>) {
         self.cluster.owners_and_others()
     }
 

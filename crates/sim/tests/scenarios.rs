@@ -180,3 +180,8 @@ fn session_renewed_twice_at_once_can_be_renewed_again() {
     let touch = cluster.touch(2, "session");
     assert!(cluster.stored(touch).is_some());
 }
+
+#[test]
+fn a_partition_does_not_move_on_the_word_of_one_old_owner() {
+    assert_eq!(gramme_sim::wrong_move(), None);
+}

@@ -3,23 +3,18 @@
 //! It has two halves. Writes go to the active half. A checkpoint freezes that half and writes it to the engine, while a new
 //! active half fills. Reads check both halves, the newer first, and the filter, before they ask the engine.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use gramme_merkle::{Digest, Leaf};
+use foldhash::{HashMap, HashSet};
+use gramme_merkle::Leaf;
 use gramme_ring::PartitionId;
 
 use crate::batch::{Batch, Name, Row};
 use crate::filter::Filters;
-
-/// The future state of an object's row in the engine.
-#[derive(Clone, Debug)]
-pub(crate) enum Pending {
-    Data { digest: Digest, value: Bytes },
-    Removed,
-}
+use crate::objects::{Objects, Pending};
 
 /// What the buffer knows about a row.
 #[derive(Clone, Debug)]
@@ -40,11 +35,11 @@ pub(crate) struct PartitionState {
 /// Changed rows, with their approximate size in memory.
 #[derive(Debug, Default)]
 pub(crate) struct Half {
-    pub(crate) objects: BTreeMap<Name, Pending>,
-    pub(crate) leaves: BTreeMap<(PartitionId, u32), Leaf>,
+    pub(crate) objects: Objects,
+    pub(crate) leaves: HashMap<(PartitionId, u32), Leaf>,
     pub(crate) meta: BTreeMap<Bytes, Bytes>,
     /// Partitions whose record was changed or removed.
-    pub(crate) partitions: BTreeSet<PartitionId>,
+    pub(crate) partitions: HashSet<PartitionId>,
     bytes: u64,
 }
 
@@ -54,7 +49,7 @@ pub(crate) struct Buffer {
     frozen: Option<Arc<Half>>,
     /// Which part of the frozen half is in the engine.
     progress: f64,
-    pub(crate) partitions: BTreeMap<PartitionId, PartitionState>,
+    pub(crate) partitions: HashMap<PartitionId, PartitionState>,
     /// The last batch that was applied.
     pub(crate) sequence: u64,
     pub(crate) filters: Filters,
@@ -73,10 +68,16 @@ impl Buffer {
     fn apply_row(&mut self, row: Row) {
         match row {
             Row::Data { name, digest, value } => {
-                self.filters.insert(name.filter_hash());
-                self.active.insert(name, Pending::Data { digest, value });
+                let hash = name.filter_hash();
+                // If there was a value, the filters have its name.
+                if !matches!(
+                    self.active.insert(name, Pending::Data { digest, value }),
+                    Some(Pending::Data { .. })
+                ) {
+                    self.filters.insert(hash);
+                }
             }
-            Row::Removed { name } => self.active.insert(name, Pending::Removed),
+            Row::Removed { name } => drop(self.active.insert(name, Pending::Removed)),
             Row::Leaf { partition, number, leaf } => {
                 self.active.bytes += LEAF_COST;
                 if self.active.leaves.insert((partition, number), leaf).is_some() {
@@ -149,7 +150,7 @@ impl Buffer {
     pub(crate) fn begin_filters(&mut self) {
         let Self { active, frozen, filters, .. } = self;
         let halves = frozen.iter().map(Arc::as_ref).chain([&*active]);
-        filters.begin(halves.flat_map(|half| half.objects.keys().map(Name::filter_hash)));
+        filters.begin(halves.flat_map(|half| half.objects.iter().map(|(name, _)| name.filter_hash())));
     }
 
     /// Both halves, the older one first.
@@ -194,7 +195,7 @@ impl Buffer {
     /// Whether a checkpoint has anything to write.
     pub(crate) fn is_dirty(&self) -> bool {
         let Half { objects, leaves, meta, partitions, .. } = &self.active;
-        !(objects.is_empty() && leaves.is_empty() && meta.is_empty() && partitions.is_empty())
+        !(objects.len() == 0 && leaves.is_empty() && meta.is_empty() && partitions.is_empty())
     }
 
     pub(crate) fn totals(&self) -> BTreeMap<PartitionId, Leaf> {
@@ -207,15 +208,14 @@ const ROW_COST: u64 = 128;
 const LEAF_COST: u64 = 64;
 
 impl Half {
-    fn insert(&mut self, name: Name, pending: Pending) {
+    /// Returns the row that is replaced.
+    fn insert(&mut self, name: Name, pending: Pending) -> Option<Pending> {
         let cost = |pending: &Pending| match pending {
             Pending::Data { value, .. } => value.len() as u64,
             Pending::Removed => 0,
         };
         let added = ROW_COST + name.key.len() as u64;
         self.bytes += added + cost(&pending);
-        if let Some(old) = self.objects.insert(name, pending) {
-            self.bytes -= added + cost(&old);
-        }
+        self.objects.insert(name, pending).inspect(|old| self.bytes -= added + cost(old))
     }
 }

@@ -4,6 +4,7 @@
 //! fill the engine, sync it, replace the manifest, and delete segments. After a crash between any two steps, the log still
 //! contains everything that the engine lacks. Replaying batches that the engine already has does no harm.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
@@ -13,13 +14,14 @@ use gramme_log::parts::{put_in_place, write_beside};
 use gramme_ring::PartitionId;
 
 use crate::batch::Name;
-use crate::buffer::{Half, PartitionState, Pending};
+use crate::buffer::{Half, PartitionState};
 use crate::commands::{Command, Request};
 use crate::compaction::{self, Compaction, Due, Retired};
 use crate::engine::{EngineError, EngineOp, NICE, disk_bytes};
 use crate::error::CommitError;
 use crate::key_scan::KeyScan;
 use crate::manifest::Manifest;
+use crate::objects::Pending;
 use crate::report::{Commit, Event};
 use crate::rows;
 use crate::shared::Shared;
@@ -334,7 +336,7 @@ impl Checkpointer {
             let mut buffer = self.shared.buffer();
             let frozen = buffer.freeze();
             let state = |id| (id, buffer.partitions.get(&id).cloned());
-            let partitions: Vec<_> = frozen.partitions.iter().copied().map(state).collect();
+            let partitions: BTreeMap<_, _> = frozen.partitions.iter().copied().map(state).collect();
             (frozen, buffer.sequence, buffer.totals(), partitions)
         };
         self.sync_log()?;
@@ -408,7 +410,7 @@ impl Checkpointer {
     fn fill(
         &mut self,
         frozen: &Half,
-        partitions: &[(PartitionId, Option<PartitionState>)],
+        partitions: &BTreeMap<PartitionId, Option<PartitionState>>,
         sequence: u64,
         paced: bool,
     ) -> Result<(), CheckpointError> {
@@ -434,7 +436,8 @@ impl Checkpointer {
             let sealed = rows::seal(&name, value);
             ops.push(EngineOp::Put(name, sealed));
         };
-        for ((partition, number), leaf) in &frozen.leaves {
+        // Engines take rows in the order of their keys best.
+        for ((partition, number), leaf) in frozen.leaves.iter().collect::<BTreeMap<_, _>>() {
             put(rows::leaf_key(*partition, *number), &leaf.to_bytes());
         }
         for (name, value) in &frozen.meta {

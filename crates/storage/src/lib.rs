@@ -17,6 +17,7 @@ mod found;
 pub mod fuzz;
 mod key_scan;
 mod manifest;
+mod objects;
 mod open;
 mod options;
 mod report;

@@ -8,9 +8,9 @@ use std::ops::Bound;
 use bytes::Bytes;
 
 use crate::batch::{Name, Space};
-use crate::buffer::Pending;
 use crate::engine::end_of;
 use crate::error::ReadError;
+use crate::objects::Pending;
 use crate::rows;
 use crate::shared::Shared;
 

@@ -15,10 +15,11 @@ use gramme_merkle::{Digest, Leaf, leaf_of};
 use gramme_ring::{KeyHash, PartitionId};
 
 use crate::batch::{Batch, Name, Row, Space};
-use crate::buffer::{Buffer, Pending};
+use crate::buffer::Buffer;
 use crate::engine::{Engine, EngineError, scan};
 use crate::error::ReadError;
 use crate::filter::Keys;
+use crate::objects::Pending;
 use crate::options::Options;
 use crate::rows;
 

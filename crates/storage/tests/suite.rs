@@ -12,8 +12,8 @@ use gramme_storage::{
     Batch, Commit, CommitError, EngineKind, Event, Hooks, Name, OpenError, Options, Range, Room, Row, Space,
     Store,
 };
+use rand::rngs::ChaCha8Rng;
 use rand::{RngExt, SeedableRng};
-use rand_chacha::ChaCha8Rng;
 
 fn each(test: impl Fn(EngineKind)) {
     for &engine in EngineKind::ALL {

@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use quinn::udp::{EcnCodepoint, RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
+use rand::rngs::ChaCha8Rng;
 use rand::{Rng, SeedableRng};
-use rand_chacha::ChaCha8Rng;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 /// What happens to the datagrams in one direction. Use whole milliseconds for delays, because tokio's timers are not more

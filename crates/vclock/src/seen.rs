@@ -153,8 +153,8 @@ impl SeenSet {
 
 impl Seen {
     fn contains(&self, counter: u64) -> bool {
-        let at = self.ranges.partition_point(|&(_, last)| last < counter);
-        counter <= self.base || self.ranges.get(at).is_some_and(|&(first, _)| first <= counter)
+        let at = || self.ranges.partition_point(|&(_, last)| last < counter);
+        counter <= self.base || self.ranges.get(at()).is_some_and(|&(first, _)| first <= counter)
     }
 
     /// Whether all of `first..=last` is in.
@@ -168,6 +168,11 @@ impl Seen {
         let first = first.max(self.base.saturating_add(1));
         if self.finished || first > last {
             return false;
+        }
+        if self.ranges.is_empty() && first - 1 == self.base {
+            // As nearly all dots do, they come in order.
+            self.base = last;
+            return true;
         }
         // The ranges that overlap or touch the new one lie between these two.
         let from = self.ranges.partition_point(|&(_, end)| end.saturating_add(1) < first);

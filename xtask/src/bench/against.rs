@@ -1,7 +1,8 @@
 //! Compares two builds by alternating runs. The speed of a shared machine changes, but the ratio of successive runs hardly
 //! does.
 //!
-//! This build's `gramme bench` loads both, since another version's may do different work under the same name.
+//! This build's `gramme bench` loads both, since another version's may do different work under the same name. A build from before
+//! a change of the native protocol must be loaded by its own.
 
 use std::path::Path;
 
@@ -11,7 +12,13 @@ use super::measured::Rows;
 use crate::cluster::dev::Dev;
 use crate::run::markdown;
 
-pub(super) fn run(ours: &Path, theirs: &Path, rounds: usize, wanted: &Rows) -> anyhow::Result<()> {
+pub(super) fn run(
+    ours: &Path,
+    theirs: &Path,
+    own_load: bool,
+    rounds: usize,
+    wanted: &Rows,
+) -> anyhow::Result<()> {
     ensure!(rounds > 0, "--rounds: at least one");
     let rows = wanted.rows()?;
     // Both clusters run all the time: an idle one takes almost nothing from the other.
@@ -21,7 +28,8 @@ pub(super) fn run(ours: &Path, theirs: &Path, rounds: usize, wanted: &Rows) -> a
         let mut costs = [Vec::new(), Vec::new()];
         for round in 0..rounds {
             for turn in [round % 2, 1 - round % 2] {
-                costs[turn].push(row.measure(ours, &clusters[turn], wanted.seconds)?.cpu()?);
+                let load = if own_load && turn == 1 { theirs } else { ours };
+                costs[turn].push(row.measure(load, &clusters[turn], wanted.seconds)?.cpu()?);
             }
         }
         let mut ratios: Vec<f64> =

@@ -11,6 +11,8 @@ use crate::run::markdown;
 
 /// As many requests under way that every thread always has some.
 const IN_FLIGHT: &str = "600";
+/// A link lives on one thread, so there must be as many clients as lanes.
+const CLIENTS: &str = "16";
 
 pub(super) fn run(gramme: &std::path::Path, lanes: &[u8], nodes: usize, rounds: usize) -> anyhow::Result<()> {
     let mut found: BTreeMap<(&str, u8), Vec<[f64; 2]>> = BTreeMap::new();
@@ -26,8 +28,18 @@ pub(super) fn run(gramme: &std::path::Path, lanes: &[u8], nodes: usize, rounds: 
             )?;
             let processes: Vec<u32> = (0..nodes).map(|at| dev.node_pid(at)).collect();
             for workload in ["put", "get"] {
-                let load =
-                    ["--workload", workload, "--in-flight", IN_FLIGHT, "--keys", "5000", "--for", "3s"];
+                let load = [
+                    "--workload",
+                    workload,
+                    "--in-flight",
+                    IN_FLIGHT,
+                    "--clients",
+                    CLIENTS,
+                    "--keys",
+                    "5000",
+                    "--for",
+                    "3s",
+                ];
                 let prefix: &[&str] = if workload == "get" { &["--prefix", "x"] } else { &[] };
                 let before = threads(&processes)?;
                 let measured = Measured::by(gramme, &dev, &[&load[..], prefix].concat())?;

@@ -97,6 +97,9 @@ enum What {
     Against {
         /// The other build's `gramme` program
         program: PathBuf,
+        /// Load the other build with its own `gramme bench`, if it does not understand this one's
+        #[arg(long)]
+        own_load: bool,
         /// Number of runs for each build
         #[arg(long, default_value_t = 5)]
         rounds: usize,
@@ -120,7 +123,9 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         Some(What::Failover) => failover::run(&gramme()?),
         Some(What::Store { keys }) => store::run(&gramme()?, *keys),
         Some(What::Engines { keys, only }) => engines::run(&gramme()?, *keys, only.as_deref()),
-        Some(What::Against { program, rounds, rows }) => against::run(&gramme()?, program, *rounds, rows),
+        Some(What::Against { program, own_load, rounds, rows }) => {
+            against::run(&gramme()?, program, *own_load, *rounds, rows)
+        }
     }
 }
 

@@ -248,6 +248,9 @@ pub(crate) struct BenchArgs {
     /// Concurrent requests
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=4_096))]
     pub(crate) in_flight: u16,
+    /// Native clients that share the requests. Each has its own link to each node
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
+    pub(crate) clients: u16,
     /// Send requests at this fixed rate per second, even when answers are late. Requests that --in-flight delays by more
     /// than a second are skipped
     #[arg(long, conflicts_with = "once", value_parser = clap::value_parser!(u32).range(1..=10_000_000))]

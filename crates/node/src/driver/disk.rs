@@ -1,4 +1,7 @@
 //! Connects the replica to the store: turns its changes into rows, and reports the store's progress.
+//!
+//! All batches of a lane's turn go to the store as one. If each went alone, the first would wake the log's thread, which would write
+//! and sync it while the others are still being made.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -13,6 +16,8 @@ use tokio::sync::Notify;
 
 /// The estimated overhead per row in an engine: key, checksums and its part of the tree.
 const ROW_BYTES: u64 = 128;
+/// With so many rows, batches do not wait for the end of the turn.
+const ROWS: usize = 768;
 
 /// The progress of commits, with the store's sequence numbers, which continue across restarts.
 #[derive(Debug, Default)]
@@ -32,7 +37,7 @@ struct OfLane {
 
 #[derive(Debug, Default)]
 struct Staged {
-    /// The store's numbers of the batches that are not synced yet.
+    /// The store's numbers of the batches that are not synced yet. Those of one turn have the same.
     numbers: VecDeque<u64>,
     /// How many are synced.
     synced: u64,
@@ -53,16 +58,20 @@ impl Commits {
     }
 }
 
-/// An open store, as all lanes use it.
+/// An open store. Each thread has a clone.
 #[derive(Clone)]
 pub(crate) struct Disk {
     store: Arc<Store>,
     commits: Arc<Commits>,
     /// The store's number of the last batch before this start.
     base: u64,
-    /// Whether `commit` blocks until the batch is synced. Tests with paused time need this, because no other thread may work
+    /// Whether `flush` blocks until the batch is synced. Tests with paused time need this, because no other thread may work
     /// then.
     waits: bool,
+    /// What this thread has not handed to the store yet: the rows, the lane of each batch, and whether one must be synced.
+    rows: Vec<Row>,
+    batches: Vec<usize>,
+    sync: bool,
 }
 
 /// Notifies the lanes of commits.
@@ -110,7 +119,7 @@ pub(crate) fn recovered(opened: &Opened) -> Recovered {
 
 impl Disk {
     pub(super) const fn new(store: Arc<Store>, position: u64, commits: Arc<Commits>, waits: bool) -> Self {
-        Self { store, commits, base: position, waits }
+        Self { store, commits, base: position, waits, rows: Vec::new(), batches: Vec::new(), sync: false }
     }
 
     /// A row, or its absence, if that is known without reading from disk. Otherwise `None`.
@@ -118,16 +127,32 @@ impl Disk {
         self.store.get_buffered(&name(place))
     }
 
-    /// Commits a lane's batch.
-    pub(crate) fn commit(&self, lane: usize, changes: Vec<Change>, sync: bool) {
-        let commits = &self.commits;
-        let rows = changes.into_iter().map(row).collect();
-        let number = self.store.submit(Batch { rows }, sync || self.waits);
-        commits.staged(lane).numbers.push_back(number);
-        if commits.written.load(Ordering::Acquire) >= number {
-            // The store was faster, and has found nobody to tell.
-            commits.lanes[lane].changed.notify_one();
+    /// Commits a lane's batch, with the next [`Self::flush`] at the latest.
+    pub(crate) fn commit(&mut self, lane: usize, changes: Vec<Change>, sync: bool) {
+        self.rows.extend(changes.into_iter().map(row));
+        self.batches.push(lane);
+        self.sync |= sync;
+        if self.rows.len() >= ROWS {
+            self.flush();
         }
+    }
+
+    /// Hands all batches to the store. Their lanes must not have been stepped by another thread since.
+    pub(crate) fn flush(&mut self) {
+        if self.batches.is_empty() {
+            return;
+        }
+        let (commits, room) = (&self.commits, Vec::with_capacity(self.rows.len()));
+        let batch = Batch { rows: std::mem::replace(&mut self.rows, room) };
+        let number = self.store.submit(batch, std::mem::take(&mut self.sync) || self.waits);
+        for same in self.batches.chunk_by(usize::eq) {
+            commits.staged(same[0]).numbers.extend(same.iter().map(|_| number));
+            if commits.written.load(Ordering::Acquire) >= number {
+                // The store was faster, and has found nobody to tell.
+                commits.lanes[same[0]].changed.notify_one();
+            }
+        }
+        self.batches.clear();
         while self.waits && commits.synced.load(Ordering::Acquire) < number && !self.has_failed() {
             std::thread::yield_now();
         }

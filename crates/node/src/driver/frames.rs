@@ -8,7 +8,6 @@ use gramme_ring::{Layout, NodeId};
 use gramme_transport::{Frame, Head, Kind, Link, LinkEvent, Protocol, Role, SendError, Urgency};
 use gramme_wire::peer::{Class, ReadReply, ReplyHeader, Status, Unsupported};
 use gramme_wire::{ClientMessage, PeerMessage, WireError, client};
-use tokio::time::Instant;
 
 use super::lane::{Asker, Lane, News, Passed};
 use crate::interfaces::native::{self, Asked};
@@ -59,7 +58,8 @@ impl Lane {
     pub(super) fn on_link(&mut self, event: LinkEvent) {
         match event {
             LinkEvent::Frames { link, frames, received, held } => {
-                let frames = frames.into_iter().filter(|frame| !is_expired(frame, received));
+                let waited = received.elapsed();
+                let frames = frames.into_iter().filter(|frame| !is_expired(frame, waited));
                 match (link.protocol(), link.role()) {
                     (Protocol::Node, Role::Node(node)) => self.on_peer_frames(*node, &link, frames),
                     _ => frames.for_each(|frame| self.on_client_frame(&link, frame)),
@@ -167,9 +167,9 @@ const fn urgency(class: Class) -> Urgency {
 }
 
 /// Whether a request has waited longer than its time to live.
-fn is_expired(frame: &Frame, received: Instant) -> bool {
+fn is_expired(frame: &Frame, waited: Duration) -> bool {
     let worth = Duration::from_micros(u64::from(frame.ttl));
-    frame.kind == Kind::Request && frame.ttl > 0 && received.elapsed() > worth
+    frame.kind == Kind::Request && frame.ttl > 0 && waited > worth
 }
 
 /// Sends a reply. There is always room for a small one, unless the client does not read. It then learns from the end of its link

@@ -5,7 +5,7 @@
 //! to the lane's own thread, so that all processors have something to do. What concerns the whole process is news for lane 0
 //! (`core.rs`).
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use super::handle::{Ask, Shared};
 use super::readers::{Job, Reads};
 use super::standstill::Standstill;
 use super::view::View;
-use super::watchdog::{self, Doing};
+use super::watchdog::{Doing, Watchdog};
 use crate::access::Users;
 use crate::metrics::Operation;
 
@@ -55,6 +55,8 @@ pub(super) enum Passed {
     News(News),
     /// The lane has another timer.
     Timer,
+    /// Many of these. A queue costs both threads something for each entry.
+    Parcel(Vec<Passed>),
 }
 
 /// What only lane 0 can handle, which holds all links together and decides for the process.
@@ -101,8 +103,6 @@ pub(super) struct Work {
     told: (u64, u64),
     timer: Option<u64>,
     pending: BTreeMap<Ticket, Pending>,
-    /// The tickets of native clients' requests, for cancelling them.
-    native: BTreeMap<(LinkId, u64), Ticket>,
     next_ticket: u64,
 }
 
@@ -125,6 +125,7 @@ pub(super) struct Lane {
     inputs: VecDeque<Input>,
     effects: Vec<Effect>,
     standstill: Standstill,
+    watchdog: Watchdog,
     /// Requests that wait until the other nodes can be reached.
     asks: Vec<Ask>,
     /// The queues of all lanes.
@@ -159,6 +160,7 @@ impl Lane {
             inputs: VecDeque::new(),
             effects: Vec::new(),
             standstill: Standstill::new(Instant::now()),
+            watchdog: Watchdog::default(),
             asks: Vec::new(),
             queues,
             news: VecDeque::new(),
@@ -173,9 +175,8 @@ impl Lane {
                 _ = stop.changed() => return,
             }
             self.work();
-            for news in self.news.drain(..) {
-                // If lane 0 has ended, so will this one.
-                let _ = self.queues[0].send(Passed::News(news));
+            while let Some(news) = self.news.pop_front() {
+                self.send_to(0, Passed::News(news));
             }
         }
     }
@@ -217,6 +218,7 @@ impl Lane {
     pub(super) fn pass(&mut self, lane: usize, passed: Passed) {
         match passed {
             Passed::Input(input) if lane == self.number => self.inputs.push_back(input),
+            Passed::Parcel(parcel) => parcel.into_iter().for_each(|passed| self.pass(lane, passed)),
             passed => self.parcels[lane].push(passed),
         }
     }
@@ -258,8 +260,9 @@ impl Lane {
                 match works[lane].try_lock().ok().filter(|_| is_few) {
                     Some(mut work) => self.turn(lane, &mut work, &mut VecDeque::new()),
                     None => {
-                        let parcel = std::mem::take(&mut self.parcels[lane]);
-                        parcel.into_iter().for_each(|passed| self.send_to(lane, passed));
+                        let room = Vec::with_capacity(self.parcels[lane].len());
+                        let parcel = std::mem::replace(&mut self.parcels[lane], room);
+                        self.send_to(lane, Passed::Parcel(parcel));
                     }
                 }
             }
@@ -276,49 +279,49 @@ impl Lane {
 
     /// Steps a lane through `inputs` and its parcel, and performs the effects.
     fn turn(&mut self, lane: usize, work: &mut Work, inputs: &mut VecDeque<Input>) {
-        for passed in std::mem::take(&mut self.parcels[lane]) {
+        let (began, mut given_up) = (Instant::now(), BTreeSet::new());
+        for passed in self.parcels[lane].drain(..) {
             match passed {
                 Passed::Input(input) => inputs.push_back(input),
                 // The replica's own limits apply from here on.
                 Passed::Held(held) => drop(held),
-                Passed::Ask(request, asker) => inputs.push_back(work.ask(request, asker)),
-                Passed::Cancel(link, id) => work.cancel(link, id),
+                Passed::Ask(request, asker) => inputs.push_back(work.ask(request, asker, began)),
+                Passed::Cancel(link, id) => drop(given_up.insert((link, id))),
                 Passed::News(news) => self.news.push_back(news),
                 // It is set anew after the turn.
                 Passed::Timer => {}
+                Passed::Parcel(_) => unreachable!("`pass` unpacks it"),
             }
+        }
+        if !given_up.is_empty() {
+            work.cancel(&given_up);
         }
         self.note_progress(lane, work, inputs);
         if inputs.is_empty() {
             return;
         }
-        let (now, replica, timer) = (self.now(), Arc::clone(&self.replica), work.timer);
-        let (mut used, mut began) = (watchdog::used(), std::time::Instant::now());
-        let mut turn = replica.turn(lane);
+        let (now, replica, timer) = (self.now(began), Arc::clone(&self.replica), work.timer);
+        let (mut turn, mut effects) = (replica.turn(lane), std::mem::take(&mut self.effects));
+        self.watchdog.begin();
         while let Some(input) = inputs.pop_front() {
             let doing = Doing::of(&input);
-            let mut effects = std::mem::take(&mut self.effects);
             turn.step(now, input, &mut effects);
             for effect in effects.drain(..) {
                 self.perform(lane, work, effect, inputs);
             }
-            self.effects = effects;
-            let ended = std::time::Instant::now();
-            if doing.done(ended - began, used, &turn, &self.shared) {
-                used = watchdog::used();
+            if turn.holds_all() || inputs.is_empty() {
+                self.disk.flush();
             }
-            began = ended;
+            self.watchdog.done(doing, &turn, &self.shared);
         }
+        self.effects = effects;
         if lane != self.number && work.timer != timer {
             self.send_to(lane, Passed::Timer);
         }
     }
 
-    fn now(&self) -> Now {
-        Now {
-            monotonic: gramme_replica::Instant(self.began.elapsed().as_micros() as u64),
-            wall: (self.wall)(),
-        }
+    fn now(&self, now: Instant) -> Now {
+        Now { monotonic: gramme_replica::Instant((now - self.began).as_micros() as u64), wall: (self.wall)() }
     }
 
     /// Reports the disk's progress before other inputs. Otherwise, after a pause, finished writes would look as if they had
@@ -344,6 +347,7 @@ impl Lane {
                 effect => self.perform(self.number, &mut work, effect, &mut inputs),
             }
         }
+        self.disk.flush();
         self.inputs.extend(inputs);
     }
 
@@ -384,14 +388,11 @@ fn lock(work: &Mutex<Work>) -> MutexGuard<'_, Work> {
 }
 
 impl Work {
-    fn ask(&mut self, request: ClientRequest, asker: Asker) -> Input {
+    fn ask(&mut self, request: ClientRequest, asker: Asker, began: Instant) -> Input {
         self.next_ticket += 1;
         let ticket = Ticket(self.next_ticket);
-        if let Asker::Native { link, id } = &asker {
-            self.native.insert((link.id(), *id), ticket);
-        }
         let operation = Operation::of(&request);
-        self.pending.insert(ticket, Pending { asker, operation, began: Instant::now() });
+        self.pending.insert(ticket, Pending { asker, operation, began });
         Input::Client { ticket, request }
     }
 
@@ -410,19 +411,17 @@ impl Work {
                 drop(reply.send(response));
                 None
             }
-            Asker::Native { link, id } => {
-                self.native.remove(&(link.id(), id));
-                Some((link, id, response))
-            }
+            Asker::Native { link, id } => Some((link, id, response)),
         }
     }
 
-    /// Drops one pending request of a client, or all.
-    fn cancel(&mut self, link: LinkId, id: Option<u64>) {
-        let (first, last) = (id.unwrap_or(0), id.unwrap_or(u64::MAX));
-        let given_up = self.native.extract_if((link, first)..=(link, last), |_, _| true);
-        for (_, ticket) in given_up {
-            self.pending.remove(&ticket);
-        }
+    /// Drops the pending requests that clients have given up. O(pending), however many those are.
+    fn cancel(&mut self, given_up: &BTreeSet<(LinkId, Option<u64>)>) {
+        self.pending.retain(|_, Pending { asker, .. }| match asker {
+            Asker::Native { link, id } => {
+                ![None, Some(*id)].iter().any(|id| given_up.contains(&(link.id(), *id)))
+            }
+            Asker::Local(_) => true,
+        });
     }
 }

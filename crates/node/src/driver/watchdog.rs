@@ -7,10 +7,14 @@
 //!
 //! If a slow step used little processor time, the thread was waiting: for a processor on a busy machine, for a disk or for a
 //! lock. These cases are reported as waiting.
+//!
+//! Most steps take less time than reading an exact clock twice. So the clock here is the coarse one, which goes in ticks of 1 to 4 ms,
+//! and the processor time is read at most once in a tick.
 
 use std::time::Duration;
 
 use gramme_replica::{Input, Turn};
+use rustix::time::{ClockId, clock_gettime};
 
 use super::handle::Shared;
 
@@ -19,10 +23,9 @@ const STALL: Duration = Duration::from_millis(5);
 /// Steps that take this long are also logged.
 const TOLD: Duration = Duration::from_millis(50);
 
-/// The processor time that this thread has used so far.
-pub(super) fn used() -> Duration {
-    let used = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
-    Duration::new(used.tv_sec as u64, used.tv_nsec as u32)
+fn read(clock: ClockId) -> Duration {
+    let time = clock_gettime(clock);
+    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
 /// The step that the loop is about to execute.
@@ -48,24 +51,40 @@ impl Doing {
         };
         Self { kind, message }
     }
+}
 
-    /// Reports the step if it was slow, and returns whether it was. `took` is its duration. `before` is the thread's
-    /// [`used`] time when the step began, or earlier.
-    pub(super) fn done(self, took: Duration, before: Duration, turn: &Turn<'_>, shared: &Shared) -> bool {
-        if took < STALL {
-            return false;
-        }
-        let name = match self.kind {
+/// The coarse clock and the thread's processor time, as they were at most a tick before the present step.
+#[derive(Debug, Default)]
+pub(super) struct Watchdog {
+    at: Duration,
+    used: Duration,
+}
+
+impl Watchdog {
+    /// Call this before steps.
+    pub(super) fn begin(&mut self) {
+        self.advance();
+    }
+
+    /// Call this after each step. Reports it if it was slow.
+    pub(super) fn done(&mut self, doing: Doing, turn: &Turn<'_>, shared: &Shared) {
+        let Some((took, used)) = self.advance().filter(|(took, _)| *took >= STALL) else { return };
+        let name = match doing.kind {
             "timer" => format!("timer {}", turn.last_timers()),
-            kind if self.message.is_empty() => kind.to_owned(),
-            kind => format!("{kind} {}", self.message),
+            kind if doing.message.is_empty() => kind.to_owned(),
+            kind => format!("{kind} {}", doing.message),
         };
-        let has_waited = used().saturating_sub(before) < STALL;
-        let what = if has_waited { format!("waiting in {name}") } else { name };
+        let what = if used < STALL { format!("waiting in {name}") } else { name };
         if took >= TOLD {
             tracing::warn!(what, millis = took.as_millis() as u64, "a slow step blocked the node's thread");
         }
         shared.metrics.note_stall(what);
-        true
+    }
+
+    /// How far both clocks have gone on, if the coarse one has.
+    fn advance(&mut self) -> Option<(Duration, Duration)> {
+        let at = Some(read(ClockId::MonotonicCoarse)).filter(|at| *at != self.at)?;
+        let before = std::mem::replace(self, Self { at, used: read(ClockId::ThreadCPUTime) });
+        Some((at.saturating_sub(before.at), self.used.saturating_sub(before.used)))
     }
 }

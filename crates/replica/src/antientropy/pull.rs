@@ -69,7 +69,7 @@ impl Pull {
         let pull = Self {
             began: local.cx.now.monotonic,
             settled: local.node.settled_by(local.cx.me(), partition),
-            own_life: local.shard.tenures(partition).1,
+            own_life: local.shard.tenure(partition).1,
             since,
             seen: None,
             counts: true,
@@ -128,7 +128,7 @@ impl Pull {
         let Self { began, settled, own_life, since, seen, counts, fenced, left } = self;
         let seen = seen.filter(|_| left != Left::Spoilt)?;
         let before = older.remove(&partition).filter(|before| before.life == seen.life);
-        if !local.shard.owns(partition) || local.shard.tenures(partition).1 != own_life {
+        if !local.shard.owns(partition) || local.shard.tenure(partition).1 != own_life {
             return None;
         }
         let Local { cx, shard, .. } = local;

@@ -4,9 +4,14 @@
 //! So a node records the identity of each put that it takes until some seconds after the deadline, and answers duplicates
 //! like the first. Later duplicates cannot occur: the transport repeats no message, and messages on a broken connection are
 //! lost.
+//!
+//! Tens of thousands are remembered, and each is touched again only when it is forgotten. So they stand in one queue, whose slots are
+//! used again, and keep nothing else in memory.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::hash::BuildHasher;
 
+use foldhash::quality::FixedState;
 use gramme_base::planted;
 use gramme_object::{Key, Reply};
 use gramme_quorum::PutError;
@@ -50,12 +55,21 @@ type Askers = SmallVec<[Asker; 1]>;
 
 #[derive(Debug)]
 struct Entry {
-    key: Key,
-    /// The writer's context, if it wants to see the new state. Only kept while the put is under way.
-    read: Context,
-    /// Recipients of the outcome.
-    askers: Askers,
-    outcome: Option<Box<Outcome>>,
+    identity: Identity,
+    until: Instant,
+    /// A hash of the key. The key itself would keep the whole request in memory.
+    key: u64,
+    state: State,
+}
+
+#[derive(Debug)]
+enum State {
+    /// `read` is the writer's context, if it wants to see the new state.
+    UnderWay {
+        read: Context,
+        askers: Askers,
+    },
+    Done(Outcome),
 }
 
 /// How long a put is remembered, in microseconds of monotonic time.
@@ -96,48 +110,56 @@ fn remembered(done: PutDone, read: Context) -> Outcome {
 
 #[derive(Debug, Default)]
 pub(crate) struct Duplicates {
-    entries: BTreeMap<Identity, Entry>,
-    /// When each expires. The next one to be checked is at the front.
-    by_age: VecDeque<(Instant, Identity)>,
+    /// The oldest first.
+    entries: VecDeque<Entry>,
+    /// The number of the oldest entry, and those of all.
+    first: usize,
+    numbers: BTreeMap<Identity, usize>,
 }
 
 impl Duplicates {
     /// Looks up whether a put was seen before.
     pub(crate) fn see(&mut self, identity: Identity, put: &Put, asker: Asker, window: Window) -> Seen {
         let Window { now, until, may_wait } = window;
-        if let Some(entry) = self.entries.get_mut(&identity) {
-            if entry.key != put.key {
-                return Seen::Reused(asker);
+        let key = FixedState::default().hash_one(put.key.as_bytes());
+        match self.entry(identity) {
+            Some(entry) if entry.key != key => Seen::Reused(asker),
+            Some(Entry { state: State::Done(outcome), .. }) => Seen::Done(asker, Box::new(outcome.clone())),
+            Some(_) if !may_wait => Seen::Crowded(asker),
+            Some(Entry { state: State::UnderWay { askers, .. }, .. }) => {
+                askers.push(asker);
+                Seen::UnderWay
             }
-            return match &entry.outcome {
-                Some(outcome) => Seen::Done(asker, outcome.clone()),
-                None if !may_wait => Seen::Crowded(asker),
-                None => {
-                    entry.askers.push(asker);
-                    Seen::UnderWay
-                }
-            };
+            None => {
+                self.forget(now);
+                let read = put.mutation.read.as_ref().filter(|_| put.options.return_body).cloned();
+                let state = State::UnderWay { read: read.unwrap_or_default(), askers: [asker].into() };
+                self.push(Entry { identity, until, key, state });
+                Seen::First
+            }
         }
-        self.forget(now);
-        let read = put.mutation.read.as_ref().filter(|_| put.options.return_body).cloned();
-        let (key, read) = (put.key.clone(), read.unwrap_or_default());
-        self.entries.insert(identity, Entry { key, read, askers: [asker].into(), outcome: None });
-        self.by_age.push_back((until, identity));
-        Seen::First
     }
 
     /// Records the outcome, and returns its recipients. A second outcome changes nothing.
     pub(crate) fn conclude(&mut self, identity: Identity, outcome: &Outcome) -> Askers {
-        let Some(entry) = self.entries.get_mut(&identity) else { return Askers::new() };
-        let read = std::mem::take(&mut entry.read);
-        entry
-            .outcome
-            .get_or_insert_with(|| Box::new(outcome.clone().and_then(|done| remembered(done, read))));
-        let askers = std::mem::take(&mut entry.askers);
+        let Some(Entry { state, .. }) = self.entry(identity) else { return Askers::new() };
+        let State::UnderWay { read, askers } = state else { return Askers::new() };
+        let (read, askers) = (std::mem::take(read), std::mem::take(askers));
+        *state = State::Done(outcome.clone().and_then(|done| remembered(done, read)));
         if planted!(ForgetPut) {
-            self.entries.remove(&identity);
+            self.numbers.remove(&identity);
         }
         askers
+    }
+
+    fn entry(&mut self, identity: Identity) -> Option<&mut Entry> {
+        let at = self.numbers.get(&identity)?.wrapping_sub(self.first);
+        Some(&mut self.entries[at])
+    }
+
+    fn push(&mut self, entry: Entry) {
+        self.numbers.insert(entry.identity, self.first.wrapping_add(self.entries.len()));
+        self.entries.push_back(entry);
     }
 
     /// Forgets concluded puts that have expired, or for which there is no room. Puts under way stay, because their askers wait. The
@@ -145,14 +167,13 @@ impl Duplicates {
     fn forget(&mut self, now: Instant) {
         for _ in 0..CHECKED {
             let is_full = self.entries.len() >= REMEMBERED;
-            let Some((until, identity)) = self.by_age.pop_front_if(|(until, _)| is_full || *until <= now)
-            else {
+            let Some(entry) = self.entries.pop_front_if(|entry| is_full || entry.until <= now) else {
                 return;
             };
-            if self.entries.get(&identity).is_some_and(|entry| entry.outcome.is_none()) {
-                self.by_age.push_back((until, identity));
-            } else {
-                self.entries.remove(&identity);
+            self.first = self.first.wrapping_add(1);
+            match entry.state {
+                State::UnderWay { .. } => self.push(entry),
+                State::Done(_) => drop(self.numbers.remove(&entry.identity)),
             }
         }
     }
@@ -188,8 +209,8 @@ mod tests {
             }
         }
         assert_eq!(duplicates.entries.len(), REMEMBERED);
-        assert_eq!(duplicates.by_age.len(), REMEMBERED);
-        let under_way = |request| duplicates.entries.contains_key(&Identity { origin: 1, boot: 1, request });
+        assert_eq!(duplicates.numbers.len(), REMEMBERED);
+        let under_way = |request| duplicates.numbers.contains_key(&Identity { origin: 1, boot: 1, request });
         assert!((0..10).all(under_way) && !under_way(10));
     }
 }

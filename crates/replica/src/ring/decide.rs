@@ -19,7 +19,7 @@ use gramme_ring::{
 };
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::Ballot;
-use rand_chacha::ChaCha8Rng;
+use rand::rngs::ChaCha8Rng;
 
 use crate::io::Notice;
 use crate::local::Local;

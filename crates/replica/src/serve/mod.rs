@@ -9,11 +9,12 @@ use gramme_object::{Object, StoredObject};
 use gramme_ring::NodeId;
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
-    Class, Durability, Hint, HintReply, Read, ReadReply, Repair, RequestHeader, Status, Write, WriteReply,
+    Class, Durability, Hint, HintReply, Read, ReadReply, Repair, ReplyHeader, RequestHeader, Status, Write,
+    WriteReply,
 };
 
 use crate::io::LoadFailed;
-use crate::local::{Local, counted, failure, repair_level, reply_header};
+use crate::local::{Local, counted, failure, known_tenures, repair_level, reply_header};
 use crate::number::RequestId;
 use crate::place::{Place, Space};
 use crate::work::{Brought, Caller, Covered, Demand, Level, Reader, View, Writer};
@@ -117,7 +118,7 @@ impl Local<'_> {
             // A coordinator with an old layout must not act on data that this replica has left behind. A fallback obeys too.
             return Err(Status::Stale);
         }
-        if self.node.map.layout().is_holder(partition, self.cx.me()) && !self.shard.owns(partition) {
+        if !self.shard.owns(partition) && self.node.map.layout().is_holder(partition, self.cx.me()) {
             // Its old copy of the partition is still being dropped.
             return Err(Status::Busy);
         }
@@ -223,7 +224,8 @@ impl Local<'_> {
         };
         // A copy that does not count says so, even if the write succeeded.
         let status = if failure(status).is_none() { counted(self.shard, partition, status) } else { status };
-        let header = reply_header(self.node, self.shard, partition, status);
+        let known = known_tenures(self.node, self.shard, partition);
+        let header = ReplyHeader { known, ..reply_header(self.node, self.shard, partition, status) };
         let Covered { dots: covered, object } = covered;
         // A put's coordinator does not need it, since it drops no versions.
         let object = if is_repair { object } else { Bytes::new() };

@@ -72,8 +72,8 @@ impl Shard {
         from: Option<PartitionId>,
     ) -> (BTreeMap<PartitionId, BTreeSet<Actor>>, Option<PartitionId>) {
         let mut all: BTreeMap<PartitionId, BTreeSet<Actor>> = BTreeMap::new();
-        let from = from.unwrap_or(PartitionId { prefix: 0, depth: 0 });
-        for (id, owned) in self.partitions.range(from..).take(SOME).filter(|(_, had)| had.is_owned()) {
+        let from = from.map_or(0, |from| from.prefix);
+        for (id, owned) in self.partitions.iter_from(from).take(SOME).filter(|(_, had)| had.is_owned()) {
             let mut actors = self.reclaim.obstructing(*id, owned.seen(), now);
             actors.extend(owned.closing());
             actors.retain(|actor| !owned.is_known(*actor) && !owned.seen().is_finished(*actor));
@@ -81,7 +81,7 @@ impl Shard {
                 all.insert(*id, actors);
             }
         }
-        (all, self.partitions.range(from..).nth(SOME).map(|(id, _)| *id))
+        (all, self.partitions.iter_from(from).nth(SOME).map(|(id, _)| *id))
     }
 
     /// The partitions that have tenures to close.

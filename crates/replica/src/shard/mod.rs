@@ -7,6 +7,7 @@
 //! The shard calls no other part. It reports finished work as [`Done`] values, which `lane.rs` passes to the waiting
 //! requests. Each lane has one shard, with the partitions of its part of the ring.
 
+mod by_partition;
 mod closed;
 mod counting;
 mod expiring;
@@ -38,6 +39,7 @@ use crate::number::{RequestId, Sequence};
 use crate::place::{Place, Space, leaf_bits};
 use crate::request::Backlog;
 use crate::work::{Demand, Done, Level, Operation, Reader, Ready, Scanner, View, Waiter};
+use by_partition::ByPartition;
 use expiring::Expiring;
 use hints::Hints;
 use overlay::Overlay;
@@ -52,7 +54,7 @@ pub(crate) use record::{BOOT, BORN_LATER, Closed, LOST, Loss, Role, closed as re
 #[derive(Debug)]
 pub(crate) struct Shard {
     /// Owned partitions, and former ones that are not dropped yet.
-    partitions: BTreeMap<PartitionId, Partition>,
+    partitions: ByPartition<Partition>,
     /// Bits of the hash that name a partition, and the next ones that name a leaf.
     depth: u8,
     leaf_bits: u8,
@@ -92,7 +94,7 @@ impl Shard {
         let others = |id| layout.holders_but(id, me).collect();
         Self {
             reclaim: Reclaim::new(owned.map(|(id, _)| (*id, others(*id)))),
-            partitions,
+            partitions: partitions.into_iter().collect(),
             depth: layout.depth(),
             leaf_bits: leaf_bits(layout),
             lost,
@@ -125,14 +127,19 @@ impl Shard {
         self.partitions.get_mut(&partition).filter(|partition| partition.is_owned())
     }
 
-    /// This node's tenure on a partition, its disk's life there, and the other members' tenures.
-    pub(crate) fn tenures(&self, partition: PartitionId) -> (Tenure, u64, Vec<(NodeId, Tenure)>) {
+    /// This node's tenure on a partition, and its disk's life there.
+    pub(crate) fn tenure(&self, partition: PartitionId) -> (Tenure, u64) {
         match self.partitions.get(&partition) {
-            Some(had) if had.is_owned() => (had.tenure(), had.life(), had.known()),
+            Some(had) if had.is_owned() => (had.tenure(), had.life()),
             // This node writes as a fallback, but its former copy has a disk life.
-            Some(had) => (self.tenure, had.life(), Vec::new()),
-            None => (self.tenure, 0, Vec::new()),
+            Some(had) => (self.tenure, had.life()),
+            None => (self.tenure, 0),
         }
+    }
+
+    /// The other owners' tenures, if this node is one.
+    pub(crate) fn known_tenures(&self, partition: PartitionId) -> Option<Vec<(NodeId, Tenure)>> {
+        self.owned(partition).map(Partition::known)
     }
 
     /// The sum over the keys of each partition that this node owns.
@@ -246,12 +253,10 @@ impl Shard {
     /// Ends the step: idle keys may leave the overlay.
     pub(crate) fn end_step(&mut self, cx: &Cx) {
         self.overlay.trim(cx.bounds.cached);
-        let count_all = || self.all_shown().map(|id| self.partitions[&id].total().count).sum::<u64>();
+        let count_all =
+            || self.all_shown().filter_map(|id| self.shown(id)).map(|shown| shown.total().count).sum::<u64>();
         // Real clusters have thousands of partitions, and would spend most of each step on this.
-        debug_assert!(
-            self.partitions.len() > 64 || cx.stats.keys == count_all(),
-            "keys are not counted right"
-        );
+        debug_assert!(self.depth > 6 || cx.stats.keys == count_all(), "keys are not counted right");
     }
 
     // Requests.

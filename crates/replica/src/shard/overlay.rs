@@ -135,11 +135,13 @@ impl Overlay {
     /// Sets a key's state. A staged state stays until [`Self::rest`].
     pub(super) fn set(&mut self, place: &Place, ready: Ready) {
         let is_staged = ready.staged.is_some();
-        if let Some(Slot::Ready { ready: old, idle: Some(_), .. }) = self.slots.get(place) {
-            self.idle_bytes -= old.stored.len() as u64;
-        }
         match self.slots.get_mut(place) {
-            Some(slot) => *slot = Slot::Ready { ready, idle: None, is_used: true },
+            Some(slot) => {
+                if let Slot::Ready { ready: old, idle: Some(_), .. } = slot {
+                    self.idle_bytes -= old.stored.len() as u64;
+                }
+                *slot = Slot::Ready { ready, idle: None, is_used: true };
+            }
             None => {
                 let slot = Slot::Ready { ready, idle: None, is_used: false };
                 self.slots.insert(place.clone(), slot);

@@ -1,6 +1,6 @@
 //! One partition on this node: its role, tenure, counter, seen-set and hash tree.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use gramme_base::DecodeError;
 use gramme_base::planted;
@@ -10,6 +10,7 @@ use gramme_quorum::Tenure;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_vclock::{Actor, Dot, SeenSet};
 use gramme_wire::peer::Sum;
+use smallvec::SmallVec;
 
 use super::record::{Note, Record, Role};
 use crate::io::{Change, RecoveredPartition};
@@ -46,7 +47,8 @@ pub(crate) struct Partition {
     total: Leaf,
     /// Size of all objects, in bytes. After a split each half has an estimate, which may be negative. Only their sum is exact.
     bytes: i64,
-    known: BTreeMap<NodeId, Tenure>,
+    /// The other owners' tenures. Each reply is compared with them.
+    known: SmallVec<[(NodeId, Tenure); 2]>,
     /// Dead tenures whose writes may not all be here yet.
     closing: BTreeSet<Actor>,
     is_amnesiac: bool,
@@ -367,25 +369,27 @@ impl Partition {
 
     /// Records another member's tenure, if it is younger than the known one.
     pub(crate) fn learn(&mut self, node: NodeId, tenure: Tenure) {
-        let known = self.known.entry(node).or_default();
-        if tenure.actor.is_some() && tenure.born > known.born {
-            *known = tenure;
+        match self.known.iter_mut().find(|(other, _)| *other == node) {
+            _ if tenure.actor.is_none() => {}
+            Some((_, known)) if tenure.born > known.born => *known = tenure,
+            Some(_) => {}
+            None => self.known.push((node, tenure)),
         }
     }
 
     /// Forgets the tenures of nodes that do not own the partition any more.
     pub(crate) fn forget_others(&mut self, is_owner: impl Fn(NodeId) -> bool) {
-        self.known.retain(|node, _| is_owner(*node));
+        self.known.retain(|(node, _)| is_owner(*node));
     }
 
     /// The other members' tenures.
     pub(crate) fn known(&self) -> Vec<(NodeId, Tenure)> {
-        self.known.iter().map(|(node, tenure)| (*node, *tenure)).collect()
+        self.known.to_vec()
     }
 
     /// Whether an actor is that of a known present tenure, of this node or another.
     pub(crate) fn is_known(&self, actor: Actor) -> bool {
-        self.actor == actor || self.known.values().any(|tenure| tenure.actor == Some(actor))
+        self.actor == actor || self.known.iter().any(|(_, tenure)| tenure.actor == Some(actor))
     }
 
     /// Tenures that are being closed.

@@ -20,6 +20,7 @@ use gramme_object::Object;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_vclock::{Actor, Context, SeenSet};
 
+use super::by_partition::ByPartition;
 use crate::io::Now;
 use crate::place::Place;
 use crate::request::Blocked;
@@ -60,7 +61,7 @@ struct Kept {
 
 #[derive(Debug, Default)]
 pub(super) struct Reclaim {
-    partitions: BTreeMap<PartitionId, Kept>,
+    partitions: ByPartition<Kept>,
     /// Partitions that have changed since their keys were last checked.
     changed: BTreeSet<PartitionId>,
     /// The partition checked last. The next check begins after it.

@@ -10,8 +10,8 @@ use gramme_ring::{
     change::{Entry, Evidence, Quorums},
 };
 use rand::RngExt;
-use rand_chacha::ChaCha8Rng;
-use rand_chacha::rand_core::SeedableRng;
+use rand::SeedableRng;
+use rand::rngs::ChaCha8Rng;
 
 use crate::Wrong;
 

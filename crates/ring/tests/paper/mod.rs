@@ -1,9 +1,9 @@
 //! Figure 8 of the paper: efficiency (mean load over greatest load) at S=30 nodes, N=3, random placement.
 
 use gramme_ring::strategies::{efficiency, equal_partitions, random_ranges, random_tokens_equal_partitions};
+use rand::rngs::ChaCha8Rng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
-use rand_chacha::ChaCha8Rng;
 
 pub(crate) const NODES: usize = 30;
 pub(crate) const REPLICAS: usize = 3;

@@ -49,7 +49,8 @@ impl Cluster {
     }
 
     /// The owners of the first partition, and the other nodes.
-    pub(crate) fn owners_and_others(&self) -> (Vec<usize>, Vec<usize>) {
+    pub(crate) fn owners_and_others(&mut self) -> (Vec<usize>, Vec<usize>) {
+        self.refresh_layout();
         let owners: Vec<usize> =
             self.layout.owners(PartitionId { prefix: 0, depth: 0 }).map(node_of).collect();
         let others = (0..self.members()).filter(|node| !owners.contains(node)).collect();

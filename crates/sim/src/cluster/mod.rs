@@ -396,7 +396,7 @@ fn name_keys(count: usize, layout: &Layout, rng: &mut Rng) -> (Vec<NamedKey>, Ve
     (0..count).map(name).unzip()
 }
 
-const fn id_of(node: usize) -> NodeId {
+pub(crate) const fn id_of(node: usize) -> NodeId {
     NodeId(node as u64 + 1)
 }
 

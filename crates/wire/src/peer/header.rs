@@ -24,7 +24,7 @@ messages! {
         pub tenure: Tenure,
         /// The replica's disk life: a random number that changes when data was lost or rolled back.
         pub life: u64,
-        /// The other members' tenures, as far as the replica knows them.
+        /// In the reply to a write: the other members' tenures, as far as the replica knows them.
         pub known: Vec<(NodeId, Tenure)>,
         /// The present point of the replica's directory. The recipient records it, see [`Standing`](crate::peer::Standing).
         pub point: Point,

@@ -125,17 +125,15 @@ async fn measure(
     cluster: &ClusterFile,
     bucket: String,
 ) -> anyhow::Result<Measured> {
-    let client = match args.interface {
-        Interface::Native => {
-            let connected = Client::connect(Config::from_cluster_json(path)?).await;
-            Some(connected.map_err(|error| failure(UNREACHABLE, error.to_string()))?)
-        }
-        Interface::Http => None,
-    };
+    let mut clients = Vec::new();
+    while args.interface == Interface::Native && clients.len() < args.clients.into() {
+        let connected = Client::connect(Config::from_cluster_json(path)?).await;
+        clients.push(connected.map_err(|error| failure(UNREACHABLE, error.to_string()))?);
+    }
     // A random prefix keeps this run apart from the keys of earlier runs.
     let prefix = args.prefix.clone().unwrap_or_else(|| format!("{:016x}", rand::random::<u64>()));
     let prefix = Arc::from(prefix);
-    let common = Common { cluster, client, bucket, prefix, value_size: args.value_size };
+    let common = Common { cluster, clients, bucket, prefix, value_size: args.value_size };
     let mut workers = Vec::new();
     for number in 0..u64::from(args.in_flight) {
         workers.push(Worker::connect(&common, number).await?);

@@ -38,8 +38,8 @@ enum Held {
 /// What all workers share.
 pub(super) struct Common<'a> {
     pub(super) cluster: &'a ClusterFile,
-    /// `None` for HTTP.
-    pub(super) client: Option<Client>,
+    /// None for HTTP.
+    pub(super) clients: Vec<Client>,
     pub(super) bucket: String,
     pub(super) prefix: Arc<str>,
     pub(super) value_size: usize,
@@ -47,8 +47,8 @@ pub(super) struct Common<'a> {
 
 impl Worker {
     pub(super) async fn connect(common: &Common<'_>, number: u64) -> anyhow::Result<Self> {
-        let Common { cluster, client, bucket, prefix, value_size } = common;
-        let way = match client {
+        let Common { cluster, clients, bucket, prefix, value_size } = common;
+        let way = match clients.iter().cycle().nth(number as usize) {
             Some(client) => Way::Native(client.clone()),
             None => connect_http(cluster, number).await?,
         };

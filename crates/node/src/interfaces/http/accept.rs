@@ -1,6 +1,6 @@
 //! Content negotiation: finds the representation that a client prefers, from its `Accept` header (RFC 9110, section 12.5.1).
 
-use axum::http::{HeaderMap, header};
+use hyper::http::{HeaderMap, header};
 
 /// The client's preference for a media type, from 0 (not accepted) to 1000. Without `Accept`, everything is accepted.
 pub(super) fn weight(headers: &HeaderMap, kind: &str, subtype: &str) -> u32 {

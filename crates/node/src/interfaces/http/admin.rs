@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use axum::body::Body;
-use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
-use axum::response::Response;
+use axum_core::body::Body;
+use axum_core::response::Response;
 use gramme_gossip::Opinion;
 use gramme_replica::{ClientRequest, Loss, NodeStatus, Response as Answer, Status};
 use gramme_ring::NodeId;
 use gramme_wire::peer::Room;
+use hyper::http::{HeaderMap, HeaderValue, StatusCode, header};
 use serde_json::{Value, json};
 
 use crate::about::About;

@@ -6,11 +6,12 @@
 
 use std::time::Duration;
 
-use axum::body::{Body, HttpBody};
-use axum::http::{HeaderMap, StatusCode, header};
-use axum::response::{IntoResponse, Response};
+use axum_core::body::Body;
+use axum_core::response::{IntoResponse, Response};
 use bytes::Bytes;
 use http_body_util::BodyExt;
+use hyper::body::Body as _;
+use hyper::http::{HeaderMap, StatusCode, header};
 
 use crate::driver::Handle;
 use crate::interfaces::http::error::HttpError;

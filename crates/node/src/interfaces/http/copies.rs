@@ -1,13 +1,13 @@
 //! Reads and writes raw rows, for backups, exports and imports.
 
-use axum::body::Body;
-use axum::http::request::Parts;
-use axum::http::{HeaderValue, Uri};
-use axum::response::Response;
+use axum_core::body::Body;
+use axum_core::response::Response;
 use gramme_object::{Key, limits};
 use gramme_replica::{ClientRequest, PropertiesPatch, Response as Answer, Scope};
 use gramme_ring::{MAX_DEPTH, NodeId, PartitionId};
 use gramme_wire::peer::Sum;
+use hyper::http::request::Parts;
+use hyper::http::{HeaderValue, Uri};
 use serde_json::{Value, json};
 
 use super::admin::json_page;

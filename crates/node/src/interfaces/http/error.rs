@@ -1,11 +1,11 @@
 //! Error responses: a status, a stable code, a message, and details for programs.
 
-use axum::body::Body;
-use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
-use axum::response::Response;
+use axum_core::body::Body;
+use axum_core::response::Response;
 use gramme_object::{KeyError, Refusal};
 use gramme_quorum::{GetError, PutError, Shortfall};
 use gramme_replica::PropertiesError;
+use hyper::http::{HeaderMap, HeaderValue, StatusCode, header};
 use serde_json::{Value, json};
 
 use crate::interfaces::http::accept;

@@ -1,8 +1,8 @@
 //! Conditional requests: parses `If-Match` and similar headers.
 
-use axum::http::{HeaderMap, HeaderName, header};
 use bytes::Bytes;
 use gramme_object::{Condition, Tag};
+use hyper::http::{HeaderMap, HeaderName, header};
 
 use crate::interfaces::http::error::HttpError;
 use crate::interfaces::http::params::context_of;
@@ -75,7 +75,7 @@ fn bad(name: &HeaderName) -> HttpError {
 
 #[cfg(test)]
 mod tests {
-    use axum::http::HeaderValue;
+    use hyper::http::HeaderValue;
 
     use super::*;
 

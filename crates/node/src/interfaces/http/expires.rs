@@ -2,9 +2,9 @@
 
 use std::time::{Duration, SystemTime};
 
-use axum::http::{HeaderMap, HeaderName};
 use gramme_object::Expiry;
 use gramme_object::limits::LATEST_EXPIRY;
+use hyper::http::{HeaderMap, HeaderName};
 
 use crate::interfaces::http::error::HttpError;
 
@@ -42,7 +42,7 @@ pub(super) fn http_date(millis: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use axum::http::HeaderValue;
+    use hyper::http::HeaderValue;
 
     use super::*;
 

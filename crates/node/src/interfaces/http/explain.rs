@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use axum::response::Response;
+use axum_core::response::Response;
 use gramme_object::{Key, Object};
 use gramme_replica::{Blocked, ClientRequest, Explained, Held, Holder, Response as Answer};
 use serde_json::{Value, json};

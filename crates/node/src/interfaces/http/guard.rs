@@ -8,8 +8,8 @@
 
 use std::net::IpAddr;
 
-use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
+use hyper::http::request::Parts;
+use hyper::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 
 use super::error::HttpError;
 use crate::config::Config;
@@ -94,7 +94,7 @@ fn host_of(address: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use axum::http::Request;
+    use hyper::http::Request;
 
     use super::*;
 

@@ -3,10 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use axum::body::Body;
-use axum::http::request::Parts;
-use axum::http::{HeaderValue, StatusCode, Version, header};
-use axum::response::Response;
+use axum_core::body::Body;
+use axum_core::response::Response;
 use bytes::Bytes;
 use gramme_object::{GROUPED_TYPE, Key, limits};
 use gramme_quorum::GetError;
@@ -14,6 +12,8 @@ use gramme_replica::ClientKeys;
 use gramme_wire::client::Page;
 use gramme_wire::peer::Span;
 use http_body_util::channel::{Channel, Sender};
+use hyper::http::request::Parts;
+use hyper::http::{HeaderValue, StatusCode, Version, header};
 use serde::Serialize;
 use serde_json::json;
 

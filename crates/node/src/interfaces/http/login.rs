@@ -3,11 +3,11 @@
 //! A secret comes as `Authorization: Bearer SECRET`, or as the password of Basic authentication, which Riak's clients and
 //! browsers know. The user's name does not matter there: the secret alone says who it is.
 
-use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use gramme_replica::Role;
+use hyper::http::request::Parts;
+use hyper::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 
 use crate::access::{Denied, Need, PENALTY, Users, digest};
 use crate::interfaces::http::error::HttpError;
@@ -37,16 +37,16 @@ pub(super) async fn check(
         false if matches!(resource, Resource::User(_)) && has_no_users(served) => Err(Denied::FirstUser),
         false => judge(served, &parts.headers, need),
     };
-    let (method, path, peer) = (&parts.method, shown(parts.uri.path()), served.peer);
+    let (method, path, peer) = (&parts.method, parts.uri.path(), served.peer);
     match allowed {
         Ok(user) => {
             if need == Need::Cluster(Role::Admin) && !matches!(*method, Method::GET | Method::HEAD) {
-                tracing::info!(target: AUDIT, user = user.as_deref().unwrap_or("-"), %peer, %method, path, "audit: a change is asked for");
+                tracing::info!(target: AUDIT, user = user.as_deref().unwrap_or("-"), %peer, %method, path = shown(path), "audit: a change is asked for");
             }
             Ok(user)
         }
         Err(denied) => {
-            tracing::warn!(target: AUDIT, %peer, %method, path, "audit: refused: {denied}");
+            tracing::warn!(target: AUDIT, %peer, %method, path = shown(path), "audit: refused: {denied}");
             tokio::time::sleep(PENALTY).await;
             Err(denied.into())
         }

@@ -50,11 +50,11 @@ mod served;
 mod server;
 mod users;
 
-use axum::extract::Request;
-use axum::http::request::Parts;
-use axum::http::{Method, Version, header};
-use axum::response::Response;
+use axum_core::extract::Request;
+use axum_core::response::Response;
 use gramme_replica::{ClientRequest, PlanCommand};
+use hyper::http::request::Parts;
+use hyper::http::{Method, Version, header};
 
 use crate::driver::Holder;
 use crate::interfaces::http::body::Unread;
@@ -194,7 +194,7 @@ async fn route(served: &Served, request: Request) -> Result<Response, HttpError>
 
 #[cfg(any(test, fuzzing))]
 pub(crate) fn fuzz(input: &[u8]) {
-    use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
+    use hyper::http::{HeaderMap, HeaderName, HeaderValue, Uri};
     let mut lines = input.split(|byte| *byte == b'\n');
     if let Ok(uri) = Uri::try_from(lines.next().unwrap_or_default()) {
         let _ = path::parse(uri.path());

@@ -2,14 +2,14 @@
 
 use std::time::UNIX_EPOCH;
 
-use axum::body::Body;
-use axum::http::request::Parts;
-use axum::http::{HeaderValue, Method, StatusCode, header};
-use axum::response::Response;
+use axum_core::body::Body;
+use axum_core::response::Response;
 use bytes::Bytes;
 use gramme_object::{Change, Condition, Content, Expiry, GROUPED_TYPE, Key, Object, object_tag, version_tag};
 use gramme_quorum::GetOptions;
 use gramme_replica::{ClientGet, ClientPut, Stored};
+use hyper::http::request::Parts;
+use hyper::http::{HeaderValue, Method, StatusCode, header};
 
 use crate::driver::Handle;
 use crate::interfaces::http::body::{self, empty};
@@ -33,12 +33,12 @@ pub(super) async fn get(handle: &Handle, name: &ObjectName, parts: &Parts) -> Re
     let options = GetOptions { session: session(&parts.headers)?, ..params.get };
     let found = requests::read(handle, ClientGet::new(key_of(name)?, options)).await?;
     let shown = match &params.vtag {
-        Some(vtag) => found.object.versions_of(|dot| version_tag(*dot) == *vtag),
-        None => found.object.clone(),
+        Some(vtag) => &found.object.versions_of(|dot| version_tag(*dot) == *vtag),
+        None => &found.object,
     };
-    let tag = object_tag(&shown);
-    condition.check_read(&shown).map_err(Failed::Condition)?;
-    if condition.is_known(&shown, &tag) {
+    condition.check_read(shown).map_err(Failed::Condition)?;
+    let tag = (condition != Condition::default()).then(|| object_tag(shown));
+    if let Some(tag) = tag.filter(|tag| condition.is_known(shown, tag)) {
         let mut response = empty(StatusCode::NOT_MODIFIED);
         if let Ok(tag) = HeaderValue::from_str(&quoted(&tag)) {
             response.headers_mut().insert(header::ETAG, tag);

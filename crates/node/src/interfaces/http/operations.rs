@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use axum::body::Body;
-use axum::http::StatusCode;
-use axum::http::request::Parts;
-use axum::response::Response;
+use axum_core::body::Body;
+use axum_core::response::Response;
 use gramme_object::{Change, Command, CommandError, Reply};
+use hyper::http::StatusCode;
+use hyper::http::request::Parts;
 use serde::Deserialize;
 use serde_json::json;
 

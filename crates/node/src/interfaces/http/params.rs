@@ -1,18 +1,18 @@
 //! Query parameters and context headers.
 
-use axum::http::{HeaderMap, HeaderValue, Uri};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use gramme_quorum::{GetOptions, PutOptions};
+use hyper::http::{HeaderMap, HeaderName, HeaderValue, Uri};
 use percent_encoding::percent_decode_str;
 
 use crate::interfaces::http::error::HttpError;
 use crate::requests::MAX_TIMEOUT;
 
-pub(super) const CONTEXT: &str = "x-gramme-context";
-pub(super) const SESSION: &str = "x-gramme-session";
-pub(super) const VCLOCK: &str = "x-riak-vclock";
+pub(super) const CONTEXT: HeaderName = HeaderName::from_static("x-gramme-context");
+pub(super) const SESSION: HeaderName = HeaderName::from_static("x-gramme-session");
+pub(super) const VCLOCK: HeaderName = HeaderName::from_static("x-riak-vclock");
 
 /// The query parameters of a request. Unknown parameters are ignored.
 #[derive(Clone, Debug, PartialEq, Eq)]

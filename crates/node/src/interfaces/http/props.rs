@@ -1,14 +1,15 @@
 //! The properties of buckets and types, as JSON.
 
-use axum::body::{Body, to_bytes};
-use axum::http::request::Parts;
-use axum::http::{HeaderValue, StatusCode, header};
-use axum::response::Response;
+use axum_core::body::Body;
+use axum_core::response::Response;
 use gramme_object::Key;
 use gramme_replica::{
     ClientRequest, Properties, PropertiesChange, PropertiesError, PropertiesPatch, Response as Answer, Scope,
     Setting, USERS,
 };
+use http_body_util::{BodyExt, Limited};
+use hyper::http::request::Parts;
+use hyper::http::{HeaderValue, StatusCode, header};
 use serde_json::{Map, Value, json};
 
 use crate::driver::Handle;
@@ -75,7 +76,7 @@ pub(super) async fn put(
     parts: &Parts,
     body: Body,
 ) -> Result<Response, HttpError> {
-    let body = to_bytes(body, LIMIT).await;
+    let body = Limited::new(body, LIMIT).collect().await.map(http_body_util::Collected::to_bytes);
     let body = body.map_err(|_| bad("the body is larger than 64 KiB or incomplete"))?;
     change(handle, scope, parts, PropertiesChange::Set(parse(&body)?)).await
 }

@@ -1,14 +1,14 @@
 //! Formats the result of a read as a response.
 
-use axum::body::Body;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
-use axum::response::Response;
+use axum_core::body::Body;
+use axum_core::response::Response;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use gramme_object::{Object, Sibling, object_tag, version_tag};
 use gramme_quorum::Receipt;
 use gramme_vclock::Dot;
+use hyper::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 
 use crate::collection::Collection;
 use crate::interfaces::http::accept;
@@ -22,8 +22,10 @@ const DELETED: &str = "x-gramme-deleted";
 const RIAK_DELETED: &str = "x-riak-deleted";
 const META: &str = "x-gramme-meta-";
 const RIAK_META: &str = "x-riak-meta-";
-const RECEIPT: &str = "x-gramme-receipt";
+const RECEIPT: HeaderName = HeaderName::from_static("x-gramme-receipt");
 const TOMBSTONES: HeaderName = HeaderName::from_static("x-gramme-tombstones");
+/// A response has room for so many from the start.
+const USUAL_HEADERS: usize = 12;
 
 /// How a client wants to receive siblings.
 #[derive(Clone, Debug)]
@@ -99,9 +101,7 @@ fn version(dot: &Dot, sibling: &Sibling, context: &Bytes) -> Result<Response, Ht
     let usual = if json.is_some() { "application/json" } else { "application/octet-stream" };
     let mut response = Response::new(json.map_or_else(|| Body::from(content.body()), Body::from));
     let headers = response.headers_mut();
-    for (name, value) in version_headers(*dot, sibling) {
-        headers.append(name, value);
-    }
+    *headers = version_headers(*dot, sibling);
     headers.entry(header::CONTENT_TYPE).or_insert(HeaderValue::from_static(usual));
     put_context(headers, context);
     Ok(response)
@@ -113,9 +113,7 @@ fn deleted(context: &Bytes) -> HttpError {
         .with_header(HeaderName::from_static(DELETED), yes.clone())
         .with_header(HeaderName::from_static(RIAK_DELETED), yes);
     let value = context_value(context);
-    error
-        .with_header(HeaderName::from_static(CONTEXT), value.clone())
-        .with_header(HeaderName::from_static(VCLOCK), value)
+    error.with_header(CONTEXT, value.clone()).with_header(VCLOCK, value)
 }
 
 fn siblings(object: &Object, context: &Bytes, wanted: &Wanted) -> Response {
@@ -147,7 +145,7 @@ fn multipart(object: &Object, boundary: &str) -> Vec<u8> {
     let mut body = Vec::new();
     for (dot, sibling) in object.siblings() {
         body.extend_from_slice(format!("\r\n--{boundary}\r\n").as_bytes());
-        for (name, value) in version_headers(*dot, sibling) {
+        for (name, value) in &version_headers(*dot, sibling) {
             body.extend_from_slice(name.as_str().as_bytes());
             body.extend_from_slice(b": ");
             body.extend_from_slice(value.as_bytes());
@@ -163,8 +161,8 @@ fn multipart(object: &Object, boundary: &str) -> Vec<u8> {
 }
 
 /// The headers of one version: its stored headers, its tag and its time.
-fn version_headers(dot: Dot, sibling: &Sibling) -> Vec<(HeaderName, HeaderValue)> {
-    let mut headers = HeaderMap::new();
+fn version_headers(dot: Dot, sibling: &Sibling) -> HeaderMap {
+    let mut headers = HeaderMap::with_capacity(USUAL_HEADERS);
     match &sibling.content {
         None => {
             put(&mut headers, HeaderName::from_static(DELETED), "true");
@@ -179,7 +177,7 @@ fn version_headers(dot: Dot, sibling: &Sibling) -> Vec<(HeaderName, HeaderValue)
     }
     put(&mut headers, header::ETAG, &quoted(&version_tag(dot)));
     put(&mut headers, header::LAST_MODIFIED, &http_date(sibling.stamp.millis()));
-    headers.iter().map(|(name, value)| (name.clone(), value.clone())).collect()
+    headers
 }
 
 /// Adds a stored header. User metadata is returned under both prefixes, ours and Riak's.
@@ -227,14 +225,15 @@ pub(super) fn put_written(headers: &mut HeaderMap, context: &Bytes, receipt: &Re
     let Receipt { acks, primaries, fallbacks, zones, synced } = receipt;
     let receipt =
         format!("acks={acks}; primaries={primaries}; fallbacks={fallbacks}; zones={zones}; synced={synced}");
-    put(headers, HeaderName::from_static(RECEIPT), &receipt);
+    headers.reserve(USUAL_HEADERS.saturating_sub(headers.len()));
+    put(headers, RECEIPT, &receipt);
     put_context(headers, context);
 }
 
 fn put_context(headers: &mut HeaderMap, context: &Bytes) {
     let value = context_value(context);
-    headers.insert(HeaderName::from_static(CONTEXT), value.clone());
-    headers.insert(HeaderName::from_static(VCLOCK), value);
+    headers.insert(CONTEXT, value.clone());
+    headers.insert(VCLOCK, value);
 }
 
 fn context_value(context: &Bytes) -> HeaderValue {

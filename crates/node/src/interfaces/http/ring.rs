@@ -1,15 +1,15 @@
 //! Shows the cluster's members and partitions, and changes them: stages and commits plans, and reports transfers.
 
-use axum::body::Body;
-use axum::http::StatusCode;
-use axum::http::request::Parts;
-use axum::response::Response;
+use axum_core::body::Body;
+use axum_core::response::Response;
 use gramme_replica::{
     ClientRequest, PlanChange, PlanCommand, PlanError, PlanNode, PlanView, Response as Answer, TransferNode,
     TransfersView,
 };
 use gramme_ring::{Layout, Member, NodeId};
 use gramme_transport::Role;
+use hyper::http::StatusCode;
+use hyper::http::request::Parts;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

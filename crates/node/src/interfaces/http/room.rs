@@ -4,10 +4,11 @@
 //! memory. So they share a room for it ([`gramme_admission::Room`]), in which no user and no address gets more than a quarter.
 //! Beyond that, requests are refused with a response that always fits. What counts is what is allocated, not what has arrived.
 
-use axum::body::{Body, HttpBody};
-use axum::response::Response;
+use axum_core::body::Body;
+use axum_core::response::Response;
 use bytes::Bytes;
 use http_body_util::BodyExt;
+use hyper::body::Body as _;
 
 use crate::driver::{Handle, Holder};
 use crate::interfaces::http::error::HttpError;

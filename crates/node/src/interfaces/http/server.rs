@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Body;
+use axum_core::body::Body;
 use gramme_transport::TlsServer;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;

@@ -1,10 +1,11 @@
 //! The users of the cluster: lists, adds and removes them.
 
-use axum::body::{Body, to_bytes};
-use axum::http::StatusCode;
-use axum::response::Response;
+use axum_core::body::Body;
+use axum_core::response::Response;
 use gramme_object::limits;
 use gramme_replica::{Account, ClientRequest, PropertiesChange, Response as Answer, Role, Scope, USERS};
+use http_body_util::{BodyExt, Limited};
+use hyper::http::StatusCode;
 use serde::Deserialize;
 use serde_json::json;
 
@@ -44,7 +45,7 @@ pub(super) fn list(served: &Served) -> Result<Response, HttpError> {
 /// Adds a user, or gives a known one another secret and role.
 pub(super) async fn put(served: &Served, name: String, body: Body) -> Result<Response, HttpError> {
     let bad = |why: String| HttpError::bad_request("bad-body", why);
-    let body = to_bytes(body, LIMIT).await.map_err(|error| bad(error.to_string()))?;
+    let body = Limited::new(body, LIMIT).collect().await.map_err(|error| bad(error.to_string()))?.to_bytes();
     let wanted: Wanted = serde_json::from_slice(&body).map_err(|error| bad(error.to_string()))?;
     let role: Role = wanted.role.parse().map_err(bad)?;
     let digest = blake3::Hash::from_hex(&wanted.digest).map_err(|error| bad(format!("digest: {error}")))?;

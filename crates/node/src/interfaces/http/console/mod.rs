@@ -8,12 +8,12 @@ mod chart;
 mod page;
 mod strip;
 
-use axum::body::Body;
-use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue, header};
-use axum::response::Response;
+use axum_core::body::Body;
+use axum_core::response::Response;
 use gramme_object::Key;
 use gramme_replica::{ClientRequest, PlanCommand, Response as Answer, Role};
+use hyper::http::request::Parts;
+use hyper::http::{HeaderMap, HeaderValue, header};
 
 use crate::access::Need;
 use crate::interfaces::http::accept;

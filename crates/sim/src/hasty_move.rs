@@ -1,0 +1,50 @@
+//! A partition moves while the old owner that is copied first lacks a write.
+//!
+//! Random runs hardly ever get there: a write must be missing at just that owner, and the others must stay out of reach until the
+//! readers have turned to the new owners.
+
+use gramme_replica::{ClientRequest, PlanChange, PlanCommand};
+
+use crate::cluster::id_of;
+use crate::scenario::Scenario;
+
+const SECOND: u64 = 1_000_000;
+
+/// Moves a partition to three other nodes, and says what goes wrong.
+#[must_use]
+pub fn wrong_move() -> Option<&'static str> {
+    let mut nodes = Scenario::new(6);
+    let (old, new) = nodes.owners_and_others();
+    // Only the second and third owner get the write, and nobody can compare with them.
+    nodes.hold("Write", old[1], old[0]);
+    for (has, lacks) in
+        old[1..].iter().flat_map(|has| new.iter().chain(&old[..1]).map(move |lacks| (*has, *lacks)))
+    {
+        nodes.hold("Roots", has, lacks);
+        nodes.hold("Roots", lacks, has);
+    }
+    let put = nodes.put(old[1], "key", b"", 1);
+    if nodes.stored(put).is_none() {
+        return Some("two owners do not take a write");
+    }
+    let away = old.iter().map(|node| PlanChange::Weight(id_of(*node), 0)).collect();
+    for command in [PlanCommand::Stage(away), PlanCommand::Commit] {
+        let asked = nodes.cluster.ask_directly(old[0], ClientRequest::Plan(command));
+        nodes.answer(asked);
+    }
+    let is_shown = |nodes: &mut Scenario| {
+        nodes.wait(20 * SECOND);
+        let read = nodes.get(new[0], "key", 2);
+        nodes.found(read).is_some_and(|(values, _)| values == [1])
+    };
+    if !is_shown(&mut nodes) {
+        return Some("a read misses the write while the partition moves");
+    }
+    nodes.release();
+    if !is_shown(&mut nodes) {
+        return Some("a read misses the write after the partition has moved");
+    }
+    let mut owners = nodes.owners_and_others().0;
+    owners.sort_unstable();
+    (owners != new).then_some("the partition has not moved")
+}
