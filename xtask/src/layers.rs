@@ -59,7 +59,7 @@ const SANS_IO: [&str; 13] = [
     "wire",
     "replica",
 ];
-const IO: [&str; 6] = ["tokio", "socket2", "rustix", "axum", "ureq", "tempfile"];
+const IO: [&str; 6] = ["tokio", "socket2", "rustix", "hyper", "ureq", "tempfile"];
 
 /// The modules of `gramme-replica`, lowest row first: a module imports only from lower rows. So a node does not know the
 /// shard, and a request can change neither behind its back.

@@ -69,7 +69,7 @@ impl Bucket {
         self.write(key, Action::Put(Ok(copy(value))))
     }
 
-    /// The same for a value as JSON, which [`Read::json`] decodes.
+    /// The same for a value as JSON, which [`Read::json`] decodes. JSON has no NaN: it becomes `null`.
     pub fn put_json(&self, key: impl AsRef<[u8]>, value: &(impl Serialize + ?Sized)) -> Put<'static> {
         self.write(key, Action::Put(json(value))).content_type(JSON)
     }
@@ -82,7 +82,8 @@ impl Bucket {
         key: impl AsRef<[u8]>,
         merge: impl FnOnce(Vec<T>) -> T + Send + 'a,
     ) -> Put<'a> {
-        self.write(key, Action::Update(Box::new(move |read| json(&merge(read.json()?))))).content_type(JSON)
+        self.write(key, Action::Update(Box::new(move |read| readable(&merge(read.json()?)))))
+            .content_type(JSON)
     }
 
     /// Prepares a delete of what [`Put::context`] covers, or else of what a read finds. In the type `redis` it is `DEL`.
@@ -127,6 +128,13 @@ pub(crate) fn copy(bytes: impl AsRef<[u8]>) -> Bytes {
 
 fn json(value: &(impl Serialize + ?Sized)) -> Result<Bytes, Error> {
     Ok(serde_json::to_vec(value)?.into())
+}
+
+/// NaN is written as `null`, after which every update of the key would fail.
+fn readable<T: Serialize + DeserializeOwned>(value: &T) -> Result<Bytes, Error> {
+    let bytes = json(value)?;
+    serde_json::from_slice::<T>(&bytes)?;
+    Ok(bytes)
 }
 
 pub(crate) fn millis(timeout: Duration) -> u32 {
@@ -399,4 +407,12 @@ pub(crate) fn decode(object: &Bytes) -> Result<Object, Error> {
         return Ok(Object::new());
     }
     Object::decode(object).map_err(|error| Error::Protocol(error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn update_writes_nothing_that_it_could_not_read() {
+        assert!(super::readable(&f64::NAN).is_err() && super::readable(&1.5).is_ok());
+    }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use gramme_object::Key;
 use gramme_quorum::Blame;
-use gramme_ring::{Keyspace, NodeId};
+use gramme_ring::{Keyspace, Layout, NodeId};
 use gramme_router::{Call, Operation, Outcome, Router, Step, Verdict};
 use gramme_transport::{CallError, Caller, Credentials, Role};
 use gramme_wire::ClientMessage;
@@ -94,11 +94,8 @@ impl Client {
     pub async fn connect(config: Config) -> Result<Self, ConnectError> {
         let connections = Arc::new(Connections::new(Arc::clone(&config.credentials)));
         let (nearest, ring) = first_ring(&connections, &config).await?;
-        let member = ring.layout.members().iter().find(|member| Role::Node(member.id) == nearest);
-        let zone = config.zone.or_else(|| Some(member?.zone.clone()));
         connections.set_addresses(&ring.addresses);
-        let mut router = Router::new(ring.layout);
-        zone.into_iter().for_each(|zone| router.prefer_zone(zone));
+        let router = router(ring.layout, config.zone, &nearest);
         let state = State {
             router,
             keyspace: Keyspace::new(ring.placement_key),
@@ -304,6 +301,15 @@ impl Client {
     }
 }
 
+/// A router that prefers this zone, or else that of the node that has answered first.
+fn router(layout: Layout, zone: Option<String>, nearest: &Role) -> Router {
+    let member = layout.members().iter().find(|member| Role::Node(member.id) == *nearest);
+    let zone = zone.or_else(|| Some(member?.zone.clone()));
+    let mut router = Router::new(layout);
+    zone.into_iter().for_each(|zone| router.prefer_zone(zone));
+    router
+}
+
 /// How often the ring is fetched while there are requests, even if no reply mentions a newer one (section 6.4 of the paper).
 const LOOK_AROUND: Duration = Duration::from_secs(10);
 
@@ -366,11 +372,7 @@ async fn first_ring(
         let mut asked: JoinSet<_> = seeds.iter().map(ask).collect();
         while let Some(Ok(answer)) = asked.join_next().await {
             match answer {
-                Ok(answer) => {
-                    // The others close their links in good order.
-                    asked.detach_all();
-                    return Ok(answer);
-                }
+                Ok(answer) => return Ok(answer),
                 Err(error) => why = error,
             }
         }
@@ -383,10 +385,9 @@ async fn ask_seed(
     seed: SocketAddr,
     within: Duration,
 ) -> Result<(Role, RingReply), String> {
-    let caller = connections.dial(seed).await?;
-    let fetched = fetch_ring(&caller, within).await;
-    caller.link().close("the ring was fetched");
-    Ok((caller.link().role().clone(), fetched?))
+    let client = connections.seed(seed);
+    let caller = client.caller().await.map_err(|error| format!("{seed}: {error}"))?;
+    Ok((caller.link().role().clone(), fetch_ring(&caller, within).await?))
 }
 
 async fn fetch_ring(caller: &Caller, within: Duration) -> Result<RingReply, String> {
@@ -399,5 +400,22 @@ async fn fetch_ring(caller: &Caller, within: Duration) -> Result<RingReply, Stri
         Ok(ClientMessage::RingReply(ring)) => Ok(ring),
         Ok(other) => Err(format!("a {} instead of a ring", other.name())),
         Err(error) => Err(error.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use gramme_ring::{KeyHash, Member};
+
+    use super::*;
+
+    #[test]
+    fn own_zone_is_the_named_one_or_that_of_the_nearest_node() {
+        let members = [(1, "a"), (2, "b"), (3, "c")].map(|(id, zone)| Member::new(NodeId(id)).in_zone(zone));
+        let layout = Layout::new(1, 0, 3, members.into(), &[0, 1, 2]).expect("a layout");
+        let first = |zone: Option<&str>| {
+            router(layout.clone(), zone.map(Into::into), &Role::Node(NodeId(3))).candidates(KeyHash(0), 0)[0]
+        };
+        assert_eq!([first(None), first(Some("b"))], [NodeId(3), NodeId(2)]);
     }
 }

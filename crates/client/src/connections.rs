@@ -27,10 +27,9 @@ impl Connections {
         }
     }
 
-    /// Connects to whichever node answers at `address`.
-    pub(crate) async fn dial(&self, address: SocketAddr) -> Result<Caller, String> {
-        let seed = Client::new(&self.dialler, None, vec![address.to_string()]);
-        seed.caller().await.map_err(|error| format!("{address}: {error}"))
+    /// The client of whichever node answers at `address`.
+    pub(crate) fn seed(&self, address: SocketAddr) -> Client {
+        Client::new(&self.dialler, None, vec![address.to_string()])
     }
 
     /// The caller for the node `id`. Dials the node if there is no link.

@@ -121,7 +121,8 @@ gramme_base::structs! {
 
 impl fmt::Display for Shortfall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} of {} needed replicas answered", self.answered.len(), self.needed)?;
+        // A request fails as soon as it must, while answers may be on their way.
+        write!(f, "{} needed, and {} had answered by then", self.needed, self.answered.len())?;
         if self.answered.len() >= usize::from(self.needed) {
             write!(f, ", but in too few zones, or not durably enough")?;
         }

@@ -245,6 +245,22 @@ pub enum Change {
     Split { partition: PartitionId },
 }
 
+impl Change {
+    /// About how many bytes it keeps in memory.
+    #[must_use]
+    pub fn size(&self) -> u64 {
+        let bytes = match self {
+            Self::Object { place, object, .. } => place.key.as_bytes().len() + object.len(),
+            Self::Removed { place } => place.key.as_bytes().len(),
+            Self::Partition { record, .. } => record.len(),
+            Self::Note { note, .. } => note.len(),
+            Self::Meta { name, value } => name.len() + value.len(),
+            Self::Leaf { .. } | Self::Split { .. } => 0,
+        };
+        64 + bytes as u64
+    }
+}
+
 /// What a replica had committed before it started.
 #[derive(Clone, Debug, Default)]
 pub struct Recovered {

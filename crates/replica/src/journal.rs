@@ -95,7 +95,7 @@ impl Journal {
     /// Adds a batch, and returns its number. `began` is the time now if it is foreground.
     pub(crate) fn add(&mut self, changes: &[Change], level: Level, began: Option<Instant>) -> Sequence {
         self.last.0 += 1;
-        let (sequence, bytes) = (self.last, changes.iter().map(size).sum());
+        let (sequence, bytes) = (self.last, changes.iter().map(Change::size).sum());
         self.owed.extend(began);
         self.in_flight.push_back(Batch { sequence, level, bytes, began });
         self.bytes += bytes;
@@ -139,17 +139,4 @@ impl Journal {
         let ready = ready.or_else(|| self.for_synced.pop_front_if(|(sequence, _)| *sequence <= synced));
         ready.map(|(_, waiter)| waiter)
     }
-}
-
-/// About how many bytes a change keeps in memory.
-fn size(change: &Change) -> u64 {
-    let bytes = match change {
-        Change::Object { place, object, .. } => place.key.as_bytes().len() + object.len(),
-        Change::Removed { place } => place.key.as_bytes().len(),
-        Change::Partition { record, .. } => record.len(),
-        Change::Note { note, .. } => note.len(),
-        Change::Meta { name, value } => name.len() + value.len(),
-        Change::Leaf { .. } | Change::Split { .. } => 0,
-    };
-    64 + bytes as u64
 }

@@ -19,6 +19,9 @@ use gramme_sim::{FaultSet, History, Settings, check, judge, judge_all, report};
 use crate::args::Args;
 use crate::tell::Tally;
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> anyhow::Result<ExitCode> {
     let cli = Args::parse();
     if let Some(path) = &cli.check {

@@ -13,7 +13,8 @@ use crate::dialler::{Dialler, lock};
 use crate::error::{ConnectError, SendError};
 use crate::identity::Credentials;
 
-/// Calls a [`Server`](crate::Server), or a node. Cheap to clone; all clones share a connection.
+/// Calls a [`Server`](crate::Server), or a node. Cheap to clone; all clones share a connection, which ends with the
+/// last of them.
 #[derive(Clone, Debug)]
 pub struct Client {
     inner: Arc<Inner>,
@@ -28,7 +29,17 @@ struct Inner {
     dialled: Arc<tokio::sync::Mutex<Option<Dialled>>>,
 }
 
-type Dialled = (Result<Caller, ConnectError>, Instant);
+type Dialled = (Result<Open, ConnectError>, Instant);
+
+/// A connection that is closed when nobody keeps it.
+#[derive(Debug)]
+struct Open(Caller);
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        self.0.link().close("going away");
+    }
+}
 
 impl Client {
     /// Connects to a server whose certificate is from the same authority. `server` is an address, or a name with a port,
@@ -70,44 +81,45 @@ impl Client {
     /// The present connection, or a new one.
     ///
     /// # Errors
-    /// [`ConnectError`] of the last address that was tried.
+    /// [`ConnectError`] if no server or a stranger answers.
     pub async fn caller(&self) -> Result<Caller, ConnectError> {
         let began = Instant::now();
         let mut dialled = Arc::clone(&self.inner.dialled).lock_owned().await;
         match &*dialled {
-            Some((Ok(caller), _)) if self.inner.dialler.is_open(caller) => return Ok(caller.clone()),
+            Some((Ok(Open(caller)), _)) if self.inner.dialler.is_open(caller) => return Ok(caller.clone()),
             // It failed while this call waited.
             Some((Err(error), at)) if *at > began => return Err(error.clone()),
             _ => {}
         }
         let inner = Arc::clone(&self.inner);
         // In a task of its own, because a connection may take longer than this call waits.
-        let dial =
-            tokio::spawn(async move { dialled.insert((inner.dial().await, Instant::now())).0.clone() });
+        let dial = tokio::spawn(async move {
+            let (outcome, _) = dialled.insert((inner.dial().await, Instant::now()));
+            outcome.as_ref().map(|open| open.0.clone()).map_err(Clone::clone)
+        });
         dial.await.unwrap_or_else(|_| Err(ConnectError::Failed("the runtime is ending".to_owned())))
     }
 }
 
 impl Inner {
     /// Tries all addresses at once: one at which nobody listens fails only after seconds.
-    async fn dial(&self) -> Result<Caller, ConnectError> {
+    async fn dial(&self) -> Result<Open, ConnectError> {
         let (tell, mut told) = mpsc::unbounded_channel();
         for name in lock(&self.addresses).clone() {
             tokio::spawn(dial_name(Arc::clone(&self.dialler), name, self.node, tell.clone()));
         }
         drop(tell);
-        let mut outcome = Err(ConnectError::Failed("no address is known".to_owned()));
-        while outcome.is_err()
-            && let Some(tried) = told.recv().await
-        {
-            outcome = tried;
-        }
-        tokio::spawn(async move {
-            while let Some(late) = told.recv().await {
-                late.iter().for_each(|caller| caller.link().close("another address was faster"));
+        let mut why = None;
+        while let Some(tried) = told.recv().await {
+            match tried {
+                Ok(open) => return Ok(open),
+                // Silence comes last, and says least.
+                Err(error) => why = why.or(Some(error)),
             }
-        });
-        outcome
+        }
+        let why = why.unwrap_or_else(|| ConnectError::Failed("no address is known".to_owned()));
+        tracing::debug!(error = %why, addresses = ?lock(&self.addresses), "cannot connect");
+        Err(why)
     }
 }
 
@@ -115,7 +127,7 @@ async fn dial_name(
     dialler: Arc<Dialler>,
     name: String,
     node: Option<NodeId>,
-    tell: mpsc::UnboundedSender<Result<Caller, ConnectError>>,
+    tell: mpsc::UnboundedSender<Result<Open, ConnectError>>,
 ) {
     let addresses = match tokio::net::lookup_host(&name).await {
         Ok(addresses) => addresses,
@@ -123,6 +135,6 @@ async fn dial_name(
     };
     for address in addresses {
         let (dialler, tell) = (Arc::clone(&dialler), tell.clone());
-        tokio::spawn(async move { drop(tell.send(dialler.dial(address, node).await)) });
+        tokio::spawn(async move { drop(tell.send(dialler.dial(address, node).await.map(Open))) });
     }
 }

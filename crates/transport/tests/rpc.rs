@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use gramme_transport::{Authority, CallError, Client, ConnectError, Credentials, Request, Role, Server};
+use gramme_transport::{
+    Authority, CallError, Client, ConnectError, Credentials, Dialler, Request, Role, Server,
+};
 
 const LONG: Duration = Duration::from_secs(20);
 
@@ -129,4 +131,18 @@ async fn strangers_are_not_served() {
     tokio::spawn(server.serve(answer));
     let refused = Client::connect(address, client(&other, "eve")).await;
     assert!(matches!(refused, Err(ConnectError::Failed(_))), "{refused:?}");
+}
+
+#[tokio::test]
+async fn client_takes_the_address_that_answers_and_closes_its_link_at_its_end() {
+    let authority = Authority::found("test").expect("an authority");
+    let server = Server::bind(local(0), node(&authority)).expect("a free port");
+    let silent = std::net::UdpSocket::bind(local(0)).expect("a free port");
+    let addresses = [silent.local_addr(), server.address()].map(|bound| bound.expect("a socket").to_string());
+    tokio::spawn(server.serve(answer));
+    let dialler = Dialler::new(client(&authority, "ann"));
+    let ann = Client::new(&dialler, None, addresses.into());
+    let link = ann.caller().await.expect("one answers").link().clone();
+    drop(ann);
+    tokio::time::timeout(LONG, link.closed()).await.expect("closed, though the dialler is still there");
 }

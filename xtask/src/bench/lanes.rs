@@ -11,11 +11,11 @@ use crate::run::markdown;
 
 /// As many requests under way that every thread always has some.
 const IN_FLIGHT: &str = "600";
-/// A link lives on one thread, so there must be as many clients as lanes.
-const CLIENTS: &str = "16";
 
 pub(super) fn run(gramme: &std::path::Path, lanes: &[u8], nodes: usize, rounds: usize) -> anyhow::Result<()> {
     let mut found: BTreeMap<(&str, u8), Vec<[f64; 2]>> = BTreeMap::new();
+    // A link lives on one thread, so there must be a client for each lane.
+    let clients = lanes.iter().max().context("a number of lanes")?.to_string();
     for _ in 0..rounds {
         for &count in lanes {
             let directory = tempfile::tempdir()?;
@@ -34,7 +34,7 @@ pub(super) fn run(gramme: &std::path::Path, lanes: &[u8], nodes: usize, rounds: 
                     "--in-flight",
                     IN_FLIGHT,
                     "--clients",
-                    CLIENTS,
+                    &clients,
                     "--keys",
                     "5000",
                     "--for",

@@ -83,12 +83,13 @@ pub(crate) struct Args {
 
 type Test = fn(&Programs) -> anyhow::Result<()>;
 
-const TESTS: [(&str, Test); 35] = [
+const TESTS: [(&str, Test); 36] = [
     ("interface", interface::run),
     ("riak", riak::run),
     ("redis-replies", redis::replies::run),
     ("redis-limits", redis::limits::run),
     ("redis-cuts", redis::cuts::run),
+    ("redis-own-writes", redis::cuts::own_writes),
     ("data-types", operations::data_types),
     ("groups", groups::run),
     ("groups-page", operations::groups),

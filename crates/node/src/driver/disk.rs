@@ -1,6 +1,6 @@
 //! Connects the replica to the store: turns its changes into rows, and reports the store's progress.
 //!
-//! All batches of a lane's turn go to the store as one. If each went alone, the first would wake the log's thread, which would write
+//! The batches of a lane's turn go to the store together, as one. If each went alone, the first would wake the log's thread, which would write
 //! and sync it while the others are still being made.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -16,8 +16,8 @@ use tokio::sync::Notify;
 
 /// The estimated overhead per row in an engine: key, checksums and its part of the tree.
 const ROW_BYTES: u64 = 128;
-/// With so many rows, batches do not wait for the end of the turn.
-const ROWS: usize = 768;
+/// So many bytes of batches do not wait for the end of the turn: the store paces and bounds its writes between batches.
+const AT_ONCE: u64 = 128 << 10;
 
 /// The progress of commits, with the store's sequence numbers, which continue across restarts.
 #[derive(Debug, Default)]
@@ -37,13 +37,18 @@ struct OfLane {
 
 #[derive(Debug, Default)]
 struct Staged {
-    /// The store's numbers of the batches that are not synced yet. Those of one turn have the same.
+    /// The store's numbers of the batches that are not synced yet. Several may have the same.
     numbers: VecDeque<u64>,
     /// How many are synced.
     synced: u64,
 }
 
 impl Commits {
+    /// The store does not report as written what it syncs at once.
+    fn written(&self) -> u64 {
+        self.written.load(Ordering::Acquire).max(self.synced.load(Ordering::Acquire))
+    }
+
     fn staged(&self, lane: usize) -> MutexGuard<'_, Staged> {
         self.lanes[lane].staged.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -68,8 +73,9 @@ pub(crate) struct Disk {
     /// Whether `flush` blocks until the batch is synced. Tests with paused time need this, because no other thread may work
     /// then.
     waits: bool,
-    /// What this thread has not handed to the store yet: the rows, the lane of each batch, and whether one must be synced.
+    /// What this thread has not handed to the store yet: the rows, their size, the lane of each batch, and whether one must be synced.
     rows: Vec<Row>,
+    bytes: u64,
     batches: Vec<usize>,
     sync: bool,
 }
@@ -119,7 +125,16 @@ pub(crate) fn recovered(opened: &Opened) -> Recovered {
 
 impl Disk {
     pub(super) const fn new(store: Arc<Store>, position: u64, commits: Arc<Commits>, waits: bool) -> Self {
-        Self { store, commits, base: position, waits, rows: Vec::new(), batches: Vec::new(), sync: false }
+        Self {
+            store,
+            commits,
+            base: position,
+            waits,
+            rows: Vec::new(),
+            bytes: 0,
+            batches: Vec::new(),
+            sync: false,
+        }
     }
 
     /// A row, or its absence, if that is known without reading from disk. Otherwise `None`.
@@ -129,10 +144,11 @@ impl Disk {
 
     /// Commits a lane's batch, with the next [`Self::flush`] at the latest.
     pub(crate) fn commit(&mut self, lane: usize, changes: Vec<Change>, sync: bool) {
+        self.bytes += changes.iter().map(Change::size).sum::<u64>();
         self.rows.extend(changes.into_iter().map(row));
         self.batches.push(lane);
         self.sync |= sync;
-        if self.rows.len() >= ROWS {
+        if self.bytes >= AT_ONCE {
             self.flush();
         }
     }
@@ -147,12 +163,13 @@ impl Disk {
         let number = self.store.submit(batch, std::mem::take(&mut self.sync) || self.waits);
         for same in self.batches.chunk_by(usize::eq) {
             commits.staged(same[0]).numbers.extend(same.iter().map(|_| number));
-            if commits.written.load(Ordering::Acquire) >= number {
+            if commits.written() >= number {
                 // The store was faster, and has found nobody to tell.
                 commits.lanes[same[0]].changed.notify_one();
             }
         }
         self.batches.clear();
+        self.bytes = 0;
         while self.waits && commits.synced.load(Ordering::Acquire) < number && !self.has_failed() {
             std::thread::yield_now();
         }
@@ -168,7 +185,7 @@ impl Disk {
         let commits = &self.commits;
         // Read `synced` first, because whatever is synced has been written by then.
         let synced = commits.synced.load(Ordering::Acquire);
-        let written = commits.written.load(Ordering::Acquire).max(synced);
+        let written = commits.written();
         let mut staged = commits.staged(lane);
         while staged.numbers.pop_front_if(|first| *first <= synced).is_some() {
             staged.synced += 1;
@@ -255,5 +272,45 @@ fn row(change: Change) -> Row {
         Change::Note { partition, total, note } => Row::Note { partition, total, note },
         Change::Meta { name, value } => Row::Meta { name, value },
         Change::Split { partition } => Row::Split { partition },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use gramme_storage::{EngineKind, Options};
+
+    use super::*;
+
+    fn open(directory: &tempfile::TempDir, hooks: Hooks) -> Arc<Store> {
+        let (path, options) = (directory.path().join("data"), Options::new(Some(EngineKind::Memory), 4));
+        Store::create(&path, [1; 16], &options).expect("a new store");
+        Store::open(&path, options, hooks).expect("a whole store").store.into()
+    }
+
+    fn change(bytes: usize) -> Vec<Change> {
+        vec![Change::Meta { name: "name".into(), value: vec![0; bytes].into() }]
+    }
+
+    #[test]
+    fn lane_is_woken_if_the_sync_was_faster_than_it() {
+        let (directory, commits) = (tempfile::tempdir().expect("a directory"), Arc::<Commits>::default());
+        // All that the store's hook leaves behind if it comes first.
+        commits.synced.store(1, Ordering::Release);
+        let mut disk = Disk::new(open(&directory, Hooks::on_commit(|_| {})), 0, commits, false);
+        disk.commit(0, change(1), true);
+        disk.flush();
+        assert!(disk.changed(0).now_or_never().is_some());
+    }
+
+    #[test]
+    fn small_batches_go_together_and_each_lane_counts_its_own() {
+        let (directory, commits) = (tempfile::tempdir().expect("a directory"), Arc::<Commits>::default());
+        let mut disk = Disk::new(open(&directory, hooks(Arc::clone(&commits))), 0, commits, true);
+        [0, 0, 1, 0].into_iter().for_each(|lane| disk.commit(lane, change(1), false));
+        disk.flush();
+        assert_eq!([disk.progress(0), disk.progress(1)], [(3, 3, 1), (1, 1, 1)]);
+        (0..4).for_each(|_| disk.commit(1, change(1 << 20), true));
+        assert_eq!(disk.progress(1), (5, 5, 5), "large ones go alone");
     }
 }

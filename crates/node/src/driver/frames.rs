@@ -66,14 +66,7 @@ impl Lane {
                 }
                 self.hold(held);
             }
-            event => {
-                if let LinkEvent::Down { link, .. } = &event
-                    && link.protocol() == Protocol::Client
-                {
-                    self.cancel_everywhere(link, None);
-                }
-                self.news.push_back(News::Link(event));
-            }
+            event => self.news.push_back(News::Link(event)),
         }
     }
 
@@ -114,7 +107,6 @@ impl Lane {
         }
         let Frame { kind, method, id, body, .. } = frame;
         match kind {
-            Kind::Cancel => self.cancel_everywhere(link, Some(id)),
             Kind::Request => match ClientMessage::decode(method, body) {
                 Ok(message) => self.on_client_message(link, id, message),
                 Err(WireError::Method(method)) => {
@@ -125,7 +117,8 @@ impl Lane {
                     link.close("undecodable message");
                 }
             },
-            Kind::Reply | Kind::Ping | Kind::Pong => {}
+            // A request that has begun cannot be taken back. The client drops its answer.
+            Kind::Cancel | Kind::Reply | Kind::Ping | Kind::Pong => {}
         }
     }
 
@@ -151,11 +144,6 @@ impl Lane {
         if let Err(SendError::Busy | SendError::TooLarge) = try_reply(link, id, &message) {
             reply(link, id, &native::without_value(message));
         }
-    }
-
-    /// A client gives up a request, or all. Any lane may have them.
-    fn cancel_everywhere(&mut self, link: &Link, id: Option<u64>) {
-        (0..self.queues.len()).for_each(|lane| self.pass(lane, Passed::Cancel(link.id(), id)));
     }
 }
 

@@ -5,12 +5,12 @@
 //! to the lane's own thread, so that all processors have something to do. What concerns the whole process is news for lane 0
 //! (`core.rs`).
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use gramme_replica::{ClientRequest, Effect, Input, Now, Replica, Response, Sequence, Ticket};
-use gramme_transport::{Held, Link, LinkEvent, LinkId};
+use gramme_transport::{Held, Link, LinkEvent};
 use gramme_wire::PeerMessage;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -50,8 +50,6 @@ pub(super) enum Passed {
     /// The share of a link's receive buffer that the things before it have taken. It bounds the queue.
     Held(Arc<Held>),
     Ask(ClientRequest, Asker),
-    /// A client gives up one of its requests, or all, as its link has closed.
-    Cancel(LinkId, Option<u64>),
     News(News),
     /// The lane has another timer.
     Timer,
@@ -279,22 +277,18 @@ impl Lane {
 
     /// Steps a lane through `inputs` and its parcel, and performs the effects.
     fn turn(&mut self, lane: usize, work: &mut Work, inputs: &mut VecDeque<Input>) {
-        let (began, mut given_up) = (Instant::now(), BTreeSet::new());
+        let began = Instant::now();
         for passed in self.parcels[lane].drain(..) {
             match passed {
                 Passed::Input(input) => inputs.push_back(input),
                 // The replica's own limits apply from here on.
                 Passed::Held(held) => drop(held),
                 Passed::Ask(request, asker) => inputs.push_back(work.ask(request, asker, began)),
-                Passed::Cancel(link, id) => drop(given_up.insert((link, id))),
                 Passed::News(news) => self.news.push_back(news),
                 // It is set anew after the turn.
                 Passed::Timer => {}
                 Passed::Parcel(_) => unreachable!("`pass` unpacks it"),
             }
-        }
-        if !given_up.is_empty() {
-            work.cancel(&given_up);
         }
         self.note_progress(lane, work, inputs);
         if inputs.is_empty() {
@@ -413,15 +407,5 @@ impl Work {
             }
             Asker::Native { link, id } => Some((link, id, response)),
         }
-    }
-
-    /// Drops the pending requests that clients have given up. O(pending), however many those are.
-    fn cancel(&mut self, given_up: &BTreeSet<(LinkId, Option<u64>)>) {
-        self.pending.retain(|_, Pending { asker, .. }| match asker {
-            Asker::Native { link, id } => {
-                ![None, Some(*id)].iter().any(|id| given_up.contains(&(link.id(), *id)))
-            }
-            Asker::Local(_) => true,
-        });
     }
 }

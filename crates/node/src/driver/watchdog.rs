@@ -8,23 +8,22 @@
 //! If a slow step used little processor time, the thread was waiting: for a processor on a busy machine, for a disk or for a
 //! lock. These cases are reported as waiting.
 //!
-//! Most steps take less time than reading an exact clock twice. So the clock here is the coarse one, which goes in ticks of 1 to 4 ms,
+//! Most steps take less time than reading an exact clock twice. So the clock here is the coarse one, which goes in ticks of 1 to 10 ms,
 //! and the processor time is read at most once in a tick.
 
 use std::time::Duration;
 
 use gramme_replica::{Input, Turn};
-use rustix::time::{ClockId, clock_gettime};
+use rustix::time::{ClockId, Timespec, clock_getres, clock_gettime};
 
 use super::handle::Shared;
 
-/// Steps that take this long are counted.
+/// Steps that have certainly taken this long are counted.
 const STALL: Duration = Duration::from_millis(5);
 /// Steps that take this long are also logged.
 const TOLD: Duration = Duration::from_millis(50);
 
-fn read(clock: ClockId) -> Duration {
-    let time = clock_gettime(clock);
+const fn duration(time: Timespec) -> Duration {
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
@@ -81,10 +80,12 @@ impl Watchdog {
         shared.metrics.note_stall(what);
     }
 
-    /// How far both clocks have gone on, if the coarse one has.
+    /// How much time has at least passed, and how much was used, if the coarse clock has gone on.
     fn advance(&mut self) -> Option<(Duration, Duration)> {
-        let at = Some(read(ClockId::MonotonicCoarse)).filter(|at| *at != self.at)?;
-        let before = std::mem::replace(self, Self { at, used: read(ClockId::ThreadCPUTime) });
-        Some((at.saturating_sub(before.at), self.used.saturating_sub(before.used)))
+        let at = Some(duration(clock_gettime(ClockId::MonotonicCoarse))).filter(|at| *at != self.at)?;
+        let before =
+            std::mem::replace(self, Self { at, used: duration(clock_gettime(ClockId::ThreadCPUTime)) });
+        let tick = duration(clock_getres(ClockId::MonotonicCoarse));
+        Some((at.saturating_sub(before.at + tick), self.used.saturating_sub(before.used)))
     }
 }

@@ -14,7 +14,7 @@ use crate::number::Instant;
 
 /// From how many keys on a leaf is large. If one replica has half as many more, the difference is real.
 const LARGE: u64 = 256;
-/// How often its sums are asked for.
+/// How often its sums are asked for at most: once for each [`LARGE`] keys. In a store of many millions of keys all leaves are large.
 const TRIES: u8 = 16;
 /// How long it rests for each key, and at most, in microseconds.
 const REST: (u64, u64) = (10_000, 600_000_000);
@@ -51,7 +51,7 @@ impl Large {
             .iter()
             .filter(|(_, ours, theirs)| ours.count >= LARGE && ours.count.abs_diff(theirs.count) < LARGE / 2);
         let tries = tries.unwrap_or(0) + 1;
-        if tries < TRIES && large.clone().next().is_some() {
+        if tries < TRIES && large.clone().any(|(_, ours, _)| u64::from(tries) < ours.count / LARGE) {
             self.doubted.insert(partition, (tries, leaves.iter().map(|(leaf, ..)| *leaf).collect()));
             return None;
         }
@@ -75,6 +75,11 @@ mod tests {
         let (small, group) = (leaf(1, 9), leaf(2, 10_000));
         assert_eq!(sift(&[small, group], true), None);
         assert_eq!(sift(&[small, leaf(3, 9)], true), Some(vec![small]));
+        assert_eq!(
+            sift(&[leaf(4, 300)], true),
+            Some(vec![leaf(4, 300)]),
+            "it costs no more than asking again"
+        );
         for (may_rest, compared) in [(true, vec![group]), (true, vec![]), (false, vec![group])] {
             assert_eq!((0..TRIES).find_map(|_| sift(&[group], may_rest)), Some(compared));
         }

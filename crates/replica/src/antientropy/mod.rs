@@ -420,6 +420,8 @@ impl Exchanges {
         if !is_done {
             return self.fail(local, from);
         }
+        // For one key of a group, all are read.
+        let compared = task.rows.iter().map(|(_, stored)| stored.len() as u64).sum::<u64>();
         task.take(reply);
         for (place, stored) in task.take_wanted(reply) {
             let id = send_repair(local, from, &place, stored);
@@ -427,7 +429,7 @@ impl Exchanges {
         }
         let bytes = std::mem::take(&mut task.bytes);
         task.until = Some(local.cx.now.monotonic + PATIENCE);
-        self.budget.take(bytes);
+        self.budget.take(bytes.max(compared));
         local.cx.stats.exchange_bytes += bytes;
         self.advance(local, from, number);
     }

@@ -382,7 +382,7 @@ mod tests {
         assert_eq!(reclaim.take_ready(partitions[1], &all, Instant(2 * REST), 9, |_| true).len(), 1);
         assert!(!reclaim.take_unknown().contains(&partitions[0]));
         (0..20_000).for_each(|number| reclaim.note(&place(partitions[1], number), &object, FIRST));
-        let waiting = partitions.map(|id| reclaim.partitions[&id].waiting.len());
+        let waiting = partitions.map(|id| reclaim.partitions.get(&id).expect("kept").waiting.len());
         assert!(reclaim.len() == waiting[0] + waiting[1] && reclaim.len() <= WAITING, "{waiting:?}");
         assert!(waiting.iter().all(|count| *count > WAITING / 8), "{waiting:?}");
         // Keys that found no place are looked for once there is room, or once no other key of the partition waits.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use redis::{Client, Value};
 
+use super::raw::Raw;
 use crate::cluster::dev::wait_for;
 use crate::cluster::processes::Processes;
 use crate::cluster::programs::Programs;
@@ -47,6 +48,31 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
         cluster.restart_with(0, &[], if is_empty { &["--lost-disk"] } else { &[] })?;
         cluster.wait_until_whole()?;
         play(&clients, |_, step| assertion(step).is_some())?;
+    }
+    Ok(())
+}
+
+/// A connection counts on, while the only node that has its last increments is dead. It must not begin anew at another one.
+pub(crate) fn own_writes(programs: &Programs) -> anyhow::Result<()> {
+    let mut cluster = Processes::start_with(&programs.gramme, 4, "fjall")?;
+    let props = ["props", "--type", "redis", "0", "r=1", "w=1", "sloppy=false", "--node", cluster.address(0)];
+    output(text(&programs.gramme)?, &props)?;
+    for (from, to) in [(1, 2), (1, 3), (2, 1), (3, 1)] {
+        cluster.proxy.set(from, to, Way { is_cut: true, ..Way::default() });
+    }
+    // A connection remembers 64 writes. Node 1 coordinates about a twelfth of the keys.
+    let count = |client: usize| (0..60).map(|key| format!("INCR {client}-{key}\n")).collect::<String>();
+    let mut clients = (0..3).map(|_| Raw::connect(cluster.redis(0))).collect::<anyhow::Result<Vec<_>>>()?;
+    clients
+        .iter_mut()
+        .enumerate()
+        .try_for_each(|(at, client)| client.expect(&count(at), &":1|".repeat(60)))?;
+    cluster.kill(1)?;
+    cluster.wait_until_missed(0)?;
+    clients.iter_mut().enumerate().try_for_each(|(at, client)| client.send(&count(at)))?;
+    for client in &mut clients {
+        let replies = (0..60).map(|_| client.reply()).collect::<anyhow::Result<String>>()?;
+        ensure!(!replies.contains(":1|") && replies.contains(":2|"), "{replies}");
     }
     Ok(())
 }

@@ -70,6 +70,13 @@ fn users(programs: &Programs, dev: &Dev) -> anyhow::Result<Raw> {
     client.expect(&format!("AUTH web {web}\nGET k"), "+OK|-NOPERM ")?;
     client.expect("SELECT 1\nSET k v\nFLUSHALL", "+OK|+OK|-NOPERM ")?;
     client.expect("MULTI\nSELECT 0\nDEL h\nEXEC", "+OK|+QUEUED|+QUEUED|*2|+OK|-NOPERM ")?;
+    client.expect("MULTI\nSELECT 1\nSET k w\nEXEC", "+OK|+QUEUED|+QUEUED|*2|+OK|+OK|")?;
+    // What Spring Session and ASP.NET's distributed cache send for a session, from its first request to its end.
+    client.expect(
+        "HMSET s creationTime 1 lastAccessedTime 1\nPEXPIREAT s 99999999999999\nEXISTS s",
+        "+OK|:1|:1|",
+    )?;
+    client.expect("RENAME s t\nHMGET t creationTime data\nEXPIRE t 60\nDEL t", "+OK|*2|$1|1|$-1|:1|:1|")?;
     user(&["remove", "web"])?;
     client.expect("SELECT 1", "-NOAUTH ")?;
     Raw::connect(dev.redis(0))?

@@ -181,6 +181,7 @@ impl Connection {
                 self.add(plan, memory)
             }
             (_, Some(multi)) => {
+                multi.has_selected |= row.name() == "select";
                 multi.commands.push(words);
                 multi.memory += memory;
                 self.has_room(0).then_some(()).ok_or_else(no_room)?;

@@ -221,7 +221,11 @@ impl Executor<'_> {
         let mut tries = 1..=TRIES;
         loop {
             let change = Change::Commands(commands.to_vec());
-            let put = ClientPut { change, reading: self.reading(key), ..ClientPut::new(key.clone(), None) };
+            // A coordinator that lacks the connection's last write must read it first, or an increment would be lost to it.
+            let reading = self.reading(key);
+            let context =
+                reading.session.first().filter(|_| !matches!(commands, [Command::Set { .. }, ..])).cloned();
+            let put = ClientPut { change, context, reading, ..ClientPut::new(key.clone(), None) };
             match (requests::write(&self.server.handle, put).await, tries.next()) {
                 (Err(Failed::Put(error)), Some(nth)) if error.blame() == Blame::Busy => {
                     Box::pin(tokio::time::sleep(PAUSE * nth)).await;

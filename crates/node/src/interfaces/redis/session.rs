@@ -53,6 +53,8 @@ pub(super) struct Multi {
     /// Their memory, in bytes.
     pub(super) memory: usize,
     pub(super) has_failed: bool,
+    /// Whether one of them chooses the database of those that follow.
+    pub(super) has_selected: bool,
 }
 
 impl Session {

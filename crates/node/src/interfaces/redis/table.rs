@@ -139,6 +139,10 @@ impl Row {
         let need = match row.2 {
             Anybody => return Ok(row),
             User => Need::Cluster(Role::Read),
+            // `EXEC` admits it again, in its own database.
+            _ if session.chosen.multi.as_ref().is_some_and(|multi| multi.has_selected) => {
+                Need::Cluster(Role::Read)
+            }
             Read(_) => Need::Bucket(Role::Read, bucket),
             Write(_) => Need::Bucket(Role::Write, bucket),
         };
