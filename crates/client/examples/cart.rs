@@ -2,7 +2,7 @@
 //! and no item is lost.
 //!
 //! ```text
-//! cargo run --release -- dev --dir /tmp/gramme-demo      # in one terminal
+//! cargo run -- dev --dir /tmp/gramme-demo      # in one terminal
 //! cargo run --package gramme-client --example cart -- /tmp/gramme-demo/cluster.json
 //! ```
 #![allow(clippy::print_stdout, reason = "it is an example")]

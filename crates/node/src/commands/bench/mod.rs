@@ -45,6 +45,9 @@ pub(crate) fn run(args: &BenchArgs) -> anyhow::Result<()> {
     ensure!(args.workload != Workload::Put || args.prefix.is_none(), "--prefix: only with insert and get");
     let is_plain = |prefix: &String| prefix.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
     ensure!(args.prefix.iter().all(is_plain), "--prefix: letters, digits and '-' only");
+    if cfg!(debug_assertions) {
+        eprintln!("warning: this is a debug build, and several times slower than one with `--release`");
+    }
     let bucket = format!("bench-{}", args.durability);
     set_durability(&cluster, &bucket, &args.durability)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
