@@ -80,6 +80,8 @@ pub(crate) fn lane_for(bits: u8, id: RequestId, message: &PeerMessage) -> usize 
     match message.request() {
         _ if bits == 0 => 0,
         Some(header) => lane_of(header.partition, bits),
+        // Answers to the whole node. Any other lane would pass them to lane 0, and get them back for ever.
+        None if matches!(message, PeerMessage::PropertiesReply(_) | PeerMessage::Progress(_)) => 0,
         // An earlier start may have had more lanes.
         None if message.is_reply() => ((id.0 + u64::from(planted!(WrongLane))) % (1 << bits)) as usize,
         None => 0,
@@ -295,5 +297,18 @@ impl Cx {
         if !matches!(writer, Writer::Nobody) {
             self.done.push_back(Done::Written { writer, status, covered });
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use gramme_wire::peer::PropertiesReply;
+
+    use super::*;
+
+    #[test]
+    fn an_answer_to_the_whole_node_stays_in_its_lane_whatever_its_number() {
+        let answer = PeerMessage::PropertiesReply(PropertiesReply { held: Vec::new() });
+        assert!((0..LANES).all(|id| lane_for(2, RequestId(id), &answer) == 0));
     }
 }
