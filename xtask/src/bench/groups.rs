@@ -12,8 +12,10 @@ use crate::run::markdown;
 
 const KEYS: u32 = 10_000;
 const PATH: &str = "/types/grouped/buckets/orders/keys";
-/// The time between two writes.
-const PAUSE: Duration = Duration::from_millis(5);
+/// Writes a second.
+const RATE: u32 = 200;
+/// One writer alone would fall behind on a busy machine.
+const WRITERS: u32 = 8;
 
 pub(super) fn run(gramme: &Path, seconds: u64) -> anyhow::Result<()> {
     // Without a /, each key is a group of its own.
@@ -42,13 +44,15 @@ pub(super) fn run(gramme: &Path, seconds: u64) -> anyhow::Result<()> {
         table.add_row([(*name).to_owned(), format!("{:.0}", median(used)), format!("{:.0}", median(waited))]);
     }
     println!("{}\n", table.trim_fmt());
+    let began = Instant::now();
     let (group, singles) = std::thread::scope(|scope| {
         let group = scope.spawn(|| exchanged(&group, "%2F", seconds));
         let singles = exchanged(&singles, "-", seconds);
         anyhow::Ok((group.join().ok().context("a writer has panicked")??, singles?))
     })?;
+    let rate = f64::from(RATE) * seconds as f64 / began.elapsed().as_secs_f64();
     println!(
-        "at 200 writes a second for {seconds} s, anti-entropy read and sent {group} bytes for a group, {singles} for single keys"
+        "at {rate:.0} writes a second for {seconds} s, anti-entropy read and sent {group} bytes for a group, {singles} for single keys"
     );
     Ok(())
 }
@@ -79,11 +83,19 @@ fn exchanged(dev: &Dev, between: &str, seconds: u64) -> anyhow::Result<u64> {
         stats.iter().map(of).sum::<Option<u64>>().context("the bytes of exchanges")
     };
     let (before, began) = (bytes()?, Instant::now());
-    for (count, http) in (1..=200 * seconds as u32).zip(nodes.iter().cycle()) {
-        let path = format!("{PATH}/ann{between}{:04}", rand::random_range(0..KEYS));
-        // With a condition, a write replaces what is there.
-        http.put(&path, &[("if-match", "*")], &[b'x'; 100])?.is(204)?;
-        std::thread::sleep((PAUSE * count).saturating_sub(began.elapsed()));
-    }
+    let write = |writer: u32| {
+        for count in (writer..RATE * seconds as u32).step_by(WRITERS as usize) {
+            std::thread::sleep((Duration::from_secs(count.into()) / RATE).saturating_sub(began.elapsed()));
+            let number = rand::random_range(0..KEYS / WRITERS) * WRITERS + writer;
+            let path = format!("{PATH}/ann{between}{number:04}");
+            // With a condition, a write replaces what is there.
+            nodes[count as usize % nodes.len()].put(&path, &[("if-match", "*")], &[b'x'; 100])?.is(204)?;
+        }
+        anyhow::Ok(())
+    };
+    std::thread::scope(|scope| {
+        let writers: Vec<_> = (0..WRITERS).map(|writer| scope.spawn(move || write(writer))).collect();
+        writers.into_iter().try_for_each(|writer| writer.join().ok().context("a writer has panicked")?)
+    })?;
     Ok(bytes()? - before)
 }
