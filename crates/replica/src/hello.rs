@@ -5,7 +5,7 @@
 
 use gramme_gossip::{Input as Heard, Opinion};
 use gramme_ring::NodeId;
-use gramme_wire::peer::{Hello, Standing};
+use gramme_wire::peer::{Class, Hello, Standing};
 use gramme_wire::{OLDEST, PeerMessage, VERSION};
 
 use crate::io::{Effect, Notice};
@@ -210,8 +210,14 @@ impl Whole<'_> {
                 cx.stats.standings_refused += 1;
                 false
             }
-            Verdict::Contradicted => {
-                node.lineage.concede(heard, cx.random());
+            // While amnesia lasts, a copy of this directory may still have acknowledged writes to that node.
+            Verdict::Outdated if node.census.amnesiac == 0 => {
+                node.lineage.write_off(heard);
+                cx.commit(vec![node.lineage.record()], Level::Synced, Class::Background);
+                false
+            }
+            Verdict::Contradicted | Verdict::Outdated => {
+                node.lineage.concede(cx.me(), heard, cx.random());
                 let record = node.lineage.record();
                 self.lose(record, heard.boot);
                 true

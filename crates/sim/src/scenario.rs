@@ -182,6 +182,16 @@ impl Scenario {
         self.cluster.lose_disk_now(node);
     }
 
+    /// Saves what is on a node's disk.
+    pub fn take_snapshot(&mut self, node: usize) {
+        self.cluster.take_snapshot_now(node);
+    }
+
+    /// Ends a node's process, and puts its snapshot in the place of its directory.
+    pub fn roll_back(&mut self, node: usize) {
+        self.cluster.roll_back_now(node);
+    }
+
     /// Starts a node.
     pub fn start(&mut self, node: usize) {
         self.cluster.start(node);

@@ -84,6 +84,28 @@ fn a_lost_disk_is_noticed() {
     assert_eq!(cluster.found(read).expect("one is well").0, [1]);
 }
 
+/// The snapshot remembers a start of node 2 from before the one that node 2 has already made up for.
+#[test]
+fn an_old_snapshot_does_not_make_a_healed_node_amnesiac() {
+    let mut cluster = Scenario::new(3);
+    let amnesiac = |cluster: &Scenario, node| cluster.stats(node).expect("it runs").amnesiac_partitions > 0;
+    cluster.wait(3_000_000);
+    cluster.take_snapshot(1);
+    for (node, end) in
+        [(2, Scenario::crash as fn(&mut _, _)), (2, Scenario::lose_disk), (1, Scenario::roll_back)]
+    {
+        end(&mut cluster, node);
+        cluster.start(node);
+        cluster.wait(60_000_000);
+        assert!((0..3).all(|node| !amnesiac(&cluster, node)), "after a start of node {node}");
+    }
+    // The snapshot's node has learnt node 2's new history, and notices the next loss by itself.
+    cluster.crash(0);
+    cluster.lose_disk(2);
+    cluster.start(2);
+    assert!(amnesiac(&cluster, 2));
+}
+
 /// A write that only fallbacks hold does not come back when a later delete has been forgotten. Nor does it once some owners
 /// have it, and others forget the delete before they have compared.
 #[test]

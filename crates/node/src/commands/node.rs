@@ -163,7 +163,7 @@ fn listen(
     }
     let (http, quic, redis) =
         (listener.local_addr()?, driver.address()?, config.redis.map(tracing::field::display));
-    tracing::info!(name = %config.name, %http, %quic, redis, "serving");
+    tracing::info!(name = %config.name, %http, %quic, redis, lanes = config.lanes, "serving");
     let served = http::Served {
         handle,
         guard: Arc::new(http::Guard::new(config)),

@@ -108,11 +108,12 @@ fn forfeits(remote: &Remote, as_json: bool, lost: &[String]) -> anyhow::Result<(
     let view: Value = serde_json::from_slice(&body)?;
     let [partitions, gone, thinned, n, members] =
         ["partitions", "gone", "thinned", "n", "members"].map(|name| number(&view[name]));
+    let warning = if lost.is_empty() { "No node is given up." } else { ONLY_IF_OFF };
     write_out(
         format!(
             "{}{members} members remain, with N = {n}. In every partition, writes that fewer than a majority acknowledged may \
              be lost, and so may hinted copies on the lost nodes\n\n\
-             Nothing has changed yet. {ONLY_IF_OFF} Run this again with --accept-loss to continue without them.\n",
+             Nothing has changed yet. {warning} Run this again with --accept-loss to continue.\n",
             given_up(partitions, gone, thinned)
         )
         .as_bytes(),

@@ -188,12 +188,16 @@ impl Core {
             self.lane.input(Input::Machine(machine));
         }
         let stats = self.lane.replica.stats();
-        if stats.amnesiac_partitions > 0 && !std::mem::replace(&mut self.is_amnesiac, true) {
-            tracing::error!(
-                partitions = stats.amnesiac_partitions,
-                "this data directory may lack acknowledged writes: the disk was lost or is damaged, or this is an old \
-                 backup or a copy. These partitions accept writes, but do not count towards quorums yet"
-            );
+        let is_amnesiac = stats.amnesiac_partitions > 0;
+        if std::mem::replace(&mut self.is_amnesiac, is_amnesiac) != is_amnesiac {
+            match is_amnesiac {
+                true => tracing::error!(
+                    partitions = stats.amnesiac_partitions,
+                    "this data directory may lack acknowledged writes: the disk was lost or is damaged, or this is an old \
+                     backup or a copy. These partitions accept writes, but do not count towards quorums yet"
+                ),
+                false => tracing::info!("all partitions count towards quorums again"),
+            }
         }
         let is_off = stats.clock_off_microseconds > 0;
         if std::mem::replace(&mut self.is_clock_off, is_off) != is_off {

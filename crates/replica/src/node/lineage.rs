@@ -16,6 +16,9 @@
 //! one of them is enough, so that a node can serve while another is down. A rollback that only an absent node knows of is
 //! detected when that node is back.
 //!
+//! A witness can be out of date, too. Restored from a snapshot, it returns a start from before a loss that this node has made up
+//! for long ago. That is no new loss ([`Verdict::Outdated`]): otherwise one old snapshot would take two nodes out of the quorums.
+//!
 //! Stored and returned points carry a keyed digest, so that one damaged record cannot make a whole cluster amnesiac.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,6 +49,8 @@ pub(crate) enum Verdict {
     Consistent,
     /// It does not lie in our history: we have lost data.
     Contradicted,
+    /// It does not lie in our history, but before a point whose loss was conceded already.
+    Outdated,
     /// It is damaged or forged.
     Forged,
 }
@@ -58,6 +63,12 @@ struct Known {
     boot: u64,
 }
 
+impl Known {
+    const fn of(standing: &Standing) -> Self {
+        Self { start: standing.point.start, position: standing.point.position, boot: standing.boot }
+    }
+}
+
 /// This node's history, and the last points of other nodes.
 #[derive(Debug)]
 pub(crate) struct Lineage {
@@ -67,6 +78,7 @@ pub(crate) struct Lineage {
     base: u64,
     /// How far the log is synced, in batches since its very first. Each lane learns it by itself.
     position: AtomicU64,
+    /// Under this node's own id: the youngest point whose loss was conceded.
     heard: BTreeMap<NodeId, Known>,
     /// Whether `heard` has changed since it was stored.
     is_news: bool,
@@ -187,6 +199,8 @@ impl Lineage {
         let is_conceded = |start: &Start| start.id == heard.point.start && start.end == CONCEDED;
         if self.starts.iter().any(|start| lies_in(start) || is_conceded(start)) {
             Verdict::Consistent
+        } else if self.heard.get(&me).is_some_and(|conceded| heard.boot < conceded.boot) {
+            Verdict::Outdated
         } else {
             Verdict::Contradicted
         }
@@ -194,14 +208,24 @@ impl Lineage {
 
     /// Records the start in `heard` as lost, so that this loss is detected only once. A new start, named `fresh`, begins here,
     /// since the present one may have lost a part of its own past.
-    pub(crate) fn concede(&mut self, heard: &Standing, fresh: u64) {
+    pub(crate) fn concede(&mut self, me: NodeId, heard: &Standing, fresh: u64) {
         let position = self.point().position;
         if let Some(present) = self.starts.last_mut() {
             present.end = position;
         }
-        self.starts.retain(|start| start.id != heard.point.start);
-        self.starts.push(Start { id: heard.point.start, end: CONCEDED });
         self.starts.push(Start { id: fresh, end: u64::MAX });
+        self.write_off(heard);
+        if self.heard.get(&me).is_none_or(|conceded| conceded.boot < heard.boot) {
+            self.heard.insert(me, Known::of(heard));
+            self.is_news = true;
+        }
+    }
+
+    /// Records an earlier start than the present one as lost, so that whoever remembers it takes our history again.
+    pub(crate) fn write_off(&mut self, heard: &Standing) {
+        self.starts.retain(|start| start.id != heard.point.start);
+        let before_present = self.starts.len().saturating_sub(1);
+        self.starts.insert(before_present, Start { id: heard.point.start, end: CONCEDED });
     }
 
     /// The row with the last points of other nodes, if they have changed.
@@ -228,7 +252,7 @@ fn sealed(map: &Map, of: NodeId, known: &Known) -> Standing {
 }
 
 fn unsealed(map: &Map, of: NodeId, standing: &Standing) -> Option<(NodeId, Known)> {
-    let known = Known { start: standing.point.start, position: standing.point.position, boot: standing.boot };
+    let known = Known::of(standing);
     (seal(map, of, &known) == standing.seal).then_some((of, known))
 }
 
@@ -315,11 +339,26 @@ mod tests {
         assert!(!peer.hear(ME, &hello(&back)));
         assert_eq!(judged(&peer, &back), Verdict::Contradicted);
         // Once it has conceded, it is found out only once, and remembered by its new start.
-        back.concede(&peer.remembered(&map(), ME).expect("it was heard"), 22);
+        back.concede(ME, &peer.remembered(&map(), ME).expect("it was heard"), 22);
         assert_eq!(judged(&peer, &back), Verdict::Consistent);
         assert!(peer.hear(ME, &hello(&back)));
         let again = start(Some(&back), back.point().position, 3);
         assert_eq!(judged(&peer, &again), Verdict::Consistent);
+    }
+
+    #[test]
+    fn only_a_start_before_a_conceded_one_is_outdated() {
+        let witness = |id, boot| {
+            let (mut peer, node) = (start(None, 0, 77), start(None, 0, id));
+            node.synced(10);
+            peer.hear(ME, &Hello { boot, ..hello(&node) });
+            peer
+        };
+        let mut emptied = start(None, 0, 4);
+        assert_eq!(judged(&witness(1, 10), &emptied), Verdict::Contradicted);
+        emptied.concede(ME, &witness(2, 20).remembered(&map(), ME).expect("it was heard"), 5);
+        assert_eq!(judged(&witness(1, 10), &emptied), Verdict::Outdated);
+        assert_eq!(judged(&witness(3, 30), &emptied), Verdict::Contradicted);
     }
 
     #[test]

@@ -48,6 +48,15 @@ impl Cluster {
         self.stop(node);
     }
 
+    pub(crate) fn take_snapshot_now(&mut self, node: usize) {
+        self.nodes[node].disk.take_snapshot();
+    }
+
+    pub(crate) fn roll_back_now(&mut self, node: usize) {
+        self.nodes[node].disk.roll_back();
+        self.stop(node);
+    }
+
     /// The owners of the first partition, and the other nodes.
     pub(crate) fn owners_and_others(&mut self) -> (Vec<usize>, Vec<usize>) {
         self.refresh_layout();

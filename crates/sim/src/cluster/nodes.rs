@@ -233,10 +233,8 @@ impl Cluster {
     /// records of its own, one of each partition, and as many keys of the group as it reclaims at once.
     fn check_bounds(&mut self, node: usize) {
         const RECORDS: u64 = 200;
-        if self.nodes[node].replica.is_none() {
-            return;
-        }
-        let is_amnesiac = self.is_amnesiac(node);
+        let Some(stats) = self.nodes[node].replica.as_ref().map(Replica::stats) else { return };
+        let is_amnesiac = stats.amnesiac_partitions > 0;
         if self.nodes[node].is_amnesiac && !is_amnesiac {
             self.healed.remembered += 1;
             let is_lost = |damage: &Damage| damage.node == node && damage.synced;
@@ -250,7 +248,7 @@ impl Cluster {
         self.check_layout(node);
         self.nodes[node].was_amnesiac |= is_amnesiac;
         let Some(replica) = &self.nodes[node].replica else { return };
-        let (staged, partitions) = (replica.stats().staged_batches, replica.layout().partitions().len());
+        let (staged, partitions) = (stats.staged_batches, replica.layout().partitions().len());
         // Each lane may use twice its part of the bound.
         if staged > 2 * self.settings.staged as u64 + RECORDS + partitions as u64 + self.group.size.min(256) {
             self.broken(Broken::Unbounded(format!("node {node} has {staged} batches staged")));
