@@ -1,7 +1,7 @@
 //! Connects the replica to the store: turns its changes into rows, and reports the store's progress.
 //!
-//! The batches of a lane's turn go to the store together, as one. If each went alone, the first would wake the log's thread, which would write
-//! and sync it while the others are still being made.
+//! The batches of a lane's turn go to the store together, as one. If each went alone, the first would wake the log's thread,
+//! which would write and sync it while the others are still being made.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
