@@ -60,7 +60,9 @@ fn a_wiped_node_counts_again(programs: &Programs) -> anyhow::Result<()> {
     dev.kill(2)?;
     std::fs::remove_dir_all(dev.node_dir(2).join("data"))?;
     dev.restart_with(2, &["--lost-disk"])?;
-    wait_for("the loss is noticed", || amnesiac(&nodes[2]).is_some_and(|partitions| partitions > 0))?;
+    // Amnesia can be over between two looks at it.
+    let losses = || nodes[2].get("/stats").ok()?.json().ok()?["losses"].as_u64();
+    wait_for("the loss is noticed", || losses().is_some_and(|losses| losses > 0))?;
     wait_until_equal(&nodes, REPLICAS * KEYS)?;
     wait_for("the node counts again", || amnesiac(&nodes[2]) == Some(0))?;
     dev.wait_until_whole()?;
