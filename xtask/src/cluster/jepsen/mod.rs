@@ -63,13 +63,13 @@ pub(crate) fn run(
     let seed = rand::random();
     println!("nemesis seed {seed}");
     let mut rng = StdRng::seed_from_u64(seed);
+    let mut growth = Growth::default();
     let disturbed = if lasts < LONG {
         nemesis::disturb(&mut cluster, lasts, true, &mut rng, &mut Growth::default())
     } else {
         nemesis::disturb(&mut cluster, lasts / 2, true, &mut rng, &mut Growth::default()).and_then(|first| {
-            let mut growth = Growth::default();
             let second = nemesis::disturb(&mut cluster, lasts / 2, false, &mut rng, &mut growth)?;
-            Ok(format!("{first}; then {second}\n{}", growth.judge()?))
+            Ok(format!("{first}; then {second}"))
         })
     };
     stop.store(true, Ordering::Relaxed);
@@ -79,7 +79,12 @@ pub(crate) fn run(
     println!("{}", disturbed?);
     cluster.wait_until_whole()?;
     last_reads(&cluster, &notes)?;
-    judge(programs, &notes, keep)
+    // The history first: it has taken long to make.
+    judge(programs, &notes, keep)?;
+    if lasts >= LONG {
+        println!("{}", growth.judge()?);
+    }
+    Ok(())
 }
 
 /// After a read that repairs, reads every key from all its replicas through each node.
