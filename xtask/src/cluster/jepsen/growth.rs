@@ -13,7 +13,7 @@ use rand::{RngExt, SeedableRng};
 use crate::cluster::http::Http;
 use crate::cluster::processes::Processes;
 
-/// By how much the last quarter may be above all before it. Logs and tables rise and fall over many minutes.
+/// By how much the last quarter may be above the one before.
 const MOST: f64 = 1.2;
 
 /// Writes values that live for a minute, overwrites some of them, and deletes others. Nobody checks them.
@@ -51,14 +51,13 @@ impl Growth {
         Ok(())
     }
 
-    /// Fails if the last quarter needed much more than any before it.
+    /// Fails if the last quarter needed much more than the one before.
     pub(super) fn judge(&self) -> anyhow::Result<String> {
         let text = self.0.map(|(memory, disk)| format!("{} and {}", memory / 1_000_000, disk / 1_000_000));
         let text = format!("MB of memory and of disk space in each quarter: {}", text.join(", "));
-        let [earlier @ .., last] = self.0;
-        let is_flat =
-            |of: fn(&(u64, u64)) -> u64| earlier.iter().any(|it| of(&last) as f64 <= of(it) as f64 * MOST);
-        ensure!(is_flat(|used| used.0) && is_flat(|used| used.1), "it grows; {text}");
+        let [.., third, last] = self.0;
+        let is_flat = |third: u64, last: u64| last as f64 <= third as f64 * MOST;
+        ensure!(is_flat(third.0, last.0) && is_flat(third.1, last.1), "it grows; {text}");
         Ok(text)
     }
 }
