@@ -221,18 +221,19 @@ fn damage_in_a_running_store_is_mended_by_opening_it_again() {
     let mut bench = Bench::new(EngineKind::Fjall);
     bench.options.has_copies = true;
     (0..2_000).for_each(|key| bench.put(&format!("key-{key}"), 400, false));
-    bench.close_and_open();
+    // An open store soon has these few blocks in its cache, and would not meet the damage. Opening does not read them.
+    bench.close();
     let files = files_below(&bench.path().join("engine"));
     let size = |file: &PathBuf| fs::metadata(file).map_or(0, |file| file.len());
     let largest = files.into_iter().max_by_key(size).expect("a file");
     let length = size(&largest);
-    // In place, as the store has the file open.
     let file = fs::OpenOptions::new().read(true).write(true).open(largest).expect("a file");
     for part in 1..8 {
         let mut byte = [0];
         file.read_exact_at(&mut byte, length * part / 9).expect("a byte");
         file.write_all_at(&[byte[0] ^ 1], length * part / 9).expect("a byte");
     }
+    bench.reopen();
 
     let expected = bench.expected().clone();
     let read = |bench: &Bench| {
@@ -248,8 +249,7 @@ fn damage_in_a_running_store_is_mended_by_opening_it_again() {
     assert!(!opened.damaged.is_empty());
     bench.adopt(opened);
     bench.store().settle();
-    // A block has ten rows, and reading in order fails one or two rows before a damaged one. Before, some of the damaged blocks
-    // could still be read from the engine's cache.
+    // A block has ten rows, and reading in order fails one or two rows before a damaged one.
     let (all, left) = (expected.len(), read(&bench));
     assert!(
         (all - 12 * 7..=readable).contains(&left),
