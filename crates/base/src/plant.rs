@@ -147,6 +147,8 @@ bugs! {
     VoteTwice,
     /// serve by an old ring file after the disk was lost
     ServeOldRing,
+    /// believe a restored node that remembers a start from before a loss
+    OldWitness,
     /// say that all is well while copies do not count
     WellTooSoon,
     /// take any later layout

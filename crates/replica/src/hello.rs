@@ -3,6 +3,7 @@
 //! A node sends a hello every second, or less often in a large cluster, and at once on a new connection. It also returns the last point that the recipient has
 //! sent. If that is not in the recipient's history, the recipient's directory has lost data (`node/lineage.rs`).
 
+use gramme_base::planted;
 use gramme_gossip::{Input as Heard, Opinion};
 use gramme_ring::NodeId;
 use gramme_wire::peer::{Class, Hello, Standing};
@@ -141,11 +142,11 @@ impl Whole<'_> {
         }
         let is_answer = hello.answers == self.lane.cx.boot;
         self.compare_with(from, &hello);
-        if self.node.lineage.hear(from, &hello) {
+        let has_lost = hello.heard.as_ref().is_some_and(|heard| self.is_lost(from, heard));
+        if self.node.lineage.hear(from, &hello) || has_lost {
             // Synced, since only this record of the other node's start reveals it if the other loses its disk.
             self.store_heard(Level::Synced);
         }
-        let has_lost = hello.heard.as_ref().is_some_and(|heard| self.is_lost(heard));
         let life = |hello: &Hello| (hello.process, hello.losses);
         let known = self.node.peers.hello(from);
         let has_lost_there = hello.losses > 0 && known.is_some_and(|known| life(known) != life(&hello));
@@ -202,16 +203,16 @@ impl Whole<'_> {
     }
 
     /// Whether the point that another node has returned proves that data was lost here.
-    fn is_lost(&mut self, heard: &Standing) -> bool {
+    fn is_lost(&mut self, from: NodeId, heard: &Standing) -> bool {
         let Self { node, lane: Lane { cx, .. }, .. } = self;
-        match node.lineage.judge(&node.map, cx.me(), heard) {
+        match node.lineage.judge(&node.map, cx.me(), from, heard) {
             Verdict::Consistent => false,
             Verdict::Forged => {
                 cx.stats.standings_refused += 1;
                 false
             }
             // While amnesia lasts, a copy of this directory may still have acknowledged writes to that node.
-            Verdict::Outdated if node.census.amnesiac == 0 => {
+            Verdict::Outdated if node.census.amnesiac == 0 && !planted!(OldWitness) => {
                 node.lineage.write_off(heard);
                 cx.commit(vec![node.lineage.record()], Level::Synced, Class::Background);
                 false

@@ -49,7 +49,7 @@ pub(crate) enum Verdict {
     Consistent,
     /// It does not lie in our history: we have lost data.
     Contradicted,
-    /// It does not lie in our history, but before a point whose loss was conceded already.
+    /// It does not lie in our history, but before a point whose loss was conceded already, and its witness is known.
     Outdated,
     /// It is damaged or forged.
     Forged,
@@ -188,8 +188,8 @@ impl Lineage {
         all || !has_others || self.is_time_over && others.any(|node| self.told.contains(&node))
     }
 
-    /// Checks whether a point returned to us is in our history.
-    pub(crate) fn judge(&self, map: &Map, me: NodeId, heard: &Standing) -> Verdict {
+    /// Checks whether a point returned to us is in our history. Call this before [`Self::hear`].
+    pub(crate) fn judge(&self, map: &Map, me: NodeId, witness: NodeId, heard: &Standing) -> Verdict {
         if unsealed(map, me, heard).is_none() {
             return Verdict::Forged;
         }
@@ -197,9 +197,11 @@ impl Lineage {
         let end = |start: &Start| start.end.min(self.point().position);
         let lies_in = |start: &Start| start.id == heard.point.start && heard.point.position <= end(start);
         let is_conceded = |start: &Start| start.id == heard.point.start && start.end == CONCEDED;
+        // Only clocks say which of two starts came first. A witness that we have never met may know a later one, of a copy.
+        let conceded = self.heard.get(&me).filter(|_| self.heard.contains_key(&witness));
         if self.starts.iter().any(|start| lies_in(start) || is_conceded(start)) {
             Verdict::Consistent
-        } else if self.heard.get(&me).is_some_and(|conceded| heard.boot < conceded.boot) {
+        } else if conceded.is_some_and(|conceded| heard.boot < conceded.boot) {
             Verdict::Outdated
         } else {
             Verdict::Contradicted
@@ -311,7 +313,7 @@ mod tests {
     }
 
     fn judged(peer: &Lineage, of: &Lineage) -> Verdict {
-        of.judge(&map(), ME, &peer.remembered(&map(), ME).expect("it was heard"))
+        of.judge(&map(), ME, B, &peer.remembered(&map(), ME).expect("it was heard"))
     }
 
     #[test]
@@ -351,12 +353,15 @@ mod tests {
         let witness = |id, boot| {
             let (mut peer, node) = (start(None, 0, 77), start(None, 0, id));
             node.synced(10);
+            peer.synced(1);
             peer.hear(ME, &Hello { boot, ..hello(&node) });
             peer
         };
         let mut emptied = start(None, 0, 4);
         assert_eq!(judged(&witness(1, 10), &emptied), Verdict::Contradicted);
         emptied.concede(ME, &witness(2, 20).remembered(&map(), ME).expect("it was heard"), 5);
+        assert_eq!(judged(&witness(1, 10), &emptied), Verdict::Contradicted, "a stranger says so");
+        emptied.hear(B, &hello(&witness(7, 10)));
         assert_eq!(judged(&witness(1, 10), &emptied), Verdict::Outdated);
         assert_eq!(judged(&witness(3, 30), &emptied), Verdict::Contradicted);
     }
@@ -382,7 +387,7 @@ mod tests {
         peer.hear(ME, &hello(&node));
         let mut heard = peer.remembered(&map(), ME).expect("it was heard");
         heard.point.position = u64::MAX;
-        assert_eq!(node.judge(&map(), ME, &heard), Verdict::Forged);
+        assert_eq!(node.judge(&map(), ME, B, &heard), Verdict::Forged);
     }
 
     #[test]

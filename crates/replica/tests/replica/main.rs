@@ -13,6 +13,7 @@ mod handoff;
 mod hints;
 mod layouts;
 mod listing;
+mod outdated;
 mod pace;
 mod peers;
 mod plans;

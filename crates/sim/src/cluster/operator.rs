@@ -1,8 +1,10 @@
 //! An operator who does what the status says: he restarts all nodes, or gives them new disks, one after the other, each time
-//! when all is well.
+//! when all is well. Then he restores some of them from snapshots that he has made before.
 //!
 //! He begins as soon as the last fault is healed, while hints and repairs are still on their way. What he destroys is in no
 //! record of damage, so it excuses nothing: every acknowledged write must be there at the end.
+
+use std::collections::BTreeMap;
 
 use gramme_replica::{ClientRequest, PlanChange, PlanCommand, Response, Status};
 use rand::RngExt;
@@ -21,8 +23,17 @@ const WELL_WITHIN: u64 = 300_000_000;
 /// The time after which the status advises to accept a loss, if several nodes do not count.
 const UNCOUNTED: u64 = 60_000_000;
 
+/// What a node has when it comes back.
+#[derive(Clone, Copy)]
+enum Back {
+    Same,
+    Empty,
+    Snapshot,
+}
+
 impl Cluster {
-    /// Takes each node away and brings it back, most of them with an empty disk.
+    /// Takes each node away and brings it back, most of them with an empty disk. Then one gets another disk, and two are restored:
+    /// their snapshots remember starts that no other directory knows any more.
     pub(super) fn replace_disks(&mut self) {
         // With one copy of each key, the status never says that all is well.
         if !self.has(Fault::Replaced) || self.layout.replicas() < 2 || self.there().len() < 2 {
@@ -30,28 +41,60 @@ impl Cluster {
         }
         let mut nodes = self.there();
         nodes.shuffle(&mut self.random.ring);
-        for node in nodes {
-            if !self.await_well() {
-                return;
-            }
+        if !self.await_well() {
+            return;
+        }
+        nodes.iter().for_each(|node| self.nodes[*node].disk.take_snapshot());
+        let first = nodes.iter().map(|node| (*node, None));
+        let then = nodes.iter().copied().zip([Back::Empty, Back::Snapshot, Back::Snapshot].map(Some));
+        for (node, back) in first.chain(then) {
             // Whoever is removed meanwhile needs no disk.
             if self.nodes[node].is_removed || self.nodes[node].replica.is_none() {
                 continue;
             }
-            self.counts.note(Fault::Replaced);
-            self.kill(node);
-            if self.random.ring.random_range(0..4) > 0 {
+            let losses = self.losses_beside(node);
+            self.take_away(node, back);
+            if !self.await_well() {
+                return;
+            }
+            if self
+                .losses_beside(node)
+                .iter()
+                .any(|(other, now)| losses.get(other).is_some_and(|then| now > then))
+            {
+                self.broken(Broken::Misbehaved(format!(
+                    "node {node} came back, and another one believes in a loss"
+                )));
+            }
+        }
+        self.clients.iter_mut().for_each(|client| client.goals.clear());
+    }
+
+    /// Ends a node for a moment. Without `back`, it mostly gets an empty disk.
+    fn take_away(&mut self, node: usize, back: Option<Back>) {
+        self.counts.note(Fault::Replaced);
+        self.kill(node);
+        let drawn = || if self.random.ring.random_range(0..4) > 0 { Back::Empty } else { Back::Same };
+        match back.unwrap_or_else(drawn) {
+            Back::Same => {}
+            Back::Empty => {
                 self.nodes[node].disk.lose();
                 self.nodes[node].is_new_disk = true;
             }
-            let away = self.random.ring.random_range(1_000..2_000_000);
-            self.wish_for_writes();
-            self.turn_until(self.now + away);
-            self.start(node);
-            self.nodes[node].is_new_disk = false;
+            Back::Snapshot => self.nodes[node].disk.roll_back(),
         }
-        self.await_well();
-        self.clients.iter_mut().for_each(|client| client.goals.clear());
+        let away = self.random.ring.random_range(1_000..2_000_000);
+        self.wish_for_writes();
+        self.turn_until(self.now + away);
+        self.start(node);
+        self.nodes[node].is_new_disk = false;
+    }
+
+    /// How often each other member has found that it has lost data.
+    fn losses_beside(&self, node: usize) -> BTreeMap<usize, u64> {
+        let losses = |other: usize| Some((other, self.nodes[other].replica.as_ref()?.stats().losses));
+        let members = self.layout.members().iter().map(|member| node_of(member.id));
+        members.filter(|other| *other != node).filter_map(losses).collect()
     }
 
     /// Asks for the status every second until all is well. Returns whether that comes true.
