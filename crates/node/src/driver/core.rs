@@ -10,7 +10,6 @@ use gramme_replica::{Effect, Input, Machine};
 use gramme_ring::NodeId;
 use gramme_storage::Ailment;
 use gramme_transport::Endpoint;
-use gramme_wire::client::RingReply;
 use gramme_wire::peer::Room;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
@@ -167,8 +166,7 @@ impl Core {
         self.publish();
         self.forget_removed();
         if let Some(layout) = self.lane.replica.stored_layout() {
-            let ring = RingReply { addresses: self.addresses.clone(), ..self.lane.shared.ring.clone() };
-            self.memory.keep(&layout, &ring, &self.reached);
+            self.memory.keep(&layout, &self.lane.shared.ring, self.addresses.clone(), &self.reached);
         }
         let room = self.lane.disk.room();
         if std::mem::replace(&mut self.room, room) != room {

@@ -34,9 +34,14 @@ impl Memory {
     /// Rewrites the file in the background if it is out of date. Does nothing while an earlier write is still running.
     ///
     /// The last address at which a node was `reached` follows its own ones, as names may not resolve at the next start.
-    pub(super) fn keep(&mut self, layout: &Layout, ring: &RingReply, reached: &BTreeMap<NodeId, String>) {
+    pub(super) fn keep(
+        &mut self,
+        layout: &Layout,
+        ring: &RingReply,
+        mut addresses: Vec<(NodeId, Vec<String>)>,
+        reached: &BTreeMap<NodeId, String>,
+    ) {
         let is_writing = self.writing.as_ref().is_some_and(|writing| !writing.is_finished());
-        let mut addresses = ring.addresses.clone();
         for (node, own) in &mut addresses {
             let reached = reached.get(node).filter(|reached| !own.contains(reached));
             own.extend(reached.cloned());
