@@ -9,19 +9,14 @@ use std::time::Duration;
 use gramme_admission::Room;
 use gramme_replica::{ClientRequest, Replica, Response};
 use gramme_wire::client::RingReply;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
 use super::disk::Commits;
+use super::mail::{self, Ask};
 use super::view::View;
 use crate::access::Users;
 use crate::history::History;
 use crate::metrics::Metrics;
-
-/// A request from another thread.
-pub(crate) struct Ask {
-    pub(crate) request: ClientRequest,
-    pub(crate) reply: oneshot::Sender<Response>,
-}
 
 /// Whoever takes memory or places: a user if one is known, otherwise an address.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -203,9 +198,6 @@ impl Handle {
 
     /// Sends a request to the replica. Returns `None` if the node is shutting down.
     pub(crate) async fn ask(&self, request: ClientRequest) -> Option<Response> {
-        let (reply, answer) = oneshot::channel();
-        let lane = self.asks.replica.lane_of(&request);
-        self.asks.lanes[lane].send(Ask { request, reply }).await.ok()?;
-        answer.await.ok()
+        mail::ask(&self.asks.lanes[self.asks.replica.lane_of(&request)], request).await
     }
 }

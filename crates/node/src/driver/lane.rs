@@ -12,11 +12,12 @@ use std::time::Duration;
 use gramme_replica::{ClientRequest, Effect, Input, Now, Replica, Response, Sequence, Ticket};
 use gramme_transport::{Held, Link, LinkEvent};
 use gramme_wire::PeerMessage;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use super::disk::Disk;
-use super::handle::{Ask, Shared};
+use super::handle::Shared;
+use super::mail::{Ask, Reply};
 use super::readers::{Job, Reads};
 use super::standstill::Standstill;
 use super::view::View;
@@ -31,7 +32,7 @@ const FEW: usize = 4;
 
 /// Where the answer to a request goes.
 pub(super) enum Asker {
-    Local(oneshot::Sender<Response>),
+    Local(Reply),
     Native { link: Link, id: u64 },
 }
 
@@ -401,8 +402,7 @@ impl Work {
         shared.metrics.observe(operation, &response, began.elapsed());
         match asker {
             Asker::Local(reply) => {
-                // The receiver may be gone.
-                drop(reply.send(response));
+                reply.send(response);
                 None
             }
             Asker::Native { link, id } => Some((link, id, response)),

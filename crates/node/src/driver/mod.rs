@@ -11,6 +11,7 @@ mod frames;
 mod handle;
 mod lane;
 mod links;
+mod mail;
 mod memory;
 mod peers;
 mod readers;
@@ -23,4 +24,5 @@ mod watchdog;
 
 pub(crate) use core::Ended;
 pub(crate) use handle::{Handle, Holder, Shared};
+pub(crate) use mail::deliver_mail;
 pub(crate) use start::{Driver, start};

@@ -5,6 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
+use crate::driver::deliver_mail;
+
 pub(crate) struct Threads {
     /// A thread ends when its sender is dropped.
     all: Vec<(Handle, oneshot::Sender<()>)>,
@@ -16,6 +18,7 @@ impl Threads {
         let start = |number| {
             let runtime = Builder::new_current_thread().enable_all().build()?;
             let (handle, (until, ended)) = (runtime.handle().clone(), oneshot::channel());
+            runtime.spawn(deliver_mail());
             std::thread::Builder::new()
                 .name(format!("clients-{number}"))
                 .spawn(move || runtime.block_on(ended))?;

@@ -12,7 +12,7 @@ const RIAK_IF_NOT_MODIFIED: HeaderName = HeaderName::from_static("x-riak-if-not-
 
 /// The tag in quotes, as headers contain it.
 pub(super) fn quoted(tag: &str) -> String {
-    format!("\"{tag}\"")
+    ["\"", tag, "\""].concat()
 }
 
 /// The context that must cover every present version, if the client wants that.

@@ -7,7 +7,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use gramme_replica::Role;
 use hyper::http::request::Parts;
-use hyper::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use hyper::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 
 use crate::access::{Denied, Need, PENALTY, Users, digest};
 use crate::interfaces::http::error::HttpError;
@@ -16,7 +16,8 @@ use crate::interfaces::http::served::Served;
 use crate::logging::AUDIT;
 
 /// What a proxy on this machine adds to the requests of others.
-const PASSED_ON: [&str; 3] = ["forwarded", "x-forwarded-for", "via"];
+static PASSED_ON: [HeaderName; 3] =
+    [header::FORWARDED, HeaderName::from_static("x-forwarded-for"), header::VIA];
 
 /// How many bytes of a path are logged.
 const SHOWN: usize = 256;
@@ -60,7 +61,7 @@ pub(super) fn has_no_users(served: &Served) -> bool {
 
 /// Whether the sender may do what needs this. Returns the user's name, if there are users.
 pub(super) fn judge(served: &Served, headers: &HeaderMap, need: Need<'_>) -> Result<Option<String>, Denied> {
-    let is_passed_on = PASSED_ON.iter().any(|name| headers.contains_key(*name));
+    let is_passed_on = PASSED_ON.iter().any(|name| headers.contains_key(name));
     let (digest, is_local) =
         (secret(headers).map(|secret| digest(&secret)), served.is_local && !is_passed_on || served.is_open);
     match served.handle.shared.users() {

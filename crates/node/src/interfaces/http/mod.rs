@@ -50,13 +50,14 @@ mod served;
 mod server;
 mod users;
 
+use axum_core::body::Body;
 use axum_core::extract::Request;
 use axum_core::response::Response;
 use gramme_replica::{ClientRequest, PlanCommand};
 use hyper::http::request::Parts;
 use hyper::http::{Method, Version, header};
 
-use crate::driver::Holder;
+use crate::driver::{Handle, Holder};
 use crate::interfaces::http::body::Unread;
 use crate::interfaces::http::error::HttpError;
 use crate::interfaces::http::path::{Page, Resource};
@@ -67,9 +68,9 @@ pub(crate) use crate::interfaces::http::path::encode as encode_segment;
 pub(crate) use crate::interfaces::http::served::Served;
 pub(crate) use crate::interfaces::http::server::serve;
 
-async fn answer(served: Served, request: Request) -> Response {
+async fn answer(served: &Served, request: Request) -> Response {
     let wants_text = error::wants_text(request.headers());
-    let mut response = route(&served, request).await.unwrap_or_else(|error| error.render(wants_text));
+    let mut response = route(served, request).await.unwrap_or_else(|error| error.render(wants_text));
     guard::disarm(response.headers_mut());
     response
 }
@@ -105,16 +106,29 @@ async fn route(served: &Served, request: Request) -> Result<Response, HttpError>
         Some(hash) => body::check(&served.handle, Unread::new(&parts.headers, body), &hash).await?,
         None => body,
     };
-    let holder = user.map_or_else(|| served.handle.holder.clone(), |user| Holder::User(user.into()));
-    let handle = &served.handle.held_by(holder);
+    let of_user = user.map(|user| served.handle.held_by(Holder::User(user.into())));
+    let handle = of_user.as_ref().unwrap_or(&served.handle);
+    match (&resource, &parts.method) {
+        (Resource::Object(name), &Method::GET | &Method::HEAD) => object::get(handle, name, &parts).await,
+        (Resource::Object(name), &Method::PUT) => object::put(handle, name, &parts, body).await,
+        // A future is as large as its largest step, and is copied for each request.
+        _ => Box::pin(route_others(served, handle, resource, parts, body)).await,
+    }
+}
+
+/// All but the gets and puts of keys.
+async fn route_others(
+    served: &Served,
+    handle: &Handle,
+    resource: Resource,
+    parts: Parts,
+    body: Body,
+) -> Result<Response, HttpError> {
     match (resource, parts.method.clone()) {
-        (Resource::Object(name), Method::GET | Method::HEAD) => object::get(handle, &name, &parts).await,
         (Resource::Object(name), Method::POST) if name.bucket.bucket_type == gramme_object::REDIS_TYPE => {
             operations::post(handle, &name, &parts, body).await
         }
-        (Resource::Object(name), Method::PUT | Method::POST) => {
-            object::put(handle, &name, &parts, body).await
-        }
+        (Resource::Object(name), Method::POST) => object::put(handle, &name, &parts, body).await,
         (Resource::Object(name), Method::DELETE) => object::delete(handle, &name, &parts).await,
         (Resource::Object(_), _) => Err(HttpError::method("GET, HEAD, PUT, POST, DELETE")),
         (Resource::Keys(bucket), Method::GET | Method::HEAD) => listing::keys(handle, &bucket, &parts).await,

@@ -183,16 +183,15 @@ fn version_headers(dot: Dot, sibling: &Sibling) -> HeaderMap {
 /// Adds a stored header. User metadata is returned under both prefixes, ours and Riak's.
 fn put_stored(headers: &mut HeaderMap, name: &[u8], value: &[u8]) {
     let Ok(value) = HeaderValue::from_bytes(value) else { return };
-    let names = match name.strip_prefix(RIAK_META.as_bytes()) {
-        Some(rest) => vec![name.to_vec(), [META.as_bytes(), rest].concat()],
-        None if matches!(name, b"content-type" | b"content-encoding") => vec![name.to_vec()],
-        // Native clients can store arbitrary headers. Here they could be mistaken for headers of the response.
-        None => return,
-    };
-    for name in names {
-        if let Ok(name) = HeaderName::from_bytes(&name) {
-            headers.insert(name, value.clone());
-        }
+    // Native clients can store arbitrary headers. Others than these could be mistaken for headers of the response.
+    if let Some(rest) = name.strip_prefix(RIAK_META.as_bytes()) {
+        let names =
+            [RIAK_META, META].map(|prefix| HeaderName::from_bytes(&[prefix.as_bytes(), rest].concat()));
+        names.into_iter().flatten().for_each(|name| drop(headers.insert(name, value.clone())));
+    } else if name == b"content-type" {
+        headers.insert(header::CONTENT_TYPE, value);
+    } else if name == b"content-encoding" {
+        headers.insert(header::CONTENT_ENCODING, value);
     }
 }
 

@@ -10,7 +10,7 @@ use gramme_transport::TlsServer;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioIo;
 use hyper_util::server::graceful::{GracefulConnection, GracefulShutdown, Watcher};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
@@ -24,9 +24,9 @@ use crate::interfaces::http::{Served, answer};
 use crate::interfaces::sockets::{self, DRAIN, READS_WITHIN, Stream};
 use crate::interfaces::threads::Threads;
 
-/// Timeout for receiving a request's headers, and therefore also for idle connections. Load balancers keep those for up to ten
-/// minutes, and take it for an error if the other side closes them first.
-const HEADERS_WITHIN: Duration = Duration::from_secs(620);
+/// How long a connection may be idle. Load balancers keep those for up to ten minutes, and take it for an error if the other side
+/// closes them first. No request takes that long.
+const IDLE: Duration = Duration::from_secs(620);
 /// How requests for health checks begin.
 const CHECKS: [&[u8]; 2] = [b"GET /livez", b"GET /readyz"];
 /// As many bytes as tell them from others.
@@ -86,7 +86,7 @@ struct Begun {
 async fn begin(stream: TcpStream, peer: IpAddr, place: Place, is_encrypted: bool) -> Option<Begun> {
     let mut first = [0; FIRST];
     let read = tokio::select! {
-        read = tokio::time::timeout(HEADERS_WITHIN, stream.peek(&mut first)) => read.ok()?.ok()?,
+        read = tokio::time::timeout(IDLE, stream.peek(&mut first)) => read.ok()?.ok()?,
         () = place.ended() => return None,
     };
     let is_check = !is_encrypted && CHECKS.iter().any(|check| first[..read].starts_with(check));
@@ -98,24 +98,27 @@ async fn converse(begun: Begun, served: Served, tls: Option<Arc<TlsServer>>, wat
     let Begun { stream, peer, place, is_check } = begun;
     let is_local = stream.local_addr().is_ok_and(|own| sockets::is_local(peer, own.ip()));
     let handle = served.handle.held_by(Holder::Address(owner(peer)));
-    let served = Served { handle, peer, is_local, ..served };
+    let served = Arc::new(Served { handle, peer, is_local, ..served });
     let place = Arc::new(place);
-    let answered = async {
+    let used = Arc::clone(&place);
+    // A task of its own, so that the reasons to end it are not looked at for each request. It ends when the set is dropped.
+    let mut answered = JoinSet::from_iter([async move {
         if let Some(stream) = sockets::open(stream, tls.as_deref(), NOT_ENCRYPTED).await {
             // The client broke off the connection.
-            let _ = watcher.watch(connection(stream, served, Arc::clone(&place), !is_check)).await;
+            let _ = watcher.watch(connection(stream, served, used, !is_check)).await;
         }
-    };
+    }]);
     tokio::select! {
-        () = answered => {}
+        _ = answered.join_next() => {}
         () = place.ended() => {}
+        () = place.idle_for(IDLE) => {}
     }
 }
 
 /// One for a health check ends with the answer, so that other requests can't follow it to its thread.
 fn connection(
     stream: Box<dyn Stream>,
-    served: Served,
+    served: Arc<Served>,
     place: Arc<Place>,
     may_stay: bool,
 ) -> impl GracefulConnection<Error = hyper::Error> {
@@ -125,15 +128,10 @@ fn connection(
     stream.set_write_timeout(Some(READS_WITHIN));
     let stream = Box::pin(stream);
     let mut builder = http1::Builder::new();
-    builder
-        .timer(TokioTimer::new())
-        .header_read_timeout(HEADERS_WITHIN)
-        .half_close(true)
-        .keep_alive(may_stay)
-        .max_buf_size(BUFFER);
+    builder.header_read_timeout(None).half_close(true).keep_alive(may_stay).max_buf_size(BUFFER);
     let service = service_fn(move |request: hyper::Request<Incoming>| {
-        let served = served.clone();
-        async move { Ok::<_, Infallible>(answer(served, request.map(Body::new)).await) }
+        let served = Arc::clone(&served);
+        async move { Ok::<_, Infallible>(answer(&served, request.map(Body::new)).await) }
     });
     builder.serve_connection(TokioIo::new(stream), service)
 }

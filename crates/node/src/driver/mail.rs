@@ -1,0 +1,77 @@
+//! Requests and answers between a thread that serves many clients and the lanes.
+//!
+//! To wake a task on another thread takes a system call, even while that thread is awake. And a lane that is woken for each request
+//! sends a packet for each. So such a thread has one queue for both directions, which it empties when its other tasks have had their
+//! turn. Nothing waits for company: a single request goes at once.
+
+use std::cell::RefCell;
+
+use gramme_replica::{ClientRequest, Response};
+use tokio::sync::{mpsc, oneshot};
+
+/// It needs no bound: each request has its place in a lane's queue, and each answer a request.
+type Queue = mpsc::UnboundedSender<Mail>;
+
+thread_local! {
+    static QUEUE: RefCell<Option<Queue>> = const { RefCell::new(None) };
+}
+
+/// A request from another thread.
+pub(super) struct Ask {
+    pub(super) request: ClientRequest,
+    pub(super) reply: Reply,
+}
+
+/// The way back to whoever has asked.
+pub(super) struct Reply {
+    to: oneshot::Sender<Response>,
+    through: Option<Queue>,
+}
+
+enum Mail {
+    Request(mpsc::OwnedPermit<Ask>, Ask),
+    Answer(oneshot::Sender<Response>, Response),
+}
+
+/// Gives this thread a queue, and delivers what is in it. Never ends.
+pub(crate) async fn deliver_mail() {
+    let (queue, mut mail) = mpsc::unbounded_channel();
+    QUEUE.set(Some(queue));
+    while let Some(mail) = mail.recv().await {
+        mail.deliver();
+    }
+}
+
+/// Sends a request to a lane, and waits for the answer. There is none if the node is shutting down.
+pub(super) async fn ask(lane: &mpsc::Sender<Ask>, request: ClientRequest) -> Option<Response> {
+    let place = lane.clone().reserve_owned().await.ok()?;
+    let (to, answer) = oneshot::channel();
+    QUEUE.with_borrow(|queue| {
+        let reply = Reply { to, through: queue.clone() };
+        Mail::Request(place, Ask { request, reply }).send(queue.as_ref());
+    });
+    answer.await.ok()
+}
+
+impl Reply {
+    pub(super) fn send(self, response: Response) {
+        Mail::Answer(self.to, response).send(self.through.as_ref());
+    }
+}
+
+/// Whoever it is for may be gone.
+impl Mail {
+    fn send(self, through: Option<&Queue>) {
+        match through {
+            Some(queue) => drop(queue.send(self)),
+            None => self.deliver(),
+        }
+    }
+
+    fn deliver(self) {
+        match self {
+            Self::Request(place, ask) => drop(place.send(ask)),
+            Self::Answer(to, response) => drop(to.send(response)),
+        }
+    }
+}
