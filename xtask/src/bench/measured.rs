@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, ensure};
 use clap::Args;
@@ -35,15 +35,26 @@ pub(crate) struct Measured(Value);
 impl Measured {
     /// Runs `gramme bench` against a cluster; every operation must succeed.
     pub(crate) fn by(gramme: &Path, dev: &Dev, args: &[&str]) -> anyhow::Result<Self> {
-        let output = Command::new(gramme)
+        Self::of(Self::begin(gramme, dev, args)?)
+    }
+
+    pub(super) fn begin(gramme: &Path, dev: &Dev, args: &[&str]) -> anyhow::Result<Child> {
+        Command::new(gramme)
             .args(["bench", "--json"])
             .args(["--cluster".as_ref(), dev.cluster_json().as_os_str()])
             .args(args)
-            .output()
-            .context("cannot start gramme bench")?;
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .context("cannot start gramme bench")
+    }
+
+    /// Waits for a load that has begun.
+    pub(super) fn of(load: Child) -> anyhow::Result<Self> {
+        let output = load.wait_with_output()?;
         ensure!(output.status.success(), "gramme bench failed: {}", String::from_utf8_lossy(&output.stderr));
         let measured: Value = serde_json::from_slice(&output.stdout)?;
-        ensure!(measured["errors"] == 0, "{args:?}: {} operations failed", measured["errors"]);
+        ensure!(measured["errors"] == 0, "{} operations failed", measured["errors"]);
         Ok(Self(measured))
     }
 

@@ -1,6 +1,7 @@
 //! The first table of `docs/performance.md`: runs `gramme bench` against a new three-node cluster.
 
 use std::path::Path;
+use std::process::Child;
 
 use anyhow::ensure;
 
@@ -33,7 +34,7 @@ pub(super) fn run(gramme: &Path, wanted: &Rows) -> anyhow::Result<()> {
     ]);
     for row in wanted.rows()? {
         eprintln!("{}", row.name());
-        let measured = row.measure(gramme, &dev, wanted.seconds)?;
+        let measured = Measured::of(row.begin(gramme, &dev, wanted.seconds)?)?;
         let mut cells: Vec<String> = row.columns().map(str::to_owned).to_vec();
         for figure in ["operations_per_second", "p50_us", "p99_us", "p999_us", "server_cpu_us_per_operation"]
         {
@@ -79,11 +80,11 @@ impl Row {
         self.columns().join(" ")
     }
 
-    pub(super) fn measure(&self, gramme: &Path, dev: &Dev, seconds: u64) -> anyhow::Result<Measured> {
+    pub(super) fn begin(&self, gramme: &Path, dev: &Dev, seconds: u64) -> anyhow::Result<Child> {
         let [interface, workload, durability, size, in_flight] = self.columns();
         let seconds = format!("{seconds}s");
         let what = ["--interface", interface, "--workload", workload, "--durability", durability];
         let how = ["--value-size", size, "--in-flight", in_flight, "--for", &seconds];
-        Measured::by(gramme, dev, &[what, how].concat())
+        Measured::begin(gramme, dev, &[what, how].concat())
     }
 }

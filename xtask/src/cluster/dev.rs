@@ -222,6 +222,14 @@ pub(crate) fn send(pid: u32, signal: Signal) -> anyhow::Result<()> {
     Ok(kill_process(pid, signal)?)
 }
 
+/// The memory that a process has, in bytes.
+pub(crate) fn memory_of(pid: u32) -> anyhow::Result<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let used = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+    let kilobytes: u64 = used.and_then(|used| used.split_whitespace().next()).context("no VmRSS")?.parse()?;
+    Ok(kilobytes * 1_000)
+}
+
 fn is_alive(pid: u64) -> bool {
     let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
     pid.is_some_and(|pid| test_kill_process(pid).is_ok())

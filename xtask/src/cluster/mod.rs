@@ -67,6 +67,9 @@ pub(crate) struct Args {
     /// How many nodes there are
     #[arg(long, requires = "jepsen", default_value_t = 5)]
     nodes: usize,
+    /// The nodes' storage engine
+    #[arg(long, requires = "jepsen", default_value = "fjall")]
+    engine: String,
     /// How many requests a second the clients send and record
     #[arg(long, requires = "jepsen", default_value_t = 200)]
     rate: u32,
@@ -144,7 +147,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     }
     if args.jepsen {
         let (lasts, keep) = (Duration::from_secs(args.seconds), args.history.as_deref());
-        return jepsen::run(&programs, args.nodes, lasts, args.rate, keep);
+        return jepsen::run(&programs, args.nodes, &args.engine, lasts, args.rate, keep);
     }
     if let Some(previous) = previous {
         return upgrade::run(&previous, &programs.gramme);

@@ -6,10 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
+use crate::cluster::dev::memory_of;
 use crate::cluster::http::Http;
 use crate::cluster::processes::Processes;
 
@@ -60,13 +61,6 @@ impl Growth {
         ensure!(is_flat(third.0, last.0) && is_flat(third.1, last.1), "it grows; {text}");
         Ok(text)
     }
-}
-
-fn memory_of(pid: u32) -> anyhow::Result<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let used = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let kilobytes: u64 = used.and_then(|used| used.split_whitespace().next()).context("no VmRSS")?.parse()?;
-    Ok(kilobytes * 1_000)
 }
 
 /// The size of all files. Some may vanish meanwhile.

@@ -32,18 +32,19 @@ const LONG: Duration = Duration::from_secs(600);
 
 /// The short run among the cluster tests.
 pub(crate) fn short(programs: &Programs) -> anyhow::Result<()> {
-    run(programs, 3, Duration::from_secs(15), 1_000, None)
+    run(programs, 3, "sled", Duration::from_secs(15), 1_000, None)
 }
 
 /// Runs with this many requests a second, and saves the history if a file is given.
 pub(crate) fn run(
     programs: &Programs,
     nodes: usize,
+    engine: &str,
     lasts: Duration,
     rate: u32,
     keep: Option<&Path>,
 ) -> anyhow::Result<()> {
-    let mut cluster = Processes::start(&programs.gramme, nodes)?;
+    let mut cluster = Processes::start_with(&programs.gramme, nodes, engine)?;
     let notes = Arc::new(Notes::default());
     let stop = Arc::new(AtomicBool::new(false));
     let pause = Duration::from_secs(1) * CLIENTS as u32 / rate.max(1);
