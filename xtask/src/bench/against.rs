@@ -16,6 +16,8 @@ use crate::run::markdown;
 
 /// How long one load runs while the other is paused.
 const TURN: Duration = Duration::from_millis(100);
+/// When a node has done what its start leaves to do.
+const SETTLED: Duration = Duration::from_secs(5);
 /// What is compared, and its name in `gramme bench`.
 const FIGURES: [(&str, &str); 2] = [("CPU µs/op", "server_cpu_us_per_operation"), ("p50 µs", "p50_us")];
 
@@ -40,9 +42,11 @@ pub(super) fn run(
         let ratios = [median(ratios.collect()), least, greatest].map(|ratio| format!("{ratio:.2}"));
         table.add_row([row.to_owned(), figure.to_owned()].into_iter().chain(both).chain(ratios));
     };
-    let memory =
-        |node| clusters.each_ref().map(|dev| memory_of(dev.node_pid(node)).unwrap_or(0) as f64 / 1e6);
-    add("an idle node", "MB of memory", (0..3).map(memory).collect());
+    std::thread::sleep(SETTLED);
+    let megabytes =
+        |cluster: usize, node| anyhow::Ok(memory_of(clusters[cluster].node_pid(node))? as f64 / 1e6);
+    let memory = (0..3).map(|node| Ok([megabytes(0, node)?, megabytes(1, node)?]));
+    add("an idle node", "MB of memory", memory.collect::<anyhow::Result<_>>()?);
     for row in rows {
         let mut runs = Vec::new();
         for _ in 0..rounds {

@@ -29,16 +29,16 @@ pub(super) struct Reply {
 }
 
 enum Mail {
-    Request(mpsc::OwnedPermit<Ask>, Ask),
+    Request(mpsc::Sender<Ask>, mpsc::OwnedPermit<Ask>, Ask),
     Answer(oneshot::Sender<Response>, Response),
 }
 
 /// Gives this thread a queue, and delivers what is in it. Never ends.
 pub(crate) async fn deliver_mail() {
-    let (queue, mut mail) = mpsc::unbounded_channel();
+    let ((queue, mut mail), mut taken) = (mpsc::unbounded_channel(), Vec::new());
     QUEUE.set(Some(queue));
-    while let Some(mail) = mail.recv().await {
-        mail.deliver();
+    while mail.recv_many(&mut taken, usize::MAX).await > 0 {
+        taken.drain(..).for_each(Mail::deliver);
     }
 }
 
@@ -48,7 +48,7 @@ pub(super) async fn ask(lane: &mpsc::Sender<Ask>, request: ClientRequest) -> Opt
     let (to, answer) = oneshot::channel();
     QUEUE.with_borrow(|queue| {
         let reply = Reply { to, through: queue.clone() };
-        Mail::Request(place, Ask { request, reply }).send(queue.as_ref());
+        Mail::Request(lane.clone(), place, Ask { request, reply }).send(queue.as_ref());
     });
     answer.await.ok()
 }
@@ -70,8 +70,31 @@ impl Mail {
 
     fn deliver(self) {
         match self {
-            Self::Request(place, ask) => drop(place.send(ask)),
+            // The queue of a lane that has ended would still take it, and nobody would answer.
+            Self::Request(lane, ..) if lane.is_closed() => {}
+            Self::Request(_, place, ask) => drop(place.send(ask)),
             Self::Answer(to, response) => drop(to.send(response)),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::time::Duration;
+
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn nobody_waits_for_a_lane_that_ends_while_the_request_is_in_the_mail() {
+        tokio::spawn(deliver_mail());
+        tokio::task::yield_now().await;
+        let (lane, asks) = mpsc::channel(1);
+        let mut asked = pin!(ask(&lane, ClientRequest::Status));
+        assert!(asked.as_mut().now_or_never().is_none() && asks.is_empty());
+        drop(asks);
+        assert!(matches!(tokio::time::timeout(Duration::from_secs(60), asked).await, Ok(None)));
     }
 }

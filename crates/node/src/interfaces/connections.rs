@@ -8,11 +8,10 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::Instant;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::Notify;
-use tokio::time::Instant;
 
 /// The maximum number of connections that clients may keep open.
 pub(super) const CONNECTIONS: usize = 4_096;
@@ -132,15 +131,6 @@ impl Place {
         self.used.store(self.connections.began.elapsed().as_micros() as u64, Ordering::Relaxed);
     }
 
-    /// Resolves when nothing has been sent for this long.
-    pub(super) async fn idle_for(&self, time: Duration) {
-        let until =
-            || self.connections.began + Duration::from_micros(self.used.load(Ordering::Relaxed)) + time;
-        while Instant::now() < until() {
-            tokio::time::sleep_until(until()).await;
-        }
-    }
-
     /// Resolves when the connection must go for the sake of another.
     pub(super) async fn ended(&self) {
         self.end.notified().await;
@@ -185,16 +175,5 @@ mod tests {
         assert!(is_ended(&greedy[3]) && !others.iter().chain([&last]).any(is_ended));
         drop((greedy, sixth, others, last));
         assert_eq!(count.load(Ordering::Relaxed), 0);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_connection_is_idle_from_its_last_use_on() {
-        let (began, minute) = (Instant::now(), Duration::from_secs(60));
-        let place = Connections::new(8, Arc::default()).enter(Ipv6Addr::LOCALHOST.into());
-        tokio::join!(place.idle_for(10 * minute), async {
-            tokio::time::sleep(9 * minute).await;
-            place.note_use();
-        });
-        assert_eq!(began.elapsed().as_secs(), 19 * 60);
     }
 }

@@ -32,7 +32,7 @@ enum Back {
 }
 
 impl Cluster {
-    /// Takes each node away and brings it back, most of them with an empty disk. Then one gets another disk, and two are restored:
+    /// Takes each node away and brings it back, most of them with an empty disk. Then one gets another disk, and up to two are restored:
     /// their snapshots remember starts that no other directory knows any more.
     pub(super) fn replace_disks(&mut self) {
         // With one copy of each key, the status never says that all is well.

@@ -10,7 +10,7 @@ use gramme_transport::TlsServer;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::{GracefulConnection, GracefulShutdown, Watcher};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
@@ -24,9 +24,9 @@ use crate::interfaces::http::{Served, answer};
 use crate::interfaces::sockets::{self, DRAIN, READS_WITHIN, Stream};
 use crate::interfaces::threads::Threads;
 
-/// How long a connection may be idle. Load balancers keep those for up to ten minutes, and take it for an error if the other side
-/// closes them first. No request takes that long.
-const IDLE: Duration = Duration::from_secs(620);
+/// Timeout for receiving a request's headers, and therefore also for idle connections. Load balancers keep those for up to ten
+/// minutes, and take it for an error if the other side closes them first.
+const HEADERS_WITHIN: Duration = Duration::from_secs(620);
 /// How requests for health checks begin.
 const CHECKS: [&[u8]; 2] = [b"GET /livez", b"GET /readyz"];
 /// As many bytes as tell them from others.
@@ -86,7 +86,7 @@ struct Begun {
 async fn begin(stream: TcpStream, peer: IpAddr, place: Place, is_encrypted: bool) -> Option<Begun> {
     let mut first = [0; FIRST];
     let read = tokio::select! {
-        read = tokio::time::timeout(IDLE, stream.peek(&mut first)) => read.ok()?.ok()?,
+        read = tokio::time::timeout(HEADERS_WITHIN, stream.peek(&mut first)) => read.ok()?.ok()?,
         () = place.ended() => return None,
     };
     let is_check = !is_encrypted && CHECKS.iter().any(|check| first[..read].starts_with(check));
@@ -101,7 +101,7 @@ async fn converse(begun: Begun, served: Served, tls: Option<Arc<TlsServer>>, wat
     let served = Arc::new(Served { handle, peer, is_local, ..served });
     let place = Arc::new(place);
     let used = Arc::clone(&place);
-    // A task of its own, so that the reasons to end it are not looked at for each request. It ends when the set is dropped.
+    // A task of its own, so that its place is not looked at for each request. It ends when the set is dropped.
     let mut answered = JoinSet::from_iter([async move {
         if let Some(stream) = sockets::open(stream, tls.as_deref(), NOT_ENCRYPTED).await {
             // The client broke off the connection.
@@ -111,7 +111,6 @@ async fn converse(begun: Begun, served: Served, tls: Option<Arc<TlsServer>>, wat
     tokio::select! {
         _ = answered.join_next() => {}
         () = place.ended() => {}
-        () = place.idle_for(IDLE) => {}
     }
 }
 
@@ -128,7 +127,12 @@ fn connection(
     stream.set_write_timeout(Some(READS_WITHIN));
     let stream = Box::pin(stream);
     let mut builder = http1::Builder::new();
-    builder.header_read_timeout(None).half_close(true).keep_alive(may_stay).max_buf_size(BUFFER);
+    builder
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEADERS_WITHIN)
+        .half_close(true)
+        .keep_alive(may_stay)
+        .max_buf_size(BUFFER);
     let service = service_fn(move |request: hyper::Request<Incoming>| {
         let served = Arc::clone(&served);
         async move { Ok::<_, Infallible>(answer(&served, request.map(Body::new)).await) }
