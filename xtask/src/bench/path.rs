@@ -10,7 +10,7 @@ use std::process::Command;
 
 use anyhow::{Context, ensure};
 
-use crate::run::{build_as, markdown, output, root, succeeds};
+use crate::run::{build, markdown, output, root, succeeds};
 
 /// The file with the recorded counts.
 const KEPT: &str = "docs/performance.md";
@@ -21,7 +21,7 @@ const TIMES: u64 = 1_000;
 type Figures = BTreeMap<String, u64>;
 
 pub(super) fn run() -> anyhow::Result<()> {
-    let path = build_as("gramme-replica", &["--example", "path"], "dist")?;
+    let path = build("gramme-replica", &["--example", "path"], true)?;
     let mut counted = allocations(&path)?;
     if succeeds("valgrind", &["--version"]) {
         counted.extend(instructions(&path)?);
