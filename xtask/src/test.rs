@@ -9,6 +9,9 @@ pub(crate) struct Args {
     package: Option<String>,
     /// Run only tests with this in their name
     names: Vec<String>,
+    /// Leave out tests with this in their name
+    #[arg(long, value_name = "NAME", conflicts_with = "rest")]
+    skip: Option<String>,
     /// Arguments for the test runner
     #[arg(last = true)]
     rest: Vec<String>,
@@ -22,6 +25,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         full_name.as_ref().map_or_else(|| vec!["--workspace"], |name| vec!["--package", name.as_str()]);
     let scope = [&scope[..], &["--locked"]].concat();
     let named: Vec<_> = args.names.iter().chain(&args.rest).map(String::as_str).collect();
+    let skipped = args.skip.as_deref().map_or_else(Vec::new, |name| vec!["--", "--skip", name]);
     if package.is_none() {
         println!(
             "Builds all crates with their tests, and runs them: about 9 minutes on two cores the first time."
@@ -29,9 +33,9 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         println!("`cargo xtask test -p ring` does so for one crate.");
     }
     if succeeds("cargo", &["nextest", "--version"]) {
-        cargo(&[&["nextest", "run"], &scope[..], &named].concat())?;
+        cargo(&[&["nextest", "run"], &scope[..], &named, &skipped].concat())?;
     } else {
-        cargo(&[&["test", "--all-targets"], &scope[..], &named].concat())?;
+        cargo(&[&["test", "--all-targets"], &scope[..], &named, &skipped].concat())?;
     }
     // The runners above do not run the examples in the documentation, which no name selects.
     let has_library = package.is_none_or(|name| root().join(format!("crates/{name}/src/lib.rs")).is_file());

@@ -41,9 +41,10 @@ struct Files {
 }
 
 impl Files {
-    /// Every file of this repository, and one of each size.
+    /// Every file of this repository but the inputs of fuzzers, and one of each size.
     fn collect() -> anyhow::Result<Self> {
-        let listed = output("git", &["ls-files", "--cached", "--others", "--exclude-standard"])?;
+        let listed =
+            output("git", &["ls-files", "--cached", "--others", "--exclude-standard", ":!*/corpus/*"])?;
         let mut names: Vec<PathBuf> =
             listed.lines().map(|name| root().join(name)).filter(|path| path.is_file()).collect();
         let sizes = tempfile::tempdir()?;
