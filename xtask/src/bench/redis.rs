@@ -8,7 +8,8 @@ use anyhow::ensure;
 use redis::Client;
 
 use super::measured::{Measured, median, threads};
-use crate::cluster::dev::{Dev, free_port, wait_for};
+use crate::cluster::dev::{Dev, wait_for};
+use crate::cluster::ports::free_port;
 use crate::run::{Started, markdown, output, succeeds, text};
 
 const OPERATIONS: u32 = 64_000;

@@ -8,7 +8,8 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, ensure};
 use serde_json::Value;
 
-use super::dev::{free_port, wait_for};
+use super::dev::wait_for;
+use super::ports::free_port;
 use super::programs::Programs;
 use crate::package::image;
 use crate::run::{Started, output, succeeds, text};

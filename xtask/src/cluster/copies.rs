@@ -6,8 +6,9 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, ensure};
 
-use super::dev::{Dev, free_port, wait_for};
+use super::dev::{Dev, wait_for};
 use super::http::Http;
+use super::ports::free_port;
 use super::programs::{Programs, text};
 use crate::run::succeeds;
 

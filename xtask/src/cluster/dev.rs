@@ -1,7 +1,6 @@
 //! A `gramme dev` cluster, whose nodes can be killed, stopped and restarted.
 
 use std::io::{BufRead, BufReader};
-use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -13,6 +12,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::http::Http;
+use super::ports;
 
 /// How long to wait for a condition before the test fails.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
@@ -50,6 +50,7 @@ impl Dev {
             .args(["--dir".as_ref(), directory.as_os_str()])
             .args(args)
             .env("XDG_STATE_HOME", state.path())
+            .envs(ports::environment())
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .spawn()
@@ -262,21 +263,6 @@ pub(crate) fn ends(logs: impl Iterator<Item = PathBuf>) -> String {
         format!("the end of {}:\n{}\n", path.display(), end.join("\n"))
     };
     logs.map(end).collect()
-}
-
-/// A port that is free for TCP and UDP, outside the kernel's range for client connections. In that range a connection could
-/// take the port before the node starts.
-pub(crate) fn free_port() -> anyhow::Result<u16> {
-    const FIRST: u16 = 10_000;
-    let range = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
-    let low = range.split_whitespace().next().and_then(|low| low.parse().ok());
-    let end = low.filter(|low| *low > FIRST).unwrap_or(32_768);
-    let is_free = |port: &u16| {
-        let address = ("127.0.0.1", *port);
-        TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok()
-    };
-    let mut ports = std::iter::repeat_with(|| rand::random_range(FIRST..end)).take(1_000);
-    ports.find(is_free).with_context(|| format!("no port is free between {FIRST} and {end}"))
 }
 
 /// Waits until a condition holds, and fails after [`PATIENCE`].

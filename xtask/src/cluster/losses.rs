@@ -7,8 +7,9 @@ use std::process::Command;
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
-use super::dev::{Dev, free_port, is_gone, wait_for};
+use super::dev::{Dev, is_gone, wait_for};
 use super::http::{Http, JSON};
+use super::ports::free_port;
 use super::programs::Programs;
 
 const KEYS: usize = 60;

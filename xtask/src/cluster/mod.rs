@@ -25,6 +25,7 @@ mod operations;
 mod overwrites;
 mod packages;
 mod parted;
+pub(crate) mod ports;
 pub(crate) mod processes;
 pub(crate) mod programs;
 mod protocol;
@@ -37,9 +38,10 @@ mod strangers;
 mod syscalls;
 mod upgrade;
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use clap::Args as ClapArgs;
 
 pub(crate) use programs::Programs;
@@ -125,6 +127,9 @@ const TESTS: [(&str, Test); 36] = [
     ("jepsen", jepsen::short),
 ];
 
+/// These mostly wait for timeouts, and run beside the others.
+const WAITING: [&str; 6] = ["protocol", "forgetting", "forcing", "losses", "parted", "disks"];
+
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let is_wanted = |name: &str| args.only.as_ref().is_none_or(|only| name.contains(only.as_str()));
     let tests: Vec<_> = TESTS.into_iter().filter(|(name, _)| is_wanted(name)).collect();
@@ -152,12 +157,26 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     if let Some(previous) = previous {
         return upgrade::run(&previous, &programs.gramme);
     }
-    for (name, test) in &tests {
-        let began = Instant::now();
-        println!("cluster test {name}");
-        test(&programs)?;
-        println!("cluster test {name} passed in {:.1} s", began.elapsed().as_secs_f64());
-    }
+    let (waiting, others): (Vec<_>, Vec<_>) = tests.iter().partition(|(name, _)| WAITING.contains(name));
+    let has_failed = AtomicBool::new(false);
+    let run_all = |tests: &[&(&str, Test)]| {
+        for (name, test) in tests.iter().take_while(|_| !has_failed.load(Ordering::Relaxed)) {
+            let began = Instant::now();
+            println!("cluster test {name}");
+            let result = test(&programs).with_context(|| format!("cluster test {name} failed"));
+            result.inspect_err(|_| has_failed.store(true, Ordering::Relaxed))?;
+            println!("cluster test {name} passed in {:.1} s", began.elapsed().as_secs_f64());
+        }
+        anyhow::Ok(())
+    };
+    std::thread::scope(|scope| {
+        let beside = scope.spawn(|| {
+            ports::keep_apart();
+            run_all(&waiting)
+        });
+        run_all(&others)?;
+        beside.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })?;
     println!("{} passed, 0 failed", tests.len());
     Ok(())
 }

@@ -3,7 +3,8 @@
 use anyhow::{Context, ensure};
 use rustix::process::Signal;
 
-use super::dev::{Dev, free_port};
+use super::dev::Dev;
+use super::ports::free_port;
 use super::programs::Programs;
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {

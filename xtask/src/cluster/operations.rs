@@ -9,7 +9,8 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, ensure};
 
-use super::dev::{Dev, free_port};
+use super::dev::Dev;
+use super::ports::free_port;
 use super::programs::Programs;
 use crate::run::root;
 

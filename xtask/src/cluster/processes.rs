@@ -9,8 +9,9 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::dev::{Dev, ends, free_port, next_lanes, send, wait_for, wait_until_whole};
+use super::dev::{Dev, ends, next_lanes, send, wait_for, wait_until_whole};
 use super::http::Http;
+use super::ports::free_port;
 use super::proxy::Proxy;
 
 pub(crate) struct Processes {

@@ -2,18 +2,27 @@
 //! while its node is down.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::ops::RangeInclusive;
 
 use anyhow::bail;
 
-const FIRST: u16 = 10_000;
+use crate::exit::{USAGE, failure};
+
+/// Names the ports to pick from. Two clusters with different ones never take those of each other's stopped nodes.
+const RANGE: &str = "GRAMME_DEV_PORTS";
+const USUAL: &str = "10000-65535";
 const TRIES: usize = 1_000;
 
 /// `count` different ports, each currently free for TCP and UDP on this machine.
 pub(crate) fn pick(count: usize) -> anyhow::Result<Vec<u16>> {
+    let range = std::env::var_os(RANGE).map_or_else(|| USUAL.into(), |range| range.display().to_string());
+    let Some(ports) = parse(&range) else {
+        return Err(failure(USAGE, format!("{RANGE}: expected ports such as 7000-7999, not '{range}'")));
+    };
     let (low, high) = ephemeral_range();
     let mut picked = Vec::new();
     for _ in 0..TRIES + 4 * count {
-        let port = rand::random_range(FIRST..u16::MAX);
+        let port = rand::random_range(ports.clone());
         if !(low..=high).contains(&port) && !picked.contains(&port) && is_free(port) {
             picked.push(port);
         }
@@ -21,7 +30,12 @@ pub(crate) fn pick(count: usize) -> anyhow::Result<Vec<u16>> {
             return Ok(picked);
         }
     }
-    bail!("could not find {count} free ports between {FIRST} and {}, outside {low}–{high}", u16::MAX)
+    bail!("could not find {count} free ports in {range}, outside {low}-{high}; name others in {RANGE}")
+}
+
+fn parse(range: &str) -> Option<RangeInclusive<u16>> {
+    let (first, last) = range.split_once('-')?;
+    Some(first.parse().ok()?..=last.parse().ok()?).filter(|ports| *ports.start() > 0 && !ports.is_empty())
 }
 
 /// Whether the port is free for TCP and UDP.
@@ -37,5 +51,16 @@ fn ephemeral_range() -> (u16, u16) {
         (Some(low), Some(high)) => (low, high),
         // Linux starts its default range here.
         _ => (32_768, u16::MAX),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_range_has_at_least_one_port() {
+        assert_eq!(parse("7000-7000"), Some(7_000..=7_000));
+        assert_eq!(["", "7000", "7001-7000", "0-9", "1-65536"].map(parse), [const { None }; 5]);
     }
 }
