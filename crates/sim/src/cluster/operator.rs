@@ -90,9 +90,12 @@ impl Cluster {
         self.nodes[node].is_new_disk = false;
     }
 
-    /// How often each other member has found that it has lost data.
+    /// How often each other member has found that it has lost data. One that mends damage believes any witness.
     fn losses_beside(&self, node: usize) -> BTreeMap<usize, u64> {
-        let losses = |other: usize| Some((other, self.nodes[other].replica.as_ref()?.stats().losses));
+        let losses = |other: usize| {
+            let stats = self.nodes[other].replica.as_ref()?.stats();
+            (stats.partitions_damaged == 0).then_some((other, stats.losses))
+        };
         let members = self.layout.members().iter().map(|member| node_of(member.id));
         members.filter(|other| *other != node).filter_map(losses).collect()
     }
