@@ -29,6 +29,8 @@ use crate::ring_change::Change;
 
 /// Timeout for a node to start or exit.
 const START: Duration = Duration::from_secs(30);
+/// A start waits two seconds for owners that are down.
+const PROVEN: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(100);
 /// How often a change is retried when other changes are committed first.
 const ATTEMPTS: u32 = 100;
@@ -82,6 +84,18 @@ impl Dev {
             // Skip nodes that are down themselves.
             others.all(|entry| sees(entry).unwrap_or(true)).then_some(())
         })
+    }
+
+    /// Waits a moment until the copies of all running nodes count. A node that is alone has nobody to prove its start.
+    fn wait_until_proven(&self) {
+        let unproven = |entry: &NodeEntry| {
+            let stats = self.remote(entry).and_then(|remote| remote.admin("GET", "/stats")).ok()?;
+            serde_json::from_slice::<Value>(&stats).ok()?["unproven_partitions"].as_u64()
+        };
+        let _ = wait_for("copies to count", PROVEN, || {
+            let running: Vec<u64> = self.cluster.nodes.iter().filter_map(unproven).collect();
+            (running.len() < 2 || running.iter().all(|unproven| *unproven == 0)).then_some(())
+        });
     }
 
     /// Any node that answers, except `but`.
@@ -187,6 +201,7 @@ pub(crate) fn start(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()>
     fs::write(node.dir.join(START_AGAIN), "")?;
     wait_for("the node to start", START, || dev.answers(node).then_some(()))?;
     dev.wait_until_seen(&node.id, "nodes")?;
+    dev.wait_until_proven();
     write_out(format!("{name} is running again\n").as_bytes())
 }
 
