@@ -173,10 +173,19 @@ pub(crate) fn settle(config: &Config, identity: &Identity<'_>, ring: &RingFile) 
     for (path, text) in texts.into_iter().filter(|(_, text)| !text.is_empty()) {
         write_private(path, text.as_bytes())?;
     }
+    // See `wait_until_settled`.
+    let key = fs::File::options().write(true).open(&config.key)?;
+    key.lock().with_context(|| format!("cannot lock {}", config.key.display()))?;
     ring.write(&config.ring)?;
     // The store comes last: a node without one refuses to start and explains what to do.
     Store::create(&config.data_dir, rand::random(), &Options::new(config.engine, LEAF_BITS))?;
     Ok(())
+}
+
+/// Waits for a [`settle`] of another process that has written the ring file. Until its end there is no store, as after a lost disk.
+pub(crate) fn wait_until_settled(config: &Config) {
+    // A key that cannot be read is reported later.
+    let _ = fs::File::open(&config.key).and_then(|key| key.lock_shared());
 }
 
 /// Creates a directory that only its owner may enter.

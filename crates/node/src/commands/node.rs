@@ -20,7 +20,7 @@ use crate::commands::join;
 use crate::config::Config;
 use crate::driver::{self, Ended};
 use crate::exit::{REFUSED, USAGE, failure};
-use crate::founding::{LOST, has_store, holds_something, make_private};
+use crate::founding::{LOST, has_store, holds_something, make_private, wait_until_settled};
 use crate::interfaces::connections::{Connections, places, raise_limit};
 use crate::interfaces::threads::Threads;
 use crate::interfaces::{http, redis, sockets};
@@ -64,6 +64,7 @@ pub(crate) fn run(args: &NodeArgs) -> anyhow::Result<()> {
         };
         return Err(failure(REFUSED, what));
     }
+    wait_until_settled(&config);
     // Nobody is there to say so in a container, and a crash while it joined may have left a node without a store.
     if args.lost_disk || config.join.is_some() && !has_store(&config.data_dir) {
         begin_empty(&config)?;
