@@ -26,7 +26,8 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     let (_first, node) = (first.start()?, second.start()?);
     // Both wait for a cluster.
     first.run(&["init", "--cluster", "shop"])?;
-    wait_for("the first is ready", || first.run(&["status", "--ready"]).is_ok())?;
+    wait_for("the first is ready", || first.run(&["status", "--ready"]).is_ok())
+        .with_context(|| fs::read_to_string(first.root.clone() + "/log").unwrap_or_default())?;
     fs::write(second.root.clone() + "/join/token", first.run(&["token", "create", "--nodes", "2"])?)?;
     wait_for("the second is ready", || second.run(&["status", "--ready"]).is_ok())
         .with_context(|| fs::read_to_string(second.root.clone() + "/log").unwrap_or_default())?;
