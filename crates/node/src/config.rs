@@ -412,7 +412,7 @@ fn lanes(value: &str) -> Result<u8, String> {
         "" => std::thread::available_parallelism().map_or(1, NonZero::get).min(most),
         value => number(value, 1, most)?,
     };
-    Ok(1 << lanes.ilog2())
+    Ok(lanes as u8)
 }
 
 /// Checks what to log. A word alone would mean a part of the program, and turn off everything else.

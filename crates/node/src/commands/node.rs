@@ -50,6 +50,8 @@ pub(crate) fn run(args: &NodeArgs) -> anyhow::Result<()> {
     let config = Config::load(&args.config, &overrides, |name| std::env::var(name).ok());
     let mut config = config.map_err(|errors| failure(USAGE, errors.to_string()))?;
     config.is_apart = args.apart;
+    // As the replica does, so that the log and the threads for clients agree with it.
+    config.lanes = 1 << config.lanes.ilog2();
     logging::start(config.log_format, &config.log)?;
     if let Some(token) = &config.join {
         join::when_told(&config, token)?;
