@@ -90,7 +90,8 @@ impl Cluster {
         self.nodes[node].is_new_disk = false;
     }
 
-    /// How often each other member has found that it has lost data. One that mends damage believes any witness.
+    /// How often each other member has found that it has lost data. A node that mends damage believes any witness, so
+    /// those that have found damage since their start are left out.
     fn losses_beside(&self, node: usize) -> BTreeMap<usize, u64> {
         let losses = |other: usize| {
             let stats = self.nodes[other].replica.as_ref()?.stats();

@@ -29,7 +29,7 @@ use crate::ring_change::Change;
 
 /// Timeout for a node to start or exit.
 const START: Duration = Duration::from_secs(30);
-/// A start waits two seconds for owners that are down.
+/// How long to wait until a start is proven. That takes two seconds if some owners are down.
 const PROVEN: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(100);
 /// How often a change is retried when other changes are committed first.
