@@ -57,11 +57,8 @@ impl Cluster {
             if !self.await_well() {
                 return;
             }
-            if self
-                .losses_beside(node)
-                .iter()
-                .any(|(other, now)| losses.get(other).is_some_and(|then| now > then))
-            {
+            let now = self.losses_beside(node);
+            if now.iter().any(|(other, now)| losses.get(other).is_some_and(|then| now > then)) {
                 self.broken(Broken::Misbehaved(format!(
                     "node {node} came back, and another one believes in a loss"
                 )));
@@ -90,12 +87,13 @@ impl Cluster {
         self.nodes[node].is_new_disk = false;
     }
 
-    /// How often each other member has found that it has lost data. A node that mends damage believes any witness, so
-    /// those that have found damage since their start are left out.
-    fn losses_beside(&self, node: usize) -> BTreeMap<usize, u64> {
+    /// How often the present process of each other member has found that it has lost data. One that is still mending damage
+    /// believes any witness, and is left out.
+    fn losses_beside(&self, node: usize) -> BTreeMap<(usize, u64), u64> {
         let losses = |other: usize| {
             let stats = self.nodes[other].replica.as_ref()?.stats();
-            (stats.partitions_damaged == 0).then_some((other, stats.losses))
+            let is_mending = stats.partitions_damaged > 0 && stats.amnesiac_partitions > 0;
+            (!is_mending).then_some(((other, self.nodes[other].life), stats.losses))
         };
         let members = self.layout.members().iter().map(|member| node_of(member.id));
         members.filter(|other| *other != node).filter_map(losses).collect()
