@@ -89,7 +89,10 @@ pub(crate) enum Command {
 }
 
 #[derive(Debug, Args)]
-#[command(args_conflicts_with_subcommands = true)]
+#[command(
+    args_conflicts_with_subcommands = true,
+    after_help = "Ports that are not named are picked from GRAMME_DEV_PORTS, such as 7000-7999."
+)]
 pub(crate) struct DevArgs {
     #[command(subcommand)]
     pub(crate) what: Option<DevWhat>,

@@ -73,8 +73,7 @@ pub(crate) fn found(
         .collect::<Result<_, _>>()?;
     let ids: Vec<NodeId> = issued.iter().filter_map(|issued| issued.node).collect();
     let members: Vec<Member> = ids.iter().map(|&id| Member::new(id)).collect();
-    // There are at most 64 nodes.
-    let layout = first_layout(&members, REPLICAS.min(plots.len() as u8), PARTITIONS)?;
+    let layout = first_layout(&members, plots.len().min(REPLICAS.into()) as u8, PARTITIONS)?;
     let addresses = ids.iter().zip(plots).map(|(&id, plot)| (id, vec![plot.quic.to_string()])).collect();
     let file = first_ring(cluster, addresses, layout);
     for (plot, issued) in plots.iter().zip(&issued) {
@@ -193,4 +192,30 @@ pub(crate) fn make_private(directory: &Path) -> anyhow::Result<()> {
     use std::os::unix::fs::DirBuilderExt;
     let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(directory);
     made.with_context(|| format!("cannot make {}", directory.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn whoever_has_seen_the_ring_file_and_waited_finds_the_store() {
+        let (directory, any) = (tempfile::tempdir().unwrap(), SocketAddr::from(([127, 0, 0, 1], 0)));
+        let plot = Plot { name: "n1".to_owned(), http: any, redis: any, quic: any };
+        let authority = Authority::found("test").unwrap();
+        let issued = authority.issue_node(&[]).unwrap();
+        let layout = first_layout(&[Member::new(issued.node.unwrap())], 1, 2).unwrap();
+        let (identity, ring) = (Identity::new(&authority, &issued), first_ring("test", Vec::new(), layout));
+        let race = |config: &Config| {
+            std::thread::scope(|scope| {
+                let init = scope.spawn(|| settle(config, &identity, &ring));
+                while !config.ring.exists() && !init.is_finished() {
+                    std::thread::yield_now();
+                }
+                wait_until_settled(config);
+                Ok(has_store(&config.data_dir))
+            })
+        };
+        assert!(make_node(directory.path(), &plot, EngineKind::default(), race).unwrap());
+    }
 }

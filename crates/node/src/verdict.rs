@@ -18,6 +18,9 @@ pub(crate) const TWO_HISTORIES: &str = "this cluster has become two, which go on
     removed here have gone on by themselves, or old copies of nodes were started. Choose the one that stays. At the other, run \
     `gramme backup`, and stop its nodes for good. Then run `gramme restore` here";
 
+const APART: &str = "this node runs apart from its cluster, only so that its data can be saved: run `gramme backup --partial` \
+    here, stop the node, and run `gramme restore` in the cluster";
+
 /// The usual N. With fewer, a dead node stops requests that need a quorum.
 pub(crate) const USUAL_N: u64 = 3;
 
@@ -93,6 +96,10 @@ pub(crate) fn judge(status: &mut Value, is_whole: bool) {
     remarks.extend(background(status));
     remarks.extend(scrub(status));
     remarks.extend(nodes(status).flat_map(work));
+    if status["apart"] == true {
+        // All other advice would make a second cluster of it.
+        remarks = vec![bad(APART.to_owned())];
+    }
     let is_well = !remarks.iter().any(is_bad);
     let names = Names::of(status);
     let remark = |Remark { weight, text }| json!({ "bad": weight == Weight::Bad, "soon": weight == Weight::Soon, "text": names.tell(&text) });

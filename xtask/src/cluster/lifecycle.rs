@@ -13,6 +13,7 @@ use super::programs::Programs;
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     a_named_directory_keeps_its_cluster(programs)?;
     nodes_end_with_their_dev(programs)?;
+    nodes_start_when_told(programs)?;
     the_first_answer_of_a_started_node_is_right(programs)?;
     certificates_are_read_anew(programs)?;
     permissions(programs)?;
@@ -75,6 +76,23 @@ fn nodes_end_with_their_dev(programs: &Programs) -> anyhow::Result<()> {
     ensure!(!is_gone(dev.pid()), "gramme dev goes on when a child dies");
     dev.end(Signal::KILL)?;
     wait_for("the nodes end by themselves", || pids.iter().all(|&pid| is_gone(pid)))
+}
+
+/// Also one whose directory was away, but not by itself. A node that runs alone is said not to count.
+fn nodes_start_when_told(programs: &Programs) -> anyhow::Result<()> {
+    let mut dev = Dev::found(&programs.gramme, 3)?;
+    (0..3).try_for_each(|at| dev.kill(at))?;
+    let (home, away) = (dev.node_dir(1), dev.node_dir(1).with_file_name("away"));
+    std::fs::rename(&home, &away)?;
+    let is_listed = || std::fs::read_to_string(dev.cluster_json()).is_ok_and(|nodes| nodes.contains("/n2\""));
+    wait_for("gramme dev misses the directory", || !is_listed())?;
+    std::fs::rename(&away, &home)?;
+    for (name, counts) in [("n1", false), ("n2", true)] {
+        let mut start = Command::new(&programs.gramme);
+        let output = start.args(["dev", "start", name, "--dir"]).arg(dev.node_dir(0).join("..")).output()?;
+        ensure!(output.status.success() && output.stdout.ends_with(b"again\n") == counts, "{output:?}");
+    }
+    Ok(())
 }
 
 /// On SIGHUP, a node ignores certificates that it cannot use, and continues to serve.

@@ -120,6 +120,8 @@ fn a_removed_node_stays_out(programs: &Programs, dev: &mut Dev) -> anyhow::Resul
         // The others do not answer it.
         backup.output().is_ok_and(|output| output.status.code() == Some(5))
     })?;
+    let remarks = &dev.http(3).get("/admin/status")?.json()?["remarks"];
+    ensure!(remarks[1].is_null() && remarks.to_string().contains("backup --partial"), "{remarks}");
     dev.kill(3)?;
     std::fs::remove_dir_all(dev.node_dir(3).join("data"))?;
     let gramme = |args: &[&str], config: &Path| {

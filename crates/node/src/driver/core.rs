@@ -53,8 +53,6 @@ pub(super) struct Core {
     pub(super) ailing_since: Option<Instant>,
     /// Set if this node was removed from the cluster: the message to log.
     pub(super) removed: Option<&'static str>,
-    /// Whether that makes no difference.
-    pub(super) is_apart: bool,
     pub(super) room: Room,
     pub(super) machine: Machine,
     /// Whether these problems have been logged.
@@ -98,7 +96,7 @@ impl Core {
     fn perform(&mut self, effect: Effect) {
         match effect {
             Effect::Addresses { node, addresses } => self.note_addresses(node, addresses),
-            Effect::Removed { .. } if self.is_apart => {}
+            Effect::Removed { .. } if self.lane.shared.is_apart => {}
             Effect::Removed { is_given_up } => self.removed = Some(crate::removal::reason(is_given_up)),
             Effect::ForeignLayout => self.note_foreign(),
             _ => debug_assert!(false, "an effect of a lane"),

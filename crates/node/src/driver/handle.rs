@@ -15,6 +15,7 @@ use super::disk::Commits;
 use super::mail::{self, Ask};
 use super::view::View;
 use crate::access::Users;
+use crate::config::Config;
 use crate::history::History;
 use crate::metrics::Metrics;
 
@@ -30,6 +31,8 @@ pub(crate) struct Shared {
     pub(crate) ring: RingReply,
     pub(crate) metrics: Metrics,
     pub(crate) max_value_bytes: usize,
+    /// Whether the node goes on though its cluster has given it up.
+    pub(crate) is_apart: bool,
     pub(crate) stopping: AtomicBool,
     pub(crate) http_connections: Arc<AtomicU64>,
     /// Memory for the bodies and answers of HTTP.
@@ -61,13 +64,14 @@ pub(crate) struct Figures {
 }
 
 impl Shared {
-    pub(super) fn new(ring: RingReply, max_value_bytes: usize, room: u64) -> Self {
+    pub(super) fn new(ring: RingReply, config: &Config, room: u64) -> Self {
         let layout = Arc::new(ring.layout.clone());
         let view = View { layout, nodes: BTreeMap::new(), addresses: ring.addresses.clone() };
         Self {
             ring,
             metrics: Metrics::default(),
-            max_value_bytes,
+            max_value_bytes: config.max_value_bytes,
+            is_apart: config.is_apart,
             stopping: AtomicBool::new(false),
             http_connections: Arc::default(),
             room: Room::new(room),

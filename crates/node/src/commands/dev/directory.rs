@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::ensure;
 use rustix::fs::{FlockOperation, flock};
 
-/// `gramme dev start` creates this file in a node's directory to have the node started.
+/// `gramme dev start` and `add` create this file in a node's directory to have the node started.
 pub(crate) const START: &str = "START";
 
 /// Locks a file, and creates it if it does not exist.

@@ -3,7 +3,6 @@
 mod directory;
 mod ring;
 
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::ExitStatusExt;
@@ -276,13 +275,12 @@ async fn run_nodes(
     }
     let path = directory.join("cluster.json");
     announce(directory, &path, &running.0)?;
-    let mut seen = BTreeSet::new();
     loop {
         tokio::select! {
             () = &mut told_to_end => break,
             () = tokio::time::sleep(POLL) => {
                 report_ended(&mut running.0);
-                if start_again(&mut running.0, lanes) | adopt(directory, &mut running.0, lanes, &mut seen)? {
+                if follow(directory, &mut running.0, lanes)? {
                     describe(directory, &path, &running.0)?;
                 }
             }
@@ -367,44 +365,24 @@ fn describe(directory: &Path, path: &Path, running: &[Running]) -> anyhow::Resul
     cluster.write(path)
 }
 
-/// Restarts the ended nodes for which `gramme dev start` was run. Returns whether there were any.
-fn start_again(running: &mut [Running], lanes: Option<u8>) -> bool {
-    let mut is_changed = false;
-    for node in running.iter_mut().filter(|node| node.ended.is_some()) {
-        if node.entry.dir.join(START).exists() {
-            match Running::start(&node.entry.dir, lanes) {
-                Ok(started) => (*node, is_changed) = (started, true),
-                // The other nodes go on.
-                Err(error) => eprintln!("gramme: cannot start {}: {error:#}", node.config.name),
-            }
-        }
-    }
-    is_changed
-}
-
-/// Starts nodes whose directories are new, and drops those whose directories are gone. Returns whether there were any. `seen`
-/// are the directories that were tried: one that somebody has made by hand must not end the others.
-fn adopt(
-    directory: &Path,
-    running: &mut Vec<Running>,
-    lanes: Option<u8>,
-    seen: &mut BTreeSet<PathBuf>,
-) -> anyhow::Result<bool> {
+/// Starts the nodes that `gramme dev start` and `add` ask for, and drops those whose directories are gone. Returns whether there
+/// were any. A directory that just appears is left alone: somebody may still be copying a snapshot into it.
+fn follow(directory: &Path, running: &mut Vec<Running>, lanes: Option<u8>) -> anyhow::Result<bool> {
     let before = running.len();
     running.retain(|node| node.entry.dir.exists() || node.ended.is_none());
     let mut is_changed = running.len() < before;
-    seen.retain(|path| path.exists());
-    for path in node_directories(directory)? {
-        if running.iter().any(|node| node.entry.dir == path) || !seen.insert(path.clone()) {
+    for path in node_directories(directory)?.iter().filter(|path| path.join(START).exists()) {
+        let known = running.iter_mut().find(|node| node.entry.dir == *path);
+        if known.as_ref().is_some_and(|node| node.ended.is_none()) {
             continue;
         }
-        match Running::start(&path, lanes) {
-            Ok(started) => {
-                running.push(started);
-                is_changed = true;
-            }
-            Err(error) => eprintln!("gramme: cannot start a node in {}: {error:#}", path.display()),
+        match (Running::start(path, lanes), known) {
+            (Ok(started), Some(ended)) => *ended = started,
+            (Ok(started), None) => running.push(started),
+            // The other nodes go on.
+            (Err(error), _) => eprintln!("gramme: cannot start the node in {}: {error:#}", path.display()),
         }
+        is_changed = true;
     }
     Ok(is_changed)
 }

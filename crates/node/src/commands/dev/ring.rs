@@ -70,6 +70,16 @@ impl Dev {
         self.remote(node).and_then(|remote| remote.admin("GET", "/livez")).is_ok()
     }
 
+    /// Has the node in this directory started, and returns its id when it answers.
+    fn launch(&self, directory: &Path) -> anyhow::Result<String> {
+        let directory = directory.canonicalize()?;
+        fs::write(directory.join(START_AGAIN), "")?;
+        wait_for("the node to start", START, || {
+            let mut nodes = ClusterFile::read(&self.path).ok()?.nodes.into_iter();
+            nodes.find(|node| node.dir == directory && self.answers(node)).map(|node| node.id)
+        })
+    }
+
     /// Waits until all other nodes see this one as alive in the list `among`: those that have `joined`, or the members
     /// (`nodes`). Nodes send no requests to one that they consider down.
     fn wait_until_seen(&self, id: &str, among: &str) -> anyhow::Result<()> {
@@ -86,16 +96,20 @@ impl Dev {
         })
     }
 
-    /// Waits a moment until the copies of all running nodes count. A node that is alone has nobody to prove its start.
-    fn wait_until_proven(&self) {
+    /// Waits a moment until the copies of all running nodes count. Returns whether they do.
+    fn wait_until_proven(&self) -> bool {
         let unproven = |entry: &NodeEntry| {
             let stats = self.remote(entry).and_then(|remote| remote.admin("GET", "/stats")).ok()?;
             serde_json::from_slice::<Value>(&stats).ok()?["unproven_partitions"].as_u64()
         };
+        let mut running = Vec::new();
+        let is_proven = |running: &[u64]| running.iter().all(|unproven| *unproven == 0);
         let _ = wait_for("copies to count", PROVEN, || {
-            let running: Vec<u64> = self.cluster.nodes.iter().filter_map(unproven).collect();
-            (running.len() < 2 || running.iter().all(|unproven| *unproven == 0)).then_some(())
+            running = self.cluster.nodes.iter().filter_map(unproven).collect();
+            // A node that is alone has nobody to prove its start.
+            (running.len() < 2 || is_proven(&running)).then_some(())
         });
+        is_proven(&running)
     }
 
     /// Any node that answers, except `but`.
@@ -121,11 +135,7 @@ pub(crate) fn add(directory: Option<&Path>, zone: &str, weight: u32) -> anyhow::
     write_out(
         format!("{} is {id}, at {}, for Redis clients at {}\n", plot.name, plot.http, plot.redis).as_bytes(),
     )?;
-    wait_for("the node to start", START, || {
-        let cluster = ClusterFile::read(&dev.path).ok()?;
-        let entry = cluster.nodes.into_iter().find(|entry| entry.id == id)?;
-        dev.remote(&entry).and_then(|remote| remote.admin("GET", "/livez")).ok()
-    })?;
+    dev.launch(&dev.directory.join(&plot.name))?;
     dev.wait_until_seen(&id, "joined")?;
     change(&remote, &Change::Add { node: id, zone: zone.to_owned(), weight })?;
     wait_until_settled(&remote)?;
@@ -193,16 +203,23 @@ pub(crate) fn stop(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()> 
 
 pub(crate) fn start(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()> {
     let dev = Dev::open(dir.as_deref())?;
-    let node = dev.find(name)?;
-    if dev.answers(node) {
-        return Err(failure(REFUSED, format!("{name} is already running")));
-    }
-    crate::removal::check(&Config::load(&node.dir.join("gramme.toml"), &[], |_| None)?.ring)?;
-    fs::write(node.dir.join(START_AGAIN), "")?;
-    wait_for("the node to start", START, || dev.answers(node).then_some(()))?;
-    dev.wait_until_seen(&node.id, "nodes")?;
-    dev.wait_until_proven();
-    write_out(format!("{name} is running again\n").as_bytes())
+    let directory = match dev.find(name) {
+        Ok(node) if dev.answers(node) => return Err(failure(REFUSED, format!("{name} is already running"))),
+        Ok(node) => node.dir.clone(),
+        // Its directory may have been away for a while.
+        Err(none) => {
+            node_directories(&dev.directory)?.into_iter().find(|path| path.ends_with(name)).ok_or(none)?
+        }
+    };
+    crate::removal::check(&Config::load(&directory.join("gramme.toml"), &[], |_| None)?.ring)?;
+    dev.wait_until_seen(&dev.launch(&directory)?, "nodes")?;
+    let dev = Dev::open(dir.as_deref())?;
+    let but = if dev.wait_until_proven() {
+        ""
+    } else {
+        ", but some copies count only when another of their owners runs"
+    };
+    write_out(format!("{name} is running again{but}\n").as_bytes())
 }
 
 /// Fails if something is staged already: it would be committed, too. It may be another `gramme dev`, and soon over.

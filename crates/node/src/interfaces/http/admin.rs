@@ -138,6 +138,7 @@ fn render(status: &Status, handle: &Handle) -> Value {
         "quorums": status.has_quorums,
         "lacks_owners": status.lacks_owners,
         "singles": status.singles,
+        "apart": handle.shared.is_apart,
         "conflict": handle.shared.conflict(),
         "partitions": status.partitions,
         "moving": status.moving,
