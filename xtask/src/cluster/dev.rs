@@ -45,12 +45,13 @@ impl Dev {
     /// Starts `gramme dev --dir DIRECTORY` and waits until it says that it is ready.
     pub(crate) fn start(gramme: &Path, directory: &Path, args: &[&str]) -> anyhow::Result<Self> {
         let state = tempfile::tempdir()?;
+        let nodes = args.iter().skip_while(|arg| **arg != "--nodes").nth(1).unwrap_or(&"3").parse()?;
         let mut child = Command::new(gramme)
             .arg("dev")
             .args(["--dir".as_ref(), directory.as_os_str()])
             .args(args)
             .env("XDG_STATE_HOME", state.path())
-            .envs(ports::environment())
+            .envs(ports::environment(nodes))
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .spawn()

@@ -170,10 +170,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         anyhow::Ok(())
     };
     std::thread::scope(|scope| {
-        let beside = scope.spawn(|| {
-            ports::keep_apart();
-            run_all(&waiting)
-        });
+        let beside = scope.spawn(|| run_all(&waiting));
         run_all(&others)?;
         beside.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })?;

@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use anyhow::{Context, ensure};
 
 use super::dev::Dev;
-use super::ports::free_port;
+use super::ports::{environment, free_port};
 use super::programs::Programs;
 use crate::run::root;
 
@@ -45,9 +45,10 @@ pub(super) fn type_page_with(
     programs: &Programs,
     page: &str,
     nodes: usize,
-    exported: Vec<(String, String)>,
+    mut exported: Vec<(String, String)>,
 ) -> anyhow::Result<()> {
     let dev = Dev::found(&programs.gramme, nodes)?;
+    exported.extend(environment(2).map(|(name, ports)| (name.to_owned(), ports)));
     let mut ports = BTreeMap::new();
     for at in 0..nodes {
         for (first, address) in

@@ -107,7 +107,7 @@ pub(super) fn dev_ring(programs: &Programs, dev: &Dev, what: &[&str]) -> anyhow:
         .arg("dev")
         .args(what)
         .env("XDG_STATE_HOME", dev.state.path())
-        .envs(super::ports::environment())
+        .envs(super::ports::environment(1))
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())

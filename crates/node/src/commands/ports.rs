@@ -13,24 +13,26 @@ const RANGE: &str = "GRAMME_DEV_PORTS";
 const USUAL: &str = "10000-65535";
 const TRIES: usize = 1_000;
 
-/// `count` different ports, each currently free for TCP and UDP on this machine.
-pub(crate) fn pick(count: usize) -> anyhow::Result<Vec<u16>> {
+/// `count` different ports, each currently free for TCP and UDP on this machine, and not `taken` by a node that does not run.
+pub(crate) fn pick(count: usize, taken: &[u16]) -> anyhow::Result<Vec<u16>> {
     let range = std::env::var_os(RANGE).map_or_else(|| USUAL.into(), |range| range.display().to_string());
     let Some(ports) = parse(&range) else {
         return Err(failure(USAGE, format!("{RANGE}: expected ports such as 7000-7999, not '{range}'")));
     };
-    let (low, high) = ephemeral_range();
+    // Whoever names ports gets them.
+    let (low, high) = if range == USUAL { ephemeral_range() } else { (0, 0) };
     let mut picked = Vec::new();
     for _ in 0..TRIES + 4 * count {
         let port = rand::random_range(ports.clone());
-        if !(low..=high).contains(&port) && !picked.contains(&port) && is_free(port) {
+        if !(low..=high).contains(&port) && !picked.contains(&port) && !taken.contains(&port) && is_free(port)
+        {
             picked.push(port);
         }
         if picked.len() == count {
             return Ok(picked);
         }
     }
-    bail!("could not find {count} free ports in {range}, outside {low}-{high}; name others in {RANGE}")
+    bail!("could not find {count} free ports in {range}; name others in {RANGE}")
 }
 
 fn parse(range: &str) -> Option<RangeInclusive<u16>> {

@@ -1,5 +1,6 @@
 //! A steady load of values that expire, and how much memory and disk space the nodes use meanwhile.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -63,12 +64,12 @@ impl Growth {
     }
 }
 
-/// The size of all files. Some may vanish meanwhile.
+/// The space that all files take. That is not their length: fjall's journal is a long file of holes. Some may vanish meanwhile.
 fn disk_of(directory: &Path) -> u64 {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let size = |entry: std::fs::DirEntry| match entry.metadata() {
         Ok(metadata) if metadata.is_dir() => disk_of(&entry.path()),
-        metadata => metadata.map_or(0, |metadata| metadata.len()),
+        metadata => metadata.map_or(0, |metadata| metadata.blocks() * 512),
     };
     entries.map(size).sum()
 }

@@ -117,10 +117,9 @@ fn found_in(directory: &Path, args: &DevArgs) -> anyhow::Result<Vec<PathBuf>> {
         !http.iter().any(|port| redis.contains(port)),
         "--http-port and --redis-port must be {count} apart"
     );
-    let picked = ports::pick(usize::from(count) * 3)?;
-    let mut picked = picked.iter().filter(|port| !http.contains(port) && !redis.contains(port));
+    let mut picked = ports::pick(usize::from(count) * 3, &[&http[..], &redis].concat())?.into_iter();
     let mut local = |named: Option<&u16>| {
-        let port = named.copied().or_else(|| picked.next().copied()).unwrap_or_default();
+        let port = named.copied().or_else(|| picked.next()).unwrap_or_default();
         std::net::SocketAddr::from(([127, 0, 0, 1], port))
     };
     let plot = |at: usize| Plot {

@@ -149,7 +149,10 @@ fn join_new(dev: &Dev) -> anyhow::Result<(NodeId, Plot)> {
     let token = Token::from_text(&make_token(&host, START, 1, false)?)?;
     let number = |path: &PathBuf| path.file_name()?.to_str()?.strip_prefix('n')?.parse::<u32>().ok();
     let next = node_directories(&dev.directory)?.iter().filter_map(number).max().unwrap_or(0) + 1;
-    let ports = ports::pick(3)?;
+    let addresses =
+        dev.cluster.nodes.iter().flat_map(|node| node.quic.iter().chain(&node.redis).chain([&node.http]));
+    let taken: Vec<u16> = addresses.filter_map(|address| address.rsplit_once(':')?.1.parse().ok()).collect();
+    let ports = ports::pick(3, &taken)?;
     let local = |at: usize| SocketAddr::from(([127, 0, 0, 1], ports[at]));
     let plot = Plot { name: format!("n{next}"), http: local(0), quic: local(1), redis: local(2) };
     let node =
