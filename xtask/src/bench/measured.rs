@@ -18,7 +18,7 @@ pub(super) struct Rows {
     /// Seconds to measure each row
     #[arg(long, default_value_t = 3)]
     pub(super) seconds: u64,
-    /// Measure only rows with this in their name, such as "http put"
+    /// Measure only rows with these words in their name, such as "http put"
     #[arg(long)]
     pub(super) only: Option<String>,
 }

@@ -50,7 +50,8 @@ impl Rows {
     /// The selected rows.
     pub(super) fn rows(&self) -> anyhow::Result<Vec<Row>> {
         let mut rows = all();
-        rows.retain(|row| self.only.as_ref().is_none_or(|only| row.name().contains(only.as_str())));
+        let has = |row: &Row, words: &str| format!(" {} ", row.name()).contains(&format!(" {words} "));
+        rows.retain(|row| self.only.as_ref().is_none_or(|only| has(row, only)));
         ensure!(!rows.is_empty(), "--only: there is no such row; one is \"{}\"", all()[0].name());
         Ok(rows)
     }

@@ -62,7 +62,7 @@ pub(crate) struct Args {
     /// Only record a history of clients while nodes are killed, paused and cut off, and judge it
     #[arg(long, conflicts_with = "only")]
     jepsen: bool,
-    /// How long the clients run. From 600 seconds on, no node is killed in the second half, and the nodes' memory and disk
+    /// How long the clients run. From an hour on, no node is killed in the second half, and the nodes' memory and disk
     /// space must not grow any more
     #[arg(long, requires = "jepsen", default_value_t = 60)]
     seconds: u64,

@@ -53,13 +53,14 @@ impl Growth {
         Ok(())
     }
 
-    /// Fails if the last quarter needed much more than the one before.
+    /// Fails if the last quarter needed much more than the one before. Disk space rises and falls with the log's segments, which
+    /// last about a quarter, so it is compared with two of them.
     pub(super) fn judge(&self) -> anyhow::Result<String> {
         let text = self.0.map(|(memory, disk)| format!("{} and {}", memory / 1_000_000, disk / 1_000_000));
         let text = format!("MB of memory and of disk space in each quarter: {}", text.join(", "));
-        let [.., third, last] = self.0;
-        let is_flat = |third: u64, last: u64| last as f64 <= third as f64 * MOST;
-        ensure!(is_flat(third.0, last.0) && is_flat(third.1, last.1), "it grows; {text}");
+        let [_, second, third, last] = self.0;
+        let is_flat = |before: u64, last: u64| last as f64 <= before as f64 * MOST;
+        ensure!(is_flat(third.0, last.0) && is_flat(second.1.max(third.1), last.1), "it grows; {text}");
         Ok(text)
     }
 }

@@ -27,8 +27,8 @@ use growth::Growth;
 use notes::{KEYS, Notes, judge};
 
 const CLIENTS: usize = 8;
-/// From this length on, a run has a quiet second half.
-const LONG: Duration = Duration::from_secs(600);
+/// From this length on, a run has a quiet second half. In a shorter one, caches and the log's first segment are still filling.
+const LONG: Duration = Duration::from_secs(3_600);
 
 /// The short run among the cluster tests.
 pub(crate) fn short(programs: &Programs) -> anyhow::Result<()> {
