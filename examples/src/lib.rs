@@ -6,6 +6,6 @@
 //! | `planner`: which machine holds which shard, and what moves | `gramme-ring` |
 //! | `differ`: in which lines two files differ | `gramme-merkle` |
 //! | `members`: who is there, and who is alive | `gramme-gossip` |
-//! | `remember`: a database in memory that survives `kill -9` | `gramme-storage` |
+//! | `remember`: a database in memory that survives `kill -9` | `gramme-log` |
 //! | `shout`: questions and answers, and no strangers | `gramme-transport` |
 #![forbid(unsafe_code)]

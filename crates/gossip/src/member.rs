@@ -23,6 +23,7 @@ const LOOKUPS: usize = 64;
 /// A running member of a group. When it is dropped, the others see it go down.
 pub struct Member {
     shared: Arc<Shared>,
+    id: NodeId,
     address: SocketAddr,
     _task: JoinSet<()>,
 }
@@ -63,7 +64,7 @@ impl Member {
             changed: Notify::new(),
         });
         let task = JoinSet::from_iter([Arc::clone(&shared).run()]);
-        Ok(Self { shared, address, _task: task })
+        Ok(Self { shared, id: NodeId::named(name), address, _task: task })
     }
 
     /// Where it listens.
@@ -79,7 +80,19 @@ impl Member {
         membership.members().map(|record| (record.clone(), membership.opinion(record.node))).collect()
     }
 
-    /// Waits until [`Self::members`] has news of others since the last call, and returns it. For one task at a time.
+    /// The details of the other members that seem to be alive, as text: whom to give work to. Those without any are left out.
+    #[must_use]
+    pub fn others(&self) -> Vec<String> {
+        let alive = self
+            .members()
+            .into_iter()
+            .filter(|(record, opinion)| record.node != self.id && *opinion == Opinion::Alive);
+        let details = alive.map(|(record, _)| String::from_utf8_lossy(&record.profile.details).into_owned());
+        details.filter(|details| !details.is_empty()).collect()
+    }
+
+    /// Waits until [`Self::members`] has news of others since the last call, and returns it. For one task at a time. It may be
+    /// cancelled, as in `select!`.
     pub async fn changed(&self) -> Vec<(Record, Opinion)> {
         self.shared.changed.notified().await;
         self.members()
@@ -150,6 +163,23 @@ async fn send_by_name(socket: Arc<UdpSocket>, name: String, datagram: Vec<u8>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn others_are_those_that_live_and_have_details() {
+        let one = Member::start("one", "127.0.0.1:0", None::<String>, [7; 32]).await.expect("a port");
+        let two =
+            Member::start("two", "127.0.0.1:0", [one.address().to_string()], [7; 32]).await.expect("a port");
+        one.set_details("port 1").expect("short");
+        while one.changed().await.len() < 2 {}
+        assert!(one.others().is_empty());
+        two.set_details("port 2").expect("short");
+        while one.others() != ["port 2"] {
+            one.changed().await;
+        }
+        drop(two);
+        while one.changed().await.iter().all(|(_, opinion)| *opinion == Opinion::Alive) {}
+        assert!(one.others().is_empty());
+    }
 
     #[tokio::test]
     async fn a_member_that_leaves_is_gone_and_not_down() {

@@ -47,10 +47,7 @@ impl Whole<'_> {
         // The founding properties always have the default type.
         let default = node.buckets.get(DEFAULT_TYPE, b"");
         let joined = node.members.joined().filter(|joined| !layout.is_member(*joined));
-        let mut partitions = BTreeMap::<NodeId, u32>::new();
-        for holder in layout.partitions().flat_map(|partition| layout.holders(partition)) {
-            *partitions.entry(holder).or_default() += 1;
-        }
+        let partitions = layout.shares();
         let count = |id| partitions.get(&id).copied().unwrap_or_default();
         Status {
             node: cx.me(),

@@ -4,6 +4,7 @@
 //! which stage each partition is ([`Entry`]), and which version decided that last: the partition's epoch. `step.rs` says how
 //! one layout follows from another.
 
+use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
@@ -330,6 +331,16 @@ impl Layout {
     pub fn holders(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> + Clone + '_ {
         let holders = self.entry(partition).into_iter().flat_map(Entry::holders);
         holders.filter(|node| !self.is_removed(*node))
+    }
+
+    /// How many partitions each node holds, which is its share of the keys. Those that hold none are left out.
+    #[must_use]
+    pub fn shares(&self) -> BTreeMap<NodeId, u32> {
+        let mut shares = BTreeMap::new();
+        for holder in self.partitions().flat_map(|partition| self.holders(partition)) {
+            *shares.entry(holder).or_default() += 1;
+        }
+        shares
     }
 
     /// All owners of a partition, old and new, without `node`.

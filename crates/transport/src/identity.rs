@@ -186,7 +186,12 @@ fn tls(error: rustls::Error) -> CredentialError {
 fn provider() -> Arc<CryptoProvider> {
     // The client's order is decisive, and AES-128 is the cheapest cipher here.
     let cipher_suites = vec![TLS13_AES_128_GCM_SHA256, TLS13_CHACHA20_POLY1305_SHA256];
-    Arc::new(CryptoProvider { cipher_suites, ..rustls::crypto::ring::default_provider() })
+    Arc::new(CryptoProvider { cipher_suites, ..ring_provider() })
+}
+
+#[allow(deprecated, reason = "newer versions of rustls say that ring has no post-quantum key exchange")]
+pub(crate) fn ring_provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
 }
 
 /// The identity in a certificate.

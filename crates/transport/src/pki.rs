@@ -121,7 +121,12 @@ impl Authority {
     ///
     /// # Errors
     /// [`PkiError`] if the key is invalid.
-    pub fn load(cluster: &str, certificate: String, key: String) -> Result<Self, PkiError> {
+    pub fn load(
+        cluster: &str,
+        certificate: impl Into<String>,
+        key: impl Into<String>,
+    ) -> Result<Self, PkiError> {
+        let (certificate, key) = (certificate.into(), key.into());
         let issuer = Issuer::new(parameters(cluster), KeyPair::from_pem(&key)?);
         Ok(Self { cluster: cluster.to_owned(), issuer, certificate, key })
     }

@@ -6,14 +6,13 @@ use std::io;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use rustls::ServerConfig;
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use crate::identity::CredentialError;
+use crate::identity::{CredentialError, ring_provider};
 
 /// Accepts TLS connections. Its certificate can be replaced while it does.
 #[derive(Debug)]
@@ -53,7 +52,7 @@ fn configure(chain: &[u8], key: &[u8]) -> Result<Arc<ServerConfig>, CredentialEr
     let chain = CertificateDer::pem_slice_iter(chain).collect::<Result<Vec<_>, _>>();
     let chain = chain.map_err(pem("certificate"))?;
     let key = PrivateKeyDer::from_pem_slice(key).map_err(pem("key"))?;
-    let builder = ServerConfig::builder_with_provider(default_provider().into());
+    let builder = ServerConfig::builder_with_provider(ring_provider().into());
     let builder = builder.with_safe_default_protocol_versions().map_err(tls)?;
     let config = builder.with_no_client_auth().with_single_cert(chain, key).map_err(tls)?;
     Ok(Arc::new(config))

@@ -100,6 +100,11 @@ impl<V> VersionSet<V> {
     pub fn remove(&mut self, read: &Context) {
         self.replace_read(read);
     }
+
+    /// Removes all that this copy has. Versions that it has not seen stay in other copies, and come with the next merge.
+    pub fn clear(&mut self) {
+        self.retain(|_, _| false);
+    }
 }
 
 #[cfg(test)]

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io::ErrorKind;
 
-use anyhow::{Context as _, bail};
-use gramme_vclock::{Actor, Context, VersionSet, Writer};
+use anyhow::{Context, bail};
+use gramme_vclock::{Actor, VersionSet, Writer};
 use serde::{Deserialize, Serialize};
 
 /// What a device keeps. The writer is stored with the list, so that it never uses a number twice.
@@ -33,11 +33,7 @@ fn main() -> anyhow::Result<()> {
             let entry = list.things.entry(thing.clone()).or_default();
             entry.write_over(&mut list.writer, ())?;
         }
-        "remove" => {
-            let entry = list.things.get_mut(thing).context("it is not on the list")?;
-            let read: Context = entry.context().clone();
-            entry.remove(&read);
-        }
+        "remove" => list.things.get_mut(thing).context("it is not on the list")?.clear(),
         "merge" => {
             let other: List = serde_json::from_slice(&fs::read(thing)?)?;
             for (thing, entry) in &other.things {
