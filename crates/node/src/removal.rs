@@ -21,8 +21,8 @@ fn note_path(ring: &Path) -> PathBuf {
 pub(crate) const fn reason(is_given_up: bool) -> &'static str {
     if is_given_up {
         "this node was given up as lost, or is an old copy of one that was removed. Only in the first case may it have writes that \
-         the cluster lacks. To save them, start it with `gramme node --apart`, and run `gramme backup --partial` there and `gramme \
-         restore` in the cluster; that also brings back values that were deleted or replaced since. `gramme join` lets the machine \
+         the cluster lacks. To save them, start it with `gramme node --apart`, and run `gramme backup saved --partial` there and \
+         `gramme restore saved` in the cluster; that also brings back values that were deleted or replaced since. `gramme join` lets the machine \
          join again as a new node, and moves its old files aside"
     } else {
         "this node was removed from the cluster, and its data directory can be deleted. `gramme join` lets the machine join \

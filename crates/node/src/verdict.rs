@@ -18,8 +18,8 @@ pub(crate) const TWO_HISTORIES: &str = "this cluster has become two, which go on
     removed here have gone on by themselves, or old copies of nodes were started. Choose the one that stays. At the other, run \
     `gramme backup`, and stop its nodes for good. Then run `gramme restore` here";
 
-const APART: &str = "this node runs apart from its cluster, only so that its data can be saved: run `gramme backup --partial` \
-    here, stop the node, and run `gramme restore` in the cluster";
+const APART: &str = "this node runs apart from its cluster, only so that its data can be saved: run `gramme backup saved \
+    --partial` here, stop the node, and run `gramme restore saved` in the cluster";
 
 /// The usual N. With fewer, a dead node stops requests that need a quorum.
 pub(crate) const USUAL_N: u64 = 3;

@@ -70,7 +70,8 @@ impl Container {
         {
             let at = format!("{root}{library}");
             fs::create_dir_all(Path::new(&at).parent().context("a directory")?)?;
-            fs::copy(library, &at)?;
+            // A file that this process has open for writing, and another thread's child inherits, cannot be run.
+            output("cp", &[library, &at])?;
         }
         // As engines do.
         fs::write(format!("{root}/etc/hosts"), "127.0.0.1 localhost\n")?;

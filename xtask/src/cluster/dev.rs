@@ -214,7 +214,10 @@ impl Drop for Dev {
             let _ = child.kill();
             let _ = child.wait();
         }
-        let _ = send(self.child.id(), Signal::TERM);
+        // The pid of one that was collected may be another's by now.
+        if matches!(self.child.try_wait(), Ok(None)) {
+            let _ = send(self.child.id(), Signal::TERM);
+        }
         let _ = self.child.wait();
     }
 }

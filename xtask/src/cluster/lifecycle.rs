@@ -82,17 +82,19 @@ fn nodes_end_with_their_dev(programs: &Programs) -> anyhow::Result<()> {
 fn nodes_start_when_told(programs: &Programs) -> anyhow::Result<()> {
     let mut dev = Dev::found(&programs.gramme, 3)?;
     (0..3).try_for_each(|at| dev.kill(at))?;
-    let (home, away) = (dev.node_dir(1), dev.node_dir(1).with_file_name("away"));
-    std::fs::rename(&home, &away)?;
-    let is_listed = || std::fs::read_to_string(dev.cluster_json()).is_ok_and(|nodes| nodes.contains("/n2\""));
-    wait_for("gramme dev misses the directory", || !is_listed())?;
-    std::fs::rename(&away, &home)?;
-    for (name, counts) in [("n1", false), ("n2", true)] {
+    let start = |name: &str, counts: bool| {
         let mut start = Command::new(&programs.gramme);
-        let output = start.args(["dev", "start", name, "--dir"]).arg(dev.node_dir(0).join("..")).output()?;
+        start.args(["dev", "start", name, "--dir"]).arg(dev.cluster_json().with_file_name(""));
+        let output = start.output()?;
         ensure!(output.status.success() && output.stdout.ends_with(b"again\n") == counts, "{output:?}");
-    }
-    Ok(())
+        Ok(())
+    };
+    let (home, away) = (dev.node_dir(0), dev.node_dir(0).with_file_name("away"));
+    std::fs::rename(&home, &away)?;
+    start("n2", false)?;
+    std::os::unix::fs::symlink(&away, &home)?;
+    start("n3", true)?;
+    start("n1", true)
 }
 
 /// On SIGHUP, a node ignores certificates that it cannot use, and continues to serve.

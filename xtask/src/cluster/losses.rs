@@ -121,7 +121,7 @@ fn a_removed_node_stays_out(programs: &Programs, dev: &mut Dev) -> anyhow::Resul
         backup.output().is_ok_and(|output| output.status.code() == Some(5))
     })?;
     let remarks = &dev.http(3).get("/admin/status")?.json()?["remarks"];
-    ensure!(remarks[1].is_null() && remarks.to_string().contains("backup --partial"), "{remarks}");
+    ensure!(remarks[1].is_null() && remarks.to_string().contains("backup saved --partial"), "{remarks}");
     dev.kill(3)?;
     std::fs::remove_dir_all(dev.node_dir(3).join("data"))?;
     let gramme = |args: &[&str], config: &Path| {
@@ -132,6 +132,8 @@ fn a_removed_node_stays_out(programs: &Programs, dev: &mut Dev) -> anyhow::Resul
     };
     let (is_started, said) = gramme(&["node", "--lost-disk"], &config)?;
     ensure!(!is_started && said.contains("gramme join"), "{said}");
+    let (_, said) = gramme(&["node", "--apart"], &dev.node_dir(0).join("gramme.toml"))?;
+    ensure!(said.contains("start this one without it"), "{said}");
     let (_, token) = gramme(&["token", "create"], &dev.node_dir(0).join("gramme.toml"))?;
     let (has_joined, said) = gramme(&["join", token.trim()], &config)?;
     ensure!(has_joined && said.contains("removed-1"), "{said}");

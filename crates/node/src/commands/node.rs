@@ -49,6 +49,12 @@ pub(crate) fn run(args: &NodeArgs) -> anyhow::Result<()> {
     }
     let config = Config::load(&args.config, &overrides, |name| std::env::var(name).ok());
     let mut config = config.map_err(|errors| failure(USAGE, errors.to_string()))?;
+    if args.apart && crate::removal::check(&config.ring).is_ok() {
+        return Err(failure(
+            USAGE,
+            "--apart is for a node that has ended since it was given up; start this one without it",
+        ));
+    }
     config.is_apart = args.apart;
     // As the replica does, so that the log and the threads for clients agree with it.
     config.lanes = 1 << config.lanes.ilog2();

@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use anyhow::ensure;
 use rustix::fs::{FlockOperation, flock};
 
-/// `gramme dev start` and `add` create this file in a node's directory to have the node started.
-pub(crate) const START: &str = "START";
+/// A file `n3.asked` asks `gramme dev` to start n3, or to forget it if its directory is gone. It lies beside the node's directory,
+/// so that no snapshot has it.
+pub(crate) const ASKED: &str = "asked";
 
 /// Locks a file, and creates it if it does not exist.
 pub(crate) fn lock(path: &Path, how: FlockOperation) -> anyhow::Result<File> {

@@ -18,7 +18,7 @@ use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
 
 pub(crate) use directory::lock;
-use directory::{START, node_directories};
+use directory::{ASKED, node_directories};
 
 use crate::certificates;
 use crate::cli::{DevArgs, DevWhat, Endpoint};
@@ -187,7 +187,7 @@ impl Drop for Nodes {
 impl Running {
     /// Starts a node with so many lanes, or with its share of the processors.
     fn start(directory: &Path, lanes: Option<u8>) -> anyhow::Result<Self> {
-        let _ = fs::remove_file(directory.join(START));
+        let _ = fs::remove_file(directory.with_extension(ASKED));
         let path = directory.join("gramme.toml");
         let config = Config::load(&path, &[], |_| None)?;
         let id = certificates::node(&config)?;
@@ -272,15 +272,28 @@ async fn run_nodes(
         ready = wait_until_ready(&mut running.0) => ready?,
         () = &mut told_to_end => return Ok(()),
     }
+    let first = running.0.first().context("all nodes were removed")?;
+    let mut cluster = ClusterFile {
+        cluster: crate::ring_file::RingFile::read(&first.config.ring)?.ring.cluster,
+        ca: directory.join("ca.pem"),
+        cert: directory.join("client.pem"),
+        key: directory.join("client.key"),
+        nodes: Vec::new(),
+    };
     let path = directory.join("cluster.json");
-    announce(directory, &path, &running.0)?;
+    let mut describe = |running: &[Running]| {
+        cluster.nodes = running.iter().map(|node| node.entry.clone()).collect();
+        cluster.write(&path)
+    };
+    describe(&running.0)?;
+    announce(&path, &running.0)?;
     loop {
         tokio::select! {
             () = &mut told_to_end => break,
             () = tokio::time::sleep(POLL) => {
                 report_ended(&mut running.0);
                 if follow(directory, &mut running.0, lanes)? {
-                    describe(directory, &path, &running.0)?;
+                    describe(&running.0)?;
                 }
             }
         }
@@ -319,7 +332,7 @@ fn all_alive(running: &mut Vec<Running>) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn announce(directory: &Path, path: &Path, running: &[Running]) -> anyhow::Result<()> {
+fn announce(path: &Path, running: &[Running]) -> anyhow::Result<()> {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_header([
         "node",
@@ -341,7 +354,6 @@ fn announce(directory: &Path, path: &Path, running: &[Running]) -> anyhow::Resul
             entry.pid.to_string(),
         ]);
     }
-    describe(directory, path, running)?;
     if let Err(error) = record_last(path) {
         eprintln!("gramme: cannot record this cluster, so other commands need --node: {error:#}");
     }
@@ -350,36 +362,26 @@ fn announce(directory: &Path, path: &Path, running: &[Running]) -> anyhow::Resul
     write_out(format!("{}\n\ntry: {try_next}\nready\n", table.trim_fmt()).as_bytes())
 }
 
-/// Writes `cluster.json`, which lists the running nodes.
-fn describe(directory: &Path, path: &Path, running: &[Running]) -> anyhow::Result<()> {
-    let first = running.first().context("a cluster has nodes")?;
-    let ring = crate::ring_file::RingFile::read(&first.config.ring)?;
-    let cluster = ClusterFile {
-        cluster: ring.ring.cluster,
-        ca: directory.join("ca.pem"),
-        cert: directory.join("client.pem"),
-        key: directory.join("client.key"),
-        nodes: running.iter().map(|node| node.entry.clone()).collect(),
-    };
-    cluster.write(path)
-}
-
-/// Starts the nodes that `gramme dev start` and `add` ask for, and drops those whose directories are gone. Returns whether there
-/// were any. A directory that just appears is left alone: somebody may still be copying a snapshot into it.
+/// Does what `gramme dev start`, `add` and `remove` ask for, and returns whether there was anything. Directories that just come and
+/// go are left alone: somebody may be restoring a snapshot.
 fn follow(directory: &Path, running: &mut Vec<Running>, lanes: Option<u8>) -> anyhow::Result<bool> {
-    let before = running.len();
-    running.retain(|node| node.entry.dir.exists() || node.ended.is_none());
-    let mut is_changed = running.len() < before;
-    for path in node_directories(directory)?.iter().filter(|path| path.join(START).exists()) {
-        let known = running.iter_mut().find(|node| node.entry.dir == *path);
-        if known.as_ref().is_some_and(|node| node.ended.is_none()) {
+    let files = fs::read_dir(directory)?.flatten().map(|entry| entry.path());
+    let mut is_changed = false;
+    for asked in files.filter(|file| file.extension() == Some(ASKED.as_ref())) {
+        let path = asked.with_extension("");
+        let known = running.iter().position(|node| node.entry.dir == path);
+        // A node that answers no more may still be ending.
+        if known.is_some_and(|at| running[at].is_alive()) || fs::remove_file(asked).is_err() {
             continue;
         }
-        match (Running::start(path, lanes), known) {
-            (Ok(started), Some(ended)) => *ended = started,
-            (Ok(started), None) => running.push(started),
+        match (path.exists().then(|| Running::start(&path, lanes)), known) {
+            (None, _) => running.retain(|node| node.entry.dir != path),
+            (Some(Ok(started)), Some(at)) => running[at] = started,
+            (Some(Ok(started)), None) => running.push(started),
             // The other nodes go on.
-            (Err(error), _) => eprintln!("gramme: cannot start the node in {}: {error:#}", path.display()),
+            (Some(Err(error)), _) => {
+                eprintln!("gramme: cannot start the node in {}: {error:#}", path.display())
+            }
         }
         is_changed = true;
     }

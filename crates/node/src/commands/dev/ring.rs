@@ -1,7 +1,7 @@
 //! `gramme dev add`, `remove`, `stop` and `start`: change the nodes of a running `gramme dev` cluster.
 //!
 //! They take the same steps as an operator: create a token, join, start a process, commit a plan. Node processes are started
-//! by the `gramme dev` that runs the cluster, which watches its directory.
+//! by the `gramme dev` that runs the cluster, which looks for requests in its directory.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ use rustix::fs::FlockOperation;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use super::directory::{START as START_AGAIN, lock, node_directories};
+use super::directory::{ASKED, lock, node_directories};
 use crate::cli::{DevNode, Endpoint};
 use crate::commands::cluster_file::{ClusterFile, NodeEntry};
 use crate::commands::get::write_out;
@@ -70,13 +70,12 @@ impl Dev {
         self.remote(node).and_then(|remote| remote.admin("GET", "/livez")).is_ok()
     }
 
-    /// Has the node in this directory started, and returns its id when it answers.
-    fn launch(&self, directory: &Path) -> anyhow::Result<String> {
-        let directory = directory.canonicalize()?;
-        fs::write(directory.join(START_AGAIN), "")?;
+    /// Has the node with this directory and id started, and waits until it answers.
+    fn launch(&self, directory: &Path, id: &str) -> anyhow::Result<()> {
+        fs::write(directory.with_extension(ASKED), "")?;
         wait_for("the node to start", START, || {
-            let mut nodes = ClusterFile::read(&self.path).ok()?.nodes.into_iter();
-            nodes.find(|node| node.dir == directory && self.answers(node)).map(|node| node.id)
+            let nodes = ClusterFile::read(&self.path).ok()?.nodes;
+            nodes.iter().any(|node| node.id == id && self.answers(node)).then_some(())
         })
     }
 
@@ -124,18 +123,18 @@ impl Dev {
 }
 
 pub(crate) fn add(directory: Option<&Path>, zone: &str, weight: u32) -> anyhow::Result<()> {
+    // Add one node at a time, because its name and its ports are those that no other has.
+    let adding = lock(&Dev::open(directory)?.directory.join("ADDING"), FlockOperation::LockExclusive)?;
     let dev = Dev::open(directory)?;
-    // Add one node at a time, because its name is the next free number.
-    let adding = lock(&dev.directory.join("ADDING"), FlockOperation::LockExclusive)?;
     let remote = dev.another("")?;
     check_free(&remote)?;
     let (node, plot) = join_new(&dev)?;
-    drop(adding);
     let id = node.to_string();
+    dev.launch(&dev.directory.join(&plot.name), &id)?;
+    drop(adding);
     write_out(
         format!("{} is {id}, at {}, for Redis clients at {}\n", plot.name, plot.http, plot.redis).as_bytes(),
     )?;
-    dev.launch(&dev.directory.join(&plot.name))?;
     dev.wait_until_seen(&id, "joined")?;
     change(&remote, &Change::Add { node: id, zone: zone.to_owned(), weight })?;
     wait_until_settled(&remote)?;
@@ -147,8 +146,9 @@ fn join_new(dev: &Dev) -> anyhow::Result<(NodeId, Plot)> {
     let host = dev.cluster.nodes.iter().find(|node| dev.answers(node)).context("no node answers")?;
     let host = Config::load(&host.dir.join("gramme.toml"), &[], |_| None)?;
     let token = Token::from_text(&make_token(&host, START, 1, false)?)?;
-    let number = |path: &PathBuf| path.file_name()?.to_str()?.strip_prefix('n')?.parse::<u32>().ok();
-    let next = node_directories(&dev.directory)?.iter().filter_map(number).max().unwrap_or(0) + 1;
+    let number = |path: PathBuf| path.file_name()?.to_str()?.strip_prefix('n')?.parse::<u32>().ok();
+    let listed = dev.cluster.nodes.iter().map(|node| node.dir.clone());
+    let next = listed.chain(node_directories(&dev.directory)?).filter_map(number).max().unwrap_or(0) + 1;
     let addresses =
         dev.cluster.nodes.iter().flat_map(|node| node.quic.iter().chain(&node.redis).chain([&node.http]));
     let taken: Vec<u16> = addresses.filter_map(|address| address.rsplit_once(':')?.1.parse().ok()).collect();
@@ -182,6 +182,7 @@ pub(crate) fn remove(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()
         return Err(failure(REFUSED, what));
     }
     fs::remove_dir_all(&node.dir).with_context(|| format!("cannot remove {}", node.dir.display()))?;
+    fs::write(node.dir.with_extension(ASKED), "")?;
     wait_for("`gramme dev` to notice", START, || {
         let cluster = ClusterFile::read(&dev.path).ok()?;
         cluster.nodes.iter().all(|entry| entry.id != node.id).then_some(())
@@ -192,11 +193,11 @@ pub(crate) fn remove(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()
 pub(crate) fn stop(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()> {
     let dev = Dev::open(dir.as_deref())?;
     let node = dev.find(name)?;
+    let _ = fs::remove_file(node.dir.with_extension(ASKED));
     let pid = i32::try_from(node.pid)
         .ok()
         .and_then(Pid::from_raw)
         .context("cluster.json lists no valid process id")?;
-    let _ = fs::remove_file(node.dir.join(START_AGAIN));
     if !dev.answers(node) || kill_process(pid, Signal::KILL).is_err() {
         return Err(failure(REFUSED, format!("{name} is not running")));
     }
@@ -206,17 +207,13 @@ pub(crate) fn stop(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()> 
 
 pub(crate) fn start(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()> {
     let dev = Dev::open(dir.as_deref())?;
-    let directory = match dev.find(name) {
-        Ok(node) if dev.answers(node) => return Err(failure(REFUSED, format!("{name} is already running"))),
-        Ok(node) => node.dir.clone(),
-        // Its directory may have been away for a while.
-        Err(none) => {
-            node_directories(&dev.directory)?.into_iter().find(|path| path.ends_with(name)).ok_or(none)?
-        }
-    };
-    crate::removal::check(&Config::load(&directory.join("gramme.toml"), &[], |_| None)?.ring)?;
-    dev.wait_until_seen(&dev.launch(&directory)?, "nodes")?;
-    let dev = Dev::open(dir.as_deref())?;
+    let node = dev.find(name)?;
+    if dev.answers(node) {
+        return Err(failure(REFUSED, format!("{name} is already running")));
+    }
+    crate::removal::check(&Config::load(&node.dir.join("gramme.toml"), &[], |_| None)?.ring)?;
+    dev.launch(&node.dir, &node.id)?;
+    dev.wait_until_seen(&node.id, "nodes")?;
     let but = if dev.wait_until_proven() {
         ""
     } else {
