@@ -2,10 +2,8 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
-use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use gramme_gossip::NodeId;
 use tempfile::TempDir;
 
 fn directory() -> TempDir {
@@ -27,8 +25,9 @@ struct Running {
 }
 
 impl Running {
-    fn start(program: &str, arguments: &[&str]) -> Self {
+    fn start(program: &str, directory: &TempDir, arguments: &[&str]) -> Self {
         let mut command = Command::new(program);
+        command.current_dir(directory.path());
         let mut child =
             command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("it starts");
         let lines = BufReader::new(child.stdout.take().expect("a pipe")).lines();
@@ -37,11 +36,6 @@ impl Running {
 
     fn line(&mut self) -> String {
         self.lines.next().expect("another line").expect("text")
-    }
-
-    /// Reads until a line with this in it.
-    fn wait_for(&mut self, text: &str) {
-        while !self.line().contains(text) {}
     }
 
     fn say(&mut self, text: &str) -> String {
@@ -57,90 +51,68 @@ impl Drop for Running {
 }
 
 #[test]
-fn a_shopping_list_keeps_what_nobody_has_removed() {
+fn notes_keep_every_edit_that_nobody_has_seen() {
     let home = directory();
-    let shopping = |arguments: &[&str]| run(env!("CARGO_BIN_EXE_shopping"), &home, arguments);
-    shopping(&["phone", "add", "bread"]);
-    shopping(&["laptop", "merge", "phone"]);
-    shopping(&["laptop", "remove", "bread"]);
-    shopping(&["laptop", "add", "milk"]);
-    assert_eq!(shopping(&["phone", "merge", "laptop"]), "milk\n");
-    // One device adds it again while another removes it once more.
-    shopping(&["phone", "add", "bread"]);
-    shopping(&["laptop", "merge", "phone"]);
-    shopping(&["phone", "add", "bread"]);
-    shopping(&["laptop", "remove", "bread"]);
-    assert_eq!(shopping(&["laptop", "merge", "phone"]), "bread\nmilk\n");
+    let notes = |arguments: &[&str]| run(env!("CARGO_BIN_EXE_notes"), &home, arguments);
+    notes(&["phone", "set", "buy", "bread"]);
+    notes(&["laptop", "pull", "phone"]);
+    notes(&["phone", "set", "buy", "milk"]);
+    notes(&["laptop", "set", "buy", "eggs"]);
+    let both = notes(&["laptop", "pull", "phone"]);
+    assert!(both.contains("milk") && both.contains("eggs") && !both.contains("bread"), "{both}");
+    notes(&["laptop", "delete", "buy"]);
+    assert_eq!(notes(&["phone", "pull", "laptop"]), "");
+    notes(&["laptop", "set", "buy", "tea"]);
+    notes(&["phone", "delete", "buy"]);
+    assert_eq!(notes(&["phone", "pull", "laptop"]), "buy: [\"tea\"]\n");
     for _ in 0..100 {
-        shopping(&["phone", "add", "bread"]);
+        notes(&["phone", "set", "buy", "bread"]);
     }
-    assert!(fs::metadata(home.path().join("phone")).expect("a file").len() < 1_000, "it stays short");
-    let list: serde_json::Value =
-        serde_json::from_slice(&fs::read(home.path().join("phone")).expect("a file")).expect("JSON");
-    assert!(list["writer"]["actor"].is_string(), "JavaScript would round a number");
+    let stored = fs::read(home.path().join("phone")).expect("a file");
+    assert!(stored.len() < 1_000, "it stays short");
+    let device: serde_json::Value = serde_json::from_slice(&stored).expect("JSON");
+    assert!(device[0]["actor"].is_string(), "JavaScript would round a number");
 }
 
 #[test]
-fn a_planner_tells_what_moves_to_a_new_machine() {
+fn only_the_share_of_a_machine_that_goes_moves() {
     let home = directory();
-    let planner = |machines: &str| {
-        fs::write(home.path().join("machines"), machines).expect("writable");
-        run(env!("CARGO_BIN_EXE_planner"), &home, &["plan", "machines"])
-    };
-    let four = "db1 a\ndb2 b\ndb3 c\ndb4 a\n";
-    assert_eq!(planner(four), "");
-    let moves = planner(&format!("{four}db5 b 200\n"));
-    // Zone b keeps one copy of each of the 256 partitions, and two thirds of them go to the larger machine there.
-    assert_eq!(moves.lines().count(), 171);
-    assert!(moves.lines().all(|line| line.ends_with(" to db5")), "{moves}");
+    let shards = |arguments: &[&str]| run(env!("CARGO_BIN_EXE_shards"), &home, arguments);
+    let before = shards(&["plan", "a=8", "b=8", "c=16", "d=32"]);
+    assert!(before.contains("c has 256 of") && !before.contains("moves"), "{before}");
+    assert_eq!(shards(&["plan", "a=8", "b=8", "d=32"]).matches("moves").count(), 256);
 }
 
 #[test]
-fn members_find_each_other_and_notice_a_kill() {
-    let members = env!("CARGO_BIN_EXE_members");
-    let mut one = Running::start(members, &["one", "127.0.0.1:0"]);
-    let address = one.line().replace("one is at ", "");
-    let mut two = Running::start(members, &["two", "127.0.0.1:0", &address]);
-    let mut three =
-        Running::start(members, &["three", "127.0.0.1:0", &address.replace("127.0.0.1", "localhost")]);
-    two.wait_for("three knows 3");
-    three.wait_for("one knows 3");
+fn a_job_goes_to_another_worker_when_one_is_killed() {
+    let (home, jobs) = (directory(), env!("CARGO_BIN_EXE_jobs"));
+    run(jobs, &home, &[]);
+    let mut one = Running::start(jobs, &home, &["one", "127.0.0.1:0"]);
+    let address = one.line().replace("one is at 127.0.0.1", "localhost");
+    assert_eq!(one.say("this"), "nobody has done this");
+    let mut done = || loop {
+        if let Some(worker) = one.say("that").strip_suffix(" says THAT") {
+            break worker.to_owned();
+        }
+    };
+    let two = Running::start(jobs, &home, &["two", "127.0.0.1:0", &address]);
+    let first = done();
+    let _three = Running::start(jobs, &home, &["three", "127.0.0.1:0", &address]);
     drop(two);
-    let down = format!("{} is Down", NodeId::named("two"));
-    one.wait_for(&down);
-    three.wait_for(&down);
+    assert_ne!(done(), first);
 }
 
 #[test]
 fn what_is_remembered_survives_a_kill() {
     let home = directory();
-    let path = home.path().join("values").display().to_string();
     for round in 0..5 {
-        let mut remember = Running::start(env!("CARGO_BIN_EXE_remember"), &[&path]);
-        for at in 0..50 * round {
-            assert_eq!(remember.say(&format!("key-{at}")), format!("key-{at}=value-{at}"));
-        }
-        for at in 50 * round..50 * (round + 1) {
-            remember.say(&format!("key-{at}=value-{at}"));
+        let mut remember = Running::start(env!("CARGO_BIN_EXE_remember"), &home, &["values"]);
+        let kept = remember.line();
+        assert_eq!(kept.matches(&format!("\"round {round}\"")).count(), 50.min(50 * round), "{kept}");
+        for key in 0..50 {
+            remember.say(&format!("key-{key}=round {}", round + 1));
         }
     }
-}
-
-#[test]
-fn a_question_is_answered_and_a_stranger_is_not() {
-    let (home, elsewhere) = (directory(), directory());
-    let text = |path: &Path| path.display().to_string();
-    let shout = env!("CARGO_BIN_EXE_shout");
-    let mut server = Running::start(shout, &["serve", &text(home.path())]);
-    let address = server.line();
-    assert_eq!(
-        run(shout, &home, &["ask", ".", &address.replace("127.0.0.1", "localhost"), "hello"]),
-        "HELLO\n"
-    );
-    let mut other = Running::start(shout, &["serve", &text(elsewhere.path())]);
-    other.line();
-    let stranger = Command::new(shout).args(["ask", &text(elsewhere.path()), &address, "hello"]).output();
-    assert!(!stranger.expect("it starts").status.success());
 }
 
 #[test]

@@ -6,7 +6,6 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use bytes::Bytes;
 use gramme_ring::NodeId;
 use tokio::net::{ToSocketAddrs, UdpSocket};
 use tokio::sync::Notify;
@@ -102,8 +101,8 @@ impl Member {
     ///
     /// # Errors
     /// [`DetailsTooLong`].
-    pub fn set_details(&self, details: impl Into<Bytes>) -> Result<(), DetailsTooLong> {
-        self.shared.lock().set_details(self.shared.now(), details)
+    pub fn set_details(&self, details: impl AsRef<[u8]>) -> Result<(), DetailsTooLong> {
+        self.shared.lock().set_details(self.shared.now(), details.as_ref().to_vec())
     }
 
     /// Removes a member for good: it can only come back under another name. To leave, a member removes itself.

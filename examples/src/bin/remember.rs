@@ -1,37 +1,35 @@
-//! A small database in memory that survives `kill -9` (gramme-log).
-//!
-//! `remember DIRECTORY` reads lines such as `colour=blue` and `colour`. It prints `colour=blue` when that is on the disk, and as the
-//! answer to `colour`.
+//! `remember DIRECTORY`: a map that survives `kill -9`. Prints what it has. Then eight threads take lines such as `colour=blue`,
+//! and print each when it is on the disk.
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, reason = "it is a command")]
 
-use std::collections::BTreeMap;
-use std::io::{BufRead, Write};
+use std::{collections::BTreeMap, env, io, sync::Mutex, thread};
 
 use anyhow::Context;
 use gramme_log::Log;
 
 fn main() -> anyhow::Result<()> {
-    let path = std::env::args().nth(1).context("usage: remember DIRECTORY")?;
-    let mut values = BTreeMap::new();
-    let log = Log::open(path, |_, record| keep(&mut values, &String::from_utf8_lossy(record)))?;
-    let mut out = std::io::stdout();
-    for line in std::io::stdin().lock().lines() {
-        let line = line?;
-        if line.contains('=') {
-            log.append(line.as_bytes())?;
-            keep(&mut values, &line);
-            writeln!(out, "{line}")?;
-        } else {
-            writeln!(out, "{line}={}", values.get(&line).map_or("", String::as_str))?;
+    let map = Mutex::new(BTreeMap::<String, (u64, String)>::new());
+    // Of two threads that set one key, the one with the higher number wins, as in a replay.
+    let keep = |number: u64, line: &str| {
+        let (key, value) = line.split_once('=').unwrap_or((line, ""));
+        let mut map = map.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let entry = map.entry(key.to_owned()).or_default();
+        *entry = (number, value.to_owned()).max(std::mem::take(entry));
+    };
+    let path = env::args().nth(1).context("usage: remember DIRECTORY")?;
+    let log = Log::open(path, |number, line| keep(number, &String::from_utf8_lossy(line)))?;
+    println!("{:?}", map.lock().ok().context("a thread has panicked")?);
+    let serve = || {
+        let mut line = String::new();
+        while io::stdin().read_line(&mut line)? > 0 {
+            keep(log.append(line.trim_end().as_bytes())?, line.trim_end());
+            print!("{}", std::mem::take(&mut line));
         }
-        out.flush()?;
-    }
-    Ok(())
-}
-
-fn keep(values: &mut BTreeMap<String, String>, line: &str) {
-    if let Some((key, value)) = line.split_once('=') {
-        values.insert(key.to_owned(), value.to_owned());
-    }
+        anyhow::Ok(())
+    };
+    thread::scope(|scope| {
+        let threads: Vec<_> = (0..8).map(|_| scope.spawn(serve)).collect();
+        threads.into_iter().try_for_each(|thread| thread.join().ok().context("a thread has panicked")?)
+    })
 }

@@ -1,0 +1,29 @@
+//! `shards PLAN db1=8 db2=16 …`: the share of each machine of these sizes, and what moves since the plan in the file PLAN.
+#![forbid(unsafe_code)]
+#![allow(clippy::print_stdout, reason = "it is a command")]
+
+use std::{collections::BTreeMap, env, fs};
+
+use anyhow::Context;
+use gramme_ring::{Layout, Member, NodeId, PlanRequest, plan};
+
+fn main() -> anyhow::Result<()> {
+    let path = env::args().nth(1).context("usage: shards PLAN NAME=SIZE...")?;
+    let (mut names, mut members) = (BTreeMap::new(), Vec::new());
+    for machine in env::args().skip(2) {
+        let (name, size) = machine.split_once('=').context("a machine is NAME=SIZE")?;
+        members.push(Member::named(name).weighing(size.parse()?));
+        names.insert(NodeId::named(name), name.to_owned());
+    }
+    let before: Option<Layout> =
+        if fs::exists(&path)? { serde_json::from_slice(&fs::read(&path)?)? } else { None };
+    let request = PlanRequest { members: &members, replicas: 1, depth: 10, previous: before.as_ref() };
+    let after = plan(&request)?.layout;
+    for (id, partitions) in after.shares() {
+        println!("{} has {partitions} of 1024 partitions", names[&id]);
+    }
+    for moved in before.iter().flat_map(|before| after.moved_since(before)) {
+        println!("partition {} moves to {}", moved.partition, names[&moved.to]);
+    }
+    Ok(fs::write(path, serde_json::to_vec(&after)?)?)
+}
