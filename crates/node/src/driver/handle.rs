@@ -15,7 +15,6 @@ use super::disk::Commits;
 use super::mail::{self, Ask};
 use super::view::View;
 use crate::access::Users;
-use crate::config::Config;
 use crate::history::History;
 use crate::metrics::Metrics;
 
@@ -64,14 +63,14 @@ pub(crate) struct Figures {
 }
 
 impl Shared {
-    pub(super) fn new(ring: RingReply, config: &Config, room: u64) -> Self {
+    pub(super) fn new(ring: RingReply, max_value_bytes: usize, room: u64, is_apart: bool) -> Self {
         let layout = Arc::new(ring.layout.clone());
         let view = View { layout, nodes: BTreeMap::new(), addresses: ring.addresses.clone() };
         Self {
             ring,
             metrics: Metrics::default(),
-            max_value_bytes: config.max_value_bytes,
-            is_apart: config.is_apart,
+            max_value_bytes,
+            is_apart,
             stopping: AtomicBool::new(false),
             http_connections: Arc::default(),
             room: Room::new(room),

@@ -141,7 +141,7 @@ pub(super) fn prepare(config: &Config, world: World) -> anyhow::Result<Prepared>
     let credentials = certificates::read(config)?;
     let node = node_of(config, &credentials, &ring)?;
     let budget = Budget::of(memory::available());
-    let shared = Arc::new(Shared::new(ring.clone(), config, budget.http));
+    let shared = Arc::new(Shared::new(ring.clone(), config.max_value_bytes, budget.http, config.is_apart));
     let has_copies = ring.layout.replicas() > 1;
     let founding_depth = Some(ring.layout.depth() - ring.layout.splits());
     // A row written by a later version is whole.

@@ -17,6 +17,8 @@ use crate::cluster::processes::Processes;
 
 /// By how much the last quarter may be above the one before.
 const MOST: f64 = 1.2;
+/// The log fills a segment and deletes it, which takes longer than a quarter. That is no growth, so it counts as a full one.
+const SEGMENT: u64 = 32 << 20;
 
 /// Writes values that live for a minute, overwrites some of them, and deletes others. Nobody checks them.
 pub(super) fn load(nodes: Vec<Http>, pause: Duration, stop: Arc<AtomicBool>) -> JoinHandle<()> {
@@ -47,20 +49,20 @@ impl Growth {
         let (mut memory, mut disk) = (0, 0);
         for at in 0..cluster.count() {
             memory += memory_of(cluster.pid(at)?)?;
-            disk += disk_of(&cluster.directory(at).join("data"));
+            let data = cluster.directory(at).join("data");
+            disk += disk_of(&data) + SEGMENT.saturating_sub(disk_of(&data.join("log")));
         }
         *most = (most.0.max(memory), most.1.max(disk));
         Ok(())
     }
 
-    /// Fails if the last quarter needed much more than the one before. Disk space rises and falls with the log's segments, which
-    /// last about a quarter, so it is compared with two of them.
+    /// Fails if the last quarter needed much more than the one before.
     pub(super) fn judge(&self) -> anyhow::Result<String> {
         let text = self.0.map(|(memory, disk)| format!("{} and {}", memory / 1_000_000, disk / 1_000_000));
         let text = format!("MB of memory and of disk space in each quarter: {}", text.join(", "));
-        let [_, second, third, last] = self.0;
-        let is_flat = |before: u64, last: u64| last as f64 <= before as f64 * MOST;
-        ensure!(is_flat(third.0, last.0) && is_flat(second.1.max(third.1), last.1), "it grows; {text}");
+        let [.., third, last] = self.0;
+        let is_flat = |third: u64, last: u64| last as f64 <= third as f64 * MOST;
+        ensure!(is_flat(third.0, last.0) && is_flat(third.1, last.1), "it grows; {text}");
         Ok(text)
     }
 }

@@ -27,7 +27,7 @@ use growth::Growth;
 use notes::{KEYS, Notes, judge};
 
 const CLIENTS: usize = 8;
-/// From this length on, a run has a quiet second half. In a shorter one, caches and the log's first segment are still filling.
+/// From this length on, a run has a quiet second half. In a shorter one, caches are still filling.
 const LONG: Duration = Duration::from_secs(3_600);
 
 /// The short run among the cluster tests.

@@ -380,7 +380,7 @@ fn follow(directory: &Path, running: &mut Vec<Running>, lanes: Option<u8>) -> an
             (Some(Ok(started)), None) => running.push(started),
             // The other nodes go on.
             (Some(Err(error)), _) => {
-                eprintln!("gramme: cannot start the node in {}: {error:#}", path.display())
+                eprintln!("gramme: cannot start the node in {}: {error:#}", path.display());
             }
         }
         is_changed = true;
