@@ -78,7 +78,7 @@ fn nodes_end_with_their_dev(programs: &Programs) -> anyhow::Result<()> {
     wait_for("the nodes end by themselves", || pids.iter().all(|&pid| is_gone(pid)))
 }
 
-/// Also one whose directory was away, but not by itself. A node that runs alone is said not to count.
+/// `gramme dev start` works while a node's directory is away, and when it is back. It says that a lone node does not count.
 fn nodes_start_when_told(programs: &Programs) -> anyhow::Result<()> {
     let mut dev = Dev::found(&programs.gramme, 3)?;
     (0..3).try_for_each(|at| dev.kill(at))?;
