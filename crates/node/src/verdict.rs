@@ -19,7 +19,8 @@ pub(crate) const TWO_HISTORIES: &str = "this cluster has become two, which go on
     `gramme backup`, and stop its nodes for good. Then run `gramme restore` here";
 
 const APART: &str = "this node runs apart from its cluster, only so that its data can be saved: run `gramme backup saved \
-    --partial` here, stop the node, and run `gramme restore saved` in the cluster";
+    --partial --config FILE` here, stop the node, and run `gramme restore saved` in the cluster. That also brings back values \
+    that were deleted or replaced since";
 
 /// The usual N. With fewer, a dead node stops requests that need a quorum.
 pub(crate) const USUAL_N: u64 = 3;
