@@ -51,6 +51,8 @@ pub fn is_damage(error: &io::Error) -> bool {
 pub enum AppendError {
     #[error("the disk is full, and the log is unchanged; make room, and open it again")]
     Full,
-    #[error("the disk failed; open the log again to see whether the record is there")]
+    #[error("the disk failed, or a thread panicked; open the log again to see whether the record is there")]
     Final,
+    #[error("what is appended at once must be smaller than 4 GiB; the log is unchanged")]
+    TooLarge,
 }

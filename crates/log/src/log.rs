@@ -1,13 +1,16 @@
-//! The log alone, for programs that bring their own data structures.
+//! The log alone, for programs that keep their state in memory.
 //!
-//! A program that keeps its state in memory needs one thing of a disk: that what it acknowledged is there after a crash. Syncing
-//! each record alone makes that slow, and reading a file back without checksums makes it wrong. So appending threads share
-//! syncs: whoever comes first writes for all that wait, and the others wait for it (group commit).
+//! Such a program needs one thing of a disk: that what it acknowledged is there after a crash. Syncing each record alone makes
+//! that slow. So appending threads share syncs: whoever comes first writes for all that wait (group commit). And if each thread
+//! changed the state itself, memory and log could have different orders. So whoever writes also applies, with the function that
+//! replays (Birrell, Jones and Wobber, "A simple and efficient implementation for small databases", SOSP 1987).
 
 use std::hash::{BuildHasher, RandomState};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError, RwLock};
 
+use crate::batch::Batch;
 use crate::error::{AppendError, OpenError};
 use crate::files::{lock, make_private, sync_directory};
 use crate::frame::put_frame;
@@ -17,35 +20,44 @@ use crate::writer::LogWriter;
 /// A new file begins when the current one reaches this size, in bytes.
 const SEGMENT: u64 = 32 << 20;
 
-/// A durable log of records, which are bytes.
-#[derive(Debug)]
-pub struct Log {
-    store: [u8; 16],
+type Apply<S> = Box<dyn Fn(&mut S, &[u8]) + Send + Sync>;
+
+/// A durable log of records, which are bytes, and the state `S` that they add up to.
+pub struct Log<S> {
+    state: RwLock<S>,
+    apply: Apply<S>,
     waiting: Mutex<Waiting>,
     written: Condvar,
-    /// Locked by the thread that writes, and by [`Log::forget_through`].
+    /// Only locked by the thread whose turn it is.
     writer: Mutex<LogWriter>,
     _lock: std::fs::File,
 }
 
-/// Records that are not on the disk yet, as frames.
-#[derive(Debug)]
+/// Batches that are not on the disk yet.
+#[derive(Default)]
 struct Waiting {
-    frames: Vec<u8>,
-    last: u64,
-    synced: u64,
+    batches: Vec<Batch>,
+    /// How many batches there have been since the log was opened, and how many of them are synced and applied.
+    appended: u64,
+    applied: u64,
     is_writing: bool,
     failed: Option<AppendError>,
 }
 
-impl Log {
-    /// Opens the log in a directory of its own, or creates it. Passes each record with its number to `replay`, in order. What a
-    /// crash has cut off was never acknowledged, and is dropped. Damage in the very last write looks the same.
+impl<S: Default> Log<S> {
+    /// Opens the log in a directory of its own, or creates it. The state begins as its default. `apply` gets each record, in the
+    /// order of the log: now those that are there, and later each new one as soon as it is durable. It cannot refuse one, so check
+    /// a record before you append it.
+    ///
+    /// What a crash has cut off was never acknowledged, and is dropped. Damage in the very last write looks the same.
     ///
     /// # Errors
     /// [`OpenError`] if another process uses the log, if other users may enter its directory,
     /// or if an acknowledged record is damaged or missing.
-    pub fn open(path: impl AsRef<Path>, mut replay: impl FnMut(u64, &[u8])) -> Result<Self, OpenError> {
+    pub fn open(
+        path: impl AsRef<Path>,
+        apply: impl Fn(&mut S, &[u8]) + Send + Sync + 'static,
+    ) -> Result<Self, OpenError> {
         let path = path.as_ref();
         let whole = std::path::absolute(path).map_err(OpenError::io(path))?;
         let new = whole.ancestors().take_while(|directory| !directory.exists()).count();
@@ -53,110 +65,156 @@ impl Log {
         // Otherwise the whole log could be gone after a loss of power.
         whole.ancestors().skip(1).take(new).try_for_each(sync_directory).map_err(OpenError::io(path))?;
         let lock = lock(path)?;
-        let (store, last, writer) = match oldest(path)? {
+        let (state, writer) = match oldest(path)? {
+            Some(oldest) => replay(path, &oldest, &apply)?,
             None => {
                 // Nobody may guess it: a record that looks like a frame of this log would hide damage.
                 let store = (u128::from(random()) << 64 | u128::from(random())).to_le_bytes();
-                (store, 0, LogWriter::create(path, store, 1, 0).map_err(OpenError::io(path))?)
-            }
-            Some(Oldest { number, store, first }) => {
-                let recovered = recover(path, store, number, first - 1, |frame| {
-                    replay(frame.sequence, &frame.batch);
-                    Ok(())
-                })?;
-                (store, recovered.last, recovered.writer)
+                (S::default(), LogWriter::create(path, store, 1, 0).map_err(OpenError::io(path))?)
             }
         };
-        let waiting = Waiting { frames: Vec::new(), last, synced: last, is_writing: false, failed: None };
         Ok(Self {
-            store,
-            waiting: Mutex::new(waiting),
+            state: RwLock::new(state),
+            apply: Box::new(apply),
+            waiting: Mutex::default(),
             written: Condvar::new(),
             writer: Mutex::new(writer),
             _lock: lock,
         })
     }
 
-    /// Appends a record, and returns its number when the record survives a loss of power. Records are numbered from 1. Threads
-    /// that append at the same time share a sync. A record must be smaller than 4 GiB.
+    /// Looks at the state, which has all acknowledged records and only durable ones. Appends wait meanwhile, so `look` must not use
+    /// the log.
+    pub fn read<T>(&self, look: impl FnOnce(&S) -> T) -> T {
+        look(&self.state.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Returns when the record survives a loss of power, and is applied. Threads that append at the same time share a sync.
     ///
     /// # Errors
-    /// [`AppendError`]. The log must be dropped and opened again, which shows whether the record is there.
-    pub fn append(&self, record: &[u8]) -> Result<u64, AppendError> {
+    /// [`AppendError`], which says whether the record may be there.
+    pub fn append(&self, record: impl AsRef<[u8]>) -> Result<(), AppendError> {
         self.append_all([record])
     }
 
-    /// Appends records with one sync, and returns the number of the last one. After a crash in between, the first ones may be
-    /// there without the others.
+    /// Appends records as one: readers, and a start after a crash, find all of them or none.
     ///
     /// # Errors
     /// As for [`Log::append`].
-    pub fn append_all<'a>(&self, records: impl IntoIterator<Item = &'a [u8]>) -> Result<u64, AppendError> {
+    pub fn append_all(&self, records: impl IntoIterator<Item: AsRef<[u8]>>) -> Result<(), AppendError> {
+        let batch = Batch::changes(records)?;
         let mut waiting = self.waiting();
-        if let Some(error) = waiting.failed {
-            return Err(error);
+        waiting.failed.map_or(Ok(()), Err)?;
+        waiting.batches.push(batch);
+        waiting.appended += 1;
+        let own = waiting.appended;
+        while waiting.applied < own {
+            waiting.failed.map_or(Ok(()), Err)?;
+            waiting =
+                if waiting.is_writing { self.wait(waiting) } else { self.take_turn(waiting, |_| Ok(())) };
         }
-        for record in records {
-            waiting.last += 1;
-            let (last, synced) = (waiting.last, waiting.synced);
-            put_frame(&mut waiting.frames, &self.store, last, synced, |out| out.extend_from_slice(record));
-        }
-        let last = waiting.last;
-        loop {
-            match waiting.failed {
-                _ if waiting.synced >= last => return Ok(last),
-                Some(error) => return Err(error),
-                None if waiting.is_writing => {
-                    waiting = self.written.wait(waiting).unwrap_or_else(PoisonError::into_inner);
-                }
-                None => waiting = self.write(waiting),
-            }
-        }
+        Ok(())
     }
 
-    /// Writes what all threads have appended by now.
-    fn write<'a>(&'a self, mut waiting: MutexGuard<'a, Waiting>) -> MutexGuard<'a, Waiting> {
-        waiting.is_writing = true;
-        let (frames, last) = (std::mem::take(&mut waiting.frames), waiting.last);
-        drop(waiting);
-        let result = write_and_sync(&mut self.writer(), &frames, last);
-        let mut waiting = self.waiting();
-        waiting.is_writing = false;
-        match result {
-            Ok(()) => waiting.synced = last,
-            Err(error) => waiting.failed = Some(error),
-        }
-        self.written.notify_all();
-        waiting
-    }
-
-    /// Deletes files that only contain records up to this number. The next replay may begin with some of these records, because
-    /// a file is deleted as a whole.
+    /// Makes the log short: replaces all records by those that `records` returns, which must build the same state from its default.
+    /// Appends wait meanwhile. After a crash the log has the old records or the new ones.
     ///
     /// # Errors
-    /// [`std::io::Error`] if a file cannot be deleted. It stays, and no record after `through` is lost.
-    pub fn forget_through(&self, through: u64) -> std::io::Result<()> {
-        let mut writer = self.writer();
-        let needed = writer.first_needed(through);
-        writer.drop_before(needed)
+    /// [`AppendError`]. No record is lost.
+    pub fn compact(&self, records: impl FnOnce(&S) -> Vec<Vec<u8>>) -> Result<(), AppendError> {
+        let mut waiting = self.waiting();
+        while waiting.is_writing {
+            waiting = self.wait(waiting);
+        }
+        waiting.failed.map_or(Ok(()), Err)?;
+        let mut fits = Ok(());
+        let waiting = self.take_turn(waiting, |writer| {
+            let snapshot = Batch::snapshot(self.read(records)).inspect_err(|error| fits = Err(*error));
+            snapshot.map_or(Ok(()), |snapshot| replace(writer, snapshot))
+        });
+        waiting.failed.map_or(fits, Err)
+    }
+
+    /// Writes and applies what all threads have appended by now, and does `then` before anybody else writes.
+    fn take_turn<'a>(
+        &'a self,
+        mut waiting: MutexGuard<'a, Waiting>,
+        then: impl FnOnce(&mut LogWriter) -> Result<(), AppendError>,
+    ) -> MutexGuard<'a, Waiting> {
+        waiting.is_writing = true;
+        let (batches, mut applied) = (std::mem::take(&mut waiting.batches), 0);
+        drop(waiting);
+        // The caller's functions may panic, and the other threads must not wait for ever then.
+        let outcome = catch_unwind(AssertUnwindSafe(|| {
+            let mut writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+            write(&mut writer, &batches)?;
+            let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
+            batches.iter().flat_map(Batch::records).for_each(|record| (self.apply)(&mut state, record));
+            drop(state);
+            applied = batches.len() as u64;
+            then(&mut writer)
+        }));
+        let mut waiting = self.waiting();
+        waiting.is_writing = false;
+        waiting.applied += applied;
+        waiting.failed = outcome.as_ref().map_or(Some(AppendError::Final), |written| written.err());
+        self.written.notify_all();
+        outcome.map_or_else(|panic| resume_unwind(panic), |_| waiting)
+    }
+
+    fn wait<'a>(&self, waiting: MutexGuard<'a, Waiting>) -> MutexGuard<'a, Waiting> {
+        self.written.wait(waiting).unwrap_or_else(PoisonError::into_inner)
     }
 
     fn waiting(&self) -> MutexGuard<'_, Waiting> {
-        // The caller's iterator may panic in `append_all`. What it has given until then is complete.
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn writer(&self) -> MutexGuard<'_, LogWriter> {
-        self.writer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
+fn replay<S: Default>(
+    path: &Path,
+    oldest: &Oldest,
+    apply: &impl Fn(&mut S, &[u8]),
+) -> Result<(S, LogWriter), OpenError> {
+    // A crash may leave the later part of the records that a snapshot replaces. They mean nothing without the earlier part.
+    let mut state = (oldest.first == 1).then(S::default);
+    let recovered = recover(path, oldest.store, oldest.number, oldest.first - 1, |frame| {
+        let unknown =
+            || OpenError::damaged(path, "another program, or a later version, has written this log");
+        let batch = Batch::read(frame.batch).ok_or_else(unknown)?;
+        if batch.is_snapshot() {
+            state = Some(S::default());
+        }
+        state.iter_mut().for_each(|state| batch.records().for_each(|record| apply(state, record)));
+        Ok(())
+    })?;
+    Ok((state.ok_or_else(|| OpenError::damaged(path, "its first files are missing"))?, recovered.writer))
+}
+
 /// Never tries again after a failed sync: the kernel may have dropped the data, and would then report success.
-fn write_and_sync(writer: &mut LogWriter, frames: &[u8], last: u64) -> Result<(), AppendError> {
-    writer.append(frames, last)?;
+fn write(writer: &mut LogWriter, batches: &[Batch]) -> Result<(), AppendError> {
+    let (mut frames, synced) = (Vec::new(), writer.last());
+    for (sequence, batch) in (synced + 1..).zip(batches) {
+        put_frame(&mut frames, &writer.store, sequence, synced, |out| out.extend_from_slice(batch.bytes()));
+    }
+    writer.append(&frames, synced + batches.len() as u64)?;
     let synced =
         writer.sync().and_then(|()| if writer.open_bytes() > SEGMENT { writer.rotate() } else { Ok(()) });
     synced.map_err(|_| AppendError::Final)
+}
+
+/// Writes a snapshot into a new file, and deletes the files before it.
+fn replace(writer: &mut LogWriter, snapshot: Batch) -> Result<(), AppendError> {
+    writer.rotate().map_err(|_| AppendError::Final)?;
+    let needed = writer.first_needed(writer.last());
+    write(writer, &[snapshot])?;
+    // As the last write, a damaged snapshot would be dropped like one that a crash has cut off.
+    write(writer, &[Batch::changes::<&[u8]>([])?])?;
+    // One by one, so that a loss of power leaves no gap.
+    let mut numbers = writer.first_number() + 1..=needed;
+    let dropped =
+        numbers.try_for_each(|at| writer.drop_before(at).and_then(|()| sync_directory(&writer.directory)));
+    dropped.map_err(|_| AppendError::Final)
 }
 
 /// Each `RandomState` has keys of its own.

@@ -79,6 +79,16 @@ impl LogWriter {
         self.file.sync_data()
     }
 
+    /// The sequence of the last frame.
+    pub(crate) fn last(&self) -> u64 {
+        self.segments.back().map_or(0, |open| open.last)
+    }
+
+    /// The number of the oldest segment.
+    pub(crate) fn first_number(&self) -> u64 {
+        self.segments.front().map_or(1, |oldest| oldest.number)
+    }
+
     /// The size of the open segment in bytes.
     pub fn open_bytes(&self) -> u64 {
         self.segments.back().map_or(0, |segment| segment.bytes)

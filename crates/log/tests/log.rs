@@ -3,44 +3,54 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use gramme_log::{Log, OpenError};
+use gramme_log::{AppendError, Log, OpenError};
 
-fn replayed(path: &Path) -> Result<Vec<(u64, String)>, OpenError> {
-    let mut records = Vec::new();
-    let keep =
-        |number, record: &[u8]| records.push((number, String::from_utf8(record.to_vec()).expect("text")));
-    Log::open(path, keep).map(|_| records)
+fn open(path: &Path) -> Result<Log<Vec<String>>, OpenError> {
+    Log::open(path, |all: &mut Vec<_>, record| all.push(String::from_utf8(record.to_vec()).expect("text")))
+}
+
+fn replayed(path: &Path) -> Result<Vec<String>, OpenError> {
+    Ok(open(path)?.read(Vec::clone))
+}
+
+fn files(path: &Path) -> Vec<PathBuf> {
+    let files = fs::read_dir(path).expect("a directory").map(|entry| entry.expect("an entry").path());
+    let mut files: Vec<_> = files.filter(|path| path.extension().is_some_and(|end| end == "log")).collect();
+    files.sort();
+    files
 }
 
 fn newest(path: &Path) -> PathBuf {
-    let files = fs::read_dir(path).expect("a directory").map(|entry| entry.expect("an entry").path());
-    files.filter(|path| path.extension().is_some_and(|extension| extension == "log")).max().expect("a file")
+    files(path).pop().expect("a file")
 }
 
 #[test]
-fn threads_share_the_log_and_keep_their_order() {
+fn memory_and_disk_have_one_order_whatever_threads_do() {
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("log");
-    let log = Log::open(&path, |_, _| panic!("a new log is empty")).expect("a log");
+    let log = open(&path).expect("a log");
     std::thread::scope(|scope| {
         for thread in 0..8 {
             let log = &log;
             scope.spawn(move || {
-                let mut last = 0;
                 for at in 0..50 {
-                    let number = log.append(format!("{thread} {at}").as_bytes()).expect("room on the disk");
-                    assert!(number > last);
-                    last = number;
+                    let record = format!("{thread} {at}");
+                    log.append(&record).expect("room on the disk");
+                    assert!(log.read(|all| all.contains(&record)));
+                    if at == 5 * thread {
+                        log.compact(|all| all.iter().cloned().map(Vec::from).collect())
+                            .expect("room on the disk");
+                    }
                 }
             });
         }
     });
-    assert!(matches!(Log::open(&path, |_, _| ()), Err(OpenError::Locked(_))));
+    assert!(matches!(open(&path), Err(OpenError::Locked(_))));
+    let records = log.read(Vec::clone);
     drop(log);
-    let records = replayed(&path).expect("its own log");
-    assert!(records.iter().map(|(number, _)| *number).eq(1..=400));
+    assert_eq!(replayed(&path).expect("its own log"), records);
     for thread in 0..8 {
-        let own = records.iter().filter_map(|(_, record)| record.strip_prefix(&format!("{thread} ")));
+        let own = records.iter().filter_map(|record| record.strip_prefix(&format!("{thread} ")));
         assert!(own.eq((0..50).map(|at| at.to_string()).collect::<Vec<_>>().iter().map(String::as_str)));
     }
 }
@@ -50,29 +60,25 @@ fn threads_share_the_log_and_keep_their_order() {
 fn a_torn_tail_is_dropped_and_damage_is_reported() {
     let directory = tempfile::tempdir().expect("a directory");
     let whole = directory.path().join("whole");
-    let log = Log::open(&whole, |_, _| ()).expect("a log");
-    for record in ["one", "two", "three"] {
-        log.append(record.as_bytes()).expect("room on the disk");
+    let log = open(&whole).expect("a log");
+    for records in [&["one"][..], &["two", "three"], &["four"]] {
+        log.append_all(records).expect("room on the disk");
     }
     drop(log);
     let bytes = fs::read(newest(&whole)).expect("readable");
     let end = bytes.iter().rposition(|byte| *byte != 0).expect("records") + 1;
-    let all = ["one", "two", "three"];
+    let all = ["one", "two", "three", "four"];
     let path = directory.path().join("cut");
     for cut in 0..end {
-        drop(Log::open(&path, |_, _| ()).expect("a log"));
+        drop(open(&path).expect("a log"));
         fs::write(newest(&path), &bytes[..cut]).expect("writable");
-        match replayed(&path) {
-            Ok(records) => {
-                assert!(records.iter().map(|(_, record)| record).eq(&all[..records.len()]), "cut at {cut}");
-                let log = Log::open(&path, |_, _| ()).expect("its own log");
-                assert_eq!(log.append(b"next").ok(), Some(records.len() as u64 + 1));
-            }
-            Err(error) => panic!("cut at {cut}: {error}"),
-        }
+        let records = replayed(&path).unwrap_or_else(|error| panic!("cut at {cut}: {error}"));
+        assert!(records == all[..records.len()] && records.len() != 2, "cut at {cut}");
+        open(&path).expect("its own log").append("next").expect("room on the disk");
+        assert_eq!(replayed(&path).expect("its own log").len(), records.len() + 1);
         fs::remove_dir_all(&path).expect("removable");
     }
-    // The third record says that the first two were synced.
+    // Later frames say that the first one was synced.
     let at = bytes.windows(3).position(|part| part == b"one").expect("the record");
     let mut damaged = bytes.clone();
     damaged[at] ^= 1;
@@ -85,23 +91,45 @@ fn a_torn_tail_is_dropped_and_damage_is_reported() {
     assert!(matches!(replayed(&whole), Err(OpenError::Damaged { .. })));
 }
 
+/// A sum would show any record that is applied twice, or not at all.
 #[test]
-fn what_is_forgotten_gives_its_space_back() {
+fn a_compaction_gives_space_back_and_may_be_cut_off_anywhere() {
     let directory = tempfile::tempdir().expect("a directory");
-    let path = directory.path().join("log");
-    let log = Log::open(&path, |_, _| ()).expect("a log");
-    let large = vec![b'x'; 12 << 20];
-    let last = (0..6).map(|_| log.append(&large).expect("room on the disk")).last().expect("six");
-    log.forget_through(last - 1).expect("removable");
+    let (path, kept) = (directory.path().join("log"), directory.path());
+    let open = || Log::open(&path, |sum: &mut u8, record| *sum += record[0]);
+    let sum = || open().map(|log| log.read(|sum| *sum));
+    let log = open().expect("a log");
+    for record in [vec![1; 33 << 20], vec![2]] {
+        log.append(record).expect("room on the disk");
+    }
+    let old: Vec<_> = files(&path).into_iter().zip([kept.join("first"), kept.join("second")]).collect();
+    old.iter().for_each(|(file, link)| fs::hard_link(file, link).expect("a link"));
+    log.compact(|sum| vec![vec![*sum]]).expect("room on the disk");
     drop(log);
-    let records = replayed(&path).expect("its own log");
-    assert!(
-        records.len() < 4 && records.last().is_some_and(|(number, _)| *number == last),
-        "{}",
-        records.len()
-    );
-    // Numbers go on, also after everything was forgotten.
-    let log = Log::open(&path, |_, _| ()).expect("its own log");
-    log.forget_through(last).expect("removable");
-    assert_eq!(log.append(b"next").ok(), Some(last + 1));
+    assert_eq!((old.len(), files(&path).len(), sum().ok()), (2, 1, Some(3)));
+
+    let whole = fs::read(newest(&path)).expect("readable");
+    let mut damaged = whole.clone();
+    damaged[whole.windows(6).position(|part| part == [2, 1, 0, 0, 0, 3]).expect("the snapshot") + 5] ^= 4;
+    fs::write(newest(&path), &damaged).expect("writable");
+    assert!(matches!(sum(), Err(OpenError::Damaged { .. })));
+    assert_eq!(fs::read(newest(&path)).ok(), Some(damaged), "it is left for whoever can mend it");
+
+    fs::write(newest(&path), &whole).expect("writable");
+    for (file, link) in old.iter().rev() {
+        fs::hard_link(link, file).expect("a link");
+        assert_eq!(sum().ok(), Some(3), "{} was not deleted yet", file.display());
+    }
+    fs::write(newest(&path), &whole[..whole.len() / 2]).expect("writable");
+    assert_eq!(sum().ok(), Some(3), "the snapshot was not written yet");
+    fs::remove_file(&old[0].0).expect("removable");
+    assert!(matches!(sum(), Err(OpenError::Damaged { .. })), "the beginning is lost");
+}
+
+#[test]
+fn nobody_waits_for_a_thread_that_has_panicked() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let log = open(&directory.path().join("log")).expect("a log");
+    assert!(std::thread::scope(|scope| scope.spawn(|| log.append([0xff])).join().is_err()), "it is no text");
+    assert_eq!(log.append("next"), Err(AppendError::Final));
 }

@@ -238,7 +238,7 @@ impl Committer {
             match self.log.append(&self.frames, last) {
                 Ok(()) => break,
                 Err(AppendError::Full) => (self.is_full, self.looked) = (true, Some(Instant::now())),
-                Err(AppendError::Final) => return self.fail(first, last),
+                Err(_) => return self.fail(first, last),
             }
         }
         debug_assert_eq!(first, self.written + 1, "batches are written in order, without a gap");

@@ -3,27 +3,24 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, reason = "it is a command")]
 
-use std::{collections::BTreeMap, env, io, sync::Mutex, thread};
+use std::{collections::BTreeMap, env, io, thread};
 
 use anyhow::Context;
 use gramme_log::Log;
 
 fn main() -> anyhow::Result<()> {
-    let map = Mutex::new(BTreeMap::<String, (u64, String)>::new());
-    // Of two threads that set one key, the one with the higher number wins, as in a replay.
-    let keep = |number: u64, line: &str| {
-        let (key, value) = line.split_once('=').unwrap_or((line, ""));
-        let mut map = map.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        let entry = map.entry(key.to_owned()).or_default();
-        *entry = (number, value.to_owned()).max(std::mem::take(entry));
-    };
     let path = env::args().nth(1).context("usage: remember DIRECTORY")?;
-    let log = Log::open(path, |number, line| keep(number, &String::from_utf8_lossy(line)))?;
-    println!("{:?}", map.lock().ok().context("a thread has panicked")?);
+    let log = Log::open(path, |map: &mut BTreeMap<String, String>, line| {
+        let line = String::from_utf8_lossy(line);
+        let (key, value) = line.split_once('=').unwrap_or((&line, ""));
+        map.insert(key.to_owned(), value.to_owned());
+    })?;
+    log.read(|map| println!("{map:?}"));
+    log.compact(|map| map.iter().map(|(key, value)| format!("{key}={value}").into()).collect())?;
     let serve = || {
         let mut line = String::new();
         while io::stdin().read_line(&mut line)? > 0 {
-            keep(log.append(line.trim_end().as_bytes())?, line.trim_end());
+            log.append(line.trim_end())?;
             print!("{}", std::mem::take(&mut line));
         }
         anyhow::Ok(())

@@ -1,0 +1,80 @@
+//! What a [`Log`](crate::Log) puts into one frame: records that count together or not at all.
+//!
+//! ```text
+//! batch  u8 kind: 1 changes, 2 snapshot | (u32 length | record)*
+//! ```
+
+use bytes::Bytes;
+
+use crate::error::AppendError;
+
+const CHANGES: u8 = 1;
+const SNAPSHOT: u8 = 2;
+
+/// A valid batch, as it is on the disk.
+pub(crate) struct Batch(Bytes);
+
+impl Batch {
+    /// Records that change the state.
+    pub(crate) fn changes<R: AsRef<[u8]>>(records: impl IntoIterator<Item = R>) -> Result<Self, AppendError> {
+        Self::new(CHANGES, records)
+    }
+
+    /// Records that build the state from its default, and so replace all earlier ones.
+    pub(crate) fn snapshot(records: Vec<Vec<u8>>) -> Result<Self, AppendError> {
+        Self::new(SNAPSHOT, records)
+    }
+
+    fn new(kind: u8, records: impl IntoIterator<Item: AsRef<[u8]>>) -> Result<Self, AppendError> {
+        let mut bytes = vec![kind];
+        for record in records {
+            let record = record.as_ref();
+            u32::try_from(bytes.len() + 4 + record.len()).map_err(|_| AppendError::TooLarge)?;
+            bytes.extend((record.len() as u32).to_le_bytes());
+            bytes.extend_from_slice(record);
+        }
+        Ok(Self(bytes.into()))
+    }
+
+    /// `None` if these bytes are no batch.
+    pub(crate) fn read(bytes: Bytes) -> Option<Self> {
+        matches!(bytes.first()?, &(CHANGES | SNAPSHOT)).then_some(Self(bytes)).filter(|batch| {
+            1 + batch.records().map(|record| 4 + record.len()).sum::<usize>() == batch.0.len()
+        })
+    }
+
+    pub(crate) fn is_snapshot(&self) -> bool {
+        self.0[0] == SNAPSHOT
+    }
+
+    pub(crate) fn bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    pub(crate) fn records(&self) -> impl Iterator<Item = &[u8]> {
+        let mut rest = &self.0[1..];
+        std::iter::from_fn(move || {
+            let (length, after) = rest.split_first_chunk()?;
+            let (record, after) = after.split_at_checked(u32::from_le_bytes(*length) as usize)?;
+            rest = after;
+            Some(record)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn golden() {
+        let batches = [Batch::changes(["one", ""]), Batch::snapshot(vec![b"all".to_vec()])];
+        for (batch, golden) in batches.into_iter().zip(include_str!("../tests/golden/batch-1.hex").lines()) {
+            let bytes = batch.expect("small").0;
+            assert_eq!(bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>(), golden);
+            assert!(Batch::read(bytes.slice(..bytes.len() - 1)).is_none());
+            assert!(Batch::read(bytes).is_some());
+        }
+        assert!(Batch::read(Bytes::new()).is_none() && Batch::read(Bytes::from_static(&[3])).is_none());
+    }
+}
