@@ -86,7 +86,7 @@ fn only_the_share_of_a_machine_that_goes_moves() {
 #[test]
 fn a_job_goes_to_another_worker_when_one_is_killed() {
     let (home, jobs) = (directory(), env!("CARGO_BIN_EXE_jobs"));
-    run(jobs, &home, &[]);
+    fs::write(home.path().join("secret"), [7; 32]).expect("writable");
     let mut one = Running::start(jobs, &home, &["one", "127.0.0.1:0"]);
     let address = one.line().replace("one is at 127.0.0.1", "localhost");
     assert_eq!(one.say("this"), "nobody has done this");
@@ -96,10 +96,10 @@ fn a_job_goes_to_another_worker_when_one_is_killed() {
         }
     };
     let two = Running::start(jobs, &home, &["two", "127.0.0.1:0", &address]);
-    let first = done();
+    assert_eq!(done(), "two");
     let _three = Running::start(jobs, &home, &["three", "127.0.0.1:0", &address]);
     drop(two);
-    assert_ne!(done(), first);
+    assert_eq!(done(), "three");
 }
 
 #[test]

@@ -9,6 +9,7 @@ mod io;
 mod member;
 mod membership;
 mod message;
+mod peer;
 mod record;
 mod table;
 
@@ -17,8 +18,9 @@ pub use gramme_ring::NodeId;
 pub use io::{Config, Effect, Input, Opinion};
 #[cfg(feature = "tokio")]
 pub use member::Member;
-pub use membership::{DetailsTooLong, Event, Foreign, Membership, NoAddress};
+pub use membership::{DetailsTooLong, Event, Foreign, Membership, StartError};
 pub use message::Message;
+pub use peer::Peer;
 pub use record::{ADDRESS, ADDRESSES, DETAILS, Profile, Record};
 
 // Public signatures have types of these.

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use gramme_ring::NodeId;
+use rand::seq::SliceRandom;
 use tokio::net::{ToSocketAddrs, UdpSocket};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::io::Opinion;
 use crate::membership::{DetailsTooLong, Event, Membership};
-use crate::record::Record;
+use crate::peer::Peer;
 
 /// How many datagrams may wait for a name to be looked up. More are dropped.
 const LOOKUPS: usize = 64;
@@ -22,7 +22,7 @@ const LOOKUPS: usize = 64;
 /// A running member of a group. When it is dropped, the others see it go down.
 pub struct Member {
     shared: Arc<Shared>,
-    id: NodeId,
+    name: String,
     address: SocketAddr,
     _task: JoinSet<()>,
 }
@@ -36,10 +36,10 @@ struct Shared {
 
 impl Member {
     /// Listens at an address that others can reach, and joins whoever answers at `others` with the same secret, now or later.
-    /// Its id is [`NodeId::named`] of `name`, which no other member may have.
+    /// No other member may have its name.
     ///
     /// # Errors
-    /// If the address is in use, or is `0.0.0.0`, or if one of the others has no port.
+    /// If the address is in use, or is `0.0.0.0`, if one of the others has no port, or if the name is empty.
     pub async fn start(
         name: &str,
         address: impl ToSocketAddrs,
@@ -49,8 +49,8 @@ impl Member {
         let socket = UdpSocket::bind(address).await?;
         let address = socket.local_addr()?;
         let started = SystemTime::UNIX_EPOCH.elapsed().map_err(io::Error::other)?.as_micros() as u64;
-        let mut membership = Membership::new(NodeId::named(name), &address.to_string(), started, secret)
-            .map_err(io::Error::other)?;
+        let mut membership =
+            Membership::new(name, &address.to_string(), started, secret).map_err(io::Error::other)?;
         let others: Vec<String> = others.into_iter().map(Into::into).collect();
         if let Some(other) = others.iter().find(|other| !other.contains(':')) {
             return Err(io::Error::other(format!("{other} lacks a port")));
@@ -63,7 +63,7 @@ impl Member {
             changed: Notify::new(),
         });
         let task = JoinSet::from_iter([Arc::clone(&shared).run()]);
-        Ok(Self { shared, id: NodeId::named(name), address, _task: task })
+        Ok(Self { shared, name: name.to_owned(), address, _task: task })
     }
 
     /// Where it listens.
@@ -72,27 +72,26 @@ impl Member {
         self.address
     }
 
-    /// All members, this one included, each with whether it seems to be alive.
+    /// All members, this one included, whether they are alive or not.
     #[must_use]
-    pub fn members(&self) -> Vec<(Record, Opinion)> {
-        let membership = self.shared.lock();
-        membership.members().map(|record| (record.clone(), membership.opinion(record.node))).collect()
+    pub fn members(&self) -> Vec<Peer> {
+        self.shared.lock().members().collect()
     }
 
-    /// The details of the other members that seem to be alive, as text: whom to give work to. Those without any are left out.
+    /// Whom to give work to: the other members that seem to be alive and have details, in a new random order each time.
     #[must_use]
-    pub fn others(&self) -> Vec<String> {
-        let alive = self
-            .members()
-            .into_iter()
-            .filter(|(record, opinion)| record.node != self.id && *opinion == Opinion::Alive);
-        let details = alive.map(|(record, _)| String::from_utf8_lossy(&record.profile.details).into_owned());
-        details.filter(|details| !details.is_empty()).collect()
+    pub fn others(&self) -> Vec<Peer> {
+        let mut others = self.members();
+        others.retain(|peer| {
+            peer.name != self.name && peer.opinion == Opinion::Alive && !peer.details.is_empty()
+        });
+        others.shuffle(&mut rand::rng());
+        others
     }
 
     /// Waits until [`Self::members`] has news of others since the last call, and returns it. For one task at a time. It may be
     /// cancelled, as in `select!`.
-    pub async fn changed(&self) -> Vec<(Record, Opinion)> {
+    pub async fn changed(&self) -> Vec<Peer> {
         self.shared.changed.notified().await;
         self.members()
     }
@@ -101,14 +100,14 @@ impl Member {
     ///
     /// # Errors
     /// [`DetailsTooLong`].
-    pub fn set_details(&self, details: impl AsRef<[u8]>) -> Result<(), DetailsTooLong> {
-        self.shared.lock().set_details(self.shared.now(), details.as_ref().to_vec())
+    pub fn set_details(&self, details: impl ToString) -> Result<(), DetailsTooLong> {
+        self.shared.lock().set_details(self.shared.now(), &details.to_string())
     }
 
     /// Removes a member for good: it can only come back under another name. To leave, a member removes itself.
-    pub async fn remove(&self, node: NodeId) {
+    pub async fn remove(&self, name: &str) {
         let (mut events, mut lookups) = (Vec::new(), JoinSet::new());
-        self.shared.lock().remove(self.shared.now(), node, &mut events);
+        self.shared.lock().remove(self.shared.now(), name, &mut events);
         self.shared.carry_out(events, &mut lookups).await;
         lookups.join_all().await;
     }
@@ -172,11 +171,11 @@ mod tests {
         while one.changed().await.len() < 2 {}
         assert!(one.others().is_empty());
         two.set_details("port 2").expect("short");
-        while one.others() != ["port 2"] {
+        while one.others().pop().is_none_or(|two| (&*two.name, &*two.details) != ("two", "port 2")) {
             one.changed().await;
         }
         drop(two);
-        while one.changed().await.iter().all(|(_, opinion)| *opinion == Opinion::Alive) {}
+        while one.changed().await.iter().all(|peer| peer.opinion == Opinion::Alive) {}
         assert!(one.others().is_empty());
     }
 
@@ -186,10 +185,10 @@ mod tests {
         let two =
             Member::start("two", "127.0.0.1:0", [one.address().to_string()], [7; 32]).await.expect("a port");
         while two.changed().await.len() < 2 {}
-        two.remove(NodeId::named("two")).await;
+        two.remove("two").await;
         drop(two);
-        while let [(_, first), (_, second)] = one.changed().await[..] {
-            assert!(first != Opinion::Down && second != Opinion::Down);
+        while let [first, second] = &one.changed().await[..] {
+            assert!(first.opinion != Opinion::Down && second.opinion != Opinion::Down);
         }
     }
 }

@@ -5,7 +5,7 @@
 //! address in the recipient's record.
 //!
 //! ```text
-//! datagram  16 bytes of the keyed hash of the rest | u8 version = 1 | u64 sender | u8 kind: 1 message, 2 join, 3 record | body
+//! datagram  16 bytes of the keyed hash of the rest | u8 version = 2 | u64 sender | u8 kind: 1 message, 2 join, 3 record | body
 //! ```
 
 use std::net::SocketAddr;
@@ -17,14 +17,19 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use crate::gossip::Gossip;
-use crate::io::{Config, Effect, Input, Opinion};
+use crate::io::{Config, Effect, Input};
 use crate::message::Message;
-use crate::record::{DETAILS, Record};
+use crate::peer::Peer;
+use crate::record::{ADDRESS, DETAILS, Record};
 
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 const SEAL: usize = 16;
 /// Larger datagrams are sent in fragments, which some networks drop.
 const DATAGRAM: usize = 1_200;
+/// The longest name and the longest details, in bytes. A record has room for both, and for their lengths.
+const NAME: usize = 255;
+const TEXT: usize = 750;
+const _: () = assert!(NAME + TEXT + 8 <= DETAILS);
 
 /// What members send each other.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,10 +49,10 @@ gramme_base::enums! { Said { Message(message) = 1, Join(record) = 2, Record(reco
 pub enum Event {
     /// Send this datagram. It may get lost.
     Send { to: String, datagram: Vec<u8> },
-    /// Somebody joined, has another address or other details, or was removed.
-    Changed(Record),
-    /// This member's opinion of another one has changed.
-    Opinion { node: NodeId, opinion: Opinion },
+    /// Somebody joined, has another address or other details, or this member's opinion of it has changed.
+    Changed(Peer),
+    /// Somebody was removed, perhaps this member itself.
+    Removed(Peer),
 }
 
 /// A datagram was dropped: it was not sent by a member of this group, or it was damaged on the way.
@@ -55,19 +60,24 @@ pub enum Event {
 #[error("the datagram is damaged, or its sender has another secret")]
 pub struct Foreign;
 
-/// Others cannot reach a member at this address. An address must have a port, and must not be the one of all interfaces
-/// (`0.0.0.0`).
+/// Why there can be no such member.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("others cannot reach a member at '{0}'")]
-pub struct NoAddress(String);
+pub enum StartError {
+    /// An address must have a port, and must not be the one of all interfaces (`0.0.0.0`).
+    #[error("others cannot reach a member at '{0}'")]
+    Address(String),
+    #[error("the name of a member has 1 to {NAME} bytes")]
+    Name,
+}
 
 /// Details were refused, and the old ones stay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the details of a member have at most {DETAILS} bytes")]
+#[error("the details of a member have at most {TEXT} bytes")]
 pub struct DetailsTooLong;
 
 /// A member of a group, which finds the others and watches them. Times are in microseconds, on any clock that never goes back.
 pub struct Membership {
+    name: String,
     me: NodeId,
     started: u64,
     secret: [u8; 32],
@@ -77,24 +87,30 @@ pub struct Membership {
 }
 
 impl Membership {
-    /// A member that others reach at `address`. `started` must be higher at each start: take the microseconds since 1970.
-    /// Whoever knows the secret can join, and see and change everything.
+    /// A member that others reach at `address`. No other member may have its name. `started` must be higher at each start: take the
+    /// microseconds since 1970. Whoever knows the secret can join, and see and change everything.
     ///
     /// # Errors
-    /// [`NoAddress`] if others cannot reach the address.
-    pub fn new(me: NodeId, address: &str, started: u64, secret: [u8; 32]) -> Result<Self, NoAddress> {
+    /// [`StartError`].
+    pub fn new(name: &str, address: &str, started: u64, secret: [u8; 32]) -> Result<Self, StartError> {
         let parsed = address.parse::<SocketAddr>().ok();
-        if parsed.is_some_and(|parsed| parsed.port() == 0 || parsed.ip().is_unspecified()) {
-            return Err(NoAddress(address.to_owned()));
+        if address.len() > ADDRESS
+            || parsed.is_some_and(|parsed| parsed.port() == 0 || parsed.ip().is_unspecified())
+        {
+            return Err(StartError::Address(address.to_owned()));
         }
+        if !(1..=NAME).contains(&name.len()) {
+            return Err(StartError::Name);
+        }
+        let me = NodeId::named(name);
         let addresses = vec![address.to_owned()];
         let record = Record::joined(me, started, addresses.clone());
         let seed = blake3::keyed_hash(&secret, &[me.0.to_le_bytes(), started.to_le_bytes()].concat());
         let rng = StdRng::from_seed(*seed.as_bytes());
         let mut gossip =
             Gossip::new(Config { message: DATAGRAM, ..Config::usual(me, started) }, vec![record], rng);
-        gossip.step(0, Input::Publish { addresses, details: Bytes::new() }, &mut Vec::new());
-        Ok(Self { me, started, secret, gossip, seeds: Vec::new() })
+        gossip.step(0, Input::Publish { addresses, details: Peer::pack(name, "") }, &mut Vec::new());
+        Ok(Self { name: name.to_owned(), me, started, secret, gossip, seeds: Vec::new() })
     }
 
     /// Joins the group of whoever answers at these addresses, now or later. Needed at each start, also of the first member: a
@@ -107,9 +123,9 @@ impl Membership {
     ///
     /// # Errors
     /// [`DetailsTooLong`].
-    pub fn set_details(&mut self, now: u64, details: impl Into<Bytes>) -> Result<(), DetailsTooLong> {
+    pub fn set_details(&mut self, now: u64, details: &str) -> Result<(), DetailsTooLong> {
         let details =
-            Some(details.into()).filter(|details| details.len() <= DETAILS).ok_or(DetailsTooLong)?;
+            (details.len() <= TEXT).then(|| Peer::pack(&self.name, details)).ok_or(DetailsTooLong)?;
         let addresses = self.record().map(|record| record.profile.addresses).unwrap_or_default();
         self.gossip.step(now, Input::Publish { addresses, details }, &mut Vec::new());
         Ok(())
@@ -130,7 +146,7 @@ impl Membership {
         if self.next_timer() <= now {
             // One is enough to bring together groups that were founded apart. A member that is alone asks all.
             let asked =
-                if self.members().nth(1).is_none() { self.seeds.len() } else { 1.min(self.seeds.len()) };
+                if self.records().nth(1).is_none() { self.seeds.len() } else { 1.min(self.seeds.len()) };
             if let Some(join) = self.record().map(Said::Join) {
                 out.extend(self.seeds[..asked].iter().map(|to| self.send(to, &join)));
                 self.seeds.rotate_left(asked);
@@ -140,10 +156,11 @@ impl Membership {
         heard
     }
 
-    /// Removes a member, for as long as any member that has heard of it goes on. Its machine can come back with another id. To
+    /// Removes a member, for as long as any member that has heard of it goes on. Its machine can come back under another name. To
     /// leave, a member removes itself, and sends what that returns.
-    pub fn remove(&mut self, now: u64, node: NodeId, out: &mut Vec<Event>) {
-        let others: Vec<_> = self.members().filter(|record| record.node != self.me).cloned().collect();
+    pub fn remove(&mut self, now: u64, name: &str, out: &mut Vec<Event>) {
+        let node = NodeId::named(name);
+        let others: Vec<_> = self.records().filter(|record| record.node != self.me).cloned().collect();
         self.pass(now, Input::Remove { node, at: self.started.saturating_add(now) }, out);
         let Some(removed) = self.gossip.record(node).cloned().map(Said::Record) else { return };
         let addresses = others.iter().filter_map(|record| record.profile.addresses.first());
@@ -151,14 +168,16 @@ impl Membership {
     }
 
     /// All members, this one included, whether they are alive or not.
-    pub fn members(&self) -> impl Iterator<Item = &Record> {
+    pub fn members(&self) -> impl Iterator<Item = Peer> {
+        self.records().map(|record| self.peer(record))
+    }
+
+    fn records(&self) -> impl Iterator<Item = &Record> {
         self.gossip.records().filter(|record| record.is_member())
     }
 
-    /// Whether a member seems to be alive.
-    #[must_use]
-    pub fn opinion(&self, node: NodeId) -> Opinion {
-        self.gossip.opinion(node)
+    fn peer(&self, record: &Record) -> Peer {
+        Peer::new(record, self.gossip.opinion(record.node))
     }
 
     fn record(&self) -> Option<Record> {
@@ -194,9 +213,11 @@ impl Membership {
                     let address = self.gossip.record(to).and_then(|record| record.profile.addresses.first());
                     address.map(|address| self.send(address, &Said::Message(message)))
                 }
-                Effect::Store(record) if record.node == self.me && record.is_member() => None,
-                Effect::Store(record) => Some(Event::Changed(record)),
-                Effect::Opinion { node, opinion } => Some(Event::Opinion { node, opinion }),
+                Effect::Store(record) if !record.is_member() => Some(Event::Removed(self.peer(&record))),
+                Effect::Store(record) => (record.node != self.me).then(|| Event::Changed(self.peer(&record))),
+                Effect::Opinion { node, .. } => {
+                    self.gossip.record(node).map(|record| Event::Changed(self.peer(record)))
+                }
             });
         }
     }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use gramme_gossip::{Event, Foreign, Membership, NodeId, Opinion};
+use gramme_gossip::{Event, Foreign, Membership, Opinion};
 
 const SECOND: u64 = 1_000_000;
 const SECRET: [u8; 32] = [7; 32];
@@ -17,8 +17,7 @@ struct Net {
 
 impl Net {
     fn start(&mut self, name: &str, address: &str, seeds: &[&str]) {
-        let mut member =
-            Membership::new(NodeId::named(name), address, 1 + self.now, SECRET).expect("an address");
+        let mut member = Membership::new(name, address, 1 + self.now, SECRET).expect("an address");
         member.join(seeds.iter().copied());
         self.members.insert(address.to_owned(), member);
     }
@@ -51,7 +50,7 @@ impl Net {
     /// The names that a member knows to be alive.
     fn alive(&self, address: &str) -> usize {
         let member = &self.members[address];
-        member.members().filter(|record| member.opinion(record.node) == Opinion::Alive).count()
+        member.members().filter(|peer| peer.opinion == Opinion::Alive).count()
     }
 }
 
@@ -72,6 +71,20 @@ fn members_find_each_other_and_notice_a_death() {
     net.start("two", "b:2", &["c:1"]);
     net.run(20 * SECOND);
     assert_eq!(["a:1", "b:2", "c:1"].map(|address| net.alive(address)), [3, 3, 3]);
+    assert!(net.members["a:1"].members().any(|peer| peer.to_string() == "two at b:2 is alive"));
+}
+
+#[test]
+fn the_longest_name_and_the_longest_details_arrive() {
+    let (mut net, name, details) = (Net::default(), "n".repeat(255), "d".repeat(750));
+    assert!(Membership::new(&format!("{name}n"), "a:1", 1, SECRET).is_err());
+    net.start(&name, "a:1", &[]);
+    net.start("two", "b:1", &["a:1"]);
+    let member = net.members.get_mut("a:1").expect("a member");
+    member.set_details(0, &details).expect("short enough");
+    assert!(member.set_details(0, &format!("{details}d")).is_err());
+    net.run(5 * SECOND);
+    assert!(net.members["b:1"].members().any(|peer| peer.name == name && peer.details == details));
 }
 
 #[test]
@@ -93,7 +106,7 @@ fn groups_that_began_apart_meet_and_a_removal_is_heard_at_once() {
 
     let mut events = Vec::new();
     let leaving = net.members.get_mut("d:1").expect("a member");
-    leaving.remove(net.now, NodeId::named("d"), &mut events);
+    leaving.remove(net.now, "d", &mut events);
     net.members.remove("d:1");
     assert_eq!(events.iter().filter(|event| matches!(event, Event::Send { .. })).count(), 3);
     for event in events {
@@ -106,14 +119,14 @@ fn groups_that_began_apart_meet_and_a_removal_is_heard_at_once() {
 #[test]
 fn an_address_that_nobody_can_reach_is_refused() {
     for address in ["0.0.0.0:7000", "127.0.0.1:0", "[::]:7000"] {
-        assert!(Membership::new(NodeId(1), address, 1, SECRET).is_err(), "{address}");
+        assert!(Membership::new("one", address, 1, SECRET).is_err(), "{address}");
     }
 }
 
 #[test]
 fn strangers_are_refused() {
-    let mut ours = Membership::new(NodeId::named("one"), "a:1", 1, SECRET).expect("an address");
-    let mut other = Membership::new(NodeId::named("two"), "b:1", 1, [8; 32]).expect("an address");
+    let mut ours = Membership::new("one", "a:1", 1, SECRET).expect("an address");
+    let mut other = Membership::new("two", "b:1", 1, [8; 32]).expect("an address");
     other.join(["a:1"]);
     let mut events = Vec::new();
     other.step(0, None, &mut events).expect("no datagram");
@@ -125,11 +138,11 @@ fn strangers_are_refused() {
 
 #[test]
 fn the_format_of_datagrams_is_fixed() {
-    let mut member = Membership::new(NodeId(1), "a:1", 2, SECRET).expect("an address");
+    let mut member = Membership::new("one", "a:1", 2, SECRET).expect("an address");
     member.join(["b:1"]);
     let mut events = Vec::new();
     member.step(0, None, &mut events).expect("no datagram");
     let Some(Event::Send { to, datagram }) = events.first() else { panic!("it asks to join") };
     let hex: String = datagram.iter().map(|byte| format!("{byte:02x}")).collect();
-    assert_eq!((to.as_str(), hex.as_str()), ("b:1", include_str!("golden/datagram-1.hex").trim()));
+    assert_eq!((to.as_str(), hex.as_str()), ("b:1", include_str!("golden/datagram-2.hex").trim()));
 }

@@ -1,19 +1,16 @@
 //! The client of one server: finds it by its names, connects when there is something to ask, and again after a loss.
 
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
-use bytes::Bytes;
 use gramme_ring::NodeId;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::caller::{CallError, Caller};
+use crate::caller::Caller;
 use crate::dialler::{Dialler, lock};
-use crate::error::{ConnectError, SendError};
-use crate::identity::Credentials;
+use crate::error::ConnectError;
 
-/// Calls a [`Server`](crate::Server), or a node. Cheap to clone; all clones share a connection, which ends with the
+/// Keeps a connection to one node. Cheap to clone; all clones share a connection, which ends with the
 /// last of them.
 #[derive(Clone, Debug)]
 pub struct Client {
@@ -42,16 +39,6 @@ impl Drop for Open {
 }
 
 impl Client {
-    /// Connects to a server whose certificate is from the same authority. `server` is an address, or a name with a port,
-    /// which is looked up again for each new connection. Must be called in a tokio runtime.
-    ///
-    /// # Errors
-    /// [`ConnectError`] if no server or a stranger answers.
-    pub async fn connect(server: impl ToString, credentials: Arc<Credentials>) -> Result<Self, ConnectError> {
-        let client = Self::new(&Dialler::new(credentials), None, vec![server.to_string()]);
-        client.caller().await.map(|_| client)
-    }
-
     /// A client that connects at its first call, and shares its socket with others. Any server may answer at the addresses,
     /// unless `node` is given.
     #[must_use]
@@ -63,19 +50,6 @@ impl Client {
     /// Sets the addresses for the next connection.
     pub fn set_addresses(&self, addresses: Vec<String>) {
         *lock(&self.inner.addresses) = addresses;
-    }
-
-    /// Sends a request and waits for the reply. Connects again if the connection was lost before. Dropping the future cancels
-    /// the request.
-    ///
-    /// # Errors
-    /// [`CallError`], which says whether the server may have received the request.
-    pub async fn call(&self, body: impl Into<Bytes>, within: Duration) -> Result<Bytes, CallError> {
-        let began = Instant::now();
-        let connected = tokio::time::timeout(within, self.caller()).await;
-        let caller = connected.ok().and_then(Result::ok).ok_or(SendError::Closed)?;
-        let (_, reply) = caller.call(0, body.into(), within.saturating_sub(began.elapsed())).await?;
-        Ok(reply)
     }
 
     /// The present connection, or a new one.

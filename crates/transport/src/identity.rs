@@ -14,7 +14,7 @@ use webpki::EndEntityCert;
 use yasna::tags::TAG_UTCTIME;
 use yasna::{ASN1Error, ASN1ErrorKind, ASN1Result, parse_der};
 
-use crate::pki::{Anchor, Authority, Issued, node_id_of};
+use crate::pki::{Anchor, Authority, node_id_of};
 use crate::role::Role;
 use crate::settings::Protocol;
 
@@ -75,13 +75,15 @@ impl Credentials {
         Ok(Self { cluster, role, roots, chain: vec![own], key, client, until })
     }
 
-    /// The credentials that an authority has just issued.
+    /// Credentials for programs that all trust each other, to serve and to call with: whoever knows the secret is their authority.
+    /// It must be random, not a password. They do not expire.
     ///
     /// # Errors
-    /// [`CredentialError`] if they were issued by another authority.
-    pub fn issued(authority: &Authority, issued: &Issued) -> Result<Arc<Self>, CredentialError> {
-        let (certificate, key) = (issued.certificate.as_bytes(), issued.key.as_bytes());
-        Self::from_pem(authority.certificate().as_bytes(), certificate, key).map(Arc::new)
+    /// [`CredentialError`] if there is no source of randomness.
+    pub fn from_secret(secret: [u8; 32]) -> Result<Arc<Self>, CredentialError> {
+        let made = Authority::issue_by_secret(&secret);
+        let (authority, own) = made.map_err(|error| CredentialError::Tls(error.to_string()))?;
+        Self::from_pem(authority.as_bytes(), own.certificate.as_bytes(), own.key.as_bytes()).map(Arc::new)
     }
 
     /// When the certificate expires, in seconds since 1970.

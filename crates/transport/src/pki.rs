@@ -110,7 +110,23 @@ impl Authority {
     /// # Errors
     /// [`PkiError`] if the cluster's name is not ASCII, or there is no source of randomness.
     pub fn found(cluster: &str) -> Result<Self, PkiError> {
-        let key = KeyPair::generate_for(&PKCS_ED25519)?;
+        Self::with_key(cluster, KeyPair::generate_for(&PKCS_ED25519)?)
+    }
+
+    /// The certificate of the authority whose key follows from a secret, and one that it has issued to a new node for a century.
+    pub(crate) fn issue_by_secret(secret: &[u8; 32]) -> Result<(String, Issued), PkiError> {
+        // How PKCS #8 wraps the seed of an Ed25519 key (RFC 8410, section 7).
+        const WRAPPING: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+        let seed = blake3::derive_key("gramme-transport: the key of an authority, version 1", secret);
+        let authority = Self::with_key("secret", KeyPair::try_from([WRAPPING, &seed].concat())?)?;
+        let key = NodeKey::generate()?;
+        let node = node_id_of(&key.0.subject_public_key_info());
+        let names = vec![SanType::DnsName(SERVER_NAME.try_into()?)];
+        let certificate = authority.issue(&key.0, &Role::Node(node), names, 100 * LIFETIME)?;
+        Ok((authority.certificate, Issued { certificate, key: key.to_pem(), node: Some(node) }))
+    }
+
+    fn with_key(cluster: &str, key: KeyPair) -> Result<Self, PkiError> {
         let key_pem = key.serialize_pem();
         let certified = CertifiedIssuer::self_signed(parameters(cluster), key)?;
         let certificate = certified.pem();

@@ -4,6 +4,7 @@
 //! a request to a reply. It is served here, on top of the same links.
 
 use std::collections::BTreeMap;
+use std::error::Error;
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
@@ -16,7 +17,7 @@ use tokio::task::AbortHandle;
 
 use crate::endpoint::Endpoint;
 use crate::error::{BindError, SendError};
-use crate::frame::{Frame, Head, Kind, MAX_FRAME};
+use crate::frame::{Frame, Kind, MAX_FRAME};
 use crate::identity::Credentials;
 use crate::link::{Link, LinkEvent, LinkId};
 use crate::role::Role;
@@ -25,6 +26,8 @@ use crate::role::Role;
 const AT_ONCE: usize = 4_096;
 /// How long a reply waits for room before it is tried again.
 const AGAIN: Duration = Duration::from_millis(2);
+/// The method of a reply that is the text of an error. That of an answer is 0.
+pub(crate) const FAILED: u16 = 1;
 
 /// A request that arrived at a [`Server`].
 #[derive(Debug)]
@@ -61,11 +64,12 @@ impl Server {
     }
 
     /// Answers requests until the future is dropped, each in a task of its own. The task ends early if its caller no longer waits
-    /// or is gone. While thousands are under way, nothing is read, so clients have to wait.
+    /// or is gone. While thousands are under way, nothing is read, so clients have to wait. The text of a handler's error goes
+    /// to the caller.
     pub async fn serve<H, F, B>(mut self, handler: H)
     where
         H: Fn(Request) -> F,
-        F: Future<Output = B> + Send + 'static,
+        F: Future<Output = Result<B, Box<dyn Error + Send + Sync>>> + Send + 'static,
         B: Into<Bytes> + Send,
     {
         let places = Arc::new(Semaphore::new(AT_ONCE));
@@ -92,12 +96,11 @@ impl Server {
                 let place = Arc::clone(&places).acquire_owned().await;
                 let work = handler(Request { from: link.role().clone(), body: frame.body });
                 let within = Duration::from_micros(if frame.ttl == 0 { u64::MAX } else { frame.ttl.into() });
-                let head = Head { kind: Kind::Reply, method: frame.method, id: frame.id, ttl: 0 };
                 let (link, held) = (link.clone(), Arc::clone(&held));
                 let task = tokio::spawn(async move {
                     let answer = async {
-                        let body = work.await.into();
-                        reply(&link, head.with(body)).await;
+                        let answer = work.await.map(Into::into).map_err(|error| error.to_string());
+                        reply(&link, frame.id, answer).await;
                     };
                     // A reply that is too late is of no use to anybody.
                     let _ = tokio::time::timeout(within, answer).await;
@@ -110,13 +113,12 @@ impl Server {
 }
 
 /// Sends a reply as soon as there is room in the link's buffer.
-async fn reply(link: &Link, frame: Frame) {
+async fn reply(link: &Link, id: u64, mut answer: Result<Bytes, String>) {
     loop {
-        match link.send(frame.clone()) {
+        let (method, body) = answer.clone().map_or_else(|why| (FAILED, why.into()), |body| (0, body));
+        match link.send(Frame { kind: Kind::Reply, method, id, ttl: 0, body }) {
             Err(SendError::Busy) => tokio::time::sleep(AGAIN).await,
-            Err(SendError::TooLarge) => {
-                return tracing::error!(bytes = frame.body.len(), "a reply is too large");
-            }
+            Err(SendError::TooLarge) => answer = Err("its answer is too large".to_owned()),
             Ok(()) | Err(SendError::Closed) => return,
         }
     }

@@ -6,27 +6,33 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gramme_transport::{
-    Authority, CallError, Client, ConnectError, Credentials, Dialler, Request, Role, Server,
+    Authority, CallError, Client, ConnectError, Credentials, Dialler, Issued, MAX_FRAME, Pool, Request,
+    RequestError, Role, Server,
 };
 
 const LONG: Duration = Duration::from_secs(20);
 
+fn credentials(authority: &Authority, issued: &Issued) -> Arc<Credentials> {
+    let [trusted, certificate, key] =
+        [authority.certificate(), &issued.certificate, &issued.key].map(str::as_bytes);
+    Credentials::from_pem(trusted, certificate, key).expect("its own certificate").into()
+}
+
 fn node(authority: &Authority) -> Arc<Credentials> {
-    Credentials::issued(authority, &authority.issue_node(&[]).expect("a node")).expect("its own certificate")
+    credentials(authority, &authority.issue_node(&[]).expect("a node"))
 }
 
 fn client(authority: &Authority, name: &str) -> Arc<Credentials> {
-    Credentials::issued(authority, &authority.issue_client(name).expect("a client"))
-        .expect("its own certificate")
+    credentials(authority, &authority.issue_client(name).expect("a client"))
 }
 
 /// Says who asks, and what. Never answers `silence`.
-async fn answer(request: Request) -> Bytes {
+async fn answer(request: Request) -> Result<Bytes, Box<dyn std::error::Error + Send + Sync>> {
     if request.body == "silence" {
         std::future::pending::<()>().await;
     }
     let Role::Client(name) = request.from else { panic!("only clients ask") };
-    [name.as_bytes(), b": ", &request.body].concat().into()
+    Ok([name.as_bytes(), b": ", &request.body].concat().into())
 }
 
 fn local(port: u16) -> SocketAddr {
@@ -39,14 +45,17 @@ async fn calls_are_answered_and_a_restarted_server_is_found_again() {
     let server = Server::bind(local(0), node(&authority)).expect("a free port");
     let address = server.address().expect("a bound socket");
     let serving = tokio::spawn(server.serve(answer));
-    let ann = Client::connect(address, client(&authority, "ann")).await.expect("a server");
-    assert_eq!(ann.call("hello", LONG).await.expect("an answer"), "ann: hello");
+    let ann = Pool::new(client(&authority, "ann"));
+    assert_eq!(ann.call(address, "hello", LONG).await.expect("an answer"), "ann: hello");
     let large = vec![b'x'; 1 << 20];
-    assert_eq!(ann.call(large.clone(), LONG).await.expect("an answer").len(), large.len() + 5);
+    assert_eq!(ann.call(address, large.clone(), LONG).await.expect("an answer").len(), large.len() + 5);
     // One that is never answered does not hold up the others.
-    let (silent, other) =
-        tokio::join!(ann.call("silence", Duration::from_millis(200)), ann.call("and you?", LONG));
-    assert_eq!((silent, other.expect("an answer")), (Err(CallError::Unknown), "ann: and you?".into()));
+    let (silent, other) = tokio::join!(
+        ann.call(address, "silence", Duration::from_millis(200)),
+        ann.call(address, "and you?", LONG)
+    );
+    assert!(matches!(silent, Err(RequestError::Call(CallError::Unknown))), "{silent:?}");
+    assert_eq!(other.expect("an answer"), "ann: and you?");
 
     serving.abort();
     drop(serving.await);
@@ -63,7 +72,7 @@ async fn calls_are_answered_and_a_restarted_server_is_found_again() {
     let answered = async {
         loop {
             // Calls fail until the client notices that the old connection is dead.
-            if let Ok(reply) = ann.call("back?", Duration::from_secs(1)).await {
+            if let Ok(reply) = ann.call(address, "back?", Duration::from_secs(1)).await {
                 break reply;
             }
         }
@@ -77,11 +86,12 @@ async fn no_reply_is_lost_when_many_are_large() {
     let authority = Authority::found("test").expect("an authority");
     let server = Server::bind(local(0), node(&authority)).expect("a free port");
     let address = server.address().expect("a bound socket");
-    tokio::spawn(server.serve(|_| async { vec![b'x'; 1 << 20] }));
-    let ann = Client::connect(address, client(&authority, "ann")).await.expect("a server");
+    tokio::spawn(server.serve(|_| async { Ok(vec![b'x'; 1 << 20]) }));
+    let ann = Pool::new(client(&authority, "ann"));
     let calls: Vec<_> = (0..150).map(|_| (ann.clone(), 3 * LONG)).collect();
-    let calls =
-        calls.into_iter().map(|(ann, within)| tokio::spawn(async move { ann.call("", within).await }));
+    let calls = calls
+        .into_iter()
+        .map(|(ann, within)| tokio::spawn(async move { ann.call(address, "", within).await }));
     for call in calls.collect::<Vec<_>>() {
         assert_eq!(call.await.expect("no panic").expect("a reply").len(), 1 << 20);
     }
@@ -100,10 +110,10 @@ async fn work_ends_when_nobody_waits_for_it() {
         async move {
             std::future::pending::<()>().await;
             drop(token);
-            ""
+            Ok("")
         }
     }));
-    let ann = Client::connect(address, client(&authority, "ann")).await.expect("a server");
+    let ann = Pool::new(client(&authority, "ann"));
     let until = async |count| {
         let reached = async {
             while Arc::strong_count(&running) != count {
@@ -113,7 +123,7 @@ async fn work_ends_when_nobody_waits_for_it() {
         tokio::time::timeout(LONG, reached).await.expect("in time");
     };
     // The server's closure has one, the test another.
-    let call = |ann: Client| tokio::spawn(async move { ann.call("", LONG * 100).await });
+    let call = |ann: Pool| tokio::spawn(async move { ann.call(address, "", LONG * 100).await });
     let (cancelled, other) = (call(ann.clone()), call(ann.clone()));
     until(4).await;
     cancelled.abort();
@@ -129,8 +139,27 @@ async fn strangers_are_not_served() {
     let server = Server::bind(local(0), node(&authority)).expect("a free port");
     let address = server.address().expect("a bound socket");
     tokio::spawn(server.serve(answer));
-    let refused = Client::connect(address, client(&other, "eve")).await;
-    assert!(matches!(refused, Err(ConnectError::Failed(_))), "{refused:?}");
+    let refused = Pool::new(client(&other, "eve")).call(address, "", LONG).await;
+    assert!(matches!(refused, Err(RequestError::Connect(ConnectError::Failed(_)))), "{refused:?}");
+}
+
+#[tokio::test]
+async fn a_secret_lets_in_who_knows_it_and_an_error_says_how_far_a_request_got() {
+    let of = |secret| Credentials::from_secret([secret; 32]).expect("randomness");
+    let server = Server::bind(local(0), of(1)).expect("a free port");
+    let address = format!("localhost:{}", server.address().expect("a bound socket").port());
+    tokio::spawn(server.serve(|asked| async move { Ok(vec![0; str::from_utf8(&asked.body)?.parse()?]) }));
+    let pool = Pool::new(of(1));
+    let call = async |body: String| pool.call(&address, body, LONG).await.map_err(|error| error.to_string());
+    assert_eq!(call("2".into()).await, Ok(vec![0, 0].into()));
+    let failed = |why| Err(format!("the server answered with an error: {why}"));
+    assert_eq!(call("two".into()).await, failed("invalid digit found in string"));
+    assert_eq!(call((MAX_FRAME + 1).to_string()).await, failed("its answer is too large"));
+    let stranger = Pool::new(of(2)).call(&address, "2", LONG).await;
+    assert!(matches!(stranger, Err(RequestError::Connect(ConnectError::Failed(_)))), "{stranger:?}");
+    let silent = std::net::UdpSocket::bind(local(0)).expect("a free port");
+    let unsent = pool.call(silent.local_addr().expect("a socket"), "2", Duration::from_millis(10)).await;
+    assert!(matches!(unsent, Err(RequestError::Connect(ConnectError::TimedOut))), "{unsent:?}");
 }
 
 #[tokio::test]

@@ -13,7 +13,9 @@ use tokio::time::{Instant, sleep};
 type Events = mpsc::Receiver<LinkEvent>;
 
 fn side(net: &Net, port: u16, authority: &Authority, issued: &Issued) -> (Endpoint, Events) {
-    let credentials = Credentials::issued(authority, issued).expect("credentials");
+    let [trusted, certificate, key] =
+        [authority.certificate(), &issued.certificate, &issued.key].map(str::as_bytes);
+    let credentials = Credentials::from_pem(trusted, certificate, key).expect("credentials").into();
     let (sender, events) = mpsc::channel(64);
     let (address, listen) = (address(port), issued.node.map(|_| MAX_FRAME));
     let endpoint = Endpoint::in_memory(net, address, credentials, listen, sender, [port as u8; 32]);

@@ -1,0 +1,79 @@
+//! Calls to any number of servers, for programs whose servers come and go: a [`Client`] for each, made when it is first needed.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use crate::caller::CallError;
+use crate::client::Client;
+use crate::dialler::{Dialler, lock};
+use crate::error::ConnectError;
+use crate::identity::Credentials;
+use crate::server::FAILED;
+
+/// A server that was not called for this long is forgotten when a new one is called.
+const IDLE: Duration = Duration::from_secs(60);
+
+/// Why a request has no answer.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum RequestError {
+    /// Nothing was sent, so another server can be asked.
+    #[error("the request was not sent, because there is no connection: {0}")]
+    Connect(#[from] ConnectError),
+    /// Says whether the server may have got the request.
+    #[error(transparent)]
+    Call(#[from] CallError),
+    /// The server's handler returned an error with this text.
+    #[error("the server answered with an error: {0}")]
+    Failed(String),
+}
+
+/// Calls [`Server`](crate::Server)s whose certificates are from the same authority. Cheap to clone; all clones share the
+/// connections.
+#[derive(Clone, Debug)]
+pub struct Pool {
+    dialler: Arc<Dialler>,
+    /// With the time of the last call.
+    clients: Arc<Mutex<BTreeMap<String, (Client, Instant)>>>,
+}
+
+impl Pool {
+    /// A pool without connections yet.
+    #[must_use]
+    pub fn new(credentials: Arc<Credentials>) -> Self {
+        Self { dialler: Dialler::new(credentials), clients: Arc::default() }
+    }
+
+    /// Sends a request once, and waits for the answer. `server` is an address, or a name with a port, which is looked up again for
+    /// each new connection. Connecting counts towards `within`. Dropping the future cancels the request.
+    ///
+    /// # Errors
+    /// [`RequestError`], which says how far the request got.
+    pub async fn call(
+        &self,
+        server: impl ToString,
+        body: impl Into<Bytes>,
+        within: Duration,
+    ) -> Result<Bytes, RequestError> {
+        let (began, client) = (Instant::now(), self.client(server.to_string()));
+        let caller =
+            tokio::time::timeout(within, client.caller()).await.map_err(|_| ConnectError::TimedOut)??;
+        match caller.call(0, body.into(), within.saturating_sub(began.elapsed())).await? {
+            (FAILED, why) => Err(RequestError::Failed(String::from_utf8_lossy(&why).into_owned())),
+            (_, answer) => Ok(answer),
+        }
+    }
+
+    fn client(&self, server: String) -> Client {
+        let mut clients = lock(&self.clients);
+        let client = clients.remove(&server).map(|(client, _)| client).unwrap_or_else(|| {
+            clients.retain(|_, (_, called)| called.elapsed() < IDLE);
+            Client::new(&self.dialler, None, vec![server.clone()])
+        });
+        clients.insert(server, (client.clone(), Instant::now()));
+        client
+    }
+}
