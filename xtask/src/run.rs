@@ -7,6 +7,9 @@ use std::sync::{Mutex, PoisonError};
 use anyhow::{Context, ensure};
 use comfy_table::{Table, presets};
 
+/// Among the other packages, xtask and its libraries would get other features than they have now, and be compiled again.
+pub(crate) const ALL_BUT_XTASK: [&str; 3] = ["--workspace", "--exclude", "xtask"];
+
 /// The root of the workspace.
 pub(crate) fn root() -> PathBuf {
     let manifest = Path::new(env!("CARGO_MANIFEST_DIR"));
@@ -97,7 +100,7 @@ pub(crate) fn build_as(package: &str, what: &[&str], profile: &str) -> anyhow::R
     } else {
         // Build everything, as the tests do. A single package has other features, so its dependencies would be compiled
         // again.
-        args.extend(["--workspace", "--bins", "--examples"]);
+        args.extend(ALL_BUT_XTASK.into_iter().chain(["--bins", "--examples"]));
     }
     // The programs of a test often come from one build.
     let mut built = BUILT.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,13 +1,13 @@
 //! Runs tests: those of all crates, or only what somebody is working on.
 
-use crate::run::{cargo, root, succeeds};
+use crate::run::{ALL_BUT_XTASK, cargo, root, succeeds};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Build and test only this crate, for example `replica`
     #[arg(short, long, value_name = "CRATE")]
     package: Option<String>,
-    /// Run only tests with this in their name
+    /// Run only tests with this in their name; those of xtask need `-p xtask`
     names: Vec<String>,
     /// Leave out tests with this in their name
     #[arg(long, value_name = "NAME", conflicts_with = "rest")]
@@ -21,9 +21,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let package = args.package.as_deref().map(|name| name.trim_start_matches("gramme-"));
     let full_name =
         package.map(|name| if name == "xtask" { name.to_owned() } else { format!("gramme-{name}") });
-    let scope =
-        full_name.as_ref().map_or_else(|| vec!["--workspace"], |name| vec!["--package", name.as_str()]);
-    let scope = [&scope[..], &["--locked"]].concat();
+    let scope = full_name.as_ref().map_or_else(|| ALL_BUT_XTASK.to_vec(), |name| vec!["--package", name]);
     let named: Vec<_> = args.names.iter().chain(&args.rest).map(String::as_str).collect();
     let skipped = args.skip.as_deref().map_or_else(Vec::new, |name| vec!["--", "--skip", name]);
     if package.is_none() {
@@ -32,12 +30,18 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         );
         println!("`cargo xtask test -p ring` does so for one crate.");
     }
-    if succeeds("cargo", &["nextest", "--version"]) {
-        cargo(&[&["nextest", "run"], &scope[..], &named, &skipped].concat())?;
-    } else {
-        cargo(&[&["test", "--all-targets"], &scope[..], &named, &skipped].concat())?;
+    let has_nextest = succeeds("cargo", &["nextest", "--version"]);
+    let runner: &[_] = if has_nextest { &["nextest", "run"] } else { &["test", "--all-targets"] };
+    let run = |scope: &[&str]| cargo(&[runner, scope, &["--locked"], &named, &skipped].concat());
+    run(&scope)?;
+    if package.is_none() && named.is_empty() {
+        run(&["--package", "xtask"])?;
     }
     // The runners above do not run the examples in the documentation, which no name selects.
     let has_library = package.is_none_or(|name| root().join(format!("crates/{name}/src/lib.rs")).is_file());
-    if named.is_empty() && has_library { cargo(&[&["test", "--doc"], &scope[..]].concat()) } else { Ok(()) }
+    if named.is_empty() && has_library {
+        cargo(&[&["test", "--doc", "--locked"], &scope[..]].concat())
+    } else {
+        Ok(())
+    }
 }
