@@ -89,7 +89,7 @@ fn a_job_goes_to_another_worker_when_one_is_killed() {
     fs::write(home.path().join("secret"), [7; 32]).expect("writable");
     let mut one = Running::start(jobs, &home, &["one", "127.0.0.1:0"]);
     let address = one.line().replace("one is at 127.0.0.1", "localhost");
-    assert_eq!(one.say("this"), "nobody has done this");
+    assert_eq!(one.say("this"), "nobody has answered this");
     let mut done = || loop {
         if let Some(worker) = one.say("that").strip_suffix(" says THAT") {
             break worker.to_owned();

@@ -7,7 +7,7 @@ pub(crate) struct Args {
     /// Build and test only this crate, for example `replica`
     #[arg(short, long, value_name = "CRATE")]
     package: Option<String>,
-    /// Run only tests with this in their name; those of xtask need `-p xtask`
+    /// Run only tests with this in their name
     names: Vec<String>,
     /// Leave out tests with this in their name
     #[arg(long, value_name = "NAME", conflicts_with = "rest")]
@@ -34,8 +34,8 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let runner: &[_] = if has_nextest { &["nextest", "run"] } else { &["test", "--all-targets"] };
     let run = |scope: &[&str]| cargo(&[runner, scope, &["--locked"], &named, &skipped].concat());
     run(&scope)?;
-    if package.is_none() && named.is_empty() {
-        run(&["--package", "xtask"])?;
+    if package.is_none() {
+        run(&["--package", "xtask", "--no-tests=pass"][..if has_nextest { 3 } else { 2 }])?;
     }
     // The runners above do not run the examples in the documentation, which no name selects.
     let has_library = package.is_none_or(|name| root().join(format!("crates/{name}/src/lib.rs")).is_file());

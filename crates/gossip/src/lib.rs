@@ -18,7 +18,7 @@ pub use gramme_ring::NodeId;
 pub use io::{Config, Effect, Input, Opinion};
 #[cfg(feature = "tokio")]
 pub use member::Member;
-pub use membership::{DetailsTooLong, Event, Foreign, Membership, StartError};
+pub use membership::{DetailsTooLong, Event, Foreign, Membership, NoMember, StartError};
 pub use message::Message;
 pub use peer::Peer;
 pub use record::{ADDRESS, ADDRESSES, DETAILS, Profile, Record};

@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::io::Opinion;
-use crate::membership::{DetailsTooLong, Event, Membership};
+use crate::membership::{DetailsTooLong, Event, Membership, NoMember, check};
 use crate::peer::Peer;
 
 /// How many datagrams may wait for a name to be looked up. More are dropped.
@@ -39,22 +39,22 @@ impl Member {
     /// No other member may have its name.
     ///
     /// # Errors
-    /// If the address is in use, or is `0.0.0.0`, if one of the others has no port, or if the name is empty.
+    /// If the address cannot be bound, or for a [`StartError`](crate::StartError), also about one of the others.
     pub async fn start(
         name: &str,
-        address: impl ToSocketAddrs,
+        address: impl ToSocketAddrs + std::fmt::Display,
         others: impl IntoIterator<Item: Into<String>>,
         secret: [u8; 32],
     ) -> io::Result<Self> {
-        let socket = UdpSocket::bind(address).await?;
+        let cannot =
+            |error: io::Error| io::Error::new(error.kind(), format!("cannot listen on {address}: {error}"));
+        let socket = UdpSocket::bind(&address).await.map_err(cannot)?;
         let address = socket.local_addr()?;
         let started = SystemTime::UNIX_EPOCH.elapsed().map_err(io::Error::other)?.as_micros() as u64;
         let mut membership =
             Membership::new(name, &address.to_string(), started, secret).map_err(io::Error::other)?;
         let others: Vec<String> = others.into_iter().map(Into::into).collect();
-        if let Some(other) = others.iter().find(|other| !other.contains(':')) {
-            return Err(io::Error::other(format!("{other} lacks a port")));
-        }
+        others.iter().try_for_each(|other| check(other)).map_err(io::Error::other)?;
         membership.join(others);
         let shared = Arc::new(Shared {
             membership: membership.into(),
@@ -78,12 +78,14 @@ impl Member {
         self.shared.lock().members().collect()
     }
 
-    /// Whom to give work to: the other members that seem to be alive and have details, in a new random order each time.
+    /// Whom to give work to: the other members that seem to be alive and have details, in a new random order each time. None
+    /// if this member was removed: it watches nobody then.
     #[must_use]
     pub fn others(&self) -> Vec<Peer> {
         let mut others = self.members();
+        let is_member = others.iter().any(|peer| peer.name == self.name);
         others.retain(|peer| {
-            peer.name != self.name && peer.opinion == Opinion::Alive && !peer.details.is_empty()
+            is_member && peer.name != self.name && peer.opinion == Opinion::Alive && !peer.details.is_empty()
         });
         others.shuffle(&mut rand::rng());
         others
@@ -105,11 +107,15 @@ impl Member {
     }
 
     /// Removes a member for good: it can only come back under another name. To leave, a member removes itself.
-    pub async fn remove(&self, name: &str) {
+    ///
+    /// # Errors
+    /// [`NoMember`].
+    pub async fn remove(&self, name: &str) -> Result<(), NoMember> {
         let (mut events, mut lookups) = (Vec::new(), JoinSet::new());
-        self.shared.lock().remove(self.shared.now(), name, &mut events);
+        self.shared.lock().remove(self.shared.now(), name, &mut events)?;
         self.shared.carry_out(events, &mut lookups).await;
         lookups.join_all().await;
+        Ok(())
     }
 }
 
@@ -184,8 +190,13 @@ mod tests {
         let one = Member::start("one", "127.0.0.1:0", None::<String>, [7; 32]).await.expect("a port");
         let two =
             Member::start("two", "127.0.0.1:0", [one.address().to_string()], [7; 32]).await.expect("a port");
-        while two.changed().await.len() < 2 {}
-        two.remove("two").await;
+        one.set_details("port 1").expect("short");
+        while two.others().is_empty() {
+            two.changed().await;
+        }
+        assert!(two.remove("tow").await.is_err());
+        two.remove("two").await.expect("a member");
+        assert!(two.others().is_empty());
         drop(two);
         while let [first, second] = &one.changed().await[..] {
             assert!(first.opinion != Opinion::Down && second.opinion != Opinion::Down);

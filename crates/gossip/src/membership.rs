@@ -9,6 +9,7 @@
 //! ```
 
 use std::net::SocketAddr;
+use std::num::NonZeroU16;
 
 use bytes::Bytes;
 use gramme_base::Codec;
@@ -51,24 +52,29 @@ pub enum Event {
     Send { to: String, datagram: Vec<u8> },
     /// Somebody joined, has another address or other details, or this member's opinion of it has changed.
     Changed(Peer),
-    /// Somebody was removed, perhaps this member itself.
-    Removed(Peer),
+    /// The member of this name was removed, perhaps this one itself.
+    Removed(String),
 }
 
 /// A datagram was dropped: it was not sent by a member of this group, or it was damaged on the way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the datagram is damaged, or its sender has another secret")]
+#[error("the datagram is damaged, or its sender has another secret or version")]
 pub struct Foreign;
 
 /// Why there can be no such member.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StartError {
     /// An address must have a port, and must not be the one of all interfaces (`0.0.0.0`).
-    #[error("others cannot reach a member at '{0}'")]
+    #[error("no member can be reached at '{0}': give a host and a port, such as 10.0.0.1:7000")]
     Address(String),
     #[error("the name of a member has 1 to {NAME} bytes")]
     Name,
 }
+
+/// Nobody was removed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("no member is called '{0}'")]
+pub struct NoMember(String);
 
 /// Details were refused, and the old ones stay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -93,12 +99,7 @@ impl Membership {
     /// # Errors
     /// [`StartError`].
     pub fn new(name: &str, address: &str, started: u64, secret: [u8; 32]) -> Result<Self, StartError> {
-        let parsed = address.parse::<SocketAddr>().ok();
-        if address.len() > ADDRESS
-            || parsed.is_some_and(|parsed| parsed.port() == 0 || parsed.ip().is_unspecified())
-        {
-            return Err(StartError::Address(address.to_owned()));
-        }
+        check(address)?;
         if !(1..=NAME).contains(&name.len()) {
             return Err(StartError::Name);
         }
@@ -158,13 +159,18 @@ impl Membership {
 
     /// Removes a member, for as long as any member that has heard of it goes on. Its machine can come back under another name. To
     /// leave, a member removes itself, and sends what that returns.
-    pub fn remove(&mut self, now: u64, name: &str, out: &mut Vec<Event>) {
+    ///
+    /// # Errors
+    /// [`NoMember`], so that a mistyped name is not banned.
+    pub fn remove(&mut self, now: u64, name: &str, out: &mut Vec<Event>) -> Result<(), NoMember> {
         let node = NodeId::named(name);
+        self.gossip.record(node).ok_or_else(|| NoMember(name.to_owned()))?;
         let others: Vec<_> = self.records().filter(|record| record.node != self.me).cloned().collect();
         self.pass(now, Input::Remove { node, at: self.started.saturating_add(now) }, out);
-        let Some(removed) = self.gossip.record(node).cloned().map(Said::Record) else { return };
+        let Some(removed) = self.gossip.record(node).cloned().map(Said::Record) else { return Ok(()) };
         let addresses = others.iter().filter_map(|record| record.profile.addresses.first());
         out.extend(addresses.map(|to| self.send(to, &removed)));
+        Ok(())
     }
 
     /// All members, this one included, whether they are alive or not.
@@ -213,7 +219,7 @@ impl Membership {
                     let address = self.gossip.record(to).and_then(|record| record.profile.addresses.first());
                     address.map(|address| self.send(address, &Said::Message(message)))
                 }
-                Effect::Store(record) if !record.is_member() => Some(Event::Removed(self.peer(&record))),
+                Effect::Store(record) if !record.is_member() => Some(Event::Removed(self.peer(&record).name)),
                 Effect::Store(record) => (record.node != self.me).then(|| Event::Changed(self.peer(&record))),
                 Effect::Opinion { node, .. } => {
                     self.gossip.record(node).map(|record| Event::Changed(self.peer(record)))
@@ -247,4 +253,14 @@ impl Membership {
         let hash = blake3::keyed_hash(&self.secret, bytes);
         hash.as_bytes().first_chunk().copied().unwrap_or_default()
     }
+}
+
+/// Refuses what cannot be the address of a member.
+pub(crate) fn check(address: &str) -> Result<(), StartError> {
+    let is_named = |(host, port): (&str, &str)| !host.is_empty() && port.parse::<NonZeroU16>().is_ok();
+    let is_reachable = match address.parse::<SocketAddr>() {
+        Ok(parsed) => parsed.port() != 0 && !parsed.ip().is_unspecified(),
+        Err(_) => address.len() <= ADDRESS && address.split_once(':').is_some_and(is_named),
+    };
+    is_reachable.then_some(()).ok_or_else(|| StartError::Address(address.to_owned()))
 }

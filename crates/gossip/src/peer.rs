@@ -23,7 +23,7 @@ pub struct Peer {
 }
 
 impl Peer {
-    /// One that was removed before anything was heard of it has its id for a name.
+    /// A record without a name gets its id for one.
     pub(crate) fn new(record: &Record, opinion: Opinion) -> Self {
         let said = <(String, String)>::parse_all(record.profile.details.clone());
         let (name, details) = said.unwrap_or_else(|_| (record.node.to_string(), String::new()));

@@ -106,7 +106,7 @@ fn groups_that_began_apart_meet_and_a_removal_is_heard_at_once() {
 
     let mut events = Vec::new();
     let leaving = net.members.get_mut("d:1").expect("a member");
-    leaving.remove(net.now, "d", &mut events);
+    leaving.remove(net.now, "d", &mut events).expect("a member");
     net.members.remove("d:1");
     assert_eq!(events.iter().filter(|event| matches!(event, Event::Send { .. })).count(), 3);
     for event in events {
@@ -118,7 +118,9 @@ fn groups_that_began_apart_meet_and_a_removal_is_heard_at_once() {
 
 #[test]
 fn an_address_that_nobody_can_reach_is_refused() {
-    for address in ["0.0.0.0:7000", "127.0.0.1:0", "[::]:7000"] {
+    for address in
+        ["0.0.0.0:7000", "127.0.0.1:0", "[::]:7000", "", "host", "::1", "10.0.0.1:", "host:70000", "a:1,b:1"]
+    {
         assert!(Membership::new("one", address, 1, SECRET).is_err(), "{address}");
     }
 }

@@ -14,7 +14,7 @@ use crate::batch::Batch;
 use crate::error::{AppendError, OpenError};
 use crate::files::{lock, make_private, sync_directory};
 use crate::frame::put_frame;
-use crate::recover::{Oldest, oldest, recover};
+use crate::recover::{Oldest, oldest, resume, scan};
 use crate::writer::LogWriter;
 
 /// A new file begins when the current one reaches this size, in bytes.
@@ -41,15 +41,18 @@ struct Waiting {
     appended: u64,
     applied: u64,
     is_writing: bool,
+    /// Compactions that wait for their turn. They go first, and write for the others too.
+    compactions: usize,
     failed: Option<AppendError>,
 }
 
 impl<S: Default> Log<S> {
     /// Opens the log in a directory of its own, or creates it. The state begins as its default. `apply` gets each record, in the
-    /// order of the log: now those that are there, and later each new one as soon as it is durable. It cannot refuse one, so check
-    /// a record before you append it.
+    /// order of the log: now those that are there, and later each new one as soon as it is durable. It must not panic, or will
+    /// do so at each opening: check a record before you append it.
     ///
-    /// What a crash has cut off was never acknowledged, and is dropped. Damage in the very last write looks the same.
+    /// What a crash has cut off was never acknowledged, and is dropped. Damage looks the same if it leaves no later write
+    /// readable: in the very last write, or if the newest file has lost its end.
     ///
     /// # Errors
     /// [`OpenError`] if another process uses the log, if other users may enter its directory,
@@ -67,12 +70,17 @@ impl<S: Default> Log<S> {
         let lock = lock(path)?;
         let (state, writer) = match oldest(path)? {
             Some(oldest) => replay(path, &oldest, &apply)?,
+            None if lock.metadata().map_err(OpenError::io(path))?.len() > 0 => {
+                return Err(OpenError::damaged(path, "its files are missing"));
+            }
             None => {
                 // Nobody may guess it: a record that looks like a frame of this log would hide damage.
                 let store = (u128::from(random()) << 64 | u128::from(random())).to_le_bytes();
                 (S::default(), LogWriter::create(path, store, 1, 0).map_err(OpenError::io(path))?)
             }
         };
+        // A lock file that is not empty says that there has been a log.
+        lock.set_len(1).and_then(|()| lock.sync_all()).map_err(OpenError::io(path))?;
         Ok(Self {
             state: RwLock::new(state),
             apply: Box::new(apply),
@@ -85,8 +93,11 @@ impl<S: Default> Log<S> {
 
     /// Looks at the state, which has all acknowledged records and only durable ones. Appends wait meanwhile, so `look` must not use
     /// the log.
+    ///
+    /// # Panics
+    /// If `apply` has panicked, and so left the state half changed.
     pub fn read<T>(&self, look: impl FnOnce(&S) -> T) -> T {
-        look(&self.state.read().unwrap_or_else(PoisonError::into_inner))
+        look(&self.state.read().expect("`apply` has panicked"))
     }
 
     /// Returns when the record survives a loss of power, and is applied. Threads that append at the same time share a sync.
@@ -110,22 +121,28 @@ impl<S: Default> Log<S> {
         let own = waiting.appended;
         while waiting.applied < own {
             waiting.failed.map_or(Ok(()), Err)?;
-            waiting =
-                if waiting.is_writing { self.wait(waiting) } else { self.take_turn(waiting, |_| Ok(())) };
+            waiting = if waiting.is_writing || waiting.compactions > 0 {
+                self.wait(waiting)
+            } else {
+                self.take_turn(waiting, |_| Ok(()))
+            };
         }
         Ok(())
     }
 
     /// Makes the log short: replaces all records by those that `records` returns, which must build the same state from its default.
-    /// Appends wait meanwhile. After a crash the log has the old records or the new ones.
+    /// They must be smaller than 4 GiB together, and are in memory three times. Appends wait meanwhile, so `records` must not use
+    /// the log. After a crash the log has the old records or the new ones.
     ///
     /// # Errors
     /// [`AppendError`]. No record is lost.
     pub fn compact(&self, records: impl FnOnce(&S) -> Vec<Vec<u8>>) -> Result<(), AppendError> {
         let mut waiting = self.waiting();
+        waiting.compactions += 1;
         while waiting.is_writing {
             waiting = self.wait(waiting);
         }
+        waiting.compactions -= 1;
         waiting.failed.map_or(Ok(()), Err)?;
         let mut fits = Ok(());
         let waiting = self.take_turn(waiting, |writer| {
@@ -178,7 +195,7 @@ fn replay<S: Default>(
 ) -> Result<(S, LogWriter), OpenError> {
     // A crash may leave the later part of the records that a snapshot replaces. They mean nothing without the earlier part.
     let mut state = (oldest.first == 1).then(S::default);
-    let recovered = recover(path, oldest.store, oldest.number, oldest.first - 1, |frame| {
+    let scanned = scan(path, oldest.store, oldest.number, oldest.first - 1, |frame| {
         let unknown =
             || OpenError::damaged(path, "another program, or a later version, has written this log");
         let batch = Batch::read(frame.batch).ok_or_else(unknown)?;
@@ -188,7 +205,9 @@ fn replay<S: Default>(
         state.iter_mut().for_each(|state| batch.records().for_each(|record| apply(state, record)));
         Ok(())
     })?;
-    Ok((state.ok_or_else(|| OpenError::damaged(path, "its first files are missing"))?, recovered.writer))
+    let state = state
+        .ok_or_else(|| OpenError::damaged(path, "its snapshot is damaged, or earlier files are missing"))?;
+    Ok((state, resume(path, oldest.store, scanned)?.writer))
 }
 
 /// Never tries again after a failed sync: the kernel may have dropped the data, and would then report success.
@@ -197,15 +216,17 @@ fn write(writer: &mut LogWriter, batches: &[Batch]) -> Result<(), AppendError> {
     for (sequence, batch) in (synced + 1..).zip(batches) {
         put_frame(&mut frames, &writer.store, sequence, synced, |out| out.extend_from_slice(batch.bytes()));
     }
-    writer.append(&frames, synced + batches.len() as u64)?;
-    let synced =
-        writer.sync().and_then(|()| if writer.open_bytes() > SEGMENT { writer.rotate() } else { Ok(()) });
-    synced.map_err(|_| AppendError::Final)
+    let appended = writer.append(&frames, synced + batches.len() as u64);
+    // Also if the disk is full: what was taken back must not be there after a loss of power.
+    writer.sync().map_err(|_| AppendError::Final)?;
+    appended?;
+    if writer.open_bytes() > SEGMENT { writer.rotate().map_err(|_| AppendError::Final) } else { Ok(()) }
 }
 
 /// Writes a snapshot into a new file, and deletes the files before it.
 fn replace(writer: &mut LogWriter, snapshot: Batch) -> Result<(), AppendError> {
-    writer.rotate().map_err(|_| AppendError::Final)?;
+    let is_full = |error: &std::io::Error| error.kind() == std::io::ErrorKind::StorageFull;
+    writer.rotate().map_err(|error| if is_full(&error) { AppendError::Full } else { AppendError::Final })?;
     let needed = writer.first_needed(writer.last());
     write(writer, &[snapshot])?;
     // As the last write, a damaged snapshot would be dropped like one that a crash has cut off.

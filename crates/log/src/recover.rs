@@ -60,8 +60,29 @@ pub fn recover(
     store: [u8; 16],
     first: u64,
     after: u64,
-    mut replay: impl FnMut(Frame) -> Result<(), OpenError>,
+    replay: impl FnMut(Frame) -> Result<(), OpenError>,
 ) -> Result<Recovered, OpenError> {
+    resume(directory, store, scan(directory, store, first, after, replay)?)
+}
+
+/// What is valid in a log.
+pub(crate) struct Scanned {
+    segments: VecDeque<Segment>,
+    /// The newest segment, without a torn tail.
+    open_bytes: Bytes,
+    newest: u64,
+    first: u64,
+    last: u64,
+}
+
+/// The part of [`recover`] that reads, and changes no frame.
+pub(crate) fn scan(
+    directory: &Path,
+    store: [u8; 16],
+    first: u64,
+    after: u64,
+    mut replay: impl FnMut(Frame) -> Result<(), OpenError>,
+) -> Result<Scanned, OpenError> {
     let numbers = list_segments(directory)?;
     let mut segments = VecDeque::new();
     let mut last = None;
@@ -108,8 +129,15 @@ pub fn recover(
         // A crash cannot cause this, because a checkpoint syncs the log before it writes to the engine.
         return Err(OpenError::damaged(path, "the log ends before the last checkpoint"));
     }
+    Ok(Scanned { newest: open.number, segments, open_bytes, first, last })
+}
+
+/// The part of [`recover`] that writes.
+pub(crate) fn resume(directory: &Path, store: [u8; 16], scanned: Scanned) -> Result<Recovered, OpenError> {
+    let Scanned { segments, open_bytes, newest, first, last } = scanned;
+    let path = segment_path(directory, newest);
     let file = reopen(&path, &open_bytes).map_err(OpenError::io(&path))?;
-    let reserved = open.bytes;
+    let reserved = open_bytes.len() as u64;
     for stale in list_segments(directory)?.into_iter().filter(|&number| number < first) {
         let path = segment_path(directory, stale);
         fs::remove_file(&path).map_err(OpenError::io(path))?;

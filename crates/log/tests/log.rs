@@ -72,6 +72,8 @@ fn a_torn_tail_is_dropped_and_damage_is_reported() {
     for cut in 0..end {
         drop(open(&path).expect("a log"));
         fs::write(newest(&path), &bytes[..cut]).expect("writable");
+        // As after a crash in the first opening.
+        fs::write(path.join("LOCK"), "").expect("writable");
         let records = replayed(&path).unwrap_or_else(|error| panic!("cut at {cut}: {error}"));
         assert!(records == all[..records.len()] && records.len() != 2, "cut at {cut}");
         open(&path).expect("its own log").append("next").expect("room on the disk");
@@ -111,9 +113,11 @@ fn a_compaction_gives_space_back_and_may_be_cut_off_anywhere() {
     let whole = fs::read(newest(&path)).expect("readable");
     let mut damaged = whole.clone();
     damaged[whole.windows(6).position(|part| part == [2, 1, 0, 0, 0, 3]).expect("the snapshot") + 5] ^= 4;
-    fs::write(newest(&path), &damaged).expect("writable");
-    assert!(matches!(sum(), Err(OpenError::Damaged { .. })));
-    assert_eq!(fs::read(newest(&path)).ok(), Some(damaged), "it is left for whoever can mend it");
+    for damaged in [&damaged, &whole[..whole.len() / 2]] {
+        fs::write(newest(&path), damaged).expect("writable");
+        assert!(matches!(sum(), Err(OpenError::Damaged { .. })));
+        assert_eq!(fs::read(newest(&path)).expect("readable"), damaged, "it is left for whoever can mend it");
+    }
 
     fs::write(newest(&path), &whole).expect("writable");
     for (file, link) in old.iter().rev() {
@@ -124,6 +128,8 @@ fn a_compaction_gives_space_back_and_may_be_cut_off_anywhere() {
     assert_eq!(sum().ok(), Some(3), "the snapshot was not written yet");
     fs::remove_file(&old[0].0).expect("removable");
     assert!(matches!(sum(), Err(OpenError::Damaged { .. })), "the beginning is lost");
+    files(&path).into_iter().try_for_each(fs::remove_file).expect("removable");
+    assert!(matches!(sum(), Err(OpenError::Damaged { .. })), "everything is lost");
 }
 
 #[test]
@@ -132,4 +138,5 @@ fn nobody_waits_for_a_thread_that_has_panicked() {
     let log = open(&directory.path().join("log")).expect("a log");
     assert!(std::thread::scope(|scope| scope.spawn(|| log.append([0xff])).join().is_err()), "it is no text");
     assert_eq!(log.append("next"), Err(AppendError::Final));
+    assert!(std::thread::scope(|scope| scope.spawn(|| log.read(Vec::len)).join().is_err()), "half a state");
 }

@@ -76,7 +76,8 @@ impl Credentials {
     }
 
     /// Credentials for programs that all trust each other, to serve and to call with: whoever knows the secret is their authority.
-    /// It must be random, not a password. They do not expire.
+    /// It must be random, not a password. They do not expire. Each start has a new key, so callers need about a second to notice
+    /// that a server was killed and is back.
     ///
     /// # Errors
     /// [`CredentialError`] if there is no source of randomness.
@@ -129,7 +130,7 @@ impl Credentials {
         verifier.build().map_err(|error| CredentialError::Tls(error.to_string()))
     }
 
-    /// A secret that stays the same across restarts.
+    /// A secret that stays the same across restarts, if the key does.
     pub(crate) fn secret(&self) -> &[u8] {
         self.key.secret_der()
     }

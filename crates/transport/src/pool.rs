@@ -26,7 +26,7 @@ pub enum RequestError {
     /// Says whether the server may have got the request.
     #[error(transparent)]
     Call(#[from] CallError),
-    /// The server's handler returned an error with this text.
+    /// The server's handler ran, and returned an error with this text. Or it panicked, or its answer was too large.
     #[error("the server answered with an error: {0}")]
     Failed(String),
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{Semaphore, mpsc};
-use tokio::task::AbortHandle;
+use tokio::task::{AbortHandle, JoinSet};
 
 use crate::endpoint::Endpoint;
 use crate::error::{BindError, SendError};
@@ -68,10 +68,11 @@ impl Server {
     /// to the caller.
     pub async fn serve<H, F, B>(mut self, handler: H)
     where
-        H: Fn(Request) -> F,
+        H: Fn(Request) -> F + Send + Sync + 'static,
         F: Future<Output = Result<B, Box<dyn Error + Send + Sync>>> + Send + 'static,
         B: Into<Bytes> + Send,
     {
+        let handler = Arc::new(handler);
         let places = Arc::new(Semaphore::new(AT_ONCE));
         let mut running: BTreeMap<(LinkId, u64), AbortHandle> = BTreeMap::new();
         while let Some(event) = self.events.recv().await {
@@ -94,12 +95,17 @@ impl Server {
                 }
                 // The semaphore is never closed.
                 let place = Arc::clone(&places).acquire_owned().await;
-                let work = handler(Request { from: link.role().clone(), body: frame.body });
+                let (handler, request) =
+                    (Arc::clone(&handler), Request { from: link.role().clone(), body: frame.body });
+                let work =
+                    async move { handler(request).await.map(Into::into).map_err(|error| error.to_string()) };
                 let within = Duration::from_micros(if frame.ttl == 0 { u64::MAX } else { frame.ttl.into() });
                 let (link, held) = (link.clone(), Arc::clone(&held));
                 let task = tokio::spawn(async move {
                     let answer = async {
-                        let answer = work.await.map(Into::into).map_err(|error| error.to_string());
+                        // In a task of its own, which may panic.
+                        let done = JoinSet::from_iter([work]).join_next().await.and_then(Result::ok);
+                        let answer = done.unwrap_or_else(|| Err("its handler has panicked".to_owned()));
                         reply(&link, frame.id, answer).await;
                     };
                     // A reply that is too late is of no use to anybody.

@@ -148,11 +148,15 @@ async fn a_secret_lets_in_who_knows_it_and_an_error_says_how_far_a_request_got()
     let of = |secret| Credentials::from_secret([secret; 32]).expect("randomness");
     let server = Server::bind(local(0), of(1)).expect("a free port");
     let address = format!("localhost:{}", server.address().expect("a bound socket").port());
-    tokio::spawn(server.serve(|asked| async move { Ok(vec![0; str::from_utf8(&asked.body)?.parse()?]) }));
+    tokio::spawn(server.serve(|asked| {
+        assert!(!asked.body.is_empty());
+        async move { Ok(vec![0; str::from_utf8(&asked.body)?.parse()?]) }
+    }));
     let pool = Pool::new(of(1));
     let call = async |body: String| pool.call(&address, body, LONG).await.map_err(|error| error.to_string());
     assert_eq!(call("2".into()).await, Ok(vec![0, 0].into()));
     let failed = |why| Err(format!("the server answered with an error: {why}"));
+    assert_eq!(call(String::new()).await, failed("its handler has panicked"));
     assert_eq!(call("two".into()).await, failed("invalid digit found in string"));
     assert_eq!(call((MAX_FRAME + 1).to_string()).await, failed("its answer is too large"));
     let stranger = Pool::new(of(2)).call(&address, "2", LONG).await;

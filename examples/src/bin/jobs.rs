@@ -1,5 +1,5 @@
 //! `jobs NAME ADDRESS [OTHER...]` is a worker that finds the others, and has each line that it reads done by one of them. All need
-//! the same file: `head -c 32 /dev/urandom > secret`.
+//! the same file: `(umask 077; head -c 32 /dev/urandom > secret)`. A job whose answer is lost is done again.
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, reason = "it is a command")]
 
@@ -26,12 +26,15 @@ async fn main() -> anyhow::Result<()> {
         let job = job?;
         for worker in me.others() {
             // A worker that has just died still seems to be alive.
-            if let Ok(answer) = pool.call(worker.details, job.clone(), Duration::from_secs(2)).await {
-                println!("{} says {}", worker.name, answer.escape_ascii());
-                continue 'jobs;
+            match pool.call(worker.details, job.clone(), Duration::from_secs(2)).await {
+                Err(error) => eprintln!("{}: {error}", worker.name),
+                Ok(answer) => {
+                    println!("{} says {}", worker.name, answer.escape_ascii());
+                    continue 'jobs;
+                }
             }
         }
-        println!("nobody has done {job}");
+        println!("nobody has answered {job}");
     }
     Ok(())
 }
