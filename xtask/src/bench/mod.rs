@@ -33,7 +33,11 @@ pub(crate) struct Args {
 #[derive(Debug, Subcommand)]
 enum What {
     /// Count the allocations and instructions of a put and a get, and compare them with docs/performance.md
-    Path,
+    Path {
+        /// Count in the build of the tests, which is there already, instead of a release build
+        #[arg(long)]
+        test_build: bool,
+    },
     /// Measure the cost and speed of gossip in simulations of 10, 100 and 1,000 members
     Gossip,
     /// Measure what an exchange between two replicas reads and sends, and the cost of the hash tree
@@ -111,7 +115,7 @@ enum What {
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     match &args.what {
         None => table::run(&gramme()?, &args.rows),
-        Some(What::Path) => path::run(),
+        Some(What::Path { test_build }) => path::run(*test_build),
         Some(What::Gossip) => example("gramme-gossip", "measure"),
         Some(What::Antientropy) => example("gramme-replica", "mend"),
         Some(What::Admission { keys }) => admission::run(&gramme()?, *keys),

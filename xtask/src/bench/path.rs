@@ -20,11 +20,11 @@ const TIMES: u64 = 1_000;
 /// Counts by their names in the table.
 type Figures = BTreeMap<String, u64>;
 
-pub(super) fn run() -> anyhow::Result<()> {
-    let path = build("gramme-replica", &["--example", "path"], true)?;
+pub(super) fn run(is_test_build: bool) -> anyhow::Result<()> {
+    let path = build("gramme-replica", &["--example", "path"], !is_test_build)?;
     let mut counted = allocations(&path)?;
     if succeeds("valgrind", &["--version"]) {
-        counted.extend(instructions(&path)?);
+        counted.extend(instructions(&path, if is_test_build { " in a test build" } else { "" })?);
     } else {
         println!("valgrind is not installed: instructions are not counted");
     }
@@ -56,11 +56,11 @@ fn allocations(path: &Path) -> anyhow::Result<Figures> {
     printed.lines().map(figure).collect()
 }
 
-fn instructions(path: &Path) -> anyhow::Result<Figures> {
+fn instructions(path: &Path, build: &str) -> anyhow::Result<Figures> {
     let mut figures = Figures::new();
     for operation in ["put", "get"] {
         let (none, some) = (executed(path, operation, 0)?, executed(path, operation, TIMES)?);
-        figures.insert(format!("{operation}, instructions"), some.saturating_sub(none) / TIMES);
+        figures.insert(format!("{operation}, instructions{build}"), some.saturating_sub(none) / TIMES);
     }
     Ok(figures)
 }
