@@ -16,7 +16,7 @@ pub(crate) struct Batch(Bytes);
 
 impl Batch {
     /// Records that change the state.
-    pub(crate) fn changes<R: AsRef<[u8]>>(records: impl IntoIterator<Item = R>) -> Result<Self, AppendError> {
+    pub(crate) fn changes(records: impl IntoIterator<Item: AsRef<[u8]>>) -> Result<Self, AppendError> {
         Self::new(CHANGES, records)
     }
 

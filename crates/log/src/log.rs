@@ -229,8 +229,6 @@ fn replace(writer: &mut LogWriter, snapshot: Batch) -> Result<(), AppendError> {
     writer.rotate().map_err(|error| if is_full(&error) { AppendError::Full } else { AppendError::Final })?;
     let needed = writer.first_needed(writer.last());
     write(writer, &[snapshot])?;
-    // As the last write, a damaged snapshot would be dropped like one that a crash has cut off.
-    write(writer, &[Batch::changes::<&[u8]>([])?])?;
     // One by one, so that a loss of power leaves no gap.
     let mut numbers = writer.first_number() + 1..=needed;
     let dropped =
