@@ -1,13 +1,24 @@
-"""A cart: a hash with a count for each article. Usage: cart.py REDIS_URL USER ARTICLE COUNT"""
-import sys
+"""A cart, and the orders that come of it. Usage: cart.py REDIS_URL HTTP_URL USER add ARTICLE | order | orders"""
+import json, sys
+from datetime import datetime, timezone
+from uuid import uuid4
 
+import requests
 from redis import Redis
 
-url, user, article, count = sys.argv[1:]
-store, cart = Redis.from_url(url, decode_responses=True), f"cart:{user}"
+redis_url, http_url, user, command, *article = sys.argv[1:]
+store, cart = Redis.from_url(redis_url, decode_responses=True), f"cart:{user}"
+orders = f"{http_url}/types/grouped/buckets/orders/keys"
 
-# What was ordered twice is not taken from what is added now.
-count = int(count) - min(int(store.hget(cart, article) or 0), 0)
-# One write for both commands, so no cart is ever without its deadline.
-store.pipeline().hincrby(cart, article, count).expire(cart, 30 * 86400).execute()
-print({article: int(count) for article, count in store.hgetall(cart).items() if int(count) > 0})
+if command == "add":
+    # One write for both commands, so no cart is ever without its deadline.
+    store.pipeline().sadd(cart, f"{article[0]} {uuid4()}").expire(cart, 30 * 86400).execute()
+    print(sorted(line.split()[0] for line in store.smembers(cart)))
+elif command == "order":
+    lines = sorted(store.smembers(cart)) or sys.exit("the cart is empty")
+    key = f"{user}%2F{datetime.now(timezone.utc):%FT%T.%fZ}-{uuid4()}"
+    requests.put(f"{orders}/{key}", json=lines).raise_for_status()
+    store.srem(cart, *lines)
+else:
+    page = requests.get(orders, {"prefix": f"{user}/", "reverse": "true", "limit": 50}).json()
+    print([[line.split()[0] for line in json.loads(order["value"])] for order in page["items"]])

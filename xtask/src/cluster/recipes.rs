@@ -12,7 +12,7 @@ pub(super) fn run(programs: &Programs) -> anyhow::Result<()> {
     output("python3", &["-m", "venv", at])?;
     output(
         text(&bin.join("pip"))?,
-        &["install", "flask", "flask-session", "django", "redis", "openapi-python-client"],
+        &["install", "flask", "flask-session", "django", "redis", "requests", "openapi-python-client"],
     )?;
     output("npm", &["install", "--prefix", at, "express", "express-session", "connect-redis", "redis"])?;
     output(
