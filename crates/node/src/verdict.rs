@@ -13,6 +13,9 @@ use serde_json::{Value, json};
 use crate::names::Names;
 use crate::wall::spoken;
 
+/// The end of a remark, for those who do not wait already.
+pub(crate) const WAIT: &str = ". `gramme status --wait` ends when you may";
+
 /// What it means that a node has met another history of its cluster.
 pub(crate) const TWO_HISTORIES: &str = "this cluster has become two, which go on without each other's writes: nodes that were \
     removed here have gone on by themselves, or old copies of nodes were started. Choose the one that stays. At the other, run \
@@ -218,7 +221,7 @@ fn unsettled(status: &Value) -> String {
         (!who.is_empty()).then(|| format!("{why} {}", who.join(", ")))
     });
     let why: Vec<String> = told.chain(moves.then(|| "partitions change owners".to_owned())).collect();
-    format!("do not take a node away yet: {}. `gramme status --wait` ends when you may", why.join("; "))
+    format!("do not take a node away yet: {}{WAIT}", why.join("; "))
 }
 
 /// Several nodes whose copies do not count may wait for each other.

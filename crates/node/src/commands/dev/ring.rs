@@ -217,7 +217,7 @@ pub(crate) fn start(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()>
     let but = if dev.wait_until_proven() {
         ""
     } else {
-        ", but some copies count only when another of their owners runs"
+        "; until you start another node, too, reads of some keys may fail"
     };
     write_out(format!("{name} is running again{but}\n").as_bytes())
 }
