@@ -14,7 +14,7 @@ use bytes::{Buf, Bytes};
 
 use crate::error::OpenError;
 use crate::files::{make_private, private_options, sync_directory};
-use crate::frame::{Frame, Header, take_frame};
+use crate::frame::{self, Frame, Header, take_frame};
 use crate::writer::{HEADER, LogWriter, MAGIC, Segment, segment_path};
 
 /// Where a log begins.
@@ -243,7 +243,8 @@ impl Segmented<'_> {
                     highest = highest.max(header.synced);
                     at += header.size();
                 }
-                None => at += 1,
+                // Mostly a megabyte of zeros.
+                None => at += 1 + left[1..].iter().take_while(|byte| **byte != frame::MAGIC[0]).count(),
             }
         }
         highest
