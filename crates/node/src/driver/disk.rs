@@ -24,6 +24,8 @@ const AT_ONCE: u64 = 128 << 10;
 pub(super) struct Commits {
     written: AtomicU64,
     synced: AtomicU64,
+    /// The last synced batch for which the store's thread has also woken the lanes.
+    told: AtomicU64,
     has_failed: AtomicBool,
     lanes: [OfLane; MOST_LANES as usize],
 }
@@ -70,8 +72,8 @@ pub(crate) struct Disk {
     commits: Arc<Commits>,
     /// The store's number of the last batch before this start.
     base: u64,
-    /// Whether `flush` blocks until the batch is synced. Tests with paused time need this, because no other thread may work
-    /// then.
+    /// Whether `flush` blocks until the batch is synced and the lanes are told. Tests with paused time need this, because no other
+    /// thread may work then, or wake a task.
     waits: bool,
     /// What this thread has not handed to the store yet: the rows, their size, the lane of each batch, and whether one must be synced.
     rows: Vec<Row>,
@@ -91,6 +93,7 @@ pub(super) fn hooks(commits: Arc<Commits>) -> Hooks {
             Commit::Synced { through } => {
                 commits.synced.store(through, Ordering::Release);
                 commits.tell(through);
+                commits.told.store(through, Ordering::Release);
             }
             Commit::Failed { error, .. } => {
                 // Set the flag before logging: if the log is on the same disk, logging may fail too.
@@ -170,7 +173,7 @@ impl Disk {
         }
         self.batches.clear();
         self.bytes = 0;
-        while self.waits && commits.synced.load(Ordering::Acquire) < number && !self.has_failed() {
+        while self.waits && commits.told.load(Ordering::Acquire) < number && !self.has_failed() {
             std::thread::yield_now();
         }
     }

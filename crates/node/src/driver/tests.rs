@@ -421,5 +421,6 @@ fn a_rough_network_is_survived_the_same_way_each_time() {
     assert_eq!(good, 240, "the transport recovers from loss");
     let (again, _) = run();
     let same = trace.iter().zip(&again).take_while(|(one, other)| one == other).count();
-    assert!(same == trace.len() && same == again.len(), "the same for {same} datagrams of {}", trace.len());
+    let [next, other] = [&trace, &again].map(|trace| trace[same..].iter().take(5).collect::<Vec<_>>());
+    assert_eq!(next, other, "the same for {same} datagrams of {}", trace.len());
 }
