@@ -96,9 +96,12 @@ pub(crate) enum Command {
 pub(crate) struct DevArgs {
     #[command(subcommand)]
     pub(crate) what: Option<DevWhat>,
-    /// How many nodes to create (default 3)
+    /// How many nodes to create (default: 3, or 2 in each zone)
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=200))]
     pub(crate) nodes: Option<u16>,
+    /// Divide the nodes among these zones, for example north,south. Two zones both go on during a cut
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    pub(crate) zones: Vec<String>,
     /// The cluster's directory (default: a temporary directory, deleted at the end)
     #[arg(long)]
     pub(crate) dir: Option<PathBuf>,
@@ -136,6 +139,21 @@ pub(crate) enum DevWhat {
     Stop(DevNode),
     /// Start a node's process again
     Start(DevNode),
+    /// Cut the network between these nodes and all others. Clients still reach every node
+    Cut {
+        /// Nodes or zones, for example n3 n4, or south
+        #[arg(required = true)]
+        names: Vec<String>,
+        /// The cluster's directory (default: the cluster that was started last)
+        #[arg(long)]
+        dir: Option<PathBuf>,
+    },
+    /// End all cuts
+    Heal {
+        /// The cluster's directory (default: the cluster that was started last)
+        #[arg(long)]
+        dir: Option<PathBuf>,
+    },
 }
 
 #[derive(Debug, Args)]

@@ -21,8 +21,6 @@ use crate::ring_file::{RingFile, write_private};
 
 /// The default number of partitions (Q).
 pub(crate) const PARTITIONS: u32 = 1 << 10;
-/// The default number of replicas (N), if there are enough nodes.
-const REPLICAS: u8 = 3;
 
 /// A file that marks a data directory as the replacement of a lost one. It can stay after the data is restored.
 pub(crate) const LOST: &str = "lost-disk.txt";
@@ -30,6 +28,7 @@ pub(crate) const LOST: &str = "lost-disk.txt";
 /// A node to create on this machine.
 pub(crate) struct Plot {
     pub(crate) name: String,
+    pub(crate) zone: String,
     pub(crate) http: SocketAddr,
     pub(crate) redis: SocketAddr,
     pub(crate) quic: SocketAddr,
@@ -60,6 +59,7 @@ pub(crate) fn found(
     directory: &Path,
     cluster: &str,
     plots: &[Plot],
+    replicas: u8,
     engine: EngineKind,
 ) -> anyhow::Result<()> {
     let authority = Authority::found(cluster)?;
@@ -72,8 +72,9 @@ pub(crate) fn found(
         .map(|plot| authority.issue_node(&certificates::hosts(&[plot.quic.to_string()])))
         .collect::<Result<_, _>>()?;
     let ids: Vec<NodeId> = issued.iter().filter_map(|issued| issued.node).collect();
-    let members: Vec<Member> = ids.iter().map(|&id| Member::new(id)).collect();
-    let layout = first_layout(&members, plots.len().min(REPLICAS.into()) as u8, PARTITIONS)?;
+    let members: Vec<Member> =
+        ids.iter().zip(plots).map(|(&id, plot)| Member::new(id).in_zone(&plot.zone)).collect();
+    let layout = first_layout(&members, replicas, PARTITIONS)?;
     let addresses = ids.iter().zip(plots).map(|(&id, plot)| (id, vec![plot.quic.to_string()])).collect();
     let file = first_ring(cluster, addresses, layout);
     for (plot, issued) in plots.iter().zip(&issued) {
@@ -103,7 +104,7 @@ pub(crate) fn make_node<T>(
     engine: EngineKind,
     fill: impl FnOnce(&Config) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
-    let (Plot { name, http, redis, quic }, engine) = (plot, engine.name());
+    let (Plot { name, http, redis, quic, .. }, engine) = (plot, engine.name());
     let unfinished = parent.join(format!("new-{name}"));
     // Remove the remains of a failed attempt.
     let _ = fs::remove_dir_all(&unfinished);
@@ -201,7 +202,7 @@ mod tests {
     #[test]
     fn whoever_has_seen_the_ring_file_and_waited_finds_the_store() {
         let (directory, any) = (tempfile::tempdir().unwrap(), SocketAddr::from(([127, 0, 0, 1], 0)));
-        let plot = Plot { name: "n1".to_owned(), http: any, redis: any, quic: any };
+        let plot = Plot { name: "n1".to_owned(), zone: String::new(), http: any, redis: any, quic: any };
         let authority = Authority::found("test").unwrap();
         let issued = authority.issue_node(&[]).unwrap();
         let layout = first_layout(&[Member::new(issued.node.unwrap())], 1, 2).unwrap();

@@ -8,6 +8,7 @@ mod cli;
 mod collection;
 mod commands;
 mod config;
+mod cut;
 mod driver;
 mod exit;
 mod founding;

@@ -15,6 +15,7 @@ use tokio::task::JoinSet;
 use crate::clients::Clients;
 use crate::door::{self, Newcomer};
 use crate::error::{BindError, ConnectError};
+use crate::firewall::Firewall;
 use crate::frame::MAX_FRAME;
 use crate::homes::Homes;
 use crate::identity::{CredentialError, Credentials, peer_of, protocol_of};
@@ -31,6 +32,7 @@ use crate::settings::{
 #[derive(Clone, Debug)]
 pub struct Endpoint {
     endpoint: quinn::Endpoint,
+    firewall: Arc<Firewall>,
     credentials: Arc<RwLock<Arc<Credentials>>>,
     listens: bool,
     max_client_frame: usize,
@@ -93,6 +95,8 @@ impl Endpoint {
         let server = listen.map(|_| server_config(&credentials, false)).transpose()?;
         let mut config = settings::endpoint(credentials.secret());
         config.rng_seed(seed);
+        let firewall = Firewall::new(socket);
+        let socket = Arc::<Firewall>::clone(&firewall);
         let endpoint =
             quinn::Endpoint::new_with_abstract_socket(config, server, socket, Arc::new(TokioRuntime))
                 .map_err(|error| BindError::Socket { address, error })?;
@@ -104,6 +108,7 @@ impl Endpoint {
         let (newcomers_of, clients) = (Arc::default(), Clients::new());
         let bound = Self {
             endpoint,
+            firewall,
             credentials,
             listens,
             max_client_frame,
@@ -153,6 +158,11 @@ impl Endpoint {
             self.endpoint.set_server_config(Some(config));
         }
         Ok(())
+    }
+
+    /// Drops all datagrams to these addresses from now on, and to no others: to see what a cut in the network does.
+    pub fn block(&self, addresses: Vec<SocketAddr>) {
+        self.firewall.block(addresses);
     }
 
     /// The local address of the socket.

@@ -8,6 +8,7 @@ mod dialler;
 mod door;
 mod endpoint;
 mod error;
+mod firewall;
 mod frame;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]

@@ -35,9 +35,13 @@ pub(crate) struct Dev {
 impl Dev {
     /// Founds a cluster in a temporary directory.
     pub(crate) fn found(gramme: &Path, nodes: usize) -> anyhow::Result<Self> {
+        Self::found_with(gramme, &["--nodes", &nodes.to_string()])
+    }
+
+    pub(crate) fn found_with(gramme: &Path, args: &[&str]) -> anyhow::Result<Self> {
         let temporary = tempfile::tempdir()?;
         let directory = temporary.path().join("cluster");
-        let mut dev = Self::start(gramme, &directory, &["--nodes", &nodes.to_string()])?;
+        let mut dev = Self::start(gramme, &directory, args)?;
         dev._temporary = Some(temporary);
         Ok(dev)
     }

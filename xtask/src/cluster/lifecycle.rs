@@ -14,6 +14,7 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     a_named_directory_keeps_its_cluster(programs)?;
     nodes_end_with_their_dev(programs)?;
     nodes_start_when_told(programs)?;
+    two_zones_go_on_during_a_cut(programs)?;
     the_first_answer_of_a_started_node_is_right(programs)?;
     certificates_are_read_anew(programs)?;
     permissions(programs)?;
@@ -40,7 +41,7 @@ fn a_named_directory_keeps_its_cluster(programs: &Programs) -> anyhow::Result<()
     dev.end(Signal::INT)?;
     drop(dev);
 
-    for args in [&["--nodes", "5"][..], &["--http-port", "20000"]] {
+    for args in [&["--nodes", "5"][..], &["--http-port", "20000"], &["--zones", "a,b"]] {
         let refused =
             Command::new(&programs.gramme).args(["dev", "--dir"]).arg(&directory).args(args).output()?;
         ensure!(refused.status.code() == Some(2), "{args:?}: {refused:?}");
@@ -95,6 +96,30 @@ fn nodes_start_when_told(programs: &Programs) -> anyhow::Result<()> {
     std::os::unix::fs::symlink(&away, &home)?;
     start("n3", true)?;
     start("n1", true)
+}
+
+/// A cut holds until it is healed or its `gramme dev` ends. What it refuses changes nothing.
+fn two_zones_go_on_during_a_cut(programs: &Programs) -> anyhow::Result<()> {
+    let parent = tempfile::tempdir()?;
+    let (directory, args) = (parent.path().join("kept"), ["--nodes", "2", "--zones", "a,b"]);
+    let run = |words: &str, code: i32| {
+        let mut command = Command::new(&programs.gramme);
+        let output = command.arg("dev").args(words.split(' ')).arg("--dir").arg(&directory).output()?;
+        ensure!(output.status.code() == Some(code), "{words}: {output:?}");
+        Ok(())
+    };
+    let dev = Dev::start(&programs.gramme, &directory, &args)?;
+    [("cut a c", 1), ("cut a n2", 2), ("cut b", 0), ("add", 4), ("remove n2", 4)]
+        .into_iter()
+        .try_for_each(|(words, code)| run(words, code))?;
+    for (at, path) in ["/buckets/b/keys/k", "/types/grouped/buckets/b/keys/k"].into_iter().enumerate() {
+        dev.http(at).put(path, &[], b"x")?.is(204)?;
+        dev.http(1 - at).get(path)?.is(404)?;
+    }
+    drop(dev);
+    let dev = Dev::start(&programs.gramme, &directory, &args)?;
+    dev.http(1).get("/buckets/b/keys/k?r=2")?.is(200)?.body_is(b"x")?;
+    Ok(())
 }
 
 /// On SIGHUP, a node ignores certificates that it cannot use, and continues to serve.

@@ -14,29 +14,30 @@ use super::ports::{environment, free_port};
 use super::programs::Programs;
 use crate::run::root;
 
+const FOUNDING: &str = "gramme dev --nodes";
+
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    type_page(programs, "docs/operations.md", 3)
+    type_page(programs, "docs/operations.md")
 }
 
-/// The same for `docs/losses.md`, which needs more nodes.
 pub(crate) fn losses(programs: &Programs) -> anyhow::Result<()> {
-    type_page(programs, "docs/losses.md", 5)
+    type_page(programs, "docs/losses.md")
 }
 
 pub(crate) fn two_sites(programs: &Programs) -> anyhow::Result<()> {
-    type_page(programs, "docs/two-sites.md", 4)
+    type_page(programs, "docs/two-sites.md")
 }
 
 pub(crate) fn data_types(programs: &Programs) -> anyhow::Result<()> {
-    type_page(programs, "docs/data-types.md", 3)
+    type_page(programs, "docs/data-types.md")
 }
 
 pub(crate) fn groups(programs: &Programs) -> anyhow::Result<()> {
-    type_page(programs, "docs/groups.md", 3)
+    type_page(programs, "docs/groups.md")
 }
 
-fn type_page(programs: &Programs, page: &str, nodes: usize) -> anyhow::Result<()> {
-    type_page_with(programs, page, nodes, Vec::new())
+fn type_page(programs: &Programs, page: &str) -> anyhow::Result<()> {
+    type_page_with(programs, page, Vec::new())
 }
 
 /// The same with environment variables. The page's ports from 6379 and 8098 on become those of the nodes, and those from 5001
@@ -44,13 +45,16 @@ fn type_page(programs: &Programs, page: &str, nodes: usize) -> anyhow::Result<()
 pub(super) fn type_page_with(
     programs: &Programs,
     page: &str,
-    nodes: usize,
     mut exported: Vec<(String, String)>,
 ) -> anyhow::Result<()> {
-    let dev = Dev::found(&programs.gramme, nodes)?;
+    let text = std::fs::read_to_string(root().join(page))?;
+    let founding = steps(&text).into_iter().find(|step| step.command.starts_with(FOUNDING));
+    let words: Vec<_> = founding.context("the page starts a cluster")?.command.split(' ').collect();
+    let shape = words.windows(2).filter(|option| ["--nodes", "--zones"].contains(&option[0]));
+    let dev = Dev::found_with(&programs.gramme, &shape.flatten().copied().collect::<Vec<_>>())?;
     exported.extend(environment(2).map(|(name, ports)| (name.to_owned(), ports)));
     let mut ports = BTreeMap::new();
-    for at in 0..nodes {
+    for at in 0..dev.nodes() {
         for (first, address) in
             [(6379, dev.redis(at)), (8098, dev.node(at)["http"].as_str().unwrap_or_default())]
         {
@@ -58,8 +62,8 @@ pub(super) fn type_page_with(
         }
         ports.insert((5001 + at).to_string(), free_port()?.to_string());
     }
-    let text = std::fs::read(root().join(page))?;
     let pieces = text
+        .as_bytes()
         .chunk_by(|one, other| one.is_ascii_digit() == other.is_ascii_digit())
         .map(String::from_utf8_lossy);
     let text: String =
@@ -68,8 +72,7 @@ pub(super) fn type_page_with(
     let directory = dev.cluster_json().parent().context("a file lies in a directory")?.to_owned();
     std::os::unix::fs::symlink(directory, dev.state.path().join("demo"))?;
     // The cluster is running already, so leave out the command that founds it.
-    let typed: Vec<_> =
-        steps(&text).into_iter().filter(|step| !step.command.starts_with("gramme dev --nodes")).collect();
+    let typed: Vec<_> = steps(&text).into_iter().filter(|step| !step.command.starts_with(FOUNDING)).collect();
     Typist { programs, here: dev.state.path(), exported, beside: Vec::new() }.type_all(&typed)
 }
 

@@ -28,8 +28,8 @@ pub(super) fn run(programs: &Programs) -> anyhow::Result<()> {
         ("PYTHONDONTWRITEBYTECODE", "1".to_owned()),
     ];
     let variables = variables.map(|(name, value)| (name.to_owned(), value));
-    for (page, nodes) in [("docs/redis.md", 3), ("docs/recipes.md", 3), ("docs/sessions.md", 4)] {
-        type_page_with(programs, page, nodes, variables.to_vec())?;
+    for page in ["docs/redis.md", "docs/recipes.md", "docs/shop.md"] {
+        type_page_with(programs, page, variables.to_vec())?;
         println!("{page} is as it says");
     }
     Ok(())

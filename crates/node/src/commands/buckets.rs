@@ -14,6 +14,8 @@ use crate::wall::{seconds, spoken};
 
 /// How long a change of properties may take: every node must store it.
 const PATIENCE: Duration = Duration::from_secs(6);
+/// The types of buckets that every cluster has.
+pub(crate) const TYPES: [&str; 4] = ["default", "lww", "redis", "grouped"];
 /// A value that never expires.
 const NEVER: &str = "never";
 
@@ -37,7 +39,7 @@ pub(crate) fn props(args: &PropsArgs) -> anyhow::Result<()> {
         ));
     }
     if let ([name], None) = (&bucket[..], &args.bucket_type)
-        && ["default", "lww", "redis", "grouped"].contains(&name.as_str())
+        && TYPES.contains(&name.as_str())
     {
         return Err(failure(
             USAGE,

@@ -1,5 +1,6 @@
 //! `gramme node`: runs one node.
 
+use std::net::SocketAddr;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::sync::Arc;
@@ -8,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use gramme_replica::{ClientRequest, LEAF_BITS};
 use gramme_storage::{EngineError, OpenError, Options, Store};
-use gramme_transport::TlsServer;
+use gramme_transport::{Endpoint, TlsServer};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -18,6 +19,7 @@ use crate::certificates::{self, Keeper};
 use crate::cli::NodeArgs;
 use crate::commands::join;
 use crate::config::Config;
+use crate::cut::Cut;
 use crate::driver::{self, Ended};
 use crate::exit::{REFUSED, USAGE, failure};
 use crate::founding::{LOST, has_store, holds_something, make_private, wait_until_settled};
@@ -208,7 +210,7 @@ async fn serve(
     let expires = certificates::until(config).unwrap_or(0);
     driver.handle.shared.certificate_expires.store(expires, Ordering::Relaxed);
     let mut look = tokio::time::interval(certificates::LOOK);
-    let orphaned = parent_gone();
+    let orphaned = follow_dev(driver.endpoint.clone(), config.quic);
     tokio::pin!(orphaned);
     loop {
         tokio::select! {
@@ -260,11 +262,12 @@ fn renew(config: &Config, driver: &driver::Driver, https: Option<&TlsServer>) {
     }
 }
 
-/// Resolves when the `gramme dev` that started this process has exited. Never resolves for other nodes.
-async fn parent_gone() {
+/// Follows the cuts of the `gramme dev` that started this process, and resolves when it has exited. Never resolves for other nodes.
+async fn follow_dev(endpoint: Endpoint, quic: SocketAddr) {
     let parent = std::env::var(PARENT).ok().and_then(|parent| parent.parse::<u32>().ok());
     let Some(parent) = parent else { return std::future::pending().await };
     while std::os::unix::process::parent_id() == parent {
+        endpoint.block(Cut::present().beyond(quic));
         tokio::time::sleep(PARENT_CHECK).await;
     }
 }

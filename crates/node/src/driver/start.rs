@@ -34,6 +34,7 @@ use super::readers::Readers;
 use crate::about::About;
 use crate::certificates;
 use crate::config::Config;
+use crate::cut::Cut;
 use crate::founding::LOST;
 use crate::memory::{self, Budget};
 use crate::predecessor;
@@ -42,7 +43,7 @@ use crate::ring_file::RingFile;
 /// A running driver.
 pub(crate) struct Driver {
     pub(crate) handle: Handle,
-    endpoint: Endpoint,
+    pub(crate) endpoint: Endpoint,
     stop: Option<oneshot::Sender<()>>,
     /// Resolves when the driver has ended.
     pub(crate) ended: oneshot::Receiver<()>,
@@ -360,6 +361,7 @@ fn live(
         // If the receiver is gone, `stop` follows.
         let _ = bound.send(told);
         let endpoint = endpoint.map_err(|error| Ended::Failed(error.to_string()))?;
+        endpoint.block(Cut::present().beyond(quic));
         drive(core, parts, endpoint, link_queue).await
     });
     // A resolver that does not answer holds a thread for longer.

@@ -10,6 +10,9 @@ use rustix::fs::{FlockOperation, flock};
 /// so that no snapshot has it.
 pub(crate) const ASKED: &str = "asked";
 
+/// Holds R and W of a new cluster with two zones until the nodes have them, so that an interrupted founding is finished.
+pub(crate) const QUORUM: &str = "quorum";
+
 /// Locks a file, and creates it if it does not exist.
 pub(crate) fn lock(path: &Path, how: FlockOperation) -> anyhow::Result<File> {
     let file = File::options().create(true).truncate(false).write(true).open(path)?;

@@ -1,8 +1,12 @@
 //! `gramme dev`: creates a temporary cluster, runs its nodes as child processes, and stops them at the end.
 
+mod cluster;
 mod directory;
+mod network;
 mod ring;
+mod shape;
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::ExitStatusExt;
@@ -12,16 +16,18 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use comfy_table::{Table, presets};
+use gramme_ring::Layout;
 use rustix::fs::FlockOperation;
 use rustix::process::{Pid, Signal, kill_process};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 
 pub(crate) use directory::lock;
-use directory::{ASKED, node_directories};
+use directory::{ASKED, QUORUM, node_directories};
+use shape::Shape;
 
-use crate::certificates;
 use crate::cli::{DevArgs, DevWhat, Endpoint};
+use crate::commands::buckets::TYPES;
 use crate::commands::cluster_file::{ClusterFile, NodeEntry, forget_last, record_last};
 use crate::commands::get::write_out;
 use crate::commands::node::PARENT;
@@ -30,8 +36,9 @@ use crate::commands::remote::{Call, Remote};
 use crate::config::Config;
 use crate::exit::{USAGE, failure};
 use crate::founding::{Plot, found, make_private};
+use crate::ring_file::{RingFile, write_private};
+use crate::{certificates, cut};
 
-const NODES: u16 = 3;
 /// Timeout for all nodes to see each other.
 const READY: Duration = Duration::from_secs(60);
 /// A node that still runs this long after SIGTERM is killed.
@@ -45,6 +52,8 @@ pub(crate) fn run(args: &DevArgs) -> anyhow::Result<()> {
         Some(DevWhat::Remove(node)) => return ring::remove(node),
         Some(DevWhat::Stop(node)) => return ring::stop(node),
         Some(DevWhat::Start(node)) => return ring::start(node),
+        Some(DevWhat::Cut { names, dir }) => return network::cut(dir.as_deref(), names),
+        Some(DevWhat::Heal { dir }) => return network::heal(dir.as_deref()),
     }
     let temporary = match args.dir {
         Some(_) => None,
@@ -65,8 +74,8 @@ pub(crate) fn run(args: &DevArgs) -> anyhow::Result<()> {
     // Only one `gramme dev` may run in a directory.
     let _lock = lock(&directory.join("LOCK"), FlockOperation::NonBlockingLockExclusive)
         .with_context(|| format!("another gramme dev runs in {}", directory.display()))?;
-    // The file of an earlier run lists processes that are gone.
-    let _ = fs::remove_file(directory.join("cluster.json"));
+    // The files of an earlier run speak of processes that are gone.
+    let _ = ["cluster.json", cut::FILE].map(|name| fs::remove_file(directory.join(name)));
     // Handle signals from here on, so that an interrupted start still removes the temporary directory.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (mut interrupt, mut terminate) = {
@@ -97,6 +106,17 @@ fn check_existing(nodes: Vec<PathBuf>, args: &DevArgs) -> anyhow::Result<Vec<Pat
             format!("the directory already contains a cluster of {} nodes; omit --nodes", nodes.len()),
         ));
     }
+    if let (Some(node), false) = (nodes.first(), args.zones.is_empty()) {
+        let config = Config::load(&node.join("gramme.toml"), &[], |_| None)?;
+        let layout = RingFile::read(&config.ring)?.ring.layout;
+        let zones: BTreeSet<_> = layout.members().iter().map(|member| &member.zone).collect();
+        if zones != args.zones.iter().collect() {
+            return Err(failure(
+                USAGE,
+                "the directory already contains a cluster with other zones; omit --zones",
+            ));
+        }
+    }
     if args.http_port.or(args.redis_port).is_some() {
         return Err(failure(
             USAGE,
@@ -107,7 +127,8 @@ fn check_existing(nodes: Vec<PathBuf>, args: &DevArgs) -> anyhow::Result<Vec<Pat
 }
 
 fn found_in(directory: &Path, args: &DevArgs) -> anyhow::Result<Vec<PathBuf>> {
-    let count = args.nodes.unwrap_or(NODES);
+    let Shape { zones, replicas, quorum } = Shape::new(args.nodes, &args.zones)?;
+    let count = u16::try_from(zones.len())?;
     let engine = args.engine.parse().map_err(|why: String| failure(USAGE, format!("--engine: {why}")))?;
     let (http, redis) = (
         named_ports("--http-port", args.http_port, count)?,
@@ -122,15 +143,19 @@ fn found_in(directory: &Path, args: &DevArgs) -> anyhow::Result<Vec<PathBuf>> {
         let port = named.copied().or_else(|| picked.next()).unwrap_or_default();
         std::net::SocketAddr::from(([127, 0, 0, 1], port))
     };
-    let plot = |at: usize| Plot {
+    let plot = |(at, zone)| Plot {
         name: format!("n{}", at + 1),
+        zone,
         http: local(http.get(at)),
         redis: local(redis.get(at)),
         quic: local(None),
     };
-    let plots: Vec<Plot> = (0..usize::from(count)).map(plot).collect();
+    let plots: Vec<Plot> = zones.into_iter().enumerate().map(plot).collect();
     let cluster = format!("dev-{:08x}", rand::random::<u32>());
-    found(directory, &cluster, &plots, engine)?;
+    if let Some(quorum) = quorum {
+        write_private(&directory.join(QUORUM), quorum.to_string().as_bytes())?;
+    }
+    found(directory, &cluster, &plots, replicas, engine)?;
     Ok(plots.iter().map(|plot| directory.join(&plot.name)).collect())
 }
 
@@ -207,6 +232,7 @@ impl Running {
             .env_clear()
             .envs(std::env::vars_os().filter(|(name, _)| !name.to_string_lossy().starts_with("GRAMME_")))
             .env(PARENT, std::process::id().to_string())
+            .env(cut::VARIABLE, directory.with_file_name(cut::FILE))
             .env("GRAMME_LANES", lanes.to_string())
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
@@ -273,8 +299,10 @@ async fn run_nodes(
         () = &mut told_to_end => return Ok(()),
     }
     let first = running.0.first().context("all nodes were removed")?;
+    let ring = RingFile::read(&first.config.ring)?.ring;
+    set_quorum(directory, first)?;
     let mut cluster = ClusterFile {
-        cluster: crate::ring_file::RingFile::read(&first.config.ring)?.ring.cluster,
+        cluster: ring.cluster,
         ca: directory.join("ca.pem"),
         cert: directory.join("client.pem"),
         key: directory.join("client.key"),
@@ -286,7 +314,7 @@ async fn run_nodes(
         cluster.write(&path)
     };
     describe(&running.0)?;
-    announce(&path, &running.0)?;
+    announce(&path, &running.0, &ring.layout)?;
     loop {
         tokio::select! {
             () = &mut told_to_end => break,
@@ -332,19 +360,32 @@ fn all_alive(running: &mut Vec<Running>) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn announce(path: &Path, running: &[Running]) -> anyhow::Result<()> {
+/// Gives a new cluster with two zones its R and W, for all types of buckets.
+fn set_quorum(directory: &Path, node: &Running) -> anyhow::Result<()> {
+    let path = directory.join(QUORUM);
+    let Ok(quorum) = fs::read_to_string(&path) else { return Ok(()) };
+    let quorum: u8 = quorum.trim().parse().with_context(|| format!("{} is damaged", path.display()))?;
+    let remote = Remote::new(&Endpoint::operated(node.entry.dir.join("gramme.toml")), cluster::PATIENCE)?;
+    for name in TYPES {
+        let body = json!({ "props": { "r": quorum, "w": quorum } }).to_string().into_bytes();
+        let answer =
+            remote.call(&Call { method: "PUT", ..Call::json(&format!("/types/{name}/props"), body) })?;
+        ensure!(answer.status == 204, answer.error());
+    }
+    fs::remove_file(path)?;
+    let what =
+        "each zone goes on during `gramme dev cut`, and a read may miss what the other wrote a moment ago";
+    write_out(format!("N = {}, r={quorum} w={quorum}: {what}\n\n", 2 * quorum).as_bytes())
+}
+
+fn announce(path: &Path, running: &[Running], layout: &Layout) -> anyhow::Result<()> {
+    let has_zones = layout.members().iter().any(|member| !member.zone.is_empty());
+    let header = ["node", "id", "HTTP", "Redis", "QUIC", "directory", "pid"].into_iter();
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_header([
-        "node",
-        "id",
-        "HTTP",
-        "Redis",
-        "QUIC",
-        "directory",
-        "pid",
-    ]);
+    table.load_preset(presets::NOTHING).set_header(header.chain(has_zones.then_some("zone")));
     for Running { config, entry, .. } in running {
-        table.add_row([
+        let member = layout.members().iter().find(|member| member.id.to_string() == entry.id);
+        let row = [
             config.name.clone(),
             entry.id.clone(),
             entry.http.clone(),
@@ -352,7 +393,8 @@ fn announce(path: &Path, running: &[Running]) -> anyhow::Result<()> {
             entry.quic.join(" "),
             entry.dir.display().to_string(),
             entry.pid.to_string(),
-        ]);
+        ];
+        table.add_row(row.into_iter().chain(member.filter(|_| has_zones).map(|member| member.zone.clone())));
     }
     if let Err(error) = record_last(path) {
         eprintln!("gramme: cannot record this cluster, so other commands need --node: {error:#}");

@@ -6,129 +6,37 @@
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use gramme_ring::NodeId;
-use rustix::fs::FlockOperation;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use super::directory::{ASKED, lock, node_directories};
-use crate::cli::{DevNode, Endpoint};
-use crate::commands::cluster_file::{ClusterFile, NodeEntry};
+use super::cluster::{Dev, PATIENCE, POLL, START, wait_for};
+use super::directory::{ASKED, node_directories};
+use crate::cli::DevNode;
+use crate::commands::cluster_file::ClusterFile;
 use crate::commands::get::write_out;
 use crate::commands::join::{join, make_token};
 use crate::commands::remote::{Call, Remote};
 use crate::commands::{names, plan, ports};
 use crate::config::Config;
-use crate::exit::{NOT_FOUND, REFUSED, failure};
+use crate::exit::{REFUSED, failure};
 use crate::founding::{Plot, make_node};
 use crate::joining::token::Token;
 use crate::ring_change::Change;
 
-/// Timeout for a node to start or exit.
-const START: Duration = Duration::from_secs(30);
-/// How long to wait until a start is proven. That takes two seconds if some owners are down.
-const PROVEN: Duration = Duration::from_secs(10);
-const POLL: Duration = Duration::from_millis(100);
 /// How often a change is retried when other changes are committed first.
 const ATTEMPTS: u32 = 100;
-/// Committing a plan may take ten seconds.
-const PATIENCE: Duration = Duration::from_secs(12);
-
-/// A running cluster of `gramme dev`.
-struct Dev {
-    path: PathBuf,
-    directory: PathBuf,
-    cluster: ClusterFile,
-}
-
-impl Dev {
-    fn open(directory: Option<&Path>) -> anyhow::Result<Self> {
-        let path = match directory {
-            Some(directory) => directory.join("cluster.json"),
-            None => ClusterFile::last_path()?,
-        };
-        let cluster = ClusterFile::read(&path)?;
-        let directory = path.parent().context("a file lies in a directory")?.to_owned();
-        Ok(Self { path, directory, cluster })
-    }
-
-    fn remote(&self, entry: &NodeEntry) -> anyhow::Result<Remote> {
-        Remote::new(&Endpoint::operated(entry.dir.join("gramme.toml")), PATIENCE)
-    }
-
-    fn find(&self, name: &str) -> anyhow::Result<&NodeEntry> {
-        let is_it =
-            |node: &&NodeEntry| node.id == name || node.dir.file_name().is_some_and(|dir| dir == name);
-        let none = || failure(NOT_FOUND, format!("no node of this cluster is called {name}"));
-        self.cluster.nodes.iter().find(is_it).ok_or_else(none)
-    }
-
-    fn answers(&self, node: &NodeEntry) -> bool {
-        self.remote(node).and_then(|remote| remote.admin("GET", "/livez")).is_ok()
-    }
-
-    /// Has the node with this directory and id started, and waits until it answers.
-    fn launch(&self, directory: &Path, id: &str) -> anyhow::Result<()> {
-        fs::write(directory.with_extension(ASKED), "")?;
-        wait_for("the node to start", START, || {
-            let nodes = ClusterFile::read(&self.path).ok()?.nodes;
-            nodes.iter().any(|node| node.id == id && self.answers(node)).then_some(())
-        })
-    }
-
-    /// Waits until all other nodes see this one as alive in the list `among`: those that have `joined`, or the members
-    /// (`nodes`). Nodes send no requests to one that they consider down.
-    fn wait_until_seen(&self, id: &str, among: &str) -> anyhow::Result<()> {
-        let sees = |entry: &NodeEntry| {
-            let status = self.remote(entry)?.admin("GET", "/admin/status")?;
-            let status: Value = serde_json::from_slice(&status)?;
-            let mut nodes = status[among].as_array().into_iter().flatten();
-            anyhow::Ok(nodes.any(|node| node["id"] == *id && node["state"] == "alive"))
-        };
-        wait_for("the other nodes to see it", START, || {
-            let mut others = self.cluster.nodes.iter().filter(|entry| entry.id != id);
-            // Skip nodes that are down themselves.
-            others.all(|entry| sees(entry).unwrap_or(true)).then_some(())
-        })
-    }
-
-    /// Waits a moment until the copies of all running nodes count. Returns whether they do.
-    fn wait_until_proven(&self) -> bool {
-        let unproven = |entry: &NodeEntry| {
-            let stats = self.remote(entry).and_then(|remote| remote.admin("GET", "/stats")).ok()?;
-            serde_json::from_slice::<Value>(&stats).ok()?["unproven_partitions"].as_u64()
-        };
-        let mut running = Vec::new();
-        let is_proven = |running: &[u64]| running.iter().all(|unproven| *unproven == 0);
-        let _ = wait_for("copies to count", PROVEN, || {
-            running = self.cluster.nodes.iter().filter_map(unproven).collect();
-            // A node that is alone has nobody to prove its start.
-            (running.len() < 2 || is_proven(&running)).then_some(())
-        });
-        is_proven(&running)
-    }
-
-    /// Any node that answers, except `but`.
-    fn another(&self, but: &str) -> anyhow::Result<Remote> {
-        let others = self.cluster.nodes.iter().filter(|node| node.id != but);
-        let answers = |node: &&NodeEntry| {
-            self.remote(node).and_then(|remote| remote.admin("GET", "/admin/ring")).is_ok()
-        };
-        let node = others.into_iter().find(answers).context("no other node answers")?;
-        self.remote(node)
-    }
-}
 
 pub(crate) fn add(directory: Option<&Path>, zone: &str, weight: u32) -> anyhow::Result<()> {
     // Add one node at a time, because its name and its ports are those that no other has.
-    let adding = lock(&Dev::open(directory)?.directory.join("ADDING"), FlockOperation::LockExclusive)?;
-    let dev = Dev::open(directory)?;
+    let (dev, adding) = Dev::lock(directory)?;
+    dev.check_whole()?;
     let remote = dev.another("")?;
     check_free(&remote)?;
-    let (node, plot) = join_new(&dev)?;
+    let (node, plot) = join_new(&dev, zone)?;
     let id = node.to_string();
     dev.launch(&dev.directory.join(&plot.name), &id)?;
     drop(adding);
@@ -136,13 +44,13 @@ pub(crate) fn add(directory: Option<&Path>, zone: &str, weight: u32) -> anyhow::
         format!("{} is {id}, at {}, for Redis clients at {}\n", plot.name, plot.http, plot.redis).as_bytes(),
     )?;
     dev.wait_until_seen(&id, "joined")?;
-    change(&remote, &Change::Add { node: id, zone: zone.to_owned(), weight })?;
+    change(&remote, &Change::Add { node: id, zone: plot.zone, weight })?;
     wait_until_settled(&remote)?;
     write_out(format!("{} has received its partitions\n", plot.name).as_bytes())
 }
 
 /// Creates the directory of a new node and joins it to the cluster.
-fn join_new(dev: &Dev) -> anyhow::Result<(NodeId, Plot)> {
+fn join_new(dev: &Dev, zone: &str) -> anyhow::Result<(NodeId, Plot)> {
     let host = dev.cluster.nodes.iter().find(|node| dev.answers(node)).context("no node answers")?;
     let host = Config::load(&host.dir.join("gramme.toml"), &[], |_| None)?;
     let token = Token::from_text(&make_token(&host, START, 1, false)?)?;
@@ -154,7 +62,13 @@ fn join_new(dev: &Dev) -> anyhow::Result<(NodeId, Plot)> {
     let taken: Vec<u16> = addresses.filter_map(|address| address.rsplit_once(':')?.1.parse().ok()).collect();
     let ports = ports::pick(3, &taken)?;
     let local = |at: usize| SocketAddr::from(([127, 0, 0, 1], ports[at]));
-    let plot = Plot { name: format!("n{next}"), http: local(0), quic: local(1), redis: local(2) };
+    let plot = Plot {
+        name: format!("n{next}"),
+        zone: zone.to_owned(),
+        http: local(0),
+        quic: local(1),
+        redis: local(2),
+    };
     let node =
         make_node(&dev.directory, &plot, host.engine.unwrap_or_default(), |config| join(config, &token))?;
     Ok((node, plot))
@@ -163,6 +77,7 @@ fn join_new(dev: &Dev) -> anyhow::Result<(NodeId, Plot)> {
 pub(crate) fn remove(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()> {
     let dev = Dev::open(dir.as_deref())?;
     let node = dev.find(name)?;
+    dev.check_whole()?;
     let remote = dev.another(&node.id)?;
     if is_in_force(&remote, &Change::Remove { node: node.id.clone() })? {
         eprintln!("gramme: {name} is no member any more, or is about to leave");
@@ -276,18 +191,5 @@ fn wait_until_settled(remote: &Remote) -> anyhow::Result<()> {
             said = line;
         }
         std::thread::sleep(Duration::from_millis(500));
-    }
-}
-
-fn wait_for<T>(what: &str, patience: Duration, mut look: impl FnMut() -> Option<T>) -> anyhow::Result<T> {
-    let began = Instant::now();
-    loop {
-        if let Some(found) = look() {
-            return Ok(found);
-        }
-        if began.elapsed() > patience {
-            bail!("timed out after {} seconds waiting for {what}", patience.as_secs());
-        }
-        std::thread::sleep(POLL);
     }
 }

@@ -1,0 +1,65 @@
+//! A socket that can be told to reach some addresses no more, to try out a cut between real processes without root rights.
+
+use std::io::{self, IoSliceMut};
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::{Arc, PoisonError, RwLock};
+use std::task::{Context, Poll};
+
+use quinn::udp::{RecvMeta, Transmit};
+use quinn::{AsyncUdpSocket, UdpPoller};
+
+/// Drops the datagrams to some addresses without a word, as a broken line does. All else is the inner socket's.
+#[derive(Debug)]
+pub(crate) struct Firewall {
+    socket: Arc<dyn AsyncUdpSocket>,
+    blocked: RwLock<Vec<SocketAddr>>,
+}
+
+impl Firewall {
+    pub(crate) fn new(socket: Arc<dyn AsyncUdpSocket>) -> Arc<Self> {
+        Arc::new(Self { socket, blocked: RwLock::default() })
+    }
+
+    pub(crate) fn block(&self, addresses: Vec<SocketAddr>) {
+        *self.blocked.write().unwrap_or_else(PoisonError::into_inner) = addresses;
+    }
+}
+
+impl AsyncUdpSocket for Firewall {
+    fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        if self.blocked.read().unwrap_or_else(PoisonError::into_inner).contains(&transmit.destination) {
+            return Ok(());
+        }
+        self.socket.try_send(transmit)
+    }
+
+    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
+        Arc::clone(&self.socket).create_io_poller()
+    }
+
+    fn poll_recv(
+        &self,
+        cx: &mut Context<'_>,
+        bufs: &mut [IoSliceMut<'_>],
+        meta: &mut [RecvMeta],
+    ) -> Poll<io::Result<usize>> {
+        self.socket.poll_recv(cx, bufs, meta)
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.socket.local_addr()
+    }
+
+    fn max_transmit_segments(&self) -> usize {
+        self.socket.max_transmit_segments()
+    }
+
+    fn max_receive_segments(&self) -> usize {
+        self.socket.max_receive_segments()
+    }
+
+    fn may_fragment(&self) -> bool {
+        self.socket.may_fragment()
+    }
+}

@@ -1,0 +1,53 @@
+"""A shop that goes on selling in two offices while the line between them is cut. Usage: shop.py PORT REDIS_URL"""
+import sys
+from datetime import datetime, timezone
+from uuid import uuid4
+
+from flask import Flask, abort, session
+from flask_session import Session
+from redis import Redis
+
+app, store = Flask(__name__), Redis.from_url(sys.argv[2], decode_responses=True)
+# Sessions are bytes, so they have a client of their own. To write them at each request would undo a log-out at the other office.
+app.config.update(SESSION_TYPE="redis", SESSION_REDIS=Redis.from_url(sys.argv[2]), SESSION_REFRESH_EACH_REQUEST=False)
+Session(app)
+
+def mine(kind):
+    return f"{kind}:{session.get('user') or abort(401)}"
+
+@app.post("/login/<user>")  # Check a password here.
+def log_in(user):
+    session["user"] = user
+    return user + "\n"
+
+@app.post("/logout")
+def log_out():
+    session.clear()
+    return "", 204
+
+@app.get("/articles/<article>")
+def view(article):
+    return {"views": store.incr(f"views:{article}")}
+
+@app.post("/cart/<article>")
+def add(article):
+    store.hset(mine("cart"), uuid4().hex, article)  # Each addition has an id of its own.
+    return cart()
+
+@app.get("/cart")
+def cart():
+    return sorted(store.hvals(mine("cart")))
+
+@app.post("/orders")
+def order():
+    now, additions = f"{datetime.now(timezone.utc):%FT%T.%fZ}", store.hgetall(mine("cart")) or abort(409)
+    # By their ids, so what both offices order is there once. First this write: if the next one fails, nothing is lost.
+    store.hset(mine("orders"), mapping={id: f"{now} {article}" for id, article in additions.items()})
+    store.hdel(mine("cart"), *additions)
+    return orders()
+
+@app.get("/orders")
+def orders():
+    return sorted(store.hvals(mine("orders")), reverse=True)
+
+app.run(port=int(sys.argv[1]))
