@@ -77,3 +77,18 @@ impl Pool {
         client
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_servers_that_are_not_called_any_more_are_forgotten() {
+        let pool = Pool::new(Credentials::from_secret([7; 32]).expect("credentials"));
+        for server in ["gone:1", "busy:1", "busy:1", "new:1"] {
+            tokio::time::advance(IDLE / 2).await;
+            pool.client(server.to_owned());
+        }
+        assert_eq!(lock(&pool.clients).keys().collect::<Vec<_>>(), ["busy:1", "new:1"]);
+    }
+}
