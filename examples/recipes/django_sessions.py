@@ -17,10 +17,12 @@ settings.configure(
 
 
 def who(request):
-    return HttpResponse(request.session.get("user", "nobody") + "\n")
+    return HttpResponse(request.session.get("user", "nobody") + "\n", content_type="text/plain")
 
 
 def log_in(request, user):
+    # Or whoever has the old cookie is logged in, too.
+    request.session.cycle_key()
     request.session["user"] = user
     return who(request)
 

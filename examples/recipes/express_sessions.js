@@ -12,9 +12,13 @@ app.use(session({ store, resave: false, saveUninitialized: false, secret: "take 
 
 const who = (request, response) => response.type("text").send(`${request.session?.user ?? "nobody"}\n`);
 app.get("/", who);
-app.post("/login/:user", (request, response) => {
-  request.session.user = request.params.user;
-  who(request, response);
+app.post("/login/:user", (request, response, next) => {
+  // Or whoever has the old cookie is logged in, too.
+  request.session.regenerate((error) => {
+    if (error) return next(error);
+    request.session.user = request.params.user;
+    who(request, response);
+  });
 });
 app.post("/logout", (request, response, next) => {
   request.session.destroy((error) => (error ? next(error) : who(request, response)));

@@ -15,12 +15,14 @@ Session(app)
 
 @app.get("/")
 def who():
-    return session.get("user", "nobody") + "\n"
+    return session.get("user", "nobody") + "\n", {"Content-Type": "text/plain"}
 
 
 @app.post("/login/<user>")
 def log_in(user):
     session["user"] = user
+    # Or whoever has the old cookie is logged in, too.
+    app.session_interface.regenerate(session)
     return who()
 
 

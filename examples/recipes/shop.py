@@ -18,7 +18,8 @@ def mine(kind):
 @app.post("/login/<user>")  # Check a password here.
 def log_in(user):
     session["user"] = user
-    return user + "\n"
+    app.session_interface.regenerate(session)  # Or whoever has the old cookie is logged in, too.
+    return {"user": user}
 
 @app.post("/logout")
 def log_out():

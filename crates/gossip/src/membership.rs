@@ -150,7 +150,7 @@ impl Membership {
                 if self.records().nth(1).is_none() { self.seeds.len() } else { 1.min(self.seeds.len()) };
             if let Some(join) = self.record().map(Said::Join) {
                 out.extend(self.seeds[..asked].iter().map(|to| self.send(to, &join)));
-                self.seeds.rotate_left(asked);
+                self.seeds.rotate_left(asked.min(1));
             }
             self.pass(now, Input::Timer, out);
         }
@@ -257,7 +257,16 @@ impl Membership {
 
 /// Refuses what cannot be the address of a member.
 pub(crate) fn check(address: &str) -> Result<(), StartError> {
-    let is_named = |(host, port): (&str, &str)| !host.is_empty() && port.parse::<NonZeroU16>().is_ok();
+    // A host that ends with a number is a mistyped IP address.
+    let is_host = |host: &str| {
+        host.chars().all(|letter| letter.is_ascii_alphanumeric() || "-._".contains(letter))
+            && host
+                .trim_end_matches('.')
+                .rsplit('.')
+                .next()
+                .is_some_and(|last| last.chars().any(char::is_alphabetic))
+    };
+    let is_named = |(host, port): (&str, &str)| is_host(host) && port.parse::<NonZeroU16>().is_ok();
     let is_reachable = match address.parse::<SocketAddr>() {
         Ok(parsed) => parsed.port() != 0 && !parsed.ip().is_unspecified(),
         Err(_) => address.len() <= ADDRESS && address.split_once(':').is_some_and(is_named),

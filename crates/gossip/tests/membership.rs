@@ -118,9 +118,20 @@ fn groups_that_began_apart_meet_and_a_removal_is_heard_at_once() {
 
 #[test]
 fn an_address_that_nobody_can_reach_is_refused() {
-    for address in
-        ["0.0.0.0:7000", "127.0.0.1:0", "[::]:7000", "", "host", "::1", "10.0.0.1:", "host:70000", "a:1,b:1"]
-    {
+    for address in [
+        "0.0.0.0:7000",
+        "127.0.0.1:0",
+        "[::]:7000",
+        "",
+        "host",
+        "::1",
+        "10.0.0.1:",
+        "host:70000",
+        "a:1,b:1",
+        "a,b:1",
+        " a:1",
+        "10.0.0.256:1",
+    ] {
         assert!(Membership::new("one", address, 1, SECRET).is_err(), "{address}");
     }
 }

@@ -52,7 +52,7 @@ impl<S: Default> Log<S> {
     /// do so at each opening: check a record before you append it.
     ///
     /// What a crash has cut off was never acknowledged, and is dropped. Damage looks the same if it leaves no later write
-    /// readable: in the very last write, or if the newest file has lost its end.
+    /// readable: in the very last write, or if the newest file has lost its end, or is gone while older ones are there.
     ///
     /// # Errors
     /// [`OpenError`] if another process uses the log, if other users may enter its directory,

@@ -177,7 +177,8 @@ fn list_segments(directory: &Path) -> Result<Vec<u64>, OpenError> {
     let mut numbers = Vec::new();
     for entry in fs::read_dir(directory).map_err(OpenError::unreadable(directory))? {
         let name = entry.map_err(OpenError::io(directory))?.file_name();
-        let number = name.to_str().and_then(|name| name.strip_suffix(".log"));
+        let number =
+            name.to_str().and_then(|name| name.strip_suffix(".log")).filter(|digits| digits.len() == 16);
         numbers.extend(number.and_then(|number| u64::from_str_radix(number, 16).ok()));
     }
     numbers.sort_unstable();

@@ -80,6 +80,9 @@ fn a_torn_tail_is_dropped_and_damage_is_reported() {
         assert_eq!(replayed(&path).expect("its own log").len(), records.len() + 1);
         fs::remove_dir_all(&path).expect("removable");
     }
+    fs::write(whole.join("db.log"), "another program's").expect("writable");
+    assert_eq!(replayed(&whole).expect("its own log"), all);
+    fs::remove_file(whole.join("db.log")).expect("removable");
     // Later frames say that the first one was synced.
     let at = bytes.windows(3).position(|part| part == b"one").expect("the record");
     let mut damaged = bytes.clone();

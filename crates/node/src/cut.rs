@@ -10,7 +10,7 @@ use crate::ring_file::write_private;
 
 /// `gramme dev` sets this to the file's path. Other nodes are never cut off.
 pub(crate) const VARIABLE: &str = "GRAMME_DEV_CUT";
-/// The file's name in the cluster's directory. It does not outlast its `gramme dev`.
+/// The file's name in the cluster's directory. `gramme dev` removes it when it starts.
 pub(crate) const FILE: &str = "cut.json";
 
 /// The QUIC addresses of the nodes on each side. Clients are on no side, and reach all.

@@ -28,7 +28,9 @@ impl Firewall {
 
 impl AsyncUdpSocket for Firewall {
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        if self.blocked.read().unwrap_or_else(PoisonError::into_inner).contains(&transmit.destination) {
+        // A socket for both families names IPv4 peers as IPv6 addresses.
+        let to = SocketAddr::new(transmit.destination.ip().to_canonical(), transmit.destination.port());
+        if self.blocked.read().unwrap_or_else(PoisonError::into_inner).contains(&to) {
             return Ok(());
         }
         self.socket.try_send(transmit)

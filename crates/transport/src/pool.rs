@@ -12,7 +12,7 @@ use crate::client::Client;
 use crate::dialler::{Dialler, lock};
 use crate::error::ConnectError;
 use crate::identity::Credentials;
-use crate::server::FAILED;
+use crate::server::{BUSY, FAILED};
 
 /// A server that was not called for this long is forgotten when a new one is called.
 const IDLE: Duration = Duration::from_secs(60);
@@ -26,13 +26,16 @@ pub enum RequestError {
     /// Says whether the server may have got the request.
     #[error(transparent)]
     Call(#[from] CallError),
+    /// The server has not begun the work, so another one can be asked.
+    #[error("the server has too many requests under way, and has refused this one")]
+    Busy,
     /// The server's handler ran, and returned an error with this text. Or it panicked, or its answer was too large.
     #[error("the server answered with an error: {0}")]
     Failed(String),
 }
 
 /// Calls [`Server`](crate::Server)s whose certificates are from the same authority. Cheap to clone; all clones share the
-/// connections.
+/// connections. It lives in the runtime of its first call, and is of no use after that has ended.
 #[derive(Clone, Debug)]
 pub struct Pool {
     dialler: Arc<Dialler>,
@@ -62,6 +65,7 @@ impl Pool {
         let caller =
             tokio::time::timeout(within, client.caller()).await.map_err(|_| ConnectError::TimedOut)??;
         match caller.call(0, body.into(), within.saturating_sub(began.elapsed())).await? {
+            (BUSY, _) => Err(RequestError::Busy),
             (FAILED, why) => Err(RequestError::Failed(String::from_utf8_lossy(&why).into_owned())),
             (_, answer) => Ok(answer),
         }

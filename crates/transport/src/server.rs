@@ -12,13 +12,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 
 use crate::endpoint::Endpoint;
 use crate::error::{BindError, SendError};
 use crate::frame::{Frame, Kind, MAX_FRAME};
-use crate::identity::Credentials;
+use crate::identity::{CredentialError, Credentials};
 use crate::link::{Link, LinkEvent, LinkId};
 use crate::role::Role;
 
@@ -28,6 +28,8 @@ const AT_ONCE: usize = 4_096;
 const AGAIN: Duration = Duration::from_millis(2);
 /// The method of a reply that is the text of an error. That of an answer is 0.
 pub(crate) const FAILED: u16 = 1;
+/// The method of a reply that refuses a request.
+pub(crate) const BUSY: u16 = 2;
 
 /// A request that arrived at a [`Server`].
 #[derive(Debug)]
@@ -50,6 +52,9 @@ impl Server {
     /// # Errors
     /// [`BindError`] if the address is in use or the credentials are invalid.
     pub fn bind(address: SocketAddr, credentials: Arc<Credentials>) -> Result<Self, BindError> {
+        if !matches!(credentials.role(), Role::Node(_)) {
+            return Err(CredentialError::Certificate("is a client's, and a server needs a node's").into());
+        }
         let (sender, events) = mpsc::channel(256);
         let endpoint = Endpoint::bind(address, credentials, Some(MAX_FRAME), sender)?;
         Ok(Self { endpoint, events })
@@ -63,9 +68,8 @@ impl Server {
         self.endpoint.local_address()
     }
 
-    /// Answers requests until the future is dropped, each in a task of its own. The task ends early if its caller no longer waits
-    /// or is gone. While thousands are under way, nothing is read, so clients have to wait. The text of a handler's error goes
-    /// to the caller.
+    /// Answers requests until the future is dropped, each in a task of its own. The task ends early then, or if its caller no longer
+    /// waits or is gone. While 4,096 are under way, further ones are refused. The text of a handler's error goes to the caller.
     pub async fn serve<H, F, B>(mut self, handler: H)
     where
         H: Fn(Request) -> F + Send + Sync + 'static,
@@ -73,9 +77,10 @@ impl Server {
         B: Into<Bytes> + Send,
     {
         let handler = Arc::new(handler);
-        let places = Arc::new(Semaphore::new(AT_ONCE));
+        let mut tasks = JoinSet::new();
         let mut running: BTreeMap<(LinkId, u64), AbortHandle> = BTreeMap::new();
         while let Some(event) = self.events.recv().await {
+            while tasks.try_join_next().is_some() {}
             running.retain(|_, task| !task.is_finished());
             let (link, frames, held) = match event {
                 LinkEvent::Frames { link, frames, held, .. } => (link, frames, Arc::new(held)),
@@ -93,15 +98,18 @@ impl Server {
                 if frame.kind != Kind::Request {
                     continue;
                 }
-                // The semaphore is never closed.
-                let place = Arc::clone(&places).acquire_owned().await;
+                // To wait for a place would also keep back the events that free one.
+                if tasks.len() >= AT_ONCE {
+                    let _ = link.send(Frame { kind: Kind::Reply, method: BUSY, body: Bytes::new(), ..frame });
+                    continue;
+                }
                 let (handler, request) =
                     (Arc::clone(&handler), Request { from: link.role().clone(), body: frame.body });
                 let work =
                     async move { handler(request).await.map(Into::into).map_err(|error| error.to_string()) };
                 let within = Duration::from_micros(if frame.ttl == 0 { u64::MAX } else { frame.ttl.into() });
                 let (link, held) = (link.clone(), Arc::clone(&held));
-                let task = tokio::spawn(async move {
+                let task = tasks.spawn(async move {
                     let answer = async {
                         // In a task of its own, which may panic.
                         let done = JoinSet::from_iter([work]).join_next().await.and_then(Result::ok);
@@ -110,9 +118,9 @@ impl Server {
                     };
                     // A reply that is too late is of no use to anybody.
                     let _ = tokio::time::timeout(within, answer).await;
-                    drop((place, held));
+                    drop(held);
                 });
-                running.insert(id, task.abort_handle());
+                running.insert(id, task);
             }
         }
     }

@@ -103,9 +103,10 @@ async fn work_ends_when_nobody_waits_for_it() {
     let authority = Authority::found("test").expect("an authority");
     let server = Server::bind(local(0), node(&authority)).expect("a free port");
     let address = server.address().expect("a bound socket");
+    assert!(Server::bind(local(0), client(&authority, "ann")).is_err());
     let running = Arc::new(());
     let token = Arc::clone(&running);
-    tokio::spawn(server.serve(move |_| {
+    let serving = tokio::spawn(server.serve(move |_| {
         let token = Arc::clone(&token);
         async move {
             std::future::pending::<()>().await;
@@ -130,6 +131,18 @@ async fn work_ends_when_nobody_waits_for_it() {
     until(3).await;
     other.abort();
     until(2).await;
+    // A full server refuses, and still hears who gives up.
+    let mut calls = Vec::new();
+    while calls.len() < 4_096 {
+        calls.extend((0..512).map(|_| call(ann.clone())));
+        until(2 + calls.len()).await;
+    }
+    let refused = Pool::new(client(&authority, "bob")).call(address, "", LONG).await;
+    assert!(matches!(refused, Err(RequestError::Busy)), "{refused:?}");
+    calls[1..].iter().for_each(tokio::task::JoinHandle::abort);
+    until(3).await;
+    serving.abort();
+    until(1).await;
 }
 
 #[tokio::test]

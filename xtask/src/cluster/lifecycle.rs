@@ -34,10 +34,12 @@ fn a_named_directory_keeps_its_cluster(programs: &Programs) -> anyhow::Result<()
     drop(dev);
     ensure!(directory.is_dir(), "a named directory is never removed");
 
+    // The others start without one whose directory is gone.
+    std::fs::remove_dir_all(directory.join("n3"))?;
     let mut dev = Dev::start(&programs.gramme, &directory, &[])?;
-    let again: Vec<_> = (0..3).map(|at| dev.node(at)["http"].clone()).collect();
-    ensure!(addresses == again, "the ports are kept");
-    dev.http(2).get("/buckets/kept/keys/k")?.is(200)?.body_is(b"kept")?;
+    let again: Vec<_> = (0..2).map(|at| dev.node(at)["http"].clone()).collect();
+    ensure!(addresses[..2] == again, "the ports are kept");
+    dev.http(1).get("/buckets/kept/keys/k")?.is(200)?.body_is(b"kept")?;
     dev.end(Signal::INT)?;
     drop(dev);
 
@@ -106,19 +108,24 @@ fn two_zones_go_on_during_a_cut(programs: &Programs) -> anyhow::Result<()> {
         let mut command = Command::new(&programs.gramme);
         let output = command.arg("dev").args(words.split(' ')).arg("--dir").arg(&directory).output()?;
         ensure!(output.status.code() == Some(code), "{words}: {output:?}");
-        Ok(())
+        Ok(String::from_utf8(output.stderr)?)
     };
     let dev = Dev::start(&programs.gramme, &directory, &args)?;
-    [("cut a c", 1), ("cut a n2", 2), ("cut b", 0), ("add", 4), ("remove n2", 4)]
+    [("cut a c", 1), ("cut a n2", 2), ("add", 2), ("cut b", 0), ("add", 4), ("remove n2", 4)]
         .into_iter()
-        .try_for_each(|(words, code)| run(words, code))?;
+        .try_for_each(|(words, code)| run(words, code).map(drop))?;
     for (at, path) in ["/buckets/b/keys/k", "/types/grouped/buckets/b/keys/k"].into_iter().enumerate() {
         dev.http(at).put(path, &[], b"x")?.is(204)?;
         dev.http(1 - at).get(path)?.is(404)?;
     }
     drop(dev);
-    let dev = Dev::start(&programs.gramme, &directory, &args)?;
+    run("heal", 3)?;
+    let mut dev = Dev::start(&programs.gramme, &directory, &args)?;
     dev.http(1).get("/buckets/b/keys/k?r=2")?.is(200)?.body_is(b"x")?;
+    dev.kill(1)?;
+    std::fs::remove_dir_all(dev.node_dir(1).join("data"))?;
+    let said = run("start n2", 4)?;
+    ensure!(said.contains("--lost-disk") && said.contains("gramme node --config"), "{said}");
     Ok(())
 }
 

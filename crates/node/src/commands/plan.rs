@@ -179,6 +179,13 @@ pub(crate) fn render(view: &Value) -> String {
     if changes.any(|change| change.starts_with("forget ")) {
         said += &format!("{ONLY_IF_OFF}\n");
     }
+    let owners = view["nodes"].as_array().into_iter().flatten().filter(|node| number(&node["after"]) > 0);
+    let (without, with): (Vec<_>, Vec<_>) = owners.partition(|node| node["zone"] == "");
+    if let Some(id) = without.first().and_then(|node| node["id"].as_str()).filter(|_| !with.is_empty()) {
+        said += &format!(
+            "nodes without a zone count as one more zone: `gramme plan zone {id} ZONE` gives {id} one\n"
+        );
+    }
     let crowded = number(&view["crowded"]);
     if crowded > 0 {
         said +=
@@ -344,7 +351,7 @@ mod tests {
     #[test]
     fn a_plan_says_what_it_comes_to() {
         let node = |id: &str, before, after| json!({ "id": id, "zone": "", "weight": 100, "before": before, "after": after });
-        let view = json!({
+        let mut view = json!({
             "changes": ["add b, weight 100"], "nodes": [node("a", 8, 4), node("b", 0, 4)], "n": { "before": 1, "after": 1 },
             "partitions": 4, "copies": 4, "bytes": 20_000_000, "crowded": 0, "moving": 0,
         });
@@ -352,7 +359,12 @@ mod tests {
         for part in ["add b, weight 100\n", "4 partitions change owners; 4 copies move, about 20 MB\n"] {
             assert!(said.contains(part), "{said}");
         }
-        assert!(!said.contains("still moving") && !said.contains("N goes"), "{said}");
+        assert!(
+            !said.contains("still moving") && !said.contains("N goes") && !said.contains("plan zone"),
+            "{said}"
+        );
+        view["nodes"][0]["zone"] = "north".into();
+        assert!(render(&view).contains("`gramme plan zone b ZONE`"));
     }
 
     #[test]

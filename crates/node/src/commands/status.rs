@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::cli::StatusArgs;
 use crate::commands::get::write_out;
-use crate::commands::remote::Remote;
+use crate::commands::remote::{Call, Remote};
 use crate::exit::{UNWELL, failure};
 use crate::verdict::WAIT;
 use crate::wall::spoken;
@@ -54,10 +54,16 @@ fn watch(remote: &Remote) -> anyhow::Result<()> {
 fn wait(remote: &Remote) -> anyhow::Result<()> {
     let mut said = String::new();
     loop {
-        let status = remote.admin("GET", "/admin/status").and_then(|body| {
-            let status: Value = serde_json::from_slice(&body)?;
-            Ok(status)
-        });
+        let status =
+            match remote.call(&Call { method: "GET", path: "/admin/status".to_owned(), ..Call::default() }) {
+                Ok(answer) if answer.status == 200 => {
+                    serde_json::from_slice::<Value>(&answer.body).map_err(Into::into)
+                }
+                // No waiting brings a secret.
+                Ok(answer) if matches!(answer.status, 401 | 403) => return Err(answer.error()),
+                Ok(answer) => Err(answer.error()),
+                Err(error) => Err(error),
+            };
         let text = match &status {
             Ok(status) if status["well"] == true => {
                 return write_out(format!("{}\n", style("all is well").green()).as_bytes());

@@ -1,20 +1,22 @@
 //! The cluster of a running `gramme dev`, as the commands that change it see it from another process.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use rustix::fs::FlockOperation;
+use rustix::fs::{FlockOperation, flock};
+use rustix::process::{Pid, test_kill_process};
 use serde_json::Value;
 
-use super::directory::{ASKED, lock};
+use super::directory::{ASKED, LOCK, last_words, lock};
 use crate::cli::Endpoint;
 use crate::commands::cluster_file::{ClusterFile, NodeEntry};
 use crate::commands::remote::Remote;
 use crate::cut::{self, Cut};
-use crate::exit::{NOT_FOUND, REFUSED, failure};
+use crate::exit::{NOT_FOUND, REFUSED, UNREACHABLE, failure};
 
 /// Timeout for a node to start or exit.
 pub(super) const START: Duration = Duration::from_secs(30);
@@ -34,12 +36,23 @@ pub(super) struct Dev {
 
 impl Dev {
     pub(super) fn open(directory: Option<&Path>) -> anyhow::Result<Self> {
-        let path = match directory {
-            Some(directory) => directory.join("cluster.json"),
-            None => ClusterFile::last_path()?,
-        };
-        let cluster = ClusterFile::read(&path)?;
+        let none =
+            |_| failure(UNREACHABLE, "no `gramme dev` runs: start one, or name its directory with --dir");
+        let path = directory.map_or_else(
+            || ClusterFile::last_path().map_err(none),
+            |directory| Ok(directory.join("cluster.json")),
+        )?;
         let directory = path.parent().context("a file lies in a directory")?.to_owned();
+        // The description in a copy of the directory names the processes and files of the original.
+        let is_held = |file: File| flock(file, FlockOperation::NonBlockingLockShared).is_err();
+        if !File::open(directory.join(LOCK)).is_ok_and(is_held) {
+            let what = format!(
+                "no `gramme dev` runs in {0}: `gramme dev --dir {0}` starts one",
+                directory.display()
+            );
+            return Err(failure(UNREACHABLE, what));
+        }
+        let cluster = ClusterFile::read(&path).context("`gramme dev` is not ready yet")?;
         let cut = Cut::read(&directory.join(cut::FILE));
         Ok(Self { path, directory, cluster, cut })
     }
@@ -88,11 +101,18 @@ impl Dev {
 
     /// Has the node with this directory and id started, and waits until it answers.
     pub(super) fn launch(&self, directory: &Path, id: &str) -> anyhow::Result<()> {
+        let before = self.find(id).ok().map(|node| node.pid);
         fs::write(directory.with_extension(ASKED), "")?;
         wait_for("the node to start", START, || {
-            let nodes = ClusterFile::read(&self.path).ok()?.nodes;
-            nodes.iter().any(|node| node.id == id && self.answers(node)).then_some(())
-        })
+            let node = ClusterFile::read(&self.path).ok()?.nodes.into_iter().find(|node| node.id == id)?;
+            if Some(node.pid) != before && pid(&node).is_none_or(|pid| test_kill_process(pid).is_err()) {
+                return Some(Err(failure(
+                    REFUSED,
+                    format!("{} has ended; {}", name(&node), last_words(directory)),
+                )));
+            }
+            self.answers(&node).then_some(Ok(()))
+        })?
     }
 
     /// Waits until all other nodes on its side see this one as alive. Nodes send no requests to one that they consider down.
@@ -120,6 +140,14 @@ impl Dev {
             (running.len() < 2 || is_proven(&running)).then_some(())
         });
         is_proven(&running)
+    }
+
+    /// The zone of each member, by its id.
+    pub(super) fn zones(&self) -> anyhow::Result<BTreeMap<String, String>> {
+        let ring: Value = serde_json::from_slice(&self.another("")?.admin("GET", "/admin/ring")?)?;
+        let zone =
+            |member: &Value| Some((member["id"].as_str()?.to_owned(), member["zone"].as_str()?.to_owned()));
+        Ok(ring["members"].as_array().into_iter().flatten().filter_map(zone).collect())
     }
 
     /// Any node that answers, except `but`.
@@ -158,4 +186,8 @@ pub(super) fn address(node: &NodeEntry) -> Option<SocketAddr> {
 /// The name of a node's directory, such as n1.
 pub(super) fn name(node: &NodeEntry) -> &str {
     node.dir.file_name().and_then(|name| name.to_str()).unwrap_or(&node.id)
+}
+
+pub(super) fn pid(node: &NodeEntry) -> Option<Pid> {
+    i32::try_from(node.pid).ok().and_then(Pid::from_raw)
 }

@@ -13,6 +13,20 @@ pub(crate) const ASKED: &str = "asked";
 /// Holds R and W of a new cluster with two zones until the nodes have them, so that an interrupted founding is finished.
 pub(crate) const QUORUM: &str = "quorum";
 
+/// A running `gramme dev` holds this file.
+pub(crate) const LOCK: &str = "LOCK";
+
+/// The end of the log of a node that has ended, and how to do what that may advise.
+pub(crate) fn last_words(node: &Path) -> String {
+    let log = fs::read_to_string(node.join("node.log")).unwrap_or_default();
+    let lines: Vec<_> = log.lines().collect();
+    let (end, config) = (lines[lines.len().saturating_sub(10)..].join("\n"), node.join("gramme.toml"));
+    format!(
+        "the end of its log:\n{end}\nTo give it an option, run it yourself: gramme node --config {}",
+        config.display()
+    )
+}
+
 /// Locks a file, and creates it if it does not exist.
 pub(crate) fn lock(path: &Path, how: FlockOperation) -> anyhow::Result<File> {
     let file = File::options().create(true).truncate(false).write(true).open(path)?;
@@ -29,7 +43,7 @@ pub(crate) fn node_directories(directory: &Path) -> anyhow::Result<Vec<PathBuf>>
         let number = path.file_name().and_then(|name| name.to_str()?.strip_prefix('n')?.parse::<u16>().ok());
         match number {
             Some(number) if path.join("gramme.toml").is_file() => numbered.push((number, path)),
-            _ if path.file_name().is_some_and(|name| name == "LOCK") => {}
+            _ if path.file_name().is_some_and(|name| name == LOCK) => {}
             _ => others += 1,
         }
     }

@@ -18,12 +18,12 @@ use anyhow::{Context, bail, ensure};
 use comfy_table::{Table, presets};
 use gramme_ring::Layout;
 use rustix::fs::FlockOperation;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Signal, kill_process};
 use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 
 pub(crate) use directory::lock;
-use directory::{ASKED, QUORUM, node_directories};
+use directory::{ASKED, LOCK, QUORUM, last_words, node_directories};
 use shape::Shape;
 
 use crate::cli::{DevArgs, DevWhat, Endpoint};
@@ -71,8 +71,10 @@ pub(crate) fn run(args: &DevArgs) -> anyhow::Result<()> {
             format!("{} belongs to another user, who could read and change everything", directory.display());
         return Err(failure(USAGE, whose));
     }
-    // Only one `gramme dev` may run in a directory.
-    let _lock = lock(&directory.join("LOCK"), FlockOperation::NonBlockingLockExclusive)
+    // Only one `gramme dev` may run in a directory. Other commands hold the lock for a moment, to see whether one does.
+    let take = || lock(&directory.join(LOCK), FlockOperation::NonBlockingLockExclusive);
+    let _lock = cluster::wait_for("the lock", Duration::from_secs(1), || take().ok())
+        .or_else(|_| take())
         .with_context(|| format!("another gramme dev runs in {}", directory.display()))?;
     // The files of an earlier run speak of processes that are gone.
     let _ = ["cluster.json", cut::FILE].map(|name| fs::remove_file(directory.join(name)));
@@ -188,9 +190,7 @@ struct Nodes(Vec<Running>);
 impl Drop for Nodes {
     fn drop(&mut self) {
         for node in &mut self.0 {
-            if let Some(pid) =
-                node.is_alive().then(|| i32::try_from(node.entry.pid).ok().and_then(Pid::from_raw)).flatten()
-            {
+            if let Some(pid) = cluster::pid(&node.entry).filter(|_| node.is_alive()) {
                 // The process may have exited just now.
                 let _ = kill_process(pid, Signal::TERM);
             }
@@ -264,22 +264,16 @@ impl Running {
         self.ended.is_none()
     }
 
-    /// Whether this node is ready and sees all others as alive.
-    fn is_ready(&self) -> bool {
+    /// Whether this node is ready and sees these as alive. Members whose directory is gone are not waited for.
+    fn is_ready(&self, all: &[Self]) -> bool {
         let call = Call { method: "GET", path: "/admin/status".to_owned(), ..Call::default() };
         let endpoint = Endpoint::operated(self.entry.dir.join("gramme.toml"));
         let answer = Remote::new(&endpoint, Duration::from_secs(1)).and_then(|remote| remote.call(&call));
         let Ok(answer) = answer else { return false };
         let status: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
-        let sees_all =
-            status["nodes"].as_array().is_some_and(|nodes| nodes.iter().all(|node| node["state"] == "alive"));
-        sees_all && status["ready"] == true
-    }
-
-    fn log_tail(&self) -> String {
-        let log = fs::read_to_string(self.entry.dir.join("node.log")).unwrap_or_default();
-        let lines: Vec<_> = log.lines().collect();
-        lines[lines.len().saturating_sub(10)..].join("\n")
+        let members = status["nodes"].as_array().into_iter().flatten();
+        let mut ours = members.filter(|member| all.iter().any(|node| member["id"] == *node.entry.id));
+        ours.all(|member| member["state"] == "alive") && status["ready"] == true
     }
 }
 
@@ -333,7 +327,7 @@ async fn run_nodes(
 
 async fn wait_until_ready(running: &mut Vec<Running>) -> anyhow::Result<()> {
     let began = Instant::now();
-    while !running.iter().all(Running::is_ready) {
+    while !running.iter().all(|node| node.is_ready(running)) {
         all_alive(running)?;
         ensure!(
             began.elapsed() < READY,
@@ -354,7 +348,7 @@ fn all_alive(running: &mut Vec<Running>) -> anyhow::Result<()> {
     for node in running {
         if !node.is_alive() {
             let how = node.ended.as_deref().unwrap_or_default();
-            bail!("node {} {how}; the end of its log:\n{}", node.config.name, node.log_tail());
+            bail!("node {} {how}; {}", node.config.name, last_words(&node.entry.dir));
         }
     }
     Ok(())
@@ -395,6 +389,10 @@ fn announce(path: &Path, running: &[Running], layout: &Layout) -> anyhow::Result
             entry.pid.to_string(),
         ];
         table.add_row(row.into_iter().chain(member.filter(|_| has_zones).map(|member| member.zone.clone())));
+    }
+    let is_here = |id: &String| running.iter().any(|node| node.entry.id == *id);
+    for id in layout.members().iter().map(|member| member.id.to_string()).filter(|id| !is_here(id)) {
+        eprintln!("gramme: the member {id} has no directory here, and was not started; see `gramme status`");
     }
     if let Err(error) = record_last(path) {
         eprintln!("gramme: cannot record this cluster, so other commands need --node: {error:#}");

@@ -4,8 +4,6 @@
 
 use std::path::Path;
 
-use serde_json::Value;
-
 use super::cluster::{Dev, START, address, name, wait_for};
 use crate::commands::cluster_file::NodeEntry;
 use crate::commands::get::write_out;
@@ -14,11 +12,8 @@ use crate::exit::{NOT_FOUND, USAGE, failure};
 
 pub(super) fn cut(directory: Option<&Path>, names: &[String]) -> anyhow::Result<()> {
     let (mut dev, _held) = Dev::lock(directory)?;
-    let ring: Value = serde_json::from_slice(&dev.another("")?.admin("GET", "/admin/ring")?)?;
-    let zone = |node: &NodeEntry| {
-        let member = ring["members"].as_array()?.iter().find(|member| member["id"] == *node.id)?;
-        member["zone"].as_str().filter(|zone| !zone.is_empty())
-    };
+    let zones = dev.zones()?;
+    let zone = |node: &NodeEntry| zones.get(&node.id).map(String::as_str).filter(|zone| !zone.is_empty());
     let nodes = &dev.cluster.nodes;
     let mut named = Vec::new();
     for wanted in names.iter().flat_map(|names| names.split(',')) {

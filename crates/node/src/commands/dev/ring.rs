@@ -3,6 +3,7 @@
 //! They take the same steps as an operator: create a token, join, start a process, commit a plan. Node processes are started
 //! by the `gramme dev` that runs the cluster, which looks for requests in its directory.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -10,10 +11,10 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use gramme_ring::NodeId;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 
-use super::cluster::{Dev, PATIENCE, POLL, START, wait_for};
+use super::cluster::{Dev, PATIENCE, POLL, START, pid, wait_for};
 use super::directory::{ASKED, node_directories};
 use crate::cli::DevNode;
 use crate::commands::cluster_file::ClusterFile;
@@ -22,7 +23,7 @@ use crate::commands::join::{join, make_token};
 use crate::commands::remote::{Call, Remote};
 use crate::commands::{names, plan, ports};
 use crate::config::Config;
-use crate::exit::{REFUSED, failure};
+use crate::exit::{REFUSED, USAGE, failure};
 use crate::founding::{Plot, make_node};
 use crate::joining::token::Token;
 use crate::ring_change::Change;
@@ -34,6 +35,13 @@ pub(crate) fn add(directory: Option<&Path>, zone: &str, weight: u32) -> anyhow::
     // Add one node at a time, because its name and its ports are those that no other has.
     let (dev, adding) = Dev::lock(directory)?;
     dev.check_whole()?;
+    let zones: BTreeSet<_> = dev.zones()?.into_values().collect();
+    if zone.is_empty() && !zones.contains("") {
+        return Err(failure(
+            USAGE,
+            format!("give the node a --zone; the others are in {}", Vec::from_iter(zones).join(", ")),
+        ));
+    }
     let remote = dev.another("")?;
     check_free(&remote)?;
     let (node, plot) = join_new(&dev, zone)?;
@@ -109,12 +117,9 @@ pub(crate) fn stop(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()> 
     let dev = Dev::open(dir.as_deref())?;
     let node = dev.find(name)?;
     let _ = fs::remove_file(node.dir.with_extension(ASKED));
-    let pid = i32::try_from(node.pid)
-        .ok()
-        .and_then(Pid::from_raw)
-        .context("cluster.json lists no valid process id")?;
+    let pid = pid(node).context("cluster.json lists no valid process id")?;
     if !dev.answers(node) || kill_process(pid, Signal::KILL).is_err() {
-        return Err(failure(REFUSED, format!("{name} is not running")));
+        return Err(failure(REFUSED, format!("{name} is not running, or `gramme dev` has not started it")));
     }
     wait_for("the node to end", START, || (!dev.answers(node)).then_some(()))?;
     write_out(format!("{name} has stopped; `gramme dev start {name}` restarts it\n").as_bytes())
@@ -129,10 +134,10 @@ pub(crate) fn start(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()>
     crate::removal::check(&Config::load(&node.dir.join("gramme.toml"), &[], |_| None)?.ring)?;
     dev.launch(&node.dir, &node.id)?;
     dev.wait_until_seen(&node.id, "nodes")?;
-    let but = if dev.wait_until_proven() {
-        ""
-    } else {
-        "; until you start another node, too, reads of some keys may fail"
+    let but = match (dev.wait_until_proven(), dev.cut.sides.is_empty()) {
+        (true, _) => "",
+        (false, true) => "; until you start another node, too, reads of some keys may fail",
+        (false, false) => "; until it reaches another node, requests may fail: `gramme dev heal`",
     };
     write_out(format!("{name} is running again{but}\n").as_bytes())
 }

@@ -22,9 +22,13 @@ impl Shape {
         let refuse = |what: String| Err(failure(USAGE, what));
         let usual = if zones.is_empty() { USUAL.into() } else { 2 * zones.len() };
         let nodes = nodes.map_or(usual, usize::from);
-        let is_name = |zone: &&String| !zone.is_empty() && !zone.contains(char::is_whitespace);
+        let is_node = |zone: &str| zone.strip_prefix('n').is_some_and(|number| number.parse::<u16>().is_ok());
+        let is_name =
+            |zone: &&String| !zone.is_empty() && !zone.contains(char::is_whitespace) && !is_node(zone);
         if zones.len() == 1 || zones.iter().filter(is_name).collect::<BTreeSet<_>>().len() < zones.len() {
-            return refuse("--zones takes two or more different names, such as north,south".to_owned());
+            let what =
+                "--zones takes two or more different names that no node has, without spaces: north,south";
+            return refuse(what.to_owned());
         }
         let count = zones.len().max(1);
         if !nodes.is_multiple_of(count) || nodes > MOST_NODES {
@@ -65,5 +69,6 @@ mod tests {
         ] {
             assert_eq!(shape(nodes, zones).as_deref(), expected, "{nodes:?} in {zones}");
         }
+        assert!(Shape::new(None, &["n".to_owned(), "n1".to_owned()]).is_err());
     }
 }
