@@ -49,6 +49,6 @@ def order():
 
 @app.get("/orders")
 def orders():
-    return sorted(store.hvals(mine("orders")), reverse=True)
+    return sorted(store.hvals(mine("orders")))
 
 app.run(port=int(sys.argv[1]))

@@ -1,5 +1,6 @@
 //! The client: sends each request to a node, and retries at another if that is safe.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -43,8 +44,8 @@ impl Config {
         Self { credentials: Arc::new(credentials), seeds, timeout: Duration::from_secs(5), zone: None }
     }
 
-    /// The client's zone. Nodes in this zone are preferred, unless they are much slower. By default it is the zone of the
-    /// seed that answers first.
+    /// The client's zone. Its nodes are preferred, unless they fail, or are much slower and less than half of a key's owners. By
+    /// default it is the zone of the seed that answers first, which on one machine is any.
     #[must_use]
     pub fn zone(mut self, zone: impl Into<String>) -> Self {
         self.zone = Some(zone.into());
@@ -90,12 +91,12 @@ impl Client {
     /// Finds the cluster and fetches its ring. Must be called in a tokio runtime.
     ///
     /// # Errors
-    /// [`ConnectError`] if no seed answers.
+    /// [`ConnectError`] if no seed answers, or no node is in the zone that was named.
     pub async fn connect(config: Config) -> Result<Self, ConnectError> {
         let connections = Arc::new(Connections::new(Arc::clone(&config.credentials)));
         let (nearest, ring) = first_ring(&connections, &config).await?;
         connections.set_addresses(&ring.addresses);
-        let router = router(ring.layout, config.zone, &nearest);
+        let router = router(ring.layout, config.zone, &nearest)?;
         let state = State {
             router,
             keyspace: Keyspace::new(ring.placement_key),
@@ -302,12 +303,16 @@ impl Client {
 }
 
 /// A router that prefers this zone, or else that of the node that has answered first.
-fn router(layout: Layout, zone: Option<String>, nearest: &Role) -> Router {
+fn router(layout: Layout, zone: Option<String>, nearest: &Role) -> Result<Router, ConnectError> {
     let member = layout.members().iter().find(|member| Role::Node(member.id) == *nearest);
     let zone = zone.or_else(|| Some(member?.zone.clone()));
+    let zones: BTreeSet<_> = layout.members().iter().map(|member| member.zone.clone()).collect();
     let mut router = Router::new(layout);
-    zone.into_iter().for_each(|zone| router.prefer_zone(zone));
-    router
+    match zone {
+        Some(zone) if !zones.contains(&zone) => return Err(ConnectError::Zone { zone, zones }),
+        zone => zone.into_iter().for_each(|zone| router.prefer_zone(zone)),
+    }
+    Ok(router)
 }
 
 /// How often the ring is fetched while there are requests, even if no reply mentions a newer one (section 6.4 of the paper).
@@ -414,8 +419,9 @@ mod tests {
         let members = [(1, "a"), (2, "b"), (3, "c")].map(|(id, zone)| Member::new(NodeId(id)).in_zone(zone));
         let layout = Layout::new(1, 0, 3, members.into(), &[0, 1, 2]).expect("a layout");
         let first = |zone: Option<&str>| {
-            router(layout.clone(), zone.map(Into::into), &Role::Node(NodeId(3))).candidates(KeyHash(0), 0)[0]
+            let router = router(layout.clone(), zone.map(Into::into), &Role::Node(NodeId(3))).ok()?;
+            Some(router.candidates(KeyHash(0), 0)[0].0)
         };
-        assert_eq!([first(None), first(Some("b"))], [NodeId(3), NodeId(2)]);
+        assert_eq!([None, Some("b"), Some("B")].map(first), [Some(3), Some(2), None]);
     }
 }

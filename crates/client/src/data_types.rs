@@ -72,6 +72,15 @@ impl Bucket {
         self.collection(key, |value| if let Value::Hash(fields) = value { Some(fields) } else { None }).await
     }
 
+    /// The same for a hash of text.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn text_fields(&self, key: impl AsRef<[u8]>) -> Result<BTreeMap<String, String>, Error> {
+        let text = |bytes: Bytes| String::from_utf8(bytes.into()).map_err(|_| Error::NotText);
+        self.fields(key).await?.into_iter().map(|(field, value)| Ok((text(field)?, text(value)?))).collect()
+    }
+
     /// Adds members to a set, and returns how many are new.
     ///
     /// # Errors

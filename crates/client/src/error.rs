@@ -1,5 +1,7 @@
 //! Errors, and whether a failed write may have been stored.
 
+use std::collections::BTreeSet;
+
 use gramme_object::{CommandError, ContentError, KeyError};
 use gramme_quorum::{Blame, GetError, PutError};
 
@@ -9,6 +11,9 @@ pub enum ConnectError {
     /// No node answered with a ring.
     #[error("no node answered: {0}")]
     Unreachable(String),
+    /// No node is in the zone of [`Config::zone`](crate::Config::zone).
+    #[error("no node is in the zone '{zone}': name one of {zones:?}, or none")]
+    Zone { zone: String, zones: BTreeSet<String> },
 }
 
 /// Why a request failed.
@@ -41,6 +46,9 @@ pub enum Error {
     /// A value does not fit its type. Nothing was written.
     #[error("a value cannot be converted from or to JSON: {0}")]
     Json(#[from] serde_json::Error),
+    /// A name or a value in a hash is not UTF-8.
+    #[error("the hash holds something that is not text; `fields` reads it as bytes")]
+    NotText,
     /// A node sent an unexpected reply.
     #[error("a node sent an unexpected reply: {0}")]
     Protocol(String),
@@ -59,6 +67,7 @@ impl Error {
             | Self::TimedOut
             | Self::Get(_)
             | Self::Command(_)
+            | Self::NotText
             | Self::Json(_) => false,
         }
     }

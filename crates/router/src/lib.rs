@@ -85,7 +85,8 @@ impl Router {
         Self { layout, health: BTreeMap::new(), budget: 0, zone: None }
     }
 
-    /// Prefers nodes in this zone, unless they are much slower.
+    /// Prefers nodes in this zone, unless they are much slower. If it has half of a key's owners, they come first however slow they
+    /// are: it may make quorums by itself, and another zone would not yet show what was written here.
     pub fn prefer_zone(&mut self, zone: String) {
         self.zone = Some(zone);
     }
@@ -114,6 +115,7 @@ impl Router {
     pub fn candidates(&self, hash: KeyHash, now: u64) -> Vec<NodeId> {
         let partition = self.layout.partition_of(hash);
         let owners = self.layout.owners(partition).count();
+        let stays = 2 * self.layout.owners(partition).filter(|owner| !self.is_far(*owner)).count() >= owners;
         let mut ranked: Vec<_> = self
             .layout
             .preference_list(partition)
@@ -125,7 +127,7 @@ impl Router {
                 // load.
                 let latency =
                     u64::BITS - health.latency.leading_zeros() + if self.is_far(node) { FAR } else { 0 };
-                (health.avoid_until > now, at >= owners, latency, at, node)
+                (health.avoid_until > now, at >= owners, stays && self.is_far(node), latency, at, node)
             })
             .collect();
         ranked.sort_unstable();
@@ -213,6 +215,17 @@ mod tests {
         assert_eq!(router.candidates(KeyHash(0), 0)[0], NodeId(4));
         (0..50).for_each(|_| router.on_outcome(NodeId(4), Outcome::Answered(50_000), 0));
         assert_ne!(router.candidates(KeyHash(0), 0)[0], NodeId(4));
+    }
+
+    #[test]
+    fn a_zone_with_half_of_the_owners_is_left_only_if_they_fail() {
+        let members = [(1, "near"), (2, "far")].map(|(id, zone)| Member::new(NodeId(id)).in_zone(zone));
+        let mut router = Router::new(Layout::new(1, 0, 2, members.into(), &[1, 0]).expect("a layout"));
+        router.prefer_zone("near".to_owned());
+        router.on_outcome(NodeId(1), Outcome::Answered(50_000), 0);
+        assert_eq!(router.candidates(KeyHash(0), 0)[0], NodeId(1));
+        router.on_outcome(NodeId(1), Outcome::Unknown, 0);
+        assert_eq!(router.candidates(KeyHash(0), 0)[0], NodeId(2));
     }
 
     #[test]

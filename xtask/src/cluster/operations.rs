@@ -37,18 +37,17 @@ pub(crate) fn groups(programs: &Programs) -> anyhow::Result<()> {
 }
 
 fn type_page(programs: &Programs, page: &str) -> anyhow::Result<()> {
-    type_page_with(programs, page, Vec::new())
+    type_text(programs, &std::fs::read_to_string(root().join(page))?, Vec::new())
 }
 
-/// The same with environment variables. The page's ports from 6379 and 8098 on become those of the nodes, and those from 5001
+/// The same for the text of a page, with environment variables. The page's ports from 6379 and 8098 on become those of the nodes, and those from 5001
 /// on free ones.
-pub(super) fn type_page_with(
+pub(super) fn type_text(
     programs: &Programs,
-    page: &str,
+    text: &str,
     mut exported: Vec<(String, String)>,
 ) -> anyhow::Result<()> {
-    let text = std::fs::read_to_string(root().join(page))?;
-    let founding = steps(&text).into_iter().find(|step| step.command.starts_with(FOUNDING));
+    let founding = steps(text).into_iter().find(|step| step.command.starts_with(FOUNDING));
     let words: Vec<_> = founding.context("the page starts a cluster")?.command.split(' ').collect();
     let shape = words.windows(2).filter(|option| ["--nodes", "--zones"].contains(&option[0]));
     let dev = Dev::found_with(&programs.gramme, &shape.flatten().copied().collect::<Vec<_>>())?;

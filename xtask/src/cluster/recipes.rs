@@ -2,7 +2,7 @@
 //! the tests that every change must pass.
 
 use super::dev::Dev;
-use super::operations::type_page_with;
+use super::operations::type_text;
 use super::programs::Programs;
 use crate::run::{output, root, text};
 
@@ -29,9 +29,27 @@ pub(super) fn run(programs: &Programs) -> anyhow::Result<()> {
     ];
     let variables = variables.map(|(name, value)| (name.to_owned(), value));
     for page in ["docs/redis.md", "docs/recipes.md", "docs/shop.md"] {
-        type_page_with(programs, page, variables.to_vec())?;
+        type_text(programs, &std::fs::read_to_string(root().join(page))?, variables.to_vec())?;
         println!("{page} is as it says");
     }
+    shop_in_rust(programs, at)
+}
+
+/// Types the shop's page once more, with the program in Rust.
+fn shop_in_rust(programs: &Programs, packages: &str) -> anyhow::Result<()> {
+    output(
+        "cargo",
+        &["build", "--manifest-path", "examples/recipes/shop-rs/Cargo.toml", "--target-dir", packages],
+    )?;
+    let page = std::fs::read_to_string(root().join("docs/shop.md"))?
+        .replace("python examples/recipes/shop.py", &format!("'{packages}/debug/shop'"))
+        .replace("redis://127.0.0.1:6379", "demo/cluster.json north")
+        .replace("redis://127.0.0.1:6381", "demo/cluster.json south")
+        // Flask ends JSON with a new line, and axum does not.
+        .replace("curl -s ", r"curl -s -w '\n' ")
+        .replace("/logout", "/logout -w ''");
+    type_text(programs, &page, Vec::new())?;
+    println!("the shop in Rust does the same");
     Ok(())
 }
 

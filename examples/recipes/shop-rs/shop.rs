@@ -1,0 +1,86 @@
+//! `shop PORT CLUSTER.JSON ZONE`: the shop of `../shop.py` with axum and `gramme-client`.
+#![forbid(unsafe_code)]
+
+use std::{env, error::Error, time::Duration};
+
+use axum::extract::{Path, State};
+use axum::routing::{get, post};
+use axum::{Json, Router, http::StatusCode, response::Result};
+use axum_extra::extract::cookie::{Cookie, CookieJar, SameSite};
+use gramme_client::{Bucket, Client, Config};
+use serde_json::{Value, json};
+use uuid::Uuid;
+
+type Store = State<Bucket>;
+
+fn failed(error: gramme_client::Error) -> (StatusCode, String) {
+    (StatusCode::SERVICE_UNAVAILABLE, error.to_string())
+}
+
+async fn mine(store: &Bucket, jar: &CookieJar, kind: &str) -> Result<String> {
+    let session = format!("session:{}", jar.get("session").ok_or(StatusCode::UNAUTHORIZED)?.value());
+    let user: Option<String> = store.get(session).await.and_then(|read| read.json()).map_err(failed)?.pop();
+    Ok(format!("{kind}:{}", user.ok_or(StatusCode::UNAUTHORIZED)?))
+}
+
+/// Check a password here.
+async fn log_in(store: Store, jar: CookieJar, Path(user): Path<String>) -> Result<(CookieJar, Json<Value>)> {
+    let (id, day) = (Uuid::new_v4().to_string(), Duration::from_secs(86_400));
+    store.put_json(format!("session:{id}"), &user).expires_after(day).await.map_err(failed)?;
+    let cookie = Cookie::build(("session", id)).path("/").http_only(true).same_site(SameSite::Lax);
+    Ok((jar.add(cookie), Json(json!({ "user": user }))))
+}
+
+async fn log_out(store: Store, jar: CookieJar) -> Result<StatusCode> {
+    if let Some(id) = jar.get("session") {
+        store.delete(format!("session:{}", id.value())).await.map_err(failed)?;
+    }
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn view(store: Store, Path(article): Path<String>) -> Result<Json<Value>> {
+    Ok(Json(json!({ "views": store.increment(format!("views:{article}"), 1).await.map_err(failed)? })))
+}
+
+async fn add(store: Store, jar: CookieJar, Path(article): Path<String>) -> Result<Json<Vec<String>>> {
+    // Each addition has an id of its own.
+    let addition = [(Uuid::new_v4().to_string(), article)];
+    store.set_fields(mine(&store, &jar, "cart").await?, addition).await.map_err(failed)?;
+    list(store, jar, "cart").await
+}
+
+async fn order(store: Store, jar: CookieJar) -> Result<Json<Vec<String>>> {
+    let (cart, now) =
+        (mine(&store, &jar, "cart").await?, chrono::Utc::now().format("%FT%T%.6fZ").to_string());
+    let additions = store.text_fields(&cart).await.map_err(failed)?;
+    if additions.is_empty() {
+        return Err(StatusCode::CONFLICT.into());
+    }
+    // By their ids, so what both offices order is there once. First this write: if the next one fails, nothing is lost.
+    let ordered: Vec<_> = additions.iter().map(|(id, article)| (id, format!("{now} {article}"))).collect();
+    store.set_fields(mine(&store, &jar, "orders").await?, ordered).await.map_err(failed)?;
+    store.remove_fields(&cart, additions.keys()).await.map_err(failed)?;
+    list(store, jar, "orders").await
+}
+
+async fn list(store: Store, jar: CookieJar, kind: &str) -> Result<Json<Vec<String>>> {
+    let fields = store.text_fields(mine(&store, &jar, kind).await?).await.map_err(failed)?;
+    let mut values: Vec<_> = fields.into_values().collect();
+    values.sort();
+    Ok(Json(values))
+}
+
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn Error>> {
+    let word = |at| env::args().nth(at).ok_or("usage: shop PORT CLUSTER.JSON ZONE");
+    let client = Client::connect(Config::from_cluster_json(word(2)?.as_ref())?.zone(word(3)?)).await?;
+    let app = Router::new()
+        .route("/login/{user}", post(log_in))
+        .route("/logout", post(log_out))
+        .route("/articles/{article}", get(view))
+        .route("/cart/{article}", post(add))
+        .route("/cart", get(|store, jar| list(store, jar, "cart")))
+        .route("/orders", get(|store, jar| list(store, jar, "orders")).post(order))
+        .with_state(client.bucket_of_type("redis", "0"));
+    Ok(axum::serve(tokio::net::TcpListener::bind(format!("127.0.0.1:{}", word(1)?)).await?, app).await?)
+}
