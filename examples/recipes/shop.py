@@ -3,7 +3,7 @@ import sys
 from datetime import datetime, timezone
 from uuid import uuid4
 
-from flask import Flask, abort, session
+from flask import Flask, abort, request, session
 from flask_session import Session
 from redis import Redis
 
@@ -23,6 +23,7 @@ def log_in(user):
 
 @app.post("/logout")
 def log_out():
+    store.delete(f"session:{request.cookies.get('session')}")  # Also one that this office has not heard of.
     session.clear()
     return "", 204
 

@@ -44,8 +44,8 @@ impl Config {
         Self { credentials: Arc::new(credentials), seeds, timeout: Duration::from_secs(5), zone: None }
     }
 
-    /// The client's zone. Its nodes are preferred, unless they fail, or are much slower and less than half of a key's owners. By
-    /// default it is the zone of the seed that answers first, which on one machine is any.
+    /// The client's zone. Owners in other zones are then asked only if those in this one fail. Without it, the client prefers the
+    /// zone of the seed that answers first, unless others are much faster. On one machine that is any zone.
     #[must_use]
     pub fn zone(mut self, zone: impl Into<String>) -> Self {
         self.zone = Some(zone.into());
@@ -125,7 +125,9 @@ impl Client {
     #[must_use]
     pub fn route(&self, key: &Key) -> Vec<NodeId> {
         let state = self.state();
-        state.router.candidates(state.keyspace.hash(key.placed_by()), self.now())
+        let nodes = state.router.candidates(state.keyspace.hash(key.placed_by()), self.now());
+        drop(state);
+        self.inner.connections.lost_last(nodes)
     }
 
     /// Closes all links. Returns when the nodes have been notified.
@@ -302,15 +304,15 @@ impl Client {
     }
 }
 
-/// A router that prefers this zone, or else that of the node that has answered first.
+/// A router that stays in this zone, or else prefers that of the node that has answered first.
 fn router(layout: Layout, zone: Option<String>, nearest: &Role) -> Result<Router, ConnectError> {
-    let member = layout.members().iter().find(|member| Role::Node(member.id) == *nearest);
-    let zone = zone.or_else(|| Some(member?.zone.clone()));
+    let nearest = layout.members().iter().find(|member| Role::Node(member.id) == *nearest).cloned();
     let zones: BTreeSet<_> = layout.members().iter().map(|member| member.zone.clone()).collect();
     let mut router = Router::new(layout);
     match zone {
         Some(zone) if !zones.contains(&zone) => return Err(ConnectError::Zone { zone, zones }),
-        zone => zone.into_iter().for_each(|zone| router.prefer_zone(zone)),
+        Some(zone) => router.stay_in_zone(zone),
+        None => nearest.into_iter().for_each(|member| router.prefer_zone(member.zone)),
     }
     Ok(router)
 }

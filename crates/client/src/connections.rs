@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use gramme_ring::NodeId;
+use gramme_router::ATTEMPTS;
 use gramme_transport::{Caller, Client, Credentials, Dialler};
 
 #[derive(Debug)]
@@ -37,6 +38,19 @@ impl Connections {
         let node = self.nodes.lock().unwrap_or_else(PoisonError::into_inner).get(&id).cloned();
         let node = node.ok_or_else(|| format!("{id} has no address"))?;
         node.caller().await.map_err(|error| format!("{id}: {error}"))
+    }
+
+    /// Moves nodes to the end whose link was lost: to dial one that is dead takes longer than a request has time.
+    pub(crate) fn lost_last(&self, mut order: Vec<NodeId>) -> Vec<NodeId> {
+        let (nodes, mut good) = (self.nodes.lock().unwrap_or_else(PoisonError::into_inner), 0);
+        let is_lost = |node: &mut NodeId| {
+            let is_lost = good < ATTEMPTS && nodes.get(node).is_some_and(Client::look_if_lost);
+            good += usize::from(!is_lost);
+            is_lost
+        };
+        let lost: Vec<_> = order.extract_if(.., is_lost).collect();
+        order.extend(lost);
+        order
     }
 
     pub(crate) async fn close(&self) {

@@ -257,18 +257,16 @@ impl Membership {
 
 /// Refuses what cannot be the address of a member.
 pub(crate) fn check(address: &str) -> Result<(), StartError> {
-    // A host that ends with a number is a mistyped IP address.
-    let is_host = |host: &str| {
-        host.chars().all(|letter| letter.is_ascii_alphanumeric() || "-._".contains(letter))
-            && host
-                .trim_end_matches('.')
-                .rsplit('.')
-                .next()
-                .is_some_and(|last| last.chars().any(char::is_alphabetic))
+    let is_label = |label: &str| {
+        !label.is_empty()
+            && label.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_".contains(letter))
     };
+    let is_mistyped_ip =
+        |host: &str| host.contains('.') && host.split('.').all(|label| label.parse::<u64>().is_ok());
+    let is_host = |host: &str| host.trim_end_matches('.').split('.').all(is_label) && !is_mistyped_ip(host);
     let is_named = |(host, port): (&str, &str)| is_host(host) && port.parse::<NonZeroU16>().is_ok();
     let is_reachable = match address.parse::<SocketAddr>() {
-        Ok(parsed) => parsed.port() != 0 && !parsed.ip().is_unspecified(),
+        Ok(parsed) => parsed.port() != 0 && !parsed.ip().to_canonical().is_unspecified(),
         Err(_) => address.len() <= ADDRESS && address.split_once(':').is_some_and(is_named),
     };
     is_reachable.then_some(()).ok_or_else(|| StartError::Address(address.to_owned()))

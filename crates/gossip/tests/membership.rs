@@ -131,6 +131,7 @@ fn an_address_that_nobody_can_reach_is_refused() {
         "a,b:1",
         " a:1",
         "10.0.0.256:1",
+        "a..b:1",
     ] {
         assert!(Membership::new("one", address, 1, SECRET).is_err(), "{address}");
     }

@@ -13,7 +13,8 @@ use serde_json::{Value, json};
 use crate::names::Names;
 use crate::wall::spoken;
 
-/// The end of a remark, for those who do not wait already.
+/// The beginning and the end of a remark, for those who do not wait already.
+pub(crate) const NOT_YET: &str = "do not take a node away yet: ";
 pub(crate) const WAIT: &str = ". `gramme status --wait` ends when you may";
 
 /// What it means that a node has met another history of its cluster.
@@ -221,7 +222,7 @@ fn unsettled(status: &Value) -> String {
         (!who.is_empty()).then(|| format!("{why} {}", who.join(", ")))
     });
     let why: Vec<String> = told.chain(moves.then(|| "partitions change owners".to_owned())).collect();
-    format!("do not take a node away yet: {}{WAIT}", why.join("; "))
+    format!("{NOT_YET}{}{WAIT}", why.join("; "))
 }
 
 /// Several nodes whose copies do not count may wait for each other.

@@ -111,7 +111,11 @@ impl Call {
     fn ask_next(&mut self, router: &Router, now: u64) -> Step {
         let Some(node) = self.others.pop() else { return Step::Done(self.conclude()) };
         self.open.push(node);
-        let may_hedge = self.operation == Operation::Read && !self.is_hedged && !self.others.is_empty();
+        let has_second = self
+            .others
+            .last()
+            .is_some_and(|next| !router.is_last_resort(*next) || router.is_last_resort(node));
+        let may_hedge = self.operation == Operation::Read && !self.is_hedged && has_second;
         self.hedge_at = router.hedge_after(node).filter(|_| may_hedge).map(|after| now.saturating_add(after));
         Step::Ask(node)
     }

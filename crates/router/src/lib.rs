@@ -73,6 +73,8 @@ pub struct Router {
     health: BTreeMap<NodeId, Health>,
     budget: u32,
     zone: Option<String>,
+    /// Whether the zone is left only after a failure.
+    stays: bool,
 }
 
 /// Nodes in another zone are treated as if they were four times as slow, because traffic between zones also costs money.
@@ -82,13 +84,22 @@ impl Router {
     /// A router without any knowledge about the nodes' latencies.
     #[must_use]
     pub const fn new(layout: Layout) -> Self {
-        Self { layout, health: BTreeMap::new(), budget: 0, zone: None }
+        Self { layout, health: BTreeMap::new(), budget: 0, zone: None, stays: false }
     }
 
-    /// Prefers nodes in this zone, unless they are much slower. If it has half of a key's owners, they come first however slow they
-    /// are: it may make quorums by itself, and another zone would not yet show what was written here.
+    /// Prefers nodes in this zone, unless they are much slower.
     pub fn prefer_zone(&mut self, zone: String) {
-        self.zone = Some(zone);
+        (self.zone, self.stays) = (Some(zone), false);
+    }
+
+    /// Asks owners in other zones only if those in this one have failed, however slow they are. A zone may make quorums by itself,
+    /// and then another does not yet show what was written here.
+    pub fn stay_in_zone(&mut self, zone: String) {
+        (self.zone, self.stays) = (Some(zone), true);
+    }
+
+    fn is_last_resort(&self, node: NodeId) -> bool {
+        self.stays && self.is_far(node)
     }
 
     fn is_far(&self, node: NodeId) -> bool {
@@ -115,7 +126,6 @@ impl Router {
     pub fn candidates(&self, hash: KeyHash, now: u64) -> Vec<NodeId> {
         let partition = self.layout.partition_of(hash);
         let owners = self.layout.owners(partition).count();
-        let stays = 2 * self.layout.owners(partition).filter(|owner| !self.is_far(*owner)).count() >= owners;
         let mut ranked: Vec<_> = self
             .layout
             .preference_list(partition)
@@ -127,7 +137,7 @@ impl Router {
                 // load.
                 let latency =
                     u64::BITS - health.latency.leading_zeros() + if self.is_far(node) { FAR } else { 0 };
-                (health.avoid_until > now, at >= owners, stays && self.is_far(node), latency, at, node)
+                (health.avoid_until > now, at >= owners, self.is_last_resort(node), latency, at, node)
             })
             .collect();
         ranked.sort_unstable();
@@ -218,12 +228,14 @@ mod tests {
     }
 
     #[test]
-    fn a_zone_with_half_of_the_owners_is_left_only_if_they_fail() {
+    fn a_zone_to_stay_in_is_left_only_after_a_failure() {
         let members = [(1, "near"), (2, "far")].map(|(id, zone)| Member::new(NodeId(id)).in_zone(zone));
         let mut router = Router::new(Layout::new(1, 0, 2, members.into(), &[1, 0]).expect("a layout"));
-        router.prefer_zone("near".to_owned());
+        router.stay_in_zone("near".to_owned());
         router.on_outcome(NodeId(1), Outcome::Answered(50_000), 0);
-        assert_eq!(router.candidates(KeyHash(0), 0)[0], NodeId(1));
+        let mut read = Call::new(Operation::Read, router.candidates(KeyHash(0), 0));
+        assert_eq!(read.next(&mut router, 0), Step::Ask(NodeId(1)));
+        assert_eq!(read.next(&mut router, 0), Step::Wait { until: None }, "no hedge");
         router.on_outcome(NodeId(1), Outcome::Unknown, 0);
         assert_eq!(router.candidates(KeyHash(0), 0)[0], NodeId(2));
     }

@@ -1,6 +1,8 @@
 //! The client of one server: finds it by its names, connects when there is something to ask, and again after a loss.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use gramme_ring::NodeId;
 use tokio::sync::mpsc;
@@ -9,6 +11,9 @@ use tokio::time::Instant;
 use crate::caller::Caller;
 use crate::dialler::{Dialler, lock};
 use crate::error::ConnectError;
+
+/// How long after a failed attempt a lost server is dialled again, if no call waits for it.
+const AGAIN: Duration = Duration::from_millis(250);
 
 /// Keeps a connection to one node. Cheap to clone; all clones share a connection, which ends with the
 /// last of them.
@@ -24,6 +29,8 @@ struct Inner {
     addresses: Mutex<Vec<String>>,
     /// How the last attempt ended, and when. Locked while the server is dialled, so that many calls dial it once.
     dialled: Arc<tokio::sync::Mutex<Option<Dialled>>>,
+    /// What was last found in `dialled`, for while that is locked.
+    is_lost: AtomicBool,
 }
 
 type Dialled = (Result<Open, ConnectError>, Instant);
@@ -44,12 +51,42 @@ impl Client {
     #[must_use]
     pub fn new(dialler: &Arc<Dialler>, node: Option<NodeId>, addresses: Vec<String>) -> Self {
         let (dialler, addresses) = (Arc::clone(dialler), addresses.into());
-        Self { inner: Arc::new(Inner { dialler, node, addresses, dialled: Arc::default() }) }
+        Self {
+            inner: Arc::new(Inner {
+                dialler,
+                node,
+                addresses,
+                dialled: Arc::default(),
+                is_lost: false.into(),
+            }),
+        }
     }
 
     /// Sets the addresses for the next connection.
     pub fn set_addresses(&self, addresses: Vec<String>) {
         *lock(&self.inner.addresses) = addresses;
+    }
+
+    /// Whether the connection has ended, or the last attempt has failed. If so, the server is dialled in the background, so that a
+    /// program that can choose need not wait for it, and still learns when it is back.
+    #[must_use]
+    pub fn look_if_lost(&self) -> bool {
+        let Ok(dialled) = self.inner.dialled.try_lock() else {
+            return self.inner.is_lost.load(Ordering::Relaxed);
+        };
+        let (is_lost, is_due) = match &*dialled {
+            None => (false, false),
+            Some((Ok(Open(caller)), _)) => (!self.inner.dialler.is_open(caller), true),
+            Some((Err(_), at)) => (true, at.elapsed() > AGAIN),
+        };
+        self.inner.is_lost.store(is_lost, Ordering::Relaxed);
+        if let Some(runtime) =
+            (is_lost && is_due).then(tokio::runtime::Handle::try_current).and_then(Result::ok)
+        {
+            let client = self.clone();
+            runtime.spawn(async move { client.caller().await });
+        }
+        is_lost
     }
 
     /// The present connection, or a new one.

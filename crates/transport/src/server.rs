@@ -22,8 +22,9 @@ use crate::identity::{CredentialError, Credentials};
 use crate::link::{Link, LinkEvent, LinkId};
 use crate::role::Role;
 
-/// The most requests under way at a server.
+/// The most requests under way at a server, and their most bytes.
 const AT_ONCE: usize = 4_096;
+const BYTES_AT_ONCE: usize = 256 << 20;
 /// How long a reply waits for room before it is tried again.
 const AGAIN: Duration = Duration::from_millis(2);
 /// The method of a reply that is the text of an error. That of an answer is 0.
@@ -68,8 +69,9 @@ impl Server {
         self.endpoint.local_address()
     }
 
-    /// Answers requests until the future is dropped, each in a task of its own. The task ends early then, or if its caller no longer
-    /// waits or is gone. While 4,096 are under way, further ones are refused. The text of a handler's error goes to the caller.
+    /// Answers requests until the future is dropped, each in a task of its own. The task ends early then, or if its caller no
+    /// longer waits or is gone. While 4,096 or 256 MiB are under way, further ones are refused. The text of a handler's error goes
+    /// to the caller.
     pub async fn serve<H, F, B>(mut self, handler: H)
     where
         H: Fn(Request) -> F + Send + Sync + 'static,
@@ -78,37 +80,39 @@ impl Server {
     {
         let handler = Arc::new(handler);
         let mut tasks = JoinSet::new();
-        let mut running: BTreeMap<(LinkId, u64), AbortHandle> = BTreeMap::new();
+        let mut running: BTreeMap<(LinkId, u64), Running> = BTreeMap::new();
         while let Some(event) = self.events.recv().await {
             while tasks.try_join_next().is_some() {}
-            running.retain(|_, task| !task.is_finished());
-            let (link, frames, held) = match event {
-                LinkEvent::Frames { link, frames, held, .. } => (link, frames, Arc::new(held)),
+            running.retain(|_, running| !running.task.is_finished());
+            let (link, frames) = match event {
+                LinkEvent::Frames { link, frames, .. } => (link, frames),
                 LinkEvent::Down { link, .. } => {
-                    running.iter().filter(|((of, _), _)| *of == link.id()).for_each(|(_, task)| task.abort());
+                    running.retain(|(of, _), _| *of != link.id());
                     continue;
                 }
                 _ => continue,
             };
+            let mut taken: usize = running.values().map(|running| running.bytes).sum();
             for frame in frames {
-                let id = (link.id(), frame.id);
+                let (id, bytes) = ((link.id(), frame.id), frame.body.len());
                 if frame.kind == Kind::Cancel {
-                    running.remove(&id).iter().for_each(AbortHandle::abort);
+                    taken -= running.remove(&id).map_or(0, |running| running.bytes);
                 }
                 if frame.kind != Kind::Request {
                     continue;
                 }
                 // To wait for a place would also keep back the events that free one.
-                if tasks.len() >= AT_ONCE {
+                if running.len() >= AT_ONCE || taken + bytes > BYTES_AT_ONCE {
                     let _ = link.send(Frame { kind: Kind::Reply, method: BUSY, body: Bytes::new(), ..frame });
                     continue;
                 }
+                taken += bytes;
                 let (handler, request) =
                     (Arc::clone(&handler), Request { from: link.role().clone(), body: frame.body });
                 let work =
                     async move { handler(request).await.map(Into::into).map_err(|error| error.to_string()) };
                 let within = Duration::from_micros(if frame.ttl == 0 { u64::MAX } else { frame.ttl.into() });
-                let (link, held) = (link.clone(), Arc::clone(&held));
+                let link = link.clone();
                 let task = tasks.spawn(async move {
                     let answer = async {
                         // In a task of its own, which may panic.
@@ -118,11 +122,22 @@ impl Server {
                     };
                     // A reply that is too late is of no use to anybody.
                     let _ = tokio::time::timeout(within, answer).await;
-                    drop(held);
                 });
-                running.insert(id, task);
+                running.insert(id, Running { task, bytes });
             }
         }
+    }
+}
+
+/// A request under way, which ends when this is dropped.
+struct Running {
+    task: AbortHandle,
+    bytes: usize,
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.task.abort();
     }
 }
 

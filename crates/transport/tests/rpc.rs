@@ -124,7 +124,8 @@ async fn work_ends_when_nobody_waits_for_it() {
         tokio::time::timeout(LONG, reached).await.expect("in time");
     };
     // The server's closure has one, the test another.
-    let call = |ann: Pool| tokio::spawn(async move { ann.call(address, "", LONG * 100).await });
+    // 4,096 of these are more than a link's receive buffer holds.
+    let call = |ann: Pool| tokio::spawn(async move { ann.call(address, &[0; 20_000][..], LONG * 100).await });
     let (cancelled, other) = (call(ann.clone()), call(ann.clone()));
     until(4).await;
     cancelled.abort();
@@ -134,7 +135,7 @@ async fn work_ends_when_nobody_waits_for_it() {
     // A full server refuses, and still hears who gives up.
     let mut calls = Vec::new();
     while calls.len() < 4_096 {
-        calls.extend((0..512).map(|_| call(ann.clone())));
+        calls.extend((0..256).map(|_| call(ann.clone())));
         until(2 + calls.len()).await;
     }
     let refused = Pool::new(client(&authority, "bob")).call(address, "", LONG).await;
@@ -177,6 +178,23 @@ async fn a_secret_lets_in_who_knows_it_and_an_error_says_how_far_a_request_got()
     let silent = std::net::UdpSocket::bind(local(0)).expect("a free port");
     let unsent = pool.call(silent.local_addr().expect("a socket"), "2", Duration::from_millis(10)).await;
     assert!(matches!(unsent, Err(RequestError::Connect(ConnectError::TimedOut))), "{unsent:?}");
+}
+
+#[tokio::test]
+async fn a_lost_server_is_found_again_without_a_call() {
+    let secret = Credentials::from_secret([7; 32]).expect("credentials");
+    let server = Server::bind(local(0), Arc::clone(&secret)).expect("a free port");
+    let client =
+        Client::new(&Dialler::new(secret), None, vec![server.address().expect("a socket").to_string()]);
+    assert!(!client.look_if_lost());
+    client.caller().await.expect("a link").link().close("lost");
+    assert!(client.look_if_lost());
+    let found = async {
+        while client.look_if_lost() {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::time::timeout(LONG, found).await.expect("in time");
 }
 
 #[tokio::test]

@@ -1,8 +1,9 @@
 //! `shop PORT CLUSTER.JSON ZONE`: the shop of `../shop.py` with axum and `gramme-client`.
 #![forbid(unsafe_code)]
 
-use std::{env, error::Error, time::Duration};
+use std::{env, time::Duration};
 
+use anyhow::Context;
 use axum::extract::{Path, State};
 use axum::routing::{get, post};
 use axum::{Json, Router, http::StatusCode, response::Result};
@@ -71,8 +72,8 @@ async fn list(store: Store, jar: CookieJar, kind: &str) -> Result<Json<Vec<Strin
 }
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn Error>> {
-    let word = |at| env::args().nth(at).ok_or("usage: shop PORT CLUSTER.JSON ZONE");
+async fn main() -> anyhow::Result<()> {
+    let word = |at| env::args().nth(at).context("usage: shop PORT CLUSTER.JSON ZONE");
     let client = Client::connect(Config::from_cluster_json(word(2)?.as_ref())?.zone(word(3)?)).await?;
     let app = Router::new()
         .route("/login/{user}", post(log_in))

@@ -11,7 +11,7 @@ use crate::cli::StatusArgs;
 use crate::commands::get::write_out;
 use crate::commands::remote::{Call, Remote};
 use crate::exit::{UNWELL, failure};
-use crate::verdict::WAIT;
+use crate::verdict::{NOT_YET, WAIT};
 use crate::wall::spoken;
 
 /// How often the status is asked for again.
@@ -70,7 +70,11 @@ fn wait(remote: &Remote) -> anyhow::Result<()> {
             }
             // That does not end by itself.
             Ok(status) if status["n"] == 1 => return Err(failure(UNWELL, "each key has only one copy")),
-            Ok(status) => status["remarks"][0]["text"].as_str().unwrap_or_default().replace(WAIT, ""),
+            Ok(status) => status["remarks"][0]["text"]
+                .as_str()
+                .unwrap_or_default()
+                .replace(WAIT, "")
+                .replace(NOT_YET, "not yet: "),
             Err(error) => format!("{error:#}"),
         };
         if text != said {

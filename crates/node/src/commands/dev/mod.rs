@@ -287,6 +287,7 @@ async fn run_nodes(
     for node in nodes {
         running.0.push(Running::start(node, lanes)?);
     }
+    tell_missing(&running.0);
     tokio::pin!(told_to_end);
     tokio::select! {
         ready = wait_until_ready(&mut running.0) => ready?,
@@ -323,6 +324,17 @@ async fn run_nodes(
     eprintln!("stopping");
     drop(running);
     Ok(())
+}
+
+/// Names the members that are not waited for. Without a quorum, the others do not get ready.
+fn tell_missing(running: &[Running]) {
+    // A node whose file is missing says so itself.
+    let Some(file) = running.iter().find_map(|node| RingFile::read(&node.config.ring).ok()) else { return };
+    let layout = file.ring.layout;
+    let is_here = |id: &String| running.iter().any(|node| node.entry.id == *id);
+    for id in layout.members().iter().map(|member| member.id.to_string()).filter(|id| !is_here(id)) {
+        eprintln!("gramme: the member {id} has no directory here, and is not started");
+    }
 }
 
 async fn wait_until_ready(running: &mut Vec<Running>) -> anyhow::Result<()> {
@@ -389,10 +401,6 @@ fn announce(path: &Path, running: &[Running], layout: &Layout) -> anyhow::Result
             entry.pid.to_string(),
         ];
         table.add_row(row.into_iter().chain(member.filter(|_| has_zones).map(|member| member.zone.clone())));
-    }
-    let is_here = |id: &String| running.iter().any(|node| node.entry.id == *id);
-    for id in layout.members().iter().map(|member| member.id.to_string()).filter(|id| !is_here(id)) {
-        eprintln!("gramme: the member {id} has no directory here, and was not started; see `gramme status`");
     }
     if let Err(error) = record_last(path) {
         eprintln!("gramme: cannot record this cluster, so other commands need --node: {error:#}");

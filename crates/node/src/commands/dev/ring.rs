@@ -16,6 +16,7 @@ use serde_json::Value;
 
 use super::cluster::{Dev, PATIENCE, POLL, START, pid, wait_for};
 use super::directory::{ASKED, node_directories};
+use super::shape::is_zone;
 use crate::cli::DevNode;
 use crate::commands::cluster_file::ClusterFile;
 use crate::commands::get::write_out;
@@ -35,13 +36,7 @@ pub(crate) fn add(directory: Option<&Path>, zone: &str, weight: u32) -> anyhow::
     // Add one node at a time, because its name and its ports are those that no other has.
     let (dev, adding) = Dev::lock(directory)?;
     dev.check_whole()?;
-    let zones: BTreeSet<_> = dev.zones()?.into_values().collect();
-    if zone.is_empty() && !zones.contains("") {
-        return Err(failure(
-            USAGE,
-            format!("give the node a --zone; the others are in {}", Vec::from_iter(zones).join(", ")),
-        ));
-    }
+    check_addition(&dev, zone)?;
     let remote = dev.another("")?;
     check_free(&remote)?;
     let (node, plot) = join_new(&dev, zone)?;
@@ -55,6 +50,25 @@ pub(crate) fn add(directory: Option<&Path>, zone: &str, weight: u32) -> anyhow::
     change(&remote, &Change::Add { node: id, zone: plot.zone, weight })?;
     wait_until_settled(&remote)?;
     write_out(format!("{} has received its partitions\n", plot.name).as_bytes())
+}
+
+/// Refuses what would leave a node that has joined, and cannot be added as it should.
+fn check_addition(dev: &Dev, zone: &str) -> anyhow::Result<()> {
+    let members = dev.zones()?;
+    let alive = dev.cluster.nodes.iter().find_map(|node| dev.seen_by(node, "nodes")).unwrap_or_default();
+    if let Some(id) = members.keys().find(|id| dev.find(id).is_err() && !alive.contains(id)) {
+        let what =
+            format!("the member {id} is not here: if it is gone for good, `gramme plan forget {id}` first");
+        return Err(failure(REFUSED, what));
+    }
+    let zones: BTreeSet<_> = members.into_values().collect();
+    match is_zone(zone) || zones.contains(zone) {
+        true => Ok(()),
+        false => Err(failure(
+            USAGE,
+            format!("give --zone a name that no node has, without spaces; the zones are {zones:?}"),
+        )),
+    }
 }
 
 /// Creates the directory of a new node and joins it to the cluster.
@@ -131,7 +145,9 @@ pub(crate) fn start(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()>
     if dev.answers(node) {
         return Err(failure(REFUSED, format!("{name} is already running")));
     }
-    crate::removal::check(&Config::load(&node.dir.join("gramme.toml"), &[], |_| None)?.ring)?;
+    let config = Config::load(&node.dir.join("gramme.toml"), &[], |_| None)?;
+    crate::removal::check(&config.ring)?;
+    crate::certificates::node(&config)?;
     dev.launch(&node.dir, &node.id)?;
     dev.wait_until_seen(&node.id, "nodes")?;
     let but = match (dev.wait_until_proven(), dev.cut.sides.is_empty()) {

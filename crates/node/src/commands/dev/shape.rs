@@ -22,10 +22,9 @@ impl Shape {
         let refuse = |what: String| Err(failure(USAGE, what));
         let usual = if zones.is_empty() { USUAL.into() } else { 2 * zones.len() };
         let nodes = nodes.map_or(usual, usize::from);
-        let is_node = |zone: &str| zone.strip_prefix('n').is_some_and(|number| number.parse::<u16>().is_ok());
-        let is_name =
-            |zone: &&String| !zone.is_empty() && !zone.contains(char::is_whitespace) && !is_node(zone);
-        if zones.len() == 1 || zones.iter().filter(is_name).collect::<BTreeSet<_>>().len() < zones.len() {
+        if zones.len() == 1
+            || zones.iter().filter(|zone| is_zone(zone)).collect::<BTreeSet<_>>().len() < zones.len()
+        {
             let what =
                 "--zones takes two or more different names that no node has, without spaces: north,south";
             return refuse(what.to_owned());
@@ -42,6 +41,12 @@ impl Shape {
         let zones = (0..nodes).map(|at| zones.get(at / each).cloned().unwrap_or_default()).collect();
         Ok(Self { zones, replicas, quorum })
     }
+}
+
+/// Whether a zone may have this name. `gramme dev cut` takes zones and nodes alike.
+pub(super) fn is_zone(name: &str) -> bool {
+    let is_node = name.strip_prefix('n').is_some_and(|number| number.parse::<u16>().is_ok());
+    !name.is_empty() && !name.contains([' ', ',']) && !is_node
 }
 
 #[cfg(test)]
