@@ -40,7 +40,7 @@ impl Connections {
         node.caller().await.map_err(|error| format!("{id}: {error}"))
     }
 
-    /// Moves nodes to the end whose link was lost: to dial one that is dead takes longer than a request has time.
+    /// Moves nodes whose link was lost to the end. Dialling a dead node takes longer than a request may.
     pub(crate) fn lost_last(&self, mut order: Vec<NodeId>) -> Vec<NodeId> {
         let (nodes, mut good) = (self.nodes.lock().unwrap_or_else(PoisonError::into_inner), 0);
         let is_lost = |node: &mut NodeId| {
@@ -55,5 +55,20 @@ impl Connections {
 
     pub(crate) async fn close(&self) {
         self.dialler.close().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_node_that_could_not_be_dialled_is_asked_last() {
+        let connections = Connections::new(Credentials::from_secret([7; 32]).expect("credentials"));
+        let [a, b, c] = [1, 2, 3].map(NodeId);
+        connections.set_addresses(&[a, b, c].map(|node| (node, Vec::new())));
+        assert_eq!(connections.lost_last(vec![a, b, c]), [a, b, c]);
+        assert!(connections.caller(a).await.is_err());
+        assert_eq!(connections.lost_last(vec![a, b, c]), [b, c, a]);
     }
 }

@@ -20,7 +20,7 @@ pub struct Peer {
     /// What it has said about itself. Empty until that has arrived.
     pub details: String,
     /// Alive until a ping has failed. So a member that has just started takes those that died long ago for alive, until it has
-    /// pinged them, which takes a minute or more in a large group. Remove those that are gone for good.
+    /// pinged them, one after the other. Remove those that are gone for good.
     pub opinion: Opinion,
 }
 

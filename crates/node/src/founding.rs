@@ -28,7 +28,6 @@ pub(crate) const LOST: &str = "lost-disk.txt";
 /// A node to create on this machine.
 pub(crate) struct Plot {
     pub(crate) name: String,
-    pub(crate) zone: String,
     pub(crate) http: SocketAddr,
     pub(crate) redis: SocketAddr,
     pub(crate) quic: SocketAddr,
@@ -54,11 +53,12 @@ impl<'a> Identity<'a> {
     }
 }
 
-/// Creates a cluster in `directory`: one subdirectory per node, and the certificate of a client.
+/// Creates a cluster in `directory`: one subdirectory per node, and the certificate of a client. Each plot has its zone.
 pub(crate) fn found(
     directory: &Path,
     cluster: &str,
     plots: &[Plot],
+    zones: &[String],
     replicas: u8,
     engine: EngineKind,
 ) -> anyhow::Result<()> {
@@ -73,7 +73,7 @@ pub(crate) fn found(
         .collect::<Result<_, _>>()?;
     let ids: Vec<NodeId> = issued.iter().filter_map(|issued| issued.node).collect();
     let members: Vec<Member> =
-        ids.iter().zip(plots).map(|(&id, plot)| Member::new(id).in_zone(&plot.zone)).collect();
+        ids.iter().zip(zones).map(|(&id, zone)| Member::new(id).in_zone(zone)).collect();
     let layout = first_layout(&members, replicas, PARTITIONS)?;
     let addresses = ids.iter().zip(plots).map(|(&id, plot)| (id, vec![plot.quic.to_string()])).collect();
     let file = first_ring(cluster, addresses, layout);
@@ -104,7 +104,7 @@ pub(crate) fn make_node<T>(
     engine: EngineKind,
     fill: impl FnOnce(&Config) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
-    let (Plot { name, http, redis, quic, .. }, engine) = (plot, engine.name());
+    let (Plot { name, http, redis, quic }, engine) = (plot, engine.name());
     let unfinished = parent.join(format!("new-{name}"));
     // Remove the remains of a failed attempt.
     let _ = fs::remove_dir_all(&unfinished);
@@ -202,7 +202,7 @@ mod tests {
     #[test]
     fn whoever_has_seen_the_ring_file_and_waited_finds_the_store() {
         let (directory, any) = (tempfile::tempdir().unwrap(), SocketAddr::from(([127, 0, 0, 1], 0)));
-        let plot = Plot { name: "n1".to_owned(), zone: String::new(), http: any, redis: any, quic: any };
+        let plot = Plot { name: "n1".to_owned(), http: any, redis: any, quic: any };
         let authority = Authority::found("test").unwrap();
         let issued = authority.issue_node(&[]).unwrap();
         let layout = first_layout(&[Member::new(issued.node.unwrap())], 1, 2).unwrap();

@@ -101,7 +101,8 @@ impl Server {
                 if frame.kind != Kind::Request {
                     continue;
                 }
-                // To wait for a place would also keep back the events that free one.
+                // To wait for a place would also keep back the events that free one. A caller that does not read gets no
+                // refusal, as it would get no answer.
                 if running.len() >= AT_ONCE || taken + bytes > BYTES_AT_ONCE {
                     let _ = link.send(Frame { kind: Kind::Reply, method: BUSY, body: Bytes::new(), ..frame });
                     continue;

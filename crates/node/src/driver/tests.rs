@@ -56,12 +56,13 @@ fn founded() -> tempfile::TempDir {
     let directory = tempfile::tempdir().expect("a directory");
     let plot = |node: u8| Plot {
         name: format!("n{node}"),
-        zone: String::new(),
         http: ([127, 0, 0, 1], 1).into(),
         redis: ([127, 0, 0, 1], 2).into(),
         quic: address(node),
     };
-    found(directory.path(), "test", &[plot(1), plot(2), plot(3)], 3, EngineKind::Memory).expect("a cluster");
+    let zones = vec![String::new(); 3];
+    found(directory.path(), "test", &[plot(1), plot(2), plot(3)], &zones, 3, EngineKind::Memory)
+        .expect("a cluster");
     directory
 }
 

@@ -60,7 +60,8 @@ impl Dev {
     /// The same, and nobody else adds a node or changes the cut until the file is dropped.
     pub(super) fn lock(directory: Option<&Path>) -> anyhow::Result<(Self, File)> {
         let directory = Self::open(directory)?.directory;
-        let held = lock(&directory.join("CHANGING"), FlockOperation::LockExclusive)?;
+        let take = || lock(&directory.join("CHANGING"), FlockOperation::NonBlockingLockExclusive).ok();
+        let held = wait_for("another `gramme dev add`, `cut` or `heal` to end", 4 * START, take)?;
         Ok((Self::open(Some(&directory))?, held))
     }
 

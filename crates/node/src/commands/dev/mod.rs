@@ -145,19 +145,18 @@ fn found_in(directory: &Path, args: &DevArgs) -> anyhow::Result<Vec<PathBuf>> {
         let port = named.copied().or_else(|| picked.next()).unwrap_or_default();
         std::net::SocketAddr::from(([127, 0, 0, 1], port))
     };
-    let plot = |(at, zone)| Plot {
+    let plot = |at: usize| Plot {
         name: format!("n{}", at + 1),
-        zone,
         http: local(http.get(at)),
         redis: local(redis.get(at)),
         quic: local(None),
     };
-    let plots: Vec<Plot> = zones.into_iter().enumerate().map(plot).collect();
+    let plots: Vec<Plot> = (0..zones.len()).map(plot).collect();
     let cluster = format!("dev-{:08x}", rand::random::<u32>());
     if let Some(quorum) = quorum {
         write_private(&directory.join(QUORUM), quorum.to_string().as_bytes())?;
     }
-    found(directory, &cluster, &plots, replicas, engine)?;
+    found(directory, &cluster, &plots, &zones, replicas, engine)?;
     Ok(plots.iter().map(|plot| directory.join(&plot.name)).collect())
 }
 

@@ -39,7 +39,7 @@ pub(crate) fn add(directory: Option<&Path>, zone: &str, weight: u32) -> anyhow::
     check_addition(&dev, zone)?;
     let remote = dev.another("")?;
     check_free(&remote)?;
-    let (node, plot) = join_new(&dev, zone)?;
+    let (node, plot) = join_new(&dev)?;
     let id = node.to_string();
     dev.launch(&dev.directory.join(&plot.name), &id)?;
     drop(adding);
@@ -47,7 +47,7 @@ pub(crate) fn add(directory: Option<&Path>, zone: &str, weight: u32) -> anyhow::
         format!("{} is {id}, at {}, for Redis clients at {}\n", plot.name, plot.http, plot.redis).as_bytes(),
     )?;
     dev.wait_until_seen(&id, "joined")?;
-    change(&remote, &Change::Add { node: id, zone: plot.zone, weight })?;
+    change(&remote, &Change::Add { node: id, zone: zone.to_owned(), weight })?;
     wait_until_settled(&remote)?;
     write_out(format!("{} has received its partitions\n", plot.name).as_bytes())
 }
@@ -66,13 +66,13 @@ fn check_addition(dev: &Dev, zone: &str) -> anyhow::Result<()> {
         true => Ok(()),
         false => Err(failure(
             USAGE,
-            format!("give --zone a name that no node has, without spaces; the zones are {zones:?}"),
+            format!("give the node a --zone: one of {zones:?}, or a new name (no spaces, not like n1)"),
         )),
     }
 }
 
 /// Creates the directory of a new node and joins it to the cluster.
-fn join_new(dev: &Dev, zone: &str) -> anyhow::Result<(NodeId, Plot)> {
+fn join_new(dev: &Dev) -> anyhow::Result<(NodeId, Plot)> {
     let host = dev.cluster.nodes.iter().find(|node| dev.answers(node)).context("no node answers")?;
     let host = Config::load(&host.dir.join("gramme.toml"), &[], |_| None)?;
     let token = Token::from_text(&make_token(&host, START, 1, false)?)?;
@@ -84,13 +84,7 @@ fn join_new(dev: &Dev, zone: &str) -> anyhow::Result<(NodeId, Plot)> {
     let taken: Vec<u16> = addresses.filter_map(|address| address.rsplit_once(':')?.1.parse().ok()).collect();
     let ports = ports::pick(3, &taken)?;
     let local = |at: usize| SocketAddr::from(([127, 0, 0, 1], ports[at]));
-    let plot = Plot {
-        name: format!("n{next}"),
-        zone: zone.to_owned(),
-        http: local(0),
-        quic: local(1),
-        redis: local(2),
-    };
+    let plot = Plot { name: format!("n{next}"), http: local(0), quic: local(1), redis: local(2) };
     let node =
         make_node(&dev.directory, &plot, host.engine.unwrap_or_default(), |config| join(config, &token))?;
     Ok((node, plot))

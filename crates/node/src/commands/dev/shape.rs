@@ -25,8 +25,7 @@ impl Shape {
         if zones.len() == 1
             || zones.iter().filter(|zone| is_zone(zone)).collect::<BTreeSet<_>>().len() < zones.len()
         {
-            let what =
-                "--zones takes two or more different names that no node has, without spaces: north,south";
+            let what = "--zones takes two or more different names (no spaces, not like n1): north,south";
             return refuse(what.to_owned());
         }
         let count = zones.len().max(1);
