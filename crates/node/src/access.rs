@@ -4,6 +4,7 @@
 //! request needs a secret, on every node, for ever. Whoever can read a node's key could be that node. So a secret that is made
 //! of the key ([`crate::operator`]) is always an admin's there, and nobody can lock himself out.
 
+use gramme_replica::hash_secret;
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
@@ -63,7 +64,7 @@ impl Users {
         Self { by_digest, has_begun }
     }
 
-    /// Whether somebody whose secret has this [`digest`] may do this. Returns the user's name, if users are known.
+    /// Whether somebody whose secret has this [hash](hash_secret) may do this. Returns the user's name, if users are known.
     pub(crate) fn allow(
         &self,
         digest: Option<[u8; 32]>,
@@ -115,10 +116,6 @@ impl Users {
     }
 }
 
-/// What the cluster keeps of a secret.
-pub(crate) fn digest(secret: &str) -> [u8; 32] {
-    *blake3::hash(secret.as_bytes()).as_bytes()
-}
 
 #[cfg(test)]
 mod tests {
@@ -126,7 +123,7 @@ mod tests {
 
     fn account(secret: &str, role: Role, buckets: &[&str], until: u64) -> Account {
         let buckets = buckets.iter().map(|&bucket| bucket.to_owned()).collect();
-        Account { role, buckets, digest: digest(secret), until }
+        Account { role, buckets, digest: hash_secret(secret), until }
     }
 
     #[test]
@@ -134,7 +131,7 @@ mod tests {
         let users = Users::default();
         assert_eq!(users.allow(None, Need::Cluster(Role::Admin), true), Ok(None));
         assert_eq!(
-            users.allow(Some(digest("x")), Need::Bucket(Role::Read, None), false),
+            users.allow(Some(hash_secret("x")), Need::Bucket(Role::Read, None), false),
             Err(Denied::NoUsers)
         );
         assert_eq!(users.allow(None, Need::Nothing, false), Ok(None));
@@ -149,7 +146,7 @@ mod tests {
         ];
         let users = accounts.map(|(name, account)| (name.to_owned(), account)).into();
         let users = Users::new(Accounts { users, has_begun: true });
-        let allow = |secret: Option<&str>, need| users.allow(secret.map(digest), need, true);
+        let allow = |secret: Option<&str>, need| users.allow(secret.map(hash_secret), need, true);
         assert_eq!(allow(Some("r"), Need::Cluster(Role::Admin)), Ok(Some("root")));
         assert_eq!(allow(Some("w"), Need::Bucket(Role::Write, Some(b"sessions"))), Ok(Some("web")));
         assert_eq!(allow(Some("w"), Need::Cluster(Role::Read)), Ok(Some("web")));

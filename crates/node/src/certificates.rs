@@ -12,7 +12,6 @@ use gramme_ring::NodeId;
 use gramme_transport::{Authority, Credentials, Role, TlsServer};
 
 use crate::config::Config;
-use crate::operator::OperatorKey;
 use crate::ring_file::{refuse_readable_by_others, write_private};
 use crate::wall::since_1970;
 
@@ -23,7 +22,8 @@ pub(crate) const LOOK: Duration = Duration::from_secs(2);
 /// How often a node checks whether its certificate is due for renewal.
 const THINK: Duration = Duration::from_secs(6 * 3_600);
 
-fn read_file(path: &Path) -> anyhow::Result<String> {
+/// Reads a PEM file. The error names the path.
+pub(crate) fn read_file(path: &Path) -> anyhow::Result<String> {
     fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
@@ -37,10 +37,6 @@ pub(crate) fn read(config: &Config) -> anyhow::Result<Credentials> {
     Ok(Credentials::from_pem(ca.as_bytes(), cert.as_bytes(), key.as_bytes())?)
 }
 
-/// What makes an admin of whoever can read the node's key, at that node.
-pub(crate) fn operator_key(config: &Config) -> anyhow::Result<OperatorKey> {
-    Ok(OperatorKey::of(&read_file(&config.key)?))
-}
 
 /// Encrypts HTTP, by default with the node's own certificate.
 pub(crate) fn https(config: &Config) -> anyhow::Result<TlsServer> {

@@ -16,7 +16,6 @@ use gramme_storage::EngineKind;
 use toml::de::{DeTable, DeValue};
 
 use crate::exit::{USAGE, failure};
-use crate::logging::LogFormat;
 
 /// The settings of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -437,6 +436,17 @@ fn log_format(value: &str) -> Result<LogFormat, String> {
         _ => Err(format!("expected human or json, not '{value}'")),
     }
 }
+
+
+/// The format of log lines.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LogFormat {
+    Human,
+    Json,
+}
+
+/// The log target of security events, such as rejected logins.
+pub(crate) const AUDIT: &str = "gramme::audit";
 
 #[cfg(any(test, fuzzing))]
 pub(crate) fn fuzz(text: &str) {

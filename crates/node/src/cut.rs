@@ -8,6 +8,8 @@ use std::path::Path;
 
 use crate::ring_file::write_private;
 
+/// `gramme dev` sets this to its process id, so that its nodes stop when it is gone.
+pub(crate) const PARENT: &str = "GRAMME_DEV_PARENT";
 /// `gramme dev` sets this to the file's path. Other nodes are never cut off.
 pub(crate) const VARIABLE: &str = "GRAMME_DEV_CUT";
 /// The file's name in the cluster's directory. `gramme dev` removes it when it starts.

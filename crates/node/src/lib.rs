@@ -11,6 +11,8 @@ mod config;
 mod cut;
 mod driver;
 mod exit;
+mod explain;
+mod plan;
 mod founding;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]

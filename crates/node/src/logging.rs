@@ -6,6 +6,7 @@
 //! Somebody who is refused a thousand times a second, or a peer that flaps, would fill the disk and hide everything else. So
 //! only the first warnings of each kind are written, and the others become a number.
 
+use crate::config::{AUDIT, LogFormat};
 use std::collections::HashMap;
 use std::fmt::Debug;
 use std::fs::File;
@@ -34,15 +35,8 @@ const FLUSH: Duration = Duration::from_secs(1);
 const OF_A_KIND: u64 = 20;
 /// The same for those that tell who was refused. Twenty harmless ones must not hide an attack.
 const AUDITED: u64 = 1_000;
-pub(crate) const AUDIT: &str = "gramme::audit";
 const PERIOD: Duration = Duration::from_secs(60);
 
-/// The format of log lines.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LogFormat {
-    Human,
-    Json,
-}
 
 static QUEUE: OnceLock<Queue> = OnceLock::new();
 

@@ -5,6 +5,9 @@
 //! command signs its request: a MAC over the node's answer, the method, the target and the body. Whoever stands in between can
 //! pass that on as it is, once, and nothing else.
 
+use crate::certificates::read_file;
+use crate::config::Config;
+use gramme_replica::hash_secret;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -13,7 +16,6 @@ use hyper::http::header;
 use hyper::http::request::Parts;
 use serde::{Deserialize, Serialize};
 
-use crate::access::digest;
 
 /// How long a command has to send its request.
 const WITHIN: Duration = Duration::from_secs(30);
@@ -67,7 +69,7 @@ impl OperatorKey {
 
 /// Compares hashes, as the time that this takes says nothing about them.
 fn is_same(one: &str, other: &str) -> bool {
-    digest(one) == digest(other)
+    hash_secret(one) == hash_secret(other)
 }
 
 /// A running node's side.
@@ -106,6 +108,12 @@ impl Operator {
         used.retain(|_, since| since.elapsed() <= 2 * WITHIN);
         used.insert(number.to_owned(), Instant::now()).is_none().then(|| body.to_owned())
     }
+}
+
+
+/// What makes an admin of whoever can read the node's key, at that node.
+pub(crate) fn operator_key(config: &Config) -> anyhow::Result<OperatorKey> {
+    Ok(OperatorKey::of(&read_file(&config.key)?))
 }
 
 #[cfg(test)]

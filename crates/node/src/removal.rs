@@ -80,6 +80,12 @@ pub(crate) fn set_aside(config: &Config) -> anyhow::Result<Vec<PathBuf>> {
     Ok(kept)
 }
 
+
+/// What it means that a node has met another history of its cluster.
+pub(crate) const TWO_HISTORIES: &str = "this cluster has become two, which go on without each other's writes: nodes that were \
+    removed here have gone on by themselves, or old copies of nodes were started. Choose the one that stays. At the other, run \
+    `gramme backup`, and stop its nodes for good. Then run `gramme restore` here";
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -16,8 +16,6 @@ use gramme_replica::Secrets;
 use gramme_wire::client::RingReply;
 
 const MAGIC: &[u8; 8] = b"GRMRING3";
-/// Before the first release, keys had other places.
-const OUTDATED: &[u8; 8] = b"GRMRING2";
 
 /// The content of a ring file.
 #[derive(Clone, Debug)]
@@ -40,11 +38,6 @@ impl RingFile {
         let body = bytes.len().checked_sub(4).context("it is too short")?;
         let checksum = bytes.slice(body..).get_u32_le();
         let mut rest = bytes.slice(..body);
-        ensure!(
-            !rest.starts_with(OUTDATED),
-            "it is of a development version, which placed keys elsewhere: `gramme backup` of that version, and `gramme restore` of \
-             this one into a new cluster, take the data over"
-        );
         ensure!(
             crc32fast::hash(&rest) == checksum && rest.starts_with(MAGIC),
             "it is damaged or not a ring file"
@@ -124,9 +117,6 @@ mod tests {
         for end in 0..bytes.len() {
             assert!(RingFile::decode(&bytes.slice(..end)).is_err(), "cut at {end}");
         }
-        let outdated = [OUTDATED, &bytes[MAGIC.len()..]].concat();
-        let error = RingFile::decode(&outdated.into()).expect_err("its keys have other places");
-        assert!(error.to_string().contains("gramme backup"), "{error}");
     }
 
     #[test]

@@ -60,6 +60,16 @@ impl Row {
     }
 }
 
+
+/// The last place that a response covers.
+pub(crate) const THROUGH: &str = "x-gramme-through";
+
+/// The last key of that place that it covers, unless it covers all. The next request names it as `after`.
+pub(crate) const UNTIL: &str = "x-gramme-until";
+
+/// The owners that did not answer.
+pub(crate) const MISSING: &str = "x-gramme-missing";
+
 #[cfg(test)]
 mod tests {
     use super::*;

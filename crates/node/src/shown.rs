@@ -5,7 +5,7 @@
 
 use std::fmt::Write;
 
-use crate::interfaces::http::encode_segment;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
 /// Whether a character does something instead of being seen.
 pub(crate) fn is_hidden(character: char) -> bool {
@@ -47,6 +47,15 @@ pub(crate) fn tame(text: &str) -> String {
         }
     }
     tame
+}
+
+
+/// The characters that are not encoded in a path segment.
+const SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+
+/// Percent-encodes a path segment.
+pub(crate) fn encode_segment(bytes: &[u8]) -> String {
+    percent_encode(bytes, SEGMENT).to_string()
 }
 
 #[cfg(test)]

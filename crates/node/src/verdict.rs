@@ -6,6 +6,7 @@
 //! The remarks are made from the status that programs get, so that nobody has to guess what its figures mean. What is worst
 //! comes first. A remark that is not bad only explains what the node is doing.
 
+use crate::removal::TWO_HISTORIES;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -17,10 +18,6 @@ use crate::wall::spoken;
 pub(crate) const NOT_YET: &str = "do not take a node away yet: ";
 pub(crate) const WAIT: &str = ". `gramme status --wait` ends when you may";
 
-/// What it means that a node has met another history of its cluster.
-pub(crate) const TWO_HISTORIES: &str = "this cluster has become two, which go on without each other's writes: nodes that were \
-    removed here have gone on by themselves, or old copies of nodes were started. Choose the one that stays. At the other, run \
-    `gramme backup`, and stop its nodes for good. Then run `gramme restore` here";
 
 const APART: &str = "this node runs apart from its cluster, only so that its data can be saved: run `gramme backup saved \
     --partial --config FILE` here, stop the node, and run `gramme restore saved` in the cluster. That also brings back values \

@@ -94,6 +94,13 @@ impl Account {
     }
 }
 
+
+/// Returns the hash of a user's secret, which the cluster stores instead of the secret.
+#[must_use]
+pub fn hash_secret(secret: &str) -> [u8; 32] {
+    *blake3::hash(secret.as_bytes()).as_bytes()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

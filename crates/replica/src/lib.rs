@@ -36,7 +36,7 @@ mod timers;
 mod whole;
 mod work;
 
-pub use account::{Account, Accounts, Role};
+pub use account::{Account, Accounts, Role, hash_secret};
 pub use config::{Bounds, Config};
 pub use io::{
     Change, Effect, Input, LoadFailed, Notice, Now, Page, Recovered, RecoveredPartition, Rows, Ticket,
@@ -57,7 +57,7 @@ pub use request::{
 pub use seal::Secrets;
 pub use start::StartError;
 pub use stats::Stats;
-pub use work::digest_of;
+pub use place::digest_of;
 
 // Public signatures have types of these.
 pub use bytes;

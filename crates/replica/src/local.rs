@@ -70,6 +70,15 @@ impl Local<'_> {
         }
         is_behind
     }
+
+    /// Time that the owners' known clocks have reached, in milliseconds since 1970, if most are known.
+    pub(crate) fn slowest_clock(&self, partition: PartitionId) -> Option<u64> {
+        let Self { cx, node, .. } = self;
+        if planted!(PurgeByOneClock) {
+            return Some(cx.now.wall / 1_000);
+        }
+        node.clock.slowest(node.map.layout().holders_but(partition, cx.me()), cx.now)
+    }
 }
 
 /// The header of a request that this node sends.

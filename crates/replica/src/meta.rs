@@ -74,27 +74,24 @@ impl<T: Codec> Kind<T> {
     }
 }
 
-#[cfg(test)]
-pub(crate) mod tests {
-    use super::*;
-
-    /// Compares a record with the bytes that are on disks, and reads it back. A value that was cut short must not decode.
-    pub(crate) fn check_golden<T: Codec + PartialEq + std::fmt::Debug>(
-        kind: &Kind<T>,
-        row: Change,
-        value: &T,
-        golden: &str,
-    ) {
-        let Change::Meta { name, value: bytes } = row else { panic!("a small record") };
-        let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-        let line = format!("{} {}\n", hex(&name), hex(&bytes));
-        assert!(
-            line == golden,
-            "these bytes are on disks: add a format, and read this one too. It is now\n{line}"
-        );
-        assert_eq!(kind.decode(bytes.clone()).as_ref(), Ok(value));
-        for end in 0..bytes.len() {
-            assert!(kind.decode(bytes.slice(..end)).is_err(), "cut at {end}");
-        }
+/// Asserts that a record encodes to its golden bytes, that it decodes again, and that no truncated form decodes.
+///
+/// The unit tests of the crates that define records call this function.
+pub(crate) fn check_golden<T: Codec + PartialEq + std::fmt::Debug>(
+    kind: &Kind<T>,
+    row: Change,
+    value: &T,
+    golden: &str,
+) {
+    let Change::Meta { name, value: bytes } = row else { panic!("a small record") };
+    let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    let line = format!("{} {}\n", hex(&name), hex(&bytes));
+    assert!(
+        line == golden,
+        "these bytes are on disks: add a format, and read this one too. It is now\n{line}"
+    );
+    assert_eq!(kind.decode(bytes.clone()).as_ref(), Ok(value));
+    for end in 0..bytes.len() {
+        assert!(kind.decode(bytes.slice(..end)).is_err(), "cut at {end}");
     }
 }

@@ -1,5 +1,7 @@
 //! A key's place: its hash and partition, computed once when the key arrives, and passed on from there.
 
+use gramme_merkle::Digest;
+use gramme_object::{Object, clock_bytes};
 use std::cmp::Ordering;
 use std::hash::{Hash, Hasher};
 
@@ -161,6 +163,17 @@ pub(crate) const fn made_in(partition: PartitionId, leaf_bits: u8) -> (Partition
 pub fn leaf_range(partition: PartitionId, bits: u8, leaf: u32) -> (u64, u64) {
     let depth = partition.depth + bits;
     PartitionId { prefix: partition.prefix << bits | leaf, depth }.range()
+}
+
+
+/// A key's digest in its leaf, or `NOTHING` if it has no version.
+#[must_use]
+pub fn digest_of(key: &Key, object: &Object) -> Digest {
+    if object.versions().is_empty() {
+        // A node that never had the replaced versions does not need them.
+        return Digest::NOTHING;
+    }
+    Digest::of(key.as_bytes(), &clock_bytes(object))
 }
 
 #[cfg(test)]

@@ -421,13 +421,3 @@ fn cost(page: &Page) -> u64 {
     page.rows.iter().map(|(_, stored)| ROW + stored.len() as u64).sum::<u64>() + ROW
 }
 
-impl Local<'_> {
-    /// Time that the owners' known clocks have reached, in milliseconds since 1970, if most are known.
-    fn slowest_clock(&self, partition: PartitionId) -> Option<u64> {
-        let Self { cx, node, .. } = self;
-        if planted!(PurgeByOneClock) {
-            return Some(cx.now.wall / 1_000);
-        }
-        node.clock.slowest(node.map.layout().holders_but(partition, cx.me()), cx.now)
-    }
-}

@@ -368,15 +368,6 @@ impl Done {
     }
 }
 
-/// A key's digest in its leaf, or `NOTHING` if it has no version.
-#[must_use]
-pub fn digest_of(key: &Key, object: &Object) -> Digest {
-    if object.versions().is_empty() {
-        // A node that never had the replaced versions does not need them.
-        return Digest::NOTHING;
-    }
-    Digest::of(key.as_bytes(), &clock_bytes(object))
-}
 
 /// The reply to a write that is durable to this level.
 pub(crate) const fn done(level: Level) -> Status {

@@ -8,8 +8,7 @@ use crate::cli::{BucketsArgs, PropsArgs, time};
 use crate::commands::get::write_out;
 use crate::commands::remote::{Call, Remote};
 use crate::exit::{USAGE, failure};
-use crate::interfaces::http::encode_segment;
-use crate::shown::{lines, tame};
+use crate::shown::{encode_segment, lines, tame};
 use crate::wall::{seconds, spoken};
 
 /// How long a change of properties may take: every node must store it.

@@ -4,17 +4,15 @@ use std::time::Duration;
 
 use anyhow::Context;
 use gramme_object::limits;
-
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
+use crate::logging;
 use crate::cli::KeysArgs;
 use crate::commands::get::write_out;
 use crate::commands::remote::{Call, Remote};
 use crate::exit::{USAGE, failure};
-use crate::interfaces::http::encode_segment;
-use crate::logging;
-use crate::shown::{escaped, lines, printed};
+use crate::shown::{encode_segment, escaped, lines, printed};
 
 /// What the node answers.
 #[derive(Deserialize)]

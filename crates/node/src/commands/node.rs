@@ -1,5 +1,7 @@
 //! `gramme node`: runs one node.
 
+use crate::operator::operator_key;
+use crate::cut::PARENT;
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -17,7 +19,7 @@ use tokio::task::JoinSet;
 use crate::about::About;
 use crate::certificates::{self, Keeper};
 use crate::cli::NodeArgs;
-use crate::commands::join;
+use crate::joining::client as join;
 use crate::config::Config;
 use crate::cut::Cut;
 use crate::driver::{self, Ended};
@@ -31,8 +33,6 @@ use crate::logging;
 use crate::operator::Operator;
 use crate::ring_file::write_private;
 
-/// `gramme dev` sets this to its process id, so that its nodes stop when it is gone.
-pub(crate) const PARENT: &str = "GRAMME_DEV_PARENT";
 const PARENT_CHECK: Duration = Duration::from_millis(200);
 
 pub(crate) fn run(args: &NodeArgs) -> anyhow::Result<()> {
@@ -181,7 +181,7 @@ fn listen(
         is_open: config.insecure_http,
         peer: config.http.ip(),
         is_local: false,
-        operator: Arc::new(Operator::new(certificates::operator_key(config)?)),
+        operator: Arc::new(Operator::new(operator_key(config)?)),
     };
     let tls = tls.filter(|_| config.http_tls).cloned();
     serving.spawn(http::serve(listener, tls, served, clients, stopped(stop.subscribe())));

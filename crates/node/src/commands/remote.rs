@@ -15,8 +15,8 @@ use crate::cli::{Endpoint, KeyArgs};
 use crate::commands::cluster_file::ClusterFile;
 use crate::config::{CONFIG, load, sets_up_node};
 use crate::exit::{NOT_FOUND, REFUSED, UNREACHABLE, USAGE, failure};
-use crate::interfaces::http::encode_segment;
-use crate::operator::{OperatorKey, draw};
+use crate::operator::{OperatorKey, draw, operator_key};
+use crate::shown::encode_segment;
 
 /// How much longer than the node's timeout we wait, so that its answer can still arrive.
 const GRACE: Duration = Duration::from_millis(500);
@@ -265,7 +265,7 @@ fn operator(path: &Path) -> anyhow::Result<(Endpoint, OperatorKey)> {
     if http.ip().is_unspecified() {
         http.set_ip(Ipv4Addr::LOCALHOST.into());
     }
-    let (ca, key) = (config.http_tls.then(|| config.ca.clone()), certificates::operator_key(&config)?);
+    let (ca, key) = (config.http_tls.then(|| config.ca.clone()), operator_key(&config)?);
     Ok((Endpoint { nodes: vec![http.to_string()], ca, config: None }, key))
 }
 

@@ -5,14 +5,14 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use comfy_table::{Table, presets};
+use gramme_replica::hash_secret;
 use serde_json::{Value, json};
 
-use crate::access::digest;
 use crate::cli::{UserArgs, UserWhat};
 use crate::commands::get::write_out;
 use crate::commands::remote::{Answer, Call, Remote};
 use crate::exit::{NOT_FOUND, REFUSED, failure};
-use crate::interfaces::http::encode_segment;
+use crate::shown::encode_segment;
 use crate::wall::{seconds, since_1970};
 
 pub(crate) fn run(args: &UserArgs) -> anyhow::Result<()> {
@@ -30,7 +30,7 @@ pub(crate) fn run(args: &UserArgs) -> anyhow::Result<()> {
                 return Err(failure(if *replace { NOT_FOUND } else { REFUSED }, what));
             }
             let secret = URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>());
-            let digest: String = digest(&secret).iter().map(|byte| format!("{byte:02x}")).collect();
+            let digest: String = hash_secret(&secret).iter().map(|byte| format!("{byte:02x}")).collect();
             let kept = |field: &str| known.map(|user| user[field].clone()).unwrap_or_default();
             let until = match ttl {
                 Some(ttl) => json!(since_1970().as_secs().saturating_add(seconds(*ttl))),

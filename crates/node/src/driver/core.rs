@@ -106,7 +106,7 @@ impl Core {
     /// Reports a second cluster with the same identity. This cluster continues as before. The log gets one line per
     /// conflict.
     pub(super) fn note_foreign(&self) {
-        let what = crate::verdict::TWO_HISTORIES;
+        let what = crate::removal::TWO_HISTORIES;
         if self.lane.shared.conflict().as_deref() != Some(what) {
             tracing::error!("{what}");
         }

@@ -24,6 +24,7 @@
 //! Every node has the authority's key, so that each can let others join and can renew its own certificate. Anybody with a
 //! node's files can therefore create nodes: protect these files like the data itself.
 
+pub(crate) mod client;
 pub(crate) mod door;
 pub(crate) mod token;
 pub(crate) mod tokens;

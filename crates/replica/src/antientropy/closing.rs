@@ -16,6 +16,7 @@
 //! Then this owner has all of A's writes that still exist. An absent member delays this. If it is gone for good, an operator
 //! must remove it. Each owner closes the tenures that block its own reclaiming, and those that another owner is about to close.
 
+use crate::serve::close::ACTORS;
 use std::collections::{BTreeMap, BTreeSet};
 
 use gramme_ring::{NodeId, PartitionId};
@@ -30,8 +31,6 @@ use crate::work::{Caller, Writer};
 
 /// Maximum number of concurrent rounds.
 const ROUNDS: usize = 16;
-/// Tenures of one partition that are closed at once.
-const ACTORS: usize = 256;
 /// Interval between repeated requests to silent members, in microseconds.
 const AGAIN: u64 = 5_000_000;
 /// Time limit of a round, in microseconds.
@@ -157,7 +156,7 @@ impl Closing {
         if !reply.alive.is_empty() {
             round.actors.retain(|actor| !reply.alive.contains(actor));
             if round.actors.is_empty() || stage != Stage::Ask {
-                local.ask_to_take_over(partition);
+                ask_to_take_over(local, partition);
                 return self.rest(partition, local.cx.now.monotonic);
             }
         }
@@ -191,7 +190,7 @@ impl Closing {
                 let alive = local.shard.alive(partition, &round.actors);
                 round.actors.retain(|actor| !alive.contains(actor));
                 if round.actors.is_empty() {
-                    local.ask_to_take_over(partition);
+                    ask_to_take_over(local, partition);
                     return self.rest(partition, now);
                 }
                 let actors = round.actors.clone();
@@ -216,53 +215,15 @@ impl Closing {
     }
 }
 
-impl Local<'_> {
-    /// Asks the other owners to pull this partition from this node. The dots that they lack belong to a live tenure, and may
-    /// be here only in a context. An owner that has nothing to reclaim would never pull them on its own.
-    fn ask_to_take_over(&mut self, partition: PartitionId) {
-        let Self { cx, node, .. } = self;
-        for to in node.map.layout().holders_but(partition, cx.me()).collect::<Vec<_>>() {
-            let id = cx.next_request();
-            let header = request_header(node, partition);
-            cx.send(to, id, AGAIN, PeerMessage::TakeOver(TakeOver { header }));
-        }
-    }
 
-    /// Whether this node keeps hints for present or former owners of a partition, or is a former owner that has not handed
-    /// over its copy yet.
-    fn keeps_for_owners(&self, partition: PartitionId) -> bool {
-        let owned = |target: &NodeId| self.node.map.may_have_owned(partition, *target);
-        self.shard.has_left(partition) || self.shard.backlogs().keys().any(owned)
-    }
-
-    /// Another node asks about tenures, or to close them.
-    pub(crate) fn on_close(&mut self, from: NodeId, id: RequestId, close: &Close) {
-        let (caller, partition) = (Caller { node: from, id }, close.header.partition);
-        if let Err(status) = self.admit_partition(&close.header) {
-            return self.answer_close(caller, partition, status, Vec::new());
-        }
-        if !self.node.map.has(partition) {
-            return self.answer_close(caller, partition, Status::NotOwner, Vec::new());
-        }
-        let alive = self.shard.alive(partition, &close.actors);
-        if !close.is_final || !alive.is_empty() || close.actors.len() > ACTORS {
-            let is_few = close.actors.len() <= ACTORS;
-            let status = if is_few { Status::DoneSynced } else { Status::Refused };
-            return self.answer_close(caller, partition, status, alive);
-        }
-        let writer = Writer::Close { caller, partition };
-        self.shard.close(self.cx, partition, &close.actors, writer);
-    }
-
-    pub(crate) fn answer_close(
-        &mut self,
-        caller: Caller,
-        partition: PartitionId,
-        status: Status,
-        alive: Vec<Actor>,
-    ) {
-        let header = reply_header(self.node, self.shard, partition, status);
-        let reply = CloseReply { header, alive, keeps: self.keeps_for_owners(partition) };
-        self.cx.answer(caller, PeerMessage::CloseReply(reply));
+/// Asks the other owners to pull this partition from this node. The dots that they lack belong to a live tenure, and may
+/// be here only in a context. An owner that has nothing to reclaim would never pull them on its own.
+fn ask_to_take_over(local: &mut Local<'_>, partition: PartitionId) {
+    let Local { cx, node, .. } = local;
+    for to in node.map.layout().holders_but(partition, cx.me()).collect::<Vec<_>>() {
+        let id = cx.next_request();
+        let header = request_header(node, partition);
+        cx.send(to, id, AGAIN, PeerMessage::TakeOver(TakeOver { header }));
     }
 }
+

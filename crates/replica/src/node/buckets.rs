@@ -316,7 +316,7 @@ mod tests {
                 .is_some_and(|accounts| accounts.users.contains_key("web") && accounts.has_begun)
         );
         let web = buckets.record(&of("web")).expect("a record");
-        crate::meta::tests::check_golden(
+        crate::meta::check_golden(
             &PROPERTIES,
             PROPERTIES.row_of(&web.scope, web),
             web,

@@ -173,7 +173,7 @@ fn perform(cx: &mut Cx, peers: &mut Peers, effect: Said) -> Option<Change> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::meta::tests::check_golden;
+    use crate::meta::check_golden;
 
     #[test]
     fn golden() {

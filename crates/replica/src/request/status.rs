@@ -1,5 +1,7 @@
 //! The status of a node, and what it knows of its cluster.
 
+use bytes::Bytes;
+use gramme_base::{Codec, DecodeError};
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -205,3 +207,26 @@ pub struct Machine {
     /// How full the disk is, in percent.
     pub disk_used: u8,
 }
+
+/// ```text
+/// u64 copies | u128 sum of their digests | u64 bytes
+/// ```
+impl Codec for Backlog {
+    const MIN_SIZE: usize = LEAF + 8;
+
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.copies.to_bytes());
+        self.bytes.encode_to(out);
+    }
+
+    fn parse(input: &mut Bytes) -> Result<Self, DecodeError> {
+        if input.len() < LEAF {
+            return Err(DecodeError::Truncated);
+        }
+        let copies = Leaf::from_bytes(&input.split_to(LEAF)).ok_or(DecodeError::Malformed)?;
+        Ok(Self { copies, bytes: u64::parse(input)? })
+    }
+}
+
+const LEAF: usize = 24;
+

@@ -181,7 +181,7 @@ mod tests {
     use gramme_paxos::Ballot;
 
     use super::*;
-    use crate::meta::tests::check_golden;
+    use crate::meta::check_golden;
 
     #[test]
     fn golden() {

@@ -172,9 +172,3 @@ pub(crate) fn progress(local: &Local<'_>, exchanges: &Exchanges) -> Progress {
     Progress { layout: fenced, complete, uncounted, keeps: shard.has_foreign(), health }
 }
 
-impl Local<'_> {
-    pub(crate) fn answer_take_over(&mut self, caller: Caller, partition: PartitionId, status: Status) {
-        let header = reply_header(self.node, self.shard, partition, status);
-        self.cx.answer(caller, PeerMessage::TakeOverReply(TakeOverReply { header }));
-    }
-}

@@ -1,9 +1,12 @@
 //! Requests of coordinators to this node as a replica. It may be the coordinator itself.
 
+pub(crate) mod close;
 pub(crate) mod compare;
 pub(crate) mod keys;
 mod span;
 
+use gramme_wire::peer::TakeOverReply;
+use gramme_ring::PartitionId;
 use bytes::Bytes;
 use gramme_object::{Object, StoredObject};
 use gramme_ring::NodeId;
@@ -231,5 +234,10 @@ impl Local<'_> {
         let object = if is_repair { object } else { Bytes::new() };
         let reply = WriteReply { header, seat, covered, object };
         self.cx.answer(caller, PeerMessage::WriteReply(reply));
+    }
+
+    pub(crate) fn answer_take_over(&mut self, caller: Caller, partition: PartitionId, status: Status) {
+        let header = reply_header(self.node, self.shard, partition, status);
+        self.cx.answer(caller, PeerMessage::TakeOverReply(TakeOverReply { header }));
     }
 }

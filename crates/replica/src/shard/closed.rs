@@ -95,7 +95,7 @@ impl Shard {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::meta::tests::check_golden;
+    use crate::meta::check_golden;
 
     #[test]
     fn golden() {

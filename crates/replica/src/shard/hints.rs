@@ -168,27 +168,7 @@ fn replace<T: Ord + Copy>(sums: &mut BTreeMap<T, Backlog>, of: T, (old, new): (E
     sum
 }
 
-/// ```text
-/// u64 copies | u128 sum of their digests | u64 bytes
-/// ```
-impl Codec for Backlog {
-    const MIN_SIZE: usize = LEAF + 8;
 
-    fn encode_to(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.copies.to_bytes());
-        self.bytes.encode_to(out);
-    }
-
-    fn parse(input: &mut Bytes) -> Result<Self, DecodeError> {
-        if input.len() < LEAF {
-            return Err(DecodeError::Truncated);
-        }
-        let copies = Leaf::from_bytes(&input.split_to(LEAF)).ok_or(DecodeError::Malformed)?;
-        Ok(Self { copies, bytes: u64::parse(input)? })
-    }
-}
-
-const LEAF: usize = 24;
 
 /// The stored sums of hints.
 pub(crate) fn recovered(meta: &Meta) -> Result<Sums, DecodeError> {
@@ -202,7 +182,7 @@ mod tests {
     use gramme_ring::KeyHash;
 
     use super::*;
-    use crate::meta::tests::check_golden;
+    use crate::meta::check_golden;
     use crate::place::Space;
 
     const B: NodeId = NodeId(2);

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, PoisonError};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
@@ -15,8 +15,8 @@ use crate::cli::Endpoint;
 use crate::commands::names;
 use crate::commands::remote::{Answer, Call, Remote};
 use crate::exit::{UNWELL, failure};
-use crate::interfaces::http::{MISSING, THROUGH, UNTIL, encode_segment};
-use crate::rows::Row;
+use crate::rows::{MISSING, Row, THROUGH, UNTIL};
+use crate::shown::encode_segment;
 
 /// Timeout for one request.
 const TIMEOUT: Duration = Duration::from_secs(30);

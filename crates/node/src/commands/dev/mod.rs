@@ -30,7 +30,7 @@ use crate::cli::{DevArgs, DevWhat, Endpoint};
 use crate::commands::buckets::TYPES;
 use crate::commands::cluster_file::{ClusterFile, NodeEntry, forget_last, record_last};
 use crate::commands::get::write_out;
-use crate::commands::node::PARENT;
+use crate::cut::PARENT;
 use crate::commands::ports;
 use crate::commands::remote::{Call, Remote};
 use crate::config::Config;

@@ -6,28 +6,22 @@ use gramme_object::{Key, limits};
 use gramme_replica::{ClientRequest, PropertiesPatch, Response as Answer, Scope};
 use gramme_ring::{MAX_DEPTH, NodeId, PartitionId};
 use gramme_wire::peer::Sum;
-use hyper::http::request::Parts;
 use hyper::http::{HeaderValue, Uri};
+use hyper::http::request::Parts;
 use serde_json::{Value, json};
 
+use crate::requests;
+use crate::driver::Handle;
+use crate::interfaces::http::room;
+use crate::rows::{MISSING, Row, THROUGH, UNTIL};
+use crate::shown::encode_segment;
+use crate::wall::since_1970;
+use super::props;
 use super::admin::json_page;
 use super::body::Unread;
 use super::error::HttpError;
 use super::params::Params;
-use super::path::encode;
-use super::props;
-use crate::driver::Handle;
-use crate::interfaces::http::room;
-use crate::requests;
-use crate::rows::Row;
-use crate::wall::since_1970;
 
-/// The last place that a response covers.
-pub(crate) const THROUGH: &str = "x-gramme-through";
-/// The last key of that place that it covers, unless it covers all. The next request names it as `after`.
-pub(crate) const UNTIL: &str = "x-gramme-until";
-/// The owners that did not answer.
-pub(crate) const MISSING: &str = "x-gramme-missing";
 /// The largest body of rows. It has room for one row of the maximum size.
 const BODY: usize = limits::STORED as usize + (1 << 20);
 
@@ -92,7 +86,7 @@ pub(super) async fn rows(handle: &Handle, parts: &Parts) -> Result<Response, Htt
     let mut response = room::keep(handle, Response::new(Body::from(body)), size).await?;
     response.headers_mut().insert(THROUGH, header_value(&format!("{:x}", copied.through.hash)));
     if let Some(key) = &copied.through.key {
-        response.headers_mut().insert(UNTIL, header_value(&encode(key.as_bytes())));
+        response.headers_mut().insert(UNTIL, header_value(&encode_segment(key.as_bytes())));
     }
     response.headers_mut().insert(MISSING, names(&copied.missing));
     Ok(response)
@@ -133,9 +127,9 @@ pub(super) async fn properties(handle: &Handle) -> Result<Response, HttpError> {
         return Err(HttpError::going_down(false));
     };
     let render = |(scope, patch): &(Scope, PropertiesPatch)| -> Value {
-        let bucket = scope.bucket.as_ref().map(|bucket| format!("/buckets/{}", encode(bucket)));
+        let bucket = scope.bucket.as_ref().map(|bucket| format!("/buckets/{}", encode_segment(bucket)));
         let path =
-            format!("/types/{}{}/props", encode(scope.bucket_type.as_bytes()), bucket.unwrap_or_default());
+            format!("/types/{}{}/props", encode_segment(scope.bucket_type.as_bytes()), bucket.unwrap_or_default());
         json!({ "path": path, "body": props::render_patch(patch) })
     };
     Ok(json_page(&json!(all.iter().map(render).collect::<Vec<_>>())))

@@ -12,8 +12,8 @@ use gramme_replica::ClientKeys;
 use gramme_wire::client::Page;
 use gramme_wire::peer::Span;
 use http_body_util::channel::{Channel, Sender};
-use hyper::http::request::Parts;
 use hyper::http::{HeaderValue, StatusCode, Version, header};
+use hyper::http::request::Parts;
 use serde::Serialize;
 use serde_json::json;
 
@@ -21,9 +21,10 @@ use crate::driver::Handle;
 use crate::interfaces::http::error::HttpError;
 use crate::interfaces::http::item::Item;
 use crate::interfaces::http::params::Params;
-use crate::interfaces::http::path::{BucketName, encode};
-use crate::interfaces::http::room::{self, Share};
-use crate::requests::{self, Failed};
+use crate::interfaces::http::path::BucketName;
+use crate::interfaces::http::room::{Share, self};
+use crate::requests::{Failed, self};
+use crate::shown::encode_segment;
 
 /// The maximum number of buckets in a listing: their names are kept in memory until it is complete.
 const BUCKETS: usize = 100_000;
@@ -195,7 +196,7 @@ impl Writer {
 /// A name for JSON. It is percent-encoded if it is not UTF-8, and also if it contains a `%`: two names must never look the same.
 fn text(name: &[u8]) -> String {
     let text = std::str::from_utf8(name).ok().filter(|text| !text.contains('%'));
-    text.map_or_else(|| encode(name), str::to_owned)
+    text.map_or_else(|| encode_segment(name), str::to_owned)
 }
 
 /// Lists the buckets that contain a key with a value: `?buckets=true`.

@@ -3,17 +3,18 @@
 //! A secret comes as `Authorization: Bearer SECRET`, or as the password of Basic authentication, which Riak's clients and
 //! browsers know. The user's name does not matter there: the secret alone says who it is.
 
+use gramme_replica::hash_secret;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use gramme_replica::Role;
 use hyper::http::request::Parts;
 use hyper::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 
-use crate::access::{Denied, Need, PENALTY, Users, digest};
+use crate::access::{Denied, Need, PENALTY, Users};
 use crate::interfaces::http::error::HttpError;
 use crate::interfaces::http::path::{Page, Resource};
 use crate::interfaces::http::served::Served;
-use crate::logging::AUDIT;
+use crate::config::AUDIT;
 
 /// What a proxy on this machine adds to the requests of others.
 static PASSED_ON: [HeaderName; 3] =
@@ -63,7 +64,7 @@ pub(super) fn has_no_users(served: &Served) -> bool {
 pub(super) fn judge(served: &Served, headers: &HeaderMap, need: Need<'_>) -> Result<Option<String>, Denied> {
     let is_passed_on = PASSED_ON.iter().any(|name| headers.contains_key(name));
     let (digest, is_local) =
-        (secret(headers).map(|secret| digest(&secret)), served.is_local && !is_passed_on || served.is_open);
+        (secret(headers).map(|secret| hash_secret(&secret)), served.is_local && !is_passed_on || served.is_open);
     match served.handle.shared.users() {
         Some(users) => users.allow(digest, need, is_local).map(|user| user.map(str::to_owned)),
         None if need == Need::Nothing => Ok(None),

@@ -62,9 +62,7 @@ use crate::interfaces::http::body::Unread;
 use crate::interfaces::http::error::HttpError;
 use crate::interfaces::http::path::{Page, Resource};
 
-pub(crate) use crate::interfaces::http::copies::{MISSING, THROUGH, UNTIL};
 pub(crate) use crate::interfaces::http::guard::Guard;
-pub(crate) use crate::interfaces::http::path::encode as encode_segment;
 pub(crate) use crate::interfaces::http::served::Served;
 pub(crate) use crate::interfaces::http::server::serve;
 

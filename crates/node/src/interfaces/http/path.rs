@@ -1,5 +1,6 @@
 //! Parses paths. Bucket and key are percent-encoded bytes, so `/` in a name is written `%2F`.
 
+use crate::shown::encode_segment;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 
 use crate::interfaces::http::error::HttpError;
@@ -174,21 +175,15 @@ fn decode(segment: &str) -> Result<Vec<u8>, HttpError> {
     Ok(percent_decode_str(segment).collect())
 }
 
-/// The characters that are not encoded in a path segment.
-const SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
-/// Percent-encodes a path segment.
-pub(crate) fn encode(bytes: &[u8]) -> String {
-    percent_encode(bytes, SEGMENT).to_string()
-}
 
 impl ObjectName {
     /// The path of this object.
     pub(super) fn path(&self) -> String {
         let BucketName { bucket_type, bucket, typed } = &self.bucket;
         let prefix =
-            if *typed { format!("/types/{}", encode(bucket_type.as_bytes())) } else { String::new() };
-        format!("{prefix}/buckets/{}/keys/{}", encode(bucket), encode(&self.key))
+            if *typed { format!("/types/{}", encode_segment(bucket_type.as_bytes())) } else { String::new() };
+        format!("{prefix}/buckets/{}/keys/{}", encode_segment(bucket), encode_segment(&self.key))
     }
 }
 

@@ -17,7 +17,7 @@ use super::admin::{json_page, state};
 use super::body::Unread;
 use super::error::HttpError;
 use crate::driver::Handle;
-use crate::logging::AUDIT;
+use crate::config::AUDIT;
 use crate::ring_change::{Change, Changes};
 
 /// The largest accepted body.

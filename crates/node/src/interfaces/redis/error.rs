@@ -11,7 +11,7 @@ use gramme_resp::Reply;
 
 use super::session::Session;
 use crate::access::Denied;
-use crate::logging::AUDIT;
+use crate::config::AUDIT;
 use crate::requests::Failed;
 
 const AGAIN: &str = "TRYAGAIN";

@@ -1,5 +1,6 @@
 //! Commands about the connection: what clients send before their first key.
 
+use gramme_replica::hash_secret;
 use bytes::Bytes;
 use gramme_replica::Role;
 use gramme_resp::{Reply, Version};
@@ -10,7 +11,7 @@ use super::info::VERSION;
 use super::plan::Plan;
 use super::refusals::{CHANNELS, unsupported};
 use super::session::{Chosen, DATABASES, Multi, Session};
-use crate::access::{Denied, Need, digest};
+use crate::access::{Denied, Need};
 
 /// StackExchange.Redis does not connect unless it may listen here. Nothing is ever sent.
 const CHANNEL: &str = "__Booksleeve_MasterChanged";
@@ -57,7 +58,7 @@ pub(super) fn auth(call: &mut Call<'_>) -> Outcome<Plan> {
 /// As over HTTP, the secret alone says who the user is.
 fn log_in(call: &mut Call<'_>, has_name: bool) -> Outcome<()> {
     let (name, secret) = (has_name.then(|| call.bytes()).transpose()?, call.bytes()?);
-    let denied = match (call.session.log_in(digest(&String::from_utf8_lossy(&secret))), name.as_deref()) {
+    let denied = match (call.session.log_in(hash_secret(&String::from_utf8_lossy(&secret))), name.as_deref()) {
         (Ok(true), _) | (Ok(false), Some(b"default")) => return Ok(()),
         (Ok(false), None) => {
             return Err(error(

@@ -9,7 +9,7 @@ use super::error::{Outcome, error, of_denied, syntax};
 use super::plan::{Action, Alone, Fold, Plan, as_it_is};
 use super::session::DATABASES;
 use crate::access::Need;
-use crate::logging::AUDIT;
+use crate::config::AUDIT;
 use crate::wall::since_1970;
 
 /// How a command spells a deadline.

@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::chart::chart;
 use super::strip::{Ring, State};
-use crate::commands::{explain, plan};
+use crate::{explain, plan};
 use crate::history::Sample;
 use crate::names::Names;
 
