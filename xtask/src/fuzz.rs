@@ -17,8 +17,8 @@ const TARGETS: [(&str, &str); 9] = [
     ("replica", "replica"),
     ("transport", "transport"),
     ("storage", "storage"),
-    ("http", "node"),
-    ("config", "node"),
+    ("http", "http"),
+    ("config", "config"),
 ];
 
 /// Coverage for libFuzzer. `max-loads-per-memcmp=0` keeps short comparisons visible; without it, libFuzzer never finds a

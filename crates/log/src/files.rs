@@ -3,7 +3,7 @@
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
 
@@ -20,9 +20,14 @@ pub fn lock(directory: &Path) -> Result<File, OpenError> {
     }
 }
 
+/// Creates a directory and its missing parents with mode 0700. Existing directories keep their permissions.
+pub fn create_directories(path: &Path) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
+}
+
 /// Creates a directory that only its owner may enter. Refuses an existing one that others may enter.
 pub fn make_private(path: &Path) -> io::Result<()> {
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
+    create_directories(path)?;
     let mode = fs::metadata(path)?.permissions().mode();
     if mode & 0o077 != 0 {
         let why = format!("other users may enter it (mode {:o}); make it 0700", mode & 0o777);
@@ -46,15 +51,31 @@ pub fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
 
 /// Writes and syncs the replacement of a file without changing the file itself.
 pub fn write_beside(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut file = private_options().create(true).truncate(true).open(path.with_extension("new"))?;
+    let temporary = temporary_path(path);
+    // A leftover file may have wider permissions, which opening it would keep. If removal fails, so does `create_new`.
+    let _ = fs::remove_file(&temporary);
+    let mut file = private_options().create_new(true).open(temporary)?;
     file.write_all(bytes)?;
     file.sync_all()
 }
 
 /// Replaces a file with the one that [`write_beside`] wrote.
 pub fn put_in_place(path: &Path) -> io::Result<()> {
-    fs::rename(path.with_extension("new"), path)?;
-    path.parent().map_or(Ok(()), sync_directory)
+    fs::rename(temporary_path(path), path)?;
+    sync_parent(path)
+}
+
+/// Appends to the name instead of replacing its extension, so that `ca.pem` and `ca.key` do not share a temporary file.
+fn temporary_path(path: &Path) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(".new");
+    name.into()
+}
+
+/// Makes the creation or renaming of `path` durable.
+pub fn sync_parent(path: &Path) -> io::Result<()> {
+    // The parent of a bare file name is the empty path, which cannot be opened.
+    sync_directory(path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new(".")))
 }
 
 /// Makes the names in a directory durable.

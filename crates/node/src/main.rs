@@ -1,10 +1,95 @@
-//! The `gramme` binary. Its code is in the library, where tests and fuzzers can reach it.
+#![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
+
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+
+use gramme_cli::{NodeArgs, logging};
+use gramme_config::config::Config;
+use gramme_config::exit::{USAGE, failure};
+use gramme_server::{Control, Server, StartOptions, is_reopen_request};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::mpsc;
 
 /// Objects are allocated and freed by different threads for months. The system's allocator is slow at that and fragments.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> std::process::ExitCode {
-    gramme_node::main()
+    gramme_cli::main(run_node)
+}
+
+/// Runs `gramme node` until a signal stops it.
+fn run_node(args: &NodeArgs) -> anyhow::Result<()> {
+    let config = load_config(args)?;
+    logging::start(config.log_format, &config.log)?;
+    let server = Server::open(config, StartOptions { lost_disk: args.lost_disk, memory_bytes: None })?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let result = runtime.block_on(async { server.serve(forward_signals()?, || ()).await });
+    drop(runtime);
+    logging::flush();
+    match result {
+        Err(error) if is_reopen_request(&error) => Err(begin_anew(&error)),
+        result => result,
+    }
+}
+
+/// Loads the configuration, with the command line's overrides.
+fn load_config(args: &NodeArgs) -> anyhow::Result<Config> {
+    let mut overrides = Vec::new();
+    for set in &args.set {
+        let Some((name, value)) = set.split_once('=') else {
+            return Err(failure(USAGE, format!("--set {set}: expected KEY=VALUE")));
+        };
+        overrides.push((name.to_owned(), value.to_owned()));
+    }
+    if !args.peers.is_empty() {
+        overrides.push(("peers".to_owned(), args.peers.join(" ")));
+    }
+    if args.insecure_http {
+        overrides.push(("insecure_http".to_owned(), "true".to_owned()));
+    }
+    let config = Config::load(&args.config, &overrides, |name| std::env::var(name).ok());
+    let mut config = config.map_err(|errors| failure(USAGE, errors.to_string()))?;
+    if args.apart && gramme_config::removal::check(&config.ring).is_ok() {
+        return Err(failure(
+            USAGE,
+            "--apart is for a node that has ended since it was given up; start this one without it",
+        ));
+    }
+    config.is_apart = args.apart;
+    Ok(config)
+}
+
+/// Installs the signal handlers, and translates signals into requests to the server.
+fn forward_signals() -> std::io::Result<mpsc::Receiver<Control>> {
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut hangup = signal(SignalKind::hangup())?;
+    let (sender, controls) = mpsc::channel(1);
+    tokio::spawn(async move {
+        loop {
+            let control = tokio::select! {
+                _ = interrupt.recv() => Control::Stop("interrupted"),
+                _ = terminate.recv() => Control::Stop("received SIGTERM"),
+                _ = hangup.recv() => Control::ReloadCertificates,
+            };
+            if sender.send(control).await.is_err() {
+                return;
+            }
+        }
+    });
+    Ok(controls)
+}
+
+/// Starts the program again in the same process, so that no supervisor is needed for it. Only returns if that fails.
+fn begin_anew(why: &anyhow::Error) -> anyhow::Error {
+    tracing::error!("{why:#}");
+    logging::flush();
+    // After an upgrade there is another program, or none, at the path. Linux still has the one that is running.
+    let program = std::env::current_exe();
+    let program = program.map(|path| if path.exists() { path } else { "/proc/self/exe".into() });
+    let arguments = std::env::args_os().skip(1).filter(|argument| argument != "--lost-disk");
+    let name = std::env::args_os().next().unwrap_or_else(|| "gramme".into());
+    program.map_or_else(Into::into, |program| Command::new(program).arg0(name).args(arguments).exec().into())
 }

@@ -13,14 +13,14 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use gramme_admission::Limits;
+use gramme_api::{LEAF_BITS, Place, Secrets};
 use gramme_merkle::{Digest, Tree};
 use gramme_object::{Content, Key, Object, Sibling, Stamp, clock_bytes};
 use gramme_quorum::Seat;
-use gramme_replica::{
-    Bounds, Change, Config, Effect, Input, LEAF_BITS, Now, Page, Place, Recovered, Replica, RequestId, Rows,
-    Secrets,
-};
-use gramme_ring::{Keyspace, Layout, Member, NodeId, PartitionId, PlanRequest, change::Rank, plan};
+use gramme_replica::Replica;
+use gramme_ring::change::Rank;
+use gramme_ring::{Keyspace, Layout, Member, NodeId, PartitionId, PlanRequest, plan};
+use gramme_step::{Bounds, Change, Config, Effect, Input, Now, Page, Recovered, RequestId, Rows};
 use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Durability, Point, RequestHeader, Write};
@@ -108,7 +108,7 @@ impl Pair {
     }
 
     const fn time(&self) -> Now {
-        Now { monotonic: gramme_replica::Instant(self.now), wall: WALL + self.now }
+        Now { monotonic: gramme_step::Instant(self.now), wall: WALL + self.now }
     }
 
     fn connect(&mut self) {
@@ -259,7 +259,7 @@ impl Pair {
 /// Before every row of this place.
 fn first_of(partition: PartitionId, first: u64) -> Place {
     let key = Key::new("a", "\0", "\0").unwrap_or_else(|_| unreachable!("a short name"));
-    Place { space: gramme_replica::Space::Data, partition, hash: gramme_ring::KeyHash(first), key }
+    Place { space: gramme_api::Space::Data, partition, hash: gramme_ring::KeyHash(first), key }
 }
 
 fn sibling() -> Sibling {

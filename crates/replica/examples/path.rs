@@ -10,13 +10,12 @@ use std::error::Error;
 
 use bytes::Bytes;
 use gramme_admission::Limits;
+use gramme_api::{ClientGet, ClientPut, ClientRequest, Response, Secrets};
 use gramme_object::{Content, Key};
 use gramme_quorum::GetOptions;
-use gramme_replica::{
-    Bounds, Change, ClientGet, ClientPut, ClientRequest, Config, Effect, Input, Instant, Now, Recovered,
-    Replica, RequestId, Response, Secrets, Ticket,
-};
+use gramme_replica::Replica;
 use gramme_ring::{Keyspace, Member, NodeId, PlanRequest, plan};
+use gramme_step::{Bounds, Change, Config, Effect, Input, Instant, Now, Recovered, RequestId, Ticket};
 use gramme_wire::PeerMessage;
 
 /// The operations that an average is taken of.

@@ -1,13 +1,12 @@
 //! What the fuzzer `fuzz/targets/replica.rs` calls. Not part of the crate's API.
 use bytes::Bytes;
+use gramme_api::Secrets;
+use gramme_cluster::Buckets;
 use gramme_merkle::Tree;
 use gramme_object::Key;
+use gramme_shard::{Fresh, Partition};
+use gramme_step::{Recovered, RecoveredPartition};
 use gramme_vclock::{Actor, Context};
-
-use crate::io::{Recovered, RecoveredPartition};
-use crate::node::Buckets;
-use crate::seal::Secrets;
-use crate::shard::{Fresh, Partition};
 
 /// Decodes stored records of partitions and properties, and contexts as clients send them.
 pub fn records(input: &[u8]) {
@@ -31,8 +30,8 @@ pub fn records(input: &[u8]) {
         previous: None,
     });
     if let Ok(planned) = layout {
-        let map = crate::node::Map::new(planned.layout, gramme_ring::Keyspace::new([1; 32]));
-        let _ = crate::node::Lineage::begin(&map, &recovered, 1);
+        let map = gramme_cluster::Map::new(planned.layout, gramme_ring::Keyspace::new([1; 32]));
+        let _ = gramme_cluster::Lineage::begin(&map, &recovered, 1);
     }
     let secrets = Secrets { current: (1, [1; 32]), previous: Some((2, [2; 32])) };
     let Ok(key) = Key::new("default", "b", "k") else { return };

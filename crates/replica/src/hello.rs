@@ -4,17 +4,15 @@
 //! sent. If that is not in the recipient's history, the recipient's directory has lost data (`node/lineage.rs`).
 
 use gramme_base::planted;
+use gramme_cluster::{PROVE_WITHIN, STALE, Verdict};
 use gramme_gossip::{Input as Heard, Opinion};
 use gramme_ring::NodeId;
+use gramme_step::{Effect, Level, Notice, Timer, Writer};
 use gramme_wire::peer::{Class, Hello, Standing};
 use gramme_wire::{OLDEST, PeerMessage, VERSION};
 
-use crate::io::{Effect, Notice};
 use crate::lane::Lane;
-use crate::node::{PROVE_WITHIN, STALE, Verdict};
-use crate::timers::Timer;
 use crate::whole::Whole;
-use crate::work::{Level, Writer};
 
 /// Limit of uncounted partitions that a hello lists.
 const FEW: usize = 256;

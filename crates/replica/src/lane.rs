@@ -3,29 +3,24 @@
 //! It reads what the whole node has decided ([`Node`]), and never changes it. What it learns for the node, and whatever is not for
 //! one lane, it leaves as tasks. So several lanes can work at the same time, each with its own part of the ring.
 
+use gramme_api::{ClientRequest, Loss, Response};
 use gramme_base::planted;
+use gramme_cluster::Node;
+use gramme_coordinator::{ClientExcerpt, Coordinator, Memory, PutEvent, Wanted, within};
 use gramme_gossip::Opinion;
 use gramme_quorum::{Failure, GetError};
+use gramme_repair::{Exchanges, HandingOn, Scrub};
 use gramme_ring::{NodeId, PartitionId};
+use gramme_shard::{Local, Shard, failure};
+use gramme_step::{
+    Cx, Done, Effect, Input, LoadFailed, Notice, Now, Paced, Page, RequestId, Scanner, Task, Ticket, Timer,
+    Writer, lane_for,
+};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Progress, RequestHeader};
 
-use crate::antientropy::Exchanges;
-use crate::coordinator::{ClientExcerpt, Coordinator, Memory, PutEvent, Wanted, within};
-use crate::cx::{Cx, Task, lane_for};
-use crate::handoff::HandingOn;
-use crate::io::{Effect, Input, LoadFailed, Notice, Now, Page, Ticket};
-use crate::local::{Local, failure};
-use crate::node::Node;
-use crate::number::RequestId;
-use crate::pace::Paced;
-use crate::request::{ClientRequest, Loss, Response};
-use crate::ring::early::Early;
-use crate::ring::leave::{Leaving, progress};
-use crate::scrub::Scrub;
-use crate::shard::Shard;
-use crate::timers::Timer;
-use crate::work::{Done, Scanner, Writer};
+use crate::rebalance::early::Early;
+use crate::rebalance::leave::{Leaving, progress};
 
 #[derive(Debug)]
 pub(crate) struct Lane {

@@ -7,21 +7,17 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+use gramme_api::{ClientRequest, Stats, lane_of};
+use gramme_cluster::Node;
 use gramme_object::Key;
 use gramme_ring::{Keyspace, Layout, NodeId, PartitionId};
+use gramme_step::{Effect, Input, Now, RequestId, lane_for};
 use gramme_wire::PeerMessage;
 
-use crate::cx::lane_for;
-use crate::io::{Effect, Input, Now};
 use crate::lane::Lane;
-use crate::node::Node;
-use crate::number::RequestId;
-use crate::place::lane_of;
-use crate::request::ClientRequest;
-use crate::ring::decide::Deciding;
-use crate::ring::plan::Planning;
-use crate::ring::transfers::Transfers;
-use crate::stats::Stats;
+use crate::rebalance::decide::Deciding;
+use crate::rebalance::plan::Planning;
+use crate::rebalance::transfers::Transfers;
 use crate::whole::Whole;
 
 /// A panic may leave half a layout, or a batch that was never handed to the log.

@@ -1,16 +1,15 @@
 //! Answers to replicas that compare many partitions at once, perhaps of several lanes.
 
+use gramme_api::is_within;
 use gramme_base::planted;
+use gramme_repair::digest_of_all;
 use gramme_ring::{NodeId, PartitionId};
+use gramme_shard::{ANSWER, PARTITIONS};
+use gramme_step::{Caller, RequestId, Writer};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Leaves, LeavesReply, Roots, RootsReply, Seen};
 
-use crate::antientropy::digest_of_all;
-use crate::number::RequestId;
-use crate::place::is_within;
-use crate::serve::compare::{ANSWER, PARTITIONS};
 use crate::whole::Whole;
-use crate::work::{Caller, Writer};
 
 impl Whole<'_> {
     /// Another node compares the digest of the partitions that it shares with this one in a part of the ring.

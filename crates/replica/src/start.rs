@@ -1,35 +1,30 @@
 //! Starts a replica from what was stored. Each start begins a new tenure on every partition.
 
-use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use gramme_api::{Backlog, MOST_LANES, lane_of, leaf_bits};
 use gramme_base::{DecodeError, planted};
+use gramme_cluster::{Buckets, LAYOUT, Lineage, Map, Members, Node, PROPERTIES};
+use gramme_coordinator::Memory;
 use gramme_merkle::{Leaf, Tree};
 use gramme_quorum::Tenure;
 use gramme_ring::{KeyHash, Layout, NodeId, PartitionId};
-use gramme_vclock::Actor;
-use rand::rngs::ChaCha8Rng;
-
-use crate::config::Config;
-use crate::coordinator::Memory;
-use crate::cx::Cx;
-use crate::io::{Change, Effect, Now, Recovered, RecoveredPartition};
-use crate::lane::Lane;
-use crate::node::{Buckets, LAYOUT, Lineage, Map, Members, Node, PROPERTIES};
-use crate::place::{MOST_LANES, lane_of, leaf_bits};
-use crate::replica::{Head, Replica};
-use crate::request::Backlog;
-use crate::ring::decide::Deciding;
-use crate::ring::plan::Planning;
-use crate::ring::transfers::Transfers;
-use crate::shard::{
+use gramme_shard::{
     BOOT, BORN_LATER, Found, Fresh, HINTS, LOST, Loss, Partition, Role, Shard, Sums, recovered_closed,
     recovered_hints,
 };
-use crate::timers::Timer;
+use gramme_step::{Change, Config, Cx, Effect, Now, Recovered, RecoveredPartition, Timer, Writer};
+use gramme_vclock::Actor;
+use rand::rngs::ChaCha8Rng;
+use rand::{RngExt, SeedableRng};
+
+use crate::lane::Lane;
+use crate::rebalance::decide::Deciding;
+use crate::rebalance::plan::Planning;
+use crate::rebalance::transfers::Transfers;
+use crate::replica::{Head, Replica};
 use crate::whole::Whole;
-use crate::work::Writer;
 
 /// Why a replica does not start. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

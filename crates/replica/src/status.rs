@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use gramme_api::{
+    Backlog, DEFAULT_TYPE, Exchange, Machine, NodeStatus, Properties, Scrubbing, Status, leaf_bits,
+};
 use gramme_gossip::Opinion;
 use gramme_quorum::Threshold;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_wire::peer::Room;
 
 use crate::lane::Lane;
-use crate::place::leaf_bits;
-use crate::properties::{DEFAULT_TYPE, Properties};
-use crate::request::{Backlog, Exchange, Machine, NodeStatus, Scrubbing, Status};
 use crate::whole::Whole;
 
 impl Whole<'_> {

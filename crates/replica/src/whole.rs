@@ -4,27 +4,21 @@
 
 use std::collections::BTreeSet;
 
+use gramme_api::{ClientRequest, PlanCommand, PropertiesError, Response, Stats, lane_of};
 use gramme_base::planted;
+use gramme_cluster::{Census, Node};
 use gramme_gossip::{Input as Heard, Record};
-use gramme_ring::{NodeId, PartitionId, change::Step};
+use gramme_ring::change::Step;
+use gramme_ring::{NodeId, PartitionId};
+use gramme_shard::{BOOT, BORN_LATER, LOST, Loss};
+use gramme_step::{Change, Done, Effect, Input, Level, Notice, Now, RequestId, Task, Ticket, Timer, Writer};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::Class;
 
-use crate::cx::Task;
-use crate::io::{Change, Effect, Input, Notice, Now, Ticket};
 use crate::lane::Lane;
-use crate::node::{Census, Node};
-use crate::number::RequestId;
-use crate::place::lane_of;
-use crate::properties::PropertiesError;
-use crate::request::{ClientRequest, PlanCommand, Response};
-use crate::ring::decide::Deciding;
-use crate::ring::plan::Planning;
-use crate::ring::transfers::Transfers;
-use crate::shard::{BOOT, BORN_LATER, LOST, Loss};
-use crate::stats::Stats;
-use crate::timers::Timer;
-use crate::work::{Done, Level, Writer};
+use crate::rebalance::decide::Deciding;
+use crate::rebalance::plan::Planning;
+use crate::rebalance::transfers::Transfers;
 
 #[derive(Debug)]
 pub(crate) struct Whole<'a> {
@@ -389,7 +383,7 @@ impl Whole<'_> {
             Timer::Hello => self.on_hello_timer(),
             Timer::Pace => {
                 let others = self.others.iter_mut().map(|other| other.paced());
-                crate::pace::adapt(&mut std::iter::once(lane.paced()).chain(others).collect::<Vec<_>>());
+                gramme_step::adapt(&mut std::iter::once(lane.paced()).chain(others).collect::<Vec<_>>());
             }
             Timer::Prove => self.on_prove_timer(),
             Timer::Gossip => node.gossip(&mut lane.cx, Heard::Timer),

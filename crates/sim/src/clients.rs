@@ -7,12 +7,13 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use gramme_api::{ClientGet, ClientPut, ClientRequest, LWW_TYPE, Response};
 use gramme_base::planted;
 use gramme_object::{Change, Content, Expiry, Key, Object, Refusal};
 use gramme_quorum::{Blame, GetOptions, PutError, PutOptions, Receipt, Threshold};
-use gramme_replica::{ClientGet, ClientPut, ClientRequest, LWW_TYPE, Response, Ticket};
 use gramme_ring::{KeyHash, NodeId};
 use gramme_router::{Call, Operation, Outcome, Router, Step, Verdict};
+use gramme_step::Ticket;
 use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
 

@@ -3,7 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use gramme_replica::{ClientRequest, Input, Ticket};
+use gramme_api::ClientRequest;
+use gramme_step::{Input, Ticket};
 
 use crate::fault::Fault;
 use crate::network::Packet;
@@ -50,7 +51,7 @@ pub(crate) enum Event {
     Answer {
         client: usize,
         ticket: Ticket,
-        response: Box<gramme_replica::Response>,
+        response: Box<gramme_api::Response>,
     },
     /// A client has waited for a while, and may ask another node as well.
     Hedge {

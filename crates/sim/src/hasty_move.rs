@@ -3,7 +3,7 @@
 //! Random runs hardly ever get there: a write must be missing at just that owner, and the others must stay out of reach until the
 //! readers have turned to the new owners.
 
-use gramme_replica::{ClientRequest, PlanChange, PlanCommand};
+use gramme_api::{ClientRequest, PlanChange, PlanCommand};
 
 use crate::cluster::id_of;
 use crate::scenario::Scenario;

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use gramme_object::{Command, Content, Expiry, Reply, Value, integer};
-use gramme_replica::Ticket;
+use gramme_step::Ticket;
 use rand::RngExt;
 
 use crate::random::Rng;

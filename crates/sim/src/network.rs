@@ -5,7 +5,7 @@
 //! as on a real connection before its idle timeout. Once they notice the cut, sending fails at once.
 
 use bytes::Bytes;
-use gramme_replica::RequestId;
+use gramme_step::RequestId;
 use gramme_wire::PeerMessage;
 use rand::RngExt;
 

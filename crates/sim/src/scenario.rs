@@ -19,9 +19,10 @@
 //! ```
 
 use bytes::Bytes;
+use gramme_api::{ClientGet, ClientPut, ClientRequest, Response, Stats};
 use gramme_object::{Change, Content, Expiry, Key};
 use gramme_quorum::{GetOptions, PutOptions, Threshold};
-use gramme_replica::{ClientGet, ClientPut, ClientRequest, Response, Stats, Ticket};
+use gramme_step::Ticket;
 
 use crate::clients::{self, TIMEOUT};
 use crate::cluster::{Cluster, Hold};

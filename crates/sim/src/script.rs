@@ -4,9 +4,9 @@
 //! heard of another. These lines arrange just that.
 
 use bytes::Bytes;
+use gramme_api::{ClientGet, ClientPut, ClientRequest, Response};
 use gramme_object::{Change, Command, Content, Expiry, Key, Object, REDIS_TYPE, Value};
 use gramme_quorum::{GetOptions, PutOptions, Threshold};
-use gramme_replica::{ClientGet, ClientPut, ClientRequest, Response};
 
 use crate::scenario::Scenario;
 

@@ -1,9 +1,11 @@
 //! When a node that lost data counts again: not before nothing can be missing.
 
+use gramme_api::{ClientRequest, PropertiesError, Response};
 use gramme_object::Object;
 use gramme_quorum::{GetError, PutError};
-use gramme_replica::{ClientRequest, Input, PropertiesError, RequestId, Response, Ticket};
-use gramme_ring::{NodeId, PartitionId, change::Move};
+use gramme_ring::change::Move;
+use gramme_ring::{NodeId, PartitionId};
+use gramme_step::{Input, RequestId, Ticket};
 use gramme_vclock::{Actor, Dot, SeenSet};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Hello, LeavesReply, PartitionLeaves, RangeReply, RootsReply, Seen, Status, Sum};

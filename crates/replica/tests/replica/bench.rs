@@ -2,17 +2,18 @@
 
 use bytes::Bytes;
 use gramme_admission::Limits;
+use gramme_api::{
+    ClientGet, ClientPut, ClientRequest, Place, PropertiesChange, PropertiesPatch, Response, Scope, Secrets,
+    Space,
+};
 use gramme_object::{Content, Key, Object, Sibling, Stamp};
 use gramme_quorum::{GetOptions, Seat, Tenure, Threshold};
-use gramme_replica::{
-    Bounds, Change, ClientGet, ClientPut, ClientRequest, Config, Effect, Input, Instant, Now, Page, Place,
-    PropertiesChange, PropertiesPatch, Recovered, RecoveredPartition, Replica, RequestId, Response, Rows,
-    Scope, Secrets, Sequence, Space, Ticket,
-};
-use gramme_ring::{
-    Keyspace, Layout, Member, NodeId, PartitionId, PlanRequest,
-    change::{Move, Step},
-    plan,
+use gramme_replica::Replica;
+use gramme_ring::change::{Move, Step};
+use gramme_ring::{Keyspace, Layout, Member, NodeId, PartitionId, PlanRequest, plan};
+use gramme_step::{
+    Bounds, Change, Config, Effect, Input, Instant, Now, Page, Recovered, RecoveredPartition, RequestId,
+    Rows, Sequence, Ticket,
 };
 use gramme_vclock::{Context, Dot};
 use gramme_wire::PeerMessage;
@@ -175,8 +176,8 @@ fn started_as(config: Config, recovered: Recovered) -> Bench {
     bench
 }
 
+pub(crate) use gramme_api::ClientKeys;
 pub(crate) use gramme_quorum::PutOptions;
-pub(crate) use gramme_replica::ClientKeys;
 pub(crate) use gramme_ring::change::Rank;
 
 pub(crate) const KEYSPACE: Keyspace = Keyspace::new([5; 32]);

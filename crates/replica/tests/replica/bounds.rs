@@ -1,13 +1,15 @@
 //! Stalled and full disks, and who waits for them.
 
-use crate::bench::*;
 use bytes::Bytes;
+use gramme_api::{ClientPut, Response};
 use gramme_object::{Content, Key, Object, Sibling, Stamp};
 use gramme_quorum::PutError;
-use gramme_replica::{Bounds, ClientPut, Input, Recovered, RequestId, Response, Sequence};
+use gramme_step::{Bounds, Input, Recovered, RequestId, Sequence};
 use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Durability, Read, Room, Status};
+
+use crate::bench::*;
 
 #[test]
 fn read_waits_until_staged_write_is_synced() {

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use gramme_api::Response;
 use gramme_object::{Key, Object};
 use gramme_quorum::Seat;
-use gramme_replica::{Input, RequestId, Response};
 use gramme_ring::PartitionId;
+use gramme_step::{Input, RequestId};
 use gramme_vclock::{Actor, Context, Dot, SeenSet};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{

@@ -1,16 +1,15 @@
 //! What a put is answered with, and that it stays short.
 
-use crate::bench::*;
 use bytes::Bytes;
+use gramme_api::{BucketDurability, ClientPut, ClientRequest, PropertiesChange, PropertiesPatch, Response};
 use gramme_object::Object;
 use gramme_quorum::Threshold;
-use gramme_replica::{
-    BucketDurability, ClientPut, ClientRequest, Input, PropertiesChange, PropertiesPatch, RequestId,
-    Response, Ticket,
-};
 use gramme_ring::NodeId;
+use gramme_step::{Input, RequestId, Ticket};
 use gramme_vclock::{Actor, Dot};
 use gramme_wire::peer::{Durability, Status, Write};
+
+use crate::bench::*;
 
 /// A replica that hears of the raised entry drops our older version. If what replaced that version here did not
 /// go along, and only we had heard of it, the replica would show neither. What is staged goes along as well:

@@ -1,10 +1,11 @@
 //! What backups are made of: all that a partition's owners hold.
 
 use bytes::Bytes;
+use gramme_api::{ClientRequest, Excerpt, LeafSums, Response};
 use gramme_object::Key;
 use gramme_quorum::GetError;
-use gramme_replica::{ClientRequest, Excerpt, Input, LeafSums, RequestId, Response, Ticket};
 use gramme_ring::{NodeId, PartitionId};
+use gramme_step::{Input, RequestId, Ticket};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Leaves, LeavesReply, PartitionLeaves, RangeReply, Status, Sum};
 

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use gramme_object::{Content, Key, Object, Sibling, Stamp};
 use gramme_quorum::Seat;
-use gramme_replica::{Bounds, Input, Recovered, RequestId};
 use gramme_ring::{NodeId, PartitionId};
+use gramme_step::{Bounds, Input, Recovered, RequestId};
 use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{

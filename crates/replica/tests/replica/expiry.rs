@@ -1,10 +1,9 @@
 //! Values that expire: what readers see, when the bytes go, and that no two replicas differ because of that.
 
+use gramme_api::{ClientPut, ClientRequest, Found, LWW_TYPE, Response};
 use gramme_object::{Change, Content, Expiry, Key, Object, Refusal, Sibling, Stamp, write_id};
 use gramme_quorum::{GetError, PutError};
-use gramme_replica::{
-    ClientPut, ClientRequest, Found, Input, LWW_TYPE, Recovered, RequestId, Response, Ticket,
-};
+use gramme_step::{Input, Recovered, RequestId, Ticket};
 use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{ReadReply, Status};
@@ -178,7 +177,7 @@ fn get_fails_if_the_only_two_clocks_disagree_about_expiry() {
     // The only other one that has spoken since the start is an hour ahead.
     bench.greet(B, None, WALL + 3_600_000_000);
     bench.now = 3 * SECOND;
-    bench.step(gramme_replica::Input::Timer);
+    bench.step(gramme_step::Input::Timer);
     bench.commit_all();
     assert_eq!(read(&mut bench), Err(GetError::Clock));
     bench.greet(C, None, WALL + bench.now);

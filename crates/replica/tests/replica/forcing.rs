@@ -1,11 +1,9 @@
 //! Who may be given up for good, and when.
 
+use gramme_api::{ClientRequest, PlanChange, PlanCommand, PlanError, PlanView, Response};
 use gramme_gossip::Opinion;
-use gramme_replica::{
-    ClientRequest, Effect, Input, Instant, Now, PlanChange, PlanCommand, PlanError, PlanView, RequestId,
-    Response, Ticket,
-};
 use gramme_ring::NodeId;
+use gramme_step::{Effect, Input, Instant, Now, RequestId, Ticket};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Hello, Read, RequestHeader};
 

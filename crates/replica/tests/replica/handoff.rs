@@ -2,8 +2,8 @@
 
 use gramme_admission::Limits;
 use gramme_object::Key;
-use gramme_replica::{Bounds, Input, Recovered};
 use gramme_ring::NodeId;
+use gramme_step::{Bounds, Input, Recovered};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::Status;
 

@@ -3,16 +3,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use gramme_api::{ClientPut, ClientRequest, Place, Response, Space, Status as Nodes, sixteenth};
 use gramme_object::{Content, Key, Object, Sibling, Stamp};
 use gramme_quorum::{Failure, PutError, Seat, Tenure, Threshold};
-use gramme_replica::{
-    Bounds, ClientPut, ClientRequest, Input, Place, Recovered, RequestId, Response, Space, Status as Nodes,
-    Ticket, sixteenth,
-};
-use gramme_ring::{
-    NodeId,
-    change::{Move, Roster, Step},
-};
+use gramme_ring::NodeId;
+use gramme_ring::change::{Move, Roster, Step};
+use gramme_step::{Bounds, Input, Recovered, RequestId, Ticket};
 use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Durability, Hello, Hint, HintReply, Read, RequestHeader, Status, Write};

@@ -1,15 +1,13 @@
 //! Other owners come into force while requests, listings and exchanges are under way.
 
+use gramme_api::{
+    BucketDurability, ClientPut, ClientRequest, PropertiesChange, PropertiesPatch, Response, Space,
+};
 use gramme_object::{Key, Object};
 use gramme_quorum::Threshold;
-use gramme_replica::{
-    BucketDurability, ClientPut, ClientRequest, Effect, Input, Instant, Now, PropertiesChange,
-    PropertiesPatch, Recovered, RequestId, Response, Space, Ticket,
-};
-use gramme_ring::{
-    NodeId, PartitionId,
-    change::{Move, Step},
-};
+use gramme_ring::change::{Move, Step};
+use gramme_ring::{NodeId, PartitionId};
+use gramme_step::{Effect, Input, Instant, Now, Recovered, RequestId, Ticket};
 use gramme_vclock::{Actor, Dot, SeenSet};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{

@@ -1,10 +1,11 @@
 //! Listings of keys: pages, owners that cannot answer, and what is left out.
 
 use bytes::Bytes;
+use gramme_api::{ClientPut, ClientRequest, Cursor, KeysPage, Response};
 use gramme_object::{Change, Key};
 use gramme_quorum::{Failure, GetError};
-use gramme_replica::{ClientPut, ClientRequest, Cursor, Input, KeysPage, RequestId, Response, Ticket};
 use gramme_ring::{NodeId, PartitionId};
+use gramme_step::{Input, RequestId, Ticket};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Keys, KeysReply, Status};
 

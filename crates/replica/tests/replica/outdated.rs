@@ -1,7 +1,8 @@
 //! Witnesses that remember a start from before a loss.
 
-use gramme_replica::{ClientRequest, Input, Recovered, Ticket};
+use gramme_api::ClientRequest;
 use gramme_ring::NodeId;
+use gramme_step::{Input, Recovered, Ticket};
 use gramme_wire::peer::{Hello, Point, Standing};
 
 use crate::bench::*;

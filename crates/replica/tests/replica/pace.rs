@@ -1,9 +1,10 @@
 //! Work that nobody waits for gives way, and what cannot be done soon is refused at the door.
 
 use gramme_admission::Limits;
+use gramme_api::{ClientPut, Response};
 use gramme_object::{Content, Expiry, Key, Object, Sibling, Stamp};
 use gramme_quorum::PutError;
-use gramme_replica::{ClientPut, Input, RequestId, Response, Ticket};
+use gramme_step::{Input, RequestId, Ticket};
 use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{

@@ -1,9 +1,10 @@
 //! Others that answer as a test says, while time passes.
 
+use gramme_api::digest_of;
 use gramme_object::{Content, Key, Object, Sibling, Stamp};
 use gramme_quorum::Seat;
-use gramme_replica::{Bounds, Input, RequestId, digest_of};
 use gramme_ring::{NodeId, PartitionId};
+use gramme_step::{Bounds, Input, RequestId};
 use gramme_vclock::{Actor, Context, Dot, SeenSet};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Repair, Roots, RootsReply, Seen, Sum, WriteReply};

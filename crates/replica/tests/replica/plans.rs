@@ -1,13 +1,9 @@
 //! What may be planned, and what not.
 
-use gramme_replica::{
-    ClientRequest, Effect, Input, Instant, Now, PlanChange, PlanCommand, PlanError, PlanView, RequestId,
-    Response, Ticket,
-};
-use gramme_ring::{
-    Member, NodeId,
-    change::{Move, Step},
-};
+use gramme_api::{ClientRequest, PlanChange, PlanCommand, PlanError, PlanView, Response};
+use gramme_ring::change::{Move, Step};
+use gramme_ring::{Member, NodeId};
+use gramme_step::{Effect, Input, Instant, Now, RequestId, Ticket};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{AskLayout, NewSteps};
 

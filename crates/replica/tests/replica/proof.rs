@@ -1,16 +1,16 @@
 //! What counts for nothing: amnesiacs, unproven starts, clocks that are off, versions we cannot speak to.
 
-use crate::bench::*;
 use bytes::Bytes;
+use gramme_api::{ClientPut, ClientRequest, LWW_TYPE, Response};
 use gramme_object::{Key, Object, Sibling, Stamp};
 use gramme_quorum::{Failure, GetError, Seat, Threshold};
-use gramme_replica::{
-    Change, ClientPut, ClientRequest, Input, LWW_TYPE, Recovered, RequestId, Response, Ticket,
-};
 use gramme_ring::NodeId;
+use gramme_step::{Change, Input, Recovered, RequestId, Ticket};
 use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Durability, Hello, Read, RequestHeader, Standing, Status, Write};
+
+use crate::bench::*;
 
 fn shortfall_of_own(bench: &mut Bench, ticket: u64) -> Vec<(NodeId, Failure)> {
     bench.step(Input::PeerDown(B));

@@ -1,14 +1,15 @@
 //! Bucket properties, stored and told.
 
-use crate::bench::*;
+use gramme_api::{
+    ClientPut, ClientRequest, PropertiesChange, PropertiesError, PropertiesPatch, Response, Scope,
+};
 use gramme_object::Change;
 use gramme_quorum::PutError;
-use gramme_replica::{
-    ClientPut, ClientRequest, Input, PropertiesChange, PropertiesError, PropertiesPatch, RequestId, Response,
-    Scope, Ticket,
-};
+use gramme_step::{Input, RequestId, Ticket};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::Hello;
+
+use crate::bench::*;
 
 #[test]
 fn peer_with_different_properties_receives_ours() {

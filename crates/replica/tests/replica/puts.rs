@@ -1,15 +1,17 @@
 //! Who coordinates a put, when it is answered, and duplicates.
 
-use crate::bench::*;
 use bytes::Bytes;
+use gramme_api::{ClientPut, Response};
 use gramme_object::{Change, Content, Key, Mutation, Object, Sibling, Stamp};
 use gramme_quorum::{GetOptions, PutError, Seat, Threshold};
-use gramme_replica::{ClientPut, Input, RequestId, Response, Ticket};
+use gramme_step::{Input, RequestId, Ticket};
 use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
     Durability, Forward, ForwardReply, Put, Read, ReplyHeader, RequestHeader, Status, Write, WriteReply,
 };
+
+use crate::bench::*;
 
 #[test]
 fn duplicate_put_is_not_forwarded_twice() {

@@ -1,10 +1,11 @@
 //! Deletes that leave nothing, and that nothing undoes.
 
 use bytes::Bytes;
+use gramme_api::{ClientPut, Response};
 use gramme_object::{Change, Object};
 use gramme_quorum::Seat;
-use gramme_replica::{ClientPut, Input, RequestId, Response};
 use gramme_ring::NodeId;
+use gramme_step::{Input, RequestId};
 use gramme_vclock::{Actor, Context, Dot, SeenSet};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use gramme_object::{Key, Object};
 use gramme_quorum::Seat;
-use gramme_replica::{Input, RequestId};
 use gramme_ring::PartitionId;
+use gramme_step::{Input, RequestId};
 use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Leaves, Repair, Roots};

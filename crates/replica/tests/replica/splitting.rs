@@ -1,12 +1,11 @@
 //! Partitions are split while requests are under way.
 
+use gramme_api::{ClientPut, ClientRequest, PlanChange, PlanCommand, PlanError, Response};
 use gramme_object::{Key, Object};
 use gramme_quorum::{Seat, Tenure};
-use gramme_replica::{
-    ClientPut, ClientRequest, Effect, Input, Instant, Now, PlanChange, PlanCommand, PlanError, RequestId,
-    Response, Ticket,
-};
-use gramme_ring::{Layout, NodeId, change::Move};
+use gramme_ring::change::Move;
+use gramme_ring::{Layout, NodeId};
+use gramme_step::{Effect, Input, Instant, Now, RequestId, Ticket};
 use gramme_vclock::{Actor, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{

@@ -1,14 +1,16 @@
 //! Large values travel once.
 
-use crate::bench::*;
 use bytes::Bytes;
+use gramme_api::{ClientPut, Response};
 use gramme_object::{Change, Content, Object};
 use gramme_quorum::Threshold;
-use gramme_replica::{ClientPut, Input, RequestId, Response, Ticket};
 use gramme_ring::NodeId;
+use gramme_step::{Input, RequestId, Ticket};
 use gramme_vclock::Dot;
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Read, ReadReply, Status};
+
+use crate::bench::*;
 
 const LARGE: usize = 20_000;
 

@@ -1,8 +1,9 @@
 //! "All is well" means that any one node may be taken away now, with its disk.
 
+use gramme_api::{ClientRequest, Response, Status};
 use gramme_gossip::Opinion;
 use gramme_quorum::Threshold;
-use gramme_replica::{ClientRequest, Input, RequestId, Response, Status, Ticket};
+use gramme_step::{Input, RequestId, Ticket};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Health, Hint, Progress, RootsReply};
 

@@ -1,7 +1,9 @@
 //! The operations of a [`Scenario`](crate::Scenario) on a cluster.
 
-use gramme_replica::{Replica, Response, Stats, Ticket};
+use gramme_api::{Response, Stats};
+use gramme_replica::Replica;
 use gramme_ring::PartitionId;
+use gramme_step::Ticket;
 
 use super::{Cluster, Hold, node_of};
 use crate::event::Event;

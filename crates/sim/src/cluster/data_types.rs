@@ -1,8 +1,9 @@
 //! Clients that change counters, hashes and sets at all nodes, two at the same moment, while faults strike.
 
+use gramme_api::{ClientGet, ClientPut, ClientRequest, Response};
 use gramme_object::{Change, Key, REDIS_TYPE};
 use gramme_quorum::{Blame, GetOptions, PutOptions, Receipt, Threshold};
-use gramme_replica::{ClientGet, ClientPut, ClientRequest, Response, Ticket};
+use gramme_step::Ticket;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 

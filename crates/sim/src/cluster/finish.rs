@@ -1,15 +1,16 @@
 //! The beginning and the end of a run: founding the cluster, progress with one node broken for ever, the last reads, and the
 //! comparison of replicas.
 
+use gramme_api::{
+    BucketDurability, ClientGet, ClientRequest, LEAF_BITS, PlanChange, PlanCommand, PropertiesPatch, Response,
+};
 use gramme_gossip::Opinion;
 use gramme_merkle::{Digest, Leaf};
 use gramme_object::{Object, clock_bytes};
 use gramme_quorum::{GetOptions, Threshold};
-use gramme_replica::{
-    BucketDurability, ClientGet, ClientRequest, Input, LEAF_BITS, PlanChange, PlanCommand, PropertiesPatch,
-    Replica, Response, Ticket,
-};
+use gramme_replica::Replica;
 use gramme_ring::Layout;
+use gramme_step::{Input, Ticket};
 use gramme_wire::peer::Room;
 use rand::RngExt;
 use rand::seq::IndexedRandom;

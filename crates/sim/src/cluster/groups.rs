@@ -3,9 +3,9 @@
 //! A page covers the keys from where the last one ended to where it says that the next begins. Of these it must show, in order and
 //! with its value, each that exists, and none that does not. So over all pages a key that exists throughout comes exactly once.
 
+use gramme_api::{ClientPut, ClientRequest, Items, Response};
 use gramme_object::{Content, GROUPED_TYPE, Key};
 use gramme_quorum::{Blame, GetOptions, PutOptions};
-use gramme_replica::{ClientPut, ClientRequest, Items, Response};
 use gramme_wire::client::Page;
 use gramme_wire::peer::Span;
 use rand::RngExt;

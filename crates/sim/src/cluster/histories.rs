@@ -4,8 +4,8 @@
 //! With a new disk and only its old ring file, it must not serve. With an old copy of its directory it cannot know better. But
 //! whatever it decides alone, the others must not follow when they meet.
 
+use gramme_api::{ClientPut, ClientRequest, Response};
 use gramme_quorum::{GetOptions, PutOptions, Threshold};
-use gramme_replica::{ClientPut, ClientRequest, Response};
 use gramme_ring::{Layout, Member};
 use rand::seq::IndexedRandom;
 

@@ -22,9 +22,12 @@ mod views;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use gramme_replica::{Input, Replica, Response, Ticket};
-use gramme_ring::{Layout, Member, NodeId, PlanRequest, change::Rank, plan};
+use gramme_api::Response;
+use gramme_replica::Replica;
+use gramme_ring::change::Rank;
+use gramme_ring::{Layout, Member, NodeId, PlanRequest, plan};
 use gramme_router::Router;
+use gramme_step::{Input, Ticket};
 
 use self::under_way::{Asked, Group, Listing, Sessions, Twin};
 use crate::clients::{self, Client, NamedKey};

@@ -2,7 +2,8 @@
 
 use std::collections::VecDeque;
 
-use gramme_replica::{ClientRequest, Input, PropertiesChange, PropertiesPatch, Scope};
+use gramme_api::{ClientRequest, PropertiesChange, PropertiesPatch, Scope};
+use gramme_step::Input;
 use gramme_wire::peer::Room;
 use rand::RngExt;
 use rand::seq::SliceRandom;

@@ -1,9 +1,11 @@
 //! Starts and stops nodes, hands inputs to their replicas, and carries out the effects.
 
 use gramme_admission::Limits;
+use gramme_api::Secrets;
 use gramme_base::planted;
-use gramme_replica::{Bounds, Config, Effect, Input, Instant, Now, Replica, RequestId, Secrets, Sequence};
+use gramme_replica::Replica;
 use gramme_ring::NodeId;
+use gramme_step::{Bounds, Config, Effect, Input, Instant, Now, RequestId, Sequence};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::Status;
 use rand::RngExt;
@@ -370,7 +372,7 @@ impl Cluster {
         &mut self,
         (node, lane): (usize, usize),
         life: u64,
-        changes: Vec<gramme_replica::Change>,
+        changes: Vec<gramme_step::Change>,
         sync: bool,
     ) {
         let disk = &mut self.nodes[node].disk;

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use gramme_replica::{ClientRequest, PlanChange, PlanCommand, Response, Status};
+use gramme_api::{ClientRequest, PlanChange, PlanCommand, Response, Status};
 use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
 

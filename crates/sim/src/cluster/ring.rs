@@ -1,7 +1,9 @@
 //! Changes of members and owners, and checks of the layouts that the nodes agree on.
 
-use gramme_replica::{ClientRequest, PlanChange, PlanCommand, Replica};
-use gramme_ring::{KeyHash, Layout, Member, NodeId, PartitionId, change::Entry};
+use gramme_api::{ClientRequest, PlanChange, PlanCommand};
+use gramme_replica::Replica;
+use gramme_ring::change::Entry;
+use gramme_ring::{KeyHash, Layout, Member, NodeId, PartitionId};
 use gramme_wire::PeerMessage;
 use rand::RngExt;
 use rand::seq::IndexedRandom;

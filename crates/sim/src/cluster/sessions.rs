@@ -3,9 +3,10 @@
 //! Now and then somebody logs in. As soon as that is acknowledged, one node is asked to touch the session, and another one to
 //! delete it. If the delete is acknowledged, the session must be gone at the end, whatever became of the touch.
 
+use gramme_api::{ClientGet, ClientPut, ClientRequest, Response};
 use gramme_object::{Change, Content, Expiry, Key};
 use gramme_quorum::{GetOptions, PutOptions, Threshold};
-use gramme_replica::{ClientGet, ClientPut, ClientRequest, Response, Ticket};
+use gramme_step::Ticket;
 use rand::RngExt;
 use rand::seq::SliceRandom;
 

@@ -1,11 +1,12 @@
 //! The requests of clients and their answers, with the faults between clients and nodes.
 
+use gramme_api::{ClientGet, ClientRequest, LWW_TYPE, Response};
 use gramme_base::planted;
 use gramme_object::limits;
 use gramme_quorum::{GetOptions, PutError, Threshold};
-use gramme_replica::{ClientGet, ClientRequest, Input, LWW_TYPE, Response, Ticket};
 use gramme_ring::{NodeId, PartitionId};
 use gramme_router::Step;
+use gramme_step::{Input, Ticket};
 use rand::RngExt;
 
 use super::under_way::{Asked, Asker};

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use gramme_api::{ClientRequest, Scope};
 use gramme_object::Key;
-use gramme_replica::{ClientRequest, Scope, Ticket};
+use gramme_step::Ticket;
 use gramme_wire::client::Page;
 
 /// The recipient of an answer.

@@ -1,0 +1,12 @@
+#![doc = include_str!("../README.md")]
+#![forbid(unsafe_code)]
+
+pub mod collection;
+pub mod explain;
+pub mod names;
+pub mod operator;
+pub mod plan;
+pub mod ring_change;
+pub mod rows;
+pub mod shown;
+pub mod verdict;

@@ -1,0 +1,92 @@
+//! The format of rows in backups, and between nodes and the command line.
+//!
+//! ```text
+//! u32 length of the rest | u64 place | key | object (see gramme-object)
+//! ```
+
+use std::io::{self, ErrorKind, Read};
+
+use bytes::Bytes;
+use gramme_base::{Codec, structs};
+use gramme_object::{Key, limits};
+
+/// The largest row.
+const LONGEST: usize = limits::STORED as usize + (64 << 10);
+
+/// A key with all its versions.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Row {
+    /// The key's position in its cluster. Rows are sorted by it.
+    pub place: u64,
+    pub key: Key,
+    pub object: Bytes,
+}
+
+structs! { Row { place: u64, key: Key, object: Bytes } }
+
+impl Row {
+    pub fn write_to(&self, out: &mut Vec<u8>) {
+        let start = out.len();
+        out.extend_from_slice(&[0; 4]);
+        self.encode_to(out);
+        // `LONGEST` limits a row, so its length fits.
+        let length = (out.len() - start - 4) as u32;
+        out[start..start + 4].copy_from_slice(&length.to_le_bytes());
+    }
+
+    /// Reads the next row, or `None` at the end of the input.
+    pub fn read_from(input: &mut impl Read) -> io::Result<Option<Self>> {
+        let mut length = [0; 4];
+        // The input may end before a row, but not within its length.
+        if input.read(&mut length[..1])? == 0 {
+            return Ok(None);
+        }
+        input.read_exact(&mut length[1..])?;
+        let length = u32::from_le_bytes(length) as usize;
+        let malformed = || io::Error::new(ErrorKind::InvalidData, "malformed row");
+        if length > LONGEST {
+            return Err(malformed());
+        }
+        let mut bytes = Vec::new();
+        if input.take(length as u64).read_to_end(&mut bytes)? < length {
+            return Err(ErrorKind::UnexpectedEof.into());
+        }
+        Self::parse_all(bytes.into()).map(Some).map_err(|_| malformed())
+    }
+
+    /// Reads all rows of the input.
+    pub fn read_all(mut input: &[u8]) -> io::Result<Vec<Self>> {
+        std::iter::from_fn(|| Self::read_from(&mut input).transpose()).collect()
+    }
+}
+
+/// The last place that a response covers.
+pub const THROUGH: &str = "x-gramme-through";
+
+/// The last key of that place that it covers, unless it covers all. The next request names it as `after`.
+pub const UNTIL: &str = "x-gramme-until";
+
+/// The owners that did not answer.
+pub const MISSING: &str = "x-gramme-missing";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The row format in every backup.
+    #[test]
+    fn golden() {
+        let key = Key::new("default", "b", "k").expect("a key");
+        let row = Row { place: 7, key, object: Bytes::from_static(b"o") };
+        let mut bytes = Vec::new();
+        row.write_to(&mut bytes);
+        row.write_to(&mut bytes);
+        let hex: String = bytes[..bytes.len() / 2].iter().map(|byte| format!("{byte:02x}")).collect();
+        assert_eq!(hex, "1d00000007000000000000000c0000000764656661756c740100626b010000006f");
+        assert_eq!(Row::read_all(&bytes).expect("two rows"), [row.clone(), row]);
+        for end in (1..bytes.len()).filter(|end| *end != bytes.len() / 2) {
+            assert!(Row::read_all(&bytes[..end]).is_err(), "cut at {end}");
+        }
+        assert!(Row::read_all(&[0xff; 8]).is_err(), "lengths are checked");
+    }
+}

@@ -1,0 +1,27 @@
+#![doc = include_str!("../README.md")]
+#![forbid(unsafe_code)]
+
+mod account;
+mod place;
+mod properties;
+mod request;
+mod seal;
+mod stats;
+
+pub use account::{Account, Accounts, Role, hash_secret};
+pub use place::{
+    LEAF_BITS, MOST_LANES, Mark, Place, Space, digest_of, is_within, lane_of, leaf_bits, leaf_range, made_in,
+    sixteenth,
+};
+pub use properties::{
+    BucketDurability, DEFAULT_TYPE, LWW_TYPE, Properties, PropertiesChange, PropertiesError, PropertiesPatch,
+    Scope, Setting, USERS,
+};
+pub use request::{
+    Backlog, Blocked, ClientGet, ClientKeys, ClientPut, ClientRequest, Cursor, Excerpt, Exchange, Explained,
+    Forfeits, Found, Held, Holder, Items, KeysPage, LeafSums, Loss, MOST, Machine, NodeStatus, PlanChange,
+    PlanCommand, PlanError, PlanNode, PlanView, Response, Scrubbing, Status, Stored, TransferNode,
+    TransfersView,
+};
+pub use seal::Secrets;
+pub use stats::Stats;

@@ -1,0 +1,310 @@
+//! `gramme export` and `gramme import`: one line of JSON per value.
+//!
+//! ```json
+//! {"type":"default","bucket":"fruit","key":"apple","value":"red","content_type":"text/plain"}
+//! ```
+//!
+//! Siblings are written as consecutive lines with the same key. Bytes that are not UTF-8 are written in base64, in a field
+//! whose name ends in `_base64`. `import` needs a bucket, a key and a value in each line; a value that is not a string is
+//! stored as JSON.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{BufRead, BufReader, Write};
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context, anyhow, bail};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use gramme_admin::collection::Collection;
+use gramme_admin::rows::Row;
+use gramme_admin::shown::escaped;
+use gramme_config::exit::{USAGE, failure};
+use gramme_config::wall::since_1970;
+use gramme_object::{Content, Key, Object, Resolution, Sibling, Stamp, Time};
+use gramme_vclock::{Actor, Context as Causes, Dot};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use super::restore::{Batch, Target, check_refused};
+use super::source::Source;
+use crate::cli::{ExportArgs, ImportArgs};
+
+const CONTENT_TYPE: &str = "content-type";
+const BINARY: &str = "application/octet-stream";
+const JSON: &str = "application/json";
+
+/// One value with its metadata.
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+struct Line {
+    #[serde(rename = "type")]
+    bucket_type: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    bucket: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    bucket_base64: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_base64: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value_base64: Option<String>,
+    /// A hash or a set, in place of a value.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    collection: Option<Collection>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    content_type: Option<String>,
+    /// Headers other than the content type.
+    #[serde(skip_serializing_if = "Map::is_empty")]
+    headers: Map<String, Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expires: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    modified: Option<String>,
+}
+
+/// The bytes as text if they are UTF-8, otherwise in base64.
+fn text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
+    match std::str::from_utf8(bytes) {
+        Ok(text) => (Some(text.to_owned()), None),
+        Err(_) => (None, Some(STANDARD.encode(bytes))),
+    }
+}
+
+fn bytes_of(text: Option<&str>, base64: Option<&str>, what: &str) -> anyhow::Result<Vec<u8>> {
+    match (text, base64) {
+        (Some(text), None) => Ok(text.as_bytes().to_vec()),
+        (None, Some(base64)) => STANDARD.decode(base64).map_err(|error| anyhow!("{what}_base64: {error}")),
+        _ => bail!("expected either {what} or {what}_base64"),
+    }
+}
+
+fn instant(millis: u64) -> String {
+    humantime::format_rfc3339_millis(SystemTime::UNIX_EPOCH + Duration::from_millis(millis)).to_string()
+}
+
+fn millis(text: &str) -> anyhow::Result<u64> {
+    let time = humantime::parse_rfc3339(text)
+        .with_context(|| format!("'{text}' is not a time like 2030-01-31T12:00:00Z"))?;
+    Ok(time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis() as u64)
+}
+
+impl Line {
+    fn of(key: &Key, sibling: &Sibling) -> Option<Self> {
+        let content = sibling.content.as_ref()?;
+        let ((bucket, bucket_base64), (key_text, key_base64)) =
+            (text_or_base64(key.bucket()), text_or_base64(key.key()));
+        let collection = Collection::of(content);
+        let (value, value_base64) =
+            if collection.is_some() { (None, None) } else { text_or_base64(&content.body()) };
+        let (mut headers, mut content_type) = (Map::new(), None);
+        for (name, text) in content.headers() {
+            let (name, text) = (String::from_utf8_lossy(name), String::from_utf8_lossy(text).into_owned());
+            match name.eq_ignore_ascii_case(CONTENT_TYPE) {
+                true => content_type = Some(text),
+                false => drop(headers.insert(name.into_owned(), text.into())),
+            }
+        }
+        Some(Self {
+            bucket_type: Some(key.bucket_type().to_owned()),
+            bucket,
+            bucket_base64,
+            key: key_text,
+            key_base64,
+            value: value.map(Value::from),
+            value_base64,
+            collection,
+            content_type,
+            headers,
+            expires: sibling.expires.map(instant),
+            modified: Some(instant(sibling.stamp.millis())),
+        })
+    }
+
+    fn parse(&self, now: u64) -> anyhow::Result<(Key, Sibling)> {
+        let bucket = bytes_of(self.bucket.as_deref(), self.bucket_base64.as_deref(), "bucket")?;
+        let key = bytes_of(self.key.as_deref(), self.key_base64.as_deref(), "key")?;
+        let key = Key::new(self.bucket_type.as_deref().unwrap_or("default"), bucket, key)?;
+        let stamp = Stamp::at_millis(self.modified.as_deref().map(millis).transpose()?.unwrap_or(now));
+        let expires = self.expires.as_deref().map(millis).transpose()?;
+        let content = match &self.collection {
+            Some(_) if self.value.is_some() || self.value_base64.is_some() => {
+                bail!("expected either value or collection")
+            }
+            Some(collection) => collection.value()?.into_content(Actor(rand::random()), stamp, expires),
+            None => Some(self.content()?),
+        };
+        Ok((key, Sibling { stamp, write_id: rand::random(), expires, content, past: None }))
+    }
+
+    fn content(&self) -> anyhow::Result<Content> {
+        let (json, usual) = match &self.value {
+            Some(Value::String(_)) | None => (None, BINARY),
+            Some(value) => (Some(value.to_string()), JSON),
+        };
+        let text = json.as_deref().or_else(|| self.value.as_ref()?.as_str());
+        let body = bytes_of(text, self.value_base64.as_deref(), "value")?;
+        let content_type = self.content_type.as_deref().unwrap_or(usual);
+        let mut headers = vec![(CONTENT_TYPE.as_bytes(), content_type.as_bytes())];
+        for (name, value) in &self.headers {
+            let value =
+                value.as_str().with_context(|| format!("headers: the value of {name} must be a string"))?;
+            headers.push((name.as_bytes(), value.as_bytes()));
+        }
+        Ok(Content::new(&headers, &body)?)
+    }
+}
+
+pub(crate) fn export(args: &ExportArgs) -> anyhow::Result<()> {
+    let source = Source::new(&args.endpoint, true)?;
+    let mut out = std::io::stdout().lock();
+    let is_wanted = |key: &Key| {
+        args.bucket
+            .as_ref()
+            .is_none_or(|bucket| key.bucket() == bucket.as_bytes() && key.bucket_type() == args.bucket_type)
+    };
+    let (now, mut count) = (since_1970().as_millis() as u64, 0);
+    let mut buckets: BTreeMap<(String, Vec<u8>), bool> = BTreeMap::new();
+    for partition in 0..source.partitions {
+        if source.leaves_if_any(partition)?.is_none() {
+            continue;
+        }
+        source.rows(partition, None, |row| {
+            if !is_wanted(&row.key) {
+                return Ok(());
+            }
+            let bucket = (row.key.bucket_type().to_owned(), row.key.bucket().to_vec());
+            let keeps_siblings = match buckets.get(&bucket) {
+                Some(known) => *known,
+                None => {
+                    let found = source.keeps_siblings(&bucket.0, &bucket.1)?;
+                    buckets.insert(bucket, found);
+                    found
+                }
+            };
+            let object = Object::decode(&row.object)?;
+            // Where siblings are not kept, clients see only the last write. If that is a delete, there is nothing to export.
+            let object =
+                object.shown(Resolution::of(&row.key, keeps_siblings), Time::at(now)).unwrap_or_default();
+            for line in object.siblings().iter().filter_map(|(_, sibling)| Line::of(&row.key, sibling)) {
+                out.write_all(escaped(&serde_json::to_string(&line)?).as_bytes())?;
+                out.write_all(b"\n")?;
+                count += 1;
+            }
+            Ok(())
+        })?;
+    }
+    if count == 0 {
+        eprintln!("gramme: there was nothing to export");
+    }
+    source.check_all_answered()
+}
+
+pub(crate) fn import(args: &ImportArgs) -> anyhow::Result<()> {
+    let input: Box<dyn BufRead> = match args.file.to_str() {
+        Some("-") => Box::new(std::io::stdin().lock()),
+        _ => Box::new(BufReader::new(
+            File::open(&args.file)
+                .map_err(|error| failure(USAGE, format!("cannot read {}: {error}", args.file.display())))?,
+        )),
+    };
+    let (target, mut batch) = (Target::new(&args.endpoint)?, Batch::default());
+    let now = since_1970().as_millis() as u64;
+    let mut last: Option<(Key, Object)> = None;
+    for (number, text) in input.lines().enumerate() {
+        let text = text?;
+        if text.trim().is_empty() {
+            continue;
+        }
+        let line =
+            serde_json::from_str::<Line>(&text).map_err(anyhow::Error::from).and_then(|line| line.parse(now));
+        let (key, sibling) = match line {
+            Ok(parsed) => parsed,
+            Err(error) => {
+                eprintln!("gramme: line {}: {error:#}", number + 1);
+                batch.refused += 1;
+                continue;
+            }
+        };
+        let write = Object::from_write(&Causes::new(), Dot::new(Actor(number as u64), 1), sibling);
+        match &mut last {
+            Some((before, object)) if *before == key => object.merge(&write),
+            _ => {
+                if let Some((key, object)) = last.replace((key, write)) {
+                    target.add(&mut batch, &row_of(key, object))?;
+                }
+            }
+        }
+    }
+    if let Some((key, object)) = last {
+        target.add(&mut batch, &row_of(key, object))?;
+    }
+    target.send(&mut batch)?;
+    let Batch { written, there, refused, .. } = batch;
+    crate::commands::get::write_out(
+        format!("{written} values written, {there} skipped as present or replaced\n").as_bytes(),
+    )?;
+    check_refused(refused)
+}
+
+fn row_of(key: Key, object: Object) -> Row {
+    Row { place: 0, key, object: object.encode().into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_value_comes_back_as_it_went() {
+        let key = Key::new("lww", b"b\xff", "k").expect("a key");
+        let headers: [(&[u8], &[u8]); 2] =
+            [(b"content-type", b"text/plain"), (b"x-riak-meta-colour", b"red")];
+        for body in [&b"text"[..], b"\x00\xff"] {
+            let content = Some(Content::new(&headers, body).expect("small headers"));
+            let sibling = Sibling {
+                stamp: Stamp::at_millis(1_234),
+                write_id: 1,
+                expires: Some(99_000),
+                content,
+                past: Default::default(),
+            };
+            let line = Line::of(&key, &sibling).expect("a value");
+            let text = serde_json::to_string(&line).expect("JSON");
+            let (again, other) =
+                serde_json::from_str::<Line>(&text).expect("its own").parse(0).expect("valid");
+            assert_eq!(
+                (again, &other.content, other.expires),
+                (key.clone(), &sibling.content, sibling.expires),
+                "{text}"
+            );
+            assert_eq!(other.stamp, sibling.stamp);
+        }
+    }
+
+    #[test]
+    fn a_line_needs_a_bucket_a_key_and_a_value() {
+        let parse = |text: &str| serde_json::from_str::<Line>(text).map_err(anyhow::Error::from)?.parse(5);
+        let (key, sibling) = parse(r#"{"bucket":"b","key":"k","value":{"a":1}}"#).expect("valid");
+        assert_eq!(key.to_string(), "b/k");
+        let content = sibling.content.expect("a value");
+        assert_eq!(
+            (&content.body()[..], content.header(b"content-type")),
+            (&br#"{"a":1}"#[..], Some(JSON.as_bytes()))
+        );
+        for wrong in [
+            r#"{"bucket":"b","key":"k"}"#,
+            r#"{"bucket":"b","value":"v"}"#,
+            r#"{"bucket":"","key":"k","value":"v"}"#,
+            r#"{"bucket":"b","key":"k","value":"v","value_base64":"dg=="}"#,
+            r#"{"bucket":"b","key":"k","value":"v","colour":1}"#,
+            r#"{"bucket":"b","key":"k","value":"v","expires":"soon"}"#,
+            "[]",
+        ] {
+            assert!(parse(wrong).is_err(), "{wrong}");
+        }
+    }
+}

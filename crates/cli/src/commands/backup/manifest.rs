@@ -1,0 +1,102 @@
+//! `manifest.json` lists the files of a backup. Files that it does not list are left-overs.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::ErrorKind;
+use std::path::Path;
+use std::time::SystemTime;
+
+use anyhow::{Context, ensure};
+use gramme_config::files::write_private;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::source::Source;
+
+const VERSION: u32 = 1;
+const FILE: &str = "manifest.json";
+/// The directory of the partitions' files.
+pub(super) const ROWS: &str = "rows";
+
+/// The content of `manifest.json`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Manifest {
+    version: u32,
+    pub(super) cluster: String,
+    /// Tells clusters with the same name apart.
+    pub(super) cluster_id: String,
+    /// How many backups were made into this directory.
+    pub(super) run: u64,
+    /// When this backup began. It contains every write that was acknowledged before.
+    pub(super) began: String,
+    pub(super) partitions: u32,
+    /// The properties that were set for buckets and types.
+    pub(super) properties: Vec<Value>,
+    /// Partitions that have keys, in order.
+    pub(super) segments: Vec<Segment>,
+}
+
+/// The file of one partition.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Segment {
+    pub(super) partition: u32,
+    pub(super) file: String,
+    pub(super) keys: u64,
+    pub(super) bytes: u64,
+    /// The checksum of the whole file.
+    pub(super) blake3: String,
+}
+
+impl Manifest {
+    pub(super) fn begin(source: &Source, before: Option<&Self>) -> anyhow::Result<Self> {
+        Ok(Self {
+            version: VERSION,
+            cluster: source.cluster.clone(),
+            cluster_id: source.cluster_id.clone(),
+            run: before.map_or(0, |before| before.run) + 1,
+            began: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
+            partitions: source.partitions,
+            properties: source.properties()?,
+            segments: Vec::new(),
+        })
+    }
+
+    /// The backup in a directory, if there is one.
+    pub(super) fn read(directory: &Path) -> anyhow::Result<Option<Self>> {
+        let path = directory.join(FILE);
+        let text = match fs::read(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            text => text.with_context(|| format!("cannot read {}", path.display()))?,
+        };
+        // Check the version first: other versions may have other fields.
+        let version =
+            serde_json::from_slice::<Value>(&text).ok().and_then(|manifest| manifest["version"].as_u64());
+        let known = u64::from(VERSION);
+        ensure!(version == Some(known), "{} is not a backup manifest of version {known}", path.display());
+        Ok(Some(serde_json::from_slice(&text).with_context(|| format!("{}", path.display()))?))
+    }
+
+    pub(super) fn segment(&self, partition: u32) -> Option<&Segment> {
+        self.segments.iter().find(|segment| segment.partition == partition)
+    }
+
+    /// Makes this the directory's current backup.
+    pub(super) fn write(&self, directory: &Path) -> anyhow::Result<()> {
+        write_private(&directory.join(FILE), &serde_json::to_vec_pretty(self)?)
+    }
+
+    /// Deletes files of earlier backups that this one does not use.
+    pub(super) fn remove_others(&self, directory: &Path) -> anyhow::Result<()> {
+        let kept: BTreeSet<&str> = self.segments.iter().map(|segment| segment.file.as_str()).collect();
+        let files = match fs::read_dir(directory.join(ROWS)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            files => files?,
+        };
+        for file in files.flatten() {
+            if file.file_name().to_str().is_some_and(|name| !kept.contains(name)) {
+                fs::remove_file(file.path())?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,150 @@
+//! `gramme backup`, `restore`, `export` and `import`: copy data out of a running cluster, and into another.
+//!
+//! # The problem
+//!
+//! Copying the nodes' data directories would copy every key N times, each at a different moment, and would only fit a
+//! cluster of the same shape.
+//!
+//! # The idea
+//!
+//! A backup contains keys with their versions, partition by partition, merged from all owners. The directory always holds
+//! one complete backup. A later run compares the digests of each partition's leaves first, and reads only the leaves that
+//! have changed. It writes new files next to the old ones, and then replaces the manifest, which lists the valid files.
+//!
+//! | part | what it does |
+//! |---|---|
+//! | `source` | reads rows from a cluster |
+//! | `manifest` | lists the files of a backup |
+//! | `segment` | the file of one partition |
+//! | `restore` | writes rows to a cluster |
+//! | `lines` | export and import as text, for other systems |
+
+pub(crate) mod lines;
+mod manifest;
+pub(crate) mod restore;
+mod segment;
+mod source;
+
+use std::fs::File;
+use std::path::Path;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Instant;
+
+use anyhow::{Context, bail};
+use gramme_config::files::make_private;
+use indicatif::{ProgressBar, ProgressStyle};
+use rustix::fs::FlockOperation;
+
+use crate::cli::BackupArgs;
+use crate::commands::dev::lock;
+use crate::commands::get::write_out;
+use manifest::Manifest;
+use segment::Copied;
+use source::Source;
+
+/// How many partitions are copied or restored at the same time.
+const AT_ONCE: usize = 4;
+
+pub(crate) fn run(args: &BackupArgs) -> anyhow::Result<()> {
+    let began = Instant::now();
+    make_private(&args.dir)?;
+    let _lock = lock(&args.dir.join("LOCK"), FlockOperation::NonBlockingLockExclusive)
+        .with_context(|| format!("another backup is writing to {}", args.dir.display()))?;
+    let mut source = Source::new(&args.endpoint, args.partial)?;
+    let before = Manifest::read(&args.dir)?;
+    let is_other = |before: &&Manifest| before.cluster_id != source.cluster_id;
+    if let Some(before) = before.as_ref().filter(is_other) {
+        let (directory, cluster) = (args.dir.display(), &before.cluster);
+        bail!("{directory} contains a backup of another cluster, '{cluster}'; choose another directory");
+    }
+    if args.partial && before.is_some() {
+        let directory = args.dir.display();
+        bail!(
+            "{directory} contains a backup, which may have more; choose another directory for a partial one"
+        );
+    }
+    let mut copied = copy_all(&source, &args.dir, before.as_ref());
+    if copied.is_err() && source.is_split() {
+        eprintln!("gramme: partitions were split during the backup; starting again");
+        source = Source::new(&args.endpoint, args.partial)?;
+        copied = copy_all(&source, &args.dir, before.as_ref());
+    }
+    let (manifest, new, bytes) = copied.context(
+        "the last backup in this directory, if any, stays as it is; `--partial` into another one copies what can be read",
+    )?;
+    // One call instead of an fsync for each of a thousand files.
+    rustix::fs::syncfs(File::open(&args.dir)?).context("cannot sync the backup to disk")?;
+    manifest.write(&args.dir)?;
+    manifest.remove_others(&args.dir)?;
+    let keys: u64 = manifest.segments.iter().map(|segment| segment.keys).sum();
+    let seconds = began.elapsed().as_secs_f64();
+    write_out(
+        format!("{keys} keys; {new} partitions had changed, {bytes} bytes were copied in {seconds:.1} s\n")
+            .as_bytes(),
+    )?;
+    source.check_all_answered()
+}
+
+/// Copies what has changed since the previous backup. Returns the manifest, the number of changed partitions, and the bytes
+/// read.
+fn copy_all(
+    source: &Source,
+    directory: &Path,
+    before: Option<&Manifest>,
+) -> anyhow::Result<(Manifest, usize, u64)> {
+    let mut manifest = Manifest::begin(source, before)?;
+    let number = manifest.run;
+    // After a split, the files of the previous backup do not match the partitions any more.
+    let before = before.filter(|before| before.partitions == source.partitions);
+    let copied = in_parallel(source.partitions, |partition| {
+        let before = before.and_then(|before| before.segment(partition));
+        segment::copy(source, directory, partition, number, before)
+    })?;
+    let (mut new, mut bytes) = (0, 0);
+    for Copied { segment, read } in copied {
+        new += usize::from(read > 0);
+        bytes += read;
+        manifest.segments.extend(segment);
+    }
+    Ok((manifest, new, bytes))
+}
+
+/// Runs `work` for each partition, a few at a time, with a progress bar. Stops at the first error.
+fn in_parallel<T: Send>(
+    count: u32,
+    work: impl Fn(u32) -> anyhow::Result<T> + Sync,
+) -> anyhow::Result<Vec<T>> {
+    let style = ProgressStyle::with_template("{bar:40} {pos} of {len} partitions, {eta} left")?;
+    // The bar is hidden when standard error is not a terminal.
+    let bar = ProgressBar::new(u64::from(count)).with_style(style);
+    let (next, done) = (AtomicUsize::new(0), Mutex::new(Ok(Vec::new())));
+    let worker = || {
+        loop {
+            let partition = next.fetch_add(1, Ordering::Relaxed);
+            if partition >= count as usize {
+                return;
+            }
+            let result = work(partition as u32);
+            bar.inc(1);
+            let mut done = done.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+            match (&mut *done, result) {
+                (Ok(all), Ok(one)) => all.push((partition, one)),
+                (Ok(_), Err(error)) => {
+                    *done = Err(error);
+                    next.store(count as usize, Ordering::Relaxed);
+                }
+                (Err(_), _) => return,
+            }
+        }
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..AT_ONCE {
+            scope.spawn(worker);
+        }
+    });
+    bar.finish_and_clear();
+    let mut done = done.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner)?;
+    done.sort_by_key(|(partition, _)| *partition);
+    Ok(done.into_iter().map(|(_, one)| one).collect())
+}

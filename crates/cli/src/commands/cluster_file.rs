@@ -1,0 +1,129 @@
+//! `cluster.json` describes the cluster that `gramme dev` runs. The path of the last one is recorded for other commands.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, anyhow};
+use gramme_config::exit::{UNREACHABLE, failure};
+use gramme_config::files::write_private;
+use serde_json::{Value, json};
+
+/// A cluster that `gramme dev` runs.
+#[derive(Clone, Debug)]
+pub(crate) struct ClusterFile {
+    pub(crate) cluster: String,
+    pub(crate) ca: PathBuf,
+    pub(crate) cert: PathBuf,
+    pub(crate) key: PathBuf,
+    pub(crate) nodes: Vec<NodeEntry>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct NodeEntry {
+    pub(crate) id: String,
+    pub(crate) http: String,
+    pub(crate) redis: Option<String>,
+    pub(crate) quic: Vec<String>,
+    pub(crate) dir: PathBuf,
+    pub(crate) pid: u32,
+    pub(crate) command: Vec<String>,
+}
+
+impl ClusterFile {
+    fn to_json(&self) -> Value {
+        let node = |node: &NodeEntry| {
+            json!({
+                "id": node.id,
+                "http": node.http,
+                "redis": node.redis,
+                "quic": node.quic,
+                "dir": node.dir,
+                "pid": node.pid,
+                "command": node.command,
+            })
+        };
+        json!({
+            "cluster": self.cluster,
+            "client": { "ca": self.ca, "cert": self.cert, "key": self.key },
+            "nodes": self.nodes.iter().map(node).collect::<Vec<_>>(),
+        })
+    }
+
+    pub(crate) fn write(&self, path: &Path) -> anyhow::Result<()> {
+        write_private(path, format!("{:#}\n", self.to_json()).as_bytes())
+    }
+
+    pub(crate) fn read(path: &Path) -> anyhow::Result<Self> {
+        let text = fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
+        let value: Value = serde_json::from_slice(&text)?;
+        Self::from_json(&value).ok_or_else(|| anyhow!("{} does not describe a cluster", path.display()))
+    }
+
+    fn from_json(value: &Value) -> Option<Self> {
+        let text = |value: &Value| value.as_str().map(str::to_owned);
+        let texts = |value: &Value| value.as_array()?.iter().map(text).collect::<Option<Vec<_>>>();
+        let node = |value: &Value| {
+            Some(NodeEntry {
+                id: text(&value["id"])?,
+                http: text(&value["http"])?,
+                redis: text(&value["redis"]),
+                quic: texts(&value["quic"])?,
+                dir: text(&value["dir"])?.into(),
+                pid: u32::try_from(value["pid"].as_u64()?).ok()?,
+                command: texts(&value["command"])?,
+            })
+        };
+        Some(Self {
+            cluster: text(&value["cluster"])?,
+            ca: text(&value["client"]["ca"])?.into(),
+            cert: text(&value["client"]["cert"])?.into(),
+            key: text(&value["client"]["key"])?.into(),
+            nodes: value["nodes"].as_array()?.iter().map(node).collect::<Option<_>>()?,
+        })
+    }
+
+    /// The cluster that `gramme dev` started last on this account.
+    pub(crate) fn last() -> anyhow::Result<Self> {
+        Self::read(&Self::last_path()?).map_err(|_| no_cluster())
+    }
+
+    /// The path of the last cluster's description.
+    pub(crate) fn last_path() -> anyhow::Result<PathBuf> {
+        let record = last_record().ok_or_else(no_cluster)?;
+        let path = fs::read_to_string(&record).map_err(|_| no_cluster())?;
+        Ok(PathBuf::from(path.trim()))
+    }
+}
+
+fn no_cluster() -> anyhow::Error {
+    failure(
+        UNREACHABLE,
+        "no cluster to talk to: start one with `gramme dev`, or name a node with --node HOST:PORT or GRAMME_ENDPOINT",
+    )
+}
+
+/// Where the last cluster is recorded: `gramme/last-cluster` below `$XDG_STATE_HOME` or `~/.local/state`.
+pub(crate) fn last_record() -> Option<PathBuf> {
+    let state = std::env::var_os("XDG_STATE_HOME").filter(|state| !state.is_empty()).map(PathBuf::from);
+    let state = state.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".local/state")))?;
+    Some(state.join("gramme").join("last-cluster"))
+}
+
+/// Records `path` as the cluster that was started last. Without a home directory, does nothing.
+pub(crate) fn record_last(path: &Path) -> anyhow::Result<()> {
+    let Some(record) = last_record() else { return Ok(()) };
+    if let Some(directory) = record.parent() {
+        fs::create_dir_all(directory).with_context(|| format!("cannot make {}", directory.display()))?;
+    }
+    write_private(&record, format!("{}\n", path.display()).as_bytes())
+}
+
+/// Deletes the record of the last cluster, if it is `path`.
+pub(crate) fn forget_last(path: &Path) {
+    if let Some(record) = last_record()
+        && fs::read_to_string(&record).is_ok_and(|last| Path::new(last.trim()) == path)
+    {
+        // If the record cannot be deleted, the next command reports that no node is reachable.
+        let _ = fs::remove_file(record);
+    }
+}

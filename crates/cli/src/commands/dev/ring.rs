@@ -1,0 +1,212 @@
+//! `gramme dev add`, `remove`, `stop` and `start`: change the nodes of a running `gramme dev` cluster.
+//!
+//! They take the same steps as an operator: create a token, join, start a process, commit a plan. Node processes are started
+//! by the `gramme dev` that runs the cluster, which looks for requests in its directory.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use gramme_admin::ring_change::Change;
+use gramme_config::config::Config;
+use gramme_config::exit::{REFUSED, USAGE, failure};
+use gramme_config::founding::{Plot, make_node};
+use gramme_config::joining::client::join;
+use gramme_config::joining::token::Token;
+use gramme_config::ports;
+use gramme_ring::NodeId;
+use rustix::process::{Signal, kill_process};
+use serde_json::Value;
+
+use super::cluster::{Dev, PATIENCE, POLL, START, pid, wait_for};
+use super::directory::{ASKED, node_directories};
+use super::shape::is_zone;
+use crate::cli::DevNode;
+use crate::commands::cluster_file::ClusterFile;
+use crate::commands::get::write_out;
+use crate::commands::join::make_token;
+use crate::commands::remote::{Call, Remote};
+use crate::commands::{names, plan};
+
+/// How often a change is retried when other changes are committed first.
+const ATTEMPTS: u32 = 100;
+
+pub(crate) fn add(directory: Option<&Path>, zone: &str, weight: u32) -> anyhow::Result<()> {
+    // Add one node at a time, because its name and its ports are those that no other has.
+    let (dev, adding) = Dev::lock(directory)?;
+    dev.check_whole()?;
+    check_addition(&dev, zone)?;
+    let remote = dev.another("")?;
+    check_free(&remote)?;
+    let (node, plot) = join_new(&dev)?;
+    let id = node.to_string();
+    dev.launch(&dev.directory.join(&plot.name), &id)?;
+    drop(adding);
+    write_out(
+        format!("{} is {id}, at {}, for Redis clients at {}\n", plot.name, plot.http, plot.redis).as_bytes(),
+    )?;
+    dev.wait_until_seen(&id, "joined")?;
+    change(&remote, &Change::Add { node: id, zone: zone.to_owned(), weight })?;
+    wait_until_settled(&remote)?;
+    write_out(format!("{} has received its partitions\n", plot.name).as_bytes())
+}
+
+/// Refuses what would leave a node that has joined, and cannot be added as it should.
+fn check_addition(dev: &Dev, zone: &str) -> anyhow::Result<()> {
+    let members = dev.zones()?;
+    let alive = dev.cluster.nodes.iter().find_map(|node| dev.seen_by(node, "nodes")).unwrap_or_default();
+    if let Some(id) = members.keys().find(|id| dev.find(id).is_err() && !alive.contains(id)) {
+        let what =
+            format!("the member {id} is not here: if it is gone for good, `gramme plan forget {id}` first");
+        return Err(failure(REFUSED, what));
+    }
+    let zones: BTreeSet<_> = members.into_values().collect();
+    match is_zone(zone) || zones.contains(zone) {
+        true => Ok(()),
+        false => Err(failure(
+            USAGE,
+            format!("give the node a --zone: one of {zones:?}, or a new name (no spaces, not like n1)"),
+        )),
+    }
+}
+
+/// Creates the directory of a new node and joins it to the cluster.
+fn join_new(dev: &Dev) -> anyhow::Result<(NodeId, Plot)> {
+    let host = dev.cluster.nodes.iter().find(|node| dev.answers(node)).context("no node answers")?;
+    let host = Config::load(&host.dir.join("gramme.toml"), &[], |_| None)?;
+    let token = Token::from_text(&make_token(&host, START, 1, false)?)?;
+    let number = |path: PathBuf| path.file_name()?.to_str()?.strip_prefix('n')?.parse::<u32>().ok();
+    let listed = dev.cluster.nodes.iter().map(|node| node.dir.clone());
+    let next = listed.chain(node_directories(&dev.directory)?).filter_map(number).max().unwrap_or(0) + 1;
+    let addresses =
+        dev.cluster.nodes.iter().flat_map(|node| node.quic.iter().chain(&node.redis).chain([&node.http]));
+    let taken: Vec<u16> = addresses.filter_map(|address| address.rsplit_once(':')?.1.parse().ok()).collect();
+    let ports = ports::pick(3, &taken)?;
+    let local = |at: usize| SocketAddr::from(([127, 0, 0, 1], ports[at]));
+    let plot = Plot { name: format!("n{next}"), http: local(0), quic: local(1), redis: local(2) };
+    let node =
+        make_node(&dev.directory, &plot, host.engine.unwrap_or_default(), |config| join(config, &token))?;
+    Ok((node, plot))
+}
+
+pub(crate) fn remove(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()> {
+    let dev = Dev::open(dir.as_deref())?;
+    let node = dev.find(name)?;
+    dev.check_whole()?;
+    let remote = dev.another(&node.id)?;
+    if is_in_force(&remote, &Change::Remove { node: node.id.clone() })? {
+        eprintln!("gramme: {name} is no member any more, or is about to leave");
+    } else {
+        check_free(&remote)?;
+        change(&remote, &Change::Remove { node: node.id.clone() })?;
+    }
+    wait_until_settled(&remote)?;
+    wait_for("the node to end", START, || (!dev.answers(node)).then_some(()))?;
+    // The others may have ended waiting because it does not answer.
+    let ring: Value = serde_json::from_slice(&remote.admin("GET", "/admin/ring")?)?;
+    if ring["members"].as_array().into_iter().flatten().any(|member| member["id"] == *node.id) {
+        let what = format!(
+            "{name} does not answer, and still has to hand over data: `gramme dev start {name}`, or continue without it (`gramme plan forget {}`)",
+            node.id
+        );
+        return Err(failure(REFUSED, what));
+    }
+    fs::remove_dir_all(&node.dir).with_context(|| format!("cannot remove {}", node.dir.display()))?;
+    fs::write(node.dir.with_extension(ASKED), "")?;
+    wait_for("`gramme dev` to notice", START, || {
+        let cluster = ClusterFile::read(&dev.path).ok()?;
+        cluster.nodes.iter().all(|entry| entry.id != node.id).then_some(())
+    })?;
+    write_out(format!("{name} has handed over its partitions and is removed\n").as_bytes())
+}
+
+pub(crate) fn stop(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()> {
+    let dev = Dev::open(dir.as_deref())?;
+    let node = dev.find(name)?;
+    let _ = fs::remove_file(node.dir.with_extension(ASKED));
+    let pid = pid(node).context("cluster.json lists no valid process id")?;
+    if !dev.answers(node) || kill_process(pid, Signal::KILL).is_err() {
+        return Err(failure(REFUSED, format!("{name} is not running, or `gramme dev` has not started it")));
+    }
+    wait_for("the node to end", START, || (!dev.answers(node)).then_some(()))?;
+    write_out(format!("{name} has stopped; `gramme dev start {name}` restarts it\n").as_bytes())
+}
+
+pub(crate) fn start(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()> {
+    let dev = Dev::open(dir.as_deref())?;
+    let node = dev.find(name)?;
+    if dev.answers(node) {
+        return Err(failure(REFUSED, format!("{name} is already running")));
+    }
+    let config = Config::load(&node.dir.join("gramme.toml"), &[], |_| None)?;
+    gramme_config::removal::check(&config.ring)?;
+    gramme_config::certificates::node(&config)?;
+    dev.launch(&node.dir, &node.id)?;
+    dev.wait_until_seen(&node.id, "nodes")?;
+    let but = match (dev.wait_until_proven(), dev.cut.sides.is_empty()) {
+        (true, _) => "",
+        (false, true) => "; until you start another node, too, reads of some keys may fail",
+        (false, false) => "; until it reaches another node, requests may fail: `gramme dev heal`",
+    };
+    write_out(format!("{name} is running again{but}\n").as_bytes())
+}
+
+/// Fails if something is staged already: it would be committed, too. It may be another `gramme dev`, and soon over.
+fn check_free(remote: &Remote) -> anyhow::Result<()> {
+    let is_free = || remote.admin("GET", "/admin/plan").is_err().then_some(());
+    wait_for("the staged plan", PATIENCE, is_free).map_err(|_| {
+        failure(REFUSED, "there is a staged plan: `gramme plan commit` or `gramme plan abort` it first")
+    })
+}
+
+/// Stages a change, shows its effect, and commits it.
+fn change(remote: &Remote, change: &Change) -> anyhow::Result<()> {
+    for attempt in 1.. {
+        let view = plan::post(remote, change.clone())?;
+        let answer = remote.call(&Call::json("/admin/plan/commit", Vec::new()))?;
+        let is_done = answer.status == 200 || is_in_force(remote, change)?;
+        // Another change was committed first, or the outcome is unknown: stage the change anew.
+        if !is_done && matches!(answer.status, 409 | 503) && attempt < ATTEMPTS {
+            eprintln!("gramme: {}; trying again", answer.error());
+            remote.admin("DELETE", "/admin/plan").ok();
+            std::thread::sleep(POLL);
+            continue;
+        }
+        ensure!(is_done, answer.error());
+        let view = names::ask(remote)?.told(serde_json::from_slice(&view)?);
+        write_out(gramme_admin::plan::render(&view).as_bytes())?;
+        return write_out(b"committed\n");
+    }
+    Ok(())
+}
+
+/// Whether the change has taken effect: the added node is a member, or the removed one is leaving or gone.
+fn is_in_force(remote: &Remote, change: &Change) -> anyhow::Result<bool> {
+    let ring: Value = serde_json::from_slice(&remote.admin("GET", "/admin/ring")?)?;
+    let mut members = ring["members"].as_array().into_iter().flatten();
+    Ok(match change {
+        Change::Add { node, .. } => members.any(|member| member["id"] == **node),
+        Change::Remove { node } => !members.any(|member| member["id"] == **node && member["leaving"] != true),
+        _ => false,
+    })
+}
+
+/// Waits until nothing moves, and prints the progress when it changes.
+fn wait_until_settled(remote: &Remote) -> anyhow::Result<()> {
+    let mut said = String::new();
+    loop {
+        let view: Value = serde_json::from_slice(&remote.admin("GET", "/admin/transfers")?)?;
+        if plan::is_settled(&view) {
+            return Ok(());
+        }
+        let line = plan::summary(&view);
+        if line != said {
+            write_out(line.as_bytes())?;
+            said = line;
+        }
+        std::thread::sleep(Duration::from_millis(500));
+    }
+}

@@ -1,0 +1,104 @@
+//! `gramme keys`: prints the keys of a bucket.
+
+use std::time::Duration;
+
+use anyhow::Context;
+use gramme_admin::shown::{encode_segment, escaped, lines, printed};
+use gramme_config::exit::{USAGE, failure};
+use gramme_object::limits;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+use crate::cli::KeysArgs;
+use crate::commands::get::write_out;
+use crate::commands::remote::{Call, Remote};
+use crate::logging;
+
+/// What the node answers.
+#[derive(Deserialize)]
+struct Listing {
+    keys: Vec<String>,
+}
+
+#[derive(Deserialize)]
+struct Page {
+    items: Vec<Item>,
+    next: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Item {
+    key: String,
+    value: Option<String>,
+    value_base64: Option<String>,
+    siblings: Vec<Self>,
+}
+
+impl Item {
+    fn lines(&self, has_values: bool) -> String {
+        let key = printed(&self.key);
+        if !has_values {
+            return key + "\n";
+        }
+        let value = |item: &Self| {
+            item.value.clone().or_else(|| Some(format!("base64:{}", item.value_base64.as_ref()?)))
+        };
+        let values = std::iter::once(self).chain(&self.siblings).filter_map(value);
+        values.map(|value| format!("{key}\t{}\n", escaped(&value))).collect()
+    }
+}
+
+pub(crate) fn run(args: &KeysArgs) -> anyhow::Result<()> {
+    if args.bucket.is_empty() {
+        return Err(failure(USAGE, "the bucket must not be empty"));
+    }
+    let remote = Remote::new(&args.endpoint, Duration::from_millis(args.timeout.into()))?;
+    let [bucket_type, bucket] = [&args.bucket_type, &args.bucket].map(|name| encode_segment(name.as_bytes()));
+    let prefix = encode_segment(args.prefix.as_bytes());
+    let path = format!("/types/{bucket_type}/buckets/{bucket}/keys?prefix={prefix}&timeout={}", args.timeout);
+    let count = if args.reverse || args.values || args.limit.is_some() || args.after.is_some() {
+        pages(args, &remote, &path)?
+    } else {
+        let Listing { keys } = get(&remote, format!("{path}&keys=true"))?;
+        write_out(lines(keys.iter().map(String::as_str)).as_bytes())?;
+        keys.len()
+    };
+    if count == 0 {
+        logging::say(&format!(
+            "gramme: there are no such keys in the bucket '{}' of the --type {}",
+            args.bucket, args.bucket_type
+        ));
+    }
+    Ok(())
+}
+
+/// Prints keys of a group, page by page, and returns how many.
+fn pages(args: &KeysArgs, remote: &Remote, path: &str) -> anyhow::Result<usize> {
+    let (most, mut count, mut after) = (args.limit.unwrap_or(u32::MAX) as usize, 0, args.after.clone());
+    loop {
+        let from = after.map(|key| format!("&after={}", encode_segment(key.as_bytes())));
+        let (limit, from) = ((most - count).min(limits::PAGE as usize), from.unwrap_or_default());
+        let Page { items, next } =
+            get(remote, format!("{path}&reverse={}&limit={limit}{from}", args.reverse))?;
+        write_out(items.iter().map(|item| item.lines(args.values)).collect::<String>().as_bytes())?;
+        (count, after) = (count + items.len(), next);
+        match &after {
+            Some(_) if count < most => continue,
+            Some(next) => logging::say(&format!(
+                "gramme: more keys follow: --after '{}'",
+                printed(next).replace('\'', "%27")
+            )),
+            None => {}
+        }
+        return Ok(count);
+    }
+}
+
+fn get<T: DeserializeOwned>(remote: &Remote, path: String) -> anyhow::Result<T> {
+    let answer = remote.call(&Call { method: "GET", path, ..Call::default() })?;
+    if answer.status != 200 {
+        return Err(answer.error());
+    }
+    serde_json::from_slice(&answer.body).context("cannot parse the listing that the node sent")
+}

@@ -1,0 +1,20 @@
+//! The commands of `gramme`, one file each.
+
+pub(crate) mod accept_loss;
+pub(crate) mod backup;
+pub(crate) mod bench;
+pub(crate) mod buckets;
+pub(crate) mod certificate;
+pub(crate) mod cluster_file;
+pub(crate) mod dev;
+pub(crate) mod explain;
+pub(crate) mod get;
+pub(crate) mod init;
+pub(crate) mod join;
+pub(crate) mod keys;
+pub(crate) mod names;
+pub(crate) mod plan;
+pub(crate) mod put;
+pub(crate) mod remote;
+pub(crate) mod status;
+pub(crate) mod user;

@@ -1,0 +1,80 @@
+#![doc = include_str!("../README.md")]
+#![forbid(unsafe_code)]
+
+mod cli;
+mod commands;
+pub mod logging;
+
+use std::process::ExitCode;
+
+use clap::{CommandFactory, Parser};
+use gramme_config::exit;
+
+pub use crate::cli::NodeArgs;
+use crate::cli::{Cli, Command};
+
+/// Runs the command that the process was started with.
+///
+/// The binary supplies `run_node`, which runs `gramme node`, so that this crate does not depend on the server.
+#[must_use]
+pub fn main(run_node: fn(&NodeArgs) -> anyhow::Result<()>) -> ExitCode {
+    let cli = match Cli::try_parse() {
+        Ok(cli) => cli,
+        Err(error) => {
+            // Help goes to standard output, errors to standard error.
+            let _ = error.print();
+            return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(exit::USAGE));
+        }
+    };
+    let result = match cli.command {
+        Command::Dev(args) => commands::dev::run(&args),
+        Command::Init(args) => commands::init::run(&args),
+        Command::Token(args) => commands::join::run_token(&args),
+        Command::Join(args) => commands::join::run(&args),
+        Command::Certificate(args) => commands::certificate::run(&args),
+        Command::Node(args) => run_node(&args),
+        Command::Get(args) => commands::get::run(&args),
+        Command::Put(args) => commands::put::run(&args),
+        Command::Touch(args) => commands::put::run_touch(&args),
+        Command::Delete(args) => commands::put::run_delete(&args),
+        Command::Keys(args) => commands::keys::run(&args),
+        Command::Buckets(args) => commands::buckets::run(&args),
+        Command::Props(args) => commands::buckets::props(&args),
+        Command::Status(args) => commands::status::run(&args),
+        Command::Explain(args) => commands::explain::run(&args),
+        Command::AcceptLoss(args) => commands::accept_loss::run(&args),
+        Command::User(args) => commands::user::run(&args),
+        Command::Ca { config } => commands::certificate::print_authority(&config),
+        Command::Plan(args) => commands::plan::run(&args),
+        Command::Transfers(args) => commands::plan::transfers(&args),
+        Command::Backup(args) => commands::backup::run(&args),
+        Command::Restore(args) => commands::backup::restore::run(&args),
+        Command::Export(args) => commands::backup::lines::export(&args),
+        Command::Import(args) => commands::backup::lines::import(&args),
+        Command::Bench(args) => commands::bench::run(&args),
+        Command::Man { dir } => std::fs::create_dir_all(&dir)
+            .and_then(|()| clap_mangen::generate_to(Cli::command(), &dir))
+            .map_err(|error| {
+                exit::failure(exit::USAGE, format!("cannot write to {}: {error}", dir.display()))
+            }),
+        Command::Completions { shell } => {
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut Cli::command(), "gramme", &mut script);
+            commands::get::write_out(&script)
+        }
+    };
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => report(&error),
+    }
+}
+
+/// Prints the error and returns the exit code.
+fn report(error: &anyhow::Error) -> ExitCode {
+    let said = format!("{error:#}");
+    if !said.is_empty() {
+        logging::say(&format!("gramme: {said}"));
+    }
+    logging::flush();
+    ExitCode::from(exit::code(error))
+}

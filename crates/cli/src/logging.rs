@@ -1,0 +1,225 @@
+//! Writes logs to standard error, as text for people or as JSON for machines.
+//!
+//! Whoever reads them may be slow, or stuck: a terminal that was paused, a container engine that waits for its disk. Nothing may
+//! wait for that. So lines go through a queue to a thread of their own. What does not fit is dropped, and counted.
+//!
+//! Somebody who is refused a thousand times a second, or a peer that flaps, would fill the disk and hide everything else. So
+//! only the first warnings of each kind are written, and the others become a number.
+
+use std::collections::HashMap;
+use std::fmt::Debug;
+use std::fs::File;
+use std::io::{self, IsTerminal, Write};
+use std::os::fd::AsFd;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+
+use gramme_admin::shown::tame;
+use gramme_config::config::{AUDIT, LogFormat};
+use tracing::callsite::Identifier;
+use tracing::field::{Field, Visit};
+use tracing::{Event, Level, Subscriber};
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
+use tracing_subscriber::util::SubscriberInitExt;
+use tracing_subscriber::{fmt, registry};
+
+/// How many lines may wait for the reader.
+const LINES: usize = 4_096;
+/// How long the end of the process waits for the reader.
+const FLUSH: Duration = Duration::from_secs(1);
+/// How many warnings of one kind are written in one period.
+const OF_A_KIND: u64 = 20;
+/// The same for those that tell who was refused. Twenty harmless ones must not hide an attack.
+const AUDITED: u64 = 1_000;
+const PERIOD: Duration = Duration::from_secs(60);
+
+static QUEUE: OnceLock<Queue> = OnceLock::new();
+
+/// Starts logging. `directives` filter the log, for example `info` or `warn,gramme_storage=debug`.
+pub fn start(format: LogFormat, directives: &str) -> anyhow::Result<()> {
+    let filter: Targets = directives.parse()?;
+    // A handle of its own: a thread that is stuck in writing holds the lock of the usual one.
+    let out = File::from(io::stderr().as_fd().try_clone_to_owned()?);
+    let queue = Queue::begin(out)?;
+    let to = queue.clone();
+    let layer = fmt::layer().with_writer(move || to.clone()).log_internal_errors(false);
+    let lines = registry().with(filter).with(Repeats::default());
+    match format {
+        LogFormat::Json => lines.with(layer.json().flatten_event(true)).try_init()?,
+        LogFormat::Human => {
+            lines.with(layer.with_ansi(io::stderr().is_terminal()).with_target(false)).try_init()?;
+        }
+    }
+    let _ = QUEUE.set(queue);
+    Ok(())
+}
+
+/// Writes a line for people to standard error: through the queue if there is one, or this could wait for ever.
+pub(crate) fn say(line: &str) {
+    let line = tame(line) + "\n";
+    // If nobody can be told, the exit code must do.
+    let _ = match QUEUE.get() {
+        Some(queue) => queue.clone().write_all(line.as_bytes()),
+        None => io::stderr().write_all(line.as_bytes()),
+    };
+}
+
+/// Waits until all lines are written, but not for long.
+pub fn flush() {
+    let Some(queue) = QUEUE.get() else { return };
+    let until = Instant::now() + FLUSH;
+    while queue.waiting.load(Ordering::Acquire) > 0 && Instant::now() < until {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
+
+/// Takes lines, and never waits.
+#[derive(Clone, Debug)]
+struct Queue {
+    lines: SyncSender<Vec<u8>>,
+    /// Lines that were not written yet.
+    waiting: Arc<AtomicU64>,
+    dropped: Arc<AtomicU64>,
+}
+
+impl Queue {
+    fn begin(out: File) -> io::Result<Self> {
+        let (lines, queue) = sync_channel(LINES);
+        let this = Self { lines, waiting: Arc::default(), dropped: Arc::default() };
+        let (waiting, dropped) = (Arc::clone(&this.waiting), Arc::clone(&this.dropped));
+        std::thread::Builder::new()
+            .name("log".to_owned())
+            .spawn(move || write_all(out, &queue, &waiting, &dropped))?;
+        Ok(this)
+    }
+}
+
+impl Write for Queue {
+    /// Takes one line at a time, as the formatter writes them.
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        self.waiting.fetch_add(1, Ordering::AcqRel);
+        if self.lines.try_send(line.to_vec()).is_err() {
+            self.waiting.fetch_sub(1, Ordering::AcqRel);
+            self.dropped.fetch_add(1, Ordering::Relaxed);
+        }
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+fn write_all(mut out: File, queue: &Receiver<Vec<u8>>, waiting: &AtomicU64, dropped: &AtomicU64) {
+    for line in queue {
+        // The disk may be full, or the reader gone. Nobody can be told.
+        let _ = out.write_all(&line);
+        waiting.fetch_sub(1, Ordering::AcqRel);
+        let lines = dropped.swap(0, Ordering::Relaxed);
+        if lines > 0 {
+            tracing::warn!(lines, "the reader of this log was too slow, and these lines are missing");
+        }
+    }
+}
+
+/// Warnings, errors and audit lines by the place in the code that they come from.
+#[derive(Debug, Default)]
+struct Repeats(Mutex<HashMap<Identifier, Kind>>);
+
+#[derive(Debug)]
+struct Kind {
+    since: Instant,
+    count: u64,
+}
+
+impl<S: Subscriber> Layer<S> for Repeats {
+    fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
+        let metadata = event.metadata();
+        let is_audit = metadata.target() == AUDIT;
+        if *metadata.level() > Level::WARN && !is_audit {
+            return true;
+        }
+        let most = if is_audit { AUDITED } else { OF_A_KIND };
+        let left_out = {
+            let mut kinds = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let now = Instant::now();
+            let kind = kinds.entry(metadata.callsite()).or_insert(Kind { since: now, count: 0 });
+            let is_over = now - kind.since > PERIOD;
+            let before = if is_over { std::mem::replace(&mut kind.count, 0) } else { 0 };
+            kind.since = if is_over { now } else { kind.since };
+            kind.count += 1;
+            if kind.count > most {
+                return false;
+            }
+            before.saturating_sub(most)
+        };
+        if left_out > 0 {
+            let mut message = Message::default();
+            event.record(&mut message);
+            tracing::info!(lines = left_out, like = message.0, "lines were left out: too many of one kind");
+        }
+        true
+    }
+}
+
+/// The text of an event.
+#[derive(Default)]
+struct Message(String);
+
+impl Visit for Message {
+    fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
+        if field.name() == "message" {
+            self.0 = format!("{value:?}");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Nobody reads this pipe until the queue is full.
+    #[test]
+    fn a_stuck_reader_holds_up_nobody_and_is_told_what_is_missing() {
+        let (mut reader, writer) = io::pipe().expect("a pipe");
+        let mut queue = Queue::begin(File::from(std::os::fd::OwnedFd::from(writer))).expect("a thread");
+        let line = [b"x".repeat(1_000), b"\n".to_vec()].concat();
+        for _ in 0..2 * LINES {
+            queue.write_all(&line).expect("it takes everything");
+        }
+        let dropped = queue.dropped.load(Ordering::Relaxed);
+        assert!(dropped > 0 && dropped < 2 * LINES as u64, "{dropped}");
+        let mut read = vec![0; line.len()];
+        io::Read::read_exact(&mut reader, &mut read).expect("the first line");
+        assert_eq!(read, line);
+    }
+
+    #[test]
+    fn warnings_of_one_kind_become_a_number() {
+        let written = Arc::new(Mutex::new(Vec::new()));
+        #[derive(Clone)]
+        struct To(Arc<Mutex<Vec<u8>>>);
+        impl Write for To {
+            fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+                self.0.lock().expect("no panic").write(bytes)
+            }
+            fn flush(&mut self) -> io::Result<()> {
+                Ok(())
+            }
+        }
+        let to = To(Arc::clone(&written));
+        let lines = registry().with(Repeats::default()).with(fmt::layer().with_writer(move || to.clone()));
+        tracing::subscriber::with_default(lines, || {
+            for number in 0..100 {
+                tracing::warn!(number, "refused");
+                tracing::info!(number, "allowed");
+            }
+        });
+        let written = String::from_utf8(written.lock().expect("no panic").clone()).expect("text");
+        let count = |what: &str| written.lines().filter(|line| line.contains(what)).count() as u64;
+        assert_eq!((count("refused"), count("allowed")), (OF_A_KIND, 100));
+    }
+}

@@ -1,0 +1,17 @@
+#![doc = include_str!("../README.md")]
+#![forbid(unsafe_code)]
+
+pub mod certificates;
+pub mod config;
+pub mod cut;
+pub mod exit;
+pub mod files;
+pub mod founding;
+#[cfg(any(test, fuzzing))]
+#[doc(hidden)]
+pub mod fuzz;
+pub mod joining;
+pub mod ports;
+pub mod removal;
+pub mod ring_file;
+pub mod wall;

@@ -1,0 +1,68 @@
+//! Picks free ports outside the kernel's range for client connections. A port in that range could be taken by a connection
+//! while its node is down.
+
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::ops::RangeInclusive;
+
+use anyhow::bail;
+
+use crate::exit::{USAGE, failure};
+
+/// Names the ports to pick from. Two clusters with different ones never take those of each other's stopped nodes.
+const RANGE: &str = "GRAMME_DEV_PORTS";
+const USUAL: &str = "10000-65535";
+const TRIES: usize = 1_000;
+
+/// `count` different ports, each currently free for TCP and UDP on this machine, and not `taken` by a node that does not run.
+pub fn pick(count: usize, taken: &[u16]) -> anyhow::Result<Vec<u16>> {
+    let range = std::env::var_os(RANGE).map_or_else(|| USUAL.into(), |range| range.display().to_string());
+    let Some(ports) = parse(&range) else {
+        return Err(failure(USAGE, format!("{RANGE}: expected ports such as 7000-7999, not '{range}'")));
+    };
+    // Whoever names ports gets them.
+    let (low, high) = if range == USUAL { ephemeral_range() } else { (0, 0) };
+    let mut picked = Vec::new();
+    for _ in 0..TRIES + 4 * count {
+        let port = rand::random_range(ports.clone());
+        if !(low..=high).contains(&port) && !picked.contains(&port) && !taken.contains(&port) && is_free(port)
+        {
+            picked.push(port);
+        }
+        if picked.len() == count {
+            return Ok(picked);
+        }
+    }
+    bail!("could not find {count} free ports in {range}; name others in {RANGE}")
+}
+
+fn parse(range: &str) -> Option<RangeInclusive<u16>> {
+    let (first, last) = range.split_once('-')?;
+    Some(first.parse().ok()?..=last.parse().ok()?).filter(|ports| *ports.start() > 0 && !ports.is_empty())
+}
+
+/// Whether the port is free for TCP and UDP.
+pub fn is_free(port: u16) -> bool {
+    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+    TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok()
+}
+
+fn ephemeral_range() -> (u16, u16) {
+    let text = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
+    let mut numbers = text.split_whitespace().filter_map(|number| number.parse().ok());
+    match (numbers.next(), numbers.next()) {
+        (Some(low), Some(high)) => (low, high),
+        // Linux starts its default range here.
+        _ => (32_768, u16::MAX),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_range_has_at_least_one_port() {
+        assert_eq!(parse("7000-7000"), Some(7_000..=7_000));
+        assert_eq!(["", "7000", "7001-7000", "0-9", "1-65536"].map(parse), [const { None }; 5]);
+    }
+}

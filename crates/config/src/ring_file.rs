@@ -1,0 +1,108 @@
+//! The ring file on a node's disk: the members, the layout, and the cluster's secrets.
+//!
+//! ```text
+//! "GRMRING3" | u8 secret's id | secret (32) | ring reply (see gramme-wire) | u32 CRC-32
+//! ```
+
+use crate::files::{refuse_readable_by_others, write_private};
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context, ensure};
+use bytes::{Buf, Bytes};
+use gramme_api::Secrets;
+use gramme_base::Codec;
+use gramme_wire::client::RingReply;
+
+const MAGIC: &[u8; 8] = b"GRMRING3";
+
+/// The content of a ring file.
+#[derive(Clone, Debug)]
+pub struct RingFile {
+    pub ring: RingReply,
+    pub secrets: Secrets,
+}
+
+impl RingFile {
+    fn encode(&self) -> Vec<u8> {
+        let mut bytes = MAGIC.to_vec();
+        bytes.push(self.secrets.current.0);
+        bytes.extend_from_slice(&self.secrets.current.1);
+        self.ring.encode_to(&mut bytes);
+        bytes.extend_from_slice(&crc32fast::hash(&bytes).to_le_bytes());
+        bytes
+    }
+
+    fn decode(bytes: &Bytes) -> anyhow::Result<Self> {
+        let body = bytes.len().checked_sub(4).context("it is too short")?;
+        let checksum = bytes.slice(body..).get_u32_le();
+        let mut rest = bytes.slice(..body);
+        ensure!(
+            crc32fast::hash(&rest) == checksum && rest.starts_with(MAGIC),
+            "it is damaged or not a ring file"
+        );
+        rest.advance(MAGIC.len());
+        let id = u8::parse(&mut rest)?;
+        let secret = <[u8; 32]>::parse(&mut rest)?;
+        let ring = RingReply::parse(&mut rest)?;
+        ensure!(rest.is_empty(), "there is unexpected data after the ring");
+        Ok(Self { ring, secrets: Secrets { current: (id, secret), previous: None } })
+    }
+
+    pub fn read(path: &Path) -> anyhow::Result<Self> {
+        let read = || {
+            refuse_readable_by_others(path)?;
+            Self::decode(&fs::read(path)?.into())
+        };
+        read().with_context(|| format!("cannot read the ring in {}", path.display()))
+    }
+
+    pub fn write(&self, path: &Path) -> anyhow::Result<()> {
+        write_private(path, &self.encode())
+    }
+}
+
+#[cfg(any(test, fuzzing))]
+pub fn fuzz(input: &[u8]) {
+    let _ = RingFile::decode(&Bytes::copy_from_slice(input));
+}
+
+#[cfg(test)]
+mod tests {
+    use gramme_ring::{Member, NodeId, PlanRequest, plan};
+
+    use super::*;
+
+    fn file() -> RingFile {
+        let members: Vec<_> = (1..=3).map(|id| Member::new(NodeId(id))).collect();
+        let request = PlanRequest { members: &members, replicas: 3, depth: 1, previous: None };
+        let layout = plan(&request).expect("a plan").layout;
+        let addresses = vec![(NodeId(1), vec!["127.0.0.1:1".to_owned()])];
+        let ring = RingReply { cluster: "c".into(), placement_key: [1; 32], addresses, layout };
+        RingFile { ring, secrets: Secrets { current: (1, [2; 32]), previous: None } }
+    }
+
+    /// The format of the ring files on every node's disk.
+    #[test]
+    fn golden() {
+        let hex: String = file().encode().iter().map(|byte| format!("{byte:02x}")).collect();
+        assert_eq!(hex, include_str!("../tests/golden/ring-3.hex").trim());
+        let bytes = Bytes::from(file().encode());
+        assert_eq!(RingFile::decode(&bytes).expect("its own bytes").ring, file().ring);
+        for end in 0..bytes.len() {
+            assert!(RingFile::decode(&bytes.slice(..end)).is_err(), "cut at {end}");
+        }
+    }
+
+    #[test]
+    fn a_secret_that_others_can_read_is_refused() {
+        use std::os::unix::fs::PermissionsExt;
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("ring");
+        file().write(&path).expect("a file");
+        assert!(RingFile::read(&path).is_ok());
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).expect("permissions");
+        let error = RingFile::read(&path).expect_err("refused");
+        assert!(format!("{error:#}").contains("make it 0600"), "{error:#}");
+    }
+}

@@ -1,0 +1,83 @@
+//! The page that a browser gets at `/`, in the order of an operator's questions: is all well, and if not, what helps? Who is
+//! there? Is the data where it belongs? How fast is it, since when? What is with this key? What will my plan do?
+//!
+//! It says nothing that the admin interface does not say, under the same roles, and needs no scripts to be read. A small script
+//! renews it every few seconds.
+
+mod chart;
+mod page;
+mod strip;
+
+use axum_core::body::Body;
+use axum_core::response::Response;
+use gramme_api::{ClientRequest, PlanCommand, Response as Answer, Role};
+use gramme_object::Key;
+use gramme_runtime::access::Need;
+use hyper::http::request::Parts;
+use hyper::http::{HeaderMap, HeaderValue, header};
+
+use crate::error::HttpError;
+use crate::params::Params;
+use crate::served::Served;
+use crate::{accept, admin, explain, login, ring};
+
+const STYLE: &str = include_str!("console.css");
+const SCRIPT: &str = include_str!("console.js");
+/// Nothing but what this node serves may run in the page or be sent from it.
+const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; img-src data:; form-action 'self'; \
+                      base-uri 'none'; frame-ancestors 'none'";
+
+/// Whether the client wants a page to look at. Riak's clients want a list of resources.
+pub(crate) fn is_wanted(headers: &HeaderMap) -> bool {
+    headers.contains_key(header::ACCEPT)
+        && accept::weight(headers, "text", "html") > accept::weight(headers, "application", "json")
+}
+
+pub(crate) async fn get(served: &Served, parts: &Parts) -> Result<Response, HttpError> {
+    let handle = &served.handle;
+    let status = admin::status(handle).await?;
+    let ring = match handle.ask(ClientRequest::Ring).await {
+        Some(Answer::Ring { layout, .. }) => strip::look(&layout, &status),
+        _ => return Err(HttpError::going_down(false)),
+    };
+    let plan = match handle.ask(ClientRequest::Plan(PlanCommand::Show)).await {
+        Some(Answer::Plan(Ok(view))) => Some(ring::render_plan(&view)),
+        _ => None,
+    };
+    let typed = Params::parse(&parts.uri)?.key.unwrap_or_default();
+    let key = if typed.is_empty() { None } else { Some(explained(served, &parts.headers, &typed).await) };
+    let samples = handle.shared.history.samples();
+    let page = page::render(&page::Seen {
+        status: &status,
+        ring: &ring,
+        plan,
+        typed: &typed,
+        key,
+        samples: &samples,
+    });
+    Ok(with_policy("text/html; charset=utf-8", page))
+}
+
+/// What each node holds of a key, or why that is not known.
+async fn explained(served: &Served, headers: &HeaderMap, typed: &str) -> Result<serde_json::Value, String> {
+    let (bucket, key) = typed.split_once('/').ok_or("expected BUCKET/KEY")?;
+    let need = Need::Bucket(Role::Read, Some(bucket.as_bytes()));
+    login::judge(served, headers, need).map_err(|denied| denied.to_string())?;
+    let key = Key::new("default", bucket.as_bytes(), key.as_bytes()).map_err(|error| error.to_string())?;
+    explain::ask(&served.handle, key).await.map_err(|error| error.message().to_owned())
+}
+
+pub(crate) fn style() -> Response {
+    with_policy("text/css; charset=utf-8", STYLE.to_owned())
+}
+
+pub(crate) fn script() -> Response {
+    with_policy("text/javascript; charset=utf-8", SCRIPT.to_owned())
+}
+
+fn with_policy(kind: &'static str, body: String) -> Response {
+    let mut response = Response::new(Body::from(body));
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
+    response.headers_mut().insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
+    response
+}

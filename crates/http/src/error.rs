@@ -1,0 +1,243 @@
+//! Error responses: a status, a stable code, a message, and details for programs.
+
+use axum_core::body::Body;
+use axum_core::response::Response;
+use gramme_api::PropertiesError;
+use gramme_object::{KeyError, Refusal};
+use gramme_quorum::{GetError, PutError, Shortfall};
+use gramme_runtime::requests::Failed;
+use hyper::http::{HeaderMap, HeaderValue, StatusCode, header};
+use serde_json::{Value, json};
+
+use crate::accept;
+
+#[derive(Debug)]
+pub(crate) struct HttpError {
+    status: StatusCode,
+    code: String,
+    message: String,
+    detail: Value,
+    headers: Vec<(header::HeaderName, HeaderValue)>,
+}
+
+impl HttpError {
+    pub(crate) fn new(status: StatusCode, code: &str, message: impl Into<String>) -> Self {
+        let (code, message) = (code.to_owned(), message.into());
+        Self { status, code, message, detail: json!({}), headers: Vec::new() }
+    }
+
+    /// Whether the same request may succeed later.
+    pub(crate) fn is_passing(&self) -> bool {
+        self.status == StatusCode::TOO_MANY_REQUESTS || self.status.is_server_error()
+    }
+
+    pub(crate) fn message(&self) -> &str {
+        &self.message
+    }
+
+    fn with(mut self, detail: Value) -> Self {
+        self.detail = detail;
+        self
+    }
+
+    pub(crate) fn with_header(mut self, name: header::HeaderName, value: HeaderValue) -> Self {
+        self.headers.push((name, value));
+        self
+    }
+
+    pub(crate) fn bad_request(code: &str, message: impl Into<String>) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, code, message)
+    }
+
+    pub(crate) fn bad_path(message: &str) -> Self {
+        Self::bad_request("bad-path", message)
+    }
+
+    pub(crate) fn no_such_resource(path: &str) -> Self {
+        Self::new(
+            StatusCode::NOT_FOUND,
+            "no-such-resource",
+            format!("no such resource: {path}; GET / lists the resources"),
+        )
+    }
+
+    pub(crate) fn method(allowed: &'static str) -> Self {
+        let error =
+            Self::new(StatusCode::METHOD_NOT_ALLOWED, "method-not-allowed", format!("allowed: {allowed}"));
+        error.with_header(header::ALLOW, HeaderValue::from_static(allowed))
+    }
+
+    pub(crate) fn not_found(message: &str) -> Self {
+        Self::new(StatusCode::NOT_FOUND, "not-found", message)
+    }
+
+    pub(crate) fn too_large(limit: usize) -> Self {
+        let message = format!("the value is larger than the limit of {limit} bytes");
+        Self::new(StatusCode::PAYLOAD_TOO_LARGE, "value-too-large", message).with(json!({ "limit": limit }))
+    }
+
+    pub(crate) fn precondition(message: &str) -> Self {
+        Self::new(StatusCode::PRECONDITION_FAILED, "precondition-failed", message)
+    }
+
+    /// The node is shutting down, or its thread has ended.
+    pub(crate) fn going_down(is_write: bool) -> Self {
+        let code = if is_write { "outcome-unknown" } else { "going-down" };
+        let message = if is_write {
+            "the node is shutting down; the write may be stored and seen later"
+        } else {
+            "the node is shutting down; ask another node"
+        };
+        let error = Self::new(StatusCode::SERVICE_UNAVAILABLE, code, message);
+        if is_write { error.with(json!({ "may_be_stored": true })) } else { error }
+    }
+
+    pub(crate) fn busy(message: String) -> Self {
+        let error = Self::new(StatusCode::TOO_MANY_REQUESTS, "busy", message);
+        error.with_header(header::RETRY_AFTER, HeaderValue::from_static("1"))
+    }
+
+    #[cfg(test)]
+    pub(crate) const fn status(&self) -> StatusCode {
+        self.status
+    }
+
+    pub(crate) fn render(self, as_text: bool) -> Response {
+        let (content_type, body) = if as_text {
+            ("text/plain; charset=utf-8", format!("{}: {}\n", self.code, self.message))
+        } else {
+            let body = json!({ "error": self.code, "message": self.message, "detail": self.detail });
+            ("application/json", format!("{body}\n"))
+        };
+        let mut response = Response::new(Body::from(body));
+        *response.status_mut() = self.status;
+        response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+        for (name, value) in self.headers {
+            response.headers_mut().insert(name, value);
+        }
+        response
+    }
+}
+
+/// Whether the client prefers plain text to JSON.
+pub(crate) fn wants_text(headers: &HeaderMap) -> bool {
+    headers.contains_key(header::ACCEPT)
+        && accept::weight(headers, "text", "plain") > accept::weight(headers, "application", "json")
+}
+
+fn shortfall_detail(shortfall: &Shortfall, is_write: bool) -> Value {
+    let answered: Vec<_> = shortfall.answered.iter().map(ToString::to_string).collect();
+    let failed = |(node, failure): &(gramme_ring::NodeId, gramme_quorum::Failure)| json!({ "node": node.to_string(), "reason": failure.to_string() });
+    let failed: Vec<_> = shortfall.failed.iter().map(failed).collect();
+    json!({ "needed": shortfall.needed, "answered": answered, "failed": failed, "may_be_stored": is_write })
+}
+
+impl From<KeyError> for HttpError {
+    fn from(error: KeyError) -> Self {
+        Self::bad_request("bad-key", error.to_string())
+    }
+}
+
+impl From<Failed> for HttpError {
+    fn from(failed: Failed) -> Self {
+        match failed {
+            Failed::Get(error) => error.into(),
+            Failed::Put(error) => error.into(),
+            Failed::Condition(unmet) => Self::precondition(&unmet.to_string()),
+            Failed::Partition => Self::new(
+                StatusCode::CONFLICT,
+                "no-such-partition",
+                "there is no such partition, or these places are not in it; `/admin/status` shows the number of partitions",
+            ),
+            Failed::Row(key) => Self::bad_request("bad-body", format!("the object for {key} is malformed")),
+            Failed::GoingDown { is_write } => Self::going_down(is_write),
+        }
+    }
+}
+
+impl From<GetError> for HttpError {
+    fn from(error: GetError) -> Self {
+        let (code, message) = (error.code(), error.to_string());
+        match error {
+            GetError::Page | GetError::Threshold(_) | GetError::UnknownType(_) | GetError::Context(_) => {
+                Self::bad_request(code, message)
+            }
+            GetError::Unavailable(shortfall) => Self::new(StatusCode::SERVICE_UNAVAILABLE, code, message)
+                .with(shortfall_detail(&shortfall, false)),
+            GetError::Busy => Self::busy(message),
+            GetError::Behind | GetError::Clock | GetError::Other => {
+                Self::new(StatusCode::SERVICE_UNAVAILABLE, code, message)
+            }
+        }
+    }
+}
+
+impl From<PutError> for HttpError {
+    fn from(error: PutError) -> Self {
+        let (code, message) = (error.code(), error.to_string());
+        let unavailable = || Self::new(StatusCode::SERVICE_UNAVAILABLE, code, message.clone());
+        match error {
+            PutError::Threshold(_)
+            | PutError::UnknownType(_)
+            | PutError::Context(_)
+            | PutError::RequestReused
+            | PutError::Content => Self::bad_request(code, message),
+            PutError::Refused(refusal) => refused(refusal, code, message),
+            PutError::ReadOnly => Self::new(StatusCode::FORBIDDEN, code, message),
+            PutError::ValueTooLarge { limit } => Self::too_large(limit as usize),
+            PutError::Unavailable(shortfall) => unavailable().with(shortfall_detail(&shortfall, true)),
+            PutError::Unknown(node) => {
+                unavailable().with(json!({ "coordinator": node.to_string(), "may_be_stored": true }))
+            }
+            PutError::NoCoordinator(shortfall) | PutError::Unread(shortfall) => {
+                unavailable().with(shortfall_detail(&shortfall, false))
+            }
+            PutError::Busy => Self::busy(message),
+            PutError::WriteStopped | PutError::Disk | PutError::Clock => unavailable(),
+            PutError::Other => unavailable().with(json!({ "may_be_stored": true })),
+        }
+    }
+}
+
+/// A write that was decided on the key's present state.
+fn refused(refusal: Refusal, code: &str, message: String) -> HttpError {
+    let (status, detail) = match refusal {
+        Refusal::Unmet(_) => (StatusCode::PRECONDITION_FAILED, json!({})),
+        Refusal::Absent => (StatusCode::NOT_FOUND, json!({})),
+        Refusal::TooLarge { limit } => (StatusCode::PAYLOAD_TOO_LARGE, json!({ "limit": limit })),
+        Refusal::ExpiresAtOnce | Refusal::NoDataTypes | Refusal::TooManyCommands => {
+            (StatusCode::BAD_REQUEST, json!({}))
+        }
+        Refusal::Clock => (StatusCode::SERVICE_UNAVAILABLE, json!({})),
+        Refusal::Siblings(siblings) => (StatusCode::CONFLICT, json!({ "siblings": siblings })),
+        Refusal::TooManySiblings { siblings, limit } => {
+            (StatusCode::CONFLICT, json!({ "siblings": siblings, "limit": limit }))
+        }
+        Refusal::SiblingsTooLarge { bytes, limit } => {
+            (StatusCode::CONFLICT, json!({ "bytes": bytes, "limit": limit }))
+        }
+    };
+    HttpError::new(status, code, message).with(detail)
+}
+
+impl From<PropertiesError> for HttpError {
+    fn from(error: PropertiesError) -> Self {
+        let message = error.to_string();
+        match error {
+            PropertiesError::UnknownType(_) => Self::bad_request("unknown-bucket-type", message),
+            PropertiesError::Invalid(_) => Self::bad_request("bad-property", message),
+            PropertiesError::Unacknowledged { missing } => {
+                let missing: Vec<_> = missing.iter().map(ToString::to_string).collect();
+                Self::new(StatusCode::SERVICE_UNAVAILABLE, "unacknowledged", message)
+                    .with(json!({ "missing": missing }))
+            }
+            PropertiesError::Conflict => {
+                Self::new(StatusCode::SERVICE_UNAVAILABLE, "properties-conflict", message)
+            }
+            PropertiesError::TooMany { .. } => {
+                Self::new(StatusCode::INSUFFICIENT_STORAGE, "too-many-properties", message)
+            }
+            PropertiesError::Busy => Self::new(StatusCode::SERVICE_UNAVAILABLE, "properties-busy", message),
+        }
+    }
+}

@@ -1,0 +1,169 @@
+//! Protects the node from web pages.
+//!
+//! A browser lets any web page send requests to any address that the browser's machine can reach, including this node. A
+//! form could POST a plan that removes nodes. With DNS rebinding, a page can even read the responses: its host name suddenly
+//! resolves to 127.0.0.1. But browsers always say where a request comes from (`Origin`) and which host they mean (`Host`),
+//! and they do not send JSON to another site without asking it first. So we refuse requests from other origins, requests for
+//! unknown hosts, and changes below `/admin/` whose content type any page could send.
+
+use std::net::IpAddr;
+
+use gramme_config::config::Config;
+use hyper::http::request::Parts;
+use hyper::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
+
+use crate::error::HttpError;
+
+const EMBEDDED_BY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
+
+/// Checks requests for signs of foreign web pages.
+#[derive(Debug)]
+pub struct Guard {
+    /// The host names under which other nodes reach this one.
+    advertised: Vec<String>,
+    /// The host names that the operator has allowed, such as that of a proxy.
+    allowed: Vec<String>,
+}
+
+impl Guard {
+    pub fn new(config: &Config) -> Self {
+        let advertised = config.advertise.iter().flatten().map(|address| host_of(address).to_owned());
+        Self { advertised: advertised.collect(), allowed: config.http_hosts.clone() }
+    }
+
+    /// `is_open` says that the request needs no secret, which a foreign page could not have.
+    pub(crate) fn check(&self, parts: &Parts, is_open: bool) -> Result<(), HttpError> {
+        let text = |name: HeaderName| Some(parts.headers.get(name)?.to_str().unwrap_or_default());
+        let host = text(header::HOST).unwrap_or_default();
+        let origin = text(header::ORIGIN).map(|origin| origin.split_once("://").map_or("", |(_, from)| from));
+        if origin.is_some_and(|from| from.is_empty() || from != host && !is_in(&self.allowed, from)) {
+            let message = "this request comes from another site's web page; if that page is yours, add its host to \
+                           `http_hosts` in the node's settings";
+            return Err(HttpError::new(StatusCode::FORBIDDEN, "foreign-origin", message));
+        }
+        let is_admin = parts.uri.path() == "/" || parts.uri.path().starts_with("/admin/");
+        if (is_open || is_admin || origin.is_some()) && !self.is_ours(host) {
+            let message = format!(
+                "'{host}' is not a name of this node: use its IP address, or add the name to `http_hosts` in its settings"
+            );
+            return Err(HttpError::new(StatusCode::MISDIRECTED_REQUEST, "foreign-host", message));
+        }
+        let is_binary = parts.uri.path() == "/admin/rows";
+        let wanted = if is_binary { "application/octet-stream" } else { "application/json" };
+        let content_type =
+            text(header::CONTENT_TYPE).and_then(|value| value.split(';').next()).unwrap_or_default();
+        if is_admin
+            && matches!(parts.method, Method::POST | Method::PUT)
+            && !content_type.trim().eq_ignore_ascii_case(wanted)
+        {
+            let message = format!("this request needs the header Content-Type: {wanted}");
+            return Err(HttpError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "content-type", message));
+        }
+        Ok(())
+    }
+
+    /// Whether `host` is this node. HTTP/1.0 clients may omit the host; browsers always send it.
+    fn is_ours(&self, host: &str) -> bool {
+        let name = host_of(host);
+        let is_address = name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+        let is_known = is_in(&self.advertised, host) || is_in(&self.allowed, host);
+        name.is_empty() || is_address || name.eq_ignore_ascii_case("localhost") || is_known
+    }
+}
+
+/// Keeps a stored value from acting as a page of this node. It may be HTML that somebody else has written, and its scripts
+/// would pass the guard.
+pub(crate) fn disarm(headers: &mut HeaderMap) {
+    headers.entry(header::CONTENT_SECURITY_POLICY).or_insert(HeaderValue::from_static("sandbox"));
+    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    // Pages of other sites may not embed it either, and so learn what it is.
+    headers.insert(EMBEDDED_BY, HeaderValue::from_static("same-origin"));
+}
+
+fn is_in(names: &[String], host: &str) -> bool {
+    names.iter().any(|name| name.eq_ignore_ascii_case(host_of(host)))
+}
+
+/// The host of an address, without its port.
+fn host_of(address: &str) -> &str {
+    match address.rsplit_once(':') {
+        Some((host, port)) if !port.ends_with(']') => host,
+        _ => address,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hyper::http::Request;
+
+    use super::*;
+
+    /// A guard, and whether there are no users.
+    fn guard(is_open: bool, advertised: &str, allowed: &str) -> (Guard, bool) {
+        (Guard { advertised: vec![advertised.to_owned()], allowed: vec![allowed.to_owned()] }, is_open)
+    }
+
+    /// The error for a refused request, or an empty text.
+    fn refusal(
+        (guard, is_open): &(Guard, bool),
+        method: &str,
+        target: &str,
+        headers: &[(&str, &str)],
+    ) -> String {
+        let mut request = Request::builder().method(method).uri(target);
+        for (name, value) in headers {
+            request = request.header(*name, *value);
+        }
+        let (parts, ()) = request.body(()).expect("a request").into_parts();
+        guard.check(&parts, *is_open).map_or_else(|error| format!("{error:?}"), |()| String::new())
+    }
+
+    #[test]
+    fn web_pages_are_refused() {
+        let guard = guard(true, "", "");
+        let (host, json) = (("host", "127.0.0.1:8098"), ("content-type", "application/json"));
+        let commit = |headers: &[_]| refusal(&guard, "POST", "/admin/plan/commit", headers);
+        assert_eq!(commit(&[host, json]), "");
+        assert_eq!(commit(&[host, ("origin", "http://127.0.0.1:8098"), json]), "");
+        for origin in ["http://evil.example", "null", "http://127.0.0.1:1"] {
+            assert!(commit(&[host, ("origin", origin), json]).contains("foreign-origin"), "{origin}");
+        }
+        assert!(commit(&[host, ("content-type", "text/plain")]).contains("content-type"));
+        assert!(commit(&[host]).contains("content-type"));
+        assert_eq!(commit(&[host, ("content-type", "Application/JSON; charset=utf-8")]), "");
+        // DNS rebinding: the page's own host name now resolves to this machine.
+        for target in ["/admin/status", "/buckets/b/keys/k"] {
+            let rebound = refusal(&guard, "GET", target, &[("host", "evil.example:8098")]);
+            assert!(rebound.contains("foreign-host"), "{target}");
+        }
+    }
+
+    #[test]
+    fn a_node_is_called_by_its_names() {
+        let guard = guard(false, "n1.example", "");
+        let status = |host: &str| refusal(&guard, "GET", "/admin/status", &[("host", host)]);
+        for host in ["N1.example", "n1.example:80", "localhost:1", "[::1]:8098", "[::1]", "10.0.0.1"] {
+            assert_eq!(status(host), "", "{host}");
+        }
+        assert!(status("n2.example").contains("foreign-host"));
+        // Object requests may come through a proxy, under any name.
+        assert_eq!(refusal(&guard, "GET", "/buckets/b/keys/k", &[("host", "store.example")]), "");
+    }
+    #[test]
+    fn pages_behind_an_allowed_proxy_may_write() {
+        let guard = guard(true, "", "store.example");
+        let write =
+            |host, origin| refusal(&guard, "PUT", "/buckets/b/keys/k", &[("host", host), ("origin", origin)]);
+        // Some proxies keep the client's `Host`, others send the node's.
+        assert_eq!(write("store.example", "https://store.example"), "");
+        assert_eq!(write("127.0.0.1:8098", "https://store.example"), "");
+        assert!(write("127.0.0.1:8098", "https://evil.example").contains("foreign-origin"));
+    }
+
+    #[test]
+    fn a_rebound_page_writes_nowhere() {
+        let guard = guard(false, "", "");
+        let rebound = [("host", "evil.example"), ("origin", "http://evil.example")];
+        assert!(refusal(&guard, "DELETE", "/buckets/b/keys/k", &rebound).contains("foreign-host"));
+    }
+}

@@ -1,0 +1,56 @@
+//! A key's versions as JSON: an item of a page, or the siblings of one key.
+
+use std::borrow::Cow;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use gramme_object::{Content, Object};
+use serde::Serialize;
+
+#[derive(Serialize)]
+pub(crate) struct Item<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<String>,
+    /// The only value.
+    #[serde(flatten)]
+    only: Option<Shown<'a>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    siblings: Vec<Shown<'a>>,
+    context: String,
+}
+
+#[derive(Serialize)]
+struct Shown<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<&'a str>,
+    /// In place of a value that is not text.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value_base64: Option<String>,
+    content_type: Cow<'a, str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    content_encoding: Option<Cow<'a, str>>,
+}
+
+impl<'a> Item<'a> {
+    pub(crate) fn new(key: Option<String>, object: &'a Object, context: &[u8]) -> Self {
+        let mut siblings: Vec<_> =
+            object.versions().values().flat_map(|sibling| &sibling.content).map(Shown::of).collect();
+        let only = if siblings.len() == 1 { siblings.pop() } else { None };
+        Self { key, only, siblings, context: STANDARD.encode(context) }
+    }
+}
+
+impl<'a> Shown<'a> {
+    fn of(content: &'a Content) -> Self {
+        let header = |name: &str| content.header(name.as_bytes()).map(String::from_utf8_lossy);
+        // JSON needs six bytes for each of the others.
+        let is_text = |text: &&str| text.bytes().all(|byte| byte >= b' ' || byte.is_ascii_whitespace());
+        let value = std::str::from_utf8(content.as_body()).ok().filter(is_text);
+        Self {
+            value,
+            value_base64: value.is_none().then(|| STANDARD.encode(content.as_body())),
+            content_type: header("content-type").unwrap_or("application/octet-stream".into()),
+            content_encoding: header("content-encoding"),
+        }
+    }
+}

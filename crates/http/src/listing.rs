@@ -1,0 +1,279 @@
+//! Lists keys and buckets. This is expensive, because it reads every row of every partition. It is also weakly consistent,
+//! because each partition is read from only one owner. The keys of one group are the exception: they are read in order, at R.
+
+use std::collections::BTreeSet;
+
+use axum_core::body::Body;
+use axum_core::response::Response;
+use bytes::Bytes;
+use gramme_admin::shown::encode_segment;
+use gramme_api::ClientKeys;
+use gramme_object::{GROUPED_TYPE, Key, limits};
+use gramme_quorum::GetError;
+use gramme_runtime::driver::Handle;
+use gramme_runtime::requests::{self, Failed};
+use gramme_wire::client::Page;
+use gramme_wire::peer::Span;
+use http_body_util::channel::{Channel, Sender};
+use hyper::http::request::Parts;
+use hyper::http::{HeaderValue, StatusCode, Version, header};
+use serde::Serialize;
+use serde_json::json;
+
+use crate::error::HttpError;
+use crate::item::Item;
+use crate::params::Params;
+use crate::path::BucketName;
+use crate::room::{self, Share};
+
+/// The maximum number of buckets in a listing: their names are kept in memory until it is complete.
+const BUCKETS: usize = 100_000;
+
+/// What the pages of a listing take that are on their way: at most three, each with a thousand names of two kilobytes.
+const PAGES: usize = 6 << 20;
+
+/// The keys in a page of a group, unless the request says otherwise.
+const LIMIT: u32 = 100;
+
+type Cut = Sender<Bytes, std::io::Error>;
+
+/// Lists keys: `?keys=true` returns one JSON object, `?keys=stream` a sequence of them. Both are sent page by page.
+pub(crate) async fn keys(handle: &Handle, bucket: &BucketName, parts: &Parts) -> Result<Response, HttpError> {
+    let params = Params::parse(&parts.uri)?;
+    let is_paged = params.reverse || params.limit.is_some() || params.after.is_some();
+    let is_stream = match params.keys.as_deref() {
+        Some("true") => false,
+        // In HTTP/1.0, a body ends with the connection, so a client could not tell an interrupted stream from a complete
+        // one.
+        Some("stream") => parts.version >= Version::HTTP_11,
+        None if bucket.bucket_type == GROUPED_TYPE || is_paged => {
+            return page(handle, asked(bucket, &params)?).await;
+        }
+        _ => {
+            let message = "listing keys reads all data; confirm with ?keys=true or ?keys=stream";
+            return Err(HttpError::bad_request("bad-parameter", message));
+        }
+    };
+    Key::new(&bucket.bucket_type, &bucket.bucket, b"-")?;
+    let share = begin(handle)?;
+    let (bucket_type, name) = (bucket.bucket_type.clone(), Some(bucket.bucket.clone().into()));
+    let source = match asked(bucket, &Params { limit: Some(limits::PAGE), ..params.clone() }) {
+        _ if params.limit.is_some() => {
+            return Err(HttpError::bad_request("bad-parameter", "limit: it is for pages; leave out `keys`"));
+        }
+        Ok(page) => Source::Group(page),
+        Err(error) if is_paged => return Err(error),
+        Err(_) => {
+            Source::All(ClientKeys { bucket_type, bucket: name, after: None, timeout: params.get.timeout })
+        }
+    };
+    // Read the first page before answering, so that an error can still set the status.
+    let (mut keys, mut next) = source.read(handle).await?;
+    // One page waits here, one in the connection, and one is being read.
+    let (mut sender, body) = Channel::<Bytes, std::io::Error>::new(1);
+    let handle = handle.clone();
+    tokio::spawn(async move {
+        let _share = share;
+        let mut writer = Writer::new(is_stream);
+        loop {
+            keys.retain(|key| key.key().starts_with(&params.prefix));
+            let piece = writer.piece(&keys, next.is_none());
+            // Skip empty pieces: an empty chunk would end the body.
+            let is_sent = piece.is_empty() || sender.send_data(piece).await.is_ok();
+            let Some(source) = next.filter(|_| is_sent) else { return };
+            match source.read(&handle).await {
+                Ok(more) => (keys, next) = more,
+                Err(_) => return cut_off(sender),
+            }
+        }
+    });
+    Ok(json_response(Body::new(body)))
+}
+
+/// The request for the next keys of a listing.
+enum Source {
+    All(ClientKeys),
+    Group(Page),
+}
+
+impl Source {
+    async fn read(self, handle: &Handle) -> Result<(Vec<Key>, Option<Self>), Failed> {
+        match self {
+            Self::All(asked) => {
+                let page = requests::keys_page(handle, asked.clone()).await?;
+                Ok((page.keys, page.next.map(|next| Self::All(ClientKeys { after: Some(next), ..asked }))))
+            }
+            Self::Group(mut asked) => {
+                let page = requests::page(handle, asked.clone()).await?;
+                asked.span.after = page.next;
+                let keys = page.items.into_iter().map(|(key, _)| key).collect();
+                Ok((keys, asked.span.after.is_some().then_some(Self::Group(asked))))
+            }
+        }
+    }
+}
+
+/// The page that a request asks for, if its prefix names a group.
+fn asked(bucket: &BucketName, params: &Params) -> Result<Page, HttpError> {
+    let key = |name| Key::new(&bucket.bucket_type, &bucket.bucket, name);
+    let prefix = key(&params.prefix)
+        .ok()
+        .filter(|prefix| prefix.group().is_some())
+        .ok_or(Failed::Get(GetError::Page))?;
+    // It is written as keys are shown.
+    let after: Option<Vec<u8>> =
+        params.after.as_ref().map(|shown| percent_encoding::percent_decode(shown).collect());
+    let after = after.as_ref().map(key).transpose()?;
+    let span = Span { after, is_reversed: params.reverse, limit: params.limit.unwrap_or(LIMIT) };
+    Ok(Page { prefix, span, options: params.get.clone() })
+}
+
+/// Keys of a group with their values and contexts.
+async fn page(handle: &Handle, asked: Page) -> Result<Response, HttpError> {
+    #[derive(Serialize)]
+    struct Answer<'a> {
+        items: Vec<Item<'a>>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        next: Option<String>,
+    }
+    let page = requests::page(handle, asked).await?;
+    let items =
+        page.items.iter().map(|(key, found)| Item::new(Some(text(key.key())), &found.object, &found.context));
+    let answer = Answer { items: items.collect(), next: page.next.as_ref().map(|key| text(key.key())) };
+    // Strings and lists always have a JSON form.
+    let body = serde_json::to_vec(&answer).unwrap_or_default().into_boxed_slice();
+    room::keep(handle, json_response(Bytes::from(body).into()), 0).await
+}
+
+/// A place among the listings, and memory for its pages.
+fn begin(handle: &Handle) -> Result<(Share, Share), HttpError> {
+    let place = handle.shared.listings.take(handle.holder.clone(), 1);
+    let place =
+        place.ok_or_else(|| HttpError::busy("too many keys are being listed at the same time".to_owned()))?;
+    Ok((place, room::take(handle, PAGES)?))
+}
+
+/// Aborts the connection, so that the client notices that the listing is incomplete.
+fn cut_off(sender: Cut) {
+    sender.abort(std::io::Error::other("the listing could not be finished"));
+}
+
+/// Writes a listing page by page. Pages may be empty.
+struct Writer {
+    is_stream: bool,
+    is_begun: bool,
+    has_names: bool,
+}
+
+impl Writer {
+    const fn new(is_stream: bool) -> Self {
+        Self { is_stream, is_begun: false, has_names: false }
+    }
+
+    /// The part of the body for one page.
+    fn piece(&mut self, keys: &[Key], is_last: bool) -> Bytes {
+        let names = keys.iter().map(|key| json!(text(key.key())));
+        if self.is_stream {
+            return format!("{}", json!({ "keys": names.collect::<Vec<_>>() })).into();
+        }
+        let mut out = String::new();
+        if !std::mem::replace(&mut self.is_begun, true) {
+            out += "{\"keys\":[";
+        }
+        for name in names {
+            if std::mem::replace(&mut self.has_names, true) {
+                out.push(',');
+            }
+            out += &name.to_string();
+        }
+        if is_last {
+            out += "]}";
+        }
+        out.into()
+    }
+}
+
+/// A name for JSON. It is percent-encoded if it is not UTF-8, and also if it contains a `%`: two names must never look the same.
+fn text(name: &[u8]) -> String {
+    let text = std::str::from_utf8(name).ok().filter(|text| !text.contains('%'));
+    text.map_or_else(|| encode_segment(name), str::to_owned)
+}
+
+/// Lists the buckets that contain a key with a value: `?buckets=true`.
+pub(crate) async fn buckets(
+    handle: &Handle,
+    bucket_type: &str,
+    parts: &Parts,
+) -> Result<Response, HttpError> {
+    let params = Params::parse(&parts.uri)?;
+    if !matches!(params.buckets.as_deref(), Some("true" | "stream")) {
+        let message = "listing buckets reads all data; confirm with ?buckets=true";
+        return Err(HttpError::bad_request("bad-parameter", message));
+    }
+    let (_place, mut share) = begin(handle)?;
+    let (mut names, mut size) = (BTreeSet::new(), 0);
+    let (bucket_type, timeout) = (bucket_type.to_owned(), params.get.timeout);
+    let mut keys = ClientKeys { bucket_type, bucket: None, after: None, timeout };
+    loop {
+        let page = requests::keys_page(handle, keys.clone()).await?;
+        for key in &page.keys {
+            if names.insert(key.bucket().to_vec()) {
+                size += key.bucket().len() as u64;
+            }
+        }
+        // They are copied twice on their way into the response.
+        if !share.add(3 * std::mem::take(&mut size)) {
+            return Err(HttpError::busy(
+                "the buckets' names need more memory than one client may have".to_owned(),
+            ));
+        }
+        if names.len() > BUCKETS {
+            let message = format!("there are more than {BUCKETS} buckets");
+            return Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "too-many-buckets", message));
+        }
+        keys.after = page.next;
+        if keys.after.is_none() {
+            break;
+        }
+    }
+    let names: Vec<_> = names.iter().map(|name| text(name)).collect();
+    let response = json_response(Body::from(json!({ "buckets": names }).to_string()));
+    Ok(room::attach(response, Some(share)).await)
+}
+
+fn json_response(body: Body) -> Response {
+    let mut response = Response::new(body);
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use gramme_object::Key;
+
+    use super::*;
+
+    #[test]
+    fn pages_without_names_leave_the_json_whole() {
+        let page = |names: &[&str]| {
+            let keys = names.iter().map(|name| Key::new("default", "b", *name).expect("valid parts"));
+            keys.collect::<Vec<_>>()
+        };
+        for pages in [
+            &[&[][..], &["a"], &[], &["b", "c"]][..],
+            &[&["a", "b"], &["c"]],
+            &[&["a", "b", "c"]],
+            &[&[], &["a", "b", "c"], &[]],
+        ] {
+            let mut writer = Writer::new(false);
+            let mut body = Vec::new();
+            for (at, names) in pages.iter().enumerate() {
+                body.extend(writer.piece(&page(names), at + 1 == pages.len()));
+            }
+            let body: serde_json::Value = serde_json::from_slice(&body).expect("JSON");
+            assert_eq!(body, json!({ "keys": ["a", "b", "c"] }));
+        }
+        let body = Writer::new(false).piece(&page(&[]), true);
+        assert_eq!(body, "{\"keys\":[]}");
+    }
+}

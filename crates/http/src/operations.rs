@@ -1,0 +1,110 @@
+//! Changes of counters, hashes and sets: a POST to a key of the type `redis` (`docs/data-types.md`).
+
+use std::collections::BTreeMap;
+
+use axum_core::body::Body;
+use axum_core::response::Response;
+use gramme_admin::collection::{bytes, names, pairs};
+use gramme_object::{Change, Command, CommandError, Reply};
+use gramme_runtime::driver::Handle;
+use hyper::http::StatusCode;
+use hyper::http::request::Parts;
+use serde::Deserialize;
+use serde_json::json;
+
+use crate::body::Unread;
+use crate::error::HttpError;
+use crate::object::Asked;
+use crate::path::ObjectName;
+use crate::{admin, render, room};
+
+/// How many times its own size a body takes as commands, at most.
+const PARSED: usize = 16;
+
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+struct Operations {
+    increment: Option<i64>,
+    unset: Option<Vec<String>>,
+    set: Option<BTreeMap<String, String>>,
+    increment_fields: BTreeMap<String, i64>,
+    remove: Option<Vec<String>>,
+    add: Option<Vec<String>>,
+    /// Whether names and values are in base64.
+    base64: bool,
+}
+
+/// Where a command's reply stands in the answer: under the operation's name, and perhaps a field's.
+type Label = (&'static str, Option<String>);
+
+impl Operations {
+    fn commands(self) -> anyhow::Result<Vec<(Label, Command)>> {
+        let Self { increment, unset, set, increment_fields, remove, add, base64 } = self;
+        let is_hash = unset.is_some() || set.is_some() || !increment_fields.is_empty();
+        let kinds = [increment.is_some(), is_hash, remove.is_some() || add.is_some()];
+        anyhow::ensure!(
+            kinds.iter().filter(|is| **is).count() == 1,
+            "expected operations of one data type: increment; or set, unset and increment_fields; or add and remove"
+        );
+        let whole = [
+            ("increment", increment.map(|by| Ok(Command::Increment { field: None, by }))),
+            ("set", set.map(|fields| pairs(&fields, base64).map(Command::SetFields))),
+            ("add", add.map(|members| names(&members, base64).map(Command::Add))),
+        ];
+        // Last, since a key loses its deadline with its last field or member.
+        let removals = [
+            ("unset", unset.map(|fields| names(&fields, base64).map(Command::RemoveFields))),
+            ("remove", remove.map(|members| names(&members, base64).map(Command::Remove))),
+        ];
+        let labelled = |(name, command): (_, Option<anyhow::Result<_>>)| {
+            Some(command?.map(|command| ((name, None), command)))
+        };
+        let of_fields = increment_fields.into_iter().map(|(name, by)| {
+            let field = Some(bytes(&name, base64)?);
+            Ok((("increment_fields", Some(name)), Command::Increment { field, by }))
+        });
+        whole
+            .into_iter()
+            .filter_map(labelled)
+            .chain(of_fields)
+            .chain(removals.into_iter().filter_map(labelled))
+            .collect()
+    }
+}
+
+pub(crate) async fn post(
+    handle: &Handle,
+    name: &ObjectName,
+    parts: &Parts,
+    body: Body,
+) -> Result<Response, HttpError> {
+    let (body, _) =
+        Unread::new(&parts.headers, body).read(handle, handle.shared.max_value_bytes, Vec::new()).await?;
+    let (asked, _share) = (Asked::of(name, parts)?, room::take_large(handle, PARSED * body.len())?);
+    let parsed = serde_json::from_slice(&body).map_err(Into::into).and_then(Operations::commands);
+    let parsed = parsed
+        .map_err(|error| HttpError::bad_request("bad-operation", format!("{error}; PUT writes a string")))?;
+    let (labels, commands): (Vec<_>, Vec<_>) = parsed.into_iter().unzip();
+
+    let (stored, _) = asked.send(handle, Change::Commands(commands)).await?;
+    let mut answer = json!({});
+    for ((name, field), reply) in labels.into_iter().zip(&stored.replies) {
+        match (reply, field) {
+            (Ok(Reply::Number(number)), Some(field)) => answer[name][field] = json!(number),
+            (Ok(Reply::Number(number)), None) => answer[name] = json!(number),
+            (Ok(Reply::String(_)), _) => {}
+            (Err(error), _) => {
+                let code = if *error == CommandError::WrongType { "wrong-type" } else { "bad-increment" };
+                let rest = if stored.context.is_empty() {
+                    "nothing was changed"
+                } else {
+                    "the rest of the request was done"
+                };
+                return Err(HttpError::new(StatusCode::CONFLICT, code, format!("{name}: {error}; {rest}")));
+            }
+        }
+    }
+    let mut response = admin::json_page(&answer);
+    render::put_written(response.headers_mut(), &stored.context, &stored.receipt);
+    room::keep(handle, response, 0).await.or_else(|_| Ok(admin::json_page(&json!({}))))
+}

@@ -1,0 +1,184 @@
+//! Query parameters and context headers.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use gramme_quorum::{GetOptions, PutOptions};
+use gramme_runtime::requests::MAX_TIMEOUT;
+use hyper::http::{HeaderMap, HeaderName, HeaderValue, Uri};
+use percent_encoding::percent_decode_str;
+
+use crate::error::HttpError;
+
+pub(crate) const CONTEXT: HeaderName = HeaderName::from_static("x-gramme-context");
+pub(crate) const SESSION: HeaderName = HeaderName::from_static("x-gramme-session");
+pub(crate) const VCLOCK: HeaderName = HeaderName::from_static("x-riak-vclock");
+
+/// The query parameters of a request. Unknown parameters are ignored.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Params {
+    pub(crate) get: GetOptions,
+    pub(crate) put: PutOptions,
+    /// Whether a write only changes the value's expiry.
+    pub(crate) touch: bool,
+    pub(crate) vtag: Option<String>,
+    /// The beginning of the keys that are listed, or of one that the node picks.
+    pub(crate) prefix: Vec<u8>,
+    /// The key after which a page begins.
+    pub(crate) after: Option<Vec<u8>>,
+    pub(crate) reverse: bool,
+    pub(crate) limit: Option<u32>,
+    /// The key that the console explains.
+    pub(crate) key: Option<String>,
+    /// The requested format of a key or bucket listing.
+    pub(crate) keys: Option<String>,
+    pub(crate) buckets: Option<String>,
+}
+
+impl Params {
+    pub(crate) fn parse(uri: &Uri) -> Result<Self, HttpError> {
+        let mut params = Self {
+            get: GetOptions::default(),
+            put: PutOptions::default(),
+            touch: false,
+            vtag: None,
+            prefix: Vec::new(),
+            after: None,
+            reverse: false,
+            limit: None,
+            key: None,
+            keys: None,
+            buckets: None,
+        };
+        let pairs = uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
+        for pair in pairs {
+            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+            // As forms, and most libraries, write a space.
+            let value = value.replace('+', " ");
+            let value = percent_decode_str(&value);
+            match name {
+                "prefix" => params.prefix = value.collect(),
+                "after" => params.after = Some(value.collect()),
+                _ => params
+                    .set(name, &value.decode_utf8().map_err(|_| bad(name, "the value is not UTF-8"))?)?,
+            }
+        }
+        Ok(params)
+    }
+
+    fn set(&mut self, name: &str, value: &str) -> Result<(), HttpError> {
+        let threshold = || value.parse().map_err(|error| bad(name, &format!("{error}")));
+        match name {
+            "r" => self.get.r = threshold()?,
+            "pr" => self.get.pr = threshold()?,
+            "w" => self.put.w = threshold()?,
+            "pw" => self.put.pw = threshold()?,
+            "dw" => self.put.dw = threshold()?,
+            "timeout" => {
+                self.get.timeout = parse_timeout(value)?;
+                self.put.timeout = self.get.timeout;
+            }
+            "returnbody" => self.put.return_body = parse_bool(name, value)?,
+            "touch" => self.touch = parse_bool(name, value)?,
+            "sloppy" => {
+                self.get.sloppy = Some(parse_bool(name, value)?);
+                self.put.sloppy = self.get.sloppy;
+            }
+            "w_zones" => self.put.zones = parse_zones(name, value)?,
+            "r_zones" => self.get.zones = parse_zones(name, value)?,
+            "reverse" => self.reverse = parse_bool(name, value)?,
+            "limit" => self.limit = Some(value.parse().map_err(|_| bad(name, "expected a number"))?),
+            "vtag" => self.vtag = Some(value.to_owned()),
+            "key" => self.key = Some(value.to_owned()),
+            "keys" => self.keys = Some(value.to_owned()),
+            "buckets" => self.buckets = Some(value.to_owned()),
+            // Riak's notfound_ok and basic_quorum are ignored too: they cannot be changed here.
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+fn bad(name: &str, why: &str) -> HttpError {
+    HttpError::bad_request("bad-parameter", format!("{name}: {why}"))
+}
+
+fn parse_bool(name: &str, value: &str) -> Result<bool, HttpError> {
+    match value {
+        "true" => Ok(true),
+        "false" => Ok(false),
+        _ => Err(bad(name, &format!("expected true or false, not '{value}'"))),
+    }
+}
+
+fn parse_zones(name: &str, value: &str) -> Result<u8, HttpError> {
+    value.parse().map_err(|_| bad(name, &format!("expected a number of zones, not '{value}'")))
+}
+
+fn parse_timeout(value: &str) -> Result<u32, HttpError> {
+    let parsed = value.parse().ok().filter(|millis| (1..=MAX_TIMEOUT).contains(millis));
+    parsed.ok_or_else(|| {
+        bad("timeout", &format!("expected milliseconds from 1 to {MAX_TIMEOUT}, not '{value}'"))
+    })
+}
+
+/// The sealed context of a write, or nothing. Riak's header is accepted as well.
+pub(crate) fn context(headers: &HeaderMap) -> Result<Bytes, HttpError> {
+    let Some(value) = headers.get(CONTEXT).or_else(|| headers.get(VCLOCK)) else { return Ok(Bytes::new()) };
+    context_of(value)
+}
+
+/// The contexts that a read must cover. The header may be repeated.
+pub(crate) fn session(headers: &HeaderMap) -> Result<Vec<Bytes>, HttpError> {
+    headers.get_all(SESSION).iter().map(context_of).collect()
+}
+
+/// Decodes the sealed context in a header's value.
+pub(crate) fn context_of(value: &HeaderValue) -> Result<Bytes, HttpError> {
+    let malformed = || HttpError::bad_request("context-malformed", "the context is not base64");
+    let decoded = STANDARD.decode(value.as_bytes()).map_err(|_| malformed())?;
+    if decoded.is_empty() {
+        return Err(malformed());
+    }
+    Ok(decoded.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use gramme_quorum::Threshold;
+
+    use super::*;
+
+    fn parse(query: &str) -> Result<Params, HttpError> {
+        let uri = format!("/x?{query}").parse().expect("a URI");
+        Params::parse(&uri)
+    }
+
+    #[test]
+    fn known_parameters_are_read_and_checked() {
+        let params = parse(
+            "r=1&w=all&dw=one&pw=2&timeout=70&returnbody=true&touch=true&sloppy=false&vtag=a%20b&w_zones=2&r_zones=3&x=y",
+        );
+        let params = params.expect("valid");
+        let (w, pw, dw, sloppy) = (Threshold::All, Threshold::Count(2), Threshold::One, Some(false));
+        let put = PutOptions { return_body: true, zones: 2, timeout: 70, w, pw, dw, sloppy };
+        let get =
+            GetOptions { r: Threshold::Count(1), timeout: 70, sloppy, zones: 3, ..GetOptions::default() };
+        assert_eq!((params.put, params.get), (put, get));
+        assert_eq!((params.touch, params.vtag.as_deref()), (true, Some("a b")));
+        for query in [
+            "r=-1",
+            "r=",
+            "w_zones=some",
+            "r_zones=-1",
+            "w=many",
+            "timeout=0",
+            "timeout=soon",
+            "returnbody=yes",
+            "sloppy=",
+            "r=%ff",
+        ] {
+            assert!(parse(query).is_err(), "{query}");
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! The properties of buckets and types, as JSON.
+
+use axum_core::body::Body;
+use axum_core::response::Response;
+use gramme_api::{
+    ClientRequest, Properties, PropertiesChange, PropertiesError, PropertiesPatch, Response as Answer, Scope,
+    Setting, USERS,
+};
+use gramme_object::Key;
+use gramme_runtime::driver::Handle;
+use http_body_util::{BodyExt, Limited};
+use hyper::http::request::Parts;
+use hyper::http::{HeaderValue, StatusCode, header};
+use serde_json::{Map, Value, json};
+
+use crate::body::empty;
+use crate::error::HttpError;
+use crate::params::Params;
+use crate::path::BucketName;
+
+/// The largest accepted body.
+const LIMIT: usize = 64 << 10;
+
+/// The scope of a bucket's properties.
+pub(crate) fn of_bucket(bucket: &BucketName) -> Result<Scope, HttpError> {
+    // Validates the bucket's name with an arbitrary key.
+    Key::new(&bucket.bucket_type, &bucket.bucket, b"-")?;
+    Ok(Scope { bucket_type: bucket.bucket_type.clone(), bucket: Some(bucket.bucket.clone().into()) })
+}
+
+/// The scope of a type's properties.
+pub(crate) fn of_type(bucket_type: String) -> Scope {
+    Scope { bucket_type, bucket: None }
+}
+
+pub(crate) async fn get(handle: &Handle, scope: Scope) -> Result<Response, HttpError> {
+    let Some(Answer::Properties(result)) = handle.ask(ClientRequest::Properties(scope.clone())).await else {
+        return Err(HttpError::going_down(false));
+    };
+    let Some(Answer::Status(status)) = handle.ask(ClientRequest::Status).await else {
+        return Err(HttpError::going_down(false));
+    };
+    let body = render(&result?, status.replicas, &scope);
+    let mut response = Response::new(Body::from(format!("{body}\n")));
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    Ok(response)
+}
+
+/// The properties that are set, as a request body that sets them again.
+pub(crate) fn render_patch(patch: &PropertiesPatch) -> Value {
+    json!({ "props": settings(patch) })
+}
+
+fn settings(patch: &PropertiesPatch) -> Map<String, Value> {
+    let value = |setting| match setting {
+        Setting::Flag(flag) => json!(flag),
+        Setting::Number(number) => json!(number),
+        Setting::Text(text) => json!(text),
+    };
+    patch.settings().into_iter().map(|(name, setting)| (name.to_owned(), value(setting))).collect()
+}
+
+fn render(properties: &Properties, replicas: u8, scope: &Scope) -> Value {
+    let mut props = settings(&PropertiesPatch::of(properties));
+    props.insert("type".to_owned(), json!(scope.bucket_type));
+    props.insert("n_val".to_owned(), json!(replicas));
+    if let Some(bucket) = &scope.bucket {
+        props.insert("name".to_owned(), json!(String::from_utf8_lossy(bucket)));
+    }
+    json!({ "props": props })
+}
+
+pub(crate) async fn put(
+    handle: &Handle,
+    scope: Scope,
+    parts: &Parts,
+    body: Body,
+) -> Result<Response, HttpError> {
+    let body = Limited::new(body, LIMIT).collect().await.map(http_body_util::Collected::to_bytes);
+    let body = body.map_err(|_| bad("the body is larger than 64 KiB or incomplete"))?;
+    change(handle, scope, parts, PropertiesChange::Set(parse(&body)?)).await
+}
+
+/// Resets all properties to their defaults.
+pub(crate) async fn delete(handle: &Handle, scope: Scope, parts: &Parts) -> Result<Response, HttpError> {
+    change(handle, scope, parts, PropertiesChange::Reset).await
+}
+
+async fn change(
+    handle: &Handle,
+    scope: Scope,
+    parts: &Parts,
+    change: PropertiesChange,
+) -> Result<Response, HttpError> {
+    if scope.bucket_type == USERS {
+        return Err(PropertiesError::UnknownType(scope.bucket_type).into());
+    }
+    let timeout = Params::parse(&parts.uri)?.put.timeout;
+    match handle.ask(ClientRequest::SetProperties { scope, change, timeout }).await {
+        Some(Answer::SetProperties(result)) => result?,
+        _ => return Err(HttpError::going_down(true)),
+    }
+    Ok(empty(StatusCode::NO_CONTENT))
+}
+
+fn bad(why: impl Into<String>) -> HttpError {
+    HttpError::bad_request("bad-property", why)
+}
+
+fn parse(body: &[u8]) -> Result<PropertiesPatch, HttpError> {
+    let value: Value = serde_json::from_slice(body).map_err(|error| bad(format!("not JSON: {error}")))?;
+    let props = value.get("props").and_then(Value::as_object);
+    let props = props.ok_or_else(|| bad("expected an object {\"props\": {…}}"))?;
+    parse_props(props)
+}
+
+fn parse_props(props: &Map<String, Value>) -> Result<PropertiesPatch, HttpError> {
+    let mut patch = PropertiesPatch::default();
+    for (name, value) in props {
+        if name == "n_val" {
+            return Err(bad("n_val: it applies to the whole cluster and cannot be set for a bucket"));
+        }
+        let setting = match value {
+            Value::Bool(flag) => Some(Setting::Flag(*flag)),
+            Value::String(text) => Some(Setting::Text(text.clone())),
+            value => value.as_u64().and_then(|number| u32::try_from(number).ok()).map(Setting::Number),
+        };
+        let setting = setting.ok_or_else(|| bad(format!("{name}: no property can be {value}")))?;
+        patch.set(name, &setting).map_err(|why| bad(format!("{name}: {why}, not {value}")))?;
+    }
+    Ok(patch)
+}
+
+#[cfg(any(test, fuzzing))]
+pub(crate) fn fuzz(body: &[u8]) {
+    let _ = parse(body);
+}
+
+#[cfg(test)]
+mod tests {
+    use gramme_quorum::Threshold;
+
+    use super::*;
+
+    /// The table in docs/http.md is made of the table in the code.
+    #[test]
+    fn each_property_is_documented() {
+        let documentation = include_str!("../../../docs/http.md");
+        let defaults = settings(&PropertiesPatch::of(&Properties::default()));
+        for (name, help) in Properties::HELP {
+            let default = defaults[*name].to_string().replace('"', "`");
+            let row = format!("| `{name}` |{help} | {default} |");
+            assert!(documentation.contains(&row), "docs/http.md needs this row:\n{row}");
+        }
+    }
+
+    /// A backup restores the properties that were set.
+    #[test]
+    fn what_is_set_is_the_body_that_sets_it() {
+        for body in [
+            r#"{"props":{"r":1,"w":"all","pr":"one","pw":"quorum","durability":"one-of-n"}}"#,
+            r#"{"props":{"allow_mult":false,"max_siblings":7,"sloppy":false,"ttl":60,"read_only":true}}"#,
+        ] {
+            let patch = parse(body.as_bytes()).expect("valid");
+            let rendered = render_patch(&patch).to_string();
+            assert_eq!(parse(rendered.as_bytes()).expect("its own"), patch, "{rendered}");
+        }
+    }
+
+    #[test]
+    fn properties_are_checked_one_by_one() {
+        let patch = parse(br#"{"props":{"r":1,"w":"all","durability":"buffered","allow_mult":false}}"#)
+            .expect("valid");
+        assert_eq!((patch.r, patch.w), (Some(Threshold::Count(1)), Some(Threshold::All)));
+        for body in [
+            "",
+            "[]",
+            "{}",
+            r#"{"props":[]}"#,
+            r#"{"props":{"r":"default"}}"#,
+            r#"{"props":{"r":-1}}"#,
+            r#"{"props":{"w":999}}"#,
+            r#"{"props":{"n_val":3}}"#,
+            r#"{"props":{"colour":1}}"#,
+            r#"{"props":{"durability":"paper"}}"#,
+            r#"{"props":{"max_siblings":"x"}}"#,
+            r#"{"props":{"ttl":-1}}"#,
+            r#"{"props":{"ttl":"1h"}}"#,
+        ] {
+            assert!(parse(body.as_bytes()).is_err(), "{body}");
+        }
+    }
+}

@@ -1,0 +1,247 @@
+//! Formats the result of a read as a response.
+
+use axum_core::body::Body;
+use axum_core::response::Response;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use gramme_admin::collection::Collection;
+use gramme_object::{Object, Sibling, object_tag, version_tag};
+use gramme_quorum::Receipt;
+use gramme_vclock::Dot;
+use hyper::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
+
+use crate::accept;
+use crate::error::HttpError;
+use crate::etag::quoted;
+use crate::expires::{EXPIRES, http_date};
+use crate::item::Item;
+use crate::params::{CONTEXT, VCLOCK};
+
+const DELETED: &str = "x-gramme-deleted";
+const RIAK_DELETED: &str = "x-riak-deleted";
+const META: &str = "x-gramme-meta-";
+const RIAK_META: &str = "x-riak-meta-";
+const RECEIPT: HeaderName = HeaderName::from_static("x-gramme-receipt");
+const TOMBSTONES: HeaderName = HeaderName::from_static("x-gramme-tombstones");
+/// A response has room for so many from the start.
+const USUAL_HEADERS: usize = 12;
+
+/// How a client wants to receive siblings.
+#[derive(Clone, Debug)]
+pub(crate) struct Wanted {
+    /// All siblings in one multipart body.
+    pub(crate) multipart: bool,
+    /// Otherwise, all siblings as JSON.
+    json: bool,
+    /// Only the sibling with this tag.
+    pub(crate) vtag: Option<String>,
+}
+
+impl Wanted {
+    pub(crate) fn of(headers: &HeaderMap, vtag: Option<String>) -> Self {
+        // A client that names neither gets a list of tags, like in Riak.
+        let is_wanted = |name: &str, kind, subtype| {
+            let names = |accept: &HeaderValue| {
+                accept.to_str().is_ok_and(|accept| accept.to_ascii_lowercase().contains(name))
+            };
+            headers.get_all(header::ACCEPT).iter().any(names)
+                && accept::weight(headers, kind, subtype) >= accept::weight(headers, "text", "plain").max(1)
+        };
+        Self {
+            multipart: is_wanted("multipart/", "multipart", "mixed"),
+            json: is_wanted("/json", "application", "json"),
+            vtag,
+        }
+    }
+}
+
+/// The response to a read: 200 for a value, 300 for siblings, 404 for nothing or a tombstone.
+pub(crate) fn object(object: &Object, context: &Bytes, wanted: &Wanted) -> Result<Response, HttpError> {
+    if let Some(vtag) = &wanted.vtag {
+        return one_version(object, context, vtag);
+    }
+    match object.siblings() {
+        [] => Err(HttpError::not_found("not found")),
+        [(dot, sibling)] => version(dot, sibling, context),
+        all => {
+            let mut live = all.iter().filter(|(_, sibling)| !sibling.is_tombstone());
+            match (live.next(), live.next()) {
+                (None, _) => Err(deleted(context)),
+                (Some((dot, sibling)), None) => beside_tombstones(object, dot, sibling, context),
+                (Some(_), Some(_)) => Ok(siblings(object, context, wanted)),
+            }
+        }
+    }
+}
+
+/// One value with concurrent deletes. The response shows the value, but its context and tag also cover the deletes.
+fn beside_tombstones(
+    object: &Object,
+    dot: &Dot,
+    sibling: &Sibling,
+    context: &Bytes,
+) -> Result<Response, HttpError> {
+    let mut response = version(dot, sibling, context)?;
+    let headers = response.headers_mut();
+    put(headers, header::ETAG, &quoted(&object_tag(object)));
+    put(headers, TOMBSTONES, &(object.siblings().len() - 1).to_string());
+    Ok(response)
+}
+
+fn one_version(object: &Object, context: &Bytes, vtag: &str) -> Result<Response, HttpError> {
+    let found = object.siblings().iter().find(|(dot, _)| version_tag(*dot) == vtag);
+    let (dot, sibling) = found.ok_or_else(|| HttpError::not_found("no version of this key has this tag"))?;
+    version(dot, sibling, context)
+}
+
+fn version(dot: &Dot, sibling: &Sibling, context: &Bytes) -> Result<Response, HttpError> {
+    let Some(content) = &sibling.content else { return Err(deleted(context)) };
+    let json = Collection::of(content).map(|collection| serde_json::json!(collection).to_string());
+    let usual = if json.is_some() { "application/json" } else { "application/octet-stream" };
+    let mut response = Response::new(json.map_or_else(|| Body::from(content.body()), Body::from));
+    let headers = response.headers_mut();
+    *headers = version_headers(*dot, sibling);
+    headers.entry(header::CONTENT_TYPE).or_insert(HeaderValue::from_static(usual));
+    put_context(headers, context);
+    Ok(response)
+}
+
+fn deleted(context: &Bytes) -> HttpError {
+    let yes = HeaderValue::from_static("true");
+    let error = HttpError::not_found("the key was deleted")
+        .with_header(HeaderName::from_static(DELETED), yes.clone())
+        .with_header(HeaderName::from_static(RIAK_DELETED), yes);
+    let value = context_value(context);
+    error.with_header(CONTEXT, value.clone()).with_header(VCLOCK, value)
+}
+
+fn siblings(object: &Object, context: &Bytes, wanted: &Wanted) -> Response {
+    let tag = object_tag(object);
+    let (content_type, body) = if wanted.multipart {
+        let boundary = format!("gramme-{:032x}", rand::random::<u128>());
+        (format!("multipart/mixed; boundary={boundary}"), multipart(object, &boundary))
+    } else if wanted.json {
+        (
+            "application/json".to_owned(),
+            serde_json::to_vec(&Item::new(None, object, context)).unwrap_or_default(),
+        )
+    } else {
+        let tags: String = object.siblings().iter().map(|(dot, _)| version_tag(*dot) + "\n").collect();
+        ("text/plain; charset=utf-8".to_owned(), format!("Siblings:\n{tags}").into_bytes())
+    };
+    let mut response = Response::new(Body::from(body));
+    *response.status_mut() = StatusCode::MULTIPLE_CHOICES;
+    let headers = response.headers_mut();
+    put(headers, header::CONTENT_TYPE, &content_type);
+    put(headers, header::ETAG, &quoted(&tag));
+    put(headers, header::VARY, "accept");
+    put(headers, header::LAST_MODIFIED, &http_date(object.newest_stamp().millis()));
+    put_context(headers, context);
+    response
+}
+
+fn multipart(object: &Object, boundary: &str) -> Vec<u8> {
+    let mut body = Vec::new();
+    for (dot, sibling) in object.siblings() {
+        body.extend_from_slice(format!("\r\n--{boundary}\r\n").as_bytes());
+        for (name, value) in &version_headers(*dot, sibling) {
+            body.extend_from_slice(name.as_str().as_bytes());
+            body.extend_from_slice(b": ");
+            body.extend_from_slice(value.as_bytes());
+            body.extend_from_slice(b"\r\n");
+        }
+        body.extend_from_slice(b"\r\n");
+        if let Some(content) = &sibling.content {
+            body.extend_from_slice(&content.body());
+        }
+    }
+    body.extend_from_slice(format!("\r\n--{boundary}--\r\n").as_bytes());
+    body
+}
+
+/// The headers of one version: its stored headers, its tag and its time.
+fn version_headers(dot: Dot, sibling: &Sibling) -> HeaderMap {
+    let mut headers = HeaderMap::with_capacity(USUAL_HEADERS);
+    match &sibling.content {
+        None => {
+            put(&mut headers, HeaderName::from_static(DELETED), "true");
+            put(&mut headers, HeaderName::from_static(RIAK_DELETED), "true");
+        }
+        Some(content) => {
+            for (name, value) in content.headers() {
+                put_stored(&mut headers, name, value);
+            }
+            sibling.expires.into_iter().for_each(|at| put(&mut headers, EXPIRES, &http_date(at)));
+        }
+    }
+    put(&mut headers, header::ETAG, &quoted(&version_tag(dot)));
+    put(&mut headers, header::LAST_MODIFIED, &http_date(sibling.stamp.millis()));
+    headers
+}
+
+/// Adds a stored header. User metadata is returned under both prefixes, ours and Riak's.
+fn put_stored(headers: &mut HeaderMap, name: &[u8], value: &[u8]) {
+    let Ok(value) = HeaderValue::from_bytes(value) else { return };
+    // Native clients can store arbitrary headers. Others than these could be mistaken for headers of the response.
+    if let Some(rest) = name.strip_prefix(RIAK_META.as_bytes()) {
+        let names =
+            [RIAK_META, META].map(|prefix| HeaderName::from_bytes(&[prefix.as_bytes(), rest].concat()));
+        names.into_iter().flatten().for_each(|name| drop(headers.insert(name, value.clone())));
+    } else if name == b"content-type" {
+        headers.insert(header::CONTENT_TYPE, value);
+    } else if name == b"content-encoding" {
+        headers.insert(header::CONTENT_ENCODING, value);
+    }
+}
+
+/// Names and values of stored headers.
+pub(crate) type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
+
+/// The headers to store with a value: content type, encoding and user metadata. The latter is always stored with Riak's
+/// prefix. Repeated headers are an error.
+pub(crate) fn stored_headers(headers: &HeaderMap) -> Result<Pairs, HttpError> {
+    let mut stored: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
+    for (name, value) in headers {
+        let name = name.as_str();
+        let kept = match name.strip_prefix(META) {
+            Some(rest) => format!("{RIAK_META}{rest}"),
+            None if name.starts_with(RIAK_META) || name == "content-type" || name == "content-encoding" => {
+                name.to_owned()
+            }
+            None => continue,
+        };
+        if stored.iter().any(|(other, _)| other == kept.as_bytes()) {
+            return Err(HttpError::bad_request("bad-header", format!("{name} must not be repeated")));
+        }
+        stored.push((kept.into_bytes(), value.as_bytes().to_vec()));
+    }
+    Ok(stored)
+}
+
+/// Adds the context and the receipt of a successful write.
+pub(crate) fn put_written(headers: &mut HeaderMap, context: &Bytes, receipt: &Receipt) {
+    let Receipt { acks, primaries, fallbacks, zones, synced } = receipt;
+    let receipt =
+        format!("acks={acks}; primaries={primaries}; fallbacks={fallbacks}; zones={zones}; synced={synced}");
+    headers.reserve(USUAL_HEADERS.saturating_sub(headers.len()));
+    put(headers, RECEIPT, &receipt);
+    put_context(headers, context);
+}
+
+fn put_context(headers: &mut HeaderMap, context: &Bytes) {
+    let value = context_value(context);
+    headers.insert(CONTEXT, value.clone());
+    headers.insert(VCLOCK, value);
+}
+
+fn context_value(context: &Bytes) -> HeaderValue {
+    // Base64 is always a valid header value.
+    HeaderValue::from_str(&STANDARD.encode(context)).unwrap_or_else(|_| HeaderValue::from_static(""))
+}
+
+fn put(headers: &mut HeaderMap, name: HeaderName, value: &str) {
+    if let Ok(value) = HeaderValue::from_str(value) {
+        headers.insert(name, value);
+    }
+}

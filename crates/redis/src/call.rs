@@ -1,0 +1,100 @@
+//! One request, while its arguments are taken.
+
+use bytes::Bytes;
+use gramme_object::{Key, REDIS_TYPE, integer, limits};
+use gramme_resp::{Pattern, Reply};
+
+use crate::error::{Outcome, arity, error, no_integer, shown, syntax};
+use crate::plan::{Action, Fold, Plan, ScanOptions, Step};
+use crate::session::Session;
+
+pub(crate) struct Call<'a> {
+    pub(crate) session: &'a mut Session,
+    /// The command's name, in lower case.
+    pub(crate) name: &'static str,
+    pub(crate) arguments: std::vec::IntoIter<Bytes>,
+}
+
+/// An option or a subcommand.
+pub(crate) struct Word {
+    pub(crate) lower: String,
+    pub(crate) typed: String,
+}
+
+impl Call<'_> {
+    pub(crate) fn bytes(&mut self) -> Outcome<Bytes> {
+        self.arguments.next().ok_or_else(syntax)
+    }
+
+    pub(crate) fn rest(&mut self) -> Vec<Bytes> {
+        self.arguments.by_ref().collect()
+    }
+
+    pub(crate) fn integer(&mut self) -> Outcome<i64> {
+        integer(&self.bytes()?).ok_or_else(no_integer)
+    }
+
+    pub(crate) fn word(&mut self) -> Option<Word> {
+        let typed = shown(&self.arguments.next()?).to_string();
+        Some(Word { lower: typed.to_ascii_lowercase(), typed })
+    }
+
+    pub(crate) fn key(&mut self) -> Outcome<Key> {
+        let key = Key::new(REDIS_TYPE, self.session.bucket(), self.bytes()?);
+        key.map_err(|_| error(format_args!("a key has 1 to {} bytes", limits::NAME)))
+    }
+
+    pub(crate) fn pattern(&mut self) -> Outcome<Pattern> {
+        Pattern::new(self.bytes()?).map_err(error)
+    }
+
+    /// Checks that the remaining arguments are pairs.
+    pub(crate) fn check_pairs(&self) -> Outcome<()> {
+        if self.arguments.len().is_multiple_of(2) { Ok(()) } else { Err(arity(self.name)) }
+    }
+
+    /// A step for each of the remaining keys. `action` takes the arguments that follow a key.
+    pub(crate) fn each_key(&mut self, fold: Fold, action: fn(&mut Self) -> Outcome<Action>) -> Outcome<Plan> {
+        let mut steps = Vec::with_capacity(self.arguments.len());
+        while self.arguments.len() > 0 {
+            steps.push(Step::new(self.key()?, action(self)?));
+        }
+        Ok(Plan::Steps(steps, fold))
+    }
+
+    /// The cursor and the options of `SCAN`, `HSCAN` and `SSCAN`.
+    pub(crate) fn scan(&mut self) -> Outcome<(u64, ScanOptions)> {
+        let cursor = integer(&self.bytes()?).and_then(|cursor| u64::try_from(cursor).ok());
+        let cursor = cursor.ok_or_else(|| error("invalid cursor"))?;
+        let mut options = ScanOptions { pattern: Pattern::ANY, count: 10, kind: None };
+        while let Some(word) = self.word() {
+            match &*word.lower {
+                "match" => options.pattern = self.pattern()?,
+                "count" => {
+                    options.count = usize::try_from(self.integer()?)
+                        .ok()
+                        .filter(|count| *count > 0)
+                        .ok_or_else(syntax)?;
+                }
+                "type" if self.name == "scan" => options.kind = Some(self.bytes()?),
+                _ => return Err(syntax()),
+            }
+        }
+        Ok((cursor, options))
+    }
+
+    /// The error for a subcommand. If it is `known`, its arguments were wrong.
+    pub(crate) fn bad_subcommand(&self, word: &Word, known: &[&str]) -> Reply {
+        match known.contains(&&*word.lower) {
+            true => arity(format_args!("{}|{}", self.name, word.lower)),
+            false if word.lower == "help" => {
+                Reply::Text(format!("Subcommands: {}", known.join(", ").to_uppercase()))
+            }
+            false => error(format_args!(
+                "unknown subcommand '{}'. Try {} HELP.",
+                word.typed,
+                self.name.to_uppercase()
+            )),
+        }
+    }
+}

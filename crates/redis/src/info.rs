@@ -1,0 +1,105 @@
+//! Commands about the server. Clients decide by their answers whether it is ready, and which commands they may use.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use gramme_config::wall::since_1970;
+use gramme_resp::{Pattern, Reply};
+
+use crate::call::Call;
+use crate::error::{Outcome, error, syntax};
+use crate::plan::Plan;
+use crate::session::Session;
+
+/// The version of Redis whose replies these are.
+pub(crate) const VERSION: &str = "7.2.0";
+
+pub(crate) fn info(call: &mut Call<'_>) -> Outcome<Plan> {
+    let wanted: Vec<String> = std::iter::from_fn(|| call.word()).map(|word| word.lower).collect();
+    let is_named = |name: &str| wanted.iter().any(|word| word.eq_ignore_ascii_case(name));
+    let is_all = wanted.is_empty() || ["all", "default", "everything"].into_iter().any(is_named);
+    let sections = sections(call.session).into_iter().filter(|(name, _)| is_all || is_named(name));
+    let sections = sections.map(|(name, lines)| format!("# {name}\r\n{}\r\n", lines.replace(' ', "\r\n")));
+    Ok(Reply::Text(sections.collect::<Vec<_>>().join("\r\n")).into())
+}
+
+/// Each section's name, and its lines with spaces between them.
+fn sections(Session { server, own, .. }: &Session) -> [(&'static str, String); 8] {
+    let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
+    let [connections, commands, hits, misses] =
+        [&server.connections, &server.commands, &server.hits, &server.misses].map(load);
+    let (run, port, uptime, process) =
+        (server.run, own.port(), server.began.elapsed().as_secs(), std::process::id());
+    let (stats, memory) =
+        (server.handle.shared.figures().replica, gramme_runtime::metrics::resident_bytes().unwrap_or(0));
+    let (down, megabytes) = (stats.members_down, memory as f64 / f64::from(1 << 20));
+    let nodes = server.handle.shared.members();
+    // The listener holds the server, too.
+    let clients = Arc::strong_count(server) - 1;
+    [
+        (
+            "Server",
+            format!(
+                "redis_version:{VERSION} redis_mode:standalone run_id:{run:040x} tcp_port:{port} uptime_in_seconds:{uptime} \
+                 process_id:{process}"
+            ),
+        ),
+        ("Clients", format!("connected_clients:{clients} blocked_clients:0")),
+        (
+            "Memory",
+            format!(
+                "used_memory:{memory} used_memory_human:{megabytes:.2}M maxmemory:0 maxmemory_policy:noeviction"
+            ),
+        ),
+        ("Persistence", "loading:0".to_owned()),
+        (
+            "Stats",
+            format!(
+                "total_connections_received:{connections} total_commands_processed:{commands} keyspace_hits:{hits} \
+                 keyspace_misses:{misses} evicted_keys:0"
+            ),
+        ),
+        ("Replication", "role:master connected_slaves:0".to_owned()),
+        ("Cluster", "cluster_enabled:0".to_owned()),
+        ("Gramme", format!("gramme_version:{} nodes:{nodes} nodes_down:{down}", env!("CARGO_PKG_VERSION"))),
+    ]
+}
+
+pub(crate) fn config(call: &mut Call<'_>) -> Outcome<Plan> {
+    let word = call.word().ok_or_else(syntax)?;
+    match (&*word.lower, call.arguments.len()) {
+        ("get", 1..=64) => {}
+        ("set", _) => return Err(error("CONFIG SET is not supported: see gramme.toml")),
+        _ => return Err(call.bad_subcommand(&word, &["get"])),
+    }
+    let patterns = call.arguments.by_ref().map(|pattern| Pattern::new(pattern.to_ascii_lowercase().into()));
+    let patterns: Vec<Pattern> = patterns.collect::<Result<_, _>>().map_err(error)?;
+    let longest = call.session.server.handle.shared.max_value_bytes.to_string();
+    let all = [
+        ("save", ""),
+        ("appendonly", "yes"),
+        ("timeout", "0"),
+        ("databases", "16"),
+        ("maxmemory", "0"),
+        ("maxmemory-policy", "noeviction"),
+        ("replica-read-only", "no"),
+        ("slave-read-only", "no"),
+        ("proto-max-bulk-len", &longest),
+    ];
+    let wanted =
+        all.into_iter().filter(|(name, _)| patterns.iter().any(|pattern| pattern.matches(name.as_bytes())));
+    Ok(Reply::Map(wanted.map(|(name, value)| (Reply::bulk(name), Reply::bulk(value.to_owned()))).collect())
+        .into())
+}
+
+pub(crate) fn time(_: &mut Call<'_>) -> Outcome<Plan> {
+    let now = since_1970();
+    Ok(Reply::Array(
+        [now.as_secs(), now.subsec_micros().into()].map(|part| Reply::bulk(part.to_string())).into(),
+    )
+    .into())
+}
+
+pub(crate) fn role(_: &mut Call<'_>) -> Outcome<Plan> {
+    Ok(Reply::Array(vec![Reply::bulk("master"), Reply::Integer(0), Reply::Array(Vec::new())]).into())
+}

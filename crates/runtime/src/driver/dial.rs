@@ -1,0 +1,177 @@
+//! Keeps the node connected to every peer. Of each two nodes, the one with the smaller id dials.
+//!
+//! If a node restarts at another address, peers that dial its old address cannot find it. They learn the new address by
+//! gossip, which needs a connection. So after a while without a connection, the node with the greater id dials too.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use gramme_ring::NodeId;
+use gramme_transport::{ConnectError, Endpoint, Protocol};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+/// The pause between two attempts, in milliseconds.
+const PAUSE: std::ops::Range<u64> = 100..300;
+/// If a connection ends within this time, the peer has rejected it, so we wait longer before the next attempt.
+const UNWANTED: Duration = Duration::from_secs(2);
+const AFTER_UNWANTED: Duration = Duration::from_secs(1);
+/// The pause after somebody else has answered at the peer's address. He is not to be asked all the time.
+const AFTER_ANOTHER: Duration = Duration::from_secs(5);
+/// How long to wait for the address of a name.
+const RESOLVED: Duration = Duration::from_secs(2);
+/// How often a node is dialled that was removed, until somebody else has taken its place.
+const REMOVED: Duration = Duration::from_secs(10);
+/// How long the node with the greater id waits before it dials too, in milliseconds.
+const SECOND: std::ops::Range<u64> = 2_000..4_000;
+/// With more peers than this it waits longer, up to `MOST` times: when all start at once, the first one's turn may come late.
+const FEW: usize = 10;
+const MOST: usize = 8;
+
+/// Who has answered at a peer's addresses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Met {
+    Nobody,
+    Another,
+    Peer,
+}
+
+/// The addresses of a peer, and whether we are connected to it.
+#[derive(Clone, Debug, Default)]
+pub struct Target {
+    pub addresses: Vec<String>,
+    pub is_connected: bool,
+    /// Whether the cluster goes on without it. It may not know that, or have gone on by itself.
+    pub is_removed: bool,
+}
+
+/// Runs a dialling task for each peer. The tasks end when this is dropped.
+pub struct Dialling {
+    pub endpoint: Endpoint,
+    pub me: NodeId,
+    pub rng: StdRng,
+    pub tasks: tokio::task::JoinSet<()>,
+    /// How many peers there are.
+    pub peers: Arc<AtomicUsize>,
+}
+
+impl Dialling {
+    pub fn keep_connected(&mut self, peer: NodeId, target: &watch::Sender<Target>) {
+        self.peers.fetch_add(1, Ordering::Relaxed);
+        let (endpoint, peers) = (self.endpoint.clone(), Arc::clone(&self.peers));
+        let dialler = Dialler { endpoint, peer, is_first: self.me < peer, peers };
+        let rng = StdRng::from_seed(self.rng.random());
+        self.tasks.spawn(dialler.keep_connected(target.subscribe(), rng));
+    }
+}
+
+/// Maintains the connection to one peer.
+pub struct Dialler {
+    pub endpoint: Endpoint,
+    pub peer: NodeId,
+    /// Whether this is the node with the smaller id, which dials at once.
+    pub is_first: bool,
+    /// How many peers this node has.
+    pub peers: Arc<AtomicUsize>,
+}
+
+impl Dialler {
+    /// Dials the peer whenever there is no connection. Runs until the driver stops, or until the peer was removed
+    /// and somebody else answers in its place.
+    pub async fn keep_connected(self, mut target: watch::Receiver<Target>, mut rng: StdRng) {
+        let mut warned = false;
+        loop {
+            if !self.is_wanted(&mut target, &mut rng).await {
+                // The driver has stopped.
+                return;
+            }
+            let addresses = target.borrow_and_update().addresses.clone();
+            let mut met = Met::Nobody;
+            for text in &addresses {
+                // The peer may have connected to us in the meantime.
+                if !target.borrow().is_connected {
+                    met = met.max(self.dial(text, &mut warned).await);
+                }
+            }
+            let is_removed = target.borrow().is_removed;
+            let pause = match (met, is_removed) {
+                (Met::Another, true) => return,
+                (_, true) => REMOVED,
+                (Met::Another, false) => AFTER_ANOTHER,
+                (Met::Nobody | Met::Peer, false) => Duration::from_millis(rng.random_range(PAUSE)),
+            };
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    /// Waits until a connection is needed. Returns false if the driver has stopped.
+    async fn is_wanted(&self, target: &mut watch::Receiver<Target>, rng: &mut StdRng) -> bool {
+        loop {
+            if target.wait_for(|target| !target.is_connected).await.is_err() {
+                return false;
+            }
+            if self.is_first {
+                return true;
+            }
+            let crowd = self.peers.load(Ordering::Relaxed) / FEW;
+            let patience = Duration::from_millis(rng.random_range(SECOND)) * crowd.clamp(1, MOST) as u32;
+            let connected = target.wait_for(|target| target.is_connected);
+            match tokio::time::timeout(patience, connected).await {
+                Err(_) => return true,
+                Ok(Ok(_)) => {}
+                Ok(Err(_)) => return false,
+            }
+        }
+    }
+
+    /// Tries each address that `text` resolves to. Returns when the connections have ended or all attempts have failed.
+    async fn dial(&self, text: &str, warned: &mut bool) -> Met {
+        let mut met = Met::Nobody;
+        let peer = self.peer;
+        let resolved = match resolve(text).await {
+            Ok(resolved) => resolved,
+            Err(error) => {
+                if !std::mem::replace(warned, true) {
+                    tracing::warn!(%peer, address = %text, %error, "cannot resolve this address; still trying");
+                }
+                return met;
+            }
+        };
+        for address in resolved {
+            let link = self.endpoint.connect(address, Protocol::Node, Some(peer)).await;
+            match link {
+                Ok(link) => {
+                    let connected = Instant::now();
+                    link.closed().await;
+                    (met, *warned) = (Met::Peer, false);
+                    if connected.elapsed() < UNWANTED {
+                        tokio::time::sleep(AFTER_UNWANTED).await;
+                    }
+                }
+                Err(error) => {
+                    if matches!(error, ConnectError::WrongPeer { .. }) {
+                        met = met.max(Met::Another);
+                    }
+                    if !std::mem::replace(warned, true) {
+                        tracing::warn!(%peer, %address, %error, "cannot connect; still trying");
+                    }
+                }
+            }
+        }
+        met
+    }
+}
+
+/// Parses an IP address or resolves a host name.
+async fn resolve(text: &str) -> std::io::Result<Vec<SocketAddr>> {
+    if let Ok(address) = text.parse() {
+        return Ok(vec![address]);
+    }
+    // A resolver that does not answer must not keep the peer's other addresses from being tried.
+    let found = tokio::time::timeout(RESOLVED, tokio::net::lookup_host(text)).await;
+    Ok(found.map_err(|_| std::io::Error::from(std::io::ErrorKind::TimedOut))??.collect())
+}

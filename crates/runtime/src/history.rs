@@ -1,0 +1,82 @@
+//! What a node did in the last hour, so that somebody who looks at it after a complaint sees more than now. Larger histories are
+//! the business of a monitoring system, which reads `/metrics`.
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use gramme_api::Stats;
+
+/// The time between two samples, and how many are kept: an hour.
+pub const EVERY: Duration = Duration::from_secs(10);
+const KEPT: usize = 360;
+
+/// What happened between two samples.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Sample {
+    /// Requests of clients that this node coordinated, by second.
+    pub reads: f64,
+    pub writes: f64,
+    pub failures: f64,
+    /// The 99th percentile of this node's disk reads and writes, in milliseconds.
+    pub disk_ms: f64,
+}
+
+#[derive(Debug, Default)]
+struct Kept {
+    /// The counters at the last sample.
+    last: Option<(Instant, [u64; 3])>,
+    samples: VecDeque<Sample>,
+}
+
+/// The samples of the last hour.
+#[derive(Debug, Default)]
+pub struct History(Mutex<Kept>);
+
+impl History {
+    /// Takes a sample, if one is due.
+    pub fn note(&self, now: Instant, stats: &Stats) {
+        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let counts = [stats.gets_coordinated, stats.puts_coordinated, stats.gets_failed + stats.puts_failed];
+        let Some((at, before)) = kept.last else {
+            kept.last = Some((now, counts));
+            return;
+        };
+        let passed = now.duration_since(at);
+        if passed < EVERY {
+            return;
+        }
+        let rate = |of: usize| counts[of].saturating_sub(before[of]) as f64 / passed.as_secs_f64();
+        let disk_ms = stats.foreground_p99_microseconds as f64 / 1_000.0;
+        let sample = Sample { reads: rate(0), writes: rate(1), failures: rate(2), disk_ms };
+        kept.last = Some((now, counts));
+        kept.samples.push_back(sample);
+        if kept.samples.len() > KEPT {
+            kept.samples.pop_front();
+        }
+    }
+
+    /// All samples, the oldest first.
+    pub fn samples(&self) -> Vec<Sample> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).samples.iter().copied().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn it_keeps_an_hour() {
+        let (history, began) = (History::default(), Instant::now());
+        let mut stats = Stats::default();
+        for at in 0..=KEPT as u32 + 5 {
+            stats.gets_coordinated += 50;
+            history.note(began + EVERY * at, &stats);
+            history.note(began + EVERY * at + EVERY / 2, &stats);
+        }
+        let samples = history.samples();
+        assert_eq!(samples.len(), KEPT);
+        assert!(samples.iter().all(|sample| *sample == Sample { reads: 5.0, ..Sample::default() }));
+    }
+}

@@ -1,0 +1,104 @@
+//! How much memory this node may use, and the shares of what takes most of it.
+//!
+//! A node in a small container must not plan with the memory of a large machine: it would be killed in the middle of its work.
+//! So each large buffer is a share of what there is, up to the size that is enough for the largest machine.
+
+use std::fs;
+use std::path::Path;
+
+/// What is planned with if the system does not say how much there is.
+const UNKNOWN: u64 = 4 << 30;
+const MIB: u64 = 1 << 20;
+
+/// The memory of the machine, or of this process's control group if that is less, in bytes.
+pub fn available() -> u64 {
+    let machine = fs::read_to_string("/proc/meminfo").ok().and_then(|text| total(&text)).unwrap_or(UNKNOWN);
+    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    limits(&groups).into_iter().fold(machine, u64::min)
+}
+
+fn total(meminfo: &str) -> Option<u64> {
+    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+    Some(line.trim().trim_end_matches(" kB").parse::<u64>().ok()? << 10)
+}
+
+/// The limits of all control groups around this process, of version 1 or 2.
+fn limits(groups: &str) -> Vec<u64> {
+    let mut limits = Vec::new();
+    for group in groups.lines() {
+        let mut parts = group.splitn(3, ':').skip(1);
+        let (Some(controllers), Some(path)) = (parts.next(), parts.next()) else { continue };
+        let (root, file) = match controllers {
+            "" => ("/sys/fs/cgroup", "memory.max"),
+            of if of.split(',').any(|of| of == "memory") => {
+                ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
+            }
+            _ => continue,
+        };
+        // In a container, the group's path may be one of the host, and its own files are at the root.
+        let root = Path::new(root);
+        let own = root.join(path.trim_start_matches('/'));
+        let around = own.ancestors().take_while(|above| above.starts_with(root));
+        let read = |above: &Path| fs::read_to_string(above.join(file)).ok()?.trim().parse::<u64>().ok();
+        limits.extend(around.filter_map(read));
+    }
+    limits
+}
+
+/// The sizes of the large buffers, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Budget {
+    /// Bodies and answers on their way from and to HTTP clients.
+    pub http: u64,
+    /// The store's object buffer.
+    pub buffer: u64,
+    /// Requests of all kinds in the replica.
+    pub under_way: u64,
+    /// Batches on their way to the log.
+    pub staged: u64,
+    /// Objects that stay in memory after use.
+    pub cached: u64,
+}
+
+impl Budget {
+    pub const fn of(available: u64) -> Self {
+        const fn share(all: u64, part: u64, least: u64, most: u64) -> u64 {
+            let share = all / part;
+            if share < least * MIB {
+                least * MIB
+            } else if share > most * MIB {
+                most * MIB
+            } else {
+                share
+            }
+        }
+        Self {
+            http: share(available, 8, 16, 256),
+            buffer: share(available, 16, 8, 128),
+            // Less would refuse the largest objects for ever.
+            under_way: share(available, 8, 64, 256),
+            staged: share(available, 32, 8, 64),
+            cached: share(available, 64, 1, 16),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_memory_of_this_machine_is_found() {
+        assert_eq!(total("MemTotal:       24582532 kB\nMemFree: 1 kB\n"), Some(24_582_532 << 10));
+        assert!((128 * MIB..1 << 50).contains(&available()));
+        assert!(limits("12:cpuset:/\n0::/no/such/group\nnonsense").len() <= 1);
+    }
+
+    #[test]
+    fn small_machines_get_small_buffers() {
+        let large = Budget::of(24 << 30);
+        assert_eq!((large.http, large.buffer, large.staged), (256 * MIB, 128 * MIB, 64 * MIB));
+        let Budget { http, buffer, under_way, staged, cached } = Budget::of(256 * MIB);
+        assert!(http + 2 * buffer + under_way + staged + cached < 160 * MIB);
+    }
+}

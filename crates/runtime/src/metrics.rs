@@ -1,0 +1,9 @@
+//! Counters and latencies, as Prometheus reads them and as HTTP's `/stats` shows them.
+
+mod process;
+mod render;
+mod requests;
+
+pub use process::resident_bytes;
+pub use render::{CONTENT_TYPE, figures, render};
+pub use requests::{Metrics, Operation};

@@ -1,0 +1,127 @@
+//! Latencies of client requests, and what held up the node's thread.
+
+use std::time::Duration;
+
+use gramme_api::{ClientRequest, Response};
+use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue};
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+use prometheus_client::registry::{Registry, Unit};
+
+/// The kind of a client's request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
+#[allow(non_camel_case_types, reason = "the names are the labels' values")]
+pub enum Operation {
+    get,
+    put,
+    delete,
+    other,
+}
+
+impl Operation {
+    pub fn of(request: &ClientRequest) -> Self {
+        match request {
+            ClientRequest::Get(_) => Self::get,
+            ClientRequest::Put(put) if put.change.is_delete() => Self::delete,
+            ClientRequest::Put(_) => Self::put,
+            ClientRequest::Properties { .. }
+            | ClientRequest::Page(_)
+            | ClientRequest::Keys(_)
+            | ClientRequest::SetProperties { .. }
+            | ClientRequest::Losses
+            | ClientRequest::AcceptLoss
+            | ClientRequest::Admit { .. }
+            | ClientRequest::Describe(_)
+            | ClientRequest::Plan(_)
+            | ClientRequest::Ring
+            | ClientRequest::HoldTransfers(_)
+            | ClientRequest::Forfeits(_)
+            | ClientRequest::Leaves { .. }
+            | ClientRequest::Excerpt { .. }
+            | ClientRequest::AllProperties
+            | ClientRequest::Transfers
+            | ClientRequest::Explain { .. }
+            | ClientRequest::Status => Self::other,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
+#[allow(non_camel_case_types, reason = "the names are the labels' values")]
+enum Result {
+    ok,
+    error,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct Labels {
+    operation: Operation,
+    result: Result,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct StallLabels {
+    what: String,
+}
+
+/// Metrics that are measured outside the replica.
+pub struct Metrics {
+    /// Latencies of clients' requests, from when the node received them until it answered.
+    latency: Family<Labels, Histogram, fn() -> Histogram>,
+    /// How often the driver's loop was held up, by cause.
+    stalls: Family<StallLabels, Counter>,
+}
+
+impl Default for Metrics {
+    fn default() -> Self {
+        // 50 µs to 26 s.
+        let histogram: fn() -> Histogram = || Histogram::new(exponential_buckets(0.000_05, 2.0, 20));
+        Self { latency: Family::new_with_constructor(histogram), stalls: Family::default() }
+    }
+}
+
+impl Metrics {
+    pub(super) fn register(&self, registry: &mut Registry) {
+        registry.register_with_unit(
+            "request_duration",
+            "Client requests, from when the node took them to when it answered",
+            Unit::Seconds,
+            self.latency.clone(),
+        );
+        registry.register(
+            "loop_stalls",
+            "What held up the node's thread for more than 5 milliseconds",
+            self.stalls.clone(),
+        );
+    }
+
+    /// Counts an event that held up the driver's loop.
+    pub fn note_stall(&self, what: String) {
+        self.stalls.get_or_create(&StallLabels { what }).inc();
+    }
+
+    pub fn observe(&self, operation: Operation, response: &Response, took: Duration) {
+        let failed = match response {
+            Response::Get(result) => result.is_err(),
+            Response::Put(result) => result.is_err(),
+            Response::Keys(result) => result.is_err(),
+            Response::Page(result) => result.is_err(),
+            Response::Properties(result) => result.is_err(),
+            Response::SetProperties(result) => result.is_err(),
+            Response::Explained(result) => result.is_err(),
+            Response::Plan(result) => result.is_err(),
+            Response::Forfeits(result) => result.is_err(),
+            Response::Leaves(result) => result.is_err(),
+            Response::Excerpt(result) => result.is_err(),
+            Response::Status(_)
+            | Response::Losses(_)
+            | Response::Admitted
+            | Response::Ring { .. }
+            | Response::AllProperties(_)
+            | Response::Transfers(_) => false,
+        };
+        let result = if failed { Result::error } else { Result::ok };
+        self.latency.get_or_create(&Labels { operation, result }).observe(took.as_secs_f64());
+    }
+}

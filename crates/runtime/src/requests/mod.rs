@@ -1,0 +1,13 @@
+//! Executes requests for all interfaces, and applies limits.
+
+mod objects;
+
+pub use objects::{Failed, keys_page, page, read, write};
+
+/// The longest timeout of a request, in milliseconds.
+pub const MAX_TIMEOUT: u32 = 600_000;
+
+/// Limits a timeout to the maximum.
+pub const fn clamp_timeout(millis: u32) -> u32 {
+    if millis > MAX_TIMEOUT { MAX_TIMEOUT } else { millis }
+}

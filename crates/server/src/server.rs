@@ -1,0 +1,269 @@
+//! Starts one node, connects its interfaces, and stops it.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use gramme_admin::operator::{Operator, operator_key};
+use gramme_api::{ClientRequest, LEAF_BITS};
+use gramme_config::certificates::{self, Keeper};
+use gramme_config::config::Config;
+use gramme_config::cut::{Cut, PARENT};
+use gramme_config::exit::{REFUSED, USAGE, failure};
+use gramme_config::files::{make_private, write_private};
+use gramme_config::founding::{LOST, has_store, holds_something, wait_until_settled};
+use gramme_config::joining::client as join;
+use gramme_http as http;
+use gramme_redis as redis;
+use gramme_runtime::about::About;
+use gramme_runtime::door;
+use gramme_runtime::driver::{self, Ended};
+use gramme_runtime::interfaces::connections::{Connections, places, raise_limit};
+use gramme_runtime::interfaces::sockets;
+use gramme_runtime::interfaces::threads::Threads;
+use gramme_storage::{EngineError, OpenError, Options, Store};
+use gramme_transport::{Endpoint, TlsServer};
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+
+const PARENT_CHECK: Duration = Duration::from_millis(200);
+
+/// Options of one start that are not settings.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct StartOptions {
+    /// Starts with an empty store that replaces a lost one.
+    pub lost_disk: bool,
+    /// The memory from which the node sizes its buffers. Defaults to the memory of the machine or its control group.
+    pub memory_bytes: Option<u64>,
+}
+
+/// A request to a running [`Server`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Control {
+    /// Shuts down cleanly, and logs the given reason.
+    Stop(&'static str),
+    /// Reloads the certificates from their files.
+    ReloadCertificates,
+}
+
+/// A node whose store is open and whose worker threads run.
+pub struct Server {
+    config: Config,
+    keeper: Keeper,
+    driver: driver::Driver,
+    threads: Arc<Threads>,
+}
+
+impl Server {
+    /// Opens the store and starts the worker threads. Blocks while the node waits for a join token.
+    ///
+    /// # Errors
+    /// Fails if the node belongs to no cluster, its store cannot be opened, or a port is in use.
+    pub fn open(mut config: Config, options: StartOptions) -> anyhow::Result<Self> {
+        // As the replica does, so that the log and the threads for clients agree with it.
+        config.lanes = 1 << config.lanes.ilog2();
+        if let Some(token) = &config.join {
+            join::when_told(&config, token)?;
+        }
+        if !config.ring.exists() {
+            let ring = config.ring.display();
+            let what = match has_store(&config.data_dir) {
+                true => format!("the node has data, but {ring} is missing: restore that file from a copy"),
+                false => format!(
+                    "this node belongs to no cluster (there is no {ring}): found one with `gramme init`, or join one with `gramme join`"
+                ),
+            };
+            return Err(failure(REFUSED, what));
+        }
+        wait_until_settled(&config);
+        // Nobody is there to say so in a container, and a crash while it joined may have left a node without a store.
+        if options.lost_disk || config.join.is_some() && !has_store(&config.data_dir) {
+            begin_empty(&config)?;
+        }
+        raise_limit();
+        let keeper = Keeper::new(&config);
+        let threads = Arc::new(Threads::start(config.lanes)?);
+        let driver =
+            driver::start(&config, options.memory_bytes).map_err(|error| say_what_to_do(error, &config))?;
+        Ok(Self { config, keeper, driver, threads })
+    }
+
+    /// Serves clients until `controls` delivers [`Control::Stop`] or closes. Calls `on_ready` once all ports accept requests.
+    ///
+    /// # Errors
+    /// Fails if a port cannot be bound, or if the node cannot continue. See [`is_reopen_request`].
+    pub async fn serve(
+        self,
+        mut controls: mpsc::Receiver<Control>,
+        on_ready: impl FnOnce(),
+    ) -> anyhow::Result<()> {
+        let Self { ref config, mut keeper, mut driver, threads } = self;
+        let tls = (config.http_tls || config.redis_tls)
+            .then(|| certificates::https(config))
+            .transpose()?
+            .map(Arc::new);
+        let stop = watch::Sender::new(());
+        let mut serving = match listen(config, &driver, tls.as_ref(), &threads, &stop) {
+            Ok(serving) => serving,
+            Err(error) => return driver.stop().and(Err(error)),
+        };
+        let (newcomer, newcomers) = mpsc::channel(door::QUEUE);
+        driver.open_door(newcomer)?;
+        tokio::spawn(door::answer(newcomers, driver.handle.clone(), config.clone()));
+        let expires = certificates::until(config).unwrap_or(0);
+        driver.handle.shared.certificate_expires.store(expires, Ordering::Relaxed);
+        let mut look = tokio::time::interval(certificates::LOOK);
+        let orphaned = follow_dev(driver.endpoint.clone(), config.quic);
+        tokio::pin!(orphaned);
+        on_ready();
+        loop {
+            tokio::select! {
+                control = controls.recv() => match control.unwrap_or(Control::Stop("the server's owner was dropped")) {
+                    Control::Stop(reason) => tracing::info!("{reason}; shutting down"),
+                    Control::ReloadCertificates => {
+                        renew(config, &driver, tls.as_deref());
+                        continue;
+                    }
+                },
+                _ = look.tick() => {
+                    let shared = Arc::clone(&driver.handle.shared);
+                    shared.history.note(Instant::now(), &shared.figures().replica);
+                    // This thread accepts connections, the others answer.
+                    let threads = Arc::clone(&threads);
+                    tokio::spawn(async move {
+                        threads.come_round().await;
+                        shared.note_serving();
+                    });
+                    if keeper.look(config) {
+                        renew(config, &driver, tls.as_deref());
+                    }
+                    continue;
+                }
+                () = &mut orphaned => tracing::warn!("gramme dev has exited; shutting down"),
+                // `stop` says why.
+                _ = &mut driver.ended => {}
+            }
+            break;
+        }
+        drop(stop);
+        // Requests in progress still need the driver.
+        while serving.join_next().await.is_some() {}
+        driver.stop()?;
+        tracing::info!("stopped; all data is on disk");
+        Ok(())
+    }
+}
+
+/// Returns `true` if [`Server::serve`] failed because the store must be reopened, which takes a new process.
+#[must_use]
+pub fn is_reopen_request(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(Ended::Ailing(_)))
+}
+
+/// Creates an empty store for `--lost-disk`. The other nodes remember which data this node had, so the node does not count
+/// towards quorums until it has all of it again.
+fn begin_empty(config: &Config) -> anyhow::Result<()> {
+    let path = config.data_dir.display();
+    // If only the store's identity is damaged, the remaining files may be the last copy of the data.
+    if holds_something(&config.data_dir)? {
+        let what = format!(
+            "{path} is not empty. If you do not need its files, move them away and run this command again"
+        );
+        return Err(failure(USAGE, what));
+    }
+    if !has_store(&config.data_dir) {
+        // Write the marker first: a store without it looks like a new node's, which may serve at once.
+        make_private(&config.data_dir)?;
+        write_private(
+            &config.data_dir.join(LOST),
+            b"This directory takes the place of one that was lost.\n",
+        )?;
+    }
+    let made = Store::create(&config.data_dir, rand::random(), &Options::new(config.engine, LEAF_BITS));
+    match made {
+        Err(OpenError::Exists(_)) => {
+            let what =
+                "start the node without --lost-disk, or move the directory away first if it is damaged";
+            Err(failure(USAGE, format!("{path} contains a store; {what}")))
+        }
+        made => Ok(made?),
+    }
+}
+
+fn say_what_to_do(error: anyhow::Error, config: &Config) -> anyhow::Error {
+    match error.downcast_ref::<OpenError>() {
+        Some(OpenError::Missing(_)) => {
+            let hint = "if the disk was lost, --lost-disk starts with an empty store, and the other nodes restore the data";
+            failure(REFUSED, format!("{error}; {hint}"))
+        }
+        Some(OpenError::Damaged { .. } | OpenError::Engine(EngineError { is_damage: true, .. })) => {
+            let path = config.data_dir.display();
+            failure(
+                REFUSED,
+                format!(
+                    "cannot open the store in {path}: {error}. Restore the directory from a copy, or move it away and start the \
+                     node with --lost-disk"
+                ),
+            )
+        }
+        _ => error,
+    }
+}
+
+/// Serves HTTP and Redis clients until `stop` is dropped.
+fn listen(
+    config: &Config,
+    driver: &driver::Driver,
+    tls: Option<&Arc<TlsServer>>,
+    threads: &Arc<Threads>,
+    stop: &watch::Sender<()>,
+) -> anyhow::Result<JoinSet<()>> {
+    let (listener, mut serving) = (sockets::bind("http", config.http)?, JoinSet::new());
+    let (handle, shared) = (driver.handle.clone(), &driver.handle.shared);
+    let connections = Connections::new(places(shared.room.total()), Arc::clone(&shared.http_connections));
+    let clients = (connections, Arc::clone(threads));
+    let stopped = |mut stop: watch::Receiver<()>| async move { stop.changed().await.unwrap_or(()) };
+    if let Some(address) = config.redis {
+        let (listener, tls) = (sockets::bind("redis", address)?, tls.filter(|_| config.redis_tls).cloned());
+        let server = Arc::new(redis::Server::new(handle.clone(), config));
+        serving.spawn(redis::serve(listener, tls, server, clients.clone(), stopped(stop.subscribe())));
+    }
+    let (http, quic, redis) =
+        (listener.local_addr()?, driver.address()?, config.redis.map(tracing::field::display));
+    tracing::info!(name = %config.name, %http, %quic, redis, lanes = config.lanes, "serving");
+    let served = http::Served {
+        handle,
+        guard: Arc::new(http::Guard::new(config)),
+        is_open: config.insecure_http,
+        peer: config.http.ip(),
+        is_local: false,
+        operator: Arc::new(Operator::new(operator_key(config)?)),
+    };
+    let tls = tls.filter(|_| config.http_tls).cloned();
+    serving.spawn(http::serve(listener, tls, served, clients, stopped(stop.subscribe())));
+    Ok(serving)
+}
+
+/// Reloads all certificates, and tells the other nodes until when they are valid.
+fn renew(config: &Config, driver: &driver::Driver, https: Option<&TlsServer>) {
+    driver.renew(config);
+    let (handle, about) = (driver.handle.clone(), About::this(config));
+    handle.shared.certificate_expires.store(about.until, Ordering::Relaxed);
+    tokio::spawn(async move { handle.ask(ClientRequest::Describe(about.to_details())).await });
+    if let Some(https) = https
+        && let Err(error) = certificates::renew_https(config, https)
+    {
+        tracing::error!("cannot reload the certificate for HTTPS; still using the old one: {error:#}");
+    }
+}
+
+/// Follows the cuts of the `gramme dev` that started this process, and resolves when it has exited. Never resolves for other nodes.
+async fn follow_dev(endpoint: Endpoint, quic: SocketAddr) {
+    let parent = std::env::var(PARENT).ok().and_then(|parent| parent.parse::<u32>().ok());
+    let Some(parent) = parent else { return std::future::pending().await };
+    while std::os::unix::process::parent_id() == parent {
+        endpoint.block(Cut::present().beyond(quic));
+        tokio::time::sleep(PARENT_CHECK).await;
+    }
+}

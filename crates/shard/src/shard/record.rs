@@ -1,0 +1,145 @@
+//! How a partition is stored: a record that is rewritten now and then, and small notes in between, one in each batch. Notes
+//! only ever add, so reading one twice, or one that is older than the record, does no harm.
+//!
+//! ```text
+//! record  u8 format = 2 | role | actor | born | counter | life | changes | bytes | seen-set | amnesia (0 or 1)
+//!         | tenures being closed (actors) | known tenures (id, tenure)
+//! note    u8 format = 2 | actor | counter | changes | bytes | dots
+//! ```
+//!
+//! The partition's owners and its epoch are in the layout's own row (`node/layouts.rs`).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use gramme_base::{Codec, DecodeError};
+use gramme_quorum::Tenure;
+use gramme_ring::{NodeId, PartitionId};
+use gramme_step::{Kind, Meta, News};
+use gramme_vclock::{Actor, Dot, SeenSet};
+
+const FORMAT: u8 = 2;
+
+/// This node's last start, by its `boot`.
+pub const BOOT: Kind<u64> = Kind::new("boot", 0);
+/// The most tenures that one start begins with later layouts, each born one later than the last. Only the birth of the start itself
+/// is remembered, here and at other nodes.
+pub const BORN_LATER: u64 = 1 << 20;
+
+pub const LOST: Kind<Loss> = Kind::new("lost", 1);
+/// Closed tenures of a partition that this node does not own.
+pub const CLOSED: Kind<Vec<Actor>> = Kind::new("closed/", 1);
+
+/// What this directory has ever lost.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Loss {
+    #[default]
+    Nothing,
+    /// Data, and perhaps votes on the next layout.
+    Votes,
+    /// Data. If votes were lost with it, those decisions are over.
+    Data,
+}
+
+gramme_base::enums! { Loss { Nothing = 0, Votes = 1, Data = 2 } }
+
+/// Closed tenures of partitions that this node does not own.
+pub type Closed = BTreeMap<PartitionId, BTreeSet<Actor>>;
+
+/// Restores the stored ones.
+pub fn closed(meta: &Meta) -> Result<Closed, DecodeError> {
+    let all = CLOSED.all(meta)?;
+    Ok(all.into_iter().map(|(partition, actors)| (partition, actors.into_iter().collect())).collect())
+}
+
+/// This node's role in a partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// An owner, old or new: it takes writes.
+    Owner,
+    /// A former owner: it keeps its data until the owners have all of it.
+    Former,
+    /// The owners have all of it: the rows are being deleted, and hidden from other nodes.
+    Dropping,
+}
+
+gramme_base::enums! { Role { Owner = 1, Former = 2, Dropping = 3 } }
+
+/// A partition's record.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Record {
+    pub role: Role,
+    pub actor: Actor,
+    pub born: u64,
+    pub counter: u64,
+    pub life: u64,
+    pub changes: u64,
+    pub bytes: u64,
+    pub seen: SeenSet,
+    pub is_amnesiac: bool,
+    pub closing: Vec<Actor>,
+    pub known: Vec<(NodeId, Tenure)>,
+}
+
+gramme_base::structs! {
+    Record {
+        role: Role,
+        actor: Actor,
+        born: u64,
+        counter: u64,
+        life: u64,
+        changes: u64,
+        bytes: u64,
+        seen: SeenSet,
+        is_amnesiac: bool,
+        closing: Vec<Actor>,
+        known: Vec<(NodeId, Tenure)>,
+    }
+}
+
+/// What a batch adds to a partition's record.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Note {
+    pub actor: Actor,
+    pub counter: u64,
+    pub changes: u64,
+    pub bytes: u64,
+    pub dots: News,
+}
+
+gramme_base::structs! { Note { actor: Actor, counter: u64, changes: u64, bytes: u64, dots: News } }
+
+impl Record {
+    pub fn encode(&self) -> Bytes {
+        encode(self, 64)
+    }
+
+    pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
+        decode(bytes)
+    }
+}
+
+impl Note {
+    pub fn encode(&self) -> Bytes {
+        // Each write has one. A vector of the right size becomes `Bytes` without another allocation.
+        encode(self, 1 + Self::MIN_SIZE + self.dots.len() * Dot::MIN_SIZE)
+    }
+
+    pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
+        decode(bytes)
+    }
+}
+
+fn encode(value: &impl Codec, size: usize) -> Bytes {
+    let mut out = Vec::with_capacity(size);
+    out.push(FORMAT);
+    value.encode_to(&mut out);
+    out.into()
+}
+
+fn decode<T: Codec>(mut bytes: Bytes) -> Result<T, DecodeError> {
+    match u8::parse(&mut bytes)? {
+        FORMAT => T::parse_all(bytes),
+        format => Err(DecodeError::Version(format)),
+    }
+}

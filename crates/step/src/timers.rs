@@ -1,0 +1,108 @@
+//! When to wake up, and for what.
+
+use crate::number::{Instant, RequestId};
+use std::collections::BTreeSet;
+
+/// What a timer is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Timer {
+    /// Say hello to everybody.
+    Hello,
+    /// Gossip.
+    Gossip,
+    /// Compare with other replicas.
+    AntiEntropy,
+    /// Adapt the rate of background work.
+    Pace,
+    /// Look for keys to reclaim.
+    Reclaim,
+    /// Check on the partitions that move.
+    Transfer,
+    /// The decision on the next layout.
+    Deciding,
+    /// A plan that is being decided.
+    Plan,
+    /// Timeout of a progress request.
+    Asked,
+    /// Look for hints that can be delivered.
+    HandoffRound,
+    /// Go on delivering hints.
+    Handoff,
+    /// Deadline for reports that could reveal a data loss.
+    Prove,
+    Get(RequestId),
+    /// Ask again for what a session needs.
+    GetAgain(RequestId),
+    /// Request a delayed large value from another owner.
+    GetValue(RequestId),
+    Put(RequestId),
+    Forward(RequestId),
+    List(RequestId),
+    Explain(RequestId),
+    Excerpt(RequestId),
+    Properties(RequestId),
+}
+
+/// Timers by their time. A timer that is no longer needed is harmless: its handler finds nothing to do.
+#[derive(Debug, Default)]
+pub struct Timers {
+    waiting: BTreeSet<(Instant, Timer)>,
+    armed: Option<Instant>,
+    /// The timers that were due last.
+    last: Vec<Timer>,
+}
+
+impl Timers {
+    pub fn set(&mut self, at: Instant, timer: Timer) {
+        self.waiting.insert((at, timer));
+    }
+
+    pub fn cancel(&mut self, at: Instant, timer: Timer) {
+        self.waiting.remove(&(at, timer));
+    }
+
+    /// Sets a timer to `due` if that is earlier. A timer that fires too early is set again.
+    pub fn hurry(&mut self, set: &mut Option<Instant>, due: Option<Instant>, timer: Timer) {
+        let Some(due) = due.filter(|due| set.is_none_or(|set| *due < set)) else { return };
+        if let Some(later) = set.replace(due) {
+            self.cancel(later, timer);
+        }
+        self.set(due, timer);
+    }
+
+    /// Takes the timers that are due.
+    pub fn due(&mut self, now: Instant) -> Vec<Timer> {
+        let mut due = Vec::new();
+        while let Some(&(at, timer)) = self.waiting.first().filter(|(at, _)| *at <= now) {
+            self.waiting.remove(&(at, timer));
+            due.push(timer);
+        }
+        self.armed = None;
+        self.last.clone_from(&due);
+        due
+    }
+
+    /// Name of the last due timer, or `several`.
+    pub fn last(&self) -> String {
+        let name = |timer: &Timer| format!("{timer:?}").split('(').next().unwrap_or_default().to_owned();
+        let mut names: Vec<String> = self.last.iter().map(name).collect();
+        names.sort_unstable();
+        names.dedup();
+        match names.len() {
+            1 => names.remove(0),
+            // One name for all combinations: there are too many.
+            _ => "several".to_owned(),
+        }
+    }
+
+    /// The time to wake up at, if it is earlier than the one last asked for.
+    pub fn take_change(&mut self) -> Option<Instant> {
+        let next = self.waiting.first().map(|(at, _)| *at)?;
+        // A timer that fires early finds nothing due and is armed again, so only an earlier time must be told.
+        if self.armed.is_some_and(|armed| armed <= next) {
+            return None;
+        }
+        self.armed = Some(next);
+        Some(next)
+    }
+}
