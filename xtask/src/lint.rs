@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{bail, ensure};
 
 use crate::run::{cargo, output, root};
-use crate::{layers, names, no_std, prose};
+use crate::{layers, names, no_std, doc_lint};
 
 /// The most lines of a source file; a longer one has more than one concern.
 const MAX_LINES: usize = 650;
@@ -22,7 +22,7 @@ const CHECKS: [(&str, Check); 9] = [
     ("rules of the sources", check_sources),
     ("layers of crates and modules", layers::run),
     ("names of types in public signatures", names::run),
-    ("documentation", prose::run),
+    ("documentation", doc_lint::run),
     ("lock files", check_locks),
     ("clippy", || cargo(&["clippy", "--workspace", "--all-targets", "--locked", "--", "-D", "warnings"])),
     ("clippy with planted bugs", check_planted),

@@ -16,7 +16,7 @@ mod mutants;
 mod names;
 mod no_std;
 mod package;
-mod prose;
+mod doc_lint;
 mod run;
 mod sim;
 mod test;

@@ -4,9 +4,9 @@
 pub mod collection;
 pub mod explain;
 pub mod names;
-pub mod operator;
+pub mod local_admin;
 pub mod plan;
 pub mod ring_change;
 pub mod rows;
-pub mod shown;
-pub mod verdict;
+pub mod sanitize;
+pub mod health;

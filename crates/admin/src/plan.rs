@@ -3,7 +3,7 @@
 use comfy_table::{Table, presets};
 use serde_json::Value;
 
-use crate::verdict::USUAL_N;
+use crate::health::USUAL_N;
 
 pub const ONLY_IF_OFF: &str = "Do this only if these nodes are off for good: the cluster refuses them for ever. If they are only cut \
     off, wait: they go on, and both sides get each other's writes when they meet.";

@@ -1,10 +1,10 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
-mod budget;
-mod pace;
-mod room;
+mod token_bucket;
+mod throttle;
+mod fair_pool;
 
-pub use budget::Budget;
-pub use pace::{Limits, Pace};
-pub use room::{Room, Share};
+pub use token_bucket::Budget;
+pub use throttle::{Limits, Pace};
+pub use fair_pool::{Room, Share};

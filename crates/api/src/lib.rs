@@ -1,15 +1,15 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
-mod account;
-mod place;
+mod user;
+mod hashed_key;
 mod properties;
 mod request;
-mod seal;
+mod signing;
 mod stats;
 
-pub use account::{Account, Accounts, Role, hash_secret};
-pub use place::{
+pub use user::{Account, Accounts, Role, hash_secret};
+pub use hashed_key::{
     LEAF_BITS, MOST_LANES, Mark, Place, Space, digest_of, is_within, lane_of, leaf_bits, leaf_range, made_in,
     sixteenth,
 };
@@ -23,5 +23,5 @@ pub use request::{
     PlanCommand, PlanError, PlanNode, PlanView, Response, Scrubbing, Status, Stored, TransferNode,
     TransfersView,
 };
-pub use seal::Secrets;
+pub use signing::Secrets;
 pub use stats::Stats;

@@ -1,6 +1,6 @@
 //! The properties of buckets: thresholds, durability, and whether siblings are kept.
 
-mod setting;
+mod value;
 
 use std::str::FromStr;
 
@@ -11,11 +11,11 @@ use gramme_object::limits;
 use gramme_quorum::Threshold;
 use gramme_ring::NodeId;
 
-use crate::account::Account;
+use crate::user::Account;
 
 pub use gramme_object::DEFAULT_TYPE;
-pub use setting::Setting;
-use setting::Value;
+pub use value::Setting;
+use value::Value;
 
 /// The type whose scopes name users. It has no buckets.
 pub const USERS: &str = "users";

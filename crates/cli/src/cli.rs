@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 use gramme_admin::ring_change::{Change, WEIGHT};
-use gramme_config::founding::PARTITIONS;
+use gramme_config::bootstrap::PARTITIONS;
 
 pub(crate) use endpoint::Endpoint;
 pub(crate) use keys::*;

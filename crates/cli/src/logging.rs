@@ -16,7 +16,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use gramme_admin::shown::tame;
+use gramme_admin::sanitize::tame;
 use gramme_config::config::{AUDIT, LogFormat};
 use tracing::callsite::Identifier;
 use tracing::field::{Field, Visit};

@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use crate::client::Client;
 use crate::error::Error;
 use crate::session::{MOST, Session};
-use crate::value::{Context, Read, Written};
+use crate::response::{Context, Read, Written};
 
 const JSON: &str = "application/json";
 

@@ -7,9 +7,9 @@ mod cluster_json;
 mod connections;
 mod data_types;
 mod error;
-mod page;
+mod range;
 mod session;
-mod value;
+mod response;
 
 pub use bucket::{Bucket, Get, Put};
 pub use client::{Client, Config};
@@ -19,9 +19,9 @@ pub use gramme_object::{Command, CommandError, Content, Expiry, Key, KeyError, R
 pub use gramme_quorum::{GetError, PutError, Receipt, Threshold};
 pub use gramme_ring::NodeId;
 pub use gramme_transport::{Authority, CredentialError, Credentials, Issued, Role};
-pub use page::{GetPage, Page};
+pub use range::{GetPage, Page};
 pub use session::Session;
-pub use value::{Context, Read, Sibling, Written};
+pub use response::{Context, Read, Sibling, Written};
 
 // Public signatures have types of these.
 pub use bytes;

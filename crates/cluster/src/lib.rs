@@ -2,13 +2,13 @@
 #![forbid(unsafe_code)]
 
 mod buckets;
-mod change;
-mod changes;
+mod metadata_update;
+mod metadata_pending;
 mod clock;
-mod drained;
-mod layouts;
-mod lineage;
-mod map;
+mod hint_watermark;
+mod layout_sync;
+mod rollback;
+mod partition_map;
 mod members;
 mod peers;
 
@@ -19,13 +19,13 @@ use gramme_ring::NodeId;
 use gramme_ring::change::Rank;
 use gramme_step::{Cx, Effect, Instant};
 
-use changes::Changes;
+use metadata_pending::Changes;
 
 pub use buckets::{Buckets, PROPERTIES};
 pub use clock::Clock;
-pub use layouts::{LAYOUT, Layouts};
-pub use lineage::{Lineage, PROVE_WITHIN, Verdict};
-pub use map::{Map, Need};
+pub use layout_sync::{LAYOUT, Layouts};
+pub use rollback::{Lineage, PROVE_WITHIN, Verdict};
+pub use partition_map::{Map, Need};
 pub use members::Members;
 pub use peers::{Peers, STALE};
 

@@ -13,7 +13,7 @@ use gramme_transport::{Authority, Credentials, Role, TlsServer};
 
 use crate::config::Config;
 use crate::files::{refuse_readable_by_others, write_private};
-use crate::wall::since_1970;
+use crate::time::since_1970;
 
 /// A certificate is renewed this many seconds before it expires: a third of a year.
 const DUE: u64 = 122 * 86_400;

@@ -5,16 +5,16 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use anyhow::{Context, ensure};
-use gramme_log::parts;
+use gramme_log::raw;
 
 /// Replaces a file atomically and durably. Only the file's owner may read it.
 pub fn write_private(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
-    parts::write_atomically(path, bytes).with_context(|| format!("cannot write {}", path.display()))
+    raw::write_atomically(path, bytes).with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// Creates a directory that only its owner may enter. An existing directory keeps its permissions.
 pub fn make_private(directory: &Path) -> anyhow::Result<()> {
-    parts::create_directories(directory).with_context(|| format!("cannot make {}", directory.display()))
+    raw::create_directories(directory).with_context(|| format!("cannot make {}", directory.display()))
 }
 
 /// Refuses a file that other users may read, because it contains a key.

@@ -3,10 +3,10 @@
 
 pub mod certificates;
 pub mod config;
-pub mod cut;
+pub mod network_partition;
 pub mod exit;
 pub mod files;
-pub mod founding;
+pub mod bootstrap;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
 pub mod fuzz;
@@ -14,4 +14,4 @@ pub mod joining;
 pub mod ports;
 pub mod removal;
 pub mod ring_file;
-pub mod wall;
+pub mod time;

@@ -17,7 +17,7 @@ use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Read, ReadReply};
 
 use crate::get::reply_of;
-use crate::under_way::{Coordinator, Explain};
+use crate::pending::{Coordinator, Explain};
 
 /// Limit of concurrent explanations.
 const UNDER_WAY: usize = 64;

@@ -14,8 +14,8 @@ use gramme_step::{Cx, RequestId, Timer};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{self, ForwardReply};
 
-use crate::duplicates::{Asker, Identity};
-use crate::under_way::{Coordinator, Forward};
+use crate::dedup::{Asker, Identity};
+use crate::pending::{Coordinator, Forward};
 
 /// Whether fallbacks may stand in for a put's owners.
 fn is_sloppy(node: &Node, put: &peer::Put) -> bool {

@@ -16,10 +16,10 @@ use gramme_vclock::{Context, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{self, Read, ReadReply, Repair, ReplyHeader, Status};
 
-use crate::page::{PageEvent, size};
+use crate::range::{PageEvent, size};
 use crate::put::PutEvent;
-use crate::stand_in::{fallbacks, stand_in, stand_in_for_silent};
-use crate::under_way::{Asked, Coordinator, Get, GetAsker, LINGER};
+use crate::fallback::{fallbacks, stand_in, stand_in_for_silent};
+use crate::pending::{Asked, Coordinator, Get, GetAsker, LINGER};
 
 /// How long a repair is worth sending, in microseconds.
 const REPAIR_TTL: u64 = 5_000_000;

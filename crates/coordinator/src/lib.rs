@@ -1,27 +1,27 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
-mod duplicates;
-mod excerpt;
+mod dedup;
+mod export;
 mod explain;
 mod forward;
 mod get;
 mod list;
 mod memory;
-mod page;
+mod range;
 mod put;
-mod stand_in;
-mod under_way;
+mod fallback;
+mod pending;
 
 use gramme_quorum::Failure;
 use gramme_ring::{Layout, NodeId, PartitionId};
 use gramme_shard::Local;
 use gramme_step::{Cx, RequestId};
 
-pub use excerpt::within;
+pub use export::within;
 pub use memory::Memory;
 pub use put::PutEvent;
-pub use under_way::{ClientExcerpt, Coordinator, Wanted};
+pub use pending::{ClientExcerpt, Coordinator, Wanted};
 
 impl Coordinator {
     /// Counts the bytes of its requests with those of other lanes.

@@ -17,7 +17,7 @@ use gramme_step::{Cx, PAGE_ROWS, RequestId, Ticket, Timer};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Keys, KeysReply, Status};
 
-use crate::under_way::{Coordinator, List};
+use crate::pending::{Coordinator, List};
 
 /// Rows after which a page of keys is returned, however few of them match.
 const ANSWER_ROWS: usize = 8 * PAGE_ROWS;

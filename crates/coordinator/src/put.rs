@@ -4,8 +4,8 @@
 //! ([`gramme_object::Object::mutate`]), store here and at the other owners, answer at W, and go on until all have been heard.
 
 mod admit;
-mod again;
-mod answer;
+mod retry;
+mod response;
 
 use std::sync::Arc;
 
@@ -23,11 +23,11 @@ use gramme_step::{Caller, Cx, Demand, Level, LoadFailed, Notice, Ready, RequestI
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{self, Class, Durability, PutDone, ReplyHeader, Status, Write, WriteReply};
 
-use crate::duplicates::{Asker, Identity, Seen, Window};
-use crate::stand_in::{fallbacks, stand_in, stand_in_for_silent};
-use crate::under_way::{Coordinator, GetAsker, Kept, LINGER, Levels, Put};
+use crate::dedup::{Asker, Identity, Seen, Window};
+use crate::fallback::{fallbacks, stand_in, stand_in_for_silent};
+use crate::pending::{Coordinator, GetAsker, Kept, LINGER, Levels, Put};
 use admit::put_needs;
-use answer::{answer, shortens, tell};
+use response::{answer, shortens, tell};
 
 /// How long a put is remembered after its deadline, in microseconds: a duplicate may be late.
 const REMEMBERED: u64 = 5_000_000;

@@ -6,7 +6,7 @@ use rand::seq::IteratorRandom;
 use rand::{RngExt, rngs::StdRng};
 
 use crate::detector::Detector;
-use crate::exchange::{self, Budget};
+use crate::sync::{self, Budget};
 use crate::io::{Config, Effect, Input, Opinion};
 use crate::message::Message;
 use crate::record::{Profile, Record};
@@ -213,23 +213,23 @@ impl Gossip {
 
     fn dispatch(&mut self, now: u64, from: NodeId, message: Message, out: &mut Vec<Effect>) {
         match message {
-            Message::Root(root) => self.send(from, exchange::on_root(&self.table, root), out),
+            Message::Root(root) => self.send(from, sync::on_root(&self.table, root), out),
             Message::Buckets(_) | Message::Digest { .. } if !self.budget.has_room() => {
                 self.stats.postponed += 1;
             }
             Message::Buckets(hashes) => {
-                let answer = exchange::on_buckets(&self.table, &self.budget, &hashes, &mut self.rng);
+                let answer = sync::on_buckets(&self.table, &self.budget, &hashes, &mut self.rng);
                 self.send(from, answer, out);
             }
             Message::Digest { buckets, first, last, records } => {
                 let (table, budget, rng) = (&self.table, &self.budget, &mut self.rng);
                 let answer =
-                    exchange::on_digest(table, budget, Selection { buckets, first, last }, &records, rng);
+                    sync::on_digest(table, budget, Selection { buckets, first, last }, &records, rng);
                 self.send(from, answer, out);
             }
             Message::Records { records, wants } => {
                 records.iter().for_each(|record| self.merge(record, out));
-                let answer = exchange::on_wants(&self.table, &self.budget, &wants, &mut self.rng);
+                let answer = sync::on_wants(&self.table, &self.budget, &wants, &mut self.rng);
                 self.send(from, answer, out);
             }
             Message::Ping { number, rumours } => {

@@ -2,11 +2,11 @@
 #![forbid(unsafe_code)]
 
 mod detector;
-mod exchange;
+mod sync;
 mod gossip;
 mod io;
 #[cfg(feature = "tokio")]
-mod member;
+mod handle;
 mod membership;
 mod message;
 mod peer;
@@ -17,7 +17,7 @@ pub use gossip::{Gossip, Stats};
 pub use gramme_ring::NodeId;
 pub use io::{Config, Effect, Input, Opinion};
 #[cfg(feature = "tokio")]
-pub use member::Member;
+pub use handle::Member;
 pub use membership::{DetailsTooLong, Event, Foreign, Membership, NoMember, StartError};
 pub use message::Message;
 pub use peer::Peer;

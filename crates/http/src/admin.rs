@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use axum_core::body::Body;
 use axum_core::response::Response;
-use gramme_admin::verdict;
+use gramme_admin::health;
 use gramme_api::{ClientRequest, Loss, NodeStatus, Response as Answer, Status};
-use gramme_config::wall::since_1970;
+use gramme_config::time::since_1970;
 use gramme_gossip::Opinion;
 use gramme_ring::NodeId;
-use gramme_runtime::about::About;
+use gramme_runtime::node_info::About;
 use gramme_runtime::driver::Handle;
 use gramme_runtime::metrics;
 use gramme_wire::peer::Room;
@@ -162,7 +162,7 @@ fn render(status: &Status, handle: &Handle) -> Value {
         "secret_ends_in_s": handle.shared.users().and_then(|users| users.first_ends_in()),
     });
     rendered["large_groups"] = large_groups(status, handle);
-    verdict::judge(&mut rendered, status.is_well());
+    health::judge(&mut rendered, status.is_well());
     rendered
 }
 

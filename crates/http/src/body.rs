@@ -15,7 +15,7 @@ use hyper::body::Body as _;
 use hyper::http::{HeaderMap, StatusCode, header};
 
 use crate::error::HttpError;
-use crate::room::{self, SMALL, Share};
+use crate::memory::{self, SMALL, Share};
 
 /// How much of a rejected body is read and discarded.
 const DRAIN: u64 = 128 << 20;
@@ -85,7 +85,7 @@ async fn read(
     let read = async {
         // All of what the client says that it will send, before it can send it slowly.
         if known > SMALL {
-            share = Some(room::take(handle, known)?);
+            share = Some(memory::take(handle, known)?);
         }
         bytes.reserve_exact(known);
         while let Some(frame) = body.frame().await {
@@ -99,7 +99,7 @@ async fn read(
                 let more = bytes.capacity().max(data.len());
                 let taken = share.as_mut().is_some_and(|share| share.add(more as u64));
                 if !taken && bytes.len() + more > SMALL {
-                    drop(share.replace(room::take(handle, bytes.capacity() + more)?));
+                    drop(share.replace(memory::take(handle, bytes.capacity() + more)?));
                 }
                 bytes.reserve_exact(more);
             }

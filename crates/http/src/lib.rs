@@ -5,7 +5,7 @@ mod accept;
 mod admin;
 mod body;
 mod console;
-mod copies;
+mod backup;
 mod error;
 mod etag;
 mod expires;
@@ -13,10 +13,10 @@ mod explain;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
 pub mod fuzz;
-mod guard;
+mod origin;
 mod item;
 mod listing;
-mod login;
+mod auth;
 mod object;
 mod operations;
 mod params;
@@ -24,8 +24,8 @@ mod path;
 mod props;
 mod render;
 mod ring;
-mod room;
-mod served;
+mod memory;
+mod context;
 mod server;
 mod users;
 
@@ -41,14 +41,14 @@ use crate::body::Unread;
 use crate::error::HttpError;
 use crate::path::{Page, Resource};
 
-pub use crate::guard::Guard;
-pub use crate::served::Served;
+pub use crate::origin::Guard;
+pub use crate::context::Served;
 pub use crate::server::serve;
 
 async fn answer(served: &Served, request: Request) -> Response {
     let wants_text = error::wants_text(request.headers());
     let mut response = route(served, request).await.unwrap_or_else(|error| error.render(wants_text));
-    guard::disarm(response.headers_mut());
+    origin::disarm(response.headers_mut());
     response
 }
 
@@ -71,14 +71,14 @@ async fn route(served: &Served, request: Request) -> Result<Response, HttpError>
     let Served { guard, .. } = served;
     let (parts, body) = request.into_parts();
     check(&parts)?;
-    guard.check(&parts, login::has_no_users(served))?;
+    guard.check(&parts, auth::has_no_users(served))?;
     if parts.method == Method::OPTIONS {
         // Some load balancers ask in this way whether a server is there.
         return admin::get(&served.handle, Page::Readyz, &parts.headers).await;
     }
     let resource = path::parse(parts.uri.path())?;
     let signed = served.operator.signed(&parts);
-    let user = login::check(served, &parts, &resource, signed.is_some()).await?;
+    let user = auth::check(served, &parts, &resource, signed.is_some()).await?;
     let body = match signed {
         Some(hash) => body::check(&served.handle, Unread::new(&parts.headers, body), &hash).await?,
         None => body,
@@ -158,11 +158,11 @@ async fn route_others(
         (Resource::Transfers, _) => Err(HttpError::method("GET, HEAD, POST, DELETE")),
         (Resource::Ring, Method::GET | Method::HEAD) => ring::get(handle).await,
         (Resource::Ring, _) => Err(HttpError::method("GET, HEAD")),
-        (Resource::Rows, Method::GET) => copies::rows(handle, &parts).await,
-        (Resource::Rows, Method::POST) => copies::restore(handle, &parts, body).await,
+        (Resource::Rows, Method::GET) => backup::rows(handle, &parts).await,
+        (Resource::Rows, Method::POST) => backup::restore(handle, &parts, body).await,
         (Resource::Rows, _) => Err(HttpError::method("GET, POST")),
-        (Resource::Leaves, Method::GET) => copies::leaves(handle, &parts).await,
-        (Resource::AllProperties, Method::GET) => copies::properties(handle).await,
+        (Resource::Leaves, Method::GET) => backup::leaves(handle, &parts).await,
+        (Resource::AllProperties, Method::GET) => backup::properties(handle).await,
         (Resource::Leaves | Resource::AllProperties, _) => Err(HttpError::method("GET")),
         (Resource::Users, Method::GET | Method::HEAD) => users::list(served),
         (Resource::Users, _) => Err(HttpError::method("GET, HEAD")),

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use axum_core::body::Body;
 use axum_core::response::Response;
 use bytes::Bytes;
-use gramme_admin::shown::encode_segment;
+use gramme_admin::sanitize::encode_segment;
 use gramme_api::ClientKeys;
 use gramme_object::{GROUPED_TYPE, Key, limits};
 use gramme_quorum::GetError;
@@ -24,7 +24,7 @@ use crate::error::HttpError;
 use crate::item::Item;
 use crate::params::Params;
 use crate::path::BucketName;
-use crate::room::{self, Share};
+use crate::memory::{self, Share};
 
 /// The maximum number of buckets in a listing: their names are kept in memory until it is complete.
 const BUCKETS: usize = 100_000;
@@ -142,7 +142,7 @@ async fn page(handle: &Handle, asked: Page) -> Result<Response, HttpError> {
     let answer = Answer { items: items.collect(), next: page.next.as_ref().map(|key| text(key.key())) };
     // Strings and lists always have a JSON form.
     let body = serde_json::to_vec(&answer).unwrap_or_default().into_boxed_slice();
-    room::keep(handle, json_response(Bytes::from(body).into()), 0).await
+    memory::keep(handle, json_response(Bytes::from(body).into()), 0).await
 }
 
 /// A place among the listings, and memory for its pages.
@@ -150,7 +150,7 @@ fn begin(handle: &Handle) -> Result<(Share, Share), HttpError> {
     let place = handle.shared.listings.take(handle.holder.clone(), 1);
     let place =
         place.ok_or_else(|| HttpError::busy("too many keys are being listed at the same time".to_owned()))?;
-    Ok((place, room::take(handle, PAGES)?))
+    Ok((place, memory::take(handle, PAGES)?))
 }
 
 /// Aborts the connection, so that the client notices that the listing is incomplete.
@@ -238,7 +238,7 @@ pub(crate) async fn buckets(
     }
     let names: Vec<_> = names.iter().map(|name| text(name)).collect();
     let response = json_response(Body::from(json!({ "buckets": names }).to_string()));
-    Ok(room::attach(response, Some(share)).await)
+    Ok(memory::attach(response, Some(share)).await)
 }
 
 fn json_response(body: Body) -> Response {

@@ -6,7 +6,7 @@ use axum_core::body::Body;
 use axum_core::response::Response;
 use bytes::Bytes;
 use gramme_api::{ClientGet, ClientPut, Stored};
-use gramme_config::wall::since_1970;
+use gramme_config::time::since_1970;
 use gramme_object::{Change, Condition, Content, Expiry, GROUPED_TYPE, Key, Object, object_tag, version_tag};
 use gramme_quorum::GetOptions;
 use gramme_runtime::driver::Handle;
@@ -21,7 +21,7 @@ use crate::expires::expiry;
 use crate::params::{Params, context, session};
 use crate::path::{BucketName, ObjectName};
 use crate::render::{self, Pairs, Wanted};
-use crate::room;
+use crate::memory;
 
 fn key_of(name: &ObjectName) -> Result<Key, HttpError> {
     Ok(Key::new(&name.bucket.bucket_type, &name.bucket.bucket, &name.key)?)
@@ -45,11 +45,11 @@ pub(crate) async fn get(handle: &Handle, name: &ObjectName, parts: &Parts) -> Re
         }
         return Ok(response);
     }
-    let share = room::take_large(handle, size(&found.object))?;
+    let share = memory::take_large(handle, size(&found.object))?;
     let response = render::object(&found.object, &found.context, &Wanted::of(&parts.headers, params.vtag))?;
     match parts.method == Method::HEAD {
         true => Ok(response),
-        false => Ok(room::attach(response, share).await),
+        false => Ok(memory::attach(response, share).await),
     }
 }
 
@@ -74,7 +74,7 @@ async fn written(
     let shown = match &stored.object {
         Some(object) => {
             let rendered = render::object(object, &stored.context, wanted)?;
-            Some(room::keep(handle, rendered, size(object)).await.ok())
+            Some(memory::keep(handle, rendered, size(object)).await.ok())
         }
         None => None,
     };

@@ -16,7 +16,7 @@ use crate::body::Unread;
 use crate::error::HttpError;
 use crate::object::Asked;
 use crate::path::ObjectName;
-use crate::{admin, render, room};
+use crate::{admin, render, memory};
 
 /// How many times its own size a body takes as commands, at most.
 const PARSED: usize = 16;
@@ -80,7 +80,7 @@ pub(crate) async fn post(
 ) -> Result<Response, HttpError> {
     let (body, _) =
         Unread::new(&parts.headers, body).read(handle, handle.shared.max_value_bytes, Vec::new()).await?;
-    let (asked, _share) = (Asked::of(name, parts)?, room::take_large(handle, PARSED * body.len())?);
+    let (asked, _share) = (Asked::of(name, parts)?, memory::take_large(handle, PARSED * body.len())?);
     let parsed = serde_json::from_slice(&body).map_err(Into::into).and_then(Operations::commands);
     let parsed = parsed
         .map_err(|error| HttpError::bad_request("bad-operation", format!("{error}; PUT writes a string")))?;
@@ -106,5 +106,5 @@ pub(crate) async fn post(
     }
     let mut response = admin::json_page(&answer);
     render::put_written(response.headers_mut(), &stored.context, &stored.receipt);
-    room::keep(handle, response, 0).await.or_else(|_| Ok(admin::json_page(&json!({}))))
+    memory::keep(handle, response, 0).await.or_else(|_| Ok(admin::json_page(&json!({}))))
 }

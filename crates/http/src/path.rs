@@ -1,6 +1,6 @@
 //! Parses paths. Bucket and key are percent-encoded bytes, so `/` in a name is written `%2F`.
 
-use gramme_admin::shown::encode_segment;
+use gramme_admin::sanitize::encode_segment;
 use percent_encoding::percent_decode_str;
 
 use crate::error::HttpError;

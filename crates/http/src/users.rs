@@ -12,8 +12,8 @@ use serde_json::json;
 use crate::admin::json_page;
 use crate::body::empty;
 use crate::error::HttpError;
-use crate::login;
-use crate::served::Served;
+use crate::auth;
+use crate::context::Served;
 
 /// The largest accepted body.
 const LIMIT: usize = 16 << 10;
@@ -35,7 +35,7 @@ struct Wanted {
 }
 
 pub(crate) fn list(served: &Served) -> Result<Response, HttpError> {
-    let users = login::users(served)?;
+    let users = auth::users(served)?;
     let user = |(name, account): (&str, &Account)| json!({ "name": name, "role": account.role.name(), "buckets": account.buckets, "until": account.until });
     Ok(json_page(
         &json!({ "users": users.all().into_iter().map(user).collect::<Vec<_>>(), "closed": users.is_closed() }),
@@ -58,7 +58,7 @@ pub(crate) async fn put(served: &Served, name: String, body: Body) -> Result<Res
 }
 
 pub(crate) async fn delete(served: &Served, name: String) -> Result<Response, HttpError> {
-    if !login::users(served)?.all().contains_key(&*name) {
+    if !auth::users(served)?.all().contains_key(&*name) {
         return Err(HttpError::not_found(&format!("there is no user {name}")));
     }
     change(served, name, PropertiesChange::Reset).await?;

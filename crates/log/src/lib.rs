@@ -6,7 +6,7 @@ mod error;
 mod files;
 mod frame;
 mod log;
-pub mod parts;
+pub mod raw;
 mod recover;
 mod writer;
 

@@ -4,13 +4,13 @@
 
 extern crate alloc;
 
-mod walk;
+mod diff;
 
 use alloc::vec;
 use alloc::vec::Vec;
 
 use smallvec::SmallVec;
-pub use walk::{Subtree, Walk};
+pub use diff::{Subtree, Walk};
 
 /// The largest number of hash bits that a tree's leaves may tell apart.
 pub const MAX_BITS: u8 = 24;

@@ -13,7 +13,7 @@
 use bytes::{Buf, BufMut, Bytes, TryGetError};
 use gramme_vclock::{Actor, Context, Dot, VersionSet};
 
-use crate::table::Table;
+use crate::crdt_state::Table;
 use crate::{Content, ContentError, Object, Sibling, Stamp};
 
 /// The version that this crate writes, and the only one so far.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use gramme_base::planted;
 use gramme_vclock::Actor;
 
-use crate::table::{Author, Data, Kind, NEVER, Name, Table, names};
+use crate::crdt_state::{Author, Data, Kind, NEVER, Name, Table, names};
 use crate::{Content, Expiry, Stamp, Value};
 
 /// How long the counts of a collected counter are kept, in milliseconds: a node that is cut off may still add to its own.

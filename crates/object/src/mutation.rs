@@ -11,7 +11,7 @@
 use gramme_base::planted;
 use gramme_vclock::{Context, Dot};
 
-use crate::condition::Unmet;
+use crate::precondition::Unmet;
 use crate::sibling::write_id;
 use crate::{Command, Condition, Content, Expiry, Key, Object, Sibling, Stamp, limits};
 

@@ -4,11 +4,11 @@
 mod message;
 mod paxos;
 mod proposer;
-mod voter;
+mod acceptor;
 
 pub use message::{Ballot, Message};
 pub use paxos::{Config, Effect, Input, Paxos};
-pub use voter::Vote;
+pub use acceptor::Vote;
 
 // Public signatures have types of these.
 pub use bytes;

@@ -7,7 +7,7 @@ use rand::{Rng, RngExt};
 
 use crate::message::{Ballot, Message};
 use crate::proposer::{Progress, Proposer};
-use crate::voter::Vote;
+use crate::acceptor::Vote;
 
 /// The waiting time between attempts doubles at most this many times.
 const MOST_DOUBLINGS: u32 = 5;

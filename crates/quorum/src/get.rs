@@ -13,7 +13,7 @@
 //! Only one owner has to send a large value. The others may withhold it, and only list their versions. If no reply contains
 //! the value, it is requested from one of them, for the client or for a repair.
 
-mod request;
+mod types;
 mod values;
 
 use std::sync::Arc;
@@ -23,12 +23,12 @@ use gramme_object::Object;
 use gramme_ring::NodeId;
 use gramme_vclock::{Context, Dot};
 
-use crate::roll::{Heard, Member, Roll};
+use crate::tracker::{Heard, Member, Roll};
 use crate::{Failure, Seat, Sets, Shortfall};
-use request::{Answer, Patience};
+use types::{Answer, Patience};
 use values::is_hollow;
 
-pub use request::{Beside, GetReply, GetRequest, GetVerdict, Question, Repair};
+pub use types::{Beside, GetReply, GetRequest, GetVerdict, Question, Repair};
 
 impl GetRequest {
     /// A get over these sets. Each must reach its own R, and `primaries` owners must answer.

@@ -4,7 +4,7 @@ use gramme_base::planted;
 use gramme_ring::NodeId;
 use gramme_vclock::Actor;
 
-use crate::roll::{Heard, Member, Roll};
+use crate::tracker::{Heard, Member, Roll};
 use crate::{Failure, Seat, Sets, Shortfall};
 
 /// A period in which a node writes to a partition as one actor. A later tenure ends the earlier ones.
@@ -324,4 +324,4 @@ fn is_gone(heard: &Heard<Ack>) -> bool {
 }
 
 /// The most zones that a receipt distinguishes: one for each member of two sets.
-const MAX_ZONES: usize = 2 * crate::roll::MAX_SLOTS;
+const MAX_ZONES: usize = 2 * crate::tracker::MAX_SLOTS;

@@ -7,7 +7,7 @@ use gramme_object::{Command, CommandError, Key, Value};
 use gramme_resp::Reply;
 use rand::seq::IndexedRandom;
 
-use crate::call::Call;
+use crate::args::Call;
 use crate::error::{Outcome, error, syntax, wrong_type};
 use crate::plan::{Plan, Render, as_it_is};
 

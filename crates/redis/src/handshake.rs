@@ -5,11 +5,11 @@ use gramme_api::{Role, hash_secret};
 use gramme_resp::{Reply, Version};
 use gramme_runtime::access::{Denied, Need};
 
-use crate::call::Call;
+use crate::args::Call;
 use crate::error::{Outcome, arity, coded, error, of_denied, syntax};
 use crate::info::VERSION;
 use crate::plan::Plan;
-use crate::refusals::{CHANNELS, unsupported};
+use crate::unsupported::{CHANNELS, unsupported};
 use crate::session::{Chosen, DATABASES, Multi, Session};
 
 /// StackExchange.Redis does not connect unless it may listen here. Nothing is ever sent.

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use gramme_config::wall::since_1970;
+use gramme_config::time::since_1970;
 use gramme_resp::{Pattern, Reply};
 
-use crate::call::Call;
+use crate::args::Call;
 use crate::error::{Outcome, error, syntax};
 use crate::plan::Plan;
 use crate::session::Session;

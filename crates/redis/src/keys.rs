@@ -2,12 +2,12 @@
 
 use gramme_api::Role;
 use gramme_config::config::AUDIT;
-use gramme_config::wall::since_1970;
+use gramme_config::time::since_1970;
 use gramme_object::{Command, Expiry};
 use gramme_resp::Reply;
 use gramme_runtime::access::Need;
 
-use crate::call::Call;
+use crate::args::Call;
 use crate::error::{Outcome, error, of_denied, syntax};
 use crate::plan::{Action, Alone, Fold, Plan, as_it_is};
 use crate::session::DATABASES;

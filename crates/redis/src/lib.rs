@@ -1,7 +1,7 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
-mod call;
+mod args;
 mod collections;
 mod connection;
 mod error;
@@ -11,7 +11,7 @@ mod info;
 mod keys;
 mod listing;
 mod plan;
-mod refusals;
+mod unsupported;
 mod server;
 mod session;
 mod strings;

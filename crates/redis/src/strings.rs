@@ -4,7 +4,7 @@ use bytes::Bytes;
 use gramme_object::{Command, Content, Expiry, Value};
 use gramme_resp::Reply;
 
-use crate::call::Call;
+use crate::args::Call;
 use crate::error::{Outcome, error, syntax, wrong_type};
 use crate::keys::{Unit, expiry};
 use crate::plan::{Action, Entry, Fold, Plan, as_it_is, as_ok};

@@ -7,12 +7,12 @@ use gramme_object::Command;
 use gramme_resp::Reply;
 use gramme_runtime::access::Need;
 
-use crate::call::Call;
+use crate::args::Call;
 use crate::collections::{self, bulks, of_hash, of_set, with_names};
 use crate::error::{Outcome, arity, error, of_denied, syntax};
 use crate::keys::{self, Unit};
 use crate::plan::{Alone, Plan, as_it_is, as_ok};
-use crate::refusals::refuse;
+use crate::unsupported::refuse;
 use crate::session::Session;
 use crate::{handshake, info, plan, strings};
 

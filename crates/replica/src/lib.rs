@@ -4,14 +4,14 @@
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
 pub mod fuzz;
-mod hello;
-mod lane;
+mod heartbeat;
+mod shard;
 mod rebalance;
 mod replica;
-mod roots;
+mod merkle_roots;
 mod start;
 mod status;
-mod whole;
+mod global;
 
 pub use replica::{Replica, Turn};
 pub use start::StartError;

@@ -14,11 +14,11 @@ use gramme_ring::{Keyspace, Layout, NodeId, PartitionId};
 use gramme_step::{Effect, Input, Now, RequestId, lane_for};
 use gramme_wire::PeerMessage;
 
-use crate::lane::Lane;
-use crate::rebalance::decide::Deciding;
+use crate::shard::Lane;
+use crate::rebalance::consensus::Deciding;
 use crate::rebalance::plan::Planning;
 use crate::rebalance::transfers::Transfers;
-use crate::whole::Whole;
+use crate::global::Whole;
 
 /// A panic may leave half a layout, or a batch that was never handed to the log.
 const INTACT: &str = "no lane goes on after one has panicked";

@@ -19,12 +19,12 @@ use gramme_vclock::Actor;
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt, SeedableRng};
 
-use crate::lane::Lane;
-use crate::rebalance::decide::Deciding;
+use crate::shard::Lane;
+use crate::rebalance::consensus::Deciding;
 use crate::rebalance::plan::Planning;
 use crate::rebalance::transfers::Transfers;
 use crate::replica::{Head, Replica};
-use crate::whole::Whole;
+use crate::global::Whole;
 
 /// Why a replica does not start. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

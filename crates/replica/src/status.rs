@@ -10,8 +10,8 @@ use gramme_quorum::Threshold;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_wire::peer::Room;
 
-use crate::lane::Lane;
-use crate::whole::Whole;
+use crate::shard::Lane;
+use crate::global::Whole;
 
 impl Whole<'_> {
     /// See [`Replica::is_ready`](crate::Replica::is_ready).

@@ -12,10 +12,10 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 use gramme_base::{Codec, DecodeError};
 
-use crate::entry::Entry;
+use crate::assignment::Entry;
 use crate::layout::Held;
 use crate::layout::{Rank, Roster};
-use crate::step::{Move, Step};
+use crate::delta::{Move, Step};
 use crate::{Layout, MAX_DEPTH, Member, NodeId, PartitionId};
 
 impl Codec for NodeId {

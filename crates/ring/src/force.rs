@@ -81,7 +81,7 @@ mod tests {
         let request =
             PlanRequest { members: layout.members(), replicas: 2, depth: 5, previous: Some(&layout) };
         let target = plan(&request).expect("a plan").layout;
-        let step = crate::step::Step { moves: layout.moves_to(&target), ..layout.step() };
+        let step = crate::delta::Step { moves: layout.moves_to(&target), ..layout.step() };
         assert!(layout.after(&step).is_ok_and(|next| next.moving().count() > 0));
     }
 

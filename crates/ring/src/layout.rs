@@ -8,8 +8,8 @@ use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use crate::entry::Entry;
-use crate::keyspace::MAX_SPLITS;
+use crate::assignment::Entry;
+use crate::partitioner::MAX_SPLITS;
 use crate::{KeyHash, MAX_DEPTH, NodeId, PartitionId};
 
 /// A node as the planner sees it.

@@ -1,11 +1,11 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
-mod call;
+mod request;
 
 use std::collections::BTreeMap;
 
-pub use call::{ATTEMPTS, Call, Step, Verdict};
+pub use request::{ATTEMPTS, Call, Step, Verdict};
 
 use gramme_ring::{KeyHash, Layout, NodeId};
 

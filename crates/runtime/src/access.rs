@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use gramme_api::{Account, Accounts, Role};
-use gramme_config::wall::since_1970;
+use gramme_config::time::since_1970;
 
 /// How long somebody waits who may not do what he asks for, so that he neither guesses fast nor fills the log.
 pub const PENALTY: Duration = Duration::from_millis(500);

@@ -5,19 +5,19 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use gramme_admin::operator::{Operator, operator_key};
+use gramme_admin::local_admin::{Operator, operator_key};
 use gramme_api::{ClientRequest, LEAF_BITS};
 use gramme_config::certificates::{self, Keeper};
 use gramme_config::config::Config;
-use gramme_config::cut::{Cut, PARENT};
+use gramme_config::network_partition::{Cut, PARENT};
 use gramme_config::exit::{REFUSED, USAGE, failure};
 use gramme_config::files::{make_private, write_private};
-use gramme_config::founding::{LOST, has_store, holds_something, wait_until_settled};
+use gramme_config::bootstrap::{LOST, has_store, holds_something, wait_until_settled};
 use gramme_config::joining::client as join;
 use gramme_http as http;
 use gramme_redis as redis;
-use gramme_runtime::about::About;
-use gramme_runtime::door;
+use gramme_runtime::node_info::About;
+use gramme_runtime::join_server;
 use gramme_runtime::driver::{self, Ended};
 use gramme_runtime::interfaces::connections::{Connections, places, raise_limit};
 use gramme_runtime::interfaces::sockets;
@@ -108,9 +108,9 @@ impl Server {
             Ok(serving) => serving,
             Err(error) => return driver.stop().and(Err(error)),
         };
-        let (newcomer, newcomers) = mpsc::channel(door::QUEUE);
+        let (newcomer, newcomers) = mpsc::channel(join_server::QUEUE);
         driver.open_door(newcomer)?;
-        tokio::spawn(door::answer(newcomers, driver.handle.clone(), config.clone()));
+        tokio::spawn(join_server::answer(newcomers, driver.handle.clone(), config.clone()));
         let expires = certificates::until(config).unwrap_or(0);
         driver.handle.shared.certificate_expires.store(expires, Ordering::Relaxed);
         let mut look = tokio::time::interval(certificates::LOOK);

@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::check::{self, Promise, Staleness, Violation};
 use crate::cluster::{Outcome, run};
 use crate::fault::Counts;
-use crate::healed::Healed;
+use crate::recovery_stats::Healed;
 use crate::history::History;
 use crate::settings::Settings;
 

@@ -8,10 +8,10 @@ mod cluster;
 mod disk;
 mod event;
 mod fault;
-mod hasty_move;
-mod healed;
+mod premature_transfer;
+mod recovery_stats;
 mod history;
-mod ledger;
+mod crdt_model;
 mod network;
 mod random;
 pub mod report;
@@ -23,8 +23,8 @@ mod shrink;
 pub use batch::{Judged, judge, judge_all};
 pub use cluster::{Outcome, run};
 pub use fault::{Counts, Fault, FaultSet};
-pub use hasty_move::wrong_move;
-pub use healed::Healed;
+pub use premature_transfer::wrong_move;
+pub use recovery_stats::Healed;
 pub use history::{
     Broken, ChangeRecord, CountRecord, Damage, Fate, History, KeyRecord, Kind, ReadError, ReadRecord,
     WriteId, WriteRecord,

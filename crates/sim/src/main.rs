@@ -5,7 +5,7 @@
 mod args;
 #[cfg(gramme_planted)]
 mod planted;
-mod tell;
+mod summary;
 
 use std::fs::File;
 use std::io::BufReader;
@@ -17,7 +17,7 @@ use clap::Parser;
 use gramme_sim::{FaultSet, History, Settings, check, judge, judge_all, report};
 
 use crate::args::Args;
-use crate::tell::Tally;
+use crate::summary::Tally;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -40,7 +40,7 @@ fn main() -> anyhow::Result<ExitCode> {
     let began = std::time::Instant::now();
     let mut tally = Tally::default();
     judge_all(&all, |judged| {
-        tell::violations(&judged, !cli.no_shrink && !tally.is_broken());
+        summary::violations(&judged, !cli.no_shrink && !tally.is_broken());
         tally.add(&judged);
         tally.goes_on()
     });
@@ -73,7 +73,7 @@ fn one(cli: &Args, settings: Settings) -> ExitCode {
     if !idle.is_empty() {
         println!("enabled, but never fired: {}", idle.into_iter().collect::<FaultSet>());
     }
-    tell::violations(&judged, !cli.no_shrink);
+    summary::violations(&judged, !cli.no_shrink);
     println!("{} of {} operations succeeded", judged.succeeded, settings.operations);
     println!("trace {}", judged.trace);
     ExitCode::from(judged.violations.first().map_or(0, |violation| violation.promise.exit_code()))
@@ -88,7 +88,7 @@ fn check_history(path: &Path) -> anyhow::Result<ExitCode> {
     let history = History::read_from(BufReader::new(file))?;
     let (violations, staleness) = check::check(&history);
     println!("{} writes, {} reads; {staleness}", history.writes.len(), history.reads.len());
-    for violation in violations.iter().take(tell::MOST) {
+    for violation in violations.iter().take(summary::MOST) {
         println!("{violation}");
     }
     if let Some((key, at)) = violations.iter().find_map(|violation| violation.at) {

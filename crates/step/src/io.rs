@@ -11,7 +11,7 @@ use gramme_ring::{NodeId, PartitionId};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Class, Room};
 
-use crate::number::{Instant, RequestId, Sequence};
+use crate::ids::{Instant, RequestId, Sequence};
 #[cfg(doc)]
 use crate::place::sixteenth;
 use gramme_api::{ClientRequest, Machine, Place, Response, made_in};

@@ -2,25 +2,25 @@
 #![forbid(unsafe_code)]
 
 mod config;
-mod cx;
+mod step_context;
 mod io;
-mod journal;
+mod commit_tracker;
 mod meta;
-mod number;
-mod pace;
+mod ids;
+mod throttle;
 mod timers;
-mod work;
+mod ops;
 
 pub use config::{Bounds, Config};
-pub use cx::{Cx, Task, lane_for};
+pub use step_context::{Cx, Task, lane_for};
 pub use io::{
     Change, Effect, Input, LoadFailed, Notice, Now, Page, Recovered, RecoveredPartition, Rows, Ticket,
 };
 pub use meta::{Kind, Meta, check_golden};
-pub use number::{Instant, RequestId, Sequence};
-pub use pace::{Background, Paced, adapt};
+pub use ids::{Instant, RequestId, Sequence};
+pub use throttle::{Background, Paced, adapt};
 pub use timers::Timer;
-pub use work::{
+pub use ops::{
     Brought, Caller, Covered, Demand, Done, Entry, KeyScan, Level, News, Next, Operation, PAGE_ROWS,
     RangeScan, Reader, Ready, Scanner, SpanScan, View, Waiter, Writer, done,
 };

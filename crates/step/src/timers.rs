@@ -1,6 +1,6 @@
 //! When to wake up, and for what.
 
-use crate::number::{Instant, RequestId};
+use crate::ids::{Instant, RequestId};
 use std::collections::BTreeSet;
 
 /// What a timer is for.

@@ -14,7 +14,7 @@ use gramme_ring::PartitionId;
 
 use crate::batch::{Batch, Name, Row};
 use crate::filter::Filters;
-use crate::objects::{Objects, Pending};
+use crate::object_map::{Objects, Pending};
 
 /// What the buffer knows about a row.
 #[derive(Clone, Debug)]

@@ -10,19 +10,19 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
-use gramme_log::parts::{put_in_place, write_beside};
+use gramme_log::raw::{put_in_place, write_beside};
 use gramme_ring::PartitionId;
 
 use crate::batch::Name;
 use crate::buffer::{Half, PartitionState};
 use crate::commands::{Command, Request};
-use crate::compaction::{self, Compaction, Due, Retired};
+use crate::defrag::{self, Compaction, Due, Retired};
 use crate::engine::{EngineError, EngineOp, NICE, disk_bytes};
 use crate::error::CommitError;
-use crate::key_scan::KeyScan;
+use crate::filter_builder::KeyScan;
 use crate::manifest::Manifest;
-use crate::objects::Pending;
-use crate::report::{Commit, Event};
+use crate::object_map::Pending;
+use crate::events::{Commit, Event};
 use crate::rows;
 use crate::shared::Shared;
 use crate::stats::add;
@@ -210,13 +210,13 @@ impl Checkpointer {
             return;
         }
         let pending = self.pending();
-        let Some(floor) = compaction::floor(directory, stored, pending, options.min_free_bytes) else {
+        let Some(floor) = defrag::floor(directory, stored, pending, options.min_free_bytes) else {
             return self.abandon(&"there is not enough free space for a copy of all rows");
         };
         let Some(kind) = other.or_else(|| engine.name().parse().ok()) else { return };
         let why = if other.is_some() { "as configured" } else { "because it uses too much disk space" };
         tracing::info!(taken, stored, to = kind.name(), "copying all rows to a new engine, {why}");
-        let next = compaction::next_number(number, other);
+        let next = defrag::next_number(number, other);
         match Compaction::begin(directory, next, kind, floor) {
             Ok(compaction) => self.compaction = Some(compaction),
             Err(error) => return self.abandon(&error),

@@ -16,13 +16,13 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
 use gramme_log::AppendError;
-use gramme_log::parts::{LogWriter, put_frame};
+use gramme_log::raw::{LogWriter, put_frame};
 
 use crate::batch::Batch;
 use crate::commands::{Command, Request};
 use crate::directory::RESERVE_BYTES;
 use crate::error::CommitError;
-use crate::report::Commit;
+use crate::events::Commit;
 use crate::shared::Shared;
 use crate::stats::add;
 

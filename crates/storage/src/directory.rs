@@ -5,13 +5,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use bytes::{Buf, BufMut, Bytes};
-use gramme_log::parts::{is_nearly_full, private_options, space, sync_directory, write_atomically};
+use gramme_log::raw::{is_nearly_full, private_options, space, sync_directory, write_atomically};
 use gramme_merkle::MAX_BITS;
 use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::engine::EngineKind;
 use crate::error::OpenError;
-use crate::verdict::Verdict;
+use crate::corruption_marker::Verdict;
 
 const MAGIC: &[u8; 8] = b"GRMSTORE";
 const VERSION: u32 = 2;
@@ -39,7 +39,7 @@ pub(crate) struct Directory {
 impl Directory {
     /// Locks the directory.
     pub(crate) fn lock(path: &Path) -> Result<Self, OpenError> {
-        Ok(Self { path: path.to_owned(), _lock: gramme_log::parts::lock(path)? })
+        Ok(Self { path: path.to_owned(), _lock: gramme_log::raw::lock(path)? })
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -87,7 +87,7 @@ impl Directory {
     pub(crate) fn keep_copy(&self, log: &Path) -> io::Result<()> {
         let mut kept = (1..).map(|number| self.path.join(format!("damaged-log-{number}")));
         let kept = kept.find(|kept| !kept.exists()).unwrap_or_else(|| self.path.join("damaged-log"));
-        gramme_log::parts::make_private(&kept)?;
+        gramme_log::raw::make_private(&kept)?;
         for file in fs::read_dir(log)? {
             let file = file?;
             fs::copy(file.path(), kept.join(file.file_name()))?;

@@ -12,7 +12,7 @@ pub fn files(input: &[u8]) {
         batch.encode(&mut out);
         assert_eq!(out, input);
     }
-    gramme_log::parts::fuzz(&bytes);
+    gramme_log::raw::fuzz(&bytes);
     manifest::fuzz(&bytes);
     directory::fuzz(&bytes);
     let _ = rows::unseal(b"name", &bytes);

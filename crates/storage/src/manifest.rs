@@ -11,7 +11,7 @@ use std::path::Path;
 
 use bytes::{Buf, BufMut, Bytes};
 use gramme_base::Codec;
-use gramme_log::parts::write_atomically;
+use gramme_log::raw::write_atomically;
 use gramme_merkle::Leaf;
 use gramme_ring::PartitionId;
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use bytes::Bytes;
-use gramme_log::parts::LogWriter;
-use gramme_log::parts::make_private;
+use gramme_log::raw::LogWriter;
+use gramme_log::raw::make_private;
 use gramme_merkle::Leaf;
 use gramme_ring::PartitionId;
 
@@ -13,13 +13,13 @@ use crate::buffer::Buffer;
 use crate::directory::{Directory, Identity};
 use crate::engine::EngineKind;
 use crate::error::OpenError;
-use crate::found::Found;
+use crate::recovery::Found;
 use crate::manifest::Manifest;
 use crate::options::Options;
-use crate::report::Hooks;
+use crate::events::Hooks;
 use crate::shared::Shared;
 use crate::store::Store;
-use crate::verdict::Verdict;
+use crate::corruption_marker::Verdict;
 use crate::verify::Damage;
 
 /// An open store, with everything that its owner keeps in memory.
@@ -84,7 +84,7 @@ impl Store {
         directory.make_reserve();
         // Sync the parent directory too. Otherwise the whole store could disappear after a loss of power.
         if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-            gramme_log::parts::sync_directory(parent).map_err(OpenError::io(parent))?;
+            gramme_log::raw::sync_directory(parent).map_err(OpenError::io(parent))?;
         }
         directory.write_identity(&Identity { id, leaf_bits: options.leaf_bits, engine: kind })
     }
@@ -159,7 +159,7 @@ mod tests {
     use super::*;
     use crate::batch::{Batch, Row};
     use crate::engine::EngineOp;
-    use crate::report::Commit;
+    use crate::events::Commit;
     use crate::rows;
 
     const PARTITION: PartitionId = PartitionId { prefix: 1, depth: 2 };

@@ -9,13 +9,13 @@
 
 use std::sync::Arc;
 
-use crate::compaction::{Compaction, next_number};
+use crate::defrag::{Compaction, next_number};
 use crate::directory::Directory;
 use crate::engine::{Engine, EngineError, EngineKind, EngineOp, end_of};
 use crate::error::OpenError;
 use crate::manifest::Manifest;
 use crate::rows;
-use crate::verdict::Verdict;
+use crate::corruption_marker::Verdict;
 
 /// Returns the engine that the manifest names, or what can be read of it, and adds what is missing to the verdict.
 /// `has_copies` says whether other nodes have the data too. If not, the damaged engine is kept.
@@ -55,7 +55,7 @@ pub(crate) fn salvage(
     let copied = copy(directory, manifest, (number, kind), old.as_deref(), verdict);
     if copied.is_err() {
         // An unfinished copy must not fill the disk.
-        let _ = gramme_log::parts::remove_directory(&directory.engine(number));
+        let _ = gramme_log::raw::remove_directory(&directory.engine(number));
     }
     let copied = copied?;
     verdict.copies = false;

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use crate::batch::{Name, Space};
 use crate::engine::end_of;
 use crate::error::ReadError;
-use crate::objects::Pending;
+use crate::object_map::Pending;
 use crate::rows;
 use crate::shared::Shared;
 

@@ -10,9 +10,9 @@ use crate::directory::Directory;
 use crate::engine::{Engine, EngineError};
 use crate::error::CommitError;
 use crate::options::Options;
-use crate::report::{Commit, Hooks};
+use crate::events::{Commit, Hooks};
 use crate::stats::Counters;
-use crate::verdict::Verdict;
+use crate::corruption_marker::Verdict;
 
 #[derive(Debug)]
 pub(crate) struct Shared {

@@ -7,7 +7,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
-use gramme_log::parts::LogWriter;
+use gramme_log::raw::LogWriter;
 
 use crate::batch::{Batch, Name};
 use crate::buffer::Known;
@@ -15,7 +15,7 @@ use crate::checkpoint::Checkpointer;
 use crate::commands::{Command, Request};
 use crate::committer::Committer;
 use crate::error::{OpenError, ReadError};
-use crate::report::Room;
+use crate::events::Room;
 use crate::rows;
 use crate::scan::{self, Page};
 use crate::shared::{Shared, Watch};

@@ -19,7 +19,7 @@ use crate::buffer::Buffer;
 use crate::engine::{Engine, EngineError, scan};
 use crate::error::ReadError;
 use crate::filter::Keys;
-use crate::objects::Pending;
+use crate::object_map::Pending;
 use crate::options::Options;
 use crate::rows;
 

@@ -8,8 +8,8 @@ use gramme_ring::NodeId;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::caller::Caller;
-use crate::dialler::{Dialler, lock};
+use crate::rpc::Caller;
+use crate::connector::{Dialler, lock};
 use crate::error::ConnectError;
 
 /// How long after a failed attempt a lost server is dialled again, if no call waits for it.

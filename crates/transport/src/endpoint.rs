@@ -12,15 +12,15 @@ use quinn_proto::{ConnectionIdGenerator, HashedConnectionIdGenerator};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 
-use crate::clients::Clients;
-use crate::door::{self, Newcomer};
+use crate::client_limits::Clients;
+use crate::join::{self, Newcomer};
 use crate::error::{BindError, ConnectError};
-use crate::firewall::Firewall;
+use crate::fault_socket::Firewall;
 use crate::frame::MAX_FRAME;
-use crate::homes::Homes;
+use crate::runtime_pool::Homes;
 use crate::identity::{CredentialError, Credentials, peer_of, protocol_of};
-use crate::link::{CLOSED, Link, Observer, Side, establish};
-use crate::per_address::PerAddress;
+use crate::connection::{CLOSED, Link, Observer, Side, establish};
+use crate::ip_limit::PerAddress;
 use crate::pki::since_1970;
 use crate::role::{Role, SERVER_NAME};
 use crate::settings::{
@@ -74,7 +74,7 @@ impl Endpoint {
     /// [`BindError`] if the credentials are invalid.
     #[cfg(feature = "memory")]
     pub fn in_memory(
-        net: &crate::memory::Net,
+        net: &crate::sim::Net,
         address: SocketAddr,
         credentials: Arc<Credentials>,
         listen: Option<usize>,
@@ -104,7 +104,7 @@ impl Endpoint {
         let credentials = Arc::new(RwLock::new(credentials));
         let max_client_frame = listen.unwrap_or(0).min(MAX_FRAME);
         let listens = listen.is_some();
-        let (door, newcomers) = (Arc::default(), Arc::new(Semaphore::new(door::AT_ONCE)));
+        let (door, newcomers) = (Arc::default(), Arc::new(Semaphore::new(join::AT_ONCE)));
         let (newcomers_of, clients) = (Arc::default(), Clients::new());
         let bound = Self {
             endpoint,
@@ -236,9 +236,9 @@ impl Endpoint {
     }
 
     async fn hear_newcomer(&self, connection: quinn::Connection) -> Result<(), ConnectError> {
-        let (most, from) = (door::PER_ADDRESS, connection.remote_address().ip());
+        let (most, from) = (join::PER_ADDRESS, connection.remote_address().ip());
         match (self.door.get(), self.newcomers.try_acquire(), self.newcomers_of.enter(from, most)) {
-            (Some(door), Ok(_place), Some(_of_address)) => door::hear(connection, door.clone()).await,
+            (Some(door), Ok(_place), Some(_of_address)) => join::hear(connection, door.clone()).await,
             _ => {
                 connection.close(VIOLATION, b"busy");
                 Err(ConnectError::Failed("too many machines want to join".to_owned()))

@@ -1,25 +1,25 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
-mod caller;
+mod rpc;
 mod client;
-mod clients;
-mod dialler;
-mod door;
+mod client_limits;
+mod connector;
+mod join;
 mod endpoint;
 mod error;
-mod firewall;
+mod fault_socket;
 mod frame;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
 pub mod fuzz;
-mod homes;
+mod runtime_pool;
 mod identity;
-mod link;
+mod connection;
 #[cfg(feature = "memory")]
-pub mod memory;
-mod outbox;
-mod per_address;
+pub mod sim;
+mod send_buffer;
+mod ip_limit;
 mod pki;
 mod pool;
 mod role;
@@ -27,16 +27,16 @@ mod server;
 mod settings;
 mod tls;
 
-pub use caller::{CallError, Caller, ServerMessage};
+pub use rpc::{CallError, Caller, ServerMessage};
 pub use client::Client;
-pub use dialler::Dialler;
-pub use door::{Newcomer, ask_at_door};
+pub use connector::Dialler;
+pub use join::{Newcomer, ask_at_door};
 pub use endpoint::Endpoint;
 pub use error::{BindError, ConnectError, SendError};
 pub use frame::{Frame, FrameError, Head, Kind, MAX_FRAME};
-pub use homes::Homes;
+pub use runtime_pool::Homes;
 pub use identity::{CredentialError, Credentials};
-pub use link::{Held, Link, LinkEvent, LinkId, Urgency};
+pub use connection::{Held, Link, LinkEvent, LinkId, Urgency};
 pub use pki::{Anchor, Authority, Issued, NodeKey, PkiError, node_id_of};
 pub use pool::{Pool, RequestError};
 pub use role::Role;

@@ -7,9 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use crate::caller::CallError;
+use crate::rpc::CallError;
 use crate::client::Client;
-use crate::dialler::{Dialler, lock};
+use crate::connector::{Dialler, lock};
 use crate::error::ConnectError;
 use crate::identity::Credentials;
 use crate::server::{BUSY, FAILED};

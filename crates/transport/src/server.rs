@@ -19,7 +19,7 @@ use crate::endpoint::Endpoint;
 use crate::error::{BindError, SendError};
 use crate::frame::{Frame, Kind, MAX_FRAME};
 use crate::identity::{CredentialError, Credentials};
-use crate::link::{Link, LinkEvent, LinkId};
+use crate::connection::{Link, LinkEvent, LinkId};
 use crate::role::Role;
 
 /// The most requests under way at a server, and their most bytes.

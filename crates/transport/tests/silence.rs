@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use gramme_transport::memory::{Conditions, Net};
+use gramme_transport::sim::{Conditions, Net};
 use gramme_transport::{
     Authority, Caller, Credentials, Endpoint, Frame, Issued, Kind, LinkEvent, MAX_FRAME, Protocol,
 };

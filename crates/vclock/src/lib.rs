@@ -14,7 +14,7 @@ mod seen;
 pub mod truncation;
 mod version_set;
 mod version_vector;
-mod writer;
+mod generator;
 
 pub use context::Context;
 pub use dot::{Actor, Dot};
@@ -22,7 +22,7 @@ pub use gramme_base::DecodeError;
 pub use seen::SeenSet;
 pub use version_set::VersionSet;
 pub use version_vector::VersionVector;
-pub use writer::{Reused, Writer};
+pub use generator::{Reused, Writer};
 
 // Public signatures have types of these.
 pub use gramme_base;

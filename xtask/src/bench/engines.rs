@@ -7,7 +7,7 @@ use anyhow::Context;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::measured::Measured;
+use super::common::Measured;
 use super::store::{cpu_of, forget};
 use crate::cluster::dev::{Dev, wait_for};
 use crate::run::markdown;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 
-use super::measured::{median, threads};
+use super::common::{median, threads};
 use crate::cluster::dev::Dev;
 use crate::cluster::groups::import;
 use crate::run::markdown;

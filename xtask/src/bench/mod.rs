@@ -1,14 +1,14 @@
 //! Benchmarks: the tables of `docs/performance.md`.
 
 mod admission;
-mod against;
+mod compare;
 mod engines;
 mod failover;
 mod groups;
-mod lanes;
-pub(crate) mod measured;
+mod shards;
+pub(crate) mod common;
 mod nodes;
-mod path;
+mod instructions;
 mod rebalance;
 mod redis;
 mod store;
@@ -18,7 +18,7 @@ use std::path::PathBuf;
 
 use clap::{Args as ClapArgs, Subcommand};
 
-use self::measured::{Rows, example};
+use self::common::{Rows, example};
 use crate::run::build;
 
 #[derive(Debug, ClapArgs)]
@@ -115,20 +115,20 @@ enum What {
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     match &args.what {
         None => table::run(&gramme()?, &args.rows),
-        Some(What::Path { test_build }) => path::run(*test_build),
+        Some(What::Path { test_build }) => instructions::run(*test_build),
         Some(What::Gossip) => example("gramme-gossip", "measure"),
         Some(What::Antientropy) => example("gramme-replica", "mend"),
         Some(What::Admission { keys }) => admission::run(&gramme()?, *keys),
         Some(What::Rebalance { keys }) => rebalance::run(&gramme()?, *keys),
         Some(What::Nodes { nodes }) => nodes::run(&gramme()?, nodes),
-        Some(What::Lanes { lanes, nodes, rounds }) => lanes::run(&gramme()?, lanes, *nodes, *rounds),
+        Some(What::Lanes { lanes, nodes, rounds }) => shards::run(&gramme()?, lanes, *nodes, *rounds),
         Some(What::Groups { seconds }) => groups::run(&gramme()?, *seconds),
         Some(What::Redis) => redis::run(&gramme()?, 3),
         Some(What::Failover) => failover::run(&gramme()?),
         Some(What::Store { keys }) => store::run(&gramme()?, *keys),
         Some(What::Engines { keys, only }) => engines::run(&gramme()?, *keys, only.as_deref()),
         Some(What::Against { program, own_load, rounds, rows }) => {
-            against::run(&gramme()?, program, *own_load, *rounds, rows)
+            compare::run(&gramme()?, program, *own_load, *rounds, rows)
         }
     }
 }

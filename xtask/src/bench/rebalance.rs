@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 
 use super::admission::{Sums, bench, compare, figures};
-use super::measured::example;
+use super::common::example;
 use crate::cluster::dev::Dev;
 
 const LOAD: [&str; 8] = ["--workload", "insert", "--in-flight", "64", "--rate", "1000", "--for", "5s"];

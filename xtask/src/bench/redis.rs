@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use anyhow::ensure;
 use redis::Client;
 
-use super::measured::{Measured, median, threads};
+use super::common::{Measured, median, threads};
 use crate::cluster::dev::{Dev, wait_for};
 use crate::cluster::ports::free_port;
 use crate::run::{Started, markdown, output, succeeds, text};

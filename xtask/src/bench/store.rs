@@ -14,7 +14,7 @@ use comfy_table::Table;
 use rustix::fs::Advice;
 use rustix::process::Signal;
 
-use super::measured::Measured;
+use super::common::Measured;
 use crate::cluster::dev::{Dev, wait_for};
 use crate::cluster::http::Http;
 use crate::run::markdown;

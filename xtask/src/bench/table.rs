@@ -5,7 +5,7 @@ use std::process::Child;
 
 use anyhow::ensure;
 
-use super::measured::{Measured, Rows};
+use super::common::{Measured, Rows};
 use crate::cluster::dev::Dev;
 use crate::run::markdown;
 

@@ -5,26 +5,26 @@ mod backup;
 mod causality;
 mod command_line;
 mod containers;
-mod copies;
+mod cloned_node;
 pub(crate) mod dev;
 mod disks;
 mod errors;
 mod files;
-mod forcing;
-mod forgetting;
+mod unsafe_recovery;
+mod tombstone_gc;
 pub(crate) mod groups;
 mod healing;
 pub(crate) mod http;
 mod interface;
 mod jepsen;
 mod lifecycle;
-mod losses;
-mod moves;
+mod disaster_recovery;
+mod address_change;
 mod openapi;
 mod operations;
 mod overwrites;
 mod packages;
-mod parted;
+mod split_brain;
 pub(crate) mod ports;
 pub(crate) mod processes;
 pub(crate) mod programs;
@@ -34,7 +34,7 @@ mod recipes;
 mod redis;
 mod riak;
 mod ring;
-mod strangers;
+mod auth;
 mod syscalls;
 mod upgrade;
 
@@ -93,8 +93,8 @@ const TESTS: [(&str, Test); 36] = [
     ("riak", riak::run),
     ("redis-replies", redis::replies::run),
     ("redis-limits", redis::limits::run),
-    ("redis-cuts", redis::cuts::run),
-    ("redis-own-writes", redis::cuts::own_writes),
+    ("redis-cuts", redis::network_partitions::run),
+    ("redis-own-writes", redis::network_partitions::own_writes),
     ("data-types", operations::data_types),
     ("groups", groups::run),
     ("groups-page", operations::groups),
@@ -102,26 +102,26 @@ const TESTS: [(&str, Test); 36] = [
     ("errors", errors::run),
     ("causality", causality::run),
     ("overwrites", overwrites::run),
-    ("copies", copies::run),
+    ("copies", cloned_node::run),
     ("command-line", command_line::run),
     ("files", files::run),
     ("healing", healing::run),
-    ("forgetting", forgetting::run),
+    ("forgetting", tombstone_gc::run),
     ("lifecycle", lifecycle::run),
-    ("moves", moves::run),
+    ("moves", address_change::run),
     ("ring", ring::run),
     ("founding", operations::founding),
     ("access", operations::access),
     ("containers", containers::run),
     ("packages", packages::run),
     ("backup", backup::run),
-    ("forcing", forcing::run),
-    ("losses", losses::run),
-    ("parted", parted::run),
+    ("forcing", unsafe_recovery::run),
+    ("losses", disaster_recovery::run),
+    ("parted", split_brain::run),
     ("operations", operations::run),
     ("bad-days", operations::losses),
     ("two-sites", operations::two_sites),
-    ("strangers", strangers::run),
+    ("strangers", auth::run),
     ("syscalls", syscalls::run),
     ("disks", disks::run),
     ("jepsen", jepsen::short),

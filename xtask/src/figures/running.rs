@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::bail;
 use comfy_table::Table;
 
-use crate::bench::measured::Measured;
+use crate::bench::common::Measured;
 use crate::cluster::dev::Dev;
 use crate::cluster::processes::Processes;
 use crate::cluster::proxy::Way;

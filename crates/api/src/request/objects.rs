@@ -7,8 +7,8 @@ use gramme_quorum::{ContextError, Failure, GetOptions, PutOptions, Receipt};
 use gramme_ring::{KeyHash, NodeId, PartitionId};
 use gramme_wire::peer::{self, Sum};
 
-use crate::place::Mark;
-use crate::seal::Secrets;
+use crate::hashed_key::Mark;
+use crate::signing::Secrets;
 
 /// A client's get.
 #[derive(Clone, Debug)]

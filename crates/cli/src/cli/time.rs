@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use gramme_config::wall::seconds;
+use gramme_config::time::seconds;
 
 /// A time that is longer than nothing.
 pub(crate) fn time(text: &str) -> Result<Duration, String> {

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::cli::AcceptLossArgs;
 use crate::commands::get::write_out;
-use crate::commands::remote::Remote;
+use crate::commands::http_client::Remote;
 
 pub(crate) fn run(args: &AcceptLossArgs) -> anyhow::Result<()> {
     let remote = Remote::new(&args.endpoint, Duration::from_secs(5))?;

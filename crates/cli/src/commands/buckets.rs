@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use gramme_admin::shown::{encode_segment, lines, tame};
+use gramme_admin::sanitize::{encode_segment, lines, tame};
 use gramme_config::exit::{USAGE, failure};
-use gramme_config::wall::{seconds, spoken};
+use gramme_config::time::{seconds, spoken};
 use serde_json::{Map, Value, json};
 
 use crate::cli::{BucketsArgs, PropsArgs, time};
 use crate::commands::get::write_out;
-use crate::commands::remote::{Call, Remote};
+use crate::commands::http_client::{Call, Remote};
 
 /// How long a change of properties may take: every node must store it.
 const PATIENCE: Duration = Duration::from_secs(6);

@@ -7,7 +7,7 @@ use anyhow::Context;
 use gramme_config::certificates;
 use gramme_config::config::{Config, load};
 use gramme_config::files::{make_private, write_private};
-use gramme_config::wall::spoken;
+use gramme_config::time::spoken;
 
 use crate::cli::{CertificateArgs, CertificateWhat};
 use crate::commands::get::write_out;

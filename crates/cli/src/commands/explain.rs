@@ -7,7 +7,7 @@ use gramme_admin::explain::render;
 use crate::cli::ExplainArgs;
 use crate::commands::get::write_out;
 use crate::commands::names;
-use crate::commands::remote::{Remote, explain_path};
+use crate::commands::http_client::{Remote, explain_path};
 
 pub(crate) fn run(args: &ExplainArgs) -> anyhow::Result<()> {
     let remote = Remote::new(&args.endpoint, Duration::from_secs(1))?;

@@ -7,12 +7,12 @@ use anyhow::Context;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use comfy_table::{Table, presets};
-use gramme_admin::shown::is_hidden;
+use gramme_admin::sanitize::is_hidden;
 use gramme_config::exit::{NOT_FOUND, REFUSED, failure};
 use serde_json::json;
 
 use crate::cli::{GetArgs, KeyArgs, Output};
-use crate::commands::remote::{Answer, Call, Remote, key_request};
+use crate::commands::http_client::{Answer, Call, Remote, key_request};
 
 /// One version of a key, from an HTTP response.
 pub(crate) struct Version {

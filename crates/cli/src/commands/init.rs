@@ -4,7 +4,7 @@ use anyhow::Context;
 use gramme_config::certificates;
 use gramme_config::config::load;
 use gramme_config::exit::{USAGE, failure};
-use gramme_config::founding::{Identity, first_layout, first_ring, refuse_settled, settle};
+use gramme_config::bootstrap::{Identity, first_layout, first_ring, refuse_settled, settle};
 use gramme_ring::Member;
 use gramme_transport::Authority;
 

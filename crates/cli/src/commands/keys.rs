@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use gramme_admin::shown::{encode_segment, escaped, lines, printed};
+use gramme_admin::sanitize::{encode_segment, escaped, lines, printed};
 use gramme_config::exit::{USAGE, failure};
 use gramme_object::limits;
 use serde::Deserialize;
@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 
 use crate::cli::KeysArgs;
 use crate::commands::get::write_out;
-use crate::commands::remote::{Call, Remote};
+use crate::commands::http_client::{Call, Remote};
 use crate::logging;
 
 /// What the node answers.

@@ -15,6 +15,6 @@ pub(crate) mod keys;
 pub(crate) mod names;
 pub(crate) mod plan;
 pub(crate) mod put;
-pub(crate) mod remote;
+pub(crate) mod http_client;
 pub(crate) mod status;
 pub(crate) mod user;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use gramme_admin::names::Names;
 use gramme_admin::ring_change::Change;
 
-use crate::commands::remote::Remote;
+use crate::commands::http_client::Remote;
 
 /// How long to ask again for a name that is not known.
 const HEARD_WITHIN: Duration = Duration::from_secs(3);

@@ -9,13 +9,13 @@ use gramme_admin::names::Names;
 use gramme_admin::plan::{ONLY_IF_OFF, given_up, number, render};
 use gramme_admin::ring_change::{Change, Changes};
 use gramme_config::exit::retell;
-use gramme_config::wall::spoken;
+use gramme_config::time::spoken;
 use serde_json::{Value, json};
 
 use crate::cli::{PlanArgs, PlanWhat, TransfersArgs};
 use crate::commands::get::write_out;
 use crate::commands::names;
-use crate::commands::remote::{Call, Remote};
+use crate::commands::http_client::{Call, Remote};
 
 /// Committing a plan may take ten seconds.
 const PATIENCE: Duration = Duration::from_secs(12);

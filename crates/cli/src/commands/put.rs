@@ -7,7 +7,7 @@ use gramme_config::exit::{NOT_FOUND, REFUSED, USAGE, failure};
 
 use crate::cli::{DeleteArgs, KeyArgs, PutArgs, TouchArgs, WriteArgs};
 use crate::commands::get::read;
-use crate::commands::remote::{Call, Remote, key_request};
+use crate::commands::http_client::{Call, Remote, key_request};
 
 pub(crate) fn run(args: &PutArgs) -> anyhow::Result<()> {
     let value = value_of(&args.value)?;

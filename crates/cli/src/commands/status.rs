@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use comfy_table::{Table, presets};
 use console::style;
-use gramme_admin::verdict::{NOT_YET, WAIT};
+use gramme_admin::health::{NOT_YET, WAIT};
 use gramme_config::exit::{UNWELL, failure};
-use gramme_config::wall::spoken;
+use gramme_config::time::spoken;
 use serde_json::Value;
 
 use crate::cli::StatusArgs;
 use crate::commands::get::write_out;
-use crate::commands::remote::{Call, Remote};
+use crate::commands::http_client::{Call, Remote};
 
 /// How often the status is asked for again.
 const EVERY: Duration = Duration::from_secs(1);

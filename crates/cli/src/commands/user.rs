@@ -5,15 +5,15 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use comfy_table::{Table, presets};
-use gramme_admin::shown::encode_segment;
+use gramme_admin::sanitize::encode_segment;
 use gramme_api::hash_secret;
 use gramme_config::exit::{NOT_FOUND, REFUSED, failure};
-use gramme_config::wall::{seconds, since_1970};
+use gramme_config::time::{seconds, since_1970};
 use serde_json::{Value, json};
 
 use crate::cli::{UserArgs, UserWhat};
 use crate::commands::get::write_out;
-use crate::commands::remote::{Answer, Call, Remote};
+use crate::commands::http_client::{Answer, Call, Remote};
 
 pub(crate) fn run(args: &UserArgs) -> anyhow::Result<()> {
     let remote = Remote::new(&args.endpoint, Duration::from_secs(6))?;

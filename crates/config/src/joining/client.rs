@@ -15,7 +15,7 @@ use gramme_wire::join::{Join, Joined};
 use crate::config::Config;
 use crate::exit::{REFUSED, UNREACHABLE, failure};
 use crate::files::write_private;
-use crate::founding::{Identity, has_store, refuse_settled, settle};
+use crate::bootstrap::{Identity, has_store, refuse_settled, settle};
 use crate::joining::token::Token;
 use crate::ring_file::RingFile;
 use crate::{certificates, removal};

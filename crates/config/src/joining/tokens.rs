@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::Config;
 use crate::files::{make_private, write_private};
-use crate::wall::{seconds, since_1970};
+use crate::time::{seconds, since_1970};
 
 const VERSION: u32 = 2;
 

@@ -8,7 +8,7 @@ use gramme_shard::{Local, Uncounted};
 use gramme_step::Level;
 use gramme_wire::peer::{self, Class};
 
-use super::super::under_way::{Coordinator, Levels};
+use super::super::pending::{Coordinator, Levels};
 
 /// How long a batch that somebody waits for may take before new puts are refused, in microseconds.
 const DROWNING: u64 = 1_000_000;

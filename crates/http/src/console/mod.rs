@@ -18,8 +18,8 @@ use hyper::http::{HeaderMap, HeaderValue, header};
 
 use crate::error::HttpError;
 use crate::params::Params;
-use crate::served::Served;
-use crate::{accept, admin, explain, login, ring};
+use crate::context::Served;
+use crate::{accept, admin, explain, auth, ring};
 
 const STYLE: &str = include_str!("console.css");
 const SCRIPT: &str = include_str!("console.js");
@@ -62,7 +62,7 @@ pub(crate) async fn get(served: &Served, parts: &Parts) -> Result<Response, Http
 async fn explained(served: &Served, headers: &HeaderMap, typed: &str) -> Result<serde_json::Value, String> {
     let (bucket, key) = typed.split_once('/').ok_or("expected BUCKET/KEY")?;
     let need = Need::Bucket(Role::Read, Some(bucket.as_bytes()));
-    login::judge(served, headers, need).map_err(|denied| denied.to_string())?;
+    auth::judge(served, headers, need).map_err(|denied| denied.to_string())?;
     let key = Key::new("default", bucket.as_bytes(), key.as_bytes()).map_err(|error| error.to_string())?;
     explain::ask(&served.handle, key).await.map_err(|error| error.message().to_owned())
 }

@@ -4,9 +4,9 @@ use gramme_base::planted;
 use gramme_ring::NodeId;
 use gramme_vclock::Dot;
 
-use super::request::{Answer, GetReply, GetRequest, GetVerdict, Patience, Question};
+use super::types::{Answer, GetReply, GetRequest, GetVerdict, Patience, Question};
 use crate::Failure;
-use crate::roll::{Heard, Member};
+use crate::tracker::{Heard, Member};
 
 impl GetRequest {
     /// A replica's answer to a request for values: its present versions, with all values.

@@ -9,13 +9,13 @@
 //! begins. All exchanges share a budget of bytes. The peer that is asked keeps no state (`serve/compare.rs`). Rows are read once
 //! everything staged is written, because a staged write may be acknowledged a moment later.
 
-mod amnesia;
-mod closing;
-mod large;
+mod recovery;
+mod retirement;
+mod hot_leaves;
 mod leaf;
-mod moving;
+mod transfer;
 mod peer;
-mod pull;
+mod full_sync;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,12 +35,12 @@ use gramme_wire::peer::{
     TakeOver, WriteReply,
 };
 
-use amnesia::Proof;
-use closing::Closing;
+use recovery::Proof;
+use retirement::Closing;
 use leaf::{PATIENCE, Task, send_repair};
-use moving::{Moving, arrives};
+use transfer::{Moving, arrives};
 use peer::{Exchange, LEAVES, Peer};
-use pull::Pull;
+use full_sync::Pull;
 
 /// The budget of all exchanges before the pace of background work is known, in bytes per second.
 const BYTES_PER_SECOND: u64 = 16 << 20;

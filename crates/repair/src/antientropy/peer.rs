@@ -13,9 +13,9 @@ use gramme_step::{Cx, Instant, RequestId};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Seen, Sum};
 
-use super::large::Large;
+use super::hot_leaves::Large;
 use super::leaf::{PATIENCE, Task};
-use super::pull::{Pull, Whole};
+use super::full_sync::{Pull, Whole};
 
 /// The pause after an exchange that has repaired something, in microseconds.
 const PAUSE: u64 = 1_000_000;

@@ -10,8 +10,8 @@ use gramme_ring::change::Step;
 use gramme_ring::{Layout, NodeId, PartitionId};
 use gramme_step::{Effect, Writer};
 
-use crate::lane::Lane;
-use crate::whole::Whole;
+use crate::shard::Lane;
+use crate::global::Whole;
 
 impl Whole<'_> {
     /// Applies the steps to a later layout. If another node has sent them, the result must match its digest.

@@ -20,7 +20,7 @@ use gramme_ring::{
 use gramme_shard::Local;
 use gramme_step::{Cx, Instant, Ticket, Timer};
 
-use crate::rebalance::decide::Deciding;
+use crate::rebalance::consensus::Deciding;
 
 /// How long a decision may take, in milliseconds.
 const TIMEOUT: u32 = 10_000;

@@ -5,7 +5,7 @@ use gramme_ring::change::Step;
 use gramme_step::{Caller, RequestId, Writer};
 use gramme_wire::peer::{AskProgress, Progress};
 
-use crate::whole::Whole;
+use crate::global::Whole;
 
 impl Whole<'_> {
     /// Goes on with the partitions that move. Returns a step to propose, if there is one.

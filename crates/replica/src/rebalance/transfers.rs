@@ -17,7 +17,7 @@ use gramme_step::{Caller, Cx, Instant, RequestId, Ticket, Timer};
 use gramme_wire::peer::Progress;
 
 use crate::rebalance::plan;
-use crate::rebalance::survey::{Survey, ask};
+use crate::rebalance::status_poll::{Survey, ask};
 
 /// Interval between two rounds of this work, in microseconds.
 const INTERVAL: u64 = 250_000;

@@ -9,7 +9,7 @@ use gramme_step::{Input, RequestId, Ticket};
 use gramme_vclock::{Actor, Dot};
 use gramme_wire::peer::{Durability, Status, Write};
 
-use crate::bench::*;
+use crate::harness::*;
 
 /// A replica that hears of the raised entry drops our older version. If what replaced that version here did not
 /// go along, and only we had heard of it, the replica would show neither. What is staged goes along as well:

@@ -12,9 +12,9 @@ use gramme_wire::peer::{
     WriteReply,
 };
 
-use crate::bench::*;
+use crate::harness::*;
 use crate::peers::*;
-use crate::well::{compare, status};
+use crate::health::{compare, status};
 
 const MINUTE: u64 = 60_000_000;
 /// A sum that no leaf here has.

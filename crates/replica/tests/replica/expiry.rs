@@ -8,7 +8,7 @@ use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{ReadReply, Status};
 
-use crate::bench::*;
+use crate::harness::*;
 use crate::peers::*;
 
 const MILLIS: u64 = WALL / 1_000;

@@ -7,7 +7,7 @@ use gramme_step::{Bounds, Input, Recovered};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::Status;
 
-use crate::bench::*;
+use crate::harness::*;
 use crate::hints::version;
 use crate::peers::SECOND;
 

@@ -13,7 +13,7 @@ use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Durability, Hello, Hint, HintReply, Read, RequestHeader, Status, Write};
 
-use crate::bench::*;
+use crate::harness::*;
 use crate::peers::*;
 
 /// A version of a key, by another coordinator.

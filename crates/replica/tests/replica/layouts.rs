@@ -15,7 +15,7 @@ use gramme_wire::peer::{
     RequestHeader, RootsReply, Seen, Status, Sum, TakeOverReply, WriteReply,
 };
 
-use crate::bench::*;
+use crate::harness::*;
 use crate::peers::{SECOND, put_row, value};
 
 /// A fallback coordinates two puts of one key, none of which has read the other; between them the partition's first slot has
@@ -638,7 +638,7 @@ fn layout_that_omits_a_known_member_is_refused() {
     let bench = bench(3);
     let before = gramme_ring::Layout::clone(&bench.replica.layout());
     // Somebody has made five plans at a founder that was started with an empty disk.
-    let alone = gramme_ring::Layout::clone(&crate::bench::bench(1).replica.layout());
+    let alone = gramme_ring::Layout::clone(&crate::harness::bench(1).replica.layout());
     let alone = (0..5).fold(alone, |alone, _| alone.after(&alone.step()).expect("it follows"));
     let (mut effects, now) = (Vec::new(), Now { monotonic: Instant(bench.now), wall: WALL });
     let message = PeerMessage::NewLayout(Box::new(NewLayout { layout: alone }));

@@ -9,7 +9,7 @@ use gramme_step::{Input, RequestId, Ticket};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Keys, KeysReply, Status};
 
-use crate::bench::*;
+use crate::harness::*;
 
 impl Bench {
     fn list(&mut self, bucket: Option<&str>, after: Option<Cursor>) {

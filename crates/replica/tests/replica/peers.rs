@@ -9,7 +9,7 @@ use gramme_vclock::{Actor, Context, Dot, SeenSet};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Repair, Roots, RootsReply, Seen, Sum, WriteReply};
 
-use crate::bench::*;
+use crate::harness::*;
 
 pub(crate) const SECOND: u64 = 1_000_000;
 

@@ -7,7 +7,7 @@ use gramme_step::{Effect, Input, Instant, Now, RequestId, Ticket};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{AskLayout, NewSteps};
 
-use crate::bench::*;
+use crate::harness::*;
 
 fn stage(bench: &mut Bench, change: PlanChange) -> Result<PlanView, PlanError> {
     bench.replies.clear();
@@ -139,7 +139,7 @@ fn node_slightly_behind_receives_steps_not_whole_layout() {
     bench.hears_of(C, greeting());
     let moves = vec![(0, Move::Begin(vec![C, B, NodeId(1)]))];
     let step = Step { moves, ..bench.replica.layout().step() };
-    let mut other = crate::bench::bench(3);
+    let mut other = crate::harness::bench(3);
     other.tell_layout(B, other.replica.layout().after(&step).expect("it follows"));
     let new = NewSteps { steps: vec![step.clone()], digest: other.says(B).layout_digest };
     // The layout before may have been another one, of a second cluster that began as a copy of this one.

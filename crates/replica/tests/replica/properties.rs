@@ -9,7 +9,7 @@ use gramme_step::{Input, RequestId, Ticket};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::Hello;
 
-use crate::bench::*;
+use crate::harness::*;
 
 #[test]
 fn peer_with_different_properties_receives_ours() {

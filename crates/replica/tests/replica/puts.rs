@@ -11,7 +11,7 @@ use gramme_wire::peer::{
     Durability, Forward, ForwardReply, Put, Read, ReplyHeader, RequestHeader, Status, Write, WriteReply,
 };
 
-use crate::bench::*;
+use crate::harness::*;
 
 #[test]
 fn duplicate_put_is_not_forwarded_twice() {

@@ -9,7 +9,7 @@ use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Leaves, Repair, Roots};
 
-use crate::bench::*;
+use crate::harness::*;
 use crate::peers::*;
 
 #[test]

@@ -13,7 +13,7 @@ use gramme_wire::peer::{
     Write, WriteReply,
 };
 
-use crate::bench::*;
+use crate::harness::*;
 
 fn split(bench: &Bench) -> Layout {
     bench.after(vec![(0, Move::Split)])

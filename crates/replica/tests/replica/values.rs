@@ -10,7 +10,7 @@ use gramme_vclock::Dot;
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Read, ReadReply, Status};
 
-use crate::bench::*;
+use crate::harness::*;
 
 const LARGE: usize = 20_000;
 

@@ -38,10 +38,10 @@
 //! assert_eq!(arrivals.complete(moving.rank(), |_, _| true), [partition]);
 //! ```
 
-mod arrivals;
-mod departures;
-mod stages;
+mod inbound;
+mod outbound;
+mod tracker;
 
-pub use arrivals::Arrivals;
-pub use departures::Departures;
-pub use stages::{Report, Stages};
+pub use inbound::Arrivals;
+pub use outbound::Departures;
+pub use tracker::{Report, Stages};

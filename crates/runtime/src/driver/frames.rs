@@ -10,7 +10,7 @@ use gramme_transport::{Frame, Head, Kind, Link, LinkEvent, Protocol, Role, SendE
 use gramme_wire::peer::{Class, ReadReply, ReplyHeader, Status, Unsupported};
 use gramme_wire::{ClientMessage, PeerMessage, WireError, client};
 
-use super::lane::{Asker, Lane, News, Passed};
+use super::worker::{Asker, Lane, News, Passed};
 use crate::interfaces::native::{self, Asked};
 
 impl Lane {

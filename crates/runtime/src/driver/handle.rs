@@ -13,8 +13,8 @@ use gramme_wire::client::RingReply;
 use tokio::sync::mpsc;
 
 use super::disk::Commits;
-use super::mail::{self, Ask};
-use super::view::View;
+use super::request_queue::{self, Ask};
+use super::peer_snapshot::View;
 use crate::access::Users;
 use crate::history::History;
 use crate::metrics::Metrics;
@@ -197,6 +197,6 @@ impl Handle {
 
     /// Sends a request to the replica. Returns `None` if the node is shutting down.
     pub async fn ask(&self, request: ClientRequest) -> Option<Response> {
-        mail::ask(&self.asks.lanes[self.asks.replica.lane_of(&request)], request).await
+        request_queue::ask(&self.asks.lanes[self.asks.replica.lane_of(&request)], request).await
     }
 }

@@ -4,25 +4,25 @@
 //! thread collects all pending events, steps the lane through them, and then lets the links send the results. So one wake-up
 //! serves many requests.
 
-mod core;
-mod dial;
+mod main_worker;
+mod reconnect;
 mod disk;
 mod frames;
 mod handle;
-mod lane;
-mod links;
-mod mail;
-mod memory;
+mod worker;
+mod connections;
+mod request_queue;
+mod ring_file_writer;
 mod peers;
 mod readers;
-mod standstill;
+mod pause_detector;
 mod start;
 #[cfg(test)]
 mod tests;
-mod view;
+mod peer_snapshot;
 mod watchdog;
 
-pub use core::Ended;
+pub use main_worker::Ended;
 pub use handle::{Handle, Holder, Shared};
-pub use mail::deliver_mail;
+pub use request_queue::deliver_mail;
 pub use start::{Driver, start};

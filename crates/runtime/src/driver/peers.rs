@@ -22,7 +22,7 @@ use gramme_ring::NodeId;
 use gramme_transport::{Link, LinkId};
 use tokio::time::Instant;
 
-use super::view::Linked;
+use super::peer_snapshot::Linked;
 
 /// A rival replaces the current link if that has been silent for this long.
 const SILENT: Duration = Duration::from_millis(450);

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use gramme_api::{LEAF_BITS, Machine};
 use gramme_config::certificates;
 use gramme_config::config::Config;
-use gramme_config::cut::Cut;
-use gramme_config::founding::LOST;
+use gramme_config::network_partition::Cut;
+use gramme_config::bootstrap::LOST;
 use gramme_config::ring_file::RingFile;
 use gramme_object::DecodeError::{Checksum, Malformed};
 use gramme_object::{Object, limits};
@@ -30,17 +30,17 @@ use tokio::runtime;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use super::core::{Core, Crew, Ended, run};
-use super::dial::{Dialling, Target};
+use super::main_worker::{Core, Crew, Ended, run};
+use super::reconnect::{Dialling, Target};
 use super::disk::{self, Disk};
 use super::handle::{Asks, Handle, Shared};
-use super::lane::{Inbox, Lane, News, Passed, Sources, Wall};
-use super::memory::Memory;
+use super::worker::{Inbox, Lane, News, Passed, Sources, Wall};
+use super::ring_file_writer::Memory;
 use super::peers::Peers;
 use super::readers::Readers;
-use crate::about::About;
+use crate::node_info::About;
 use crate::memory::{self, Budget};
-use crate::predecessor;
+use crate::startup_wait;
 
 /// A running driver.
 pub struct Driver {
@@ -90,7 +90,7 @@ impl Driver {
 /// Opens the store, and starts the replica and its thread. `memory_bytes` overrides the detected amount of memory.
 pub fn start(config: &Config, memory_bytes: Option<u64>) -> anyhow::Result<Driver> {
     // Wait before opening the store, because every opening counts as a start, of which the other nodes are told.
-    predecessor::wait_until_gone(config)?;
+    startup_wait::wait_until_gone(config)?;
     let Prepared { core, parts, asks, stop, shared } = prepare(config, World::real(memory_bytes)?)?;
     let (ending, ended) = oneshot::channel();
     let (bound, is_bound) = std::sync::mpsc::channel();

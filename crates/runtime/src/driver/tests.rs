@@ -13,12 +13,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use gramme_api::{ClientGet, ClientPut, ClientRequest, Response};
 use gramme_config::config::Config;
-use gramme_config::founding::{Plot, found};
+use gramme_config::bootstrap::{Plot, found};
 use gramme_object::{Content, Key};
 use gramme_quorum::{GetOptions, PutError, PutOptions, Threshold};
 use gramme_ring::NodeId;
 use gramme_storage::EngineKind;
-use gramme_transport::memory::{Conditions, Net, Traced};
+use gramme_transport::sim::{Conditions, Net, Traced};
 use gramme_transport::{Authority, Credentials, Endpoint, Frame, Kind, LinkEvent, Protocol};
 use gramme_wire::ClientMessage;
 use gramme_wire::client::Get;
@@ -26,7 +26,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::core::Ended;
+use super::main_worker::Ended;
 use super::handle::Handle;
 use super::start::{EVENTS, Prepared, World, drive, prepare};
 

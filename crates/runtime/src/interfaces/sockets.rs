@@ -10,7 +10,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use super::connections::CONNECTIONS;
 use crate::driver::Shared;
-use crate::predecessor::cannot_listen;
+use crate::startup_wait::cannot_listen;
 
 /// Timeout for the greeting of a client that encrypts.
 const GREETING_WITHIN: Duration = Duration::from_secs(10);

@@ -10,8 +10,8 @@ use gramme_step::{Caller, LoadFailed, Page, RangeScan, RequestId, Rows, Scanner}
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Range, RangeReply, Status, Sum};
 
-use crate::local::{Local, reply_header};
-use crate::shard::sum_of;
+use crate::shard_context::{Local, reply_header};
+use crate::store::sum_of;
 
 /// How many partitions' leaves are compared at the same time.
 pub const PARTITIONS: usize = 16;

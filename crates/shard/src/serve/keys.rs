@@ -8,7 +8,7 @@ use gramme_step::{Caller, KeyScan, LoadFailed, Now, Page, RequestId, Rows, Scann
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Keys, KeysReply, Status};
 
-use crate::local::{Local, counted, reply_header};
+use crate::shard_context::{Local, counted, reply_header};
 
 impl Local<'_> {
     pub fn on_keys(&mut self, from: NodeId, id: RequestId, keys: Keys) {

@@ -1,9 +1,9 @@
 //! Requests of coordinators to this node as a replica. It may be the coordinator itself.
 
-pub mod close;
+pub mod retire;
 pub mod compare;
 pub mod keys;
-mod span;
+mod range;
 
 use bytes::Bytes;
 use gramme_api::{Place, Space};
@@ -16,7 +16,7 @@ use gramme_wire::peer::{
     TakeOverReply, Write, WriteReply,
 };
 
-use crate::local::{Local, counted, failure, known_tenures, repair_level, reply_header};
+use crate::shard_context::{Local, counted, failure, known_tenures, repair_level, reply_header};
 
 impl Local<'_> {
     pub fn on_read(&mut self, from: NodeId, id: RequestId, read: Read) {

@@ -3,7 +3,7 @@
 //! Clocks decide which write is last. They may be wrong by some seconds, so either of two close writes may win. But if a
 //! node's clock is far ahead, its writes must not win over all later ones until the other clocks have caught up.
 
-use super::story::Story;
+use super::causal_index::Story;
 use super::violation::{Promise, Violation, name, violation};
 use crate::history::{Fate, History, Kind, ReadRecord, WriteRecord};
 

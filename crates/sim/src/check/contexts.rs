@@ -4,7 +4,7 @@
 //! meet a replica with that write. (If a context covered too much, values would be lost, and other checkers would find
 //! that.)
 
-use super::story::Story;
+use super::causal_index::Story;
 use super::violation::{Promise, Violation, name, violation};
 
 pub(super) fn check(story: &Story<'_>, found: &mut Vec<Violation>) {

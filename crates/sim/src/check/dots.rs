@@ -1,6 +1,6 @@
 //! Each dot names one write, and each write has one dot. A write with two dots was applied twice.
 
-use super::story::Story;
+use super::causal_index::Story;
 use super::violation::{Promise, Violation, name, violation};
 
 pub(super) fn check(story: &Story<'_>, found: &mut Vec<Violation>) {

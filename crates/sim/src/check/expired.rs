@@ -1,7 +1,7 @@
 //! No expired value is shown. The other checkers find values that disappear too early, since for them a value counts as
 //! deleted only from its expiry on.
 
-use super::story::Story;
+use super::causal_index::Story;
 use super::violation::{Promise, Violation, name, violation};
 
 pub(super) fn check(story: &Story<'_>, found: &mut Vec<Violation>) {

@@ -8,22 +8,22 @@ mod clocks;
 mod contexts;
 mod dots;
 mod expired;
-mod flicker;
-mod fresh;
-mod invented;
-mod lost;
+mod stability;
+mod freshness;
+mod integrity;
+mod durability;
 mod properties;
-mod seen_by_simulator;
+mod runtime;
 mod sessions;
 mod siblings;
 mod staleness;
-mod story;
+mod causal_index;
 mod violation;
 
 use crate::history::History;
 
 pub use staleness::Staleness;
-use story::Story;
+use causal_index::Story;
 pub use violation::{Promise, Violation};
 
 /// Returns all broken promises of a run, and how stale its reads were.
@@ -31,18 +31,18 @@ pub use violation::{Promise, Violation};
 pub fn check(history: &History) -> (Vec<Violation>, Staleness) {
     let story = Story::new(history);
     let mut found = Vec::new();
-    lost::check(&story, &mut found);
-    let staleness = fresh::check(&story, &mut found);
+    durability::check(&story, &mut found);
+    let staleness = freshness::check(&story, &mut found);
     contexts::check(&story, &mut found);
-    invented::check(&story, &mut found);
+    integrity::check(&story, &mut found);
     siblings::check(&story, &mut found);
     dots::check(&story, &mut found);
-    flicker::check(&story, &mut found);
+    stability::check(&story, &mut found);
     properties::check(&story, &mut found);
     clocks::check(&story, &mut found);
     sessions::check(&story, &mut found);
     expired::check(&story, &mut found);
-    seen_by_simulator::check(&story, &mut found);
+    runtime::check(&story, &mut found);
     (found, staleness)
 }
 

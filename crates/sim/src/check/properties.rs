@@ -3,8 +3,8 @@
 //!
 //! Each change sets a unique value, so the final value of a bucket identifies the change that won.
 
-use super::story::Story;
-use super::story::is_copy;
+use super::causal_index::Story;
+use super::causal_index::is_copy;
 use super::violation::{Promise, Violation};
 use crate::history::ChangeRecord;
 

@@ -1,7 +1,7 @@
 //! A read in a session shows everything that the session had read and written, or what replaced it. Versions that may have
 //! been lost with a disk or a power failure are excused.
 
-use super::story::Story;
+use super::causal_index::Story;
 use super::violation::{Promise, Violation, name, violation};
 use crate::history::Kind;
 

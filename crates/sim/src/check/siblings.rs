@@ -4,7 +4,7 @@
 //! reads at any r, since a replica with the newer value knows what that replaced. In last-write-wins buckets there is at
 //! most one value.
 
-use super::story::Story;
+use super::causal_index::Story;
 use super::violation::{Promise, Violation, name, violation};
 use crate::history::Kind;
 

@@ -7,7 +7,7 @@
 use gramme_ring::NodeId;
 use rand::RngExt;
 
-use super::under_way::Twin;
+use super::pending::Twin;
 use super::{Cluster, id_of, node_of};
 use crate::event::{Event, Heal};
 use crate::fault::Fault;

@@ -8,11 +8,11 @@ use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::Cluster;
-use super::under_way::Asker;
+use super::pending::Asker;
 use crate::clients::TIMEOUT;
 use crate::fault::Fault;
 use crate::history::Broken;
-use crate::ledger::{COMMANDS, Fate, Ledger, Use};
+use crate::crdt_model::{COMMANDS, Fate, Ledger, Use};
 
 fn key_of(usage: Use) -> Key {
     Key::new(REDIS_TYPE, "0", format!("{usage:?}")).unwrap_or_else(|_| unreachable!("a valid key"))

@@ -12,7 +12,7 @@ use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::Cluster;
-use super::under_way::{Change, Reader};
+use super::pending::{Change, Reader};
 use crate::clients::TIMEOUT;
 use crate::fault::Fault;
 use crate::history::Broken;

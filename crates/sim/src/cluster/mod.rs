@@ -4,12 +4,12 @@
 //! ever, and every client must complete its work in a limited time (liveness). At the end everything that can be healed is
 //! healed, every key is read from all its replicas, and replicas are compared.
 
-mod by_hand;
+mod manual;
 mod clones;
 mod data_types;
 mod finish;
 mod groups;
-mod histories;
+mod split_brain;
 mod listing;
 mod nemesis;
 mod nodes;
@@ -17,7 +17,7 @@ mod operator;
 mod ring;
 mod sessions;
 mod traffic;
-mod under_way;
+mod pending;
 mod views;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -29,14 +29,14 @@ use gramme_ring::{Layout, Member, NodeId, PlanRequest, plan};
 use gramme_router::Router;
 use gramme_step::{Input, Ticket};
 
-use self::under_way::{Asked, Group, Listing, Sessions, Twin};
+use self::pending::{Asked, Group, Listing, Sessions, Twin};
 use crate::clients::{self, Client, NamedKey};
 use crate::disk::Disk;
 use crate::event::{Event, Queue};
 use crate::fault::{Counts, Fault};
-use crate::healed::Healed;
+use crate::recovery_stats::Healed;
 use crate::history::{Broken, History, KeyRecord, Kind};
-use crate::ledger::Ledger;
+use crate::crdt_model::Ledger;
 use crate::network::{Network, Packet};
 use crate::random::{Rng, fork};
 use crate::settings::{LANES, Settings, keyspace};

@@ -11,7 +11,7 @@ use rand::RngExt;
 use rand::seq::SliceRandom;
 
 use super::Cluster;
-use super::under_way::SESSIONS;
+use super::pending::SESSIONS;
 use crate::clients::TIMEOUT;
 use crate::history::Broken;
 

@@ -9,7 +9,7 @@ use gramme_router::Step;
 use gramme_step::{Input, Ticket};
 use rand::RngExt;
 
-use super::under_way::{Asked, Asker};
+use super::pending::{Asked, Asker};
 use super::{Cluster, node_of};
 use crate::clients::{self, Wish};
 use crate::event::Event;

@@ -10,7 +10,7 @@ use std::{fmt, thread};
 
 use bytes::Bytes;
 use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions, LsmError, PersistMode};
-use gramme_log::parts::{is_nearly_full, make_private, sync_directory};
+use gramme_log::raw::{is_nearly_full, make_private, sync_directory};
 
 use super::NICE;
 use super::{Engine, EngineError, EngineOp, is_damage};

@@ -10,7 +10,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use gramme_log::parts::{private_options, sync_directory};
+use gramme_log::raw::{private_options, sync_directory};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::{EngineError, is_damage};

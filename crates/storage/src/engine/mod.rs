@@ -13,7 +13,7 @@ use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::Bytes;
-pub(crate) use gramme_log::parts::is_damage;
+pub(crate) use gramme_log::raw::is_damage;
 
 pub use kind::EngineKind;
 

@@ -7,7 +7,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
-use super::notes::{KEYS, Notes};
+use super::history::{KEYS, Notes};
 use crate::cluster::http::{Answer, Http};
 
 /// A client that records what it does.

@@ -7,7 +7,7 @@
 mod client;
 mod growth;
 mod nemesis;
-mod notes;
+mod history;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use super::processes::Processes;
 use super::programs::Programs;
 use client::{Client, path, shown};
 use growth::Growth;
-use notes::{KEYS, Notes, judge};
+use history::{KEYS, Notes, judge};
 
 const CLIENTS: usize = 8;
 /// From this length on, a run has a quiet second half. In a shorter one, caches are still filling.

@@ -11,7 +11,7 @@ use super::source::{ATTEMPTS, patiently};
 use super::{in_parallel, segment};
 use crate::cli::{Endpoint, RestoreArgs};
 use crate::commands::get::write_out;
-use crate::commands::remote::{Call, Remote};
+use crate::commands::http_client::{Call, Remote};
 use crate::logging;
 
 /// Timeout for a batch.

@@ -20,7 +20,7 @@ use gramme_admin::rows::Row;
 use gramme_api::digest_of;
 use gramme_base::Codec;
 use gramme_config::files::make_private;
-use gramme_config::wall::since_1970;
+use gramme_config::time::since_1970;
 use gramme_object::Object;
 
 use super::manifest::{ROWS, Segment};

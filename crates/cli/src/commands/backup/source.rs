@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use gramme_admin::rows::{MISSING, Row, THROUGH, UNTIL};
-use gramme_admin::shown::encode_segment;
+use gramme_admin::sanitize::encode_segment;
 use gramme_api::leaf_range;
 use gramme_config::exit::{UNWELL, failure};
 use gramme_ring::{KeyHash, PartitionId};
@@ -16,7 +16,7 @@ use serde_json::Value;
 
 use crate::cli::Endpoint;
 use crate::commands::names;
-use crate::commands::remote::{Answer, Call, Remote};
+use crate::commands::http_client::{Answer, Call, Remote};
 
 /// Timeout for one request.
 const TIMEOUT: Duration = Duration::from_secs(30);

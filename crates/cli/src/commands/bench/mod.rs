@@ -23,7 +23,7 @@ use tokio::task::JoinSet;
 use crate::cli::{BenchArgs, Endpoint, Interface, Workload};
 use crate::commands::cluster_file::ClusterFile;
 use crate::commands::get::write_out;
-use crate::commands::remote::{Call, Remote};
+use crate::commands::http_client::{Call, Remote};
 
 pub(crate) use self::find_rate::Promise;
 use self::keys::Keys;

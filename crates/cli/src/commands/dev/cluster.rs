@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use gramme_config::cut::{self, Cut};
+use gramme_config::network_partition::{self, Cut};
 use gramme_config::exit::{NOT_FOUND, REFUSED, UNREACHABLE, failure};
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, test_kill_process};
@@ -16,7 +16,7 @@ use serde_json::Value;
 use super::directory::{ASKED, LOCK, last_words, lock};
 use crate::cli::Endpoint;
 use crate::commands::cluster_file::{ClusterFile, NodeEntry};
-use crate::commands::remote::Remote;
+use crate::commands::http_client::Remote;
 
 /// Timeout for a node to start or exit.
 pub(super) const START: Duration = Duration::from_secs(30);
@@ -53,7 +53,7 @@ impl Dev {
             return Err(failure(UNREACHABLE, what));
         }
         let cluster = ClusterFile::read(&path).context("`gramme dev` is not ready yet")?;
-        let cut = Cut::read(&directory.join(cut::FILE));
+        let cut = Cut::read(&directory.join(network_partition::FILE));
         Ok(Self { path, directory, cluster, cut })
     }
 

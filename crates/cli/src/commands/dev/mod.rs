@@ -4,7 +4,7 @@ mod cluster;
 mod directory;
 mod network;
 mod ring;
-mod shape;
+mod topology;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -24,10 +24,10 @@ use tokio::signal::unix::{SignalKind, signal};
 
 pub(crate) use directory::lock;
 use gramme_config::config::Config;
-use gramme_config::cut::{self, PARENT};
+use gramme_config::network_partition::{self, PARENT};
 use gramme_config::exit::{USAGE, failure};
 use gramme_config::files::{make_private, write_private};
-use gramme_config::founding::{Plot, found};
+use gramme_config::bootstrap::{Plot, found};
 use gramme_config::ring_file::RingFile;
 use gramme_config::{certificates, ports};
 
@@ -35,9 +35,9 @@ use crate::cli::{DevArgs, DevWhat, Endpoint};
 use crate::commands::buckets::TYPES;
 use crate::commands::cluster_file::{ClusterFile, NodeEntry, forget_last, record_last};
 use crate::commands::get::write_out;
-use crate::commands::remote::{Call, Remote};
+use crate::commands::http_client::{Call, Remote};
 use directory::{ASKED, LOCK, QUORUM, last_words, node_directories};
-use shape::Shape;
+use topology::Shape;
 
 /// Timeout for all nodes to see each other.
 const READY: Duration = Duration::from_secs(60);
@@ -77,7 +77,7 @@ pub(crate) fn run(args: &DevArgs) -> anyhow::Result<()> {
         .or_else(|_| take())
         .with_context(|| format!("another gramme dev runs in {}", directory.display()))?;
     // The files of an earlier run speak of processes that are gone.
-    let _ = ["cluster.json", cut::FILE].map(|name| fs::remove_file(directory.join(name)));
+    let _ = ["cluster.json", network_partition::FILE].map(|name| fs::remove_file(directory.join(name)));
     // Handle signals from here on, so that an interrupted start still removes the temporary directory.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (mut interrupt, mut terminate) = {
@@ -231,7 +231,7 @@ impl Running {
             .env_clear()
             .envs(std::env::vars_os().filter(|(name, _)| !name.to_string_lossy().starts_with("GRAMME_")))
             .env(PARENT, std::process::id().to_string())
-            .env(cut::VARIABLE, directory.with_file_name(cut::FILE))
+            .env(network_partition::VARIABLE, directory.with_file_name(network_partition::FILE))
             .env("GRAMME_LANES", lanes.to_string())
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)

@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use gramme_config::cut::{Cut, FILE};
+use gramme_config::network_partition::{Cut, FILE};
 use gramme_config::exit::{NOT_FOUND, USAGE, failure};
 
 use super::cluster::{Dev, START, address, name, wait_for};

@@ -13,7 +13,7 @@ use anyhow::{Context, ensure};
 use gramme_admin::ring_change::Change;
 use gramme_config::config::Config;
 use gramme_config::exit::{REFUSED, USAGE, failure};
-use gramme_config::founding::{Plot, make_node};
+use gramme_config::bootstrap::{Plot, make_node};
 use gramme_config::joining::client::join;
 use gramme_config::joining::token::Token;
 use gramme_config::ports;
@@ -23,12 +23,12 @@ use serde_json::Value;
 
 use super::cluster::{Dev, PATIENCE, POLL, START, pid, wait_for};
 use super::directory::{ASKED, node_directories};
-use super::shape::is_zone;
+use super::topology::is_zone;
 use crate::cli::DevNode;
 use crate::commands::cluster_file::ClusterFile;
 use crate::commands::get::write_out;
 use crate::commands::join::make_token;
-use crate::commands::remote::{Call, Remote};
+use crate::commands::http_client::{Call, Remote};
 use crate::commands::{names, plan};
 
 /// How often a change is retried when other changes are committed first.

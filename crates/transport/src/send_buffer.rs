@@ -1,0 +1,149 @@
+//! The send buffer of a stream. Callers append frames, and one task writes everything that has gathered.
+
+use std::mem;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use tokio::sync::Notify;
+
+use crate::client_limits::{Room, Share};
+use crate::error::SendError;
+use crate::frame::{Frame, Head, Kind};
+use crate::settings::LARGE;
+
+#[derive(Debug, Default)]
+struct Buffer {
+    bytes: Vec<u8>,
+    frames: usize,
+    /// Its share of what all clients together may be sent.
+    held: Option<Share>,
+    closed: bool,
+}
+
+/// A bounded buffer that one task writes to a stream.
+#[derive(Debug)]
+pub(crate) struct Outbox {
+    buffer: Mutex<Buffer>,
+    filled: Notify,
+    max_bytes: usize,
+    max_frames: usize,
+    /// The room that it shares with others.
+    shared: Option<Room>,
+}
+
+/// Replies of up to this many bytes fit into a buffer that is full for others, up to twice its size. So there is always room to
+/// say that a write was stored, or that a large reply does not fit.
+const SMALL: usize = 1 << 10;
+/// How much memory an empty buffer may keep, in bytes.
+const SPARE: usize = 1 << 20;
+
+impl Outbox {
+    pub(crate) fn new(max_bytes: usize, max_frames: usize, shared: Option<Room>) -> Self {
+        Self { buffer: Mutex::default(), filled: Notify::new(), max_bytes, max_frames, shared }
+    }
+
+    fn buffer(&self) -> MutexGuard<'_, Buffer> {
+        // No code panics while it holds the lock.
+        self.buffer.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Appends a frame. If this fails, no part of the frame is sent.
+    pub(crate) fn push(&self, frame: &Frame) -> Result<(), SendError> {
+        self.push_with(frame.head(), |out| out.extend_from_slice(&frame.body)).map(drop)
+    }
+
+    /// Appends a frame whose body `encode` writes directly into the buffer. If the body is larger than `LARGE`, the frame is
+    /// removed from the buffer and returned, because it needs its own stream.
+    pub(crate) fn push_with(
+        &self,
+        head: Head,
+        encode: impl FnOnce(&mut Vec<u8>),
+    ) -> Result<Option<Frame>, SendError> {
+        let mut buffer = self.buffer();
+        if buffer.closed {
+            return Err(SendError::Closed);
+        }
+        let (start, frames) = (buffer.bytes.len(), buffer.frames);
+        let body_at = head.begin(&mut buffer.bytes);
+        encode(&mut buffer.bytes);
+        let length = buffer.bytes.len() - body_at;
+        if length > LARGE {
+            let body = Bytes::from(buffer.bytes.split_off(body_at));
+            buffer.bytes.truncate(start);
+            // Do not keep the memory of one large message for as long as the link lives.
+            buffer.bytes.shrink_to(4 * LARGE);
+            return Ok(Some(head.with(body)));
+        }
+        let is_small = head.kind == Kind::Reply && length <= SMALL;
+        let times = if is_small { 2 } else { 1 };
+        let is_full = buffer.bytes.len() > times * self.max_bytes || frames >= times * self.max_frames;
+        // An empty buffer accepts a frame of any size.
+        let share = self.shared.as_ref().filter(|_| length > SMALL).map(|room| room.take(length));
+        if is_full && frames > 0 || matches!(share, Some(None)) {
+            buffer.bytes.truncate(start);
+            return Err(SendError::Busy);
+        }
+        if let Some(share) = share.flatten() {
+            match &mut buffer.held {
+                Some(held) => held.merge(share),
+                held => *held = Some(share),
+            }
+        }
+        head.end(&mut buffer.bytes, start);
+        buffer.frames += 1;
+        drop(buffer);
+        self.filled.notify_one();
+        Ok(None)
+    }
+
+    /// Waits for frames and takes them all, with their share of memory. The buffer continues with the memory of `spare`. Returns
+    /// `None` if it is closed.
+    pub(crate) async fn take(&self, mut spare: Vec<u8>) -> Option<(Vec<u8>, Option<Share>)> {
+        loop {
+            {
+                let mut buffer = self.buffer();
+                if !buffer.bytes.is_empty() {
+                    buffer.frames = 0;
+                    spare.clear();
+                    spare.shrink_to(SPARE);
+                    mem::swap(&mut buffer.bytes, &mut spare);
+                    return Some((spare, buffer.held.take()));
+                }
+                if buffer.closed {
+                    return None;
+                }
+            }
+            self.filled.notified().await;
+        }
+    }
+
+    /// Closes the buffer and drops its content.
+    pub(crate) fn close(&self) {
+        let mut buffer = self.buffer();
+        buffer.closed = true;
+        (buffer.bytes, buffer.held) = (Vec::new(), None);
+        drop(buffer);
+        self.filled.notify_one();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn outboxes_of_clients_share_their_room_and_a_small_reply_always_fits() {
+        let room = Room::new(100 << 10);
+        let outboxes = [(); 2].map(|()| Outbox::new(1 << 20, 100, Some(room.clone())));
+        let reply = |bytes: usize| Frame { body: vec![7; bytes].into(), ..Frame::signal(Kind::Reply, 1) };
+        outboxes[0].push(&reply(60 << 10)).expect("there is room for one");
+        assert_eq!(outboxes[1].push(&reply(60 << 10)), Err(SendError::Busy));
+        outboxes[1].push(&reply(SMALL)).expect("small ones always fit");
+        let sent = outboxes[0].take(Vec::new()).await.expect("a frame");
+        assert_eq!(outboxes[1].push(&reply(60 << 10)), Err(SendError::Busy), "it is being written");
+        drop(sent);
+        outboxes[1].push(&reply(60 << 10)).expect("there is room again");
+        outboxes[1].close();
+        outboxes[0].push(&reply(60 << 10)).expect("what was not sent takes no room");
+    }
+}

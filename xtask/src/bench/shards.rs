@@ -1,0 +1,81 @@
+//! Measures how lanes share a node's work: what the busiest thread needs for an operation. On a machine with enough processors, it
+//! limits what a node can do.
+
+use std::collections::BTreeMap;
+
+use anyhow::Context;
+
+use super::common::{Measured, median, threads};
+use crate::cluster::dev::Dev;
+use crate::run::markdown;
+
+/// As many requests under way that every thread always has some.
+const IN_FLIGHT: &str = "600";
+
+pub(super) fn run(gramme: &std::path::Path, lanes: &[u8], nodes: usize, rounds: usize) -> anyhow::Result<()> {
+    let mut found: BTreeMap<(&str, u8), Vec<[f64; 2]>> = BTreeMap::new();
+    // A link lives on one thread, so there must be a client for each lane.
+    let clients = lanes.iter().max().context("a number of lanes")?.to_string();
+    for _ in 0..rounds {
+        for &count in lanes {
+            let directory = tempfile::tempdir()?;
+            let args = ["--nodes", &nodes.to_string(), "--lanes", &count.to_string()];
+            let dev = Dev::start(gramme, &directory.path().join("cluster"), &args)?;
+            Measured::by(
+                gramme,
+                &dev,
+                &["--workload", "insert", "--prefix", "x", "--keys", "5000", "--once"],
+            )?;
+            let processes: Vec<u32> = (0..nodes).map(|at| dev.node_pid(at)).collect();
+            for workload in ["put", "get"] {
+                let load = [
+                    "--workload",
+                    workload,
+                    "--in-flight",
+                    IN_FLIGHT,
+                    "--clients",
+                    &clients,
+                    "--keys",
+                    "5000",
+                    "--for",
+                    "3s",
+                ];
+                let prefix: &[&str] = if workload == "get" { &["--prefix", "x"] } else { &[] };
+                let before = threads(&processes)?;
+                let measured = Measured::by(gramme, &dev, &[&load[..], prefix].concat())?;
+                let after = threads(&processes)?;
+                let operations = measured.figure("operations")?;
+                let used = after.iter().map(|(thread, time)| {
+                    let before = before.get(thread).copied().unwrap_or_default();
+                    (thread.0, (time - before) as f64 / 1_000.0 / operations)
+                });
+                let mut busiest = BTreeMap::<u32, f64>::new();
+                let mut all = 0.0;
+                for (process, used) in used {
+                    all += used;
+                    let most = busiest.entry(process).or_default();
+                    *most = most.max(used);
+                }
+                let busiest = busiest.values().sum::<f64>() / nodes as f64;
+                found.entry((workload, count)).or_default().push([busiest, all]);
+            }
+        }
+    }
+    let mut table =
+        markdown(["operation", "lanes", "busiest thread of a node, µs", "ratio", "all nodes, µs", "ratio"]);
+    let median = |figures: &[[f64; 2]], of: usize| median(figures.iter().map(|both| both[of]).collect());
+    for ((workload, count), figures) in &found {
+        let first = found.get(&(workload, lanes[0])).context("the first row")?;
+        let [busiest, all] = [0, 1].map(|of| (median(figures, of), median(figures, of) / median(first, of)));
+        table.add_row([
+            (*workload).to_owned(),
+            count.to_string(),
+            format!("{:.1}", busiest.0),
+            format!("{:.2}", busiest.1),
+            format!("{:.0}", all.0),
+            format!("{:.2}", all.1),
+        ]);
+    }
+    println!("{}", table.trim_fmt());
+    Ok(())
+}
