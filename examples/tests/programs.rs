@@ -19,12 +19,12 @@ fn run(program: &str, directory: &TempDir, arguments: &[&str]) -> String {
 }
 
 /// A program that goes on, and its lines. It is killed at the end.
-struct Running {
+struct ChildProcess {
     child: Child,
     lines: std::io::Lines<BufReader<std::process::ChildStdout>>,
 }
 
-impl Running {
+impl ChildProcess {
     fn start(program: &str, directory: &TempDir, arguments: &[&str]) -> Self {
         let mut command = Command::new(program);
         command.current_dir(directory.path());
@@ -38,20 +38,20 @@ impl Running {
         self.lines.next().expect("another line").expect("text")
     }
 
-    fn say(&mut self, text: &str) -> String {
+    fn send_line(&mut self, text: &str) -> String {
         writeln!(self.child.stdin.as_mut().expect("a pipe"), "{text}").expect("it reads");
         self.line()
     }
 }
 
-impl Drop for Running {
+impl Drop for ChildProcess {
     fn drop(&mut self) {
         self.child.kill().and_then(|()| self.child.wait()).expect("a child");
     }
 }
 
 #[test]
-fn notes_keep_every_edit_that_nobody_has_seen() {
+fn notes_keeps_concurrent_edits() {
     let home = directory();
     let notes = |arguments: &[&str]| run(env!("CARGO_BIN_EXE_notes"), &home, arguments);
     notes(&["phone", "set", "buy", "bread"]);
@@ -75,7 +75,7 @@ fn notes_keep_every_edit_that_nobody_has_seen() {
 }
 
 #[test]
-fn only_the_share_of_a_machine_that_goes_moves() {
+fn shards_moves_only_partitions_of_removed_machine() {
     let home = directory();
     let shards = |arguments: &[&str]| run(env!("CARGO_BIN_EXE_shards"), &home, arguments);
     let before = shards(&["plan", "a=8", "b=8", "c=16", "d=32"]);
@@ -84,39 +84,39 @@ fn only_the_share_of_a_machine_that_goes_moves() {
 }
 
 #[test]
-fn a_job_goes_to_another_worker_when_one_is_killed() {
+fn jobs_fails_over_when_worker_is_killed() {
     let (home, jobs) = (directory(), env!("CARGO_BIN_EXE_jobs"));
     fs::write(home.path().join("secret"), [7; 32]).expect("writable");
-    let mut one = Running::start(jobs, &home, &["one", "127.0.0.1:0"]);
+    let mut one = ChildProcess::start(jobs, &home, &["one", "127.0.0.1:0"]);
     let address = one.line().replace("one is at 127.0.0.1", "localhost");
-    assert_eq!(one.say("this"), "nobody has answered this");
+    assert_eq!(one.send_line("this"), "nobody has answered this");
     let mut done = || loop {
-        if let Some(worker) = one.say("that").strip_suffix(" says THAT") {
+        if let Some(worker) = one.send_line("that").strip_suffix(" says THAT") {
             break worker.to_owned();
         }
     };
-    let two = Running::start(jobs, &home, &["two", "127.0.0.1:0", &address]);
+    let two = ChildProcess::start(jobs, &home, &["two", "127.0.0.1:0", &address]);
     assert_eq!(done(), "two");
-    let _three = Running::start(jobs, &home, &["three", "127.0.0.1:0", &address]);
+    let _three = ChildProcess::start(jobs, &home, &["three", "127.0.0.1:0", &address]);
     drop(two);
     assert_eq!(done(), "three");
 }
 
 #[test]
-fn what_is_remembered_survives_a_kill() {
+fn remember_keeps_values_after_kill() {
     let home = directory();
     for round in 0..5 {
-        let mut remember = Running::start(env!("CARGO_BIN_EXE_remember"), &home, &["values"]);
+        let mut remember = ChildProcess::start(env!("CARGO_BIN_EXE_remember"), &home, &["values"]);
         let kept = remember.line();
         assert_eq!(kept.matches(&format!("\"round {round}\"")).count(), 50.min(50 * round), "{kept}");
         for key in 0..50 {
-            remember.say(&format!("key-{key}=round {}", round + 1));
+            remember.send_line(&format!("key-{key}=round {}", round + 1));
         }
     }
 }
 
 #[test]
-fn files_differ_in_the_lines_that_are_printed() {
+fn differ_prints_differing_lines() {
     let home = directory();
     let lines =
         |changed| (0..10_000).map(|at| format!("{at} {}\n", u8::from(at == changed))).collect::<String>();

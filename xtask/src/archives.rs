@@ -18,10 +18,10 @@ pub(crate) fn run() -> anyhow::Result<()> {
         let archive = target().join(format!("package/{name}-{version}.crate"));
         output("tar", &["-xzf", text(&archive)?, "-C", text(outside)?])?;
         let unpacked = outside.join(format!("{name}-{version}"));
-        for licence in ["LICENSE-MIT", "LICENSE-APACHE"] {
+        for license in ["LICENSE-MIT", "LICENSE-APACHE"] {
             ensure!(
-                fs::read(unpacked.join(licence)).ok() == Some(fs::read(root().join(licence))?),
-                "{name} lacks {licence}"
+                fs::read(unpacked.join(license)).ok() == Some(fs::read(root().join(license))?),
+                "{name} lacks {license}"
             );
         }
         ensure!(!unpacked.join("tests/corpus").exists(), "{name} is packed with its corpus");

@@ -16,43 +16,43 @@ const MAX_WIDTH: usize = 128;
 const INCLUDES: &str = "#![doc = include_str!(\"../README.md\")]";
 
 pub(crate) fn run() -> anyhow::Result<()> {
-    let mut wrong = Vec::new();
+    let mut errors = Vec::new();
     for name in fs::read_dir(root().join("crates"))? {
-        check_crate(&name?.path(), &mut wrong)?;
+        check_crate(&name?.path(), &mut errors)?;
     }
     for path in files("*.md")? {
-        check_page(&path, &mut wrong)?;
+        check_page(&path, &mut errors)?;
     }
     for path in files("crates/*/src/*.rs")? {
-        check_documented(&path, &mut wrong)?;
+        check_documented(&path, &mut errors)?;
     }
-    if wrong.is_empty() {
+    if errors.is_empty() {
         Ok(())
     } else {
-        bail!("the documentation has these mistakes:\n  {}", wrong.join("\n  "))
+        bail!("the documentation has these mistakes:\n  {}", errors.join("\n  "))
     }
 }
 
-fn check_crate(directory: &Path, wrong: &mut Vec<String>) -> anyhow::Result<()> {
+fn check_crate(directory: &Path, errors: &mut Vec<String>) -> anyhow::Result<()> {
     let name = directory.file_name().unwrap_or_default().to_string_lossy();
     let readme = fs::read_to_string(directory.join("README.md")).unwrap_or_default();
     if !readme.starts_with(&format!("# gramme-{name}\n")) || !readme.contains("\n## When to use it\n") {
-        wrong
+        errors
             .push(format!("crates/{name}/README.md needs its name as title, and a section 'When to use it'"));
     }
     if !fs::read_to_string(directory.join("src/lib.rs"))?.starts_with(INCLUDES) {
-        wrong.push(format!("crates/{name}/src/lib.rs does not begin with {INCLUDES}"));
+        errors.push(format!("crates/{name}/src/lib.rs does not begin with {INCLUDES}"));
     }
     Ok(())
 }
 
 /// Public items need documentation. Fields and variants do not, and rustc's own lint cannot tell them apart.
-fn check_documented(path: &Path, wrong: &mut Vec<String>) -> anyhow::Result<()> {
+fn check_documented(path: &Path, errors: &mut Vec<String>) -> anyhow::Result<()> {
     let text = fs::read_to_string(root().join(path))?;
     let mut is_documented = false;
     for (number, line) in (1..).zip(text.lines().map(str::trim_start)) {
         if is_public_item(line) && !is_documented {
-            wrong.push(format!("{}:{number}: a public item without documentation", path.display()));
+            errors.push(format!("{}:{number}: a public item without documentation", path.display()));
         }
         // A macro gets the documentation as an attribute. Others may stand between an item and its documentation.
         let is_given = line.starts_with("///") || line.starts_with("$(#[");
@@ -72,20 +72,20 @@ fn files(pattern: &str) -> anyhow::Result<Vec<PathBuf>> {
     Ok(listed.lines().map(PathBuf::from).filter(|path| root().join(path).is_file()).collect())
 }
 
-fn check_page(path: &Path, wrong: &mut Vec<String>) -> anyhow::Result<()> {
+fn check_page(path: &Path, errors: &mut Vec<String>) -> anyhow::Result<()> {
     let text = fs::read_to_string(root().join(path))?;
     if let Some(page) = path.strip_prefix("docs").ok().and_then(Path::to_str).filter(|page| *page != SUMMARY)
         && !fs::read_to_string(root().join("docs").join(SUMMARY))?.contains(&format!("({page})"))
     {
-        wrong.push(format!("{}: it is not in docs/{SUMMARY}", path.display()));
+        errors.push(format!("{}: it is not in docs/{SUMMARY}", path.display()));
     }
     for (number, line) in prose(&text) {
         if line.chars().count() > MAX_WIDTH && !line.starts_with('|') && !line.contains("](") {
-            wrong.push(format!("{}:{number}: longer than {MAX_WIDTH}", path.display()));
+            errors.push(format!("{}:{number}: longer than {MAX_WIDTH}", path.display()));
         }
         for link in links(line).filter(|link| !link.contains("://")) {
             if let Err(error) = follow(path, &text, link) {
-                wrong.push(format!("{}:{number}: {link}: {error}", path.display()));
+                errors.push(format!("{}:{number}: {link}: {error}", path.display()));
             }
         }
     }
@@ -123,12 +123,12 @@ fn follow(from: &Path, text: &str, link: &str) -> anyhow::Result<()> {
 fn anchors(text: &str) -> BTreeSet<String> {
     let headings = prose(text).map(|(_, line)| line).filter(|line| line.starts_with('#'));
     let headings = headings.map(|line| line.trim_start_matches('#').trim());
-    let kept = |letter: char| match letter {
+    let anchor_char = |letter: char| match letter {
         ' ' => Some('-'),
         letter if letter.is_alphanumeric() || letter == '-' || letter == '_' => Some(letter),
         _ => None,
     };
-    headings.map(|heading| heading.to_lowercase().chars().filter_map(kept).collect()).collect()
+    headings.map(|heading| heading.to_lowercase().chars().filter_map(anchor_char).collect()).collect()
 }
 
 #[cfg(test)]
@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_are_followed_to_their_headings() {
+    fn links_resolve_to_files_and_headings() {
         let text = "# A page\n\n## `gramme node --config FILE`\n\n```\n# no heading\n```\n";
         let anchors = anchors(text);
         assert!(anchors.contains("a-page") && anchors.contains("gramme-node---config-file"), "{anchors:?}");

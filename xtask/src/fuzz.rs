@@ -54,13 +54,13 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
             continue;
         }
         let program = target.join(host).join("release").join(name);
-        let kept = root().join("crates").join(package).join("tests/corpus").join(name);
-        let found = root().join("target/corpus").join(name);
-        std::fs::create_dir_all(&found)?;
-        fuzz(&program, &found, &kept, &crashes.join(format!("{name}-")), args.seconds)?;
+        let saved_corpus = root().join("crates").join(package).join("tests/corpus").join(name);
+        let new_corpus = root().join("target/corpus").join(name);
+        std::fs::create_dir_all(&new_corpus)?;
+        fuzz(&program, &new_corpus, &saved_corpus, &crashes.join(format!("{name}-")), args.seconds)?;
         if args.keep {
             let mut merge = Command::new(&program);
-            merge.args(["-merge=1", "-max_len=512"]).args([&kept, &found]).stderr(Stdio::null());
+            merge.args(["-merge=1", "-max_len=512"]).args([&saved_corpus, &new_corpus]).stderr(Stdio::null());
             ensure!(merge.status()?.success(), "{name}: the corpora cannot be merged");
         }
     }
@@ -77,19 +77,25 @@ fn build(host: &str, target: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn fuzz(program: &Path, found: &Path, kept: &Path, crashes: &Path, seconds: u64) -> anyhow::Result<()> {
-    let ran = Command::new(program)
+fn fuzz(
+    program: &Path,
+    new_corpus: &Path,
+    saved_corpus: &Path,
+    crashes: &Path,
+    seconds: u64,
+) -> anyhow::Result<()> {
+    let run_output = Command::new(program)
         .arg(format!("-max_total_time={seconds}"))
         .args(["-timeout=10", "-rss_limit_mb=2048", "-max_len=4096", "-print_final_stats=1"])
         .arg(format!("-artifact_prefix={}", crashes.display()))
-        .args([found, kept])
+        .args([new_corpus, saved_corpus])
         .output()
         .with_context(|| format!("cannot start {}", program.display()))?;
-    let said = String::from_utf8_lossy(&ran.stderr);
-    let runs = said.lines().find_map(|line| line.strip_prefix("stat::number_of_executed_units:"));
+    let stderr = String::from_utf8_lossy(&run_output.stderr);
+    let runs = stderr.lines().find_map(|line| line.strip_prefix("stat::number_of_executed_units:"));
     println!("{}: {} runs", program.display(), runs.unwrap_or("?").trim());
-    ensure!(ran.status.success(), "{said}\nreplay: {} FILE", program.display());
+    ensure!(run_output.status.success(), "{stderr}\nreplay: {} FILE", program.display());
     // Without the coverage flags libFuzzer would run, but find nothing.
-    ensure!(said.contains("inline 8-bit counters"), "built without coverage: {said}");
+    ensure!(stderr.contains("inline 8-bit counters"), "built without coverage: {stderr}");
     Ok(())
 }

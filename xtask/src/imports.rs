@@ -26,7 +26,7 @@ pub(crate) fn imports(src: &Path) -> anyhow::Result<BTreeMap<Names, BTreeSet<Nam
 }
 
 /// Files that import each other, in order; none if there is no circle.
-pub(crate) fn circle(imports: &BTreeMap<Names, BTreeSet<Names>>) -> Option<Vec<String>> {
+pub(crate) fn find_cycle(imports: &BTreeMap<Names, BTreeSet<Names>>) -> Option<Vec<String>> {
     let mut left = imports.clone();
     // A file that imports none of those left is in no circle.
     while let Some(free) =
@@ -35,14 +35,14 @@ pub(crate) fn circle(imports: &BTreeMap<Names, BTreeSet<Names>>) -> Option<Vec<S
         let free = free.0.clone();
         left.remove(&free);
     }
-    let mut way = vec![left.keys().next()?.clone()];
+    let mut walk = vec![left.keys().next()?.clone()];
     loop {
-        let next = left[way.last()?].iter().find(|other| left.contains_key(*other))?.clone();
-        if let Some(start) = way.iter().position(|seen| *seen == next) {
-            way.push(next);
-            return Some(way[start..].iter().map(|module| module.join("::")).collect());
+        let next = left[walk.last()?].iter().find(|other| left.contains_key(*other))?.clone();
+        if let Some(start) = walk.iter().position(|seen| *seen == next) {
+            walk.push(next);
+            return Some(walk[start..].iter().map(|module| module.join("::")).collect());
         }
-        way.push(next);
+        walk.push(next);
     }
 }
 

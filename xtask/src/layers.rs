@@ -6,7 +6,7 @@ use std::fs;
 use anyhow::{Context, bail, ensure};
 use toml::de::DeTable;
 
-use crate::imports::{circle, imports};
+use crate::imports::{find_cycle, imports};
 use crate::run::root;
 
 /// Each crate's row. A dependency on the same or a higher row is an error.
@@ -33,7 +33,7 @@ const ROWS: [(&str, u8); 19] = [
 ];
 
 /// Dependencies that only one crate may have.
-const ONLY: [(&str, &str); 7] = [
+const EXCLUSIVE_DEPENDENCIES: [(&str, &str); 7] = [
     ("quinn", "transport"),
     ("quinn-proto", "transport"),
     ("rustls", "transport"),
@@ -84,23 +84,23 @@ const REPLICA: [&[&str]; 17] = [
 ];
 
 pub(crate) fn run() -> anyhow::Result<()> {
-    let mut wrong = Vec::new();
+    let mut errors = Vec::new();
     let rows: BTreeMap<_, _> = ROWS.into_iter().collect();
     for (name, row) in ROWS {
         for dependency in dependencies(name)? {
             if let Some(other) = dependency.strip_prefix("gramme-") {
                 let other_row = rows.get(other).with_context(|| format!("crate {other} has no row"))?;
                 if *other_row >= row {
-                    wrong.push(format!("{name} (row {row}) depends on {other} (row {other_row})"));
+                    errors.push(format!("{name} (row {row}) depends on {other} (row {other_row})"));
                 }
             }
-            if ONLY.iter().any(|(only, owner)| *only == dependency && *owner != name) {
-                wrong.push(format!("{name} depends on {dependency}, which only one other crate may use"));
+            if EXCLUSIVE_DEPENDENCIES.iter().any(|(only, owner)| *only == dependency && *owner != name) {
+                errors.push(format!("{name} depends on {dependency}, which only one other crate may use"));
             }
             // A feature that the store does not use.
             let is_optional = (name, dependency.as_str()) == ("gossip", "tokio");
             if SANS_IO.contains(&name) && !is_optional && IO.contains(&dependency.as_str()) {
-                wrong.push(format!("{name} must not do IO, but depends on {dependency}"));
+                errors.push(format!("{name} must not do IO, but depends on {dependency}"));
             }
         }
     }
@@ -114,15 +114,15 @@ pub(crate) fn run() -> anyhow::Result<()> {
         "xtask must not link a product crate"
     );
     for source in sources()? {
-        if let Some(circle) = circle(&imports(&root().join(&source))?) {
-            wrong.push(format!("files of {source} import each other: {}", circle.join(" -> ")));
+        if let Some(cycle) = find_cycle(&imports(&root().join(&source))?) {
+            errors.push(format!("files of {source} import each other: {}", cycle.join(" -> ")));
         }
     }
-    check_replica(&mut wrong)?;
-    if wrong.is_empty() {
+    check_replica(&mut errors)?;
+    if errors.is_empty() {
         return Ok(());
     }
-    bail!("the crate layers are violated:\n  {}", wrong.join("\n  "))
+    bail!("the crate layers are violated:\n  {}", errors.join("\n  "))
 }
 
 fn sources() -> anyhow::Result<Vec<String>> {
@@ -131,15 +131,15 @@ fn sources() -> anyhow::Result<Vec<String>> {
     crates.chain([Ok("xtask/src".to_owned())]).collect()
 }
 
-fn check_replica(wrong: &mut Vec<String>) -> anyhow::Result<()> {
+fn check_replica(errors: &mut Vec<String>) -> anyhow::Result<()> {
     for (module, others) in imports(&root().join("crates/replica/src"))? {
         let Some((row, name)) = row_in_replica(&module) else {
-            wrong.push(format!("module {} of replica has no row in xtask/src/layers.rs", module.join("::")));
+            errors.push(format!("module {} of replica has no row in xtask/src/layers.rs", module.join("::")));
             continue;
         };
         let rows = others.iter().filter_map(|other| row_in_replica(other));
         for (_, other) in rows.filter(|(other_row, other)| *other_row >= row && *other != name) {
-            wrong
+            errors
                 .push(format!("replica: {} imports {other}, which is not in a lower row", module.join("::")));
         }
     }
@@ -174,7 +174,7 @@ fn dependencies_of(manifest: &str) -> anyhow::Result<Vec<String>> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_layers_hold() {
+    fn crates_respect_layering() {
         super::run().expect("layers");
     }
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{bail, ensure};
 
 use crate::run::{cargo, output, root};
-use crate::{layers, names, no_std, doc_lint};
+use crate::{doc_lint, layers, names, no_std};
 
 /// The most lines of a source file; a longer one has more than one concern.
 const MAX_LINES: usize = 650;
@@ -58,7 +58,7 @@ fn check_planted() -> anyhow::Result<()> {
 }
 
 /// A separate workspace, whose lock file no other command checks.
-const APART: &str = "fuzz/Cargo.toml";
+const FUZZ_MANIFEST: &str = "fuzz/Cargo.toml";
 
 fn check_locks() -> anyhow::Result<()> {
     read_workspace(&["--locked"])
@@ -66,33 +66,33 @@ fn check_locks() -> anyhow::Result<()> {
 
 /// Makes cargo resolve the dependencies of the separate workspace. Without `--locked`, this updates its lock file.
 fn read_workspace(more: &[&str]) -> anyhow::Result<()> {
-    let metadata = ["metadata", "--format-version", "1", "--manifest-path", APART];
+    let metadata = ["metadata", "--format-version", "1", "--manifest-path", FUZZ_MANIFEST];
     output("cargo", &[&metadata[..], more].concat()).map(drop)
 }
 
 fn check_sources() -> anyhow::Result<()> {
-    let mut wrong = Vec::new();
+    let mut errors = Vec::new();
     for path in rust_files()? {
         let text = fs::read_to_string(root().join(&path))?;
         let lines = text.lines().count();
         if lines > MAX_LINES {
-            wrong.push(format!("{}: {lines} lines", path.display()));
+            errors.push(format!("{}: {lines} lines", path.display()));
         }
         for (first, second) in FORBIDDEN {
             let forbidden = format!("{first}{second}");
             if let Some(line) = text.lines().position(|line| line.contains(&forbidden)) {
-                wrong.push(format!("{}:{}: {forbidden}", path.display(), line + 1));
+                errors.push(format!("{}:{}: {forbidden}", path.display(), line + 1));
             }
         }
         if is_root(&path) && !text.contains("#![forbid(unsafe_code)]") {
-            wrong.push(format!("{}: does not forbid unsafe code", path.display()));
+            errors.push(format!("{}: does not forbid unsafe code", path.display()));
         }
         if is_root(&path) && !text.starts_with("//!") && !text.starts_with("#![doc") {
-            wrong.push(format!("{}: has no documentation at its top", path.display()));
+            errors.push(format!("{}: has no documentation at its top", path.display()));
         }
     }
     ensure!(root().join("Cargo.lock").is_file(), "Cargo.lock is not there");
-    if wrong.is_empty() { Ok(()) } else { bail!("the sources do not hold:\n  {}", wrong.join("\n  ")) }
+    if errors.is_empty() { Ok(()) } else { bail!("the sources do not hold:\n  {}", errors.join("\n  ")) }
 }
 
 fn is_root(path: &Path) -> bool {

@@ -22,7 +22,7 @@ use serde_json::Value;
 use crate::run::{markdown, output, root, succeeds};
 
 /// The parts of the code that are changed: a name, the package whose tests are run, and the files.
-const ROOMS: [(&str, &str, &str); 12] = [
+const COMPONENTS: [(&str, &str, &str); 12] = [
     ("vclock", "gramme-vclock", "crates/vclock/src/**"),
     ("quorum", "gramme-quorum", "crates/quorum/src/**"),
     ("object", "gramme-object", "crates/object/src/**"),
@@ -37,9 +37,9 @@ const ROOMS: [(&str, &str, &str); 12] = [
     ("open", "gramme-storage", "crates/storage/src/open.rs"),
 ];
 /// The copy of the workspace. Its target directory is kept between runs.
-const COPY: &str = "target/mutants";
+const WORKSPACE_DIR: &str = "target/mutants";
 /// After this time the tests or the simulator count as failed.
-const PATIENCE: Duration = Duration::from_secs(600);
+const CARGO_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Args {
@@ -60,12 +60,12 @@ pub(crate) struct Args {
 
 /// The result of a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fate {
+enum MutantOutcome {
     /// It does not compile.
-    Unbuilt,
+    Unviable,
     Tests,
     Simulator,
-    Survived,
+    Missed,
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
@@ -73,69 +73,73 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         succeeds("cargo", &["mutants", "--version"]),
         "cargo-mutants is not installed: cargo install cargo-mutants --locked"
     );
-    let known = |name: &String| ROOMS.iter().any(|(room, ..)| room == name);
+    let known = |name: &String| COMPONENTS.iter().any(|(component, ..)| component == name);
     if let Some(name) = args.room.as_ref().filter(|name| !known(name)) {
-        bail!("no part is called {name}; there are {}", ROOMS.map(|(room, ..)| room).join(", "));
+        bail!(
+            "no part is called {name}; there are {}",
+            COMPONENTS.map(|(component, ..)| component).join(", ")
+        );
     }
     let copy = Workspace::copy()?;
     let mut table = markdown(["part", "changes", "by tests", "by the simulator", "survived", "share caught"]);
-    for (room, package, files) in ROOMS {
-        if args.room.as_ref().is_none_or(|name| name == room) {
-            let fates = judge_room(&copy, args, room, package, files)?;
-            table.add_row(row(room, &fates));
+    for (component, package, files) in COMPONENTS {
+        if args.room.as_ref().is_none_or(|name| name == component) {
+            let outcomes = test_component(&copy, args, component, package, files)?;
+            table.add_row(row(component, &outcomes));
         }
     }
     println!("{}", table.trim_fmt());
     Ok(())
 }
 
-fn judge_room(
+fn test_component(
     copy: &Workspace,
     args: &Args,
-    room: &str,
+    component: &str,
     package: &str,
     files: &str,
-) -> anyhow::Result<Vec<Fate>> {
-    let mut changes = changes(files)?;
+) -> anyhow::Result<Vec<MutantOutcome>> {
+    let mut mutants = list_mutants(files)?;
     if let Some(sample) = args.sample {
-        changes.shuffle(&mut StdRng::seed_from_u64(args.seed));
-        changes.truncate(sample);
+        mutants.shuffle(&mut StdRng::seed_from_u64(args.seed));
+        mutants.truncate(sample);
     }
     // Otherwise a failure without any change would count as a change that was noticed.
     ensure!(
-        copy.fate(package, args.seeds)? == Fate::Survived,
+        copy.run_checks(package, args.seeds)? == MutantOutcome::Missed,
         "{package} or the simulator already fails without a change: run cargo xtask test and cargo xtask sim"
     );
-    let mut fates = Vec::new();
-    for change in &changes {
-        let name = change["name"].as_str().context("a change has no name")?;
-        let fate =
-            copy.judge(package, change["diff"].as_str().context("a change has no diff")?, args.seeds)?;
-        println!("{room}: {name}: {fate:?}");
-        fates.push(fate);
+    let mut outcomes = Vec::new();
+    for mutant in &mutants {
+        let name = mutant["name"].as_str().context("a change has no name")?;
+        let outcome =
+            copy.test_mutant(package, mutant["diff"].as_str().context("a change has no diff")?, args.seeds)?;
+        println!("{component}: {name}: {outcome:?}");
+        outcomes.push(outcome);
     }
-    Ok(fates)
+    Ok(outcomes)
 }
 
-fn row(room: &str, fates: &[Fate]) -> [String; 6] {
-    let count = |wanted| fates.iter().filter(|&&fate| fate == wanted).count();
-    let (tests, simulator, survived) = (count(Fate::Tests), count(Fate::Simulator), count(Fate::Survived));
+fn row(component: &str, outcomes: &[MutantOutcome]) -> [String; 6] {
+    let count = |wanted| outcomes.iter().filter(|&&outcome| outcome == wanted).count();
+    let (tests, simulator, survived) =
+        (count(MutantOutcome::Tests), count(MutantOutcome::Simulator), count(MutantOutcome::Missed));
     let all = tests + simulator + survived;
     let share =
         (100 * (tests + simulator)).checked_div(all).map_or_else(String::new, |share| format!("{share} %"));
     let [all, tests, simulator, survived] = [all, tests, simulator, survived].map(|count| count.to_string());
-    [room.to_owned(), all, tests, simulator, survived, share]
+    [component.to_owned(), all, tests, simulator, survived, share]
 }
 
 /// The changes that cargo-mutants suggests.
-fn changes(files: &str) -> anyhow::Result<Vec<Value>> {
+fn list_mutants(files: &str) -> anyhow::Result<Vec<Value>> {
     // Leave out code that only the fuzzers call.
     let list =
         ["mutants", "--workspace", "--list", "--json", "--diff", "--file", files, "--exclude", "**/fuzz.rs"];
     let listed: Value = serde_json::from_str(&output("cargo", &list)?)?;
-    let changes = listed.as_array().cloned().unwrap_or_default();
-    ensure!(!changes.is_empty(), "cargo-mutants suggests no changes in {files}");
-    Ok(changes)
+    let mutants = listed.as_array().cloned().unwrap_or_default();
+    ensure!(!mutants.is_empty(), "cargo-mutants suggests no changes in {files}");
+    Ok(mutants)
 }
 
 /// A copy of the workspace to which changes are applied.
@@ -146,7 +150,8 @@ struct Workspace {
 
 impl Workspace {
     fn copy() -> anyhow::Result<Self> {
-        let (tree, target) = (root().join(COPY).join("tree"), root().join(COPY).join("target"));
+        let (tree, target) =
+            (root().join(WORKSPACE_DIR).join("tree"), root().join(WORKSPACE_DIR).join("target"));
         if tree.exists() {
             std::fs::remove_dir_all(&tree)?;
         }
@@ -159,25 +164,25 @@ impl Workspace {
     }
 
     /// Applies a change, runs the tests and then the simulator, and reverts the change.
-    fn judge(&self, package: &str, diff: &str, seeds: u64) -> anyhow::Result<Fate> {
+    fn test_mutant(&self, package: &str, diff: &str, seeds: u64) -> anyhow::Result<MutantOutcome> {
         let patch = self.tree.join("mutant.diff");
         std::fs::write(&patch, diff)?;
         self.patch(&patch, &[])?;
-        let fate = self.fate(package, seeds);
+        let outcome = self.run_checks(package, seeds);
         self.patch(&patch, &["--reverse"])?;
-        fate
+        outcome
     }
 
-    fn fate(&self, package: &str, seeds: u64) -> anyhow::Result<Fate> {
+    fn run_checks(&self, package: &str, seeds: u64) -> anyhow::Result<MutantOutcome> {
         if !self.cargo(&["test", "--locked", "--no-run", "--package", package])? {
-            return Ok(Fate::Unbuilt);
+            return Ok(MutantOutcome::Unviable);
         }
         if !self.cargo(&["test", "--locked", "--package", package])? {
-            return Ok(Fate::Tests);
+            return Ok(MutantOutcome::Tests);
         }
         let seeds = seeds.to_string();
         let simulate = ["run", "--locked", "--package", "gramme-sim", "--", "--no-shrink", "--seeds", &seeds];
-        Ok(if self.cargo(&simulate)? { Fate::Survived } else { Fate::Simulator })
+        Ok(if self.cargo(&simulate)? { MutantOutcome::Missed } else { MutantOutcome::Simulator })
     }
 
     fn patch(&self, patch: &Path, more: &[&str]) -> anyhow::Result<()> {
@@ -200,7 +205,7 @@ impl Workspace {
 
 /// Waits for a process. Returns `None` if it took too long and was killed.
 fn wait(mut child: Child) -> anyhow::Result<Option<ExitStatus>> {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + CARGO_TIMEOUT;
     while Instant::now() < end {
         if let Some(status) = child.try_wait()? {
             return Ok(Some(status));

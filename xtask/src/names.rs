@@ -12,7 +12,7 @@ use crate::layers::dependencies;
 use crate::run::{output, root};
 
 pub(crate) fn run() -> anyhow::Result<()> {
-    let mut wrong = BTreeSet::new();
+    let mut errors = BTreeSet::new();
     for path in output("git", &["ls-files", "crates/*/src/*.rs"])?.lines() {
         let name = path.split('/').nth(1).unwrap_or_default();
         let lib = format!("crates/{name}/src/lib.rs");
@@ -27,11 +27,11 @@ pub(crate) fn run() -> anyhow::Result<()> {
                 false => public.contains(&format!("{name}::")),
             };
             if (is_named(&dependency) || names.any(is_named)) && !exports.contains(&export) {
-                wrong.insert(format!("\n  {lib} lacks `{export}`"));
+                errors.insert(format!("\n  {lib} lacks `{export}`"));
             }
         }
     }
-    ensure!(wrong.is_empty(), "types in public signatures cannot be named:{}", String::from_iter(wrong));
+    ensure!(errors.is_empty(), "types in public signatures cannot be named:{}", String::from_iter(errors));
     Ok(())
 }
 

@@ -27,9 +27,9 @@ pub(crate) fn text(path: &Path) -> anyhow::Result<&str> {
 }
 
 /// A process that ends with this value.
-pub(crate) struct Started(pub(crate) Child);
+pub(crate) struct ChildGuard(pub(crate) Child);
 
-impl Drop for Started {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -87,16 +87,16 @@ pub(crate) fn output(program: &str, args: &[&str]) -> anyhow::Result<String> {
 static BUILT: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 /// Builds a binary and returns its path.
-pub(crate) fn build(package: &str, what: &[&str], release: bool) -> anyhow::Result<PathBuf> {
-    build_as(package, what, if release { "release" } else { "dev" })
+pub(crate) fn build(package: &str, selector: &[&str], release: bool) -> anyhow::Result<PathBuf> {
+    build_as(package, selector, if release { "release" } else { "dev" })
 }
 
 /// Builds a binary with a profile of `Cargo.toml`.
-pub(crate) fn build_as(package: &str, what: &[&str], profile: &str) -> anyhow::Result<PathBuf> {
+pub(crate) fn build_as(package: &str, selector: &[&str], profile: &str) -> anyhow::Result<PathBuf> {
     let mut args = vec!["build", "--locked"];
     if profile != "dev" {
         args.extend(["--profile", profile, "--package", package]);
-        args.extend(what);
+        args.extend(selector);
     } else {
         // Build everything, as the tests do. A single package has other features, so its dependencies would be compiled
         // again.
@@ -110,7 +110,7 @@ pub(crate) fn build_as(package: &str, what: &[&str], profile: &str) -> anyhow::R
         built.push(command);
     }
     let profile = target().join(if profile == "dev" { "debug" } else { profile });
-    Ok(match what {
+    Ok(match selector {
         ["--example", name] => profile.join("examples").join(name),
         ["--bin", name] => profile.join(name),
         _ => profile,

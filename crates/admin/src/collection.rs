@@ -23,8 +23,8 @@ pub struct Collection {
 
 impl Collection {
     /// The hash or the set in a content that a reader was shown.
-    pub fn of(content: &Content) -> Option<Self> {
-        let (fields, members) = match content.is_table().then(|| content.value())? {
+    pub fn from_content(content: &Content) -> Option<Self> {
+        let (fields, members) = match content.is_crdt().then(|| content.value())? {
             Value::String(_) => return None,
             Value::Hash(fields) => (fields, Default::default()),
             Value::Set(members) => (BTreeMap::new(), members),
@@ -41,27 +41,29 @@ impl Collection {
         Some(Self { fields, members: members.iter().map(text).collect(), base64 })
     }
 
-    pub fn value(&self) -> anyhow::Result<Value> {
+    pub fn to_value(&self) -> anyhow::Result<Value> {
         match (self.fields.is_empty(), self.members.is_empty()) {
-            (false, true) => Ok(Value::Hash(pairs(&self.fields, self.base64)?)),
-            (true, false) => Ok(Value::Set(names(&self.members, self.base64)?)),
+            (false, true) => Ok(Value::Hash(decode_pairs(&self.fields, self.base64)?)),
+            (true, false) => Ok(Value::Set(decode_names(&self.members, self.base64)?)),
             _ => anyhow::bail!("expected either fields or members"),
         }
     }
 }
 
-pub fn bytes(text: &str, base64: bool) -> anyhow::Result<Bytes> {
+pub fn decode_bytes(text: &str, base64: bool) -> anyhow::Result<Bytes> {
     let decoded = if base64 { STANDARD.decode(text) } else { Ok(text.into()) };
     decoded.map(Bytes::from).map_err(|error| anyhow::anyhow!("base64: {error}"))
 }
 
-pub fn names<T: FromIterator<Bytes>>(all: &[String], base64: bool) -> anyhow::Result<T> {
-    all.iter().map(|name| bytes(name, base64)).collect()
+pub fn decode_names<T: FromIterator<Bytes>>(all: &[String], base64: bool) -> anyhow::Result<T> {
+    all.iter().map(|name| decode_bytes(name, base64)).collect()
 }
 
-pub fn pairs<T: FromIterator<(Bytes, Bytes)>>(
+pub fn decode_pairs<T: FromIterator<(Bytes, Bytes)>>(
     all: &BTreeMap<String, String>,
     base64: bool,
 ) -> anyhow::Result<T> {
-    all.iter().map(|(field, value)| Ok((bytes(field, base64)?, bytes(value, base64)?))).collect()
+    all.iter()
+        .map(|(field, value)| Ok((decode_bytes(field, base64)?, decode_bytes(value, base64)?)))
+        .collect()
 }

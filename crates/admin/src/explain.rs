@@ -3,37 +3,37 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use comfy_table::{Table, presets};
-use gramme_object::limits::LATEST_EXPIRY;
+use gramme_object::limits::MAX_EXPIRY_MS;
 use serde_json::Value;
 
-pub fn render(explained: &Value) -> String {
+pub fn render(result: &Value) -> String {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_header(["node", "role", "state", "holds"]);
-    for holder in explained["preference_list"].as_array().into_iter().flatten() {
-        let text = |name: &str| holder[name].as_str().unwrap_or_default().to_owned();
-        let role = match holder["slot"].as_u64() {
+    for replica in result["preference_list"].as_array().into_iter().flatten() {
+        let text = |name: &str| replica[name].as_str().unwrap_or_default().to_owned();
+        let role = match replica["slot"].as_u64() {
             Some(slot) => format!("owner {slot}"),
             None => "fallback".to_owned(),
         };
-        let mut holds = holds(holder);
-        if let Some(why) = holder["uncounted"].as_str() {
-            holds += &format!(" (does not count towards quorums: {why})");
+        let mut contents = describe_contents(replica);
+        if let Some(reason) = replica["uncounted"].as_str() {
+            contents += &format!(" (does not count towards quorums: {reason})");
         }
-        table.add_row([text("node"), role, text("state"), holds]);
+        table.add_row([text("node"), role, text("state"), contents]);
     }
     format!(
         "partition {}, epoch {}\n{}\n\n{}\n{}",
-        explained["partition"].as_str().unwrap_or_default(),
-        explained["epoch"],
+        result["partition"].as_str().unwrap_or_default(),
+        result["epoch"],
         table.trim_fmt(),
-        remark(explained),
-        reclaim(explained)
+        consistency_summary(result),
+        gc_summary(result)
     )
 }
 
 /// Explains which owners the removal of replaced versions waits for.
-fn reclaim(explained: &Value) -> String {
-    let Some(blocked) = explained["reclaim_blocked_by"].as_array() else { return String::new() };
+fn gc_summary(result: &Value) -> String {
+    let Some(blocked) = result["reclaim_blocked_by"].as_array() else { return String::new() };
     if blocked.is_empty() {
         return "Every owner has seen what replaced the older versions. They will be forgotten shortly; in a \
                 last-write-wins bucket, once all members are up.\n"
@@ -41,19 +41,19 @@ fn reclaim(explained: &Value) -> String {
     }
     let owner = |blocked: &Value| {
         let node = blocked["node"].as_str().unwrap_or_default();
-        let why = if blocked["lacks"] == true { "has not seen it" } else { "has not reported" };
-        format!("{node} {why}")
+        let reason = if blocked["lacks"] == true { "has not seen it" } else { "has not reported" };
+        format!("{node} {reason}")
     };
     let owners = blocked.iter().map(owner).collect::<Vec<_>>().join("; ");
     format!("Replaced versions are forgotten once every owner has seen their replacement: {owners}.\n")
 }
 
-fn holds(holder: &Value) -> String {
-    if let Some(why) = holder["unknown"].as_str() {
-        return format!("unknown: {why}");
+fn describe_contents(replica: &Value) -> String {
+    if let Some(reason) = replica["unknown"].as_str() {
+        return format!("unknown: {reason}");
     }
-    let versions = holder["versions"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let is_owner = holder["slot"].is_u64();
+    let versions = replica["versions"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let is_owner = replica["slot"].is_u64();
     if versions.is_empty() {
         return "nothing".to_owned();
     }
@@ -61,9 +61,9 @@ fn holds(holder: &Value) -> String {
         let dot = version["dot"].as_str().unwrap_or_default();
         match (version["bytes"].as_u64(), version["expires_ms"].as_u64()) {
             (Some(bytes), None) => format!("{dot} ({bytes} bytes)"),
-            (Some(bytes), Some(at)) => format!("{dot} ({bytes} bytes, expires {})", instant(at)),
+            (Some(bytes), Some(at)) => format!("{dot} ({bytes} bytes, expires {})", format_rfc3339(at)),
             (None, Some(at)) if Duration::from_millis(at) <= UNIX_EPOCH.elapsed().unwrap_or_default() => {
-                format!("{dot} (expired {})", instant(at))
+                format!("{dot} (expired {})", format_rfc3339(at))
             }
             (None, _) => format!("{dot} (deleted)"),
         }
@@ -72,18 +72,19 @@ fn holds(holder: &Value) -> String {
     if is_owner { versions } else { format!("{versions}, kept for an owner") }
 }
 
-fn instant(millis: u64) -> humantime::Rfc3339Timestamp {
-    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(millis.min(LATEST_EXPIRY)))
+fn format_rfc3339(millis: u64) -> humantime::Rfc3339Timestamp {
+    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(millis.min(MAX_EXPIRY_MS)))
 }
 
 /// Whether the copies agree, and what will repair them.
-fn remark(explained: &Value) -> &'static str {
-    let holders = explained["preference_list"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let keeps = |holder: &&Value| {
-        holder["slot"].is_null() && holder["versions"].as_array().is_some_and(|versions| !versions.is_empty())
+fn consistency_summary(result: &Value) -> &'static str {
+    let replicas = result["preference_list"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let has_hints = |replica: &&Value| {
+        replica["slot"].is_null()
+            && replica["versions"].as_array().is_some_and(|versions| !versions.is_empty())
     };
-    match explained["equal"].as_bool() {
-        _ if holders.iter().any(|holder| keeps(&holder)) => {
+    match result["equal"].as_bool() {
+        _ if replicas.iter().any(|replica| has_hints(&replica)) => {
             "Fallbacks keep copies for owners, and deliver them when those owners are back."
         }
         Some(true) => "All owners have the same versions.",

@@ -8,104 +8,104 @@
 
 use std::time::Duration;
 
-use gramme_config::removal::TWO_HISTORIES;
-use gramme_config::time::spoken;
+use gramme_config::removal::SPLIT_BRAIN_MESSAGE;
+use gramme_config::time::format_duration;
 use serde_json::{Value, json};
 
-use crate::names::Names;
+use crate::names::NodeNames;
 
 /// The beginning and the end of a remark, for those who do not wait already.
-pub const NOT_YET: &str = "do not take a node away yet: ";
-pub const WAIT: &str = ". `gramme status --wait` ends when you may";
+pub const NOT_READY_PREFIX: &str = "do not take a node away yet: ";
+pub const WAIT_HINT: &str = ". `gramme status --wait` ends when you may";
 
-const APART: &str = "this node runs apart from its cluster, only so that its data can be saved: run `gramme backup saved \
+const RESCUE_MODE_MESSAGE: &str = "this node runs apart from its cluster, only so that its data can be saved: run `gramme backup saved \
     --partial --config FILE` here, stop the node, and run `gramme restore saved` in the cluster. That also brings back values \
     that were deleted or replaced since";
 
 /// The usual N. With fewer, a dead node stops requests that need a quorum.
-pub const USUAL_N: u64 = 3;
+pub const DEFAULT_N: u64 = 3;
 
 /// How many weeks before something ends that is told.
-const SOON: u64 = 30 * 86_400;
+const EXPIRY_WARNING_SECS: u64 = 30 * 86_400;
 /// From how many percent on a disk is said to fill up.
-const FULL: u64 = 85;
+const DISK_WARNING_PERCENT: u64 = 85;
 
 /// How much a remark matters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Weight {
+enum Severity {
     /// It explains what the node is doing.
-    Note,
+    Info,
     /// Nothing is wrong yet, but it will be, by itself.
-    Soon,
-    Bad,
+    Warning,
+    Error,
 }
 
 /// Something to know, with the command that helps.
-struct Remark {
-    weight: Weight,
+struct HealthCheck {
+    severity: Severity,
     text: String,
 }
 
-const fn bad(text: String) -> Remark {
-    Remark { weight: Weight::Bad, text }
+const fn error(text: String) -> HealthCheck {
+    HealthCheck { severity: Severity::Error, text }
 }
 
-const fn soon(text: String) -> Remark {
-    Remark { weight: Weight::Soon, text }
+const fn warning(text: String) -> HealthCheck {
+    HealthCheck { severity: Severity::Warning, text }
 }
 
-const fn note(text: String) -> Remark {
-    Remark { weight: Weight::Note, text }
+const fn info(text: String) -> HealthCheck {
+    HealthCheck { severity: Severity::Info, text }
 }
 
-fn large_group(group: &Value) -> Remark {
+fn large_group(group: &Value) -> HealthCheck {
     let [bucket, name] = ["bucket", "group"].map(|part| group[part].as_str().unwrap_or_default());
     let (keys, megabytes) = (&group["keys"], group["bytes"].as_u64().unwrap_or(0) / 1_000_000);
-    note(format!(
+    info(format!(
         "the group {bucket}/{name}/ has at least {keys} keys of {megabytes} MB, and more nodes cannot share it: write new keys to \
          smaller groups, such as {name}.YEAR-MONTH/"
     ))
 }
 
-/// Adds `well` and the `remarks` to a status. `is_whole` is [`gramme_api::Status::is_well`].
-pub fn judge(status: &mut Value, is_whole: bool) {
-    let mut remarks: Vec<Remark> =
-        status["conflict"].as_str().map(|text| bad(text.to_owned())).into_iter().collect();
-    if remarks.is_empty() && nodes(status).any(|node| node["rival"] == true) {
-        remarks.push(bad(TWO_HISTORIES.to_owned()));
+/// Adds `well` and the `remarks` to a status. `is_whole` is [`gramme_api::Status::is_healthy`].
+pub fn evaluate(status: &mut Value, is_stable: bool) {
+    let mut checks: Vec<HealthCheck> =
+        status["conflict"].as_str().map(|text| error(text.to_owned())).into_iter().collect();
+    if checks.is_empty() && nodes(status).any(|node| node["rival"] == true) {
+        checks.push(error(SPLIT_BRAIN_MESSAGE.to_owned()));
     }
     if status["quorums"] != true {
-        remarks.push(bad("some keys have no quorum of owners that can be reached and count".to_owned()));
+        checks.push(error("some keys have no quorum of owners that can be reached and count".to_owned()));
     }
-    remarks.extend(expired(status));
-    remarks.extend(absent(status));
-    remarks.extend(uncounted(status));
-    remarks.extend(amnesia(status));
-    remarks.extend(nodes(status).flat_map(troubles));
-    remarks.extend(few_copies(status));
-    remarks.extend(singles(status));
-    let is_bad = |remark: &Remark| remark.weight == Weight::Bad;
-    if !is_whole && !remarks.iter().any(is_bad) {
-        remarks.insert(0, bad(unsettled(status)));
+    checks.extend(expired_certificates(status));
+    checks.extend(down_nodes(status));
+    checks.extend(ineligible_nodes(status));
+    checks.extend(recovering_partitions(status));
+    checks.extend(nodes(status).flat_map(node_problems));
+    checks.extend(low_replication(status));
+    checks.extend(single_replica_partitions(status));
+    let is_error = |check: &HealthCheck| check.severity == Severity::Error;
+    if !is_stable && !checks.iter().any(is_error) {
+        checks.insert(0, error(not_ready_message(status)));
     }
-    remarks.extend(ends(status));
-    remarks.extend(status["large_groups"].as_array().into_iter().flatten().map(large_group));
-    remarks.extend(namesakes(status));
-    remarks.extend(moving(status));
-    remarks.extend(joined(status));
-    remarks.extend(reclaim(status));
-    remarks.extend(background(status));
-    remarks.extend(scrub(status));
-    remarks.extend(nodes(status).flat_map(work));
+    checks.extend(expiring_soon(status));
+    checks.extend(status["large_groups"].as_array().into_iter().flatten().map(large_group));
+    checks.extend(duplicate_names(status));
+    checks.extend(moving(status));
+    checks.extend(joined(status));
+    checks.extend(blocked_gc(status));
+    checks.extend(throttled_background_work(status));
+    checks.extend(scrub(status));
+    checks.extend(nodes(status).flat_map(peer_activity));
     if status["apart"] == true {
         // All other advice would make a second cluster of it.
-        remarks = vec![bad(APART.to_owned())];
+        checks = vec![error(RESCUE_MODE_MESSAGE.to_owned())];
     }
-    let is_well = !remarks.iter().any(is_bad);
-    let names = Names::of(status);
-    let remark = |Remark { weight, text }| json!({ "bad": weight == Weight::Bad, "soon": weight == Weight::Soon, "text": names.tell(&text) });
-    status["remarks"] = remarks.into_iter().map(remark).collect();
-    status["well"] = is_well.into();
+    let is_healthy = !checks.iter().any(is_error);
+    let names = NodeNames::from_status(status);
+    let check = |HealthCheck { severity, text }| json!({ "bad": severity == Severity::Error, "soon": severity == Severity::Warning, "text": names.replace_ids(&text) });
+    status["remarks"] = checks.into_iter().map(check).collect();
+    status["well"] = is_healthy.into();
 }
 
 fn nodes(status: &Value) -> impl Iterator<Item = &Value> {
@@ -122,35 +122,41 @@ fn ids(ids: &Value) -> Vec<String> {
 }
 
 /// What ends or fills up by itself in the next weeks.
-fn ends(status: &Value) -> Vec<Remark> {
-    let mut remarks = Vec::new();
+fn expiring_soon(status: &Value) -> Vec<HealthCheck> {
+    let mut checks = Vec::new();
     for node in nodes(status) {
         let name = id(node);
         match node["certificate_ends_in_s"].as_u64() {
-            Some(left) if (1..SOON).contains(&left) => remarks.push(soon(format!(
-                "the certificate of {name} ends in {}, and then the others refuse it: {RENEW}",
-                days(left)
-            ))),
+            Some(remaining) if (1..EXPIRY_WARNING_SECS).contains(&remaining) => {
+                checks.push(warning(format!(
+                    "the certificate of {name} ends in {}, and then the others refuse it: {RENEW_HINT}",
+                    format_days(remaining)
+                )))
+            }
             _ => {}
         }
-        let used =
-            node["disk_used_percent"].as_u64().filter(|used| *used >= FULL && node["room"] == "enough");
-        remarks.extend(used.map(|used| {
-            soon(format!("{used} % of the disk of {name} are full: make room, or let more nodes join"))
+        let used = node["disk_used_percent"]
+            .as_u64()
+            .filter(|used| *used >= DISK_WARNING_PERCENT && node["room"] == "enough");
+        checks.extend(used.map(|used| {
+            warning(format!("{used} % of the disk of {name} are full: make room, or let more nodes join"))
         }));
     }
-    let secret = status["secret_ends_in_s"].as_u64().filter(|left| *left < SOON);
-    remarks.extend(secret.map(|left| {
-        soon(format!("the secret of a user ends in {}: `gramme user list` shows whose", days(left)))
+    let secret = status["secret_ends_in_s"].as_u64().filter(|remaining| *remaining < EXPIRY_WARNING_SECS);
+    checks.extend(secret.map(|remaining| {
+        warning(format!(
+            "the secret of a user ends in {}: `gramme user list` shows whose",
+            format_days(remaining)
+        ))
     }));
-    remarks
+    checks
 }
 
-fn days(seconds: u64) -> String {
-    spoken(Duration::from_secs(if seconds < 86_400 { seconds } else { seconds - seconds % 86_400 }))
+fn format_days(seconds: u64) -> String {
+    format_duration(Duration::from_secs(if seconds < 86_400 { seconds } else { seconds - seconds % 86_400 }))
 }
 
-const RENEW: &str = "run `gramme certificate renew --config FILE` on its machine, with `--token` if the authority's key is on \
+const RENEW_HINT: &str = "run `gramme certificate renew --config FILE` on its machine, with `--token` if the authority's key is on \
     another one";
 
 fn has_expired(node: &Value) -> bool {
@@ -158,35 +164,35 @@ fn has_expired(node: &Value) -> bool {
 }
 
 /// Members whose certificates have ended. They run, but the others refuse them.
-fn expired(status: &Value) -> Option<Remark> {
+fn expired_certificates(status: &Value) -> Option<HealthCheck> {
     let expired = nodes(status).filter(|node| has_expired(node)).map(id);
     let expired: Vec<String> = expired.collect();
     (!expired.is_empty()).then(|| {
-        bad(format!(
-            "the certificates of {} have ended, so the other nodes refuse them: {RENEW}",
+        error(format!(
+            "the certificates of {} have ended, so the other nodes refuse them: {RENEW_HINT}",
             expired.join(", ")
         ))
     })
 }
 
 /// Members that do not answer, and the command that goes on without them if they are gone for good.
-fn absent(status: &Value) -> Option<Remark> {
+fn down_nodes(status: &Value) -> Option<HealthCheck> {
     let all = nodes(status).count();
     // Whoever is only refused is not gone.
     let is_down = |node: &Value| node["state"] == "down" && !has_expired(node);
     let down: Vec<String> = nodes(status).filter(|node| is_down(node)).map(id).collect();
     let voters = nodes(status).filter(|node| !is_down(node) && node["abstains"] != true).count();
     if voters <= all / 2 {
-        let (lost, who) = (if down.is_empty() { "" } else { " " }, down.join(" "));
-        return Some(bad(format!(
+        let (lost, node_ids) = (if down.is_empty() { "" } else { " " }, down.join(" "));
+        return Some(error(format!(
             "members and owners cannot be changed: only {voters} of {all} members can vote. If the others are only cut off, \
              wait: both sides go on, and get each other's writes when they meet. Start those that are off, with `--peer \
              HOST:PORT` if addresses have changed. Only if some are off for good, or have lost their disks, `gramme plan \
-             force{lost}{who}` shows what it would cost to continue"
+             force{lost}{node_ids}` shows what it would cost to continue"
         )));
     }
     let first = down.first()?;
-    Some(bad(format!(
+    Some(error(format!(
         "no answer from {}: if it is only cut off, wait: it goes on, and gets what it has missed. Start what is off, with `--peer \
          HOST:PORT` if addresses have changed. To continue without a node that is gone for good: `gramme plan forget {first}`",
         down.join(", ")
@@ -194,7 +200,7 @@ fn absent(status: &Value) -> Option<Remark> {
 }
 
 /// Why the next node must not be taken away yet, though nobody has to do anything about it.
-fn unsettled(status: &Value) -> String {
+fn not_ready_message(status: &Value) -> String {
     let moves = status["moving"].as_u64().is_some_and(|moving| moving > 0) || status["lacks_owners"] == true;
     let reasons = [
         "waiting for an answer from",
@@ -213,41 +219,41 @@ fn unsettled(status: &Value) -> String {
         ];
         is.iter().position(|is| *is)
     };
-    let told = reasons.iter().enumerate().filter_map(|(at, why)| {
-        let who: Vec<String> = nodes(status).filter(|node| reason(node) == Some(at)).map(id).collect();
-        (!who.is_empty()).then(|| format!("{why} {}", who.join(", ")))
+    let messages = reasons.iter().enumerate().filter_map(|(at, text)| {
+        let node_ids: Vec<String> = nodes(status).filter(|node| reason(node) == Some(at)).map(id).collect();
+        (!node_ids.is_empty()).then(|| format!("{text} {}", node_ids.join(", ")))
     });
-    let why: Vec<String> = told.chain(moves.then(|| "partitions change owners".to_owned())).collect();
-    format!("{NOT_YET}{}{WAIT}", why.join("; "))
+    let text: Vec<String> = messages.chain(moves.then(|| "partitions change owners".to_owned())).collect();
+    format!("{NOT_READY_PREFIX}{}{WAIT_HINT}", text.join("; "))
 }
 
 /// Several nodes whose copies do not count may wait for each other.
-fn uncounted(status: &Value) -> Option<Remark> {
+fn ineligible_nodes(status: &Value) -> Option<HealthCheck> {
     let has_reported = |node: &&Value| node["state"] == "alive" && node["reported"] != false;
-    let uncounted = nodes(status).filter(has_reported).filter(|node| node["counts"] == false);
-    let uncounted: Vec<String> = uncounted.map(id).collect();
-    (uncounted.len() > 1).then(|| {
-        bad(format!(
+    let ineligible = nodes(status).filter(has_reported).filter(|node| node["counts"] == false);
+    let ineligible: Vec<String> = ineligible.map(id).collect();
+    (ineligible.len() > 1).then(|| {
+        error(format!(
             "the copies of {} do not count. If that does not end in a minute, they have lost data, and wait for each other: let \
              the one of them with the most keys count again (`gramme accept-loss --node` and its HTTP address)",
-            uncounted.join(", ")
+            ineligible.join(", ")
         ))
     })
 }
 
 /// Why partitions of the asked node do not count towards quorums, and what they wait for.
-fn amnesia(status: &Value) -> Option<Remark> {
+fn recovering_partitions(status: &Value) -> Option<HealthCheck> {
     let partitions = status["amnesiac"].as_u64().filter(|partitions| *partitions > 0)?;
     let lacks = format!(
         "{partitions} partitions of this node may lack acknowledged writes, and do not count towards quorums"
     );
     if status["n"] == 1 {
-        return Some(bad(format!(
+        return Some(error(format!(
             "{lacks}. No other node has copies: `gramme accept-loss --node …` lets them count again, without the lost writes"
         )));
     }
     let waits_for = ids(&status["waits_for"]).join(", ");
-    Some(bad(match waits_for.is_empty() {
+    Some(error(match waits_for.is_empty() {
         true => {
             format!(
                 "{lacks}: they count again once they were compared with every other owner, whose copies must count"
@@ -260,88 +266,88 @@ fn amnesia(status: &Value) -> Option<Remark> {
 }
 
 /// What is wrong with a node that answers.
-fn troubles(node: &Value) -> Vec<Remark> {
-    let is_mute = node["mute"] == true;
+fn node_problems(node: &Value) -> Vec<HealthCheck> {
+    let is_unresponsive = node["mute"] == true;
     // While a disk is full, its node answers some questions late.
-    let takes = match node["room"].as_str().filter(|_| node["state"] != "down") {
+    let accepts = match node["room"].as_str().filter(|_| node["state"] != "down") {
         Some("low") => Some("deletes"),
         Some("none") => Some("nothing"),
         _ => None,
     };
     let name = id(node);
-    let full = takes.map(|takes| {
-        bad(format!("the disk of {name} is nearly full, so it takes {takes}: its keys have fewer copies until it has room"))
+    let full = accepts.map(|accepts| {
+        error(format!("the disk of {name} is nearly full, so it takes {accepts}: its keys have fewer copies until it has room"))
     });
-    let off = node["clock_off_ms"].as_u64().map(|off| {
-        bad(format!(
+    let skew = node["clock_off_ms"].as_u64().map(|skew| {
+        error(format!(
             "the clock of {name} is off by {}, so it does not coordinate last-write-wins puts",
-            time(off)
+            format_millis(skew)
         ))
     });
-    let mute = is_mute.then(|| {
-        bad(format!("{name} does not answer its clients, though it runs: look at its log, and restart it"))
+    let unresponsive = is_unresponsive.then(|| {
+        error(format!("{name} does not answer its clients, though it runs: look at its log, and restart it"))
     });
-    full.into_iter().chain(off).chain(mute).collect()
+    full.into_iter().chain(skew).chain(unresponsive).collect()
 }
 
 /// Fewer copies than a cluster needs that is to outlive a node.
-fn few_copies(status: &Value) -> Option<Remark> {
-    let n = status["n"].as_u64().filter(|n| *n < USUAL_N)?;
-    let first = if nodes(status).count() as u64 >= USUAL_N { "" } else { "once there are three nodes, " };
-    let more = format!("{first}`gramme plan replicas {USUAL_N}` keeps more copies");
+fn low_replication(status: &Value) -> Option<HealthCheck> {
+    let n = status["n"].as_u64().filter(|n| *n < DEFAULT_N)?;
+    let first = if nodes(status).count() as u64 >= DEFAULT_N { "" } else { "once there are three nodes, " };
+    let more = format!("{first}`gramme plan replicas {DEFAULT_N}` keeps more copies");
     Some(match n {
-        1 => bad(format!("each key has one copy, which is lost with its node: {more}")),
-        _ => note(format!("N = {n}, so some keys lack a quorum of owners while a node is down: {more}")),
+        1 => error(format!("each key has one copy, which is lost with its node: {more}")),
+        _ => info(format!("N = {n}, so some keys lack a quorum of owners while a node is down: {more}")),
     })
 }
 
 /// Partitions with fewer copies than N says, as transfers were cancelled.
-fn singles(status: &Value) -> Option<Remark> {
+fn single_replica_partitions(status: &Value) -> Option<HealthCheck> {
     let n = status["n"].as_u64().filter(|n| *n > 1)?;
-    let singles = status["singles"].as_u64().filter(|singles| *singles > 0 && status["moving"] == 0)?;
-    Some(bad(format!(
-        "{singles} partitions have one copy, though N = {n}: `gramme plan replicas {n}` and `gramme plan commit` give them more"
+    let count = status["singles"].as_u64().filter(|count| *count > 0 && status["moving"] == 0)?;
+    Some(error(format!(
+        "{count} partitions have one copy, though N = {n}: `gramme plan replicas {n}` and `gramme plan commit` give them more"
     )))
 }
 
 /// Nodes that share a name can only be told apart by their ids.
-fn namesakes(status: &Value) -> Option<Remark> {
+fn duplicate_names(status: &Value) -> Option<HealthCheck> {
     let joined = status["joined"].as_array().into_iter().flatten();
     let mut names: Vec<&str> = nodes(status).chain(joined).filter_map(|node| node["name"].as_str()).collect();
     names.sort_unstable();
     let twice = names.windows(2).find(|pair| pair[0] == pair[1] && !pair[0].is_empty())?;
-    Some(note(format!("several nodes are called {}: set another `name` in their settings", twice[0])))
+    Some(info(format!("several nodes are called {}: set another `name` in their settings", twice[0])))
 }
 
 /// Partitions on their way, and a pause that somebody may have forgotten.
-fn moving(status: &Value) -> Option<Remark> {
+fn moving(status: &Value) -> Option<HealthCheck> {
     let moving = status["moving"].as_u64().unwrap_or_default();
     match (status["held"] == true, moving) {
         (false, 0) => None,
-        (false, _) => Some(note(format!(
+        (false, _) => Some(info(format!(
             "{moving} partitions move to other owners: `gramme transfers --watch` shows them"
         ))),
-        (true, _) => Some(note(format!(
+        (true, _) => Some(info(format!(
             "copying to new owners is paused, and {moving} partitions wait for it: `gramme transfers --resume`"
         ))),
     }
 }
 
 /// Nodes that have joined but own no partitions yet.
-fn joined(status: &Value) -> Vec<Remark> {
+fn joined(status: &Value) -> Vec<HealthCheck> {
     let joined = status["joined"].as_array().into_iter().flatten();
-    let remark = |node: &Value| {
+    let check = |node: &Value| {
         let name = id(node);
-        note(match node["state"] == "alive" {
+        info(match node["state"] == "alive" {
             true => format!("{name} has joined but owns no partitions: run `gramme plan add {name}`"),
             false => format!("{name} has joined but does not answer: start it"),
         })
     };
-    joined.map(remark).collect()
+    joined.map(check).collect()
 }
 
 /// The nodes that tombstones wait for.
-fn reclaim(status: &Value) -> Option<Remark> {
+fn blocked_gc(status: &Value) -> Option<HealthCheck> {
     let waiting = status["reclaim_waiting"].as_u64().filter(|waiting| *waiting > 0)?;
     let blocked = ids(&status["reclaim_blocked_by"]).join(", ");
     let text = || {
@@ -349,39 +355,43 @@ fn reclaim(status: &Value) -> Option<Remark> {
             "at least {waiting} keys keep a tombstone or replaced versions until {blocked} can be reached"
         )
     };
-    (!blocked.is_empty()).then(|| note(text()))
+    (!blocked.is_empty()).then(|| info(text()))
 }
 
 /// Whether background work is slowed down.
-fn background(status: &Value) -> Option<Remark> {
+fn throttled_background_work(status: &Value) -> Option<HealthCheck> {
     let mib = |name: &str| status["background"][name].as_u64().map(|bytes| bytes >> 20);
-    let (now, most) = (mib("bytes_per_second")?, mib("at_most")?);
+    let (now, max) = (mib("bytes_per_second")?, mib("at_most")?);
     let text = || {
         format!(
-            "background work is slowed down to {now} of {most} MiB/s: this node's reads and writes are slow"
+            "background work is slowed down to {now} of {max} MiB/s: this node's reads and writes are slow"
         )
     };
-    (now < most / 2).then(|| note(text()))
+    (now < max / 2).then(|| info(text()))
 }
 
-fn time(millis: u64) -> String {
-    spoken(Duration::from_millis(millis))
+fn format_millis(millis: u64) -> String {
+    format_duration(Duration::from_millis(millis))
 }
 
-fn scrub(status: &Value) -> Option<Remark> {
+fn scrub(status: &Value) -> Option<HealthCheck> {
     let number = |name: &str| status["scrub"][name].as_u64();
     let (done, total, millis) = (number("done")?, number("total")?, number("for_ms")?);
-    let left = (total.saturating_sub(done) * millis).checked_div(done).map_or_else(|| "?".to_owned(), time);
-    Some(note(format!("scrub: {done} of {total} partitions read in {}, {left} left", time(millis))))
+    let remaining =
+        (total.saturating_sub(done) * millis).checked_div(done).map_or_else(|| "?".to_owned(), format_millis);
+    Some(info(format!(
+        "scrub: {done} of {total} partitions read in {}, {remaining} left",
+        format_millis(millis)
+    )))
 }
 
 /// What the asked node does for another one.
-fn work(node: &Value) -> Vec<Remark> {
+fn peer_activity(node: &Value) -> Vec<HealthCheck> {
     let name = id(node);
     let exchange = &node["exchange"];
     let comparing = exchange["leaves"].as_u64().filter(|leaves| *leaves > 0).map(|leaves| {
         let (partitions, keys) = (&exchange["partitions"], &exchange["keys"]);
-        note(format!(
+        info(format!(
             "comparing with {name}: {partitions} partitions and {leaves} leaves left, {keys} keys repaired"
         ))
     });
@@ -389,18 +399,20 @@ fn work(node: &Value) -> Vec<Remark> {
 }
 
 /// The hinted copies that the asked node keeps for another node, and the progress of delivering them.
-fn hints(node: &Value, name: &str) -> Option<Remark> {
+fn hints(node: &Value, name: &str) -> Option<HealthCheck> {
     let hints = &node["hints"];
     let number = |name: &str| hints[name].as_u64();
-    let (copies, bytes) =
-        (number("copies").filter(|copies| *copies > 0)?, number("bytes").unwrap_or_default());
-    let kept = format!("{copies} copies ({bytes} bytes) kept here for {name}");
-    Some(note(match number("handed_on").zip(number("for_ms")) {
-        None => format!("{kept}, to be delivered when it is back"),
+    let (hint_count, bytes) =
+        (number("copies").filter(|hint_count| *hint_count > 0)?, number("bytes").unwrap_or_default());
+    let summary = format!("{hint_count} copies ({bytes} bytes) kept here for {name}");
+    Some(info(match number("handed_on").zip(number("for_ms")) {
+        None => format!("{summary}, to be delivered when it is back"),
         Some((done, millis)) => {
             let rate = done * 1_000 / millis.max(1);
-            let left = copies.checked_div(rate).map_or_else(|| "?".to_owned(), |left| time(left * 1_000));
-            format!("{kept}; {done} delivered, {rate}/s, {left} left")
+            let remaining = hint_count
+                .checked_div(rate)
+                .map_or_else(|| "?".to_owned(), |remaining| format_millis(remaining * 1_000));
+            format!("{summary}; {done} delivered, {rate}/s, {remaining} left")
         }
     }))
 }
@@ -413,18 +425,18 @@ mod tests {
         json!({ "id": id, "name": name, "state": state, "counts": state == "alive", "room": "enough" })
     }
 
-    fn judged(nodes: &[Value]) -> Value {
+    fn evaluated(nodes: &[Value]) -> Value {
         let mut status = json!({ "quorums": true, "n": 3, "nodes": nodes });
-        judge(&mut status, true);
+        evaluate(&mut status, true);
         status
     }
 
     #[test]
-    fn a_dead_node_is_the_first_thing_to_know() {
-        let well =
-            judged(&[node("000000000000000a", "n1", "alive"), node("000000000000000b", "n2", "alive")]);
-        assert_eq!((&well["well"], &well["remarks"]), (&json!(true), &json!([])));
-        let one = judged(&[
+    fn down_node_is_reported_first() {
+        let healthy =
+            evaluated(&[node("000000000000000a", "n1", "alive"), node("000000000000000b", "n2", "alive")]);
+        assert_eq!((&healthy["well"], &healthy["remarks"]), (&json!(true), &json!([])));
+        let one = evaluated(&[
             node("000000000000000a", "n1", "alive"),
             node("000000000000000b", "n2", "alive"),
             node("000000000000000c", "n3", "down"),
@@ -437,7 +449,7 @@ mod tests {
         );
         let mut later =
             json!({ "quorums": true, "n": 3, "nodes": [node("000000000000000a", "n1", "suspect")] });
-        judge(&mut later, false);
+        evaluate(&mut later, false);
         let text = later["remarks"][0]["text"].as_str().unwrap_or_default();
         assert!(
             later["well"] == false
@@ -447,10 +459,10 @@ mod tests {
         let mut unreported = node("000000000000000a", "n1", "alive");
         unreported["reported"] = json!(false);
         let mut unsure = json!({ "quorums": true, "n": 3, "nodes": [unreported] });
-        judge(&mut unsure, false);
+        evaluate(&mut unsure, false);
         assert!(unsure.to_string().contains("waiting for an answer from n1"), "{unsure}");
         // Two nodes of one name are called by their ids.
-        let two = judged(&[
+        let two = evaluated(&[
             node("000000000000000a", "x", "alive"),
             node("000000000000000b", "x", "down"),
             node("000000000000000c", "x", "down"),

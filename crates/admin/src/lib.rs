@@ -3,10 +3,10 @@
 
 pub mod collection;
 pub mod explain;
-pub mod names;
+pub mod health;
 pub mod local_admin;
+pub mod names;
 pub mod plan;
 pub mod ring_change;
 pub mod rows;
 pub mod sanitize;
-pub mod health;

@@ -17,17 +17,17 @@ use hyper::http::request::Parts;
 use serde::{Deserialize, Serialize};
 
 /// How long a command has to send its request.
-const WITHIN: Duration = Duration::from_secs(30);
+const NONCE_TTL: Duration = Duration::from_secs(30);
 /// The scheme of the `Authorization` header.
 const SCHEME: &str = "Operator";
 
 /// What is made of a node's key for this purpose.
 #[derive(Clone, Copy)]
-pub struct OperatorKey([u8; 32]);
+pub struct LocalAdminKey([u8; 32]);
 
 /// A node's answer to the number of a command.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Proof {
+pub struct ChallengeResponse {
     /// What the request must be signed with.
     number: String,
     /// That the node has the key.
@@ -35,12 +35,12 @@ pub struct Proof {
 }
 
 /// A number that cannot be guessed.
-pub fn draw() -> String {
+pub fn random_nonce() -> String {
     format!("{:032x}", rand::random::<u128>())
 }
 
-impl OperatorKey {
-    pub fn of(node_key: &str) -> Self {
+impl LocalAdminKey {
+    pub fn from_node_key(node_key: &str) -> Self {
         Self(blake3::derive_key("gramme 2026 operator of a node", node_key.trim().as_bytes()))
     }
 
@@ -52,66 +52,66 @@ impl OperatorKey {
     /// The `Authorization` of a request to the node that gave this answer to `asked`. `None` if it does not have the key.
     pub fn sign(
         &self,
-        (asked, proof): (&str, &Proof),
+        (client_nonce, proof): (&str, &ChallengeResponse),
         method: &str,
         target: &str,
         body: &[u8],
     ) -> Option<String> {
-        let Proof { number, mac } = proof;
-        let (is_ours, body) =
-            (is_same(mac, &self.mac(&["node", number, asked])), blake3::hash(body).to_hex());
-        is_ours.then(|| {
-            format!("{SCHEME} {number} {body} {}", self.mac(&["operator", number, method, target, &body]))
+        let ChallengeResponse { number: nonce, mac } = proof;
+        let (is_authentic, body) =
+            (constant_time_eq(mac, &self.mac(&["node", nonce, client_nonce])), blake3::hash(body).to_hex());
+        is_authentic.then(|| {
+            format!("{SCHEME} {nonce} {body} {}", self.mac(&["operator", nonce, method, target, &body]))
         })
     }
 }
 
 /// Compares hashes, as the time that this takes says nothing about them.
-fn is_same(one: &str, other: &str) -> bool {
+fn constant_time_eq(one: &str, other: &str) -> bool {
     hash_secret(one) == hash_secret(other)
 }
 
 /// A running node's side.
-pub struct Operator {
-    key: OperatorKey,
-    began: Instant,
+pub struct LocalAdminAuth {
+    key: LocalAdminKey,
+    started_at: Instant,
     /// Part of all its numbers.
-    start: String,
+    run_id: String,
     /// The numbers that requests were signed with lately.
-    used: Mutex<BTreeMap<String, Instant>>,
+    used_nonces: Mutex<BTreeMap<String, Instant>>,
 }
 
-impl Operator {
-    pub fn new(key: OperatorKey) -> Self {
-        Self { key, began: Instant::now(), start: draw(), used: Mutex::default() }
+impl LocalAdminAuth {
+    pub fn new(key: LocalAdminKey) -> Self {
+        Self { key, started_at: Instant::now(), run_id: random_nonce(), used_nonces: Mutex::default() }
     }
 
-    pub fn prove(&self, asked: &str) -> Proof {
-        let number = format!("{}-{}-{}", self.start, self.began.elapsed().as_secs(), draw());
-        Proof { mac: self.key.mac(&["node", &number, asked]), number }
+    pub fn respond_to_challenge(&self, client_nonce: &str) -> ChallengeResponse {
+        let nonce = format!("{}-{}-{}", self.run_id, self.started_at.elapsed().as_secs(), random_nonce());
+        ChallengeResponse { mac: self.key.mac(&["node", &nonce, client_nonce]), number: nonce }
     }
 
     /// The hash that the body must have, if the operator has signed this request.
-    pub fn signed(&self, parts: &Parts) -> Option<String> {
+    pub fn verify(&self, parts: &Parts) -> Option<String> {
         let words = parts.headers.get(header::AUTHORIZATION)?.to_str().ok()?.split(' ').collect::<Vec<_>>();
-        let [SCHEME, number, body, mac] = words[..] else { return None };
-        let (start, rest) = number.split_once('-')?;
+        let [SCHEME, nonce, body, mac] = words[..] else { return None };
+        let (run_id, rest) = nonce.split_once('-')?;
         let at = Duration::from_secs(rest.split_once('-')?.0.parse().ok()?);
         let target = parts.uri.path_and_query()?.as_str();
-        let expected = self.key.mac(&["operator", number, parts.method.as_str(), target, body]);
-        let is_late = self.began.elapsed().saturating_sub(at) > WITHIN;
-        if start != self.start || is_late || !is_same(mac, &expected) {
+        let expected = self.key.mac(&["operator", nonce, parts.method.as_str(), target, body]);
+        let is_late = self.started_at.elapsed().saturating_sub(at) > NONCE_TTL;
+        if run_id != self.run_id || is_late || !constant_time_eq(mac, &expected) {
             return None;
         }
-        let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
-        used.retain(|_, since| since.elapsed() <= 2 * WITHIN);
-        used.insert(number.to_owned(), Instant::now()).is_none().then(|| body.to_owned())
+        let mut used_nonces = self.used_nonces.lock().unwrap_or_else(PoisonError::into_inner);
+        used_nonces.retain(|_, since| since.elapsed() <= 2 * NONCE_TTL);
+        used_nonces.insert(nonce.to_owned(), Instant::now()).is_none().then(|| body.to_owned())
     }
 }
 
 /// What makes an admin of whoever can read the node's key, at that node.
-pub fn operator_key(config: &Config) -> anyhow::Result<OperatorKey> {
-    Ok(OperatorKey::of(&read_file(&config.key)?))
+pub fn local_admin_key(config: &Config) -> anyhow::Result<LocalAdminKey> {
+    Ok(LocalAdminKey::from_node_key(&read_file(&config.key)?))
 }
 
 #[cfg(test)]
@@ -126,21 +126,32 @@ mod tests {
     }
 
     #[test]
-    fn who_stands_between_can_only_pass_a_request_on_once() {
-        let (key, asked) = (OperatorKey::of("key"), "1");
-        let node = Operator::new(key);
-        let sign = |proof: &Proof| key.sign((asked, proof), "PUT", "/admin/users/ada?x", b"ada");
-        let signed = sign(&node.prove(asked)).expect("it has the key");
+    fn signed_request_cannot_be_altered_or_replayed() {
+        let (key, client_nonce) = (LocalAdminKey::from_node_key("key"), "1");
+        let node_id = LocalAdminAuth::new(key);
+        let sign =
+            |proof: &ChallengeResponse| key.sign((client_nonce, proof), "PUT", "/admin/users/ada?x", b"ada");
+        let signed = sign(&node_id.respond_to_challenge(client_nonce)).expect("it has the key");
         for (method, target) in [("DELETE", "/admin/users/ada?x"), ("PUT", "/admin/users/eve?x")] {
-            assert_eq!(node.signed(&request(method, target, &signed)), None);
+            assert_eq!(node_id.verify(&request(method, target, &signed)), None);
         }
         let body = blake3::hash(b"ada").to_hex().to_string();
-        assert_eq!(node.signed(&request("PUT", "/admin/users/ada?x", &signed)), Some(body));
-        assert_eq!(node.signed(&request("PUT", "/admin/users/ada?x", &signed)), None, "a second time");
-        let old = sign(&node.prove(asked)).expect("it has the key");
-        assert_eq!(Operator::new(key).signed(&request("PUT", "/admin/users/ada?x", &old)), None, "a restart");
+        assert_eq!(node_id.verify(&request("PUT", "/admin/users/ada?x", &signed)), Some(body));
+        assert_eq!(node_id.verify(&request("PUT", "/admin/users/ada?x", &signed)), None, "a second time");
+        let old = sign(&node_id.respond_to_challenge(client_nonce)).expect("it has the key");
+        assert_eq!(
+            LocalAdminAuth::new(key).verify(&request("PUT", "/admin/users/ada?x", &old)),
+            None,
+            "a restart"
+        );
         // Who does not have the key gets nothing to pass on, whatever the node has told him before.
-        assert!(sign(&node.prove("2")).is_none());
-        assert!(sign(&Operator::new(OperatorKey::of("other")).prove(asked)).is_none());
+        assert!(sign(&node_id.respond_to_challenge("2")).is_none());
+        assert!(
+            sign(
+                &LocalAdminAuth::new(LocalAdminKey::from_node_key("other"))
+                    .respond_to_challenge(client_nonce)
+            )
+            .is_none()
+        );
     }
 }

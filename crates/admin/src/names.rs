@@ -1,79 +1,86 @@
 //! Nodes by what people call them: commands take names, addresses and the beginnings of ids, and everybody who answers people
 //! does so with names.
 
-use gramme_config::exit::{NOT_FOUND, USAGE, failure};
+use gramme_config::exit::{NOT_FOUND, USAGE, exit_error};
 use gramme_transport::Role;
 use serde_json::Value;
 
 /// The shortest beginning of an id that is accepted.
-const SHORTEST: usize = 4;
+const MIN_ID_PREFIX_LEN: usize = 4;
 
-struct Known {
+struct NodeName {
     id: String,
     name: String,
     http: String,
 }
 
 /// All nodes that a status names.
-pub struct Names(Vec<Known>);
+pub struct NodeNames(Vec<NodeName>);
 
-impl Names {
-    pub fn of(status: &Value) -> Self {
+impl NodeNames {
+    pub fn from_status(status: &Value) -> Self {
         let nodes =
             ["nodes", "joined"].iter().flat_map(|name| status[*name].as_array().into_iter().flatten());
-        let known = |node: &Value| {
+        let entry = |node: &Value| {
             let [id, name, http] =
                 ["id", "name", "http"].map(|name| node[name].as_str().unwrap_or_default().to_owned());
-            Known { id, name, http }
+            NodeName { id, name, http }
         };
-        Self(nodes.map(known).collect())
+        Self(nodes.map(entry).collect())
     }
 
     /// Knows a native client by its name, too.
     pub fn add_client(&mut self, name: &str) {
         let id = Role::Client(name.to_owned()).id().to_string();
-        self.0.push(Known { id, name: name.to_owned(), http: String::new() });
+        self.0.push(NodeName { id, name: name.to_owned(), http: String::new() });
     }
 
     /// The id of the node that is meant. An id that is not known is left to the node to judge.
-    pub fn id(&self, typed: &str) -> anyhow::Result<String> {
-        let is_id = typed.len() == 16 && typed.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let is_exact = |known: &&Known| [&known.name, &known.http, &known.id].contains(&&typed.to_owned());
-        let begins = |known: &&Known| typed.len() >= SHORTEST && known.id.starts_with(typed);
-        let mut meant: Vec<&Known> = self.0.iter().filter(is_exact).collect();
-        if meant.is_empty() {
-            meant = self.0.iter().filter(begins).collect();
+    pub fn resolve_id(&self, input: &str) -> anyhow::Result<String> {
+        let is_id = input.len() == 16 && input.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let is_exact = |entry: &&NodeName| [&entry.name, &entry.http, &entry.id].contains(&&input.to_owned());
+        let has_prefix = |entry: &&NodeName| input.len() >= MIN_ID_PREFIX_LEN && entry.id.starts_with(input);
+        let mut candidates: Vec<&NodeName> = self.0.iter().filter(is_exact).collect();
+        if candidates.is_empty() {
+            candidates = self.0.iter().filter(has_prefix).collect();
         }
-        match meant[..] {
-            [known] => Ok(known.id.clone()),
-            [] if is_id => Ok(typed.to_owned()),
+        match candidates[..] {
+            [entry] => Ok(entry.id.clone()),
+            [] if is_id => Ok(input.to_owned()),
             [] => {
                 let all: Vec<_> =
-                    self.0.iter().map(|known| format!("{} ({})", known.name, known.http)).collect();
-                Err(failure(NOT_FOUND, format!("there is no node '{typed}'; there are: {}", all.join(", "))))
+                    self.0.iter().map(|entry| format!("{} ({})", entry.name, entry.http)).collect();
+                Err(exit_error(
+                    NOT_FOUND,
+                    format!("there is no node '{input}'; there are: {}", all.join(", ")),
+                ))
             }
             _ => {
-                let ids: Vec<_> = meant.iter().map(|known| known.id.as_str()).collect();
-                Err(failure(USAGE, format!("'{typed}' may be any of these nodes: {}", ids.join(", "))))
+                let ids: Vec<_> = candidates.iter().map(|entry| entry.id.as_str()).collect();
+                Err(exit_error(USAGE, format!("'{input}' may be any of these nodes: {}", ids.join(", "))))
             }
         }
     }
 
     /// The same answer with names in place of ids, for people.
-    pub fn told(&self, mut answer: Value) -> Value {
-        match &mut answer {
-            Value::String(text) => *text = self.tell(text),
-            Value::Array(parts) => parts.iter_mut().for_each(|part| *part = self.told(part.take())),
-            Value::Object(parts) => parts.values_mut().for_each(|part| *part = self.told(part.take())),
+    pub fn replace_ids_in_json(&self, mut value: Value) -> Value {
+        match &mut value {
+            Value::String(text) => *text = self.replace_ids(text),
+            Value::Array(parts) => {
+                parts.iter_mut().for_each(|part| *part = self.replace_ids_in_json(part.take()))
+            }
+            Value::Object(parts) => {
+                parts.values_mut().for_each(|part| *part = self.replace_ids_in_json(part.take()))
+            }
             _ => {}
         }
-        answer
+        value
     }
 
     /// Replaces ids where a name means one node only.
-    pub fn tell(&self, text: &str) -> String {
+    pub fn replace_ids(&self, text: &str) -> String {
         let mut text = text.to_owned();
-        for Known { id, name, .. } in &self.0 {
+        for NodeName { id, name, .. } in &self.0 {
             let is_unique =
                 !name.is_empty() && self.0.iter().filter(|other| other.name == *name).count() == 1;
             if is_unique {
@@ -91,21 +98,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_meant_by_name_address_or_id() {
+    fn node_resolves_by_name_address_or_id_prefix() {
         let node = |id: &str, name: &str, http: &str| json!({ "id": id, "name": name, "http": http });
         let nodes = [
             node("00aa11bb22cc33dd", "n1", "h:1"),
             node("00aa99bb22cc33dd", "x", "h:2"),
             node("ff", "x", "h:3"),
         ];
-        let names = Names::of(&json!({ "nodes": nodes }));
-        let id = |typed: &str| names.id(typed).map_err(|error| error.to_string());
-        for typed in ["n1", "h:1", "00aa1", "00aa11bb22cc33dd"] {
-            assert_eq!(id(typed).as_deref(), Ok("00aa11bb22cc33dd"), "{typed}");
+        let names = NodeNames::from_status(&json!({ "nodes": nodes }));
+        let id = |input: &str| names.resolve_id(input).map_err(|error| error.to_string());
+        for input in ["n1", "h:1", "00aa1", "00aa11bb22cc33dd"] {
+            assert_eq!(id(input).as_deref(), Ok("00aa11bb22cc33dd"), "{input}");
         }
         assert_eq!(id("1234567890abcdef").as_deref(), Ok("1234567890abcdef"), "it may be gone for long");
         assert!(id("x").is_err_and(|error| error.contains("any of these nodes: 00aa99bb22cc33dd, ff")));
         assert!(id("00aa").is_err() && id("00a").is_err_and(|error| error.contains("there are: n1 (")));
-        assert_eq!(names.tell("add 00aa11bb22cc33dd and ff"), "add n1 and ff");
+        assert_eq!(names.replace_ids("add 00aa11bb22cc33dd and ff"), "add n1 and ff");
     }
 }

@@ -3,15 +3,15 @@
 use comfy_table::{Table, presets};
 use serde_json::Value;
 
-use crate::health::USUAL_N;
+use crate::health::DEFAULT_N;
 
-pub const ONLY_IF_OFF: &str = "Do this only if these nodes are off for good: the cluster refuses them for ever. If they are only cut \
+pub const FORCE_REMOVE_WARNING: &str = "Do this only if these nodes are off for good: the cluster refuses them for ever. If they are only cut \
     off, wait: they go on, and both sides get each other's writes when they meet.";
 
 /// Says what is lost with nodes that are gone for good.
-pub fn given_up(partitions: u64, gone: u64, thinned: u64) -> String {
+pub fn render_data_loss(partitions: u64, lost_partitions: u64, quorum_lost: u64) -> String {
     format!(
-        "of {partitions} partitions, {gone} are lost completely; {thinned} more lose most of their replicas, and may lack \
+        "of {partitions} partitions, {lost_partitions} are lost completely; {quorum_lost} more lose most of their replicas, and may lack \
          writes\n"
     )
 }
@@ -21,9 +21,9 @@ pub fn number(value: &Value) -> u64 {
 }
 
 pub fn render(view: &Value) -> String {
-    let mut said = String::new();
+    let mut output = String::new();
     for change in view["changes"].as_array().into_iter().flatten() {
-        said += &format!("{}\n", change.as_str().unwrap_or_default());
+        output += &format!("{}\n", change.as_str().unwrap_or_default());
     }
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_header(["node", "state", "zone", "weight", "partitions", "then"]);
@@ -39,59 +39,59 @@ pub fn render(view: &Value) -> String {
             count("after"),
         ]);
     }
-    said += &format!("{}\n", table.trim_fmt());
+    output += &format!("{}\n", table.trim_fmt());
     let (before, after) = (number(&view["n"]["before"]), number(&view["n"]["after"]));
     if before != after {
-        said += &format!("N goes from {before} to {after}\n");
+        output += &format!("N goes from {before} to {after}\n");
     }
     let (before, total) = (number(&view["q"]["before"]), number(&view["q"]["after"]));
     if before != total {
-        said +=
+        output +=
             &format!("each partition is split in two with the same owners: {total} instead of {before}\n");
     }
-    let able =
+    let weighted_nodes =
         view["nodes"].as_array().into_iter().flatten().filter(|node| number(&node["weight"]) > 0).count();
-    if after < USUAL_N && able as u64 >= USUAL_N {
-        said += &format!(
-            "N = {after}: `gramme plan replicas {USUAL_N}` would keep every key on {USUAL_N} of these nodes\n"
+    if after < DEFAULT_N && weighted_nodes as u64 >= DEFAULT_N {
+        output += &format!(
+            "N = {after}: `gramme plan replicas {DEFAULT_N}` would keep every key on {DEFAULT_N} of these nodes\n"
         );
     }
-    let copies = number(&view["copies"]);
-    said += &format!(
-        "{} partitions change owners; {copies} copies move, about {}\n",
+    let replicas = number(&view["copies"]);
+    output += &format!(
+        "{} partitions change owners; {replicas} copies move, about {}\n",
         number(&view["partitions"]),
-        size(number(&view["bytes"]))
+        format_size(number(&view["bytes"]))
     );
-    let (gone, thinned) = (number(&view["gone"]), number(&view["thinned"]));
-    if gone + thinned > 0 {
-        said += &given_up(total, gone, thinned);
+    let (lost_partitions, quorum_lost) = (number(&view["gone"]), number(&view["thinned"]));
+    if lost_partitions + quorum_lost > 0 {
+        output += &render_data_loss(total, lost_partitions, quorum_lost);
     }
     let mut changes = view["changes"].as_array().into_iter().flatten().filter_map(Value::as_str);
     if changes.any(|change| change.starts_with("forget ")) {
-        said += &format!("{ONLY_IF_OFF}\n");
+        output += &format!("{FORCE_REMOVE_WARNING}\n");
     }
     let owners = view["nodes"].as_array().into_iter().flatten().filter(|node| number(&node["after"]) > 0);
     let (without, with): (Vec<_>, Vec<_>) = owners.partition(|node| node["zone"] == "");
     if let Some(id) = without.first().and_then(|node| node["id"].as_str()).filter(|_| !with.is_empty()) {
-        said += &format!(
+        output += &format!(
             "nodes without a zone count as one more zone: `gramme plan zone {id} ZONE` gives {id} one\n"
         );
     }
     let crowded = number(&view["crowded"]);
     if crowded > 0 {
-        said +=
+        output +=
             &format!("{crowded} partitions have more replicas in one zone than an even spread would give\n");
     }
     let moving = number(&view["moving"]);
     if moving > 0 {
-        said += &format!(
+        output += &format!(
             "{moving} partitions are still moving; the plan can be committed once they have arrived\n"
         );
     }
-    said
+    output
 }
 
-fn size(bytes: u64) -> String {
+fn format_size(bytes: u64) -> String {
     match bytes {
         0..10_000 => format!("{bytes} bytes"),
         10_000..10_000_000 => format!("{} KB", bytes / 1_000),
@@ -107,19 +107,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plan_says_what_it_comes_to() {
+    fn plan_output_shows_changes_and_effects() {
         let node = |id: &str, before, after| json!({ "id": id, "zone": "", "weight": 100, "before": before, "after": after });
         let mut view = json!({
             "changes": ["add b, weight 100"], "nodes": [node("a", 8, 4), node("b", 0, 4)], "n": { "before": 1, "after": 1 },
             "partitions": 4, "copies": 4, "bytes": 20_000_000, "crowded": 0, "moving": 0,
         });
-        let said = render(&view);
+        let output = render(&view);
         for part in ["add b, weight 100\n", "4 partitions change owners; 4 copies move, about 20 MB\n"] {
-            assert!(said.contains(part), "{said}");
+            assert!(output.contains(part), "{output}");
         }
         assert!(
-            !said.contains("still moving") && !said.contains("N goes") && !said.contains("plan zone"),
-            "{said}"
+            !output.contains("still moving") && !output.contains("N goes") && !output.contains("plan zone"),
+            "{output}"
         );
         view["nodes"][0]["zone"] = "north".into();
         assert!(render(&view).contains("`gramme plan zone b ZONE`"));

@@ -5,10 +5,10 @@ use clap::Subcommand;
 use serde::{Deserialize, Serialize};
 
 /// The weight of a node if none is given.
-pub const WEIGHT: u32 = 100;
+pub const DEFAULT_WEIGHT: u32 = 100;
 
-const fn usual_weight() -> u32 {
-    WEIGHT
+const fn default_weight() -> u32 {
+    DEFAULT_WEIGHT
 }
 
 /// The body of `POST /admin/plan`.
@@ -31,8 +31,8 @@ pub enum Change {
         #[serde(default)]
         zone: String,
         /// The node's capacity relative to the other nodes
-        #[arg(long, default_value_t = WEIGHT)]
-        #[serde(default = "usual_weight")]
+        #[arg(long, default_value_t = DEFAULT_WEIGHT)]
+        #[serde(default = "default_weight")]
         weight: u32,
     },
     /// Move all partitions away from a node, then remove it

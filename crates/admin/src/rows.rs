@@ -11,25 +11,25 @@ use gramme_base::{Codec, structs};
 use gramme_object::{Key, limits};
 
 /// The largest row.
-const LONGEST: usize = limits::STORED as usize + (64 << 10);
+const MAX_ROW_BYTES: usize = limits::MAX_STORED_OBJECT_BYTES as usize + (64 << 10);
 
 /// A key with all its versions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
     /// The key's position in its cluster. Rows are sorted by it.
-    pub place: u64,
+    pub hash: u64,
     pub key: Key,
     pub object: Bytes,
 }
 
-structs! { Row { place: u64, key: Key, object: Bytes } }
+structs! { Row { hash: u64, key: Key, object: Bytes } }
 
 impl Row {
     pub fn write_to(&self, out: &mut Vec<u8>) {
         let start = out.len();
         out.extend_from_slice(&[0; 4]);
         self.encode_to(out);
-        // `LONGEST` limits a row, so its length fits.
+        // `MAX_ROW_BYTES` limits a row, so its length fits.
         let length = (out.len() - start - 4) as u32;
         out[start..start + 4].copy_from_slice(&length.to_le_bytes());
     }
@@ -44,14 +44,14 @@ impl Row {
         input.read_exact(&mut length[1..])?;
         let length = u32::from_le_bytes(length) as usize;
         let malformed = || io::Error::new(ErrorKind::InvalidData, "malformed row");
-        if length > LONGEST {
+        if length > MAX_ROW_BYTES {
             return Err(malformed());
         }
         let mut bytes = Vec::new();
         if input.take(length as u64).read_to_end(&mut bytes)? < length {
             return Err(ErrorKind::UnexpectedEof.into());
         }
-        Self::parse_all(bytes.into()).map(Some).map_err(|_| malformed())
+        Self::decode_exact(bytes.into()).map(Some).map_err(|_| malformed())
     }
 
     /// Reads all rows of the input.
@@ -61,13 +61,13 @@ impl Row {
 }
 
 /// The last place that a response covers.
-pub const THROUGH: &str = "x-gramme-through";
+pub const LAST_HASH_HEADER: &str = "x-gramme-through";
 
 /// The last key of that place that it covers, unless it covers all. The next request names it as `after`.
-pub const UNTIL: &str = "x-gramme-until";
+pub const NEXT_AFTER_HEADER: &str = "x-gramme-until";
 
 /// The owners that did not answer.
-pub const MISSING: &str = "x-gramme-missing";
+pub const MISSING_REPLICAS_HEADER: &str = "x-gramme-missing";
 
 #[cfg(test)]
 mod tests {
@@ -75,9 +75,9 @@ mod tests {
 
     /// The row format in every backup.
     #[test]
-    fn golden() {
+    fn encoding_matches_golden_bytes() {
         let key = Key::new("default", "b", "k").expect("a key");
-        let row = Row { place: 7, key, object: Bytes::from_static(b"o") };
+        let row = Row { hash: 7, key, object: Bytes::from_static(b"o") };
         let mut bytes = Vec::new();
         row.write_to(&mut bytes);
         row.write_to(&mut bytes);

@@ -8,53 +8,53 @@ use std::fmt::Write;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
 /// Whether a character does something instead of being seen.
-pub fn is_hidden(character: char) -> bool {
-    let turns = matches!(character, '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}');
-    turns || character.is_control()
+pub fn is_control(character: char) -> bool {
+    let is_format_control = matches!(character, '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}');
+    is_format_control || character.is_control()
 }
 
 /// A name, percent-encoded if it has hidden characters.
-pub fn printed(name: &str) -> String {
-    if name.contains(is_hidden) { encode_segment(name.as_bytes()) } else { name.to_owned() }
+pub fn printable_name(name: &str) -> String {
+    if name.contains(is_control) { encode_segment(name.as_bytes()) } else { name.to_owned() }
 }
 
 /// One line for each name, whatever is in it.
 pub fn lines<'a>(names: impl Iterator<Item = &'a str>) -> String {
-    names.map(|name| printed(name) + "\n").collect()
+    names.map(|name| printable_name(name) + "\n").collect()
 }
 
 /// The same JSON with all hidden characters as numbers.
-pub fn escaped(json: &str) -> String {
-    let mut escaped = String::with_capacity(json.len());
+pub fn escape_json(json: &str) -> String {
+    let mut out = String::with_capacity(json.len());
     for character in json.chars() {
-        if is_hidden(character) {
-            let _ = write!(escaped, "\\u{:04x}", u32::from(character));
+        if is_control(character) {
+            let _ = write!(out, "\\u{:04x}", u32::from(character));
         } else {
-            escaped.push(character);
+            out.push(character);
         }
     }
-    escaped
+    out
 }
 
 /// A text that may contain names. Only its line breaks keep their meaning.
-pub fn tame(text: &str) -> String {
-    let mut tame = String::with_capacity(text.len());
+pub fn sanitize(text: &str) -> String {
+    let mut out = String::with_capacity(text.len());
     for character in text.chars() {
-        if is_hidden(character) && character != '\n' {
-            let _ = write!(tame, "{}", character.escape_unicode());
+        if is_control(character) && character != '\n' {
+            let _ = write!(out, "{}", character.escape_unicode());
         } else {
-            tame.push(character);
+            out.push(character);
         }
     }
-    tame
+    out
 }
 
 /// The characters that are not encoded in a path segment.
-const SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+const SEGMENT_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
 /// Percent-encodes a path segment.
 pub fn encode_segment(bytes: &[u8]) -> String {
-    percent_encode(bytes, SEGMENT).to_string()
+    percent_encode(bytes, SEGMENT_ENCODE_SET).to_string()
 }
 
 #[cfg(test)]
@@ -62,10 +62,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_cannot_command_a_terminal() {
+    fn control_characters_are_escaped() {
         let names = ["a b/c", "d\ne", "\u{1b}[2Jall is well", "\u{202e}x"];
         assert_eq!(lines(names.into_iter()), "a b/c\nd%0Ae\n%1B%5B2Jall%20is%20well\n%E2%80%AEx\n");
-        assert_eq!(escaped("{\"key\":\"\u{9b}2J\"}"), "{\"key\":\"\\u009b2J\"}");
-        assert_eq!(tame("no key\nö \u{9b}2J"), "no key\nö \\u{9b}2J");
+        assert_eq!(escape_json("{\"key\":\"\u{9b}2J\"}"), "{\"key\":\"\\u009b2J\"}");
+        assert_eq!(sanitize("no key\nö \u{9b}2J"), "no key\nö \\u{9b}2J");
     }
 }

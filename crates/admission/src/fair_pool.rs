@@ -9,8 +9,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 /// less, and there is always something left for those who hold nothing.
 ///
 /// ```
-/// use gramme_admission::Room;
-/// let room = Room::new(1_000);
+/// use gramme_admission::FairPool;
+/// let room = FairPool::new(1_000);
 /// let large = room.take("one", 250).expect("a quarter");
 /// assert!(room.take("one", 1).is_none());
 /// assert!(room.take("another", 100).is_some());
@@ -18,22 +18,22 @@ use std::sync::{Arc, Mutex, PoisonError};
 /// assert!(room.take("one", 1).is_some());
 /// ```
 #[derive(Debug)]
-pub struct Room<H> {
+pub struct FairPool<H> {
     total: u64,
-    lent: Mutex<Lent<H>>,
+    usage: Mutex<Usage<H>>,
 }
 
 #[derive(Debug)]
-struct Lent<H> {
-    all: u64,
-    by: BTreeMap<H, u64>,
+struct Usage<H> {
+    total: u64,
+    by_client: BTreeMap<H, u64>,
 }
 
-impl<H: Ord + Clone> Room<H> {
+impl<H: Ord + Clone> FairPool<H> {
     /// Room for `total`, all of it free.
     #[must_use]
     pub fn new(total: u64) -> Arc<Self> {
-        Arc::new(Self { total, lent: Mutex::new(Lent { all: 0, by: BTreeMap::new() }) })
+        Arc::new(Self { total, usage: Mutex::new(Usage { total: 0, by_client: BTreeMap::new() }) })
     }
 
     /// How much there is in all.
@@ -44,38 +44,38 @@ impl<H: Ord + Clone> Room<H> {
 
     /// Takes a share for a holder, if he may have that much. O(log holders).
     #[must_use]
-    pub fn take(self: &Arc<Self>, holder: H, amount: u64) -> Option<Share<H>> {
-        let mut share = Share { room: Arc::clone(self), holder, amount: 0 };
-        share.add(amount).then_some(share)
+    pub fn try_acquire(self: &Arc<Self>, client: H, amount: u64) -> Option<Permit<H>> {
+        let mut permit = Permit { pool: Arc::clone(self), client, amount: 0 };
+        permit.try_grow(amount).then_some(permit)
     }
 
-    fn fits(&self, lent: &Lent<H>, held: u64, more: u64) -> bool {
+    fn fits(&self, usage: &Usage<H>, used: u64, additional: u64) -> bool {
         // Where there is little room, one thing may need more than a quarter of it, or than all. It must be the only one.
-        let is_alone = lent.all == 0;
-        let free = self.total.checked_sub(lent.all.saturating_add(more));
-        is_alone || free.is_some_and(|free| held + more <= (free / 3).max(1))
+        let is_pool_unused = usage.total == 0;
+        let free = self.total.checked_sub(usage.total.saturating_add(additional));
+        is_pool_unused || free.is_some_and(|free| used + additional <= (free / 3).max(1))
     }
 }
 
-/// A part of a [`Room`], which is free again when this is dropped.
+/// A part of a [`FairPool`], which is free again when this is dropped.
 #[derive(Debug)]
-pub struct Share<H: Ord> {
-    room: Arc<Room<H>>,
-    holder: H,
+pub struct Permit<H: Ord> {
+    pool: Arc<FairPool<H>>,
+    client: H,
     amount: u64,
 }
 
-impl<H: Ord + Clone> Share<H> {
+impl<H: Ord + Clone> Permit<H> {
     /// Takes more, if the holder may have it. Call this before you allocate.
     #[must_use]
-    pub fn add(&mut self, more: u64) -> bool {
-        let mut lent = self.room.lent.lock().unwrap_or_else(PoisonError::into_inner);
-        let held = lent.by.get(&self.holder).copied().unwrap_or(0);
-        let fits = self.room.fits(&lent, held, more);
-        if fits && more > 0 {
-            lent.all += more;
-            lent.by.insert(self.holder.clone(), held + more);
-            self.amount += more;
+    pub fn try_grow(&mut self, additional: u64) -> bool {
+        let mut usage = self.pool.usage.lock().unwrap_or_else(PoisonError::into_inner);
+        let used = usage.by_client.get(&self.client).copied().unwrap_or(0);
+        let fits = self.pool.fits(&usage, used, additional);
+        if fits && additional > 0 {
+            usage.total += additional;
+            usage.by_client.insert(self.client.clone(), used + additional);
+            self.amount += additional;
         }
         fits
     }
@@ -83,25 +83,25 @@ impl<H: Ord + Clone> Share<H> {
     /// Gives some back, or takes more if the holder may have the new amount. Otherwise the share stays as it is.
     #[must_use]
     pub fn resize(&mut self, amount: u64) -> bool {
-        let mut lent = self.room.lent.lock().unwrap_or_else(PoisonError::into_inner);
-        let beside = lent.by.get(&self.holder).copied().unwrap_or(0) - self.amount;
-        lent.all -= self.amount;
-        let fits = amount <= self.amount || self.room.fits(&lent, beside, amount);
+        let mut usage = self.pool.usage.lock().unwrap_or_else(PoisonError::into_inner);
+        let used_by_other_permits = usage.by_client.get(&self.client).copied().unwrap_or(0) - self.amount;
+        usage.total -= self.amount;
+        let fits = amount <= self.amount || self.pool.fits(&usage, used_by_other_permits, amount);
         self.amount = if fits { amount } else { self.amount };
-        lent.all += self.amount;
-        lent.by.insert(self.holder.clone(), beside + self.amount);
+        usage.total += self.amount;
+        usage.by_client.insert(self.client.clone(), used_by_other_permits + self.amount);
         fits
     }
 }
 
-impl<H: Ord> Drop for Share<H> {
+impl<H: Ord> Drop for Permit<H> {
     fn drop(&mut self) {
-        let mut lent = self.room.lent.lock().unwrap_or_else(PoisonError::into_inner);
-        lent.all -= self.amount;
-        if let Some(held) = lent.by.get_mut(&self.holder) {
-            *held -= self.amount;
-            if *held == 0 {
-                lent.by.remove(&self.holder);
+        let mut usage = self.pool.usage.lock().unwrap_or_else(PoisonError::into_inner);
+        usage.total -= self.amount;
+        if let Some(used) = usage.by_client.get_mut(&self.client) {
+            *used -= self.amount;
+            if *used == 0 {
+                usage.by_client.remove(&self.client);
             }
         }
     }
@@ -112,27 +112,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_gets_more_than_a_quarter_and_everybody_gets_something() {
-        let room = Room::new(10_000);
-        let mut shares = Vec::new();
-        let mut held = BTreeMap::new();
-        for holder in 0..20 {
-            while let Some(share) = room.take(holder, 10) {
-                shares.push(share);
-                *held.entry(holder).or_insert(0) += 10;
+    fn each_client_gets_nonzero_share_of_at_most_one_quarter() {
+        let pool = FairPool::new(10_000);
+        let mut permits = Vec::new();
+        let mut used = BTreeMap::new();
+        for client in 0..20 {
+            while let Some(permit) = pool.try_acquire(client, 10) {
+                permits.push(permit);
+                *used.entry(client).or_insert(0) += 10;
             }
         }
-        assert!(held.values().all(|held| (10..=2_500).contains(held)) && held.len() == 20, "{held:?}");
-        shares.clear();
-        let lent = room.lent.lock().expect("no panic");
-        assert!(lent.all == 0 && lent.by.is_empty());
+        assert!(used.values().all(|used| (10..=2_500).contains(used)) && used.len() == 20, "{used:?}");
+        permits.clear();
+        let usage = pool.usage.lock().expect("no panic");
+        assert!(usage.total == 0 && usage.by_client.is_empty());
     }
 
     #[test]
-    fn one_large_thing_passes_alone() {
-        let room = Room::new(100);
-        let mut large = room.take(1, 90).expect("nobody else holds anything");
-        assert!(!large.add(1) && room.take(2, 9).is_none() && room.take(2, 1).is_some());
-        assert!(room.take(1, 101).is_none());
+    fn oversized_request_succeeds_only_in_unused_pool() {
+        let pool = FairPool::new(100);
+        let mut large = pool.try_acquire(1, 90).expect("nobody else holds anything");
+        assert!(!large.try_grow(1) && pool.try_acquire(2, 9).is_none() && pool.try_acquire(2, 1).is_some());
+        assert!(pool.try_acquire(1, 101).is_none());
     }
 }

@@ -1,10 +1,10 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
-mod token_bucket;
-mod throttle;
 mod fair_pool;
+mod throttle;
+mod token_bucket;
 
-pub use token_bucket::Budget;
-pub use throttle::{Limits, Pace};
-pub use fair_pool::{Room, Share};
+pub use fair_pool::{FairPool, Permit};
+pub use throttle::{AdaptiveThrottle, ThrottleConfig};
+pub use token_bucket::TokenBucket;

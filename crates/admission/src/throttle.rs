@@ -8,81 +8,86 @@
 use hdrhistogram::Histogram;
 
 /// With fewer operations per period, the node counts as idle, unless these operations are slow.
-const FEW: u64 = 32;
+const IDLE_THRESHOLD_OPS: u64 = 32;
 /// Longer latencies are counted as this, in microseconds.
-const LONGEST: u64 = 60_000_000;
+const MAX_LATENCY_US: u64 = 60_000_000;
 /// The rate grows from zero to its maximum in this many steps.
-const STEPS: u64 = 8;
+const INCREASE_STEPS: u64 = 8;
 
 /// The limits of the rate, and the latency to aim for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limits {
+pub struct ThrottleConfig {
     /// The minimum rate in bytes per second.
-    pub least: u64,
+    pub min_rate: u64,
     /// The maximum rate in bytes per second.
-    pub most: u64,
+    pub max_rate: u64,
     /// The highest acceptable 99th percentile of foreground latencies, in microseconds.
-    pub target: u64,
+    pub target_p99: u64,
 }
 
-impl Limits {
+impl ThrottleConfig {
     /// 1 to 64 MiB per second, and 20 milliseconds.
-    pub const USUAL: Self = Self { least: 1 << 20, most: 64 << 20, target: 20_000 };
+    pub const DEFAULT: Self = Self { min_rate: 1 << 20, max_rate: 64 << 20, target_p99: 20_000 };
 }
 
-/// The rate of background work. All operations are O(1), except for [`Pace::adapt`], which reads a few thousand counters.
+/// The rate of background work. All operations are O(1), except for [`Pace::update_rate`], which reads a few thousand counters.
 ///
 /// ```
 /// use gramme_admission::{Limits, Pace};
 /// let mut pace = Pace::new(Limits { least: 10, most: 800, target: 1_000 });
 /// assert_eq!(pace.rate(), 800);
-/// (0..100).for_each(|_| pace.note(5_000));
-/// assert_eq!(pace.adapt(0), 400);
-/// (0..100).for_each(|_| pace.note(100));
-/// assert_eq!(pace.adapt(0), 500);
-/// assert_eq!(pace.adapt(0), 800, "the node is idle");
+/// (0..100).for_each(|_| pace.record_latency(5_000));
+/// assert_eq!(pace.update_rate(0), 400);
+/// (0..100).for_each(|_| pace.record_latency(100));
+/// assert_eq!(pace.update_rate(0), 500);
+/// assert_eq!(pace.update_rate(0), 800, "the node is idle");
 /// ```
 #[derive(Debug)]
-pub struct Pace {
-    limits: Limits,
+pub struct AdaptiveThrottle {
+    config: ThrottleConfig,
     rate: u64,
     latencies: Histogram<u32>,
     p99: u64,
 }
 
-impl Pace {
+impl AdaptiveThrottle {
     /// Begins at the maximum rate.
     #[must_use]
-    pub fn new(limits: Limits) -> Self {
-        let Limits { least, most, target } = limits;
-        let limits = Limits { least: least.clamp(1, most.max(1)), most: most.max(1), target };
+    pub fn new(config: ThrottleConfig) -> Self {
+        let ThrottleConfig { min_rate, max_rate, target_p99 } = config;
+        let config = ThrottleConfig {
+            min_rate: min_rate.clamp(1, max_rate.max(1)),
+            max_rate: max_rate.max(1),
+            target_p99,
+        };
         // Two significant digits and one minute are valid bounds.
-        let latencies = Histogram::new_with_max(LONGEST, 2).unwrap_or_else(|_| unreachable!("valid bounds"));
-        Self { limits, rate: limits.most, latencies, p99: 0 }
+        let latencies =
+            Histogram::new_with_max(MAX_LATENCY_US, 2).unwrap_or_else(|_| unreachable!("valid bounds"));
+        Self { config, rate: config.max_rate, latencies, p99: 0 }
     }
 
     /// Records the latency of a foreground operation in microseconds.
-    pub fn note(&mut self, micros: u64) {
+    pub fn record_latency(&mut self, micros: u64) {
         self.latencies.saturating_record(micros);
     }
 
     /// Ends a period, which typically lasts a second, and returns the new rate. `waiting` is how long the oldest unfinished
     /// operation has been waiting, in microseconds. It is needed to notice a disk that hangs, because then no operation
     /// finishes.
-    pub fn adapt(&mut self, waiting: u64) -> u64 {
-        let is_idle = self.latencies.len() < FEW;
+    pub fn update_rate(&mut self, oldest_pending_us: u64) -> u64 {
+        let is_idle = self.latencies.len() < IDLE_THRESHOLD_OPS;
         let p99 = if self.latencies.is_empty() { 0 } else { self.latencies.value_at_quantile(0.99) };
-        self.p99 = p99.max(waiting);
+        self.p99 = p99.max(oldest_pending_us);
         self.latencies.reset();
-        let Limits { least, most, target } = self.limits;
+        let ThrottleConfig { min_rate, max_rate, target_p99 } = self.config;
         self.rate = match self.p99 {
-            p99 if p99 > target => self.rate / 2,
+            p99 if p99 > target_p99 => self.rate / 2,
             // Close to the target, keep the rate: another step might be too much.
-            p99 if p99 > target / 4 * 3 => self.rate,
+            p99 if p99 > target_p99 / 4 * 3 => self.rate,
             _ if is_idle => self.rate.saturating_mul(2),
-            _ => self.rate.saturating_add(most.div_ceil(STEPS)),
+            _ => self.rate.saturating_add(max_rate.div_ceil(INCREASE_STEPS)),
         }
-        .clamp(least, most);
+        .clamp(min_rate, max_rate);
         self.rate
     }
 
@@ -100,8 +105,8 @@ impl Pace {
 
     /// The limits that were set.
     #[must_use]
-    pub const fn limits(&self) -> Limits {
-        self.limits
+    pub const fn config(&self) -> ThrottleConfig {
+        self.config
     }
 }
 
@@ -109,66 +114,66 @@ impl Pace {
 mod tests {
     use super::*;
 
-    const LIMITS: Limits = Limits { least: 100, most: 800, target: 1_000 };
+    const CONFIG: ThrottleConfig = ThrottleConfig { min_rate: 100, max_rate: 800, target_p99: 1_000 };
 
-    fn period(pace: &mut Pace, micros: u64) -> u64 {
-        (0..200).for_each(|_| pace.note(micros));
-        pace.adapt(0)
+    fn run_period(throttle: &mut AdaptiveThrottle, micros: u64) -> u64 {
+        (0..200).for_each(|_| throttle.record_latency(micros));
+        throttle.update_rate(0)
     }
 
     #[test]
-    fn it_falls_fast_and_rises_in_steps() {
-        let mut pace = Pace::new(LIMITS);
-        let fallen: Vec<_> = (0..5).map(|_| period(&mut pace, 1_200)).collect();
-        assert_eq!(fallen, [400, 200, 100, 100, 100]);
-        assert_eq!(period(&mut pace, 900), 100, "close to the target");
-        let risen: Vec<_> = (0..8).map(|_| period(&mut pace, 500)).collect();
-        assert_eq!(risen, [200, 300, 400, 500, 600, 700, 800, 800]);
+    fn rate_decreases_multiplicatively_and_increases_additively() {
+        let mut throttle = AdaptiveThrottle::new(CONFIG);
+        let decreasing: Vec<_> = (0..5).map(|_| run_period(&mut throttle, 1_200)).collect();
+        assert_eq!(decreasing, [400, 200, 100, 100, 100]);
+        assert_eq!(run_period(&mut throttle, 900), 100, "close to the target");
+        let increasing: Vec<_> = (0..8).map(|_| run_period(&mut throttle, 500)).collect();
+        assert_eq!(increasing, [200, 300, 400, 500, 600, 700, 800, 800]);
     }
 
     #[test]
-    fn one_in_a_hundred_decides() {
-        let mut pace = Pace::new(LIMITS);
-        (0..995).for_each(|_| pace.note(100));
-        (0..5).for_each(|_| pace.note(50_000));
-        assert_eq!(pace.adapt(0), 800);
-        (0..970).for_each(|_| pace.note(100));
-        (0..30).for_each(|_| pace.note(50_000));
-        assert_eq!(pace.adapt(0), 400);
-        assert!(pace.p99().abs_diff(50_000) < 5_000, "{}", pace.p99());
+    fn rate_follows_p99_latency() {
+        let mut throttle = AdaptiveThrottle::new(CONFIG);
+        (0..995).for_each(|_| throttle.record_latency(100));
+        (0..5).for_each(|_| throttle.record_latency(50_000));
+        assert_eq!(throttle.update_rate(0), 800);
+        (0..970).for_each(|_| throttle.record_latency(100));
+        (0..30).for_each(|_| throttle.record_latency(50_000));
+        assert_eq!(throttle.update_rate(0), 400);
+        assert!(throttle.p99().abs_diff(50_000) < 5_000, "{}", throttle.p99());
     }
 
     #[test]
-    fn few_that_all_wait_too_long_are_no_sign_of_room() {
-        let mut pace = Pace::new(LIMITS);
-        while period(&mut pace, 5_000) > LIMITS.least {}
+    fn few_slow_operations_do_not_count_as_idle() {
+        let mut throttle = AdaptiveThrottle::new(CONFIG);
+        while run_period(&mut throttle, 5_000) > CONFIG.min_rate {}
         for _ in 0..10 {
-            (0..31).for_each(|_| pace.note(40_000));
-            pace.adapt(0);
+            (0..31).for_each(|_| throttle.record_latency(40_000));
+            throttle.update_rate(0);
         }
-        assert_eq!((pace.rate(), pace.p99() > LIMITS.target), (LIMITS.least, true));
-        (0..200).for_each(|_| pace.note(LIMITS.target - 10));
-        assert_eq!(pace.adapt(0), LIMITS.least, "a latency at the target is not rounded up");
-        assert!(pace.p99() <= LIMITS.target);
+        assert_eq!((throttle.rate(), throttle.p99() > CONFIG.target_p99), (CONFIG.min_rate, true));
+        (0..200).for_each(|_| throttle.record_latency(CONFIG.target_p99 - 10));
+        assert_eq!(throttle.update_rate(0), CONFIG.min_rate, "a latency at the target is not rounded up");
+        assert!(throttle.p99() <= CONFIG.target_p99);
     }
 
     #[test]
-    fn a_disk_that_stands_still_is_not_idle() {
-        let mut pace = Pace::new(LIMITS);
-        assert_eq!(pace.adapt(5_000_000), 400);
-        assert_eq!(pace.adapt(0), 800);
+    fn stalled_disk_does_not_count_as_idle() {
+        let mut throttle = AdaptiveThrottle::new(CONFIG);
+        assert_eq!(throttle.update_rate(5_000_000), 400);
+        assert_eq!(throttle.update_rate(0), 800);
     }
 
     #[test]
-    fn nothing_it_is_told_makes_it_overflow_or_stop() {
-        for limits in [
-            Limits { least: 0, most: 0, target: 0 },
-            Limits { least: u64::MAX, most: u64::MAX, target: u64::MAX },
-            Limits { least: 9, most: 3, target: 1 },
+    fn extreme_inputs_keep_rate_positive_without_overflow() {
+        for config in [
+            ThrottleConfig { min_rate: 0, max_rate: 0, target_p99: 0 },
+            ThrottleConfig { min_rate: u64::MAX, max_rate: u64::MAX, target_p99: u64::MAX },
+            ThrottleConfig { min_rate: 9, max_rate: 3, target_p99: 1 },
         ] {
-            let mut pace = Pace::new(limits);
+            let mut throttle = AdaptiveThrottle::new(config);
             for micros in [0, u64::MAX, 1] {
-                assert!(period(&mut pace, micros) > 0 && pace.adapt(u64::MAX) > 0);
+                assert!(run_period(&mut throttle, micros) > 0 && throttle.update_rate(u64::MAX) > 0);
             }
         }
     }

@@ -1,27 +1,28 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
-mod user;
 mod hashed_key;
 mod properties;
 mod request;
 mod signing;
 mod stats;
+mod user;
 
-pub use user::{Account, Accounts, Role, hash_secret};
 pub use hashed_key::{
-    LEAF_BITS, MOST_LANES, Mark, Place, Space, digest_of, is_within, lane_of, leaf_bits, leaf_range, made_in,
-    sixteenth,
+    HashedKey, LEAF_BITS, MAX_SHARDS, Namespace, ScanBound, digest_of, is_within, leaf_bits, leaf_range,
+    origin_partition, ring_slice, shard_of,
 };
 pub use properties::{
-    BucketDurability, DEFAULT_TYPE, LWW_TYPE, Properties, PropertiesChange, PropertiesError, PropertiesPatch,
-    Scope, Setting, USERS,
+    BucketDurability, BucketProperties, DEFAULT_TYPE, LWW_TYPE, PropertiesChange, PropertiesError,
+    PropertiesPatch, PropertyValue, Scope, USERS,
 };
 pub use request::{
-    Backlog, Blocked, ClientGet, ClientKeys, ClientPut, ClientRequest, Cursor, Excerpt, Exchange, Explained,
-    Forfeits, Found, Held, Holder, Items, KeysPage, LeafSums, Loss, MOST, Machine, NodeStatus, PlanChange,
-    PlanCommand, PlanError, PlanNode, PlanView, Response, Scrubbing, Status, Stored, TransferNode,
-    TransfersView,
+    ClientGet, ClientListKeys, ClientPut, ClientRequest, ClusterStatus, Cursor, DataLossReport,
+    ExchangeProgress, ExplainResult, ExportPage, GcBlocker, GetResult, HintBacklog, HostStatus, KeysPage,
+    LeafDigests, MAX_PLAN_CHANGES, NodeStatus, PlanChange, PlanCommand, PlanError, PlanNode, PlanView,
+    PutResult, RangeResult, RecoveringPartition, ReplicaContent, ReplicaInfo, Response, ScrubProgress,
+    TransferNode, TransfersView,
 };
-pub use signing::Secrets;
+pub use signing::SigningKeys;
 pub use stats::Stats;
+pub use user::{Role, User, Users, hash_secret};

@@ -5,17 +5,17 @@ mod value;
 use std::str::FromStr;
 
 use bytes::Bytes;
-use gramme_base::{Codec, DecodeError, Later};
-use gramme_object::Rules;
+use gramme_base::{Codec, DecodeError, TrailingField};
+use gramme_object::BucketPolicy;
 use gramme_object::limits;
-use gramme_quorum::Threshold;
+use gramme_quorum::Quorum;
 use gramme_ring::NodeId;
 
-use crate::user::Account;
+use crate::user::User;
 
 pub use gramme_object::DEFAULT_TYPE;
-pub use value::Setting;
-use value::Value;
+use value::PropertyType;
+pub use value::PropertyValue;
 
 /// The type whose scopes name users. It has no buckets.
 pub const USERS: &str = "users";
@@ -58,22 +58,22 @@ impl FromStr for BucketDurability {
     }
 }
 
-impl Properties {
-    /// What decides a write, see [`gramme_object::Object::mutate`].
-    pub const fn rules(&self) -> Rules {
-        Rules { allow_mult: self.allow_mult, max_siblings: self.max_siblings, ttl: self.ttl }
+impl BucketProperties {
+    /// What decides a write, see [`gramme_object::Object::apply`].
+    pub const fn policy(&self) -> BucketPolicy {
+        BucketPolicy { allow_mult: self.allow_mult, max_siblings: self.max_siblings, ttl: self.ttl }
     }
 }
 
-impl Value for BucketDurability {
-    const WANTED: &str = "fsync, one-of-n or buffered";
+impl PropertyType for BucketDurability {
+    const EXPECTED: &str = "fsync, one-of-n or buffered";
 
-    fn show(self) -> Setting {
-        Setting::Text(self.name().to_owned())
+    fn to_value(self) -> PropertyValue {
+        PropertyValue::Text(self.name().to_owned())
     }
 
-    fn read(setting: &Setting) -> Option<Self> {
-        if let Setting::Text(text) = setting { text.parse().ok() } else { None }
+    fn from_value(value: &PropertyValue) -> Option<Self> {
+        if let PropertyValue::Text(text) = value { text.parse().ok() } else { None }
     }
 }
 
@@ -83,7 +83,7 @@ macro_rules! properties {
     ($($(#[doc = $help:literal])+ $name:ident: $type:ty = $default:expr,)* ; $($(#[doc = $later_help:literal])+ $later:ident: $later_type:ty = $later_default:expr,)*) => {
         /// A bucket's properties.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        pub struct Properties {
+        pub struct BucketProperties {
             $($(#[doc = $help])+ pub $name: $type,)*
             $($(#[doc = $later_help])+ pub $later: $later_type,)*
         }
@@ -110,22 +110,22 @@ macro_rules! properties {
                 out.truncate(end);
             }
 
-            fn parse(input: &mut Bytes) -> Result<Self, DecodeError> {
+            fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
                 Ok(Self {
-                    $($name: Codec::parse(input)?,)*
-                    $($later: Later::parse(input)?.0,)*
+                    $($name: Codec::decode_from(input)?,)*
+                    $($later: TrailingField::decode_from(input)?.0,)*
                 })
             }
         }
 
-        impl Default for Properties {
+        impl Default for BucketProperties {
             /// The properties of a bucket that sets none, in the type `default`.
             fn default() -> Self {
                 Self { $($name: $default,)* $($later: $later_default,)* }
             }
         }
 
-        impl Properties {
+        impl BucketProperties {
             /// What each property does, by its name.
             pub const HELP: &[(&str, &str)] = &[
                 $((stringify!($name), concat!($($help),+)),)*
@@ -136,16 +136,16 @@ macro_rules! properties {
         impl PropertiesPatch {
             /// A patch that sets each property to the value that it has in `all`.
             #[must_use]
-            pub const fn of(all: &Properties) -> Self {
+            pub const fn from_properties(all: &BucketProperties) -> Self {
                 Self { $($name: Some(all.$name),)* $($later: Some(all.$later),)* }
             }
 
             /// The properties that are set, by their names.
             #[must_use]
-            pub fn settings(&self) -> Vec<(&'static str, Setting)> {
+            pub fn settings(&self) -> Vec<(&'static str, PropertyValue)> {
                 let settings = [
-                    $((stringify!($name), self.$name.map(Value::show)),)*
-                    $((stringify!($later), self.$later.map(Value::show)),)*
+                    $((stringify!($name), self.$name.map(PropertyType::to_value)),)*
+                    $((stringify!($later), self.$later.map(PropertyType::to_value)),)*
                 ];
                 settings.into_iter().filter_map(|(name, setting)| Some((name, setting?))).collect()
             }
@@ -154,7 +154,7 @@ macro_rules! properties {
             ///
             /// # Errors
             /// What is wrong with the name or the value, for people.
-            pub fn set(&mut self, name: &str, setting: &Setting) -> Result<(), String> {
+            pub fn set(&mut self, name: &str, setting: &PropertyValue) -> Result<(), String> {
                 match name {
                     $(stringify!($name) => self.$name = Some(read(setting)?),)*
                     $(stringify!($later) => self.$later = Some(read(setting)?),)*
@@ -164,13 +164,13 @@ macro_rules! properties {
             }
 
             /// This patch, overridden by `newer`.
-            pub fn and(&self, newer: &Self) -> Self {
+            pub fn merge(&self, newer: &Self) -> Self {
                 Self { $($name: newer.$name.or(self.$name),)* $($later: newer.$later.or(self.$later),)* }
             }
 
             /// `to` with this patch applied.
-            pub fn over(&self, to: &Properties) -> Properties {
-                Properties { $($name: self.$name.unwrap_or(to.$name),)* $($later: self.$later.unwrap_or(to.$later),)* }
+            pub fn apply_to(&self, to: &BucketProperties) -> BucketProperties {
+                BucketProperties { $($name: self.$name.unwrap_or(to.$name),)* $($later: self.$later.unwrap_or(to.$later),)* }
             }
         }
     };
@@ -178,20 +178,20 @@ macro_rules! properties {
 
 properties! {
     /// number of replicas that must answer a read
-    r: Threshold = Threshold::Quorum,
+    r: Quorum = Quorum::Majority,
     /// number of replicas that must acknowledge a write
-    w: Threshold = Threshold::Quorum,
+    w: Quorum = Quorum::Majority,
     /// number of owners among those that answer a read
-    pr: Threshold = Threshold::Count(0),
+    pr: Quorum = Quorum::Count(0),
     /// number of owners among those that acknowledge a write
-    pw: Threshold = Threshold::Count(0),
+    pw: Quorum = Quorum::Count(0),
     /// keep siblings; if `false`, as in the type `lww`, a read shows only the last write
     allow_mult: bool = true,
     /// `fsync`: every acknowledged copy is synced to disk. `one-of-n`: at least one is. `buffered`: writes survive the end of
     /// the process, but not a power failure
     durability: BucketDurability = BucketDurability::Fsync,
     /// most siblings of a key; a put that would exceed it is refused with 409
-    max_siblings: u32 = limits::SIBLINGS,
+    max_siblings: u32 = limits::DEFAULT_MAX_SIBLINGS,
     /// whether fallbacks stand in for owners that cannot be reached ([healing](healing.md))
     sloppy: bool = true,
     /// default expiry of new values, in seconds; 0 for never. Existing values keep theirs
@@ -202,8 +202,8 @@ properties! {
     read_only: bool = false,
 }
 
-fn read<T: Value>(setting: &Setting) -> Result<T, String> {
-    T::read(setting).ok_or_else(|| format!("expected {}", T::WANTED))
+fn read<T: PropertyType>(value: &PropertyValue) -> Result<T, String> {
+    T::from_value(value).ok_or_else(|| format!("expected {}", T::EXPECTED))
 }
 
 /// A change of the properties that a bucket or a type overrides, or of a user.
@@ -214,19 +214,19 @@ pub enum PropertiesChange {
     /// Remove them all: the defaults apply again. Removes a user.
     Reset,
     /// Add a user, or replace its account.
-    Account(Account),
+    User(User),
 }
 
 impl PropertiesPatch {
     /// Whether each value that is set is possible with N replicas.
-    pub fn check(&self, replicas: u8) -> Result<(), PropertiesError> {
-        let invalid = |name: &str, why: String| PropertiesError::Invalid(format!("{name}: {why}"));
-        for (name, threshold) in [("r", self.r), ("w", self.w)] {
-            let checked = threshold.map(|threshold| threshold.resolve_positive(replicas, Threshold::Quorum));
+    pub fn validate(&self, replicas: u8) -> Result<(), PropertiesError> {
+        let invalid = |name: &str, reason: String| PropertiesError::Invalid(format!("{name}: {reason}"));
+        for (name, quorum) in [("r", self.r), ("w", self.w)] {
+            let checked = quorum.map(|quorum| quorum.resolve_positive(replicas, Quorum::Majority));
             checked.transpose().map_err(|error| invalid(name, error.to_string()))?;
         }
-        for (name, threshold) in [("pr", self.pr), ("pw", self.pw)] {
-            let checked = threshold.map(|threshold| threshold.resolve(replicas, Threshold::Count(0)));
+        for (name, quorum) in [("pr", self.pr), ("pw", self.pw)] {
+            let checked = quorum.map(|quorum| quorum.resolve(replicas, Quorum::Count(0)));
             checked.transpose().map_err(|error| invalid(name, error.to_string()))?;
         }
         if self.max_siblings == Some(0) {

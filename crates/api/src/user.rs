@@ -46,49 +46,51 @@ impl std::str::FromStr for Role {
 
 /// A user of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Account {
+pub struct User {
     pub role: Role,
     /// The buckets that the user may use, of any type: names, or prefixes followed by `*`. Empty for all.
     pub buckets: Vec<String>,
     /// The BLAKE3 hash of the secret.
-    pub digest: [u8; 32],
+    pub secret_hash: [u8; 32],
     /// When the secret expires, in seconds since 1970. 0 for never.
-    pub until: u64,
+    pub expires_at: u64,
 }
 
-gramme_base::structs! { Account { role: Role, buckets: Vec<String>, digest: [u8; 32], until: u64 } }
+gramme_base::structs! { User { role: Role, buckets: Vec<String>, secret_hash: [u8; 32], expires_at: u64 } }
 
 /// All users.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Accounts {
+pub struct Users {
     /// By name.
-    pub users: BTreeMap<String, Account>,
+    pub users: BTreeMap<String, User>,
     /// Whether there was ever a user. The cluster then stays closed to everybody else, even if all are removed.
-    pub has_begun: bool,
+    pub auth_enabled: bool,
 }
 
 /// Limits of an account: its bucket patterns, and its encoded bytes.
-const PATTERNS: usize = 64;
-const BYTES: usize = 4_096;
+const MAX_BUCKET_PATTERNS: usize = 64;
+const MAX_ENCODED_BYTES: usize = 4_096;
 
-impl Account {
+impl User {
     /// Whether the user may use this bucket. `None` stands for all buckets together.
     #[must_use]
-    pub fn covers(&self, bucket: Option<&[u8]>) -> bool {
-        let fits = |pattern: &String| match (pattern.strip_suffix('*'), bucket) {
-            (Some(beginning), Some(bucket)) => bucket.starts_with(beginning.as_bytes()),
+    pub fn can_access(&self, bucket: Option<&[u8]>) -> bool {
+        let matches_bucket = |pattern: &String| match (pattern.strip_suffix('*'), bucket) {
+            (Some(prefix), Some(bucket)) => bucket.starts_with(prefix.as_bytes()),
             (None, Some(bucket)) => pattern.as_bytes() == bucket,
             (_, None) => false,
         };
-        self.buckets.is_empty() || self.buckets.iter().any(fits)
+        self.buckets.is_empty() || self.buckets.iter().any(matches_bucket)
     }
 
-    pub fn check(&self) -> Result<(), String> {
+    pub fn validate(&self) -> Result<(), String> {
         if self.role == Role::Admin && !self.buckets.is_empty() {
             return Err("an admin can change all buckets, and cannot be limited to some".to_owned());
         }
-        if self.buckets.len() > PATTERNS || self.to_bytes().len() > BYTES {
-            return Err(format!("a user can have at most {PATTERNS} buckets, with {BYTES} bytes together"));
+        if self.buckets.len() > MAX_BUCKET_PATTERNS || self.to_bytes().len() > MAX_ENCODED_BYTES {
+            return Err(format!(
+                "a user can have at most {MAX_BUCKET_PATTERNS} buckets, with {MAX_ENCODED_BYTES} bytes together"
+            ));
         }
         Ok(())
     }
@@ -106,17 +108,17 @@ mod tests {
 
     #[test]
     fn bucket_patterns_match_exactly_or_by_prefix() {
-        let account = |buckets: &[&str]| Account {
+        let user = |buckets: &[&str]| User {
             role: Role::Write,
             buckets: buckets.iter().map(|&bucket| bucket.to_owned()).collect(),
-            digest: [0; 32],
-            until: 0,
+            secret_hash: [0; 32],
+            expires_at: 0,
         };
-        let some = account(&["carts", "session*"]);
-        let covers = |bucket: &str| some.covers(Some(bucket.as_bytes()));
-        assert!(covers("carts") && covers("session") && covers("sessions-eu"));
-        assert!(!covers("carts2") && !covers("sess") && !some.covers(None));
-        assert!(account(&[]).covers(None) && account(&[]).covers(Some(b"x")));
-        assert!(Account { role: Role::Admin, ..some }.check().is_err());
+        let restricted = user(&["carts", "session*"]);
+        let can_access = |bucket: &str| restricted.can_access(Some(bucket.as_bytes()));
+        assert!(can_access("carts") && can_access("session") && can_access("sessions-eu"));
+        assert!(!can_access("carts2") && !can_access("sess") && !restricted.can_access(None));
+        assert!(user(&[]).can_access(None) && user(&[]).can_access(Some(b"x")));
+        assert!(User { role: Role::Admin, ..restricted }.validate().is_err());
     }
 }

@@ -12,7 +12,7 @@ mod stats;
 use alloc::vec::Vec;
 
 use bytes::Bytes;
-pub use stats::Figure;
+pub use stats::Metric;
 
 // Public signatures have types of these.
 pub use bytes;
@@ -28,7 +28,7 @@ pub enum DecodeError {
     Malformed,
     /// Written in a format that this software does not know: by a newer version, most likely.
     #[error("format version {0} is not one that this software knows")]
-    Version(u8),
+    UnsupportedVersion(u8),
 }
 
 impl From<bytes::TryGetError> for DecodeError {
@@ -49,14 +49,14 @@ pub trait Codec: Sized {
     ///
     /// # Errors
     /// [`DecodeError`] if the bytes are not a valid encoding.
-    fn parse(input: &mut Bytes) -> Result<Self, DecodeError>;
+    fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError>;
 
     /// Reads a value that takes up the whole input.
     ///
     /// # Errors
     /// [`DecodeError`] if the bytes are not a valid encoding, or go on after it.
-    fn parse_all(mut input: Bytes) -> Result<Self, DecodeError> {
-        let value = Self::parse(&mut input)?;
+    fn decode_exact(mut input: Bytes) -> Result<Self, DecodeError> {
+        let value = Self::decode_from(&mut input)?;
         if input.is_empty() { Ok(value) } else { Err(DecodeError::Malformed) }
     }
 
@@ -72,27 +72,27 @@ pub trait Codec: Sized {
 /// that is read.
 ///
 /// ```
-/// use gramme_base::{Codec, Later};
-/// assert_eq!(Later(7_u8).to_bytes(), [7].as_slice());
-/// assert_eq!(Later::<u8>::parse_all(vec![].into()), Ok(Later(0)));
+/// use gramme_base::{Codec, TrailingField};
+/// assert_eq!(TrailingField(7_u8).to_bytes(), [7].as_slice());
+/// assert_eq!(TrailingField::<u8>::decode_exact(vec![].into()), Ok(TrailingField(0)));
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Later<T>(pub T);
+pub struct TrailingField<T>(pub T);
 
-impl<T: Codec + Default> Codec for Later<T> {
+impl<T: Codec + Default> Codec for TrailingField<T> {
     const MIN_SIZE: usize = 0;
 
     fn encode_to(&self, out: &mut Vec<u8>) {
         self.0.encode_to(out);
     }
 
-    fn parse(input: &mut Bytes) -> Result<Self, DecodeError> {
-        if input.is_empty() { Ok(Self::default()) } else { T::parse(input).map(Self) }
+    fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
+        if input.is_empty() { Ok(Self::default()) } else { T::decode_from(input).map(Self) }
     }
 }
 
 /// Appends the length that precedes a byte string or a list.
-pub fn put_length(length: usize, out: &mut Vec<u8>) {
+pub fn encode_length(length: usize, out: &mut Vec<u8>) {
     // Nothing of 4 GiB is ever built: frames, keys and values are limited far below.
     out.extend_from_slice(&(length as u32).to_le_bytes());
 }

@@ -6,15 +6,15 @@
 ///
 /// ```
 /// #[derive(Debug, PartialEq)]
-/// struct Point { x: u8, y: u16 }
-/// gramme_base::structs! { Point { x: u8, y: u16 } }
+/// struct LogPosition { x: u8, y: u16 }
+/// gramme_base::structs! { LogPosition { x: u8, y: u16 } }
 /// use gramme_base::Codec;
-/// assert_eq!(Point { x: 1, y: 2 }.to_bytes(), [1, 2, 0].as_slice());
+/// assert_eq!(LogPosition { x: 1, y: 2 }.to_bytes(), [1, 2, 0].as_slice());
 ///
 /// #[derive(Debug, PartialEq)]
 /// struct Sphere { x: u8, r: u8 }
 /// gramme_base::structs! { Sphere { x: u8; r: u8 } }
-/// assert_eq!(Sphere::parse_all(vec![7].into()), Ok(Sphere { x: 7, r: 0 }));
+/// assert_eq!(Sphere::decode_exact(vec![7].into()), Ok(Sphere { x: 7, r: 0 }));
 /// ```
 #[macro_export]
 macro_rules! structs {
@@ -28,11 +28,11 @@ macro_rules! structs {
                 $($($crate::Codec::encode_to(&self.$later, out);)*)?
             }
 
-            fn parse(input: &mut $crate::private::Bytes) -> Result<Self, $crate::DecodeError> {
+            fn decode_from(input: &mut $crate::private::Bytes) -> Result<Self, $crate::DecodeError> {
                 let _ = &input;
                 Ok(Self {
-                    $($field: <$type as $crate::Codec>::parse(input)?,)*
-                    $($($later: <$crate::Later<$later_type> as $crate::Codec>::parse(input)?.0,)*)?
+                    $($field: <$type as $crate::Codec>::decode_from(input)?,)*
+                    $($($later: <$crate::TrailingField<$later_type> as $crate::Codec>::decode_from(input)?.0,)*)?
                 })
             }
         }
@@ -50,7 +50,7 @@ macro_rules! structs {
 /// gramme_base::enums! { Answer { Yes = 1, No(reason) = 2, Other = 255 } | Other }
 /// use gramme_base::Codec;
 /// assert_eq!(Answer::No(7).to_bytes(), [2, 7].as_slice());
-/// assert_eq!(Answer::parse_all(vec![9].into()), Ok(Answer::Other));
+/// assert_eq!(Answer::decode_exact(vec![9].into()), Ok(Answer::Other));
 /// ```
 #[macro_export]
 macro_rules! enums {
@@ -70,11 +70,11 @@ macro_rules! enums {
                 }
             }
 
-            fn parse(input: &mut $crate::private::Bytes) -> Result<Self, $crate::DecodeError> {
-                match <u8 as $crate::Codec>::parse(input)? {
+            fn decode_from(input: &mut $crate::private::Bytes) -> Result<Self, $crate::DecodeError> {
+                match <u8 as $crate::Codec>::decode_from(input)? {
                     $($code => {
-                        $($(let $part = $crate::Codec::parse(input)?;)*)?
-                        $($(let $field = $crate::Codec::parse(input)?;)*)?
+                        $($(let $part = $crate::Codec::decode_from(input)?;)*)?
+                        $($(let $field = $crate::Codec::decode_from(input)?;)*)?
                         Ok(Self::$variant $(($($part),*))? $({$($field),*})?)
                     })*
                     $(_ => Ok(Self::$other),)?

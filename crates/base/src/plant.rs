@@ -21,7 +21,7 @@ macro_rules! bugs {
 
             /// What the bug does.
             #[must_use]
-            pub const fn what(self) -> &'static str {
+            pub const fn description(self) -> &'static str {
                 match self { $(Self::$variant => concat!($($doc),*),)* }
             }
         }
@@ -196,7 +196,7 @@ bugs! {
 impl Bug {
     /// Whether the bug only has an effect when the ring changes.
     #[must_use]
-    pub const fn is_of_ring(self) -> bool {
+    pub const fn affects_ring(self) -> bool {
         matches!(
             self,
             Self::HearRemoved
@@ -231,7 +231,7 @@ pub fn plant(bug: Bug) {
 
 /// Whether this bug is active.
 #[must_use]
-pub fn is(bug: Bug) -> bool {
+pub fn is_active(bug: Bug) -> bool {
     ACTIVE.load(Ordering::Relaxed) == bug as usize
 }
 
@@ -239,6 +239,6 @@ pub fn is(bug: Bug) -> bool {
 #[macro_export]
 macro_rules! planted {
     ($bug:ident) => {
-        cfg!(gramme_planted) && $crate::plant::is($crate::plant::Bug::$bug)
+        cfg!(gramme_planted) && $crate::plant::is_active($crate::plant::Bug::$bug)
     };
 }

@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 use bytes::{Buf, Bytes};
 use smallvec::{Array, SmallVec};
 
-use crate::{Codec, DecodeError, put_length};
+use crate::{Codec, DecodeError, encode_length};
 
 macro_rules! integers {
     ($($type:ty, $take:ident;)*) => {$(
@@ -19,7 +19,7 @@ macro_rules! integers {
                 out.extend_from_slice(&self.to_le_bytes());
             }
             #[inline]
-            fn parse(input: &mut Bytes) -> Result<Self, DecodeError> {
+            fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
                 Ok(input.$take()?)
             }
         }
@@ -43,7 +43,7 @@ impl Codec for bool {
         out.push(u8::from(*self));
     }
 
-    fn parse(input: &mut Bytes) -> Result<Self, DecodeError> {
+    fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
         match input.try_get_u8()? {
             0 => Ok(false),
             1 => Ok(true),
@@ -56,11 +56,11 @@ impl Codec for Bytes {
     const MIN_SIZE: usize = 4;
 
     fn encode_to(&self, out: &mut Vec<u8>) {
-        put_length(self.len(), out);
+        encode_length(self.len(), out);
         out.extend_from_slice(self);
     }
 
-    fn parse(input: &mut Bytes) -> Result<Self, DecodeError> {
+    fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
         let length = input.try_get_u32_le()? as usize;
         if length > input.len() {
             return Err(DecodeError::Truncated);
@@ -73,12 +73,12 @@ impl Codec for String {
     const MIN_SIZE: usize = 4;
 
     fn encode_to(&self, out: &mut Vec<u8>) {
-        put_length(self.len(), out);
+        encode_length(self.len(), out);
         out.extend_from_slice(self.as_bytes());
     }
 
-    fn parse(input: &mut Bytes) -> Result<Self, DecodeError> {
-        let bytes = Bytes::parse(input)?;
+    fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
+        let bytes = Bytes::decode_from(input)?;
         core::str::from_utf8(&bytes).map(ToOwned::to_owned).map_err(|_| DecodeError::Malformed)
     }
 }
@@ -87,21 +87,21 @@ impl<T: Codec> Codec for Vec<T> {
     const MIN_SIZE: usize = 4;
 
     fn encode_to(&self, out: &mut Vec<u8>) {
-        put_length(self.len(), out);
+        encode_length(self.len(), out);
         self.iter().for_each(|item| item.encode_to(out));
     }
 
-    fn parse(input: &mut Bytes) -> Result<Self, DecodeError> {
+    fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
         let count = input.try_get_u32_le()? as usize;
         if count.saturating_mul(T::MIN_SIZE.max(1)) > input.len() {
             return Err(DecodeError::Truncated);
         }
         // A value may be far larger in memory than its fewest bytes.
-        let mut all = Self::with_capacity(count.min(16));
+        let mut items = Self::with_capacity(count.min(16));
         for _ in 0..count {
-            all.push(T::parse(input)?);
+            items.push(T::decode_from(input)?);
         }
-        Ok(all)
+        Ok(items)
     }
 }
 
@@ -110,12 +110,12 @@ impl<A: Array<Item: Codec>> Codec for SmallVec<A> {
     const MIN_SIZE: usize = 4;
 
     fn encode_to(&self, out: &mut Vec<u8>) {
-        put_length(self.len(), out);
+        encode_length(self.len(), out);
         self.iter().for_each(|item| item.encode_to(out));
     }
 
-    fn parse(input: &mut Bytes) -> Result<Self, DecodeError> {
-        Vec::parse(input).map(Self::from_vec)
+    fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
+        Vec::decode_from(input).map(Self::from_vec)
     }
 }
 
@@ -129,8 +129,8 @@ impl<T: Codec> Codec for Option<T> {
         }
     }
 
-    fn parse(input: &mut Bytes) -> Result<Self, DecodeError> {
-        if bool::parse(input)? { T::parse(input).map(Some) } else { Ok(None) }
+    fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
+        if bool::decode_from(input)? { T::decode_from(input).map(Some) } else { Ok(None) }
     }
 }
 
@@ -145,8 +145,8 @@ impl<T: Codec, E: Codec> Codec for Result<T, E> {
         }
     }
 
-    fn parse(input: &mut Bytes) -> Result<Self, DecodeError> {
-        Ok(if bool::parse(input)? { Ok(T::parse(input)?) } else { Err(E::parse(input)?) })
+    fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
+        Ok(if bool::decode_from(input)? { Ok(T::decode_from(input)?) } else { Err(E::decode_from(input)?) })
     }
 }
 
@@ -157,8 +157,8 @@ impl<T: Codec> Codec for Box<T> {
         self.as_ref().encode_to(out);
     }
 
-    fn parse(input: &mut Bytes) -> Result<Self, DecodeError> {
-        T::parse(input).map(Self::new)
+    fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
+        T::decode_from(input).map(Self::new)
     }
 }
 
@@ -170,8 +170,8 @@ impl<A: Codec, B: Codec> Codec for (A, B) {
         self.1.encode_to(out);
     }
 
-    fn parse(input: &mut Bytes) -> Result<Self, DecodeError> {
-        Ok((A::parse(input)?, B::parse(input)?))
+    fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
+        Ok((A::decode_from(input)?, B::decode_from(input)?))
     }
 }
 
@@ -182,7 +182,7 @@ impl<const N: usize> Codec for [u8; N] {
         out.extend_from_slice(self);
     }
 
-    fn parse(input: &mut Bytes) -> Result<Self, DecodeError> {
+    fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
         let mut bytes = [0; N];
         input.try_copy_to_slice(&mut bytes)?;
         Ok(bytes)

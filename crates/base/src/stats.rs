@@ -6,7 +6,7 @@
 
 /// A counter or a gauge, and what it stands at.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Figure {
+pub struct Metric {
     /// The field's name, which is the metric's name.
     pub name: &'static str,
     /// One sentence, for people.
@@ -17,7 +17,7 @@ pub struct Figure {
     pub value: u64,
 }
 
-/// Declares a struct of counters and gauges, all `u64`, with a method `figures` that lists them.
+/// Declares a struct of counters and gauges, all `u64`, with a method `metrics` that lists them.
 ///
 /// ```
 /// gramme_base::stats! {
@@ -33,7 +33,7 @@ pub struct Figure {
 ///         }
 ///     }
 /// }
-/// let [entered, inside] = Stats { entered: 3, inside: 1 }.figures();
+/// let [entered, inside] = Stats { entered: 3, inside: 1 }.metrics();
 /// assert_eq!((entered.name, entered.help, entered.value), ("entered", "People who came in.", 3));
 /// assert!(inside.is_gauge);
 /// ```
@@ -62,15 +62,15 @@ macro_rules! stats {
 
             /// All figures, in the order of their declaration.
             #[must_use]
-            pub const fn figures(&self) -> [$crate::Figure; [$(stringify!($counter),)* $(stringify!($gauge),)*].len()] {
+            pub const fn metrics(&self) -> [$crate::Metric; [$(stringify!($counter),)* $(stringify!($gauge),)*].len()] {
                 [
-                    $($crate::Figure {
+                    $($crate::Metric {
                         name: stringify!($counter),
                         help: $counter_help.trim_ascii(),
                         is_gauge: false,
                         value: self.$counter,
                     },)*
-                    $($crate::Figure {
+                    $($crate::Metric {
                         name: stringify!($gauge),
                         help: $gauge_help.trim_ascii(),
                         is_gauge: true,

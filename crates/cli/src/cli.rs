@@ -8,12 +8,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
-use gramme_admin::ring_change::{Change, WEIGHT};
-use gramme_config::bootstrap::PARTITIONS;
+use gramme_admin::ring_change::{Change, DEFAULT_WEIGHT};
+use gramme_config::bootstrap::DEFAULT_PARTITIONS;
 
 pub(crate) use endpoint::Endpoint;
 pub(crate) use keys::*;
-pub(crate) use time::time;
+pub(crate) use time::parse_duration;
 
 /// Gramme: a leaderless, always-writable, replicated key-value store.
 #[derive(Debug, Parser)]
@@ -94,7 +94,7 @@ pub(crate) enum Command {
 )]
 pub(crate) struct DevArgs {
     #[command(subcommand)]
-    pub(crate) what: Option<DevWhat>,
+    pub(crate) command: Option<DevCommand>,
     /// How many nodes to create (default: 3, or 2 in each zone)
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=200))]
     pub(crate) nodes: Option<u16>,
@@ -119,7 +119,7 @@ pub(crate) struct DevArgs {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum DevWhat {
+pub(crate) enum DevCommand {
     /// Add a node to a running cluster of `gramme dev`, and wait until its partitions have arrived
     Add {
         /// The cluster's directory (default: the cluster that was started last)
@@ -129,7 +129,7 @@ pub(crate) enum DevWhat {
         #[arg(long, default_value = "")]
         zone: String,
         /// The node's capacity relative to the other nodes
-        #[arg(long, default_value_t = WEIGHT)]
+        #[arg(long, default_value_t = DEFAULT_WEIGHT)]
         weight: u32,
     },
     /// Move all partitions away from a node, then remove it
@@ -167,13 +167,13 @@ pub(crate) struct DevNode {
 #[derive(Debug, Args)]
 pub(crate) struct UserArgs {
     #[command(subcommand)]
-    pub(crate) what: UserWhat,
+    pub(crate) command: UserCommand,
     #[command(flatten)]
     pub(crate) endpoint: Endpoint,
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum UserWhat {
+pub(crate) enum UserCommand {
     /// Add a user, and print the secret, which cannot be shown again
     Add {
         name: String,
@@ -184,7 +184,7 @@ pub(crate) enum UserWhat {
         #[arg(long = "bucket", value_name = "NAME")]
         buckets: Vec<String>,
         /// How long the secret is valid, for example 90d (default: for ever)
-        #[arg(long, value_parser = time)]
+        #[arg(long, value_parser = parse_duration)]
         ttl: Option<Duration>,
         /// Give a known user another secret, and refuse the old one. What is not given stays as it is
         #[arg(long)]
@@ -199,7 +199,7 @@ pub(crate) enum UserWhat {
 #[derive(Debug, Args)]
 pub(crate) struct PlanArgs {
     #[command(subcommand)]
-    pub(crate) what: PlanWhat,
+    pub(crate) command: PlanCommand,
     #[command(flatten)]
     pub(crate) endpoint: Endpoint,
     /// Print the node's JSON answer
@@ -208,7 +208,7 @@ pub(crate) struct PlanArgs {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum PlanWhat {
+pub(crate) enum PlanCommand {
     #[command(flatten)]
     Change(Change),
     /// Show the staged changes and their effect
@@ -258,28 +258,28 @@ pub(crate) struct InitArgs {
     #[arg(long)]
     pub(crate) cluster: Option<String>,
     /// The initial number of partitions: a power of two from 64 to 65536
-    #[arg(long, default_value_t = PARTITIONS, value_parser = clap::value_parser!(u32).range(64..=1 << 16))]
+    #[arg(long, default_value_t = DEFAULT_PARTITIONS, value_parser = clap::value_parser!(u32).range(64..=1 << 16))]
     pub(crate) partitions: u32,
     /// The node's failure zone, for example a rack or a room: replicas of a key are spread over zones
     #[arg(long, default_value = "")]
     pub(crate) zone: String,
     /// The node's capacity relative to nodes that join later
-    #[arg(long, default_value_t = WEIGHT, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = DEFAULT_WEIGHT, value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) weight: u32,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct TokenArgs {
     #[command(subcommand)]
-    pub(crate) what: TokenWhat,
+    pub(crate) command: TokenCommand,
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum TokenWhat {
+pub(crate) enum TokenCommand {
     /// Create a token with which a node can join. Run this on the machine of a running node
     Create {
         /// How long the token is valid, for example 30m or 2h
-        #[arg(long, default_value = "1h", value_parser = time)]
+        #[arg(long, default_value = "1h", value_parser = parse_duration)]
         ttl: Duration,
         /// How many nodes may join with it
         #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
@@ -305,11 +305,11 @@ pub(crate) struct JoinArgs {
 #[derive(Debug, Args)]
 pub(crate) struct CertificateArgs {
     #[command(subcommand)]
-    pub(crate) what: CertificateWhat,
+    pub(crate) command: CertificateCommand,
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum CertificateWhat {
+pub(crate) enum CertificateCommand {
     /// Show which node a certificate belongs to, and when it expires
     Show {
         /// The node's configuration file
@@ -339,7 +339,7 @@ pub(crate) enum CertificateWhat {
         /// The client's name
         name: String,
         /// How long the certificate is valid, for example 30d
-        #[arg(long, default_value = "365d", value_parser = time)]
+        #[arg(long, default_value = "365d", value_parser = parse_duration)]
         ttl: Duration,
         /// The directory for the certificate, its key and the cluster's CA certificate
         #[arg(long, default_value = ".")]
@@ -404,7 +404,7 @@ mod tests {
     use clap::CommandFactory;
 
     #[test]
-    fn the_command_line_is_consistent() {
+    fn cli_definition_is_valid() {
         super::Cli::command().debug_assert();
     }
 }

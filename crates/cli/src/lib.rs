@@ -44,7 +44,7 @@ pub fn main(run_node: fn(&NodeArgs) -> anyhow::Result<()>) -> ExitCode {
         Command::Explain(args) => commands::explain::run(&args),
         Command::AcceptLoss(args) => commands::accept_loss::run(&args),
         Command::User(args) => commands::user::run(&args),
-        Command::Ca { config } => commands::certificate::print_authority(&config),
+        Command::Ca { config } => commands::certificate::print_ca(&config),
         Command::Plan(args) => commands::plan::run(&args),
         Command::Transfers(args) => commands::plan::transfers(&args),
         Command::Backup(args) => commands::backup::run(&args),
@@ -55,12 +55,12 @@ pub fn main(run_node: fn(&NodeArgs) -> anyhow::Result<()>) -> ExitCode {
         Command::Man { dir } => std::fs::create_dir_all(&dir)
             .and_then(|()| clap_mangen::generate_to(Cli::command(), &dir))
             .map_err(|error| {
-                exit::failure(exit::USAGE, format!("cannot write to {}: {error}", dir.display()))
+                exit::exit_error(exit::USAGE, format!("cannot write to {}: {error}", dir.display()))
             }),
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "gramme", &mut script);
-            commands::get::write_out(&script)
+            commands::get::write_stdout(&script)
         }
     };
     match result {
@@ -71,9 +71,9 @@ pub fn main(run_node: fn(&NodeArgs) -> anyhow::Result<()>) -> ExitCode {
 
 /// Prints the error and returns the exit code.
 fn report(error: &anyhow::Error) -> ExitCode {
-    let said = format!("{error:#}");
-    if !said.is_empty() {
-        logging::say(&format!("gramme: {said}"));
+    let message = format!("{error:#}");
+    if !message.is_empty() {
+        logging::print_stderr(&format!("gramme: {message}"));
     }
     logging::flush();
     ExitCode::from(exit::code(error))

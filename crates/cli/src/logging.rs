@@ -16,8 +16,8 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use gramme_admin::sanitize::tame;
-use gramme_config::config::{AUDIT, LogFormat};
+use gramme_admin::sanitize::sanitize;
+use gramme_config::config::{AUDIT_TARGET, LogFormat};
 use tracing::callsite::Identifier;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};
@@ -27,14 +27,14 @@ use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{fmt, registry};
 
 /// How many lines may wait for the reader.
-const LINES: usize = 4_096;
+const QUEUE_CAPACITY: usize = 4_096;
 /// How long the end of the process waits for the reader.
-const FLUSH: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many warnings of one kind are written in one period.
-const OF_A_KIND: u64 = 20;
+const MAX_LINES_PER_CALLSITE: u64 = 20;
 /// The same for those that tell who was refused. Twenty harmless ones must not hide an attack.
-const AUDITED: u64 = 1_000;
-const PERIOD: Duration = Duration::from_secs(60);
+const MAX_AUDIT_LINES_PER_CALLSITE: u64 = 1_000;
+const RATE_LIMIT_PERIOD: Duration = Duration::from_secs(60);
 
 static QUEUE: OnceLock<Queue> = OnceLock::new();
 
@@ -43,13 +43,13 @@ pub fn start(format: LogFormat, directives: &str) -> anyhow::Result<()> {
     let filter: Targets = directives.parse()?;
     // A handle of its own: a thread that is stuck in writing holds the lock of the usual one.
     let out = File::from(io::stderr().as_fd().try_clone_to_owned()?);
-    let queue = Queue::begin(out)?;
+    let queue = Queue::start(out)?;
     let to = queue.clone();
     let layer = fmt::layer().with_writer(move || to.clone()).log_internal_errors(false);
-    let lines = registry().with(filter).with(Repeats::default());
+    let lines = registry().with(filter).with(RateLimiter::default());
     match format {
         LogFormat::Json => lines.with(layer.json().flatten_event(true)).try_init()?,
-        LogFormat::Human => {
+        LogFormat::Text => {
             lines.with(layer.with_ansi(io::stderr().is_terminal()).with_target(false)).try_init()?;
         }
     }
@@ -58,8 +58,8 @@ pub fn start(format: LogFormat, directives: &str) -> anyhow::Result<()> {
 }
 
 /// Writes a line for people to standard error: through the queue if there is one, or this could wait for ever.
-pub(crate) fn say(line: &str) {
-    let line = tame(line) + "\n";
+pub(crate) fn print_stderr(line: &str) {
+    let line = sanitize(line) + "\n";
     // If nobody can be told, the exit code must do.
     let _ = match QUEUE.get() {
         Some(queue) => queue.clone().write_all(line.as_bytes()),
@@ -70,8 +70,8 @@ pub(crate) fn say(line: &str) {
 /// Waits until all lines are written, but not for long.
 pub fn flush() {
     let Some(queue) = QUEUE.get() else { return };
-    let until = Instant::now() + FLUSH;
-    while queue.waiting.load(Ordering::Acquire) > 0 && Instant::now() < until {
+    let deadline = Instant::now() + FLUSH_TIMEOUT;
+    while queue.pending.load(Ordering::Acquire) > 0 && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(1));
     }
 }
@@ -81,18 +81,18 @@ pub fn flush() {
 struct Queue {
     lines: SyncSender<Vec<u8>>,
     /// Lines that were not written yet.
-    waiting: Arc<AtomicU64>,
+    pending: Arc<AtomicU64>,
     dropped: Arc<AtomicU64>,
 }
 
 impl Queue {
-    fn begin(out: File) -> io::Result<Self> {
-        let (lines, queue) = sync_channel(LINES);
-        let this = Self { lines, waiting: Arc::default(), dropped: Arc::default() };
-        let (waiting, dropped) = (Arc::clone(&this.waiting), Arc::clone(&this.dropped));
+    fn start(out: File) -> io::Result<Self> {
+        let (lines, queue) = sync_channel(QUEUE_CAPACITY);
+        let this = Self { lines, pending: Arc::default(), dropped: Arc::default() };
+        let (pending, dropped) = (Arc::clone(&this.pending), Arc::clone(&this.dropped));
         std::thread::Builder::new()
             .name("log".to_owned())
-            .spawn(move || write_all(out, &queue, &waiting, &dropped))?;
+            .spawn(move || write_all(out, &queue, &pending, &dropped))?;
         Ok(this)
     }
 }
@@ -100,9 +100,9 @@ impl Queue {
 impl Write for Queue {
     /// Takes one line at a time, as the formatter writes them.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.waiting.fetch_add(1, Ordering::AcqRel);
+        self.pending.fetch_add(1, Ordering::AcqRel);
         if self.lines.try_send(line.to_vec()).is_err() {
-            self.waiting.fetch_sub(1, Ordering::AcqRel);
+            self.pending.fetch_sub(1, Ordering::AcqRel);
             self.dropped.fetch_add(1, Ordering::Relaxed);
         }
         Ok(line.len())
@@ -113,11 +113,11 @@ impl Write for Queue {
     }
 }
 
-fn write_all(mut out: File, queue: &Receiver<Vec<u8>>, waiting: &AtomicU64, dropped: &AtomicU64) {
+fn write_all(mut out: File, queue: &Receiver<Vec<u8>>, pending: &AtomicU64, dropped: &AtomicU64) {
     for line in queue {
         // The disk may be full, or the reader gone. Nobody can be told.
         let _ = out.write_all(&line);
-        waiting.fetch_sub(1, Ordering::AcqRel);
+        pending.fetch_sub(1, Ordering::AcqRel);
         let lines = dropped.swap(0, Ordering::Relaxed);
         if lines > 0 {
             tracing::warn!(lines, "the reader of this log was too slow, and these lines are missing");
@@ -127,39 +127,40 @@ fn write_all(mut out: File, queue: &Receiver<Vec<u8>>, waiting: &AtomicU64, drop
 
 /// Warnings, errors and audit lines by the place in the code that they come from.
 #[derive(Debug, Default)]
-struct Repeats(Mutex<HashMap<Identifier, Kind>>);
+struct RateLimiter(Mutex<HashMap<Identifier, CallsiteState>>);
 
 #[derive(Debug)]
-struct Kind {
+struct CallsiteState {
     since: Instant,
     count: u64,
 }
 
-impl<S: Subscriber> Layer<S> for Repeats {
+impl<S: Subscriber> Layer<S> for RateLimiter {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
         let metadata = event.metadata();
-        let is_audit = metadata.target() == AUDIT;
+        let is_audit = metadata.target() == AUDIT_TARGET;
         if *metadata.level() > Level::WARN && !is_audit {
             return true;
         }
-        let most = if is_audit { AUDITED } else { OF_A_KIND };
-        let left_out = {
-            let mut kinds = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let limit = if is_audit { MAX_AUDIT_LINES_PER_CALLSITE } else { MAX_LINES_PER_CALLSITE };
+        let suppressed = {
+            let mut callsites = self.0.lock().unwrap_or_else(PoisonError::into_inner);
             let now = Instant::now();
-            let kind = kinds.entry(metadata.callsite()).or_insert(Kind { since: now, count: 0 });
-            let is_over = now - kind.since > PERIOD;
-            let before = if is_over { std::mem::replace(&mut kind.count, 0) } else { 0 };
-            kind.since = if is_over { now } else { kind.since };
-            kind.count += 1;
-            if kind.count > most {
+            let state =
+                callsites.entry(metadata.callsite()).or_insert(CallsiteState { since: now, count: 0 });
+            let is_over = now - state.since > RATE_LIMIT_PERIOD;
+            let before = if is_over { std::mem::replace(&mut state.count, 0) } else { 0 };
+            state.since = if is_over { now } else { state.since };
+            state.count += 1;
+            if state.count > limit {
                 return false;
             }
-            before.saturating_sub(most)
+            before.saturating_sub(limit)
         };
-        if left_out > 0 {
+        if suppressed > 0 {
             let mut message = Message::default();
             event.record(&mut message);
-            tracing::info!(lines = left_out, like = message.0, "lines were left out: too many of one kind");
+            tracing::info!(lines = suppressed, like = message.0, "lines were left out: too many of one kind");
         }
         true
     }
@@ -183,26 +184,26 @@ mod tests {
 
     /// Nobody reads this pipe until the queue is full.
     #[test]
-    fn a_stuck_reader_holds_up_nobody_and_is_told_what_is_missing() {
+    fn blocked_reader_drops_and_counts_lines_without_blocking() {
         let (mut reader, writer) = io::pipe().expect("a pipe");
-        let mut queue = Queue::begin(File::from(std::os::fd::OwnedFd::from(writer))).expect("a thread");
+        let mut queue = Queue::start(File::from(std::os::fd::OwnedFd::from(writer))).expect("a thread");
         let line = [b"x".repeat(1_000), b"\n".to_vec()].concat();
-        for _ in 0..2 * LINES {
+        for _ in 0..2 * QUEUE_CAPACITY {
             queue.write_all(&line).expect("it takes everything");
         }
         let dropped = queue.dropped.load(Ordering::Relaxed);
-        assert!(dropped > 0 && dropped < 2 * LINES as u64, "{dropped}");
+        assert!(dropped > 0 && dropped < 2 * QUEUE_CAPACITY as u64, "{dropped}");
         let mut read = vec![0; line.len()];
         io::Read::read_exact(&mut reader, &mut read).expect("the first line");
         assert_eq!(read, line);
     }
 
     #[test]
-    fn warnings_of_one_kind_become_a_number() {
+    fn repeated_warnings_are_rate_limited() {
         let written = Arc::new(Mutex::new(Vec::new()));
         #[derive(Clone)]
-        struct To(Arc<Mutex<Vec<u8>>>);
-        impl Write for To {
+        struct SharedBuffer(Arc<Mutex<Vec<u8>>>);
+        impl Write for SharedBuffer {
             fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
                 self.0.lock().expect("no panic").write(bytes)
             }
@@ -210,8 +211,9 @@ mod tests {
                 Ok(())
             }
         }
-        let to = To(Arc::clone(&written));
-        let lines = registry().with(Repeats::default()).with(fmt::layer().with_writer(move || to.clone()));
+        let to = SharedBuffer(Arc::clone(&written));
+        let lines =
+            registry().with(RateLimiter::default()).with(fmt::layer().with_writer(move || to.clone()));
         tracing::subscriber::with_default(lines, || {
             for number in 0..100 {
                 tracing::warn!(number, "refused");
@@ -219,7 +221,7 @@ mod tests {
             }
         });
         let written = String::from_utf8(written.lock().expect("no panic").clone()).expect("text");
-        let count = |what: &str| written.lines().filter(|line| line.contains(what)).count() as u64;
-        assert_eq!((count("refused"), count("allowed")), (OF_A_KIND, 100));
+        let count = |text: &str| written.lines().filter(|line| line.contains(text)).count() as u64;
+        assert_eq!((count("refused"), count("allowed")), (MAX_LINES_PER_CALLSITE, 100));
     }
 }

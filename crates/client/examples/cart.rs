@@ -18,45 +18,45 @@ use gramme_client::{Client, Config};
 /// paper admits.
 type Cart = BTreeSet<String>;
 
-fn with(carts: Vec<Cart>, thing: &str) -> Cart {
-    carts.into_iter().flatten().chain([thing.to_owned()]).collect()
+fn merge_and_add(carts: Vec<Cart>, item: &str) -> Cart {
+    carts.into_iter().flatten().chain([item.to_owned()]).collect()
 }
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<()> {
-    let description = std::env::args().nth(1).context("usage: cart CLUSTER.JSON")?;
-    let client = Client::connect(Config::from_cluster_json(Path::new(&description))?).await?;
+    let cluster_json = std::env::args().nth(1).context("usage: cart CLUSTER.JSON")?;
+    let client = Client::connect(Config::from_cluster_json(Path::new(&cluster_json))?).await?;
     let carts = client.bucket("carts");
     let key = format!("demo-{}", std::process::id());
 
-    carts.update(&key, |carts| with(carts, "book")).await?;
+    carts.update(&key, |carts| merge_and_add(carts, "book")).await?;
 
     // Both read the same cart, and each adds an item without seeing the other's.
     let read = carts.get(&key).await?;
-    let hers = carts.put_json(&key, &with(read.json()?, "pen")).context(read.context());
-    let his = carts.put_json(&key, &with(read.json()?, "ink")).context(read.context());
-    tokio::try_join!(hers, his)?;
+    let first_put = carts.put_json(&key, &merge_and_add(read.json()?, "pen")).context(read.context());
+    let second_put = carts.put_json(&key, &merge_and_add(read.json()?, "ink")).context(read.context());
+    tokio::try_join!(first_put, second_put)?;
     let siblings: Vec<Cart> = carts.get(&key).await?.json()?;
     println!("siblings: {siblings:?}");
     ensure!(siblings.len() == 2, "two concurrent writes are two siblings");
 
     // The next writer merges the siblings. A cart that nobody looks at expires.
     let day = Duration::from_secs(86_400);
-    carts.update(&key, |carts| with(carts, "lamp")).expires_after(day).await?;
+    carts.update(&key, |carts| merge_and_add(carts, "lamp")).ttl(day).await?;
     let read = carts.get(&key).await?;
     let merged: Vec<Cart> = read.json()?;
     ensure!(merged.len() == 1 && merged[0].len() == 4, "an added item is lost: {merged:?}");
     println!("merged, and nothing is lost: {:?}", merged[0]);
     carts.touch(&key, 2 * day).await?;
-    let until = read.siblings()[0].expires().context("the cart expires")?;
-    ensure!(carts.get(&key).await?.siblings()[0].expires() > Some(until));
+    let expires_at = read.siblings()[0].expires_at().context("the cart expires")?;
+    ensure!(carts.get(&key).await?.siblings()[0].expires_at() > Some(expires_at));
 
     // The cart becomes an order, which is counted.
-    let (orders, sales) = (client.bucket_of_type("grouped", "orders"), client.bucket_of_type("redis", "0"));
+    let (orders, sales) = (client.typed_bucket("grouped", "orders"), client.typed_bucket("redis", "0"));
     orders.put_json(format!("{key}/0001"), &merged[0]).await?;
     carts.delete(&key).await?;
     sales.increment(&key, 4).await?;
-    let newest = orders.page(format!("{key}/")).reverse().limit(1).await?;
+    let newest = orders.range(format!("{key}/")).reverse().limit(1).await?;
     ensure!(newest.items[0].1.json::<Cart>()? == merged && sales.counter(&key).await? == 4);
     ensure!(carts.get(&key).await?.values().next().is_none(), "the cart is gone");
     client.close().await;

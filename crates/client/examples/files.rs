@@ -16,15 +16,15 @@ use anyhow::{Context, bail, ensure};
 use gramme_client::{Bucket, Client, Config};
 
 /// How often a refused write is retried.
-const ATTEMPTS: usize = 20;
+const MAX_ATTEMPTS: usize = 20;
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<()> {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    let [command, description, bucket] = args.as_slice() else {
+    let [command, cluster_json, bucket] = args.as_slice() else {
         bail!("usage: files store|check CLUSTER.JSON BUCKET < LIST");
     };
-    let client = Client::connect(Config::from_cluster_json(Path::new(description))?).await?;
+    let client = Client::connect(Config::from_cluster_json(Path::new(cluster_json))?).await?;
     let bucket = client.bucket(bucket);
     let mut count = 0;
     for name in std::io::stdin().lock().lines() {
@@ -43,8 +43,8 @@ async fn main() -> anyhow::Result<()> {
 
 async fn store(bucket: &Bucket, name: &str) -> anyhow::Result<()> {
     let bytes = std::fs::read(name).with_context(|| name.to_owned())?;
-    let mut why = None;
-    for _ in 0..ATTEMPTS {
+    let mut last_error = None;
+    for _ in 0..MAX_ATTEMPTS {
         // Read first: if an earlier attempt was stored after all, its version must be replaced.
         let attempt = async {
             let read = bucket.get(name).await?;
@@ -55,11 +55,11 @@ async fn store(bucket: &Bucket, name: &str) -> anyhow::Result<()> {
                 println!("{name}");
                 return Ok(());
             }
-            Err(error) => why = Some(error),
+            Err(error) => last_error = Some(error),
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    Err(why.map_or_else(|| anyhow::anyhow!("no attempt was made"), Into::into))
+    Err(last_error.map_or_else(|| anyhow::anyhow!("no attempt was made"), Into::into))
         .with_context(|| name.to_owned())
 }
 

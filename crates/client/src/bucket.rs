@@ -4,8 +4,8 @@ use std::pin::Pin;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use gramme_object::{Change, Command, Content, Expiry, Key, Object, limits};
-use gramme_quorum::{GetOptions, PutError, PutOptions, Threshold};
+use gramme_object::{Command, Content, Expiry, Key, Object, WriteOp, limits};
+use gramme_quorum::{GetOptions, PutError, PutOptions, Quorum};
 use gramme_router::Operation;
 use gramme_wire::ClientMessage;
 use gramme_wire::client;
@@ -14,24 +14,24 @@ use serde::de::DeserializeOwned;
 
 use crate::client::Client;
 use crate::error::Error;
-use crate::session::{MOST, Session};
-use crate::response::{Context, Read, Written};
+use crate::response::{Context, GetResponse, PutResponse};
+use crate::session::{MAX_CONTEXTS_PER_KEY, Session};
 
 const JSON: &str = "application/json";
 
 /// A request under way.
-pub(crate) type Sent<'a, T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send + 'a>>;
+pub(crate) type RequestFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send + 'a>>;
 
 impl Client {
     /// A bucket of the type `default`, which keeps siblings.
     #[must_use]
     pub fn bucket(&self, name: impl AsRef<[u8]>) -> Bucket {
-        self.bucket_of_type("default", name)
+        self.typed_bucket("default", name)
     }
 
     /// A bucket of another type, such as `lww`.
     #[must_use]
-    pub fn bucket_of_type(&self, bucket_type: &str, name: impl AsRef<[u8]>) -> Bucket {
+    pub fn typed_bucket(&self, bucket_type: &str, name: impl AsRef<[u8]>) -> Bucket {
         Bucket::new(self.clone(), bucket_type.to_owned(), Bytes::copy_from_slice(name.as_ref()))
     }
 }
@@ -51,22 +51,22 @@ impl Bucket {
     }
 
     /// The same bucket, with reads that show at least what this session has read and written. A read that cannot do so
-    /// before its timeout fails with [`GetError::Behind`](crate::GetError::Behind).
+    /// before its timeout fails with [`GetError::SessionNotSatisfied`](crate::GetError::SessionNotSatisfied).
     #[must_use]
-    pub fn in_session(&self, session: &Session) -> Self {
+    pub fn with_session(&self, session: &Session) -> Self {
         Self { session: Some(session.clone()), ..self.clone() }
     }
 
     /// Prepares a read of `key`.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Get {
-        let options = GetOptions { timeout: millis(self.client.timeout()), ..GetOptions::default() };
-        Get { bucket: self.clone(), key: copy(key), options }
+        let options = GetOptions { timeout_ms: millis(self.client.timeout()), ..GetOptions::default() };
+        Get { bucket: self.clone(), key: to_bytes(key), options }
     }
 
     /// Prepares a write of `value` under `key`. In a bucket that keeps siblings, existing versions stay unless [`Put::context`]
     /// covers them.
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Put<'static> {
-        self.write(key, Action::Put(Ok(copy(value))))
+        self.write(key, Action::Put(Ok(to_bytes(value))))
     }
 
     /// The same for a value as JSON, which [`Read::json`] decodes. JSON has no NaN: it becomes `null`.
@@ -82,25 +82,29 @@ impl Bucket {
         key: impl AsRef<[u8]>,
         merge: impl FnOnce(Vec<T>) -> T + Send + 'a,
     ) -> Put<'a> {
-        self.write(key, Action::Update(Box::new(move |read| readable(&merge(read.json()?)))))
+        self.write(key, Action::Update(Box::new(move |read| to_json_checked(&merge(read.json()?)))))
             .content_type(JSON)
     }
 
     /// Prepares a delete of what [`Put::context`] covers, or else of what a read finds. In the type `redis` it is `DEL`.
     pub fn delete(&self, key: impl AsRef<[u8]>) -> Put<'static> {
-        self.write(key, Action::Other(Change::Delete))
+        self.write(key, Action::Other(WriteOp::Delete))
     }
 
     /// Prepares a new lifetime for the value of `key`. It is [refused](crate::Refusal) if there is no value, or several. A
     /// concurrent delete holds.
-    pub fn touch(&self, key: impl AsRef<[u8]>, lifetime: Duration) -> Put<'static> {
-        self.write(key, Action::Other(Change::Touch)).expires_after(lifetime)
+    pub fn touch(&self, key: impl AsRef<[u8]>, ttl: Duration) -> Put<'static> {
+        self.write(key, Action::Other(WriteOp::Touch)).ttl(ttl)
     }
 
-    /// Prepares commands on a key of the type `redis`. They run in order, and are stored together. [`Written::replies`] has their
+    /// Prepares commands on a key of the type `redis`. They run in order, and are stored together. [`PutResponse::replies`] has their
     /// replies.
-    pub fn run(&self, key: impl AsRef<[u8]>, commands: impl IntoIterator<Item = Command>) -> Put<'static> {
-        self.write(key, Action::Other(Change::Commands(commands.into_iter().collect())))
+    pub fn execute(
+        &self,
+        key: impl AsRef<[u8]>,
+        commands: impl IntoIterator<Item = Command>,
+    ) -> Put<'static> {
+        self.write(key, Action::Other(WriteOp::Commands(commands.into_iter().collect())))
     }
 
     fn write<'a>(&self, key: impl AsRef<[u8]>, action: Action<'a>) -> Put<'a> {
@@ -108,12 +112,12 @@ impl Bucket {
             vec![(Bytes::from_static(b"content-type"), Bytes::from_static(b"application/octet-stream"))];
         Put {
             bucket: self.clone(),
-            key: copy(key),
+            key: to_bytes(key),
             action,
-            expiry: Expiry::AsBucket,
+            expiry: Expiry::BucketDefault,
             headers,
             context: None,
-            options: PutOptions { timeout: millis(self.client.timeout()), ..PutOptions::default() },
+            options: PutOptions { timeout_ms: millis(self.client.timeout()), ..PutOptions::default() },
         }
     }
 
@@ -122,7 +126,7 @@ impl Bucket {
     }
 }
 
-pub(crate) fn copy(bytes: impl AsRef<[u8]>) -> Bytes {
+pub(crate) fn to_bytes(bytes: impl AsRef<[u8]>) -> Bytes {
     Bytes::copy_from_slice(bytes.as_ref())
 }
 
@@ -131,7 +135,7 @@ fn json(value: &(impl Serialize + ?Sized)) -> Result<Bytes, Error> {
 }
 
 /// NaN is written as `null`, after which every update of the key would fail.
-fn readable<T: Serialize + DeserializeOwned>(value: &T) -> Result<Bytes, Error> {
+fn to_json_checked<T: Serialize + DeserializeOwned>(value: &T) -> Result<Bytes, Error> {
     let bytes = json(value)?;
     serde_json::from_slice::<T>(&bytes)?;
     Ok(bytes)
@@ -156,20 +160,20 @@ pub struct Get {
 
 impl Get {
     /// How many replicas must answer.
-    pub const fn r(mut self, r: Threshold) -> Self {
+    pub const fn r(mut self, r: Quorum) -> Self {
         self.options.r = r;
         self
     }
 
     /// How many owners must answer.
-    pub const fn pr(mut self, pr: Threshold) -> Self {
+    pub const fn pr(mut self, pr: Quorum) -> Self {
         self.options.pr = pr;
         self
     }
 
     /// Sets the timeout.
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.options.timeout = millis(timeout);
+        self.options.timeout_ms = millis(timeout);
         self
     }
 
@@ -185,33 +189,33 @@ impl Get {
         self
     }
 
-    async fn send(self) -> Result<Read, Error> {
+    async fn send(self) -> Result<GetResponse, Error> {
         let key = self.bucket.key(&self.key)?;
         if let Some(session) = &self.bucket.session {
             // Writes without reads add one context each. A read merges them into one.
-            while session.of(&key).len() > MOST {
-                let had = session.of(&key).into_iter().take(MOST).collect();
-                self.clone().send_with(key.clone(), had).await?;
+            while session.contexts(&key).len() > MAX_CONTEXTS_PER_KEY {
+                let contexts = session.contexts(&key).into_iter().take(MAX_CONTEXTS_PER_KEY).collect();
+                self.clone().send_with_contexts(key.clone(), contexts).await?;
             }
         }
-        let had = self.bucket.session.as_ref().map(|session| session.of(&key)).unwrap_or_default();
-        self.send_with(key, had).await
+        let contexts = self.bucket.session.as_ref().map(|session| session.contexts(&key)).unwrap_or_default();
+        self.send_with_contexts(key, contexts).await
     }
 
     /// Reads at least what the contexts in `had` cover, and replaces them in the session with the context of the result.
-    async fn send_with(self, key: Key, had: Vec<Bytes>) -> Result<Read, Error> {
+    async fn send_with_contexts(self, key: Key, contexts: Vec<Bytes>) -> Result<GetResponse, Error> {
         let session = self.bucket.session.as_ref();
-        let options = GetOptions { session: had.clone(), ..self.options };
-        let within = duration(options.timeout);
+        let options = GetOptions { session: contexts.clone(), ..self.options };
+        let request_timeout = duration(options.timeout_ms);
         let message = ClientMessage::Get(client::Get { key: key.clone(), options });
         let client = &self.bucket.client;
-        match client.request(Operation::Read, &key, &message, within).await? {
+        match client.request(Operation::Read, &key, &message, request_timeout).await? {
             ClientMessage::GetReply(reply) => {
-                let found = reply.outcome?;
+                let result = reply.outcome?;
                 if let Some(session) = session {
-                    session.note_read(key, &had, found.context.clone());
+                    session.record_read(key, &contexts, result.context.clone());
                 }
-                Ok(Read::new(found.context, &decode(&found.object)?))
+                Ok(GetResponse::new(result.context, &decode(&result.object)?))
             }
             other => Err(Error::Protocol(format!("a {} instead of the answer to a get", other.name()))),
         }
@@ -219,8 +223,8 @@ impl Get {
 }
 
 impl IntoFuture for Get {
-    type Output = Result<Read, Error>;
-    type IntoFuture = Sent<'static, Read>;
+    type Output = Result<GetResponse, Error>;
+    type IntoFuture = RequestFuture<'static, GetResponse>;
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(self.send())
@@ -239,13 +243,13 @@ pub struct Put<'a> {
     options: PutOptions,
 }
 
-type Merge<'a> = Box<dyn FnOnce(&Read) -> Result<Bytes, Error> + Send + 'a>;
+type Merge<'a> = Box<dyn FnOnce(&GetResponse) -> Result<Bytes, Error> + Send + 'a>;
 
 enum Action<'a> {
     /// A value, which gets its headers when it is sent.
     Put(Result<Bytes, Error>),
     Update(Merge<'a>),
-    Other(Change),
+    Other(WriteOp),
 }
 
 impl Put<'_> {
@@ -262,15 +266,15 @@ impl Put<'_> {
 
     /// Stores a header with the value. Replaces an earlier header with the same name.
     pub fn header(mut self, name: &str, value: &str) -> Self {
-        let name = copy(name.to_ascii_lowercase());
+        let name = to_bytes(name.to_ascii_lowercase());
         self.headers.retain(|(other, _)| *other != name);
-        self.headers.push((name, copy(value)));
+        self.headers.push((name, to_bytes(value)));
         self
     }
 
     /// Lets the value expire after `lifetime`, instead of the bucket's default. An expired value reads as deleted.
-    pub fn expires_after(mut self, lifetime: Duration) -> Self {
-        self.expiry = Expiry::After(u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX));
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.expiry = Expiry::After(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
         self
     }
 
@@ -288,30 +292,30 @@ impl Put<'_> {
     }
 
     /// How many replicas must acknowledge.
-    pub const fn w(mut self, w: Threshold) -> Self {
+    pub const fn w(mut self, w: Quorum) -> Self {
         self.options.w = w;
         self
     }
 
     /// How many owners must acknowledge.
-    pub const fn pw(mut self, pw: Threshold) -> Self {
+    pub const fn pw(mut self, pw: Quorum) -> Self {
         self.options.pw = pw;
         self
     }
 
     /// How many replicas must have synced the write to disk.
-    pub const fn dw(mut self, dw: Threshold) -> Self {
+    pub const fn dw(mut self, dw: Quorum) -> Self {
         self.options.dw = dw;
         self
     }
 
     /// Sets the timeout.
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.options.timeout = millis(timeout);
+        self.options.timeout_ms = millis(timeout);
         self
     }
 
-    /// Returns the stored versions with the response, see [`Written::read`].
+    /// Returns the stored versions with the response, see [`PutResponse::read`].
     pub const fn return_body(mut self) -> Self {
         self.options.return_body = true;
         self
@@ -329,39 +333,39 @@ impl Put<'_> {
         self
     }
 
-    async fn send(self) -> Result<Written, Error> {
+    async fn send(self) -> Result<PutResponse, Error> {
         let Self { bucket, key, action, expiry, headers, context, options } = self;
-        let (key, within) = (bucket.key(&key)?, duration(options.timeout));
-        let PutOptions { timeout, sloppy, zones, .. } = options;
+        let (key, request_timeout) = (bucket.key(&key)?, duration(options.timeout_ms));
+        let PutOptions { timeout_ms, sloppy, zones, .. } = options;
         let read = || Get {
-            options: GetOptions { timeout, sloppy, zones, ..GetOptions::default() },
+            options: GetOptions { timeout_ms, sloppy, zones, ..GetOptions::default() },
             ..bucket.get(key.key())
         };
         let (change, context) = match action {
-            Action::Put(value) => (value_with(&headers, &value?)?, context),
+            Action::Put(value) => (put_op(&headers, &value?)?, context),
             Action::Update(merge) => {
                 let read = read().await?;
-                (value_with(&headers, &merge(&read)?)?, Some(read.context))
+                (put_op(&headers, &merge(&read)?)?, Some(read.context))
             }
-            Action::Other(Change::Delete) if context.is_none() && !key.has_data_types() => {
-                (Change::Delete, Some(read().await?.context))
+            Action::Other(WriteOp::Delete) if context.is_none() && !key.is_crdt() => {
+                (WriteOp::Delete, Some(read().await?.context))
             }
             Action::Other(change) => (change, context),
         };
         let (bytes, commands) = match &change {
-            Change::Put(content) => (content.as_body().len(), 0),
-            Change::Commands(commands) => (commands.iter().map(Command::size).sum(), commands.len()),
-            Change::Delete | Change::Touch => (0, 0),
+            WriteOp::Put(content) => (content.as_body().len(), 0),
+            WriteOp::Commands(commands) => (commands.iter().map(Command::size).sum(), commands.len()),
+            WriteOp::Delete | WriteOp::Touch => (0, 0),
         };
         // No node accepts a value above this limit, whatever its configuration.
-        if bytes > limits::MAX_VALUE {
-            return Err(PutError::ValueTooLarge { limit: limits::MAX_VALUE as u64 }.into());
+        if bytes > limits::MAX_VALUE_BYTES {
+            return Err(PutError::ValueTooLarge { limit: limits::MAX_VALUE_BYTES as u64 }.into());
         }
-        let ((origin, request), context) = (bucket.client.name_put(), context.unwrap_or_default().0);
+        let ((origin, request), context) = (bucket.client.next_request_id(), context.unwrap_or_default().0);
         let put = client::Put { origin, request, key: key.clone(), context, change, expiry, options };
-        let stored = match bucket
+        let result = match bucket
             .client
-            .request(Operation::Write, &key, &ClientMessage::Put(put), within)
+            .request(Operation::Write, &key, &ClientMessage::Put(put), request_timeout)
             .await?
         {
             ClientMessage::PutReply(reply) => reply.outcome?,
@@ -370,36 +374,36 @@ impl Put<'_> {
             }
         };
         if let Some(session) = &bucket.session {
-            session.note_write(key, stored.context.clone());
+            session.record_write(key, result.context.clone());
         }
-        if stored.replies.len() < commands {
+        if result.replies.len() < commands {
             return Err(Error::Protocol(
                 "the commands have run, but there was no room for their replies".to_owned(),
             ));
         }
-        let object = stored.object.as_ref().map(decode).transpose()?;
-        let read = object.map(|object| Read::new(stored.context.clone(), &object));
-        Ok(Written {
-            context: Context(stored.context),
-            receipt: stored.receipt,
+        let object = result.object.as_ref().map(decode).transpose()?;
+        let read = object.map(|object| GetResponse::new(result.context.clone(), &object));
+        Ok(PutResponse {
+            context: Context(result.context),
+            receipt: result.receipt,
             read,
-            replies: stored.replies,
+            replies: result.replies,
         })
     }
 }
 
 impl<'a> IntoFuture for Put<'a> {
-    type Output = Result<Written, Error>;
-    type IntoFuture = Sent<'a, Written>;
+    type Output = Result<PutResponse, Error>;
+    type IntoFuture = RequestFuture<'a, PutResponse>;
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(self.send())
     }
 }
 
-fn value_with(headers: &[(Bytes, Bytes)], value: &[u8]) -> Result<Change, Error> {
+fn put_op(headers: &[(Bytes, Bytes)], value: &[u8]) -> Result<WriteOp, Error> {
     let headers: Vec<(&[u8], &[u8])> = headers.iter().map(|(name, value)| (&name[..], &value[..])).collect();
-    Ok(Change::Put(Content::new(&headers, value)?))
+    Ok(WriteOp::Put(Content::new(&headers, value)?))
 }
 
 pub(crate) fn decode(object: &Bytes) -> Result<Object, Error> {
@@ -412,7 +416,7 @@ pub(crate) fn decode(object: &Bytes) -> Result<Object, Error> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn update_writes_nothing_that_it_could_not_read() {
-        assert!(super::readable(&f64::NAN).is_err() && super::readable(&1.5).is_ok());
+    fn update_rejects_value_that_cannot_be_deserialized() {
+        assert!(super::to_json_checked(&f64::NAN).is_err() && super::to_json_checked(&1.5).is_ok());
     }
 }

@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gramme_object::Key;
-use gramme_quorum::Blame;
-use gramme_ring::{Keyspace, Layout, NodeId};
-use gramme_router::{Call, Operation, Outcome, Router, Step, Verdict};
-use gramme_transport::{CallError, Caller, Credentials, Role};
+use gramme_quorum::RetryClass;
+use gramme_ring::{Layout, NodeId, Partitioner};
+use gramme_router::{Action, AttemptResult, Operation, RequestResult, RequestState, Router};
+use gramme_transport::{CallError, Credentials, Role, RpcClient};
 use gramme_wire::ClientMessage;
-use gramme_wire::client::{Ring, RingReply};
+use gramme_wire::client::{GetRing, RingReply};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -23,9 +23,9 @@ use crate::connections::Connections;
 use crate::error::{ConnectError, Error};
 
 /// How much longer than the node's timeout we wait, so that its answer can still arrive.
-const GRACE: Duration = Duration::from_millis(250);
+const TIMEOUT_GRACE: Duration = Duration::from_millis(250);
 /// How many seeds are asked at once.
-const SEEDS: usize = 16;
+const MAX_CONCURRENT_SEEDS: usize = 16;
 
 /// The settings of a client.
 #[derive(Debug)]
@@ -73,18 +73,18 @@ struct Inner {
     timeout: Duration,
     /// The random id of this client. With the number of a put, it identifies that put.
     origin: u64,
-    puts: AtomicU64,
-    began: Instant,
+    next_put_id: AtomicU64,
+    started_at: Instant,
 }
 
 #[derive(Debug)]
 struct State {
     router: Router,
-    keyspace: Keyspace,
+    partitioner: Partitioner,
     cluster: String,
     refreshing: bool,
     /// When the ring was last requested.
-    fetched: Instant,
+    last_fetch: Instant,
 }
 
 impl Client {
@@ -94,23 +94,23 @@ impl Client {
     /// [`ConnectError`] if no seed answers, or no node is in the zone that was named.
     pub async fn connect(config: Config) -> Result<Self, ConnectError> {
         let connections = Arc::new(Connections::new(Arc::clone(&config.credentials)));
-        let (nearest, ring) = first_ring(&connections, &config).await?;
+        let (nearest, ring) = fetch_initial_ring(&connections, &config).await?;
         connections.set_addresses(&ring.addresses);
         let router = router(ring.layout, config.zone, &nearest)?;
         let state = State {
             router,
-            keyspace: Keyspace::new(ring.placement_key),
+            partitioner: Partitioner::new(ring.placement_key),
             cluster: ring.cluster,
             refreshing: false,
-            fetched: Instant::now(),
+            last_fetch: Instant::now(),
         };
         let inner = Inner {
             connections,
             state: Mutex::new(state),
             timeout: config.timeout,
             origin: rand::random(),
-            puts: AtomicU64::new(0),
-            began: Instant::now(),
+            next_put_id: AtomicU64::new(0),
+            started_at: Instant::now(),
         };
         Ok(Self { inner: Arc::new(inner) })
     }
@@ -125,9 +125,9 @@ impl Client {
     #[must_use]
     pub fn route(&self, key: &Key) -> Vec<NodeId> {
         let state = self.state();
-        let nodes = state.router.candidates(state.keyspace.hash(key.placed_by()), self.now());
+        let nodes = state.router.candidates(state.partitioner.hash(key.partition_key()), self.now());
         drop(state);
-        self.inner.connections.lost_last(nodes)
+        self.inner.connections.order_disconnected_last(nodes)
     }
 
     /// Closes all links. Returns when the nodes have been notified.
@@ -140,8 +140,8 @@ impl Client {
     }
 
     /// A unique identifier for a put.
-    pub(crate) fn name_put(&self) -> (u64, u64) {
-        (self.inner.origin, self.inner.puts.fetch_add(1, Ordering::Relaxed))
+    pub(crate) fn next_request_id(&self) -> (u64, u64) {
+        (self.inner.origin, self.inner.next_put_id.fetch_add(1, Ordering::Relaxed))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -150,103 +150,108 @@ impl Client {
     }
 
     fn now(&self) -> u64 {
-        self.inner.began.elapsed().as_micros() as u64
+        self.inner.started_at.elapsed().as_micros() as u64
     }
 
-    /// Sends a request to the nodes of `key`, in the order that [`Call`] decides.
+    /// Sends a request to the nodes of `key`, in the order that [`RequestState`] decides.
     pub(crate) async fn request(
         &self,
         operation: Operation,
         key: &Key,
         message: &ClientMessage,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<ClientMessage, Error> {
-        self.look_around();
+        self.refresh_topology();
         let mut body = Vec::new();
         message.encode(&mut body);
         let (method, body) = (message.method(), Bytes::from(body));
-        let deadline = Instant::now() + within + GRACE;
-        let mut call = Call::new(operation, self.route(key));
-        let mut asked: Vec<Asking<'_>> = Vec::with_capacity(2);
-        let (mut why, mut refusals) = ("the cluster has no nodes".to_owned(), Vec::new());
-        let verdict = loop {
+        let deadline = Instant::now() + timeout + TIMEOUT_GRACE;
+        let mut call = RequestState::new(operation, self.route(key));
+        let mut in_flight: Vec<PendingAttempt<'_>> = Vec::with_capacity(2);
+        let (mut last_error, mut replies) = ("the cluster has no nodes".to_owned(), Vec::new());
+        let result = loop {
             // Release the lock before waiting.
-            let step = call.next(&mut self.state().router, self.now());
-            match step {
-                Step::Ask(node) => asked.push(Box::pin(self.ask(node, method, body.clone(), deadline))),
-                Step::Wait { until } => {
-                    let until = until.map_or(deadline, |at| self.inner.began + Duration::from_micros(at));
+            let action = call.next(&mut self.state().router, self.now());
+            match action {
+                Action::Send(node) => {
+                    in_flight.push(Box::pin(self.send_to_node(node, method, body.clone(), deadline)))
+                }
+                Action::Wait { deadline: wake_at } => {
+                    let wake_at =
+                        wake_at.map_or(deadline, |at| self.inner.started_at + Duration::from_micros(at));
                     tokio::select! {
-                        answer = next_answer(&mut asked) => {
-                            let Answer { node, outcome, reply } = answer;
+                        response = next_response(&mut in_flight) => {
+                            let NodeResponse { node, outcome, reply } = response;
                             match reply {
-                                Ok(reply) => refusals.push((node, reply)),
-                                Err(reason) => why = reason,
+                                Ok(reply) => replies.push((node, reply)),
+                                Err(reason) => last_error = reason,
                             }
                             call.on_outcome(&mut self.state().router, node, outcome, self.now());
                         }
-                        () = tokio::time::sleep_until(until.min(deadline)) => {
+                        () = tokio::time::sleep_until(wake_at.min(deadline)) => {
                             if Instant::now() >= deadline {
-                                break call.give_up(&mut self.state().router, self.now());
+                                break call.abort(&mut self.state().router, self.now());
                             }
                         }
                     }
                 }
-                Step::Done(verdict) => break verdict,
+                Action::Done(result) => break result,
             }
         };
-        let said = |node| refusals.iter().rposition(|(from, _)| *from == node);
-        match (verdict, operation) {
-            (Verdict::Answered(node) | Verdict::Refused(node), _) => match said(node) {
+        let reply_index = |node| replies.iter().rposition(|(from, _)| *from == node);
+        match (result, operation) {
+            (RequestResult::Success(node) | RequestResult::Rejected(node), _) => match reply_index(node) {
                 Some(at) => {
-                    let (_, (method, body)) = refusals.swap_remove(at);
-                    self.take_reply(node, method, body)
+                    let (_, (method, body)) = replies.swap_remove(at);
+                    self.decode_reply(node, method, body)
                 }
-                None => Err(Error::Unreachable(why)),
+                None => Err(Error::Unreachable(last_error)),
             },
-            (Verdict::Unreachable, _) => Err(Error::Unreachable(why)),
-            (Verdict::Unknown, Operation::Read) => Err(Error::TimedOut),
+            (RequestResult::Unreachable, _) => Err(Error::Unreachable(last_error)),
+            (RequestResult::OutcomeUnknown, Operation::Read) => Err(Error::TimedOut),
             // A node that reports an unknown outcome gives a more precise error than no answer at all.
-            (Verdict::Unknown, Operation::Write) => match refusals.pop() {
-                Some((node, (method, body))) if blamed(method, &body) == Some(Outcome::Unknown) => {
-                    self.take_reply(node, method, body)
+            (RequestResult::OutcomeUnknown, Operation::Write) => match replies.pop() {
+                Some((node, (method, body)))
+                    if classify_error(method, &body) == Some(AttemptResult::Unknown) =>
+                {
+                    self.decode_reply(node, method, body)
                 }
                 _ => Err(Error::OutcomeUnknown),
             },
         }
     }
 
-    async fn ask(&self, node: NodeId, method: u16, body: Bytes, deadline: Instant) -> Answer {
-        let within = deadline.saturating_duration_since(Instant::now());
-        let dialled = tokio::time::timeout(within, self.inner.connections.caller(node)).await;
-        let caller = match dialled.unwrap_or_else(|_| Err("no connection in time".to_owned())) {
-            Ok(caller) => caller,
-            Err(why) => return Answer { node, outcome: Outcome::NotSent, reply: Err(why) },
+    async fn send_to_node(&self, node: NodeId, method: u16, body: Bytes, deadline: Instant) -> NodeResponse {
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        let connected = tokio::time::timeout(timeout, self.inner.connections.rpc_client(node)).await;
+        let rpc = match connected.unwrap_or_else(|_| Err("no connection in time".to_owned())) {
+            Ok(rpc) => rpc,
+            Err(reason) => return NodeResponse { node, outcome: AttemptResult::NotSent, reply: Err(reason) },
         };
-        let sent = Instant::now();
-        let within = deadline.saturating_duration_since(sent);
-        match caller.call(method, body, within).await {
+        let sent_at = Instant::now();
+        let timeout = deadline.saturating_duration_since(sent_at);
+        match rpc.call(method, body, timeout).await {
             Ok((method, body)) => {
-                let took = sent.elapsed().as_micros() as u64;
-                let outcome = blamed(method, &body).unwrap_or(Outcome::Answered(took));
-                Answer { node, outcome, reply: Ok((method, body)) }
+                let latency_us = sent_at.elapsed().as_micros() as u64;
+                let outcome = classify_error(method, &body).unwrap_or(AttemptResult::Success(latency_us));
+                NodeResponse { node, outcome, reply: Ok((method, body)) }
             }
             Err(error) => {
                 let outcome = match error {
-                    CallError::NotSent(_) => Outcome::NotSent,
-                    CallError::Unknown => Outcome::Unknown,
+                    CallError::NotSent(_) => AttemptResult::NotSent,
+                    CallError::Unknown => AttemptResult::Unknown,
                 };
-                Answer { node, outcome, reply: Err(error.to_string()) }
+                NodeResponse { node, outcome, reply: Err(error.to_string()) }
             }
         }
     }
 
-    fn take_reply(&self, node: NodeId, method: u16, body: Bytes) -> Result<ClientMessage, Error> {
+    fn decode_reply(&self, node: NodeId, method: u16, body: Bytes) -> Result<ClientMessage, Error> {
         let reply =
             ClientMessage::decode(method, body).map_err(|error| Error::Protocol(error.to_string()))?;
         let ring = match &reply {
             ClientMessage::GetReply(reply) => reply.ring,
-            ClientMessage::PageReply(reply) => reply.ring,
+            ClientMessage::RangeQueryReply(reply) => reply.ring,
             ClientMessage::PutReply(reply) => reply.ring,
             _ => 0,
         };
@@ -262,11 +267,11 @@ impl Client {
     }
 
     /// Fetches the ring from a random node from time to time, because the nodes that this client uses may have an old one.
-    fn look_around(&self) {
+    fn refresh_topology(&self) {
         let node = {
             let state = self.state();
             let members = state.router.layout().members();
-            if state.fetched.elapsed() < LOOK_AROUND || members.is_empty() {
+            if state.last_fetch.elapsed() < TOPOLOGY_REFRESH_INTERVAL || members.is_empty() {
                 return;
             }
             members[rand::random_range(0..members.len())].id
@@ -280,19 +285,19 @@ impl Client {
             if state.refreshing {
                 return;
             }
-            (state.refreshing, state.fetched) = (true, Instant::now());
+            (state.refreshing, state.last_fetch) = (true, Instant::now());
         }
         let client = self.clone();
         tokio::spawn(async move {
-            let fetched = match client.inner.connections.caller(node).await {
-                Ok(caller) => fetch_ring(&caller, client.inner.timeout).await,
-                Err(why) => Err(why),
+            let fetched = match client.inner.connections.rpc_client(node).await {
+                Ok(rpc) => fetch_ring(&rpc, client.inner.timeout).await,
+                Err(last_error) => Err(last_error),
             };
             match fetched {
                 Ok(ring) => {
                     let mut state = client.state();
                     // An older ring does not have the addresses of new nodes.
-                    if ring.layout.rank() >= state.router.layout().rank() {
+                    if ring.layout.id() >= state.router.layout().id() {
                         client.inner.connections.set_addresses(&ring.addresses);
                         state.router.set_layout(ring.layout);
                     }
@@ -311,98 +316,99 @@ fn router(layout: Layout, zone: Option<String>, nearest: &Role) -> Result<Router
     let mut router = Router::new(layout);
     match zone {
         Some(zone) if !zones.contains(&zone) => return Err(ConnectError::Zone { zone, zones }),
-        Some(zone) => router.stay_in_zone(zone),
+        Some(zone) => router.pin_zone(zone),
         None => nearest.into_iter().for_each(|member| router.prefer_zone(member.zone)),
     }
     Ok(router)
 }
 
 /// How often the ring is fetched while there are requests, even if no reply mentions a newer one (section 6.4 of the paper).
-const LOOK_AROUND: Duration = Duration::from_secs(10);
+const TOPOLOGY_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The result of asking one node: its reply, or why there is none.
-struct Answer {
+struct NodeResponse {
     node: NodeId,
-    outcome: Outcome,
+    outcome: AttemptResult,
     reply: Result<(u16, Bytes), String>,
 }
 
-type Asking<'a> = Pin<Box<dyn Future<Output = Answer> + Send + 'a>>;
+type PendingAttempt<'a> = Pin<Box<dyn Future<Output = NodeResponse> + Send + 'a>>;
 
 /// Waits for the first answer. Never resolves if no node was asked.
-async fn next_answer(asked: &mut Vec<Asking<'_>>) -> Answer {
-    let (at, answer) = std::future::poll_fn(|cx| {
-        let polled = asked.iter_mut().enumerate().find_map(|(at, ask)| match ask.as_mut().poll(cx) {
-            Poll::Ready(answer) => Some((at, answer)),
-            Poll::Pending => None,
-        });
+async fn next_response(in_flight: &mut Vec<PendingAttempt<'_>>) -> NodeResponse {
+    let (at, response) = std::future::poll_fn(|cx| {
+        let polled =
+            in_flight.iter_mut().enumerate().find_map(|(at, attempt)| match attempt.as_mut().poll(cx) {
+                Poll::Ready(response) => Some((at, response)),
+                Poll::Pending => None,
+            });
         polled.map_or(Poll::Pending, Poll::Ready)
     })
     .await;
-    drop(asked.swap_remove(at));
-    answer
+    drop(in_flight.swap_remove(at));
+    response
 }
 
 /// Larger replies are not checked for refusals, so that they are not decoded twice. Refusals are rarely larger, unless they
 /// list many nodes.
-const REFUSAL_BYTES: usize = 256;
+const MAX_ERROR_REPLY_BYTES: usize = 256;
 
 /// The outcome if the reply is a refusal for which the node is responsible, so that another node may succeed.
-fn blamed(method: u16, body: &Bytes) -> Option<Outcome> {
-    if body.len() > REFUSAL_BYTES {
+fn classify_error(method: u16, body: &Bytes) -> Option<AttemptResult> {
+    if body.len() > MAX_ERROR_REPLY_BYTES {
         return None;
     }
-    let blame = match ClientMessage::decode(method, body.clone()).ok()? {
-        ClientMessage::GetReply(reply) => reply.outcome.err()?.blame(),
-        ClientMessage::PageReply(reply) => reply.outcome.err()?.blame(),
-        ClientMessage::PutReply(reply) => reply.outcome.err()?.blame(),
+    let retry_class = match ClientMessage::decode(method, body.clone()).ok()? {
+        ClientMessage::GetReply(reply) => reply.outcome.err()?.retry_class(),
+        ClientMessage::RangeQueryReply(reply) => reply.outcome.err()?.retry_class(),
+        ClientMessage::PutReply(reply) => reply.outcome.err()?.retry_class(),
         // An older version of the node. Nothing was changed, and another node may be newer.
-        ClientMessage::Unsupported(_) => return Some(Outcome::Unable),
+        ClientMessage::Unsupported(_) => return Some(AttemptResult::Failed),
         _ => return None,
     };
-    match blame {
-        Blame::Busy => Some(Outcome::Busy),
-        Blame::Unable => Some(Outcome::Unable),
-        Blame::Unsure => Some(Outcome::Unknown),
-        Blame::Request => None,
+    match retry_class {
+        RetryClass::Overloaded => Some(AttemptResult::Overloaded),
+        RetryClass::Retryable => Some(AttemptResult::Failed),
+        RetryClass::Indeterminate => Some(AttemptResult::Unknown),
+        RetryClass::InvalidRequest => None,
     }
 }
 
 /// Asks the seeds at once, so that the nearest answers first, and none that is down costs time.
-async fn first_ring(
+async fn fetch_initial_ring(
     connections: &Arc<Connections>,
     config: &Config,
 ) -> Result<(Role, RingReply), ConnectError> {
-    let mut why = "there are no seeds".to_owned();
-    for seeds in config.seeds.chunks(SEEDS) {
-        let ask = |seed: &SocketAddr| ask_seed(Arc::clone(connections), *seed, config.timeout);
-        let mut asked: JoinSet<_> = seeds.iter().map(ask).collect();
-        while let Some(Ok(answer)) = asked.join_next().await {
-            match answer {
-                Ok(answer) => return Ok(answer),
-                Err(error) => why = error,
+    let mut last_error = "there are no seeds".to_owned();
+    for seeds in config.seeds.chunks(MAX_CONCURRENT_SEEDS) {
+        let query = |seed: &SocketAddr| query_seed(Arc::clone(connections), *seed, config.timeout);
+        let mut in_flight: JoinSet<_> = seeds.iter().map(query).collect();
+        while let Some(Ok(response)) = in_flight.join_next().await {
+            match response {
+                Ok(response) => return Ok(response),
+                Err(error) => last_error = error,
             }
         }
     }
-    Err(ConnectError::Unreachable(why))
+    Err(ConnectError::Unreachable(last_error))
 }
 
-async fn ask_seed(
+async fn query_seed(
     connections: Arc<Connections>,
     seed: SocketAddr,
-    within: Duration,
+    timeout: Duration,
 ) -> Result<(Role, RingReply), String> {
     let client = connections.seed(seed);
-    let caller = client.caller().await.map_err(|error| format!("{seed}: {error}"))?;
-    Ok((caller.link().role().clone(), fetch_ring(&caller, within).await?))
+    let rpc = client.rpc().await.map_err(|error| format!("{seed}: {error}"))?;
+    Ok((rpc.connection().role().clone(), fetch_ring(&rpc, timeout).await?))
 }
 
-async fn fetch_ring(caller: &Caller, within: Duration) -> Result<RingReply, String> {
-    let message = ClientMessage::Ring(Ring { version: 0 });
+async fn fetch_ring(rpc: &RpcClient, timeout: Duration) -> Result<RingReply, String> {
+    let message = ClientMessage::GetRing(GetRing { version: 0 });
     let mut body = Vec::new();
     message.encode(&mut body);
-    let called = caller.call(message.method(), body.into(), within).await;
-    let (method, body) = called.map_err(|error| error.to_string())?;
+    let result = rpc.call(message.method(), body.into(), timeout).await;
+    let (method, body) = result.map_err(|error| error.to_string())?;
     match ClientMessage::decode(method, body) {
         Ok(ClientMessage::RingReply(ring)) => Ok(ring),
         Ok(other) => Err(format!("a {} instead of a ring", other.name())),
@@ -417,8 +423,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn own_zone_is_the_named_one_or_that_of_the_nearest_node() {
-        let members = [(1, "a"), (2, "b"), (3, "c")].map(|(id, zone)| Member::new(NodeId(id)).in_zone(zone));
+    fn preferred_zone_is_configured_zone_or_nearest_node_zone() {
+        let members =
+            [(1, "a"), (2, "b"), (3, "c")].map(|(id, zone)| Member::new(NodeId(id)).with_zone(zone));
         let layout = Layout::new(1, 0, 3, members.into(), &[0, 1, 2]).expect("a layout");
         let first = |zone: Option<&str>| {
             let router = router(layout.clone(), zone.map(Into::into), &Role::Node(NodeId(3))).ok()?;

@@ -13,8 +13,8 @@ use crate::client::Config;
 pub enum ConfigError {
     #[error("cannot read {path}: {error}")]
     Read { path: PathBuf, error: std::io::Error },
-    #[error("{path} does not describe a cluster: {what}")]
-    Description { path: PathBuf, what: String },
+    #[error("{path} does not describe a cluster: {reason}")]
+    Invalid { path: PathBuf, reason: String },
     #[error(transparent)]
     Credentials(#[from] CredentialError),
 }
@@ -25,20 +25,21 @@ impl Config {
     /// # Errors
     /// [`ConfigError`] if a file cannot be read or has the wrong content.
     pub fn from_cluster_json(path: &Path) -> Result<Self, ConfigError> {
-        let wrong = |what: &str| ConfigError::Description { path: path.to_owned(), what: what.to_owned() };
+        let invalid =
+            |reason: &str| ConfigError::Invalid { path: path.to_owned(), reason: reason.to_owned() };
         let cluster: Value =
-            serde_json::from_slice(&read(path)?).map_err(|error| wrong(&error.to_string()))?;
+            serde_json::from_slice(&read(path)?).map_err(|error| invalid(&error.to_string()))?;
         let file = |name: &str| {
             let file =
-                cluster["client"][name].as_str().ok_or_else(|| wrong("the client's files are missing"))?;
+                cluster["client"][name].as_str().ok_or_else(|| invalid("the client's files are missing"))?;
             read(Path::new(file))
         };
         let credentials = Credentials::from_pem(&file("ca")?, &file("cert")?, &file("key")?)?;
-        let nodes = cluster["nodes"].as_array().ok_or_else(|| wrong("the list of nodes is missing"))?;
+        let nodes = cluster["nodes"].as_array().ok_or_else(|| invalid("the list of nodes is missing"))?;
         let addresses = nodes.iter().filter_map(|node| node["quic"].as_array()).flatten();
         let seeds: Vec<SocketAddr> = addresses.filter_map(|text| text.as_str()?.parse().ok()).collect();
         if seeds.is_empty() {
-            return Err(wrong("there are no addresses of nodes"));
+            return Err(invalid("there are no addresses of nodes"));
         }
         Ok(Self::new(credentials, seeds))
     }

@@ -5,56 +5,57 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use gramme_ring::NodeId;
-use gramme_router::ATTEMPTS;
-use gramme_transport::{Caller, Client, Credentials, Dialler};
+use gramme_router::MAX_ATTEMPTS;
+use gramme_transport::{Client, Connector, Credentials, RpcClient};
 
 #[derive(Debug)]
 pub(crate) struct Connections {
-    dialler: Arc<Dialler>,
+    connector: Arc<Connector>,
     nodes: Mutex<BTreeMap<NodeId, Client>>,
 }
 
 impl Connections {
     pub(crate) fn new(credentials: Arc<Credentials>) -> Self {
-        Self { dialler: Dialler::new(credentials), nodes: Mutex::default() }
+        Self { connector: Connector::new(credentials), nodes: Mutex::default() }
     }
 
     /// Updates the addresses of nodes.
     pub(crate) fn set_addresses(&self, addresses: &[(NodeId, Vec<String>)]) {
         let mut nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
         for (id, texts) in addresses {
-            let new = || Client::new(&self.dialler, Some(*id), Vec::new());
+            let new = || Client::new(&self.connector, Some(*id), Vec::new());
             nodes.entry(*id).or_insert_with(new).set_addresses(texts.clone());
         }
     }
 
     /// The client of whichever node answers at `address`.
     pub(crate) fn seed(&self, address: SocketAddr) -> Client {
-        Client::new(&self.dialler, None, vec![address.to_string()])
+        Client::new(&self.connector, None, vec![address.to_string()])
     }
 
     /// The caller for the node `id`. Dials the node if there is no link.
-    pub(crate) async fn caller(&self, id: NodeId) -> Result<Caller, String> {
+    pub(crate) async fn rpc_client(&self, id: NodeId) -> Result<RpcClient, String> {
         let node = self.nodes.lock().unwrap_or_else(PoisonError::into_inner).get(&id).cloned();
         let node = node.ok_or_else(|| format!("{id} has no address"))?;
-        node.caller().await.map_err(|error| format!("{id}: {error}"))
+        node.rpc().await.map_err(|error| format!("{id}: {error}"))
     }
 
     /// Moves nodes whose link was lost to the end. Dialling a dead node takes longer than a request may.
-    pub(crate) fn lost_last(&self, mut order: Vec<NodeId>) -> Vec<NodeId> {
-        let (nodes, mut good) = (self.nodes.lock().unwrap_or_else(PoisonError::into_inner), 0);
-        let is_lost = |node: &mut NodeId| {
-            let is_lost = good < ATTEMPTS && nodes.get(node).is_some_and(Client::look_if_lost);
-            good += usize::from(!is_lost);
-            is_lost
+    pub(crate) fn order_disconnected_last(&self, mut order: Vec<NodeId>) -> Vec<NodeId> {
+        let (nodes, mut usable) = (self.nodes.lock().unwrap_or_else(PoisonError::into_inner), 0);
+        let is_disconnected = |node: &mut NodeId| {
+            let is_disconnected =
+                usable < MAX_ATTEMPTS && nodes.get(node).is_some_and(Client::is_disconnected);
+            usable += usize::from(!is_disconnected);
+            is_disconnected
         };
-        let lost: Vec<_> = order.extract_if(.., is_lost).collect();
-        order.extend(lost);
+        let disconnected: Vec<_> = order.extract_if(.., is_disconnected).collect();
+        order.extend(disconnected);
         order
     }
 
     pub(crate) async fn close(&self) {
-        self.dialler.close().await;
+        self.connector.close().await;
     }
 }
 
@@ -63,12 +64,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_node_that_could_not_be_dialled_is_asked_last() {
+    async fn unreachable_node_is_tried_last() {
         let connections = Connections::new(Credentials::from_secret([7; 32]).expect("credentials"));
         let [a, b, c] = [1, 2, 3].map(NodeId);
         connections.set_addresses(&[a, b, c].map(|node| (node, Vec::new())));
-        assert_eq!(connections.lost_last(vec![a, b, c]), [a, b, c]);
-        assert!(connections.caller(a).await.is_err());
-        assert_eq!(connections.lost_last(vec![a, b, c]), [b, c, a]);
+        assert_eq!(connections.order_disconnected_last(vec![a, b, c]), [a, b, c]);
+        assert!(connections.rpc_client(a).await.is_err());
+        assert_eq!(connections.order_disconnected_last(vec![a, b, c]), [b, c, a]);
     }
 }

@@ -3,16 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use gramme_object::{Command, CommandError, Reply, Value, integer};
+use gramme_object::{Command, CommandError, Reply, Value, parse_integer};
 
-use crate::bucket::{Bucket, copy};
+use crate::bucket::{Bucket, to_bytes};
 use crate::error::Error;
 
-/// Counters, hashes and sets. [`Bucket::run`] has all commands, with options.
+/// Counters, hashes and sets. [`Bucket::execute`] has all commands, with options.
 ///
 /// ```no_run
 /// # async fn example(client: gramme_client::Client) -> Result<(), gramme_client::Error> {
-/// let shop = client.bucket_of_type("redis", "0");
+/// let shop = client.typed_bucket("redis", "0");
 /// shop.increment("views", 1).await?;
 /// shop.add_members("cart:ann", ["apple", "pear"]).await?;
 /// assert_eq!(shop.members("cart:ann").await?.len(), 2);
@@ -25,7 +25,7 @@ impl Bucket {
     /// # Errors
     /// [`Error`].
     pub async fn increment(&self, key: impl AsRef<[u8]>, by: i64) -> Result<i64, Error> {
-        self.number(key, Command::Increment { field: None, by }).await
+        self.execute_for_integer(key, Command::Increment { field: None, by }).await
     }
 
     /// Reads a counter. 0 if the key does not exist.
@@ -34,9 +34,9 @@ impl Bucket {
     /// [`Error`].
     pub async fn counter(&self, key: impl AsRef<[u8]>) -> Result<i64, Error> {
         let read = self.get(key).await?;
-        let wrong =
+        let type_error =
             if read.collection.is_some() { CommandError::WrongType } else { CommandError::NotAnInteger };
-        Ok(read.values().next().map_or(Some(0), |digits| integer(digits)).ok_or(wrong)?)
+        Ok(read.values().next().map_or(Some(0), |digits| parse_integer(digits)).ok_or(type_error)?)
     }
 
     /// Writes fields of a hash, and returns how many are new.
@@ -48,8 +48,8 @@ impl Bucket {
         key: impl AsRef<[u8]>,
         fields: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>,
     ) -> Result<i64, Error> {
-        let fields = fields.into_iter().map(|(field, value)| (copy(field), copy(value))).collect();
-        self.number(key, Command::SetFields(fields)).await
+        let fields = fields.into_iter().map(|(field, value)| (to_bytes(field), to_bytes(value))).collect();
+        self.execute_for_integer(key, Command::SetFields(fields)).await
     }
 
     /// Removes fields of a hash, and returns how many existed.
@@ -61,7 +61,7 @@ impl Bucket {
         key: impl AsRef<[u8]>,
         fields: impl IntoIterator<Item: AsRef<[u8]>>,
     ) -> Result<i64, Error> {
-        self.number(key, Command::RemoveFields(fields.into_iter().map(copy).collect())).await
+        self.execute_for_integer(key, Command::RemoveFields(fields.into_iter().map(to_bytes).collect())).await
     }
 
     /// Reads a hash. Empty if the key does not exist.
@@ -77,7 +77,7 @@ impl Bucket {
     /// # Errors
     /// [`Error`].
     pub async fn text_fields(&self, key: impl AsRef<[u8]>) -> Result<BTreeMap<String, String>, Error> {
-        let text = |bytes: Bytes| String::from_utf8(bytes.into()).map_err(|_| Error::NotText);
+        let text = |bytes: Bytes| String::from_utf8(bytes.into()).map_err(|_| Error::InvalidUtf8);
         self.fields(key).await?.into_iter().map(|(field, value)| Ok((text(field)?, text(value)?))).collect()
     }
 
@@ -90,7 +90,7 @@ impl Bucket {
         key: impl AsRef<[u8]>,
         members: impl IntoIterator<Item: AsRef<[u8]>>,
     ) -> Result<i64, Error> {
-        self.number(key, Command::Add(members.into_iter().map(copy).collect())).await
+        self.execute_for_integer(key, Command::AddMembers(members.into_iter().map(to_bytes).collect())).await
     }
 
     /// Removes members of a set, and returns how many existed.
@@ -102,7 +102,8 @@ impl Bucket {
         key: impl AsRef<[u8]>,
         members: impl IntoIterator<Item: AsRef<[u8]>>,
     ) -> Result<i64, Error> {
-        self.number(key, Command::Remove(members.into_iter().map(copy).collect())).await
+        self.execute_for_integer(key, Command::RemoveMembers(members.into_iter().map(to_bytes).collect()))
+            .await
     }
 
     /// Reads a set. Empty if the key does not exist.
@@ -113,8 +114,8 @@ impl Bucket {
         self.collection(key, |value| if let Value::Set(members) = value { Some(members) } else { None }).await
     }
 
-    async fn number(&self, key: impl AsRef<[u8]>, command: Command) -> Result<i64, Error> {
-        match self.run(key, [command]).await?.replies() {
+    async fn execute_for_integer(&self, key: impl AsRef<[u8]>, command: Command) -> Result<i64, Error> {
+        match self.execute(key, [command]).await?.replies() {
             [Ok(Reply::Number(number))] => Ok(*number),
             [Err(error)] => Err((*error).into()),
             other => Err(Error::Protocol(format!("{other:?} instead of a number"))),
@@ -124,10 +125,10 @@ impl Bucket {
     async fn collection<T: Default>(
         &self,
         key: impl AsRef<[u8]>,
-        of: fn(Value) -> Option<T>,
+        extract: fn(Value) -> Option<T>,
     ) -> Result<T, Error> {
         let read = self.get(key).await?;
         let absent = read.values().next().is_none().then(T::default);
-        Ok(read.collection.and_then(of).or(absent).ok_or(CommandError::WrongType)?)
+        Ok(read.collection.and_then(extract).or(absent).ok_or(CommandError::WrongType)?)
     }
 }

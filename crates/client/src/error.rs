@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use gramme_object::{CommandError, ContentError, KeyError};
-use gramme_quorum::{Blame, GetError, PutError};
+use gramme_quorum::{GetError, PutError, RetryClass};
 
 /// Why the client could not connect to a cluster.
 #[derive(Debug, thiserror::Error)]
@@ -21,10 +21,10 @@ pub enum ConnectError {
 pub enum Error {
     /// The length of the bucket or key is invalid. Nothing was sent.
     #[error(transparent)]
-    Key(#[from] KeyError),
+    InvalidKey(#[from] KeyError),
     /// The headers are too long. Nothing was sent.
     #[error(transparent)]
-    Content(#[from] ContentError),
+    HeadersTooLarge(#[from] ContentError),
     /// No node could be reached. Nothing was sent.
     #[error("no node could be reached: {0}")]
     Unreachable(String),
@@ -48,7 +48,7 @@ pub enum Error {
     Json(#[from] serde_json::Error),
     /// A name or a value in a hash is not UTF-8.
     #[error("the hash holds something that is not text; `fields` reads it as bytes")]
-    NotText,
+    InvalidUtf8,
     /// A node sent an unexpected reply.
     #[error("a node sent an unexpected reply: {0}")]
     Protocol(String),
@@ -60,14 +60,14 @@ impl Error {
     pub fn is_outcome_unknown(&self) -> bool {
         match self {
             Self::OutcomeUnknown | Self::Protocol(_) => true,
-            Self::Put(error) => error.blame() == Blame::Unsure,
-            Self::Key(_)
-            | Self::Content(_)
+            Self::Put(error) => error.retry_class() == RetryClass::Indeterminate,
+            Self::InvalidKey(_)
+            | Self::HeadersTooLarge(_)
             | Self::Unreachable(_)
             | Self::TimedOut
             | Self::Get(_)
             | Self::Command(_)
-            | Self::NotText
+            | Self::InvalidUtf8
             | Self::Json(_) => false,
         }
     }

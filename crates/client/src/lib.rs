@@ -8,20 +8,20 @@ mod connections;
 mod data_types;
 mod error;
 mod range;
-mod session;
 mod response;
+mod session;
 
 pub use bucket::{Bucket, Get, Put};
 pub use client::{Client, Config};
 pub use cluster_json::ConfigError;
 pub use error::{ConnectError, Error};
-pub use gramme_object::{Command, CommandError, Content, Expiry, Key, KeyError, Refusal, Reply};
-pub use gramme_quorum::{GetError, PutError, Receipt, Threshold};
+pub use gramme_object::{Command, CommandError, Content, Expiry, Key, KeyError, MutationError, Reply};
+pub use gramme_quorum::{GetError, PutError, Quorum, Receipt};
 pub use gramme_ring::NodeId;
-pub use gramme_transport::{Authority, CredentialError, Credentials, Issued, Role};
-pub use range::{GetPage, Page};
+pub use gramme_transport::{CertificateAuthority, CredentialError, Credentials, IssuedCertificate, Role};
+pub use range::{Page, RangeQuery};
+pub use response::{Context, GetResponse, PutResponse, Sibling};
 pub use session::Session;
-pub use response::{Context, Read, Sibling, Written};
 
 // Public signatures have types of these.
 pub use bytes;

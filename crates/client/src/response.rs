@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use gramme_object::limits::LATEST_EXPIRY;
+use gramme_object::limits::MAX_EXPIRY_MS;
 use gramme_object::{CommandError, Object, Replies, Reply, Value};
 use gramme_quorum::Receipt;
 use serde::de::DeserializeOwned;
@@ -30,7 +30,7 @@ impl Context {
 
 /// The result of a read: all versions of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Read {
+pub struct GetResponse {
     pub(crate) context: Context,
     pub(crate) siblings: Vec<Sibling>,
     /// The hash or the set, if the key holds one.
@@ -42,8 +42,8 @@ pub struct Read {
 pub struct Sibling {
     body: Option<Bytes>,
     headers: Vec<(Bytes, Bytes)>,
-    written: SystemTime,
-    expires: Option<SystemTime>,
+    last_modified: SystemTime,
+    expires_at: Option<SystemTime>,
 }
 
 impl Sibling {
@@ -66,39 +66,39 @@ impl Sibling {
 
     /// When the version was written, by its coordinator's clock. Do not use this to order versions.
     #[must_use]
-    pub const fn written(&self) -> SystemTime {
-        self.written
+    pub const fn last_modified(&self) -> SystemTime {
+        self.last_modified
     }
 
     /// When the value expires, if it does.
     #[must_use]
-    pub const fn expires(&self) -> Option<SystemTime> {
-        self.expires
+    pub const fn expires_at(&self) -> Option<SystemTime> {
+        self.expires_at
     }
 }
 
-fn at_millis(millis: u64) -> SystemTime {
+fn from_unix_millis(millis: u64) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_millis(millis)
 }
 
-impl Read {
+impl GetResponse {
     pub(crate) fn new(context: Bytes, object: &Object) -> Self {
         let sibling = |sibling: &gramme_object::Sibling| Sibling {
             body: sibling
                 .content
                 .as_ref()
-                .map(|content| if content.is_table() { Bytes::new() } else { content.body() }),
+                .map(|content| if content.is_crdt() { Bytes::new() } else { content.body() }),
             headers: sibling
                 .content
                 .iter()
                 .flat_map(gramme_object::Content::headers)
                 .map(|(name, value)| (Bytes::copy_from_slice(name), Bytes::copy_from_slice(value)))
                 .collect(),
-            written: at_millis(sibling.stamp.millis()),
-            expires: sibling.expires.map(|expires| at_millis(expires.min(LATEST_EXPIRY))),
+            last_modified: from_unix_millis(sibling.timestamp.millis()),
+            expires_at: sibling.expires_at_ms.map(|expires| from_unix_millis(expires.min(MAX_EXPIRY_MS))),
         };
         let mut contents = object.versions().values().flat_map(|sibling| &sibling.content);
-        let collection = contents.find(|content| content.is_table()).map(gramme_object::Content::value);
+        let collection = contents.find(|content| content.is_crdt()).map(gramme_object::Content::value);
         Self {
             context: Context(context),
             collection,
@@ -134,15 +134,15 @@ impl Read {
 
 /// A write that was acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Written {
+pub struct PutResponse {
     pub(crate) context: Context,
     pub(crate) receipt: Receipt,
-    pub(crate) read: Option<Read>,
+    pub(crate) read: Option<GetResponse>,
     pub(crate) replies: Replies,
 }
 
-impl Written {
-    /// The replies to the commands of [`Bucket::run`](crate::Bucket::run), in their order.
+impl PutResponse {
+    /// The replies to the commands of [`Bucket::execute`](crate::Bucket::execute), in their order.
     pub fn replies(&self) -> &[Result<Reply, CommandError>] {
         &self.replies
     }
@@ -161,7 +161,7 @@ impl Written {
 
     /// The stored versions, if [`Put::return_body`](crate::Put::return_body) was used.
     #[must_use]
-    pub const fn read(&self) -> Option<&Read> {
+    pub const fn read(&self) -> Option<&GetResponse> {
         self.read.as_ref()
     }
 }

@@ -10,13 +10,13 @@ use bytes::Bytes;
 use gramme_object::Key;
 
 /// How many contexts of a key are kept before a read merges them.
-pub(crate) const MOST: usize = 16;
+pub(crate) const MAX_CONTEXTS_PER_KEY: usize = 16;
 
-/// Remembers what was read and written through buckets that are [in this session](crate::Bucket::in_session). Clones share
+/// Remembers what was read and written through buckets that are [in this session](crate::Bucket::with_session). Clones share
 /// the same state. A session keeps every key that it was used with, so create one per user visit, not one per process.
 #[derive(Clone, Debug, Default)]
 pub struct Session {
-    seen: Arc<Mutex<BTreeMap<Key, Vec<Bytes>>>>,
+    contexts_by_key: Arc<Mutex<BTreeMap<Key, Vec<Bytes>>>>,
 }
 
 impl Session {
@@ -29,7 +29,7 @@ impl Session {
     /// The number of keys that the session remembers.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.with(|seen| seen.len())
+        self.with_lock(|contexts_by_key| contexts_by_key.len())
     }
 
     /// Whether the session remembers no keys.
@@ -38,27 +38,27 @@ impl Session {
         self.len() == 0
     }
 
-    pub(crate) fn of(&self, key: &Key) -> Vec<Bytes> {
-        self.with(|seen| seen.get(key).cloned().unwrap_or_default())
+    pub(crate) fn contexts(&self, key: &Key) -> Vec<Bytes> {
+        self.with_lock(|contexts_by_key| contexts_by_key.get(key).cloned().unwrap_or_default())
     }
 
     /// Replaces the contexts in `had` with the context of a read that covered them.
-    pub(crate) fn note_read(&self, key: Key, had: &[Bytes], context: Bytes) {
-        self.with(|seen| {
-            let contexts = seen.entry(key).or_default();
-            contexts.retain(|context| !had.contains(context));
+    pub(crate) fn record_read(&self, key: Key, covered: &[Bytes], context: Bytes) {
+        self.with_lock(|contexts_by_key| {
+            let contexts = contexts_by_key.entry(key).or_default();
+            contexts.retain(|context| !covered.contains(context));
             contexts.push(context);
         });
     }
 
     /// Adds the context of a write.
-    pub(crate) fn note_write(&self, key: Key, context: Bytes) {
-        self.with(|seen| seen.entry(key).or_default().push(context));
+    pub(crate) fn record_write(&self, key: Key, context: Bytes) {
+        self.with_lock(|contexts_by_key| contexts_by_key.entry(key).or_default().push(context));
     }
 
-    fn with<T>(&self, work: impl FnOnce(&mut BTreeMap<Key, Vec<Bytes>>) -> T) -> T {
+    fn with_lock<T>(&self, f: impl FnOnce(&mut BTreeMap<Key, Vec<Bytes>>) -> T) -> T {
         // After a panic, the map may lack some contexts, but it is still valid.
-        work(&mut self.seen.lock().unwrap_or_else(PoisonError::into_inner))
+        f(&mut self.contexts_by_key.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
@@ -67,14 +67,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_read_stands_for_what_it_had_and_nothing_that_came_since() {
+    fn read_replaces_only_covered_contexts() {
         let key = || Key::new("default", "b", "k").expect("valid parts");
         let session = Session::new();
-        session.note_write(key(), "first".into());
-        let had = session.of(&key());
-        session.clone().note_write(key(), "meanwhile".into());
-        session.note_read(key(), &had, "read".into());
-        assert_eq!(session.of(&key()), ["meanwhile", "read"].map(Bytes::from));
+        session.record_write(key(), "first".into());
+        let covered = session.contexts(&key());
+        session.clone().record_write(key(), "meanwhile".into());
+        session.record_read(key(), &covered, "read".into());
+        assert_eq!(session.contexts(&key()), ["meanwhile", "read"].map(Bytes::from));
         assert_eq!((session.len(), session.is_empty()), (1, false));
     }
 }

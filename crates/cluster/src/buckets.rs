@@ -18,23 +18,23 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use gramme_api::{
-    Account, Accounts, DEFAULT_TYPE, LWW_TYPE, Properties, PropertiesChange, PropertiesError,
-    PropertiesPatch, Scope, USERS,
+    BucketProperties, DEFAULT_TYPE, LWW_TYPE, PropertiesChange, PropertiesError, PropertiesPatch, Scope,
+    USERS, User, Users,
 };
 use gramme_base::{Codec, DecodeError};
 use gramme_object::{GROUPED_TYPE, REDIS_TYPE};
-use gramme_step::{Kind, Meta};
-use gramme_wire::peer::PropertiesHeld;
+use gramme_step::{MetaRecords, RecordKind};
+use gramme_wire::peer::PropertiesVersion;
 
 /// The records of buckets and types that set something themselves.
-pub const PROPERTIES: Kind<Record> = Kind::new("properties/", 1);
+pub const PROPERTIES: RecordKind<MetadataRecord> = RecordKind::new("properties/", 1);
 
 /// The overrides of one bucket or type, or a user's account.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Record {
+pub struct MetadataRecord {
     pub scope: Scope,
     pub version: u64,
-    pub lot: u64,
+    pub tiebreaker: u64,
     content: Content,
 }
 
@@ -42,36 +42,37 @@ pub struct Record {
 enum Content {
     Properties(PropertiesPatch),
     /// `None` if the user was removed.
-    Account(Option<Account>),
+    User(Option<User>),
 }
 
-impl Codec for Record {
+impl Codec for MetadataRecord {
     const MIN_SIZE: usize = Scope::MIN_SIZE + 17;
 
     fn encode_to(&self, out: &mut Vec<u8>) {
         self.scope.encode_to(out);
         self.version.encode_to(out);
-        self.lot.encode_to(out);
+        self.tiebreaker.encode_to(out);
         match &self.content {
             Content::Properties(patch) => patch.encode_to(out),
-            Content::Account(account) => account.encode_to(out),
+            Content::User(user) => user.encode_to(out),
         }
     }
 
-    fn parse(input: &mut Bytes) -> Result<Self, DecodeError> {
-        let (scope, version, lot) = (Scope::parse(input)?, u64::parse(input)?, u64::parse(input)?);
+    fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
+        let (scope, version, tiebreaker) =
+            (Scope::decode_from(input)?, u64::decode_from(input)?, u64::decode_from(input)?);
         let content = match &*scope.bucket_type {
-            USERS => Content::Account(Codec::parse(input)?),
-            _ => Content::Properties(Codec::parse(input)?),
+            USERS => Content::User(Codec::decode_from(input)?),
+            _ => Content::Properties(Codec::decode_from(input)?),
         };
-        Ok(Self { scope, version, lot, content })
+        Ok(Self { scope, version, tiebreaker, content })
     }
 }
 
-impl Record {
+impl MetadataRecord {
     /// The record with the greater rank wins.
-    pub const fn rank(&self) -> (u64, u64) {
-        (self.version, self.lot)
+    pub const fn precedence(&self) -> (u64, u64) {
+        (self.version, self.tiebreaker)
     }
 
     /// The record's part of `Buckets::digest`.
@@ -86,109 +87,109 @@ impl Record {
         if let Content::Properties(patch) = &self.content { Some(patch) } else { None }
     }
 
-    fn account(&self) -> Option<&Account> {
-        if let Content::Account(account) = &self.content { account.as_ref() } else { None }
+    fn user(&self) -> Option<&User> {
+        if let Content::User(user) = &self.content { user.as_ref() } else { None }
     }
 
-    pub fn held(&self) -> PropertiesHeld {
-        PropertiesHeld { of: self.scope.to_bytes(), version: self.version, lot: self.lot }
+    pub fn to_version(&self) -> PropertiesVersion {
+        PropertiesVersion { scope: self.scope.to_bytes(), version: self.version, tiebreaker: self.tiebreaker }
     }
 }
 
 #[derive(Clone, Debug)]
-struct Type {
-    founding: Properties,
-    record: Option<Record>,
-    buckets: BTreeMap<Bytes, Record>,
+struct BucketType {
+    initial: BucketProperties,
+    record: Option<MetadataRecord>,
+    buckets: BTreeMap<Bytes, MetadataRecord>,
 }
 
 /// The properties in force. Look-ups are O(log buckets) and allocate nothing.
 #[derive(Clone, Debug)]
 pub struct Buckets {
-    types: BTreeMap<String, Type>,
+    types: BTreeMap<String, BucketType>,
     /// The records of all users, by name.
-    users: BTreeMap<Bytes, Record>,
+    users: BTreeMap<Bytes, MetadataRecord>,
     digest: u64,
 }
 
 impl Buckets {
     /// The properties of a new cluster: the built-in types, with nothing set.
-    pub fn founding() -> Self {
+    pub fn initial() -> Self {
         let types = [(DEFAULT_TYPE, true), (LWW_TYPE, false), (REDIS_TYPE, false), (GROUPED_TYPE, true)].map(
             |(name, allow_mult)| {
-                let founding = Properties { allow_mult, ..Properties::default() };
-                (name.to_owned(), Type { founding, record: None, buckets: BTreeMap::new() })
+                let initial = BucketProperties { allow_mult, ..BucketProperties::default() };
+                (name.to_owned(), BucketType { initial, record: None, buckets: BTreeMap::new() })
             },
         );
         Self { types: types.into(), users: BTreeMap::new(), digest: 0 }
     }
 
     /// Restores the stored records.
-    pub fn recovered(meta: &Meta) -> Result<Self, DecodeError> {
-        let mut buckets = Self::founding();
+    pub fn from_meta(meta: &MetaRecords) -> Result<Self, DecodeError> {
+        let mut buckets = Self::initial();
         PROPERTIES.all(meta)?.into_iter().for_each(|(_, record): (Scope, _)| buckets.insert(record));
         Ok(buckets)
     }
 
     /// The properties of a bucket. `None` if there is no such type.
-    pub fn get(&self, bucket_type: &str, bucket: &[u8]) -> Option<Properties> {
-        let of_type = self.types.get(bucket_type)?;
-        let properties = of_type.properties();
-        let patch = of_type.buckets.get(bucket).and_then(Record::patch);
-        Some(patch.map_or(properties, |patch| patch.over(&properties)))
+    pub fn get(&self, bucket_type: &str, bucket: &[u8]) -> Option<BucketProperties> {
+        let type_entry = self.types.get(bucket_type)?;
+        let properties = type_entry.properties();
+        let patch = type_entry.buckets.get(bucket).and_then(MetadataRecord::patch);
+        Some(patch.map_or(properties, |patch| patch.apply_to(&properties)))
     }
 
-    pub fn of_scope(&self, scope: &Scope) -> Option<Properties> {
+    pub fn for_scope(&self, scope: &Scope) -> Option<BucketProperties> {
         match &scope.bucket {
             Some(bucket) => self.get(&scope.bucket_type, bucket),
-            None => self.types.get(&scope.bucket_type).map(Type::properties),
+            None => self.types.get(&scope.bucket_type).map(BucketType::properties),
         }
     }
 
     /// The record in force. `None` if this scope was never changed.
-    pub fn record(&self, scope: &Scope) -> Option<&Record> {
+    pub fn record(&self, scope: &Scope) -> Option<&MetadataRecord> {
         if scope.bucket_type == USERS {
             return self.users.get(scope.bucket.as_ref()?);
         }
-        let of_type = self.types.get(&scope.bucket_type)?;
+        let type_entry = self.types.get(&scope.bucket_type)?;
         match &scope.bucket {
-            Some(bucket) => of_type.buckets.get(bucket),
-            None => of_type.record.as_ref(),
+            Some(bucket) => type_entry.buckets.get(bucket),
+            None => type_entry.record.as_ref(),
         }
     }
 
     /// All records, to send to a node that lacks some.
-    pub fn records(&self) -> impl Iterator<Item = &Record> {
-        let of_types = self.types.values();
-        of_types
-            .flat_map(|of_type| of_type.record.iter().chain(of_type.buckets.values()))
+    pub fn records(&self) -> impl Iterator<Item = &MetadataRecord> {
+        let type_entries = self.types.values();
+        type_entries
+            .flat_map(|type_entry| type_entry.record.iter().chain(type_entry.buckets.values()))
             .chain(self.users.values())
     }
 
     /// The overrides of each bucket and type.
-    pub fn all_set(&self) -> Vec<(Scope, PropertiesPatch)> {
+    pub fn all_overrides(&self) -> Vec<(Scope, PropertiesPatch)> {
         self.records().filter_map(|record| Some((record.scope.clone(), *record.patch()?))).collect()
     }
 
     /// The record that marks the user records as complete. Without it, a new directory would look like a cluster without users.
     /// Every founder creates the same one.
-    pub fn first_user() -> Record {
+    pub fn users_marker() -> MetadataRecord {
         let scope = Scope { bucket_type: USERS.to_owned(), bucket: Some(Bytes::new()) };
-        Record { scope, version: 1, lot: 0, content: Content::Account(None) }
+        MetadataRecord { scope, version: 1, tiebreaker: 0, content: Content::User(None) }
     }
 
     /// All users, by name. `None` until this node has received them.
-    pub fn accounts(&self) -> Option<Accounts> {
-        self.record(&Self::first_user().scope)?;
+    pub fn users(&self) -> Option<Users> {
+        self.record(&Self::users_marker().scope)?;
         let name = |name: &Bytes| String::from_utf8_lossy(name).into_owned();
         let users =
-            self.users.iter().filter_map(|(user, record)| Some((name(user), record.account()?.clone())));
-        Some(Accounts { users: users.collect(), has_begun: self.users.len() > 1 })
+            self.users.iter().filter_map(|(username, record)| Some((name(username), record.user()?.clone())));
+        Some(Users { users: users.collect(), auth_enabled: self.users.len() > 1 })
     }
 
     /// How many buckets have a record of their own.
     pub fn count(&self) -> usize {
-        self.types.values().map(|of_type| of_type.buckets.len()).sum()
+        self.types.values().map(|type_entry| type_entry.buckets.len()).sum()
     }
 
     /// A digest that is equal on nodes with the same records.
@@ -197,17 +198,17 @@ impl Buckets {
     }
 
     /// Applies a record unless the present one is greater.
-    pub fn apply(&mut self, record: Record) {
-        if self.record(&record.scope).is_none_or(|held| held.rank() < record.rank()) {
+    pub fn apply(&mut self, record: MetadataRecord) {
+        if self.record(&record.scope).is_none_or(|current| current.precedence() < record.precedence()) {
             self.insert(record);
         }
     }
 
-    fn insert(&mut self, record: Record) {
+    fn insert(&mut self, record: MetadataRecord) {
         let (digest, bucket) = (record.digest(), record.scope.bucket.clone());
         let before = match (self.types.get_mut(&record.scope.bucket_type), bucket) {
-            (Some(of_type), Some(bucket)) => of_type.buckets.insert(bucket, record),
-            (Some(of_type), None) => of_type.record.replace(record),
+            (Some(type_entry), Some(bucket)) => type_entry.buckets.insert(bucket, record),
+            (Some(type_entry), None) => type_entry.record.replace(record),
             (None, Some(user)) if record.scope.bucket_type == USERS => self.users.insert(user, record),
             // The type belongs to a later version. No request here uses it.
             (None, _) => return,
@@ -217,30 +218,30 @@ impl Buckets {
     }
 
     /// The record that replaces `newest` after `change`. `lot` is a fresh random number.
-    pub fn changed(
+    pub fn next_record(
         &self,
         scope: &Scope,
-        newest: Option<&Record>,
+        newest: Option<&MetadataRecord>,
         change: &PropertiesChange,
-        lot: u64,
+        tiebreaker: u64,
         replicas: u8,
-    ) -> Result<Record, PropertiesError> {
+    ) -> Result<MetadataRecord, PropertiesError> {
         let is_user = scope.bucket_type == USERS;
-        let set = newest.and_then(Record::patch).copied().unwrap_or_default();
+        let set = newest.and_then(MetadataRecord::patch).copied().unwrap_or_default();
         let content = match change {
-            PropertiesChange::Account(account) if is_user => {
-                account.check().map_err(PropertiesError::Invalid)?;
-                Content::Account(Some(account.clone()))
+            PropertiesChange::User(user) if is_user => {
+                user.validate().map_err(PropertiesError::Invalid)?;
+                Content::User(Some(user.clone()))
             }
-            PropertiesChange::Reset if is_user => Content::Account(None),
+            PropertiesChange::Reset if is_user => Content::User(None),
             PropertiesChange::Set(patch) if self.types.contains_key(&scope.bucket_type) => {
-                patch.check(replicas)?;
+                patch.validate(replicas)?;
                 if scope.bucket_type == REDIS_TYPE && patch.allow_mult == Some(true) {
                     return Err(PropertiesError::Invalid(
                         "allow_mult: data types merge, and have no siblings".to_owned(),
                     ));
                 }
-                Content::Properties(set.and(patch))
+                Content::Properties(set.merge(patch))
             }
             PropertiesChange::Reset if self.types.contains_key(&scope.bucket_type) => {
                 Content::Properties(PropertiesPatch::default())
@@ -248,22 +249,22 @@ impl Buckets {
             _ => return Err(PropertiesError::UnknownType(scope.bucket_type.clone())),
         };
         let version = newest.map_or(1, |record| record.version + 1);
-        Ok(Record { scope: scope.clone(), version, lot, content })
+        Ok(MetadataRecord { scope: scope.clone(), version, tiebreaker, content })
     }
 }
 
-impl Type {
-    fn properties(&self) -> Properties {
-        let patch = self.record.as_ref().and_then(Record::patch);
-        patch.map_or(self.founding, |patch| patch.over(&self.founding))
+impl BucketType {
+    fn properties(&self) -> BucketProperties {
+        let patch = self.record.as_ref().and_then(MetadataRecord::patch);
+        patch.map_or(self.initial, |patch| patch.apply_to(&self.initial))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use gramme_api::Role;
-    use gramme_quorum::Threshold;
-    use gramme_step::Change;
+    use gramme_quorum::Quorum;
+    use gramme_step::BatchOp;
 
     use super::*;
 
@@ -272,107 +273,109 @@ mod tests {
         Scope { bucket_type: DEFAULT_TYPE.to_owned(), bucket }
     }
 
-    fn set(r: Option<Threshold>, w: Option<Threshold>) -> PropertiesChange {
+    fn set(r: Option<Quorum>, w: Option<Quorum>) -> PropertiesChange {
         PropertiesChange::Set(PropertiesPatch { r, w, ..Default::default() })
     }
 
-    fn change(buckets: &mut Buckets, of: &Scope, change: &PropertiesChange) {
-        let record = buckets.changed(of, buckets.record(of), change, 7, 3).expect("a valid change");
+    fn change(buckets: &mut Buckets, target: &Scope, change: &PropertiesChange) {
+        let record =
+            buckets.next_record(target, buckets.record(target), change, 7, 3).expect("a valid change");
         buckets.apply(record);
     }
 
     /// The bytes on every disk.
     #[test]
-    fn golden() {
-        let buckets = Buckets::founding();
-        let change = set(None, Some(Threshold::Count(1)));
-        let record = buckets.changed(&scope("b"), None, &change, 7, 3).expect("a valid change");
-        let hex = |record: &Record| -> String {
+    fn record_encoding_matches_golden() {
+        let buckets = Buckets::initial();
+        let change = set(None, Some(Quorum::Count(1)));
+        let record = buckets.next_record(&scope("b"), None, &change, 7, 3).expect("a valid change");
+        let hex = |record: &MetadataRecord| -> String {
             PROPERTIES.encode(record).iter().map(|byte| format!("{byte:02x}")).collect()
         };
-        let golden = include_str!("../tests/golden/properties-1.hex").trim();
-        assert_eq!(hex(&record), golden, "records without new properties stay as they are on disks");
+        let record_encoding_matches_golden = include_str!("../tests/golden/properties-1.hex").trim();
+        assert_eq!(
+            hex(&record),
+            record_encoding_matches_golden,
+            "records without new properties stay as they are on disks"
+        );
         assert_eq!(PROPERTIES.decode(PROPERTIES.encode(&record)).as_ref(), Ok(&record));
         // A later property only makes the record longer where it is set.
         let patch = PropertiesPatch { read_only: Some(false), ..*record.patch().expect("properties") };
-        let newer = Record { content: Content::Properties(patch), ..record };
-        assert_eq!(hex(&newer), format!("{golden}0100"));
+        let newer = MetadataRecord { content: Content::Properties(patch), ..record };
+        assert_eq!(hex(&newer), format!("{record_encoding_matches_golden}0100"));
         assert_eq!(PROPERTIES.decode(PROPERTIES.encode(&newer)), Ok(newer));
     }
 
     /// Users stand in the same table, and lose nothing in a restart.
     #[test]
-    fn users_are_kept_beside_properties() {
-        let mut buckets = Buckets::founding();
-        let of = |name: &str| Scope { bucket_type: USERS.to_owned(), bucket: Some(name.to_owned().into()) };
-        let account = |role| Account { role, buckets: vec!["b*".to_owned()], digest: [7; 32], until: 0 };
-        change(&mut buckets, &of("web"), &PropertiesChange::Account(account(Role::Write)));
-        assert_eq!(buckets.accounts(), None, "there may be others");
-        buckets.apply(Buckets::first_user());
-        assert!(
-            buckets
-                .accounts()
-                .is_some_and(|accounts| accounts.users.contains_key("web") && accounts.has_begun)
-        );
-        let web = buckets.record(&of("web")).expect("a record");
+    fn users_are_stored_alongside_properties() {
+        let mut buckets = Buckets::initial();
+        let user_scope =
+            |name: &str| Scope { bucket_type: USERS.to_owned(), bucket: Some(name.to_owned().into()) };
+        let user = |role| User { role, buckets: vec!["b*".to_owned()], secret_hash: [7; 32], expires_at: 0 };
+        change(&mut buckets, &user_scope("web"), &PropertiesChange::User(user(Role::Write)));
+        assert_eq!(buckets.users(), None, "there may be others");
+        buckets.apply(Buckets::users_marker());
+        assert!(buckets.users().is_some_and(|users| users.users.contains_key("web") && users.auth_enabled));
+        let web = buckets.record(&user_scope("web")).expect("a record");
         gramme_step::check_golden(
             &PROPERTIES,
-            PROPERTIES.row_of(&web.scope, web),
+            PROPERTIES.keyed_row(&web.scope, web),
             web,
             include_str!("../tests/golden/user-1.txt"),
         );
-        change(&mut buckets, &of("web"), &PropertiesChange::Reset);
-        let none = Accounts { users: BTreeMap::new(), has_begun: true };
-        assert_eq!(buckets.accounts(), Some(none), "it stays closed");
-        assert!(buckets.all_set().is_empty(), "backups contain no users");
+        change(&mut buckets, &user_scope("web"), &PropertiesChange::Reset);
+        let none = Users { users: BTreeMap::new(), auth_enabled: true };
+        assert_eq!(buckets.users(), Some(none), "it stays closed");
+        assert!(buckets.all_overrides().is_empty(), "backups contain no users");
     }
 
     #[test]
-    fn unset_bucket_property_follows_its_type() {
-        let mut buckets = Buckets::founding();
-        change(&mut buckets, &scope("b"), &set(None, Some(Threshold::One)));
-        change(&mut buckets, &scope("b"), &set(Some(Threshold::One), None));
-        change(&mut buckets, &scope(""), &set(Some(Threshold::All), Some(Threshold::All)));
-        let shown = |buckets: &Buckets, bucket: &str| {
+    fn unset_bucket_property_inherits_from_type() {
+        let mut buckets = Buckets::initial();
+        change(&mut buckets, &scope("b"), &set(None, Some(Quorum::One)));
+        change(&mut buckets, &scope("b"), &set(Some(Quorum::One), None));
+        change(&mut buckets, &scope(""), &set(Some(Quorum::All), Some(Quorum::All)));
+        let quorums = |buckets: &Buckets, bucket: &str| {
             buckets.get(DEFAULT_TYPE, bucket.as_bytes()).map(|properties| (properties.r, properties.w))
         };
-        assert_eq!(shown(&buckets, "b"), Some((Threshold::One, Threshold::One)));
-        assert_eq!(shown(&buckets, "c"), Some((Threshold::All, Threshold::All)));
+        assert_eq!(quorums(&buckets, "b"), Some((Quorum::One, Quorum::One)));
+        assert_eq!(quorums(&buckets, "c"), Some((Quorum::All, Quorum::All)));
         change(&mut buckets, &scope("b"), &PropertiesChange::Reset);
-        assert_eq!(shown(&buckets, "b"), Some((Threshold::All, Threshold::All)));
+        assert_eq!(quorums(&buckets, "b"), Some((Quorum::All, Quorum::All)));
         assert_eq!(buckets.get("none", b"b"), None);
-        let rows = buckets.records().map(|record| match PROPERTIES.row_of(&record.scope, record) {
-            Change::Meta { name, value } => (name, value),
+        let rows = buckets.records().map(|record| match PROPERTIES.keyed_row(&record.scope, record) {
+            BatchOp::Meta { name, value } => (name, value),
             _ => panic!("a small record"),
         });
-        let restored = Buckets::recovered(&rows.collect()).expect("its own records");
-        assert_eq!((restored.digest(), shown(&restored, "b")), (buckets.digest(), shown(&buckets, "b")));
+        let restored = Buckets::from_meta(&rows.collect()).expect("its own records");
+        assert_eq!((restored.digest(), quorums(&restored, "b")), (buckets.digest(), quorums(&buckets, "b")));
     }
 
     #[test]
     fn property_records_converge_in_any_order() {
-        let record = |lot| {
-            let buckets = Buckets::founding();
-            let w = Some(Threshold::Count(lot as u8));
-            buckets.changed(&scope("b"), None, &set(None, w), lot, 3).expect("a valid change")
+        let record = |tiebreaker| {
+            let buckets = Buckets::initial();
+            let w = Some(Quorum::Count(tiebreaker as u8));
+            buckets.next_record(&scope("b"), None, &set(None, w), tiebreaker, 3).expect("a valid change")
         };
-        let (mut one, mut other) = (Buckets::founding(), Buckets::founding());
-        [1, 2].into_iter().for_each(|lot| one.apply(record(lot)));
-        [2, 1].into_iter().for_each(|lot| other.apply(record(lot)));
+        let (mut one, mut other) = (Buckets::initial(), Buckets::initial());
+        [1, 2].into_iter().for_each(|tiebreaker| one.apply(record(tiebreaker)));
+        [2, 1].into_iter().for_each(|tiebreaker| other.apply(record(tiebreaker)));
         assert_eq!(one.digest(), other.digest());
-        assert_eq!(one.get(DEFAULT_TYPE, b"b").map(|properties| properties.w), Some(Threshold::Count(2)));
+        assert_eq!(one.get(DEFAULT_TYPE, b"b").map(|properties| properties.w), Some(Quorum::Count(2)));
     }
 
     #[test]
-    fn out_of_range_property_is_refused() {
-        let buckets = Buckets::founding();
-        let refused = |change: PropertiesChange| {
-            buckets.changed(&scope("b"), None, &change, 1, 3).expect_err("refused")
+    fn out_of_range_property_is_rejected() {
+        let buckets = Buckets::initial();
+        let rejected = |change: PropertiesChange| {
+            buckets.next_record(&scope("b"), None, &change, 1, 3).expect_err("refused")
         };
-        let error = refused(set(Some(Threshold::Count(4)), None));
+        let error = rejected(set(Some(Quorum::Count(4)), None));
         assert_eq!(error, PropertiesError::Invalid("r: 4 replicas were asked for, and there are 3".into()));
-        assert!(matches!(refused(set(None, Some(Threshold::Count(0)))), PropertiesError::Invalid(_)));
+        assert!(matches!(rejected(set(None, Some(Quorum::Count(0)))), PropertiesError::Invalid(_)));
         let none = PropertiesPatch { max_siblings: Some(0), ..Default::default() };
-        assert!(matches!(refused(PropertiesChange::Set(none)), PropertiesError::Invalid(_)));
+        assert!(matches!(rejected(PropertiesChange::Set(none)), PropertiesError::Invalid(_)));
     }
 }

@@ -2,106 +2,113 @@
 #![forbid(unsafe_code)]
 
 mod buckets;
-mod metadata_update;
-mod metadata_pending;
 mod clock;
 mod hint_watermark;
 mod layout_sync;
-mod rollback;
-mod partition_map;
 mod members;
+mod metadata_pending;
+mod metadata_update;
+mod partition_map;
 mod peers;
+mod rollback;
 
-use gramme_api::{Place, Properties};
+use gramme_api::{BucketProperties, HashedKey};
 use gramme_gossip::Input as Heard;
 use gramme_object::Key;
 use gramme_ring::NodeId;
-use gramme_ring::change::Rank;
-use gramme_step::{Cx, Effect, Instant};
+use gramme_ring::change::LayoutId;
+use gramme_step::{Effect, Instant, StepContext};
 
-use metadata_pending::Changes;
+use metadata_pending::PendingUpdates;
 
 pub use buckets::{Buckets, PROPERTIES};
-pub use clock::Clock;
-pub use layout_sync::{LAYOUT, Layouts};
-pub use rollback::{Lineage, PROVE_WITHIN, Verdict};
-pub use partition_map::{Map, Need};
+pub use clock::ClockMonitor;
+pub use layout_sync::{LAYOUT, LayoutSync};
 pub use members::Members;
-pub use peers::{Peers, STALE};
+pub use partition_map::{PartitionMap, QuorumSpec};
+pub use peers::{HEARTBEAT_TTL_US, Peers};
+pub use rollback::{RollbackCheck, RollbackDetector, VERIFY_TIMEOUT_US};
 
 /// What all lanes have together.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Census {
+pub struct NodeTotals {
     pub keys: u64,
     /// Bytes of all objects.
     pub bytes: u64,
     /// Partitions that may lack acknowledged writes.
-    pub amnesiac: u64,
+    pub recovering: u64,
     /// Partitions whose other owners have not confirmed this start yet.
-    pub unproven: u64,
+    pub unverified: u64,
     /// Whether all partitions count.
-    pub counts: bool,
+    pub all_eligible: bool,
 }
 
 #[derive(Debug)]
-pub struct Node {
+pub struct ClusterState {
     /// As of the beginning of the last step of the whole node.
-    pub census: Census,
-    pub map: Map,
+    pub totals: NodeTotals,
+    pub map: PartitionMap,
     pub buckets: Buckets,
-    pub lineage: Lineage,
-    pub clock: Clock,
+    pub rollback_detector: RollbackDetector,
+    pub clock: ClockMonitor,
     pub members: Members,
-    pub layouts: Layouts,
+    pub layouts: LayoutSync,
     pub peers: Peers,
-    changes: Changes,
+    updates: PendingUpdates,
 }
 
-impl Node {
-    pub fn new(map: Map, buckets: Buckets, lineage: Lineage, members: Members) -> Self {
-        let clock = Clock::new(map.layout().members().len() == 1);
-        let (peers, changes) = (Peers::default(), Changes::default());
-        let layouts = Layouts::stored(map.layout().rank());
-        let census = Census::default();
-        Self { census, map, buckets, lineage, clock, members, layouts, peers, changes }
+impl ClusterState {
+    pub fn new(
+        map: PartitionMap,
+        buckets: Buckets,
+        rollback_detector: RollbackDetector,
+        members: Members,
+    ) -> Self {
+        let clock = ClockMonitor::new(map.layout().members().len() == 1);
+        let (peers, updates) = (Peers::default(), PendingUpdates::default());
+        let layouts = LayoutSync::new(map.layout().id());
+        let totals = NodeTotals::default();
+        Self { totals, map, buckets, rollback_detector, clock, members, layouts, peers, updates }
     }
 
     /// Reports the users to the driver, once they are known.
-    pub fn tell_users(&self, cx: &mut Cx) {
-        cx.out.extend(self.buckets.accounts().map(Effect::Accounts));
+    pub fn publish_users(&self, cx: &mut StepContext) {
+        cx.out.extend(self.buckets.users().map(Effect::Users));
     }
 
     /// The properties of a key's bucket. `None` if there is no such type.
-    pub fn properties(&self, key: &Key) -> Option<Properties> {
+    pub fn properties(&self, key: &Key) -> Option<BucketProperties> {
         self.buckets.get(key.bucket_type(), key.bucket())
     }
 
-    /// [`Self::settled_by`] of a key's partition, if the key's bucket shows only the last writer.
-    pub fn last_writer_by(&self, me: NodeId, place: &Place) -> Option<u64> {
-        let is_by_clock = self.properties(&place.key).is_some_and(|properties| !properties.allow_mult);
-        is_by_clock.then(|| self.settled_by(me, place.partition))
+    /// [`Self::stable_before`] of a key's partition, if the key's bucket shows only the last writer.
+    pub fn lww_stable_before(&self, local_id: NodeId, hashed_key: &HashedKey) -> Option<u64> {
+        let is_lww = self.properties(&hashed_key.key).is_some_and(|properties| !properties.allow_mult);
+        is_lww.then(|| self.stable_before(local_id, hashed_key.partition))
     }
 
     /// Whether another member has another layout of the same rank.
-    pub fn is_contested(&self, me: NodeId, now: Instant) -> bool {
-        let said = |other| self.peers.said_lately(other, now);
-        self.map.others(me).any(|other| said(other).is_some_and(|hello| self.map.is_contested_by(hello)))
+    pub fn has_layout_conflict(&self, local_id: NodeId, now: Instant) -> bool {
+        let heartbeat_from = |other| self.peers.recent_heartbeat(other, now);
+        self.map
+            .others(local_id)
+            .any(|other| heartbeat_from(other).is_some_and(|heartbeat| self.map.conflicts_with(heartbeat)))
     }
 
     /// A node has an earlier layout than ours.
-    pub fn tell_layout(&mut self, cx: &mut Cx, to: NodeId) {
-        self.layouts.tell(cx, &self.map, to);
+    pub fn send_layout(&mut self, cx: &mut StepContext, to: NodeId) {
+        self.layouts.send_if_due(cx, &self.map, to);
     }
 
     /// A node asks for a layout that is later than the one it knows.
-    pub fn on_ask_layout(&self, cx: &mut Cx, from: NodeId, known: Rank) {
-        if known < self.map.layout().rank() {
+    pub fn on_get_layout(&self, cx: &mut StepContext, from: NodeId, known: LayoutId) {
+        if known < self.map.layout().id() {
             self.layouts.send(cx, &self.map, from, known);
         }
     }
 
     /// Passes an event to gossip.
-    pub fn gossip(&mut self, cx: &mut Cx, heard: Heard) {
-        self.members.gossip(cx, &mut self.peers, heard);
+    pub fn gossip(&mut self, cx: &mut StepContext, input: Heard) {
+        self.members.gossip(cx, &mut self.peers, input);
     }
 }

@@ -8,9 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use gramme_base::DecodeError;
-use gramme_gossip::{Config as GossipConfig, Effect as Said, Gossip, Input as Heard, Opinion, Record};
+use gramme_gossip::{
+    Config as GossipConfig, Effect as Said, Gossip, Input as Heard, MemberRecord, MemberState,
+};
 use gramme_ring::{Layout, NodeId};
-use gramme_step::{Change, Config, Cx, Effect, Instant, Kind, Level, Meta, Timer, Writer};
+use gramme_step::{
+    BatchOp, Config, DurabilityLevel, Effect, Instant, MetaRecords, RecordKind, StepContext, Timer,
+    WriteWaiter,
+};
 use gramme_wire::{PeerMessage, peer};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -18,60 +23,61 @@ use rand::rngs::StdRng;
 use crate::peers::Peers;
 
 /// Gossip's record of each member.
-const MEMBER: Kind<Record> = Kind::new("member/", 1);
+const MEMBER: RecordKind<MemberRecord> = RecordKind::new("member/", 1);
 /// Time to live of gossip messages, in microseconds. The sender of a ping has given up by then.
-const TTL: u64 = 1_000_000;
+const MESSAGE_TTL_US: u64 = 1_000_000;
 
 #[derive(Debug)]
 pub struct Members {
     gossip: Gossip,
     /// Gossip's effects. The allocation is reused.
-    said: Vec<Said>,
+    effects: Vec<Said>,
     /// When the present timer is due.
     timer: Option<Instant>,
 }
 
 impl Members {
     /// Continues with the stored records, or begins with the founders.
-    pub fn begin(
+    pub fn new(
         config: &Config,
-        meta: &Meta,
+        meta: &MetaRecords,
         incarnation: u64,
         seed: [u8; 32],
     ) -> Result<Self, DecodeError> {
-        let founder = |node: NodeId| {
+        let initial_member = |node: NodeId| {
             let addresses = config.addresses.get(&node).cloned().unwrap_or_default();
-            Record::joined(node, 0, addresses)
+            MemberRecord::joined(node, 0, addresses)
         };
         // Nodes that have an address have joined, whether they own anything yet or not. So has this node.
         let joined = config.addresses.keys().copied().chain([config.node]);
         let all: BTreeSet<NodeId> =
             config.layout.members().iter().map(|member| member.id).chain(joined).collect();
-        let gone = |node: &NodeId| config.layout.is_removed(*node);
-        let mut records: Vec<_> = all.into_iter().filter(|node| !gone(node)).map(founder).collect();
+        let is_removed = |node: &NodeId| config.layout.is_removed(*node);
+        let mut records: Vec<_> =
+            all.into_iter().filter(|node| !is_removed(node)).map(initial_member).collect();
         records.extend(MEMBER.all::<NodeId>(meta)?.into_iter().map(|(_, record)| record));
-        let usual = GossipConfig::usual(config.node, incarnation);
-        let gossip = Gossip::new(usual, records, StdRng::from_seed(seed));
-        Ok(Self { gossip, said: Vec::new(), timer: None })
+        let gossip_config = GossipConfig::new(config.node, incarnation);
+        let gossip = Gossip::new(gossip_config, records, StdRng::from_seed(seed));
+        Ok(Self { gossip, effects: Vec::new(), timer: None })
     }
 
-    pub fn opinion(&self, node: NodeId) -> Opinion {
-        self.gossip.opinion(node)
+    pub fn state(&self, node: NodeId) -> MemberState {
+        self.gossip.state(node)
     }
 
     /// How many messages gossip has sent, and their bytes.
-    pub fn sent(&self) -> (u64, u64) {
+    pub fn sent_totals(&self) -> (u64, u64) {
         (self.gossip.stats().messages, self.gossip.stats().bytes)
     }
 
     /// A digest of the records of all members, equal on nodes with the same.
-    pub fn root(&self) -> u64 {
-        self.gossip.root()
+    pub fn digest(&self) -> u64 {
+        self.gossip.root_hash()
     }
 
     /// A member's addresses, as it sent them last.
     pub fn addresses(&self, node: NodeId) -> &[String] {
-        self.gossip.record(node).map_or(&[], |record| &record.profile.addresses)
+        self.gossip.record(node).map_or(&[], |record| &record.metadata.addresses)
     }
 
     /// Whether a node's address is known.
@@ -85,9 +91,9 @@ impl Members {
     }
 
     /// The details that each joined node publishes.
-    pub fn details(&self) -> BTreeMap<NodeId, Bytes> {
-        let there = self.gossip.records().filter(|record| record.is_member());
-        there.map(|record| (record.node, record.profile.details.clone())).collect()
+    pub fn metadata(&self) -> BTreeMap<NodeId, Bytes> {
+        let members = self.gossip.records().filter(|record| record.is_member());
+        members.map(|record| (record.node, record.metadata.user_data.clone())).collect()
     }
 
     /// The addresses of each node that has joined, as far as known.
@@ -96,69 +102,69 @@ impl Members {
     }
 
     /// Publishes this node's addresses, and tells the driver those of the others. Returns the rows to store.
-    pub fn begin_gossip(&mut self, cx: &mut Cx, peers: &mut Peers) -> Vec<Change> {
-        let me = cx.me();
-        for (node, addresses) in self.all_addresses().into_iter().filter(|(node, _)| *node != me) {
+    pub fn start_gossip(&mut self, cx: &mut StepContext, peers: &mut Peers) -> Vec<BatchOp> {
+        let local_id = cx.local_id();
+        for (node, addresses) in self.all_addresses().into_iter().filter(|(node, _)| *node != local_id) {
             cx.out.push(Effect::Addresses { node, addresses });
         }
-        let addresses = cx.config.addresses.get(&me).cloned().unwrap_or_default();
-        self.hear(cx, peers, Heard::Publish { addresses, details: cx.config.details.clone() })
+        let addresses = cx.config.addresses.get(&local_id).cloned().unwrap_or_default();
+        self.step_gossip(cx, peers, Heard::Publish { addresses, metadata: cx.config.metadata.clone() })
     }
 
     /// Adds the members of a layout to gossip if it lacks them, and removes the nodes that the layout has removed.
-    pub fn on_layout(&mut self, cx: &mut Cx, peers: &mut Peers, layout: &Layout) {
-        let me = cx.me();
+    pub fn on_layout(&mut self, cx: &mut StepContext, peers: &mut Peers, layout: &Layout) {
+        let local_id = cx.local_id();
         let is_new = |node: &NodeId| self.gossip.record(*node).is_none();
         let new: Vec<NodeId> = layout.members().iter().map(|member| member.id).filter(is_new).collect();
-        let is_there = |node: &NodeId| self.gossip.record(*node).is_none_or(Record::is_member);
-        let removed: Vec<NodeId> = layout.roster().removed.iter().copied().filter(is_there).collect();
+        let is_member = |node: &NodeId| self.gossip.record(*node).is_none_or(MemberRecord::is_member);
+        let removed: Vec<NodeId> = layout.roster().removed.iter().copied().filter(is_member).collect();
         for node in new {
-            self.gossip(cx, peers, Heard::Admit(Record::joined(node, 0, Vec::new())));
+            self.gossip(cx, peers, Heard::AddMember(MemberRecord::joined(node, 0, Vec::new())));
         }
         for node in removed {
             self.gossip(cx, peers, Heard::Remove { node, at: layout.version() });
         }
-        for member in layout.members().iter().filter(|member| member.id != me) {
+        for member in layout.members().iter().filter(|member| member.id != local_id) {
             let (node, addresses) = (member.id, self.addresses(member.id).to_vec());
             cx.out.push(Effect::Addresses { node, addresses });
         }
     }
 
-    pub(crate) fn gossip(&mut self, cx: &mut Cx, peers: &mut Peers, heard: Heard) {
-        let rows = self.hear(cx, peers, heard);
+    pub(crate) fn gossip(&mut self, cx: &mut StepContext, peers: &mut Peers, input: Heard) {
+        let rows = self.step_gossip(cx, peers, input);
         if !rows.is_empty() {
-            cx.commit_and_tell(rows, Level::Written, Writer::Nobody);
+            cx.commit_and_notify(rows, DurabilityLevel::Written, WriteWaiter::None);
         }
     }
 
     /// Performs gossip's effects. Returns the rows to store.
-    fn hear(&mut self, cx: &mut Cx, peers: &mut Peers, heard: Heard) -> Vec<Change> {
-        if matches!(heard, Heard::Timer) {
+    fn step_gossip(&mut self, cx: &mut StepContext, peers: &mut Peers, input: Heard) -> Vec<BatchOp> {
+        if matches!(input, Heard::Timer) {
             self.timer = None;
         }
-        let mut said = std::mem::take(&mut self.said);
-        self.gossip.step(cx.now.monotonic.0, heard, &mut said);
-        let rows = said.drain(..).filter_map(|effect| perform(cx, peers, effect)).collect();
-        self.said = said;
-        cx.timers.hurry(&mut self.timer, Some(Instant(self.gossip.next_timer())), Timer::Gossip);
+        let mut effects = std::mem::take(&mut self.effects);
+        self.gossip.step(cx.now.monotonic.0, input, &mut effects);
+        let rows = effects.drain(..).filter_map(|effect| perform(cx, peers, effect)).collect();
+        self.effects = effects;
+        cx.timers.set_if_earlier(&mut self.timer, Some(Instant(self.gossip.next_timer())), Timer::Gossip);
         rows
     }
 }
 
-fn perform(cx: &mut Cx, peers: &mut Peers, effect: Said) -> Option<Change> {
+fn perform(cx: &mut StepContext, peers: &mut Peers, effect: Said) -> Option<BatchOp> {
     match effect {
         // Not as background work: a ping behind a transfer would make a busy node look dead.
         Said::Send { to, message } => {
-            let id = cx.next_request();
-            let gossip = peer::Gossip { said: message };
-            cx.send(to, id, TTL, PeerMessage::Gossip(gossip));
+            let id = cx.next_request_id();
+            let gossip = peer::Gossip { message };
+            cx.send(to, id, MESSAGE_TTL_US, PeerMessage::Gossip(gossip));
         }
         Said::Store(record) => {
-            let (node, addresses) = (record.node, record.profile.addresses.clone());
+            let (node, addresses) = (record.node, record.metadata.addresses.clone());
             cx.out.push(Effect::Addresses { node, addresses });
-            return Some(MEMBER.row_of(&node, &record));
+            return Some(MEMBER.keyed_row(&node, &record));
         }
-        Said::Opinion { node, opinion } => peers.judge(node, opinion, cx.now.monotonic),
+        Said::StateChanged { node, state } => peers.set_state(node, state, cx.now.monotonic),
     }
     None
 }
@@ -170,10 +176,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn golden() {
-        let mut record = Record::joined(NodeId(7), 9, vec!["127.0.0.1:1".to_owned()]);
-        record.profile.incarnation = 3;
-        let row = MEMBER.row_of(&NodeId(7), &record);
+    fn member_record_matches_golden() {
+        let mut record = MemberRecord::joined(NodeId(7), 9, vec!["127.0.0.1:1".to_owned()]);
+        record.metadata.incarnation = 3;
+        let row = MEMBER.keyed_row(&NodeId(7), &record);
         check_golden(&MEMBER, row, &record, include_str!("../tests/golden/member-1.txt"));
     }
 }

@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gramme_api::Scope;
 use gramme_ring::NodeId;
-use gramme_step::{Instant, RequestId, Ticket};
+use gramme_step::{ClientRequestId, Instant, RequestId};
 
-use crate::buckets::Record;
+use crate::buckets::MetadataRecord;
 
 /// A change that this node makes.
 #[derive(Debug)]
-pub(crate) struct Change {
-    pub(crate) ticket: Ticket,
-    pub(crate) rank: (u64, u64),
+pub(crate) struct PendingUpdate {
+    pub(crate) request_id: ClientRequestId,
+    pub(crate) precedence: (u64, u64),
     pub(crate) scope: Scope,
     /// Nodes, this one included, that have not acknowledged the record yet.
     pub(crate) missing: BTreeSet<NodeId>,
@@ -21,14 +21,14 @@ pub(crate) struct Change {
 
 /// A record that is not durable yet, and the requests to answer then.
 #[derive(Debug)]
-pub(crate) struct Storing {
-    pub(crate) record: Record,
-    pub(crate) tell: Vec<(NodeId, RequestId)>,
+pub(crate) struct UnsyncedRecord {
+    pub(crate) record: MetadataRecord,
+    pub(crate) waiters: Vec<(NodeId, RequestId)>,
 }
 
 /// The changes of properties that are under way.
 #[derive(Debug, Default)]
-pub struct Changes {
-    pub(crate) changes: BTreeMap<RequestId, Change>,
-    pub(crate) storing: BTreeMap<Scope, Storing>,
+pub struct PendingUpdates {
+    pub(crate) updates: BTreeMap<RequestId, PendingUpdate>,
+    pub(crate) unsynced: BTreeMap<Scope, UnsyncedRecord>,
 }

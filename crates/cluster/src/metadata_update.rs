@@ -10,55 +10,67 @@ use bytes::Bytes;
 use gramme_api::{PropertiesChange, PropertiesError, Response, Scope, USERS};
 use gramme_base::Codec;
 use gramme_ring::NodeId;
-use gramme_step::{Cx, Level, RequestId, Ticket, Timer, Writer};
+use gramme_step::{ClientRequestId, DurabilityLevel, RequestId, StepContext, Timer, WriteWaiter};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{self, Class, PropertiesHeld, PropertiesReply, Room};
+use gramme_wire::peer::{self, DiskPressure, Priority, PropertiesReply, PropertiesVersion};
 
-use crate::Node;
-use crate::buckets::{Buckets, PROPERTIES, Record};
-use crate::metadata_pending::{Change, Storing};
+use crate::ClusterState;
+use crate::buckets::{Buckets, MetadataRecord, PROPERTIES};
+use crate::metadata_pending::{PendingUpdate, UnsyncedRecord};
 
 /// Records in one message.
-const RECORDS: usize = 256;
+const MAX_RECORDS_PER_MESSAGE: usize = 256;
 /// Time to live of these messages, in microseconds.
-const TTL: u64 = 5_000_000;
+const MESSAGE_TTL_US: u64 = 5_000_000;
 /// Limit of concurrent changes per node.
-const UNDER_WAY: usize = 64;
+const MAX_CONCURRENT_UPDATES: usize = 64;
 /// Limit of buckets with properties of their own. Every node keeps all of them in memory. A bucket that was reset to the
 /// defaults still counts, since its record is kept.
-const OF_THEIR_OWN: usize = 65_536;
+const MAX_CUSTOM_BUCKETS: usize = 65_536;
 
-impl Node {
+impl ClusterState {
     pub fn start_property_change(
         &mut self,
-        cx: &mut Cx,
-        ticket: Ticket,
+        cx: &mut StepContext,
+        request_id: ClientRequestId,
         scope: Scope,
         change: &PropertiesChange,
         timeout: u32,
     ) {
-        let changes = &self.changes.changes;
-        let is_busy = changes.len() >= UNDER_WAY || changes.values().any(|other| other.scope == scope);
+        let changes = &self.updates.updates;
+        let is_busy =
+            changes.len() >= MAX_CONCURRENT_UPDATES || changes.values().any(|other| other.scope == scope);
         // If the records may be lost here, a change would build on nothing, and could replace them.
-        let is_lost_founder = self.census.amnesiac > 0 && self.map.members().len() == 1;
-        if is_busy || cx.room != Room::Enough || self.census.unproven > 0 || is_lost_founder {
-            return cx.reply(ticket, Response::SetProperties(Err(PropertiesError::Busy)));
+        let is_recovering_alone = self.totals.recovering > 0 && self.map.members().len() == 1;
+        if is_busy
+            || cx.disk_pressure != DiskPressure::Enough
+            || self.totals.unverified > 0
+            || is_recovering_alone
+        {
+            return cx.reply(request_id, Response::SetProperties(Err(PropertiesError::Busy)));
         }
-        if scope.bucket.is_some() && self.newest(&scope).is_none() && self.buckets.count() >= OF_THEIR_OWN {
-            let error = PropertiesError::TooMany { limit: OF_THEIR_OWN };
-            return cx.reply(ticket, Response::SetProperties(Err(error)));
+        if scope.bucket.is_some()
+            && self.newest(&scope).is_none()
+            && self.buckets.count() >= MAX_CUSTOM_BUCKETS
+        {
+            let error = PropertiesError::TooMany { limit: MAX_CUSTOM_BUCKETS };
+            return cx.reply(request_id, Response::SetProperties(Err(error)));
         }
-        let (lot, replicas) = (cx.random(), self.map.replicas());
-        let record = match self.buckets.changed(&scope, self.newest(&scope), change, lot, replicas) {
+        let (tiebreaker, replicas) = (cx.random(), self.map.replication_factor());
+        let record = match self.buckets.next_record(&scope, self.newest(&scope), change, tiebreaker, replicas)
+        {
             Ok(record) => record,
-            Err(error) => return cx.reply(ticket, Response::SetProperties(Err(error))),
+            Err(error) => return cx.reply(request_id, Response::SetProperties(Err(error))),
         };
         // Nodes that have joined and own nothing yet serve clients, too.
         let mut missing: BTreeSet<NodeId> = self.map.members().iter().map(|member| member.id).collect();
         missing.extend(self.peers.connected());
-        let others: Vec<NodeId> = missing.iter().copied().filter(|node| *node != cx.me()).collect();
-        let (deadline, id) = (cx.after(timeout), cx.next_request());
-        self.changes.changes.insert(id, Change { ticket, rank: record.rank(), scope, missing, deadline });
+        let others: Vec<NodeId> = missing.iter().copied().filter(|node| *node != cx.local_id()).collect();
+        let (deadline, id) = (cx.deadline_after(timeout), cx.next_request_id());
+        self.updates.updates.insert(
+            id,
+            PendingUpdate { request_id, precedence: record.precedence(), scope, missing, deadline },
+        );
         cx.timers.set(deadline, Timer::Properties(id));
         for node in others {
             send_records(cx, node, vec![PROPERTIES.encode(&record)]);
@@ -67,133 +79,149 @@ impl Node {
     }
 
     /// The newest record of a bucket, stored or on its way to the disk.
-    fn newest(&self, scope: &Scope) -> Option<&Record> {
-        let storing = self.changes.storing.get(scope).map(|storing| &storing.record);
-        storing.or_else(|| self.buckets.record(scope))
+    fn newest(&self, scope: &Scope) -> Option<&MetadataRecord> {
+        let unsynced = self.updates.unsynced.get(scope).map(|unsynced| &unsynced.record);
+        unsynced.or_else(|| self.buckets.record(scope))
     }
 
-    fn store_record(&mut self, cx: &mut Cx, record: Record, tell: Option<(NodeId, RequestId)>) {
-        let (scope, rank) = (record.scope.clone(), record.rank());
-        let row = PROPERTIES.row_of(&scope, &record);
+    fn store_record(
+        &mut self,
+        cx: &mut StepContext,
+        record: MetadataRecord,
+        waiters: Option<(NodeId, RequestId)>,
+    ) {
+        let (scope, precedence) = (record.scope.clone(), record.precedence());
+        let row = PROPERTIES.keyed_row(&scope, &record);
         // Nodes that wait for the replaced record get a reply for the newer one.
-        let before = self.changes.storing.remove(&scope);
-        let tell = before.map(|storing| storing.tell).unwrap_or_default().into_iter().chain(tell).collect();
-        self.changes.storing.insert(scope.clone(), Storing { record, tell });
-        let writer = Writer::Properties(scope, rank);
-        cx.commit_and_tell(vec![row], Level::Synced, writer);
+        let before = self.updates.unsynced.remove(&scope);
+        let waiters =
+            before.map(|unsynced| unsynced.waiters).unwrap_or_default().into_iter().chain(waiters).collect();
+        self.updates.unsynced.insert(scope.clone(), UnsyncedRecord { record, waiters });
+        let writer = WriteWaiter::Properties(scope, precedence);
+        cx.commit_and_notify(vec![row], DurabilityLevel::Synced, writer);
     }
 
     /// An administrator accepts that all members have lost the user records. Ignored if a member is silent or has other
     /// records.
-    pub fn accept_lost_users(&mut self, cx: &mut Cx) {
+    pub fn accept_lost_users(&mut self, cx: &mut StepContext) {
         let (now, ours) = (cx.now.monotonic, self.buckets.digest());
-        let has_same =
-            |other| self.peers.said_lately(other, now).is_some_and(|hello| hello.properties == ours);
-        if self.buckets.accounts().is_none() && self.map.others(cx.me()).all(has_same) {
-            self.store_record(cx, Buckets::first_user(), None);
+        let has_same = |other| {
+            self.peers.recent_heartbeat(other, now).is_some_and(|heartbeat| heartbeat.properties == ours)
+        };
+        if self.buckets.users().is_none() && self.map.others(cx.local_id()).all(has_same) {
+            self.store_record(cx, Buckets::users_marker(), None);
         }
     }
 
-    pub fn on_record_stored(&mut self, cx: &mut Cx, scope: &Scope, rank: (u64, u64)) {
-        if self.changes.storing.get(scope).is_none_or(|storing| storing.record.rank() != rank) {
+    pub fn on_record_stored(&mut self, cx: &mut StepContext, scope: &Scope, precedence: (u64, u64)) {
+        if self.updates.unsynced.get(scope).is_none_or(|unsynced| unsynced.record.precedence() != precedence)
+        {
             return;
         }
-        let Some(Storing { record, tell }) = self.changes.storing.remove(scope) else { return };
-        let held = record.held();
+        let Some(UnsyncedRecord { record, waiters }) = self.updates.unsynced.remove(scope) else { return };
+        let durable = record.to_version();
         self.buckets.apply(record);
         if scope.bucket_type == USERS {
-            self.tell_users(cx);
+            self.publish_users(cx);
         }
-        for (node, id) in tell {
-            send_held(cx, node, id, vec![held.clone()]);
+        for (node, id) in waiters {
+            send_ack(cx, node, id, vec![durable.clone()]);
         }
-        self.on_record_held(cx, cx.me(), scope, rank);
+        self.on_record_acked(cx, cx.local_id(), scope, precedence);
     }
 
     /// Another node sends records.
-    pub fn on_properties(&mut self, cx: &mut Cx, from: NodeId, id: RequestId, properties: peer::Properties) {
+    pub fn on_properties(
+        &mut self,
+        cx: &mut StepContext,
+        from: NodeId,
+        id: RequestId,
+        properties: peer::Properties,
+    ) {
         // An undecodable record is not acknowledged.
         let records = properties.records.into_iter().filter_map(|record| PROPERTIES.decode(record).ok());
-        let held: Vec<_> = records.filter_map(|record| self.on_record(cx, (from, id), record)).collect();
-        if !held.is_empty() {
-            send_held(cx, from, id, held);
+        let durable: Vec<_> = records.filter_map(|record| self.on_record(cx, (from, id), record)).collect();
+        if !durable.is_empty() {
+            send_ack(cx, from, id, durable);
         }
     }
 
     /// Stores a record, unless a greater one is held. Returns the held version, if it is durable.
     fn on_record(
         &mut self,
-        cx: &mut Cx,
+        cx: &mut StepContext,
         from: (NodeId, RequestId),
-        record: Record,
-    ) -> Option<PropertiesHeld> {
+        record: MetadataRecord,
+    ) -> Option<PropertiesVersion> {
         let scope = record.scope.clone();
-        if let Some(storing) = self.changes.storing.get_mut(&scope)
-            && storing.record.rank() >= record.rank()
+        if let Some(unsynced) = self.updates.unsynced.get_mut(&scope)
+            && unsynced.record.precedence() >= record.precedence()
         {
-            storing.tell.push(from);
+            unsynced.waiters.push(from);
             return None;
         }
-        if let Some(held) = self.buckets.record(&scope).filter(|held| held.rank() >= record.rank()) {
-            return Some(held.held());
+        if let Some(durable) =
+            self.buckets.record(&scope).filter(|durable| durable.precedence() >= record.precedence())
+        {
+            return Some(durable.to_version());
         }
         // The sender repeats the record after a later hello. User records need no room: revoking is urgent.
-        let has_room = cx.room == Room::Enough || scope.bucket_type == USERS;
-        if has_room && !cx.journal.is_full(&cx.bounds, Class::Background, 0, 0) {
+        let has_disk_space = cx.disk_pressure == DiskPressure::Enough || scope.bucket_type == USERS;
+        if has_disk_space && !cx.commits.is_full(&cx.limits, Priority::Background, 0, 0) {
             self.store_record(cx, record, Some(from));
         }
         None
     }
 
-    pub fn on_properties_reply(&mut self, cx: &mut Cx, from: NodeId, reply: PropertiesReply) {
-        for PropertiesHeld { of, version, lot } in reply.held {
-            if let Ok(scope) = Scope::parse_all(of) {
-                self.on_record_held(cx, from, &scope, (version, lot));
+    pub fn on_properties_reply(&mut self, cx: &mut StepContext, from: NodeId, reply: PropertiesReply) {
+        for PropertiesVersion { scope, version, tiebreaker } in reply.versions {
+            if let Ok(scope) = Scope::decode_exact(scope) {
+                self.on_record_acked(cx, from, &scope, (version, tiebreaker));
             }
         }
     }
 
     /// A node, perhaps this one, has a record on its disk.
-    fn on_record_held(&mut self, cx: &mut Cx, node: NodeId, scope: &Scope, rank: (u64, u64)) {
-        let ours = self.changes.changes.iter_mut().find(|(_, change)| change.scope == *scope);
+    fn on_record_acked(&mut self, cx: &mut StepContext, node: NodeId, scope: &Scope, precedence: (u64, u64)) {
+        let ours = self.updates.updates.iter_mut().find(|(_, change)| change.scope == *scope);
         let Some((&id, change)) = ours else { return };
-        if rank > change.rank {
-            return self.conclude_change(cx, id, Err(PropertiesError::Conflict));
+        if precedence > change.precedence {
+            return self.complete_update(cx, id, Err(PropertiesError::Conflict));
         }
-        if rank == change.rank {
+        if precedence == change.precedence {
             change.missing.remove(&node);
         }
         if change.missing.is_empty() {
-            self.conclude_change(cx, id, Ok(()));
+            self.complete_update(cx, id, Ok(()));
         }
     }
 
-    pub fn on_property_change_deadline(&mut self, cx: &mut Cx, id: RequestId) {
-        if let Some(change) = self.changes.changes.get(&id) {
+    pub fn on_property_change_deadline(&mut self, cx: &mut StepContext, id: RequestId) {
+        if let Some(change) = self.updates.updates.get(&id) {
             let missing = change.missing.iter().copied().collect();
-            self.conclude_change(cx, id, Err(PropertiesError::Unacknowledged { missing }));
+            self.complete_update(cx, id, Err(PropertiesError::Unacknowledged { missing }));
         }
     }
 
-    fn conclude_change(&mut self, cx: &mut Cx, id: RequestId, result: Result<(), PropertiesError>) {
-        if let Some(change) = self.changes.changes.remove(&id) {
+    fn complete_update(&mut self, cx: &mut StepContext, id: RequestId, result: Result<(), PropertiesError>) {
+        if let Some(change) = self.updates.updates.remove(&id) {
             cx.timers.cancel(change.deadline, Timer::Properties(id));
-            cx.reply(change.ticket, Response::SetProperties(result));
+            cx.reply(change.request_id, Response::SetProperties(result));
         }
     }
 
     /// Sends all records to a node whose records differ.
-    pub fn send_all_records(&self, cx: &mut Cx, node: NodeId) {
+    pub fn send_all_records(&self, cx: &mut StepContext, node: NodeId) {
         let records: Vec<_> = self.buckets.records().map(|record| PROPERTIES.encode(record)).collect();
-        records.chunks(RECORDS).for_each(|records| send_records(cx, node, records.to_vec()));
+        records.chunks(MAX_RECORDS_PER_MESSAGE).for_each(|records| send_records(cx, node, records.to_vec()));
     }
 }
 
-fn send_records(cx: &mut Cx, node: NodeId, records: Vec<Bytes>) {
-    let id = cx.next_request();
-    cx.send(node, id, TTL, PeerMessage::Properties(peer::Properties { records }));
+fn send_records(cx: &mut StepContext, node: NodeId, records: Vec<Bytes>) {
+    let id = cx.next_request_id();
+    cx.send(node, id, MESSAGE_TTL_US, PeerMessage::Properties(peer::Properties { records }));
 }
 
-fn send_held(cx: &mut Cx, node: NodeId, id: RequestId, held: Vec<PropertiesHeld>) {
-    cx.send(node, id, TTL, PeerMessage::PropertiesReply(PropertiesReply { held }));
+fn send_ack(cx: &mut StepContext, node: NodeId, id: RequestId, durable: Vec<PropertiesVersion>) {
+    cx.send(node, id, MESSAGE_TTL_US, PeerMessage::PropertiesReply(PropertiesReply { versions: durable }));
 }

@@ -11,13 +11,13 @@
 //! then on all partitions here are *amnesiac*: they take writes, merge repairs and add their data to reads, but do not count
 //! towards R or W.
 //!
-//! A new start does not count before other owners have answered it ([`Lineage::is_proven`]). Otherwise it would take part in
-//! quorums until one of them reported a contradiction. It waits for all other owners of a partition. After [`PROVE_WITHIN`],
+//! A new start does not count before other owners have answered it ([`Lineage::is_verified`]). Otherwise it would take part in
+//! quorums until one of them reported a contradiction. It waits for all other owners of a partition. After [`VERIFY_TIMEOUT_US`],
 //! one of them is enough, so that a node can serve while another is down. A rollback that only an absent node knows of is
 //! detected when that node is back.
 //!
 //! A witness can be out of date, too. Restored from a snapshot, it returns a start from before a loss that this node has made up
-//! for long ago. That is no new loss ([`Verdict::Outdated`]): otherwise one old snapshot would take two nodes out of the quorums.
+//! for long ago. That is no new loss ([`RollbackCheck::StalePeer`]): otherwise one old snapshot would take two nodes out of the quorums.
 //!
 //! Stored and returned points carry a keyed digest, so that one damaged record cannot make a whole cluster amnesiac.
 
@@ -26,381 +26,413 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use gramme_base::{Codec, DecodeError};
 use gramme_ring::NodeId;
-use gramme_step::{Change, Kind, Recovered};
-use gramme_wire::peer::{Hello, Point, Standing, Start};
+use gramme_step::{BatchOp, RecordKind, StoredState};
+use gramme_wire::peer::{Heartbeat, LogPosition, SignedPosition, Timeline};
 
-use crate::partition_map::Map;
+use crate::partition_map::PartitionMap;
 
 /// The record of the directory's starts, and that of the last points of other nodes.
-const LINEAGE: Kind<Vec<Start>> = Kind::new("lineage", 0);
-const HEARD: Kind<Vec<(NodeId, Standing)>> = Kind::new("heard", 0);
+const TIMELINES: RecordKind<Vec<Timeline>> = RecordKind::new("lineage", 0);
+const PEER_POSITIONS: RecordKind<Vec<(NodeId, SignedPosition)>> = RecordKind::new("heard", 0);
 /// Limit of remembered starts. If another node's last point of this one is of an earlier start, that counts as data loss.
-const STARTS: usize = 1_024;
+const MAX_TIMELINES: usize = 1_024;
 /// The end of a start that this directory has lost and another node remembers.
-const CONCEDED: u64 = u64::MAX - 1;
+const LOST_TIMELINE_END: u64 = u64::MAX - 1;
 /// How long a start waits for others after the first answer, in microseconds.
-pub const PROVE_WITHIN: u64 = 2_000_000;
+pub const VERIFY_TIMEOUT_US: u64 = 2_000_000;
 
 /// The result of checking a returned point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum RollbackCheck {
     /// It lies in our history, or is known to be lost.
     Consistent,
     /// It does not lie in our history: we have lost data.
-    Contradicted,
+    RolledBack,
     /// It does not lie in our history, but before a point whose loss was conceded already, and its witness is known.
-    Outdated,
+    StalePeer,
     /// It is damaged or forged.
-    Forged,
+    InvalidMac,
 }
 
 /// The last point that another node has sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Known {
-    start: u64,
-    position: u64,
+struct PeerPosition {
+    timeline: u64,
+    sequence: u64,
     boot: u64,
 }
 
-impl Known {
-    const fn of(standing: &Standing) -> Self {
-        Self { start: standing.point.start, position: standing.point.position, boot: standing.boot }
+impl PeerPosition {
+    const fn from_signed(signed: &SignedPosition) -> Self {
+        Self {
+            timeline: signed.log_position.timeline,
+            sequence: signed.log_position.sequence,
+            boot: signed.boot,
+        }
     }
 }
 
 /// This node's history, and the last points of other nodes.
 #[derive(Debug)]
-pub struct Lineage {
+pub struct RollbackDetector {
     /// The starts of this directory, the present one last.
-    starts: Vec<Start>,
+    timelines: Vec<Timeline>,
     /// The position at which this start began.
     base: u64,
     /// How far the log is synced, in batches since its very first. Each lane learns it by itself.
-    position: AtomicU64,
+    sequence: AtomicU64,
     /// Under this node's own id: the youngest point whose loss was conceded.
-    heard: BTreeMap<NodeId, Known>,
+    peer_positions: BTreeMap<NodeId, PeerPosition>,
     /// Whether `heard` has changed since it was stored.
-    is_news: bool,
+    is_dirty: bool,
     /// The nodes that have answered a hello of this start.
-    told: BTreeSet<NodeId>,
-    /// Whether [`PROVE_WITHIN`] has passed.
-    is_time_over: bool,
+    confirmed_by: BTreeSet<NodeId>,
+    /// Whether [`VERIFY_TIMEOUT_US`] has passed.
+    deadline_passed: bool,
 }
 
-impl Lineage {
+impl RollbackDetector {
     /// Continues the stored history with a new start named `fresh`.
-    pub fn begin(map: &Map, recovered: &Recovered, fresh: u64) -> Result<Self, DecodeError> {
-        let mut starts = LINEAGE.find(&recovered.meta)?.unwrap_or_default();
-        let heard = HEARD.find(&recovered.meta)?.unwrap_or_default();
-        if let Some(last) = starts.last_mut() {
+    pub fn new(map: &PartitionMap, recovered: &StoredState, timeline_id: u64) -> Result<Self, DecodeError> {
+        let mut timelines = TIMELINES.find(&recovered.meta)?.unwrap_or_default();
+        let reported = PEER_POSITIONS.find(&recovered.meta)?.unwrap_or_default();
+        if let Some(last) = timelines.last_mut() {
             last.end = recovered.position;
         }
-        starts.push(Start { id: fresh, end: u64::MAX });
-        starts.drain(..starts.len().saturating_sub(STARTS));
+        timelines.push(Timeline { id: timeline_id, end: u64::MAX });
+        timelines.drain(..timelines.len().saturating_sub(MAX_TIMELINES));
         Ok(Self {
-            starts,
+            timelines,
             base: recovered.position,
-            position: recovered.position.into(),
-            heard: heard.into_iter().filter_map(|(node, standing)| unsealed(map, node, &standing)).collect(),
-            is_news: false,
-            told: BTreeSet::new(),
-            is_time_over: false,
+            sequence: recovered.position.into(),
+            peer_positions: reported
+                .into_iter()
+                .filter_map(|(node, signed)| verify(map, node, &signed))
+                .collect(),
+            is_dirty: false,
+            confirmed_by: BTreeSet::new(),
+            deadline_passed: false,
         })
     }
 
     /// The record of the directory's starts.
-    pub fn record(&self) -> Change {
-        LINEAGE.row(&self.starts)
+    pub fn record(&self) -> BatchOp {
+        TIMELINES.row(&self.timelines)
     }
 
     /// The directory's latest point. Its start is 0 until that is stored: after a crash, another start might take its place.
-    pub fn point(&self) -> Point {
-        let position = self.position.load(Ordering::Relaxed);
-        let present = self.starts.last().filter(|_| position > self.base);
-        Point { start: present.map_or(0, |start| start.id), position }
+    pub fn log_position(&self) -> LogPosition {
+        let sequence = self.sequence.load(Ordering::Relaxed);
+        let current = self.timelines.last().filter(|_| sequence > self.base);
+        LogPosition { timeline: current.map_or(0, |timeline| timeline.id), sequence }
     }
 
     /// The batches of this start are synced up to this one.
-    pub fn synced(&self, through: u64) {
-        self.position.fetch_max(self.base + through, Ordering::Relaxed);
+    pub fn on_synced(&self, through: u64) {
+        self.sequence.fetch_max(self.base + through, Ordering::Relaxed);
     }
 
     /// The starts to send to another node: from `remembered` on, or all if that one is unknown here.
-    pub fn claim(&self, remembered: Option<u64>) -> Vec<Start> {
-        if self.point().start == 0 {
+    pub fn timelines_for(&self, known_timeline: Option<u64>) -> Vec<Timeline> {
+        if self.log_position().timeline == 0 {
             return Vec::new();
         }
-        let from = remembered.and_then(|id| self.starts.iter().position(|start| start.id == id));
-        self.starts[from.unwrap_or(0)..].to_vec()
+        let from = known_timeline.and_then(|id| self.timelines.iter().position(|timeline| timeline.id == id));
+        self.timelines[from.unwrap_or(0)..].to_vec()
     }
 
     /// Records another node's history, and returns whether its last start is new. A history that does not continue the known
     /// one is ignored. The old point is kept, and returned to that node.
-    pub fn hear(&mut self, from: NodeId, hello: &Hello) -> bool {
-        let Some(present) = hello.lineage.last() else { return false };
-        let known = self.heard.get(&from).copied();
-        let continues = |known: &Known| {
-            hello.lineage.iter().any(|start| start.id == known.start && start.end >= known.position)
+    pub fn record_heartbeat(&mut self, from: NodeId, heartbeat: &Heartbeat) -> bool {
+        let Some(current) = heartbeat.timelines.last() else { return false };
+        let known = self.peer_positions.get(&from).copied();
+        let continues = |known: &PeerPosition| {
+            heartbeat
+                .timelines
+                .iter()
+                .any(|timeline| timeline.id == known.timeline && timeline.end >= known.sequence)
         };
         if known.as_ref().is_some_and(|known| !continues(known)) {
             return false;
         }
-        let same = known.filter(|known| known.start == present.id);
-        let position = same.map_or(hello.point.position, |known| known.position.max(hello.point.position));
-        let now = Known { start: present.id, position, boot: hello.boot };
-        self.is_news |= known != Some(now);
-        self.heard.insert(from, now);
+        let same = known.filter(|known| known.timeline == current.id);
+        let sequence = same.map_or(heartbeat.log_position.sequence, |known| {
+            known.sequence.max(heartbeat.log_position.sequence)
+        });
+        let updated = PeerPosition { timeline: current.id, sequence, boot: heartbeat.boot };
+        self.is_dirty |= known != Some(updated);
+        self.peer_positions.insert(from, updated);
         same.is_none()
     }
 
     /// Records a later point of the known start. New starts are only taken from hellos.
-    pub fn hear_point(&mut self, from: NodeId, start: u64, position: u64) {
-        if let Some(known) = self.heard.get_mut(&from)
-            && known.start == start
-            && known.position < position
+    pub fn record_position(&mut self, from: NodeId, timeline: u64, sequence: u64) {
+        if let Some(known) = self.peer_positions.get_mut(&from)
+            && known.timeline == timeline
+            && known.sequence < sequence
         {
-            known.position = position;
-            self.is_news = true;
+            known.sequence = sequence;
+            self.is_dirty = true;
         }
     }
 
     /// A node's last point, sealed.
-    pub fn remembered(&self, map: &Map, node: NodeId) -> Option<Standing> {
-        self.heard.get(&node).map(|known| sealed(map, node, known))
+    pub fn signed_position(&self, map: &PartitionMap, node: NodeId) -> Option<SignedPosition> {
+        self.peer_positions.get(&node).map(|known| sign(map, node, known))
     }
 
     /// Another node has answered a hello of this start. Returns whether it is the first.
-    pub fn note_told(&mut self, from: NodeId) -> bool {
-        let is_first = self.told.is_empty();
-        self.told.insert(from);
+    pub fn record_confirmation(&mut self, from: NodeId) -> bool {
+        let is_first = self.confirmed_by.is_empty();
+        self.confirmed_by.insert(from);
         is_first
     }
 
-    pub const fn end_waiting(&mut self) {
-        self.is_time_over = true;
+    pub const fn on_deadline(&mut self) {
+        self.deadline_passed = true;
     }
 
     /// Whether enough of the other owners have answered this start.
-    pub fn is_proven(&self, mut others: impl Iterator<Item = NodeId> + Clone) -> bool {
+    pub fn is_verified(&self, mut others: impl Iterator<Item = NodeId> + Clone) -> bool {
         let has_others = others.clone().next().is_some();
-        let all = others.clone().all(|node| self.told.contains(&node));
-        all || !has_others || self.is_time_over && others.any(|node| self.told.contains(&node))
+        let all = others.clone().all(|node| self.confirmed_by.contains(&node));
+        all || !has_others || self.deadline_passed && others.any(|node| self.confirmed_by.contains(&node))
     }
 
-    /// Checks whether a point returned to us is in our history. Call this before [`Self::hear`].
-    pub fn judge(&self, map: &Map, me: NodeId, witness: NodeId, heard: &Standing) -> Verdict {
-        if unsealed(map, me, heard).is_none() {
-            return Verdict::Forged;
+    /// Checks whether a point returned to us is in our history. Call this before [`Self::record_heartbeat`].
+    pub fn check(
+        &self,
+        map: &PartitionMap,
+        local_id: NodeId,
+        reporter: NodeId,
+        reported: &SignedPosition,
+    ) -> RollbackCheck {
+        if verify(map, local_id, reported).is_none() {
+            return RollbackCheck::InvalidMac;
         }
         // The present start ends where the log stands now: a machine may have been rolled back while it ran.
-        let end = |start: &Start| start.end.min(self.point().position);
-        let lies_in = |start: &Start| start.id == heard.point.start && heard.point.position <= end(start);
-        let is_conceded = |start: &Start| start.id == heard.point.start && start.end == CONCEDED;
+        let end = |timeline: &Timeline| timeline.end.min(self.log_position().sequence);
+        let contains = |timeline: &Timeline| {
+            timeline.id == reported.log_position.timeline && reported.log_position.sequence <= end(timeline)
+        };
+        let is_marked_lost = |timeline: &Timeline| {
+            timeline.id == reported.log_position.timeline && timeline.end == LOST_TIMELINE_END
+        };
         // Only clocks say which of two starts came first. A witness that we have never met may know a later one, of a copy.
-        let conceded = self.heard.get(&me).filter(|_| self.heard.contains_key(&witness));
-        if self.starts.iter().any(|start| lies_in(start) || is_conceded(start)) {
-            Verdict::Consistent
-        } else if conceded.is_some_and(|conceded| heard.boot < conceded.boot) {
-            Verdict::Outdated
+        let last_loss =
+            self.peer_positions.get(&local_id).filter(|_| self.peer_positions.contains_key(&reporter));
+        if self.timelines.iter().any(|timeline| contains(timeline) || is_marked_lost(timeline)) {
+            RollbackCheck::Consistent
+        } else if last_loss.is_some_and(|last_loss| reported.boot < last_loss.boot) {
+            RollbackCheck::StalePeer
         } else {
-            Verdict::Contradicted
+            RollbackCheck::RolledBack
         }
     }
 
     /// Records the start in `heard` as lost, so that this loss is detected only once. A new start, named `fresh`, begins here,
     /// since the present one may have lost a part of its own past.
-    pub fn concede(&mut self, me: NodeId, heard: &Standing, fresh: u64) {
-        let position = self.point().position;
-        if let Some(present) = self.starts.last_mut() {
-            present.end = position;
+    pub fn record_data_loss(&mut self, local_id: NodeId, reported: &SignedPosition, timeline_id: u64) {
+        let sequence = self.log_position().sequence;
+        if let Some(current) = self.timelines.last_mut() {
+            current.end = sequence;
         }
-        self.starts.push(Start { id: fresh, end: u64::MAX });
-        self.write_off(heard);
-        if self.heard.get(&me).is_none_or(|conceded| conceded.boot < heard.boot) {
-            self.heard.insert(me, Known::of(heard));
-            self.is_news = true;
+        self.timelines.push(Timeline { id: timeline_id, end: u64::MAX });
+        self.mark_timeline_lost(reported);
+        if self.peer_positions.get(&local_id).is_none_or(|last_loss| last_loss.boot < reported.boot) {
+            self.peer_positions.insert(local_id, PeerPosition::from_signed(reported));
+            self.is_dirty = true;
         }
     }
 
     /// Records an earlier start than the present one as lost, so that whoever remembers it takes our history again.
-    pub fn write_off(&mut self, heard: &Standing) {
-        self.starts.retain(|start| start.id != heard.point.start);
-        let before_present = self.starts.len().saturating_sub(1);
-        self.starts.insert(before_present, Start { id: heard.point.start, end: CONCEDED });
+    pub fn mark_timeline_lost(&mut self, reported: &SignedPosition) {
+        self.timelines.retain(|timeline| timeline.id != reported.log_position.timeline);
+        let before_current = self.timelines.len().saturating_sub(1);
+        self.timelines
+            .insert(before_current, Timeline { id: reported.log_position.timeline, end: LOST_TIMELINE_END });
     }
 
     /// The row with the last points of other nodes, if they have changed.
-    pub fn take_news(&mut self, map: &Map) -> Option<Change> {
-        if !std::mem::take(&mut self.is_news) {
+    pub fn take_dirty_row(&mut self, map: &PartitionMap) -> Option<BatchOp> {
+        if !std::mem::take(&mut self.is_dirty) {
             return None;
         }
-        let heard = self.heard.iter().map(|(node, known)| (*node, sealed(map, *node, known)));
-        Some(HEARD.row(&heard.collect()))
+        let reported = self.peer_positions.iter().map(|(node, known)| (*node, sign(map, *node, known)));
+        Some(PEER_POSITIONS.row(&reported.collect()))
     }
 }
 
-fn seal(map: &Map, of: NodeId, known: &Known) -> u64 {
+fn compute_mac(map: &PartitionMap, owner: NodeId, known: &PeerPosition) -> u64 {
     let mut bytes = b"standing".to_vec();
-    for number in [of.0, known.start, known.position, known.boot] {
+    for number in [owner.0, known.timeline, known.sequence, known.boot] {
         number.encode_to(&mut bytes);
     }
     map.keyed_digest(&bytes)
 }
 
-fn sealed(map: &Map, of: NodeId, known: &Known) -> Standing {
-    let Known { start, position, boot } = *known;
-    Standing { point: Point { start, position }, boot, seal: seal(map, of, known) }
+fn sign(map: &PartitionMap, owner: NodeId, known: &PeerPosition) -> SignedPosition {
+    let PeerPosition { timeline, sequence, boot } = *known;
+    SignedPosition {
+        log_position: LogPosition { timeline, sequence },
+        boot,
+        mac: compute_mac(map, owner, known),
+    }
 }
 
-fn unsealed(map: &Map, of: NodeId, standing: &Standing) -> Option<(NodeId, Known)> {
-    let known = Known::of(standing);
-    (seal(map, of, &known) == standing.seal).then_some((of, known))
+fn verify(map: &PartitionMap, owner: NodeId, signed: &SignedPosition) -> Option<(NodeId, PeerPosition)> {
+    let known = PeerPosition::from_signed(signed);
+    (compute_mac(map, owner, &known) == signed.mac).then_some((owner, known))
 }
 
 #[cfg(test)]
 mod tests {
-    use gramme_ring::{Keyspace, Member, PlanRequest, change::Rank, plan};
-    use gramme_wire::peer::Room;
+    use gramme_ring::{Member, Partitioner, PlanRequest, change::LayoutId, plan};
+    use gramme_wire::peer::DiskPressure;
 
     use super::*;
 
     const ME: NodeId = NodeId(1);
     const B: NodeId = NodeId(2);
 
-    fn map() -> Map {
+    fn map() -> PartitionMap {
         let members = [Member::new(ME), Member::new(B)];
         let request = PlanRequest { members: &members, replicas: 2, depth: 1, previous: None };
-        Map::new(plan(&request).expect("a plan").layout, Keyspace::new([5; 32]))
+        PartitionMap::new(plan(&request).expect("a plan").layout, Partitioner::new([5; 32]))
     }
 
     /// A start on what a record and a log of so many batches hold.
-    fn start(before: Option<&Lineage>, position: u64, fresh: u64) -> Lineage {
-        let mut recovered = Recovered { position, ..Recovered::default() };
-        if let Some(Change::Meta { name, value }) = before.map(Lineage::record) {
+    fn start_run(before: Option<&RollbackDetector>, sequence: u64, timeline_id: u64) -> RollbackDetector {
+        let mut recovered = StoredState { position: sequence, ..StoredState::default() };
+        if let Some(BatchOp::Meta { name, value }) = before.map(RollbackDetector::record) {
             recovered.meta.insert(name, value);
         }
-        Lineage::begin(&map(), &recovered, fresh).expect("its own record")
+        RollbackDetector::new(&map(), &recovered, timeline_id).expect("its own record")
     }
 
-    fn hello(of: &Lineage) -> Hello {
-        Hello {
+    fn heartbeat(owner: &RollbackDetector) -> Heartbeat {
+        Heartbeat {
             versions: (1, 1),
             boot: 9,
-            process: 1,
-            wall: 0,
-            layout: Rank::new(1, 1),
+            first_boot: 1,
+            wall_clock_us: 0,
+            layout: LayoutId::new(1, 1),
             layout_digest: 0,
             properties: 0,
             keys: 0,
             bytes: 0,
-            room: Room::Enough,
-            lineage: of.claim(None),
-            point: of.point(),
-            heard: None,
-            answers: 0,
-            losses: 0,
-            answers_losses: 0,
-            counts: true,
-            uncounted: Vec::new(),
-            keeps_for: Vec::new(),
-            delivered: gramme_wire::peer::Delivered::default(),
-            hold: (0, false),
-            has_lost_votes: false,
-            is_open: true,
-            pardons: false,
+            disk_pressure: DiskPressure::Enough,
+            timelines: owner.timelines_for(None),
+            log_position: owner.log_position(),
+            recipient_position: None,
+            acked_boot: 0,
+            data_loss_count: 0,
+            acked_data_loss_count: 0,
+            is_quorum_eligible: true,
+            ineligible: Vec::new(),
+            hint_targets: Vec::new(),
+            handoff_watermark: gramme_wire::peer::HandoffWatermark::default(),
+            transfer_pause: (0, false),
+            lost_acceptor_state: false,
+            has_not_voted: true,
+            waives_lost_votes: false,
         }
     }
 
-    fn judged(peer: &Lineage, of: &Lineage) -> Verdict {
-        of.judge(&map(), ME, B, &peer.remembered(&map(), ME).expect("it was heard"))
+    fn check_against(peer: &RollbackDetector, owner: &RollbackDetector) -> RollbackCheck {
+        owner.check(&map(), ME, B, &peer.signed_position(&map(), ME).expect("it was heard"))
     }
 
     #[test]
-    fn continuous_directory_stays_consistent_over_starts() {
-        let mut peer = start(None, 0, 77);
-        let mut node = start(None, 0, 1);
-        for fresh in 2..9 {
-            node.synced(10);
-            peer.hear(ME, &hello(&node));
-            node = start(Some(&node), node.point().position + 3, fresh);
-            assert_eq!(judged(&peer, &node), Verdict::Consistent);
+    fn intact_directory_stays_consistent_across_restarts() {
+        let mut peer = start_run(None, 0, 77);
+        let mut node = start_run(None, 0, 1);
+        for timeline_id in 2..9 {
+            node.on_synced(10);
+            peer.record_heartbeat(ME, &heartbeat(&node));
+            node = start_run(Some(&node), node.log_position().sequence + 3, timeline_id);
+            assert_eq!(check_against(&peer, &node), RollbackCheck::Consistent);
         }
     }
 
     #[test]
-    fn rolled_back_directory_is_contradicted_despite_new_writes() {
-        let mut peer = start(None, 0, 77);
-        let node = start(None, 0, 1);
-        node.synced(10);
-        peer.hear(ME, &hello(&node));
-        let mut back = start(Some(&node), 9, 2);
-        back.synced(1_000);
-        assert_eq!(judged(&peer, &back), Verdict::Contradicted);
+    fn rollback_is_detected_despite_new_writes() {
+        let mut peer = start_run(None, 0, 77);
+        let node = start_run(None, 0, 1);
+        node.on_synced(10);
+        peer.record_heartbeat(ME, &heartbeat(&node));
+        let mut rolled_back = start_run(Some(&node), 9, 2);
+        rolled_back.on_synced(1_000);
+        assert_eq!(check_against(&peer, &rolled_back), RollbackCheck::RolledBack);
         // Nor is its new history accepted as a continuation of the old one.
-        assert!(!peer.hear(ME, &hello(&back)));
-        assert_eq!(judged(&peer, &back), Verdict::Contradicted);
+        assert!(!peer.record_heartbeat(ME, &heartbeat(&rolled_back)));
+        assert_eq!(check_against(&peer, &rolled_back), RollbackCheck::RolledBack);
         // Once it has conceded, it is found out only once, and remembered by its new start.
-        back.concede(ME, &peer.remembered(&map(), ME).expect("it was heard"), 22);
-        assert_eq!(judged(&peer, &back), Verdict::Consistent);
-        assert!(peer.hear(ME, &hello(&back)));
-        let again = start(Some(&back), back.point().position, 3);
-        assert_eq!(judged(&peer, &again), Verdict::Consistent);
+        rolled_back.record_data_loss(ME, &peer.signed_position(&map(), ME).expect("it was heard"), 22);
+        assert_eq!(check_against(&peer, &rolled_back), RollbackCheck::Consistent);
+        assert!(peer.record_heartbeat(ME, &heartbeat(&rolled_back)));
+        let restarted = start_run(Some(&rolled_back), rolled_back.log_position().sequence, 3);
+        assert_eq!(check_against(&peer, &restarted), RollbackCheck::Consistent);
     }
 
     #[test]
-    fn only_a_start_before_a_conceded_one_is_outdated() {
-        let witness = |id, boot| {
-            let (mut peer, node) = (start(None, 0, 77), start(None, 0, id));
-            node.synced(10);
-            peer.synced(1);
-            peer.hear(ME, &Hello { boot, ..hello(&node) });
+    fn peer_is_stale_only_for_timeline_before_recorded_loss() {
+        let reporter = |id, boot| {
+            let (mut peer, node) = (start_run(None, 0, 77), start_run(None, 0, id));
+            node.on_synced(10);
+            peer.on_synced(1);
+            peer.record_heartbeat(ME, &Heartbeat { boot, ..heartbeat(&node) });
             peer
         };
-        let mut emptied = start(None, 0, 4);
-        assert_eq!(judged(&witness(1, 10), &emptied), Verdict::Contradicted);
-        emptied.concede(ME, &witness(2, 20).remembered(&map(), ME).expect("it was heard"), 5);
-        assert_eq!(judged(&witness(1, 10), &emptied), Verdict::Contradicted, "a stranger says so");
-        emptied.hear(B, &hello(&witness(7, 10)));
-        assert_eq!(judged(&witness(1, 10), &emptied), Verdict::Outdated);
-        assert_eq!(judged(&witness(3, 30), &emptied), Verdict::Contradicted);
+        let mut emptied = start_run(None, 0, 4);
+        assert_eq!(check_against(&reporter(1, 10), &emptied), RollbackCheck::RolledBack);
+        emptied.record_data_loss(ME, &reporter(2, 20).signed_position(&map(), ME).expect("it was heard"), 5);
+        assert_eq!(
+            check_against(&reporter(1, 10), &emptied),
+            RollbackCheck::RolledBack,
+            "a stranger says so"
+        );
+        emptied.record_heartbeat(B, &heartbeat(&reporter(7, 10)));
+        assert_eq!(check_against(&reporter(1, 10), &emptied), RollbackCheck::StalePeer);
+        assert_eq!(check_against(&reporter(3, 30), &emptied), RollbackCheck::RolledBack);
     }
 
     #[test]
-    fn emptied_or_forked_directory_is_contradicted() {
-        let mut peer = start(None, 0, 77);
-        let node = start(None, 0, 1);
-        node.synced(10);
-        let copy = start(Some(&node), 10, 2);
-        node.synced(11);
-        peer.hear(ME, &hello(&node));
-        assert_eq!(judged(&peer, &copy), Verdict::Contradicted);
-        assert_eq!(judged(&peer, &start(None, 0, 3)), Verdict::Contradicted);
-        assert_eq!(judged(&peer, &node), Verdict::Consistent);
+    fn wiped_or_forked_directory_is_detected_as_rollback() {
+        let mut peer = start_run(None, 0, 77);
+        let node = start_run(None, 0, 1);
+        node.on_synced(10);
+        let copy = start_run(Some(&node), 10, 2);
+        node.on_synced(11);
+        peer.record_heartbeat(ME, &heartbeat(&node));
+        assert_eq!(check_against(&peer, &copy), RollbackCheck::RolledBack);
+        assert_eq!(check_against(&peer, &start_run(None, 0, 3)), RollbackCheck::RolledBack);
+        assert_eq!(check_against(&peer, &node), RollbackCheck::Consistent);
     }
 
     #[test]
-    fn damaged_standing_is_rejected_as_forged() {
-        let mut peer = start(None, 0, 77);
-        let node = start(None, 0, 1);
-        node.synced(1);
-        peer.hear(ME, &hello(&node));
-        let mut heard = peer.remembered(&map(), ME).expect("it was heard");
-        heard.point.position = u64::MAX;
-        assert_eq!(node.judge(&map(), ME, B, &heard), Verdict::Forged);
+    fn corrupt_signed_position_fails_mac_check() {
+        let mut peer = start_run(None, 0, 77);
+        let node = start_run(None, 0, 1);
+        node.on_synced(1);
+        peer.record_heartbeat(ME, &heartbeat(&node));
+        let mut reported = peer.signed_position(&map(), ME).expect("it was heard");
+        reported.log_position.sequence = u64::MAX;
+        assert_eq!(node.check(&map(), ME, B, &reported), RollbackCheck::InvalidMac);
     }
 
     #[test]
-    fn start_is_proven_by_all_peers_or_by_one_after_a_wait() {
-        let mut node = start(None, 0, 1);
+    fn restart_is_verified_by_all_peers_or_one_after_timeout() {
+        let mut node = start_run(None, 0, 1);
         let others = [B, NodeId(3)];
-        let is_proven = |node: &Lineage| node.is_proven(others.into_iter());
-        assert!(node.is_proven(std::iter::empty()) && !is_proven(&node));
-        node.note_told(B);
-        assert!(!is_proven(&node));
-        node.end_waiting();
-        assert!(is_proven(&node));
-        let mut alone = start(None, 0, 1);
-        alone.end_waiting();
-        assert!(!is_proven(&alone), "at least one of the others");
+        let is_verified = |node: &RollbackDetector| node.is_verified(others.into_iter());
+        assert!(node.is_verified(std::iter::empty()) && !is_verified(&node));
+        node.record_confirmation(B);
+        assert!(!is_verified(&node));
+        node.on_deadline();
+        assert!(is_verified(&node));
+        let mut alone = start_run(None, 0, 1);
+        alone.on_deadline();
+        assert!(!is_verified(&alone), "at least one of the others");
     }
 }

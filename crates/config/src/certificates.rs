@@ -9,18 +9,18 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, bail};
 use gramme_ring::NodeId;
-use gramme_transport::{Authority, Credentials, Role, TlsServer};
+use gramme_transport::{CertificateAuthority, Credentials, Role, TlsServer};
 
 use crate::config::Config;
-use crate::files::{refuse_readable_by_others, write_private};
-use crate::time::since_1970;
+use crate::files::{ensure_private, write_private};
+use crate::time::unix_time;
 
 /// A certificate is renewed this many seconds before it expires: a third of a year.
-const DUE: u64 = 122 * 86_400;
+const RENEW_BEFORE_EXPIRY_SECS: u64 = 122 * 86_400;
 /// How often a node checks whether the file has changed.
-pub const LOOK: Duration = Duration::from_secs(2);
+pub const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How often a node checks whether its certificate is due for renewal.
-const THINK: Duration = Duration::from_secs(6 * 3_600);
+const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(6 * 3_600);
 
 /// Reads a PEM file. The error names the path.
 pub fn read_file(path: &Path) -> anyhow::Result<String> {
@@ -29,49 +29,49 @@ pub fn read_file(path: &Path) -> anyhow::Result<String> {
 
 /// The node's credentials as they are on its disk.
 pub fn read(config: &Config) -> anyhow::Result<Credentials> {
-    refuse_readable_by_others(&config.key)?;
+    ensure_private(&config.key)?;
     if config.ca_key.exists() {
-        refuse_readable_by_others(&config.ca_key)?;
+        ensure_private(&config.ca_key)?;
     }
     let (ca, cert, key) = (read_file(&config.ca)?, read_file(&config.cert)?, read_file(&config.key)?);
     Ok(Credentials::from_pem(ca.as_bytes(), cert.as_bytes(), key.as_bytes())?)
 }
 
 /// Encrypts HTTP, by default with the node's own certificate.
-pub fn https(config: &Config) -> anyhow::Result<TlsServer> {
+pub fn https_server(config: &Config) -> anyhow::Result<TlsServer> {
     let (chain, key) = https_files(config)?;
     Ok(TlsServer::from_pem(chain.as_bytes(), key.as_bytes())?)
 }
 
 /// Reloads the certificate for HTTPS.
-pub fn renew_https(config: &Config, server: &TlsServer) -> anyhow::Result<()> {
+pub fn reload_https(config: &Config, server: &TlsServer) -> anyhow::Result<()> {
     let (chain, key) = https_files(config)?;
     Ok(server.replace(chain.as_bytes(), key.as_bytes())?)
 }
 
 fn https_files(config: &Config) -> anyhow::Result<(String, String)> {
-    refuse_readable_by_others(&config.http_key)?;
+    ensure_private(&config.http_key)?;
     Ok((read_file(&config.http_cert)?, read_file(&config.http_key)?))
 }
 
 /// When the node's certificate expires, in seconds since 1970.
-pub fn until(config: &Config) -> anyhow::Result<u64> {
-    Ok(read(config)?.until())
+pub fn not_after(config: &Config) -> anyhow::Result<u64> {
+    Ok(read(config)?.not_after())
 }
 
 /// The node that the certificate belongs to.
-pub fn node(config: &Config) -> anyhow::Result<NodeId> {
+pub fn node_id(config: &Config) -> anyhow::Result<NodeId> {
     match *read(config)?.role() {
-        Role::Node(node) => Ok(node),
+        Role::Node(node_id) => Ok(node_id),
         Role::Client(_) => bail!("{} is a client's certificate, not a node's", config.cert.display()),
     }
 }
 
 /// The cluster's authority. Fails if this node does not have its key.
-pub fn authority(config: &Config) -> anyhow::Result<Authority> {
+pub fn load_ca(config: &Config) -> anyhow::Result<CertificateAuthority> {
     let key = read_file(&config.ca_key)
         .context("the key of the cluster's authority is needed, and another node has it (docs/founding.md, What to guard); if it is lost, `gramme certificate authority` makes another authority")?;
-    Ok(Authority::load(read(config)?.cluster(), read_file(&config.ca)?, key)?)
+    Ok(CertificateAuthority::load(read(config)?.cluster(), read_file(&config.ca)?, key)?)
 }
 
 /// The hosts that a node's certificate names, so that HTTPS clients can check it: those in its addresses, and its own machine.
@@ -96,31 +96,31 @@ pub fn own_hosts(config: &Config) -> Vec<String> {
 /// Replaces the certificate with a new one for the same key.
 pub fn renew(config: &Config) -> anyhow::Result<()> {
     let key = read_file(&config.key)?;
-    let issued = authority(config)?.renew_node(&key, &own_hosts(config))?;
+    let issued = load_ca(config)?.renew_node(&key, &own_hosts(config))?;
     // The key of an authority that is trusted no more would cut this node off.
     Credentials::from_pem(read_file(&config.ca)?.as_bytes(), issued.certificate.as_bytes(), key.as_bytes())?
-        .check()
+        .verify()
         .context("the key of the cluster's authority here does not belong to its certificate")?;
     write_private(&config.cert, issued.certificate.as_bytes())
 }
 
 /// Gives the cluster another authority, beginning with this node. It still trusts the old one.
-pub fn replace_authority(config: &Config) -> anyhow::Result<()> {
+pub fn rotate_ca(config: &Config) -> anyhow::Result<()> {
     // The old key may be lost.
     let old = read_file(&config.ca)?;
-    let new = Authority::found(read(config)?.cluster())?;
+    let new = CertificateAuthority::create(read(config)?.cluster())?;
     write_private(&config.ca, (new.certificate().to_owned() + &old).as_bytes())?;
     write_private(&config.ca_key, new.key().as_bytes())
 }
 
 /// Trusts only the newest authority from now on.
-pub fn drop_old_authorities(config: &Config) -> anyhow::Result<()> {
+pub fn drop_old_cas(config: &Config) -> anyhow::Result<()> {
     const END: &str = "-----END CERTIFICATE-----\n";
     let all = read_file(&config.ca)?;
     let first = all.split_inclusive(END).next().unwrap_or_default();
     // If this node's own certificate is not of that authority, it would be cut off.
     let (cert, key) = (read_file(&config.cert)?, read_file(&config.key)?);
-    Credentials::from_pem(first.as_bytes(), cert.as_bytes(), key.as_bytes())?.check().context(
+    Credentials::from_pem(first.as_bytes(), cert.as_bytes(), key.as_bytes())?.verify().context(
         "this node's certificate is of the old authority: renew it first (`gramme certificate renew`)",
     )?;
     write_private(&config.ca, first.as_bytes())
@@ -130,13 +130,14 @@ pub fn drop_old_authorities(config: &Config) -> anyhow::Result<()> {
 pub fn renew_if_due(config: &Config) {
     // The caller that needs the certificate reports the error.
     let Ok(credentials) = read(config) else { return };
-    let left = credentials.until().saturating_sub(since_1970().as_secs());
-    let has_moved =
-        || config.ca_key.exists() && own_hosts(config).iter().any(|host| !credentials.names(host));
-    if left > DUE && !has_moved() {
+    let remaining_secs = credentials.not_after().saturating_sub(unix_time().as_secs());
+    let hosts_changed = || {
+        config.ca_key.exists() && own_hosts(config).iter().any(|host| !credentials.is_valid_for_host(host))
+    };
+    if remaining_secs > RENEW_BEFORE_EXPIRY_SECS && !hosts_changed() {
         return;
     }
-    let days = left / 86_400;
+    let days = remaining_secs / 86_400;
     match renew(config) {
         Ok(()) => {
             tracing::info!(days, "renewed the certificate: the old one expired soon, or named other hosts");
@@ -150,24 +151,24 @@ pub fn renew_if_due(config: &Config) {
 
 /// Keeps the certificate of a running node valid.
 #[derive(Debug)]
-pub struct Keeper {
+pub struct CertRenewer {
     /// When the certificates of the node, of the authority and for HTTPS were changed.
     modified: [Option<SystemTime>; 4],
     /// When renewal was last considered.
-    thought: Instant,
+    last_check: Instant,
 }
 
-impl Keeper {
+impl CertRenewer {
     /// Renews the certificate if it is due, as part of a node's start.
     pub fn new(config: &Config) -> Self {
         renew_if_due(config);
-        Self { modified: modified(config), thought: Instant::now() }
+        Self { modified: modified(config), last_check: Instant::now() }
     }
 
     /// Renews the certificate if it is due. Returns whether the file has changed, by this or by any other program.
-    pub fn look(&mut self, config: &Config) -> bool {
-        if self.thought.elapsed() > THINK {
-            self.thought = Instant::now();
+    pub fn poll(&mut self, config: &Config) -> bool {
+        if self.last_check.elapsed() > RENEWAL_CHECK_INTERVAL {
+            self.last_check = Instant::now();
             renew_if_due(config);
         }
         let before = std::mem::replace(&mut self.modified, modified(config));

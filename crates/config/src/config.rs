@@ -8,14 +8,14 @@ use std::net::SocketAddr;
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
 
-use gramme_admission::Limits;
-use gramme_api::MOST_LANES;
-use gramme_gossip::{ADDRESS, ADDRESSES};
+use gramme_admission::ThrottleConfig;
+use gramme_api::MAX_SHARDS;
+use gramme_gossip::{MAX_ADDRESS_BYTES, MAX_ADDRESSES};
 use gramme_object::limits;
 use gramme_storage::EngineKind;
 use toml::de::{DeTable, DeValue};
 
-use crate::exit::{USAGE, failure};
+use crate::exit::{USAGE, exit_error};
 
 /// The settings of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,12 +40,12 @@ pub struct Config {
     pub max_value_bytes: usize,
     pub max_requests: usize,
     /// How many threads share the keys.
-    pub lanes: u8,
-    pub background: Limits,
+    pub worker_threads: u8,
+    pub background: ThrottleConfig,
     pub scrub_hours: usize,
     pub insecure_http: bool,
     /// Whether the node runs although its cluster has given it up. Not a setting.
-    pub is_apart: bool,
+    pub is_rescue_mode: bool,
     /// Whether HTTP is encrypted.
     pub http_tls: bool,
     /// The certificates and the key for that, beginning with the node's.
@@ -57,15 +57,15 @@ pub struct Config {
     pub insecure_redis: bool,
     pub redis_tls: bool,
     /// Where to look for all other nodes, beside the addresses that they are known to have.
-    pub peers: Vec<String>,
+    pub seeds: Vec<String>,
     /// Host names under which browsers may reach the node, beside its own.
     pub http_hosts: Vec<String>,
 }
 
 /// The configuration file, unless another is named.
-pub const CONFIG: &str = "gramme.toml";
+pub const DEFAULT_CONFIG_FILE: &str = "gramme.toml";
 /// The longest name of a node, in bytes.
-const NAME: usize = 64;
+const MAX_NAME_LEN: usize = 64;
 
 /// A setting's name and default. In the environment, the name is in capitals and prefixed with `GRAMME_`.
 struct Setting {
@@ -115,26 +115,26 @@ const SETTINGS: [Setting; 29] = [
 pub struct ConfigErrors(Vec<String>);
 
 /// A setting's value and where it was set.
-struct Given {
+struct RawSetting {
     value: String,
-    place: String,
+    source: String,
 }
 
-struct Reader {
-    given: BTreeMap<&'static str, Given>,
+struct ConfigReader {
+    raw_settings: BTreeMap<&'static str, RawSetting>,
     base: PathBuf,
     errors: Vec<String>,
 }
 
 /// Whether the environment has all that a node must be told.
-pub fn sets_up_node(environment: impl Fn(&str) -> Option<String>) -> bool {
+pub fn env_configures_node(environment: impl Fn(&str) -> Option<String>) -> bool {
     ["GRAMME_HTTP", "GRAMME_QUIC"].iter().all(|name| environment(name).is_some())
 }
 
 /// Reads the settings that a command needs of a node.
 pub fn load(path: &Path) -> anyhow::Result<Config> {
     let config = Config::load(path, &[], |name| std::env::var(name).ok());
-    config.map_err(|errors| failure(USAGE, errors.to_string()))
+    config.map_err(|errors| exit_error(USAGE, errors.to_string()))
 }
 
 impl Config {
@@ -144,9 +144,9 @@ impl Config {
             Some(advertised) => Ok(advertised.clone()),
             None if self.quic.ip().is_unspecified() || self.quic.port() == 0 => {
                 let quic = self.quic;
-                let what =
+                let message =
                     format!("other nodes cannot connect to {quic}; set `advertise` to this node's address");
-                Err(failure(USAGE, what))
+                Err(exit_error(USAGE, message))
             }
             None => Ok(vec![self.quic.to_string()]),
         }
@@ -159,22 +159,22 @@ impl Config {
         environment: impl Fn(&str) -> Option<String>,
     ) -> Result<Self, ConfigErrors> {
         let base = path.parent().unwrap_or(Path::new("")).to_owned();
-        let mut reader = Reader { given: BTreeMap::new(), base, errors: Vec::new() };
+        let mut reader = ConfigReader { raw_settings: BTreeMap::new(), base, errors: Vec::new() };
         // Containers have no file, but an environment.
-        if path != Path::new(CONFIG) || path.exists() || !sets_up_node(&environment) {
+        if path != Path::new(DEFAULT_CONFIG_FILE) || path.exists() || !env_configures_node(&environment) {
             reader.read_file(path);
         }
         for Setting { name, .. } in &SETTINGS {
             let variable = format!("GRAMME_{}", name.to_uppercase());
             if let Some(value) = environment(&variable) {
-                reader.given.insert(name, Given { value, place: variable });
+                reader.raw_settings.insert(name, RawSetting { value, source: variable });
             }
         }
         for (name, value) in overrides {
             match SETTINGS.iter().find(|setting| setting.name == name) {
                 Some(setting) => {
-                    let given = Given { value: value.clone(), place: "command line".to_owned() };
-                    reader.given.insert(setting.name, given);
+                    let raw = RawSetting { value: value.clone(), source: "command line".to_owned() };
+                    reader.raw_settings.insert(setting.name, raw);
                 }
                 None => reader.errors.push(format!("command line: {name}: unknown setting")),
             }
@@ -187,7 +187,7 @@ impl Config {
     }
 }
 
-impl Reader {
+impl ConfigReader {
     fn read_file(&mut self, path: &Path) {
         match fs::read_to_string(path) {
             Ok(text) => self.read_text(path, &text),
@@ -196,7 +196,7 @@ impl Reader {
     }
 
     fn read_text(&mut self, path: &Path, text: &str) {
-        let place = |at: usize| {
+        let source = |at: usize| {
             let line = text[..at.min(text.len())].matches('\n').count() + 1;
             format!("{}:{line}", path.display())
         };
@@ -204,21 +204,22 @@ impl Reader {
             Ok(table) => table,
             Err(error) => {
                 let at = error.span().map_or(0, |span| span.start);
-                return self.errors.push(format!("{}: {}", place(at), error.message()));
+                return self.errors.push(format!("{}: {}", source(at), error.message()));
             }
         };
         for (key, value) in table.get_ref() {
-            let (name, place) = (key.get_ref(), place(key.span().start));
+            let (name, source) = (key.get_ref(), source(key.span().start));
             let Some(setting) = SETTINGS.iter().find(|setting| setting.name == name) else {
-                self.errors.push(format!("{place}: {name}: unknown setting"));
+                self.errors.push(format!("{source}: {name}: unknown setting"));
                 continue;
             };
             match scalar(value.get_ref()) {
                 Some(value) => {
-                    self.given.insert(setting.name, Given { value, place });
+                    self.raw_settings.insert(setting.name, RawSetting { value, source });
                 }
                 None => {
-                    self.errors.push(format!("{place}: {name}: expected a string, an integer or true/false"));
+                    self.errors
+                        .push(format!("{source}: {name}: expected a string, an integer or true/false"));
                 }
             }
         }
@@ -237,19 +238,20 @@ impl Reader {
             self.parse("engine", |name| if name.is_empty() { Ok(None) } else { name.parse().map(Some) });
         let log = self.parse("log", log_filter);
         let log_format = self.parse("log_format", log_format);
-        let max_value_bytes = self.parse("max_value_bytes", |value| number(value, 1, limits::MAX_VALUE));
+        let max_value_bytes =
+            self.parse("max_value_bytes", |value| number(value, 1, limits::MAX_VALUE_BYTES));
         let max_requests = self.parse("max_requests", |value| number(value, 1, 1_000_000));
-        let lanes = self.parse("lanes", lanes);
+        let worker_threads = self.parse("lanes", parse_worker_threads);
         let background_mib = self.parse("background_mib", |value| number(value, 1, 1 << 14));
         let foreground_p99_ms = self.parse("foreground_p99_ms", |value| number(value, 1, 10_000));
         let scrub_hours = self.parse("scrub_hours", |value| number(value, 1, 24 * 366));
         let redis = self.parse("redis", |value| (!value.is_empty()).then(|| address(value)).transpose());
-        let (insecure_http, http_tls) = self.protection("http", http, "use --insecure-http");
+        let (insecure_http, http_tls) = self.security_settings("http", http, "use --insecure-http");
         let (insecure_redis, redis_tls) =
-            self.protection("redis", redis.flatten(), "set insecure_redis = true");
+            self.security_settings("redis", redis.flatten(), "set insecure_redis = true");
         let (http_cert, http_key) = (self.path("http_cert"), self.path("http_key"));
         let http_hosts = self.parse("http_hosts", hosts);
-        let peers = self.parse("peers", |value| advertised(value).map(Option::unwrap_or_default));
+        let seeds = self.parse("peers", |value| advertised(value).map(Option::unwrap_or_default));
         Some(Config {
             name: name?,
             data_dir: data_dir?,
@@ -267,15 +269,15 @@ impl Reader {
             log_format: log_format?,
             max_value_bytes: max_value_bytes?,
             max_requests: max_requests?,
-            lanes: lanes?,
-            background: Limits {
-                most: (background_mib? as u64) << 20,
-                target: foreground_p99_ms? as u64 * 1_000,
-                ..Limits::USUAL
+            worker_threads: worker_threads?,
+            background: ThrottleConfig {
+                max_rate: (background_mib? as u64) << 20,
+                target_p99: foreground_p99_ms? as u64 * 1_000,
+                ..ThrottleConfig::DEFAULT
             },
             scrub_hours: scrub_hours?,
             insecure_http: insecure_http?,
-            is_apart: false,
+            is_rescue_mode: false,
             http_tls: http_tls?,
             http_cert: http_cert?,
             http_key: http_key?,
@@ -283,40 +285,42 @@ impl Reader {
             redis: redis?,
             insecure_redis: insecure_redis?,
             redis_tls: redis_tls?,
-            peers: peers?,
+            seeds: seeds?,
         })
     }
 
     /// Whether an interface is open to strangers, and whether it is encrypted.
-    fn protection(
+    fn security_settings(
         &mut self,
         name: &str,
         address: Option<SocketAddr>,
-        to_open: &str,
+        insecure_hint: &str,
     ) -> (Option<bool>, Option<bool>) {
-        let truth = |value: &str| value.parse().map_err(|_| format!("expected true or false, not '{value}'"));
-        let (is_open, setting) = (self.parse(&format!("insecure_{name}"), truth), format!("{name}_tls"));
-        let exposed = address.filter(|address| !address.ip().is_loopback() && is_open == Some(false));
-        let has_tls =
-            self.parse(&setting, |value| if value.is_empty() { Ok(exposed.is_some()) } else { truth(value) });
+        let boolean =
+            |value: &str| value.parse().map_err(|_| format!("expected true or false, not '{value}'"));
+        let (is_insecure, setting) =
+            (self.parse(&format!("insecure_{name}"), boolean), format!("{name}_tls"));
+        let exposed = address.filter(|address| !address.ip().is_loopback() && is_insecure == Some(false));
+        let has_tls = self
+            .parse(&setting, |value| if value.is_empty() { Ok(exposed.is_some()) } else { boolean(value) });
         if let (Some(address), Some(false)) = (exposed, has_tls) {
-            self.error(&setting, &format!("{address} can be reached from other machines, which would see all data and secrets; encrypt it, listen on 127.0.0.1, or {to_open}"));
+            self.error(&setting, &format!("{address} can be reached from other machines, which would see all data and secrets; encrypt it, listen on 127.0.0.1, or {insecure_hint}"));
         }
-        (is_open, has_tls)
+        (is_insecure, has_tls)
     }
 
     fn parse<T>(&mut self, name: &str, parse: impl FnOnce(&str) -> Result<T, String>) -> Option<T> {
         let default =
             SETTINGS.iter().find(|setting| setting.name == name).and_then(|setting| setting.default);
-        let value = self.given.get(name).map(|given| given.value.clone()).or(default.map(str::to_owned));
+        let value = self.raw_settings.get(name).map(|raw| raw.value.clone()).or(default.map(str::to_owned));
         let Some(value) = value else {
             self.errors.push(format!("{name}: this setting is required"));
             return None;
         };
         match parse(&value) {
             Ok(value) => Some(value),
-            Err(why) => {
-                self.error(name, &why);
+            Err(reason) => {
+                self.error(name, &reason);
                 None
             }
         }
@@ -328,9 +332,9 @@ impl Reader {
         Some(self.base.join(path))
     }
 
-    fn error(&mut self, name: &str, why: &str) {
-        let place = self.given.get(name).map_or("default", |given| given.place.as_str());
-        self.errors.push(format!("{place}: {name}: {why}"));
+    fn error(&mut self, name: &str, reason: &str) {
+        let source = self.raw_settings.get(name).map_or("default", |raw| raw.source.as_str());
+        self.errors.push(format!("{source}: {name}: {reason}"));
     }
 }
 
@@ -338,19 +342,19 @@ fn scalar(value: &DeValue<'_>) -> Option<String> {
     match value {
         DeValue::String(text) => Some(text.to_string()),
         DeValue::Integer(integer) if integer.radix() == 10 => Some(integer.as_str().to_owned()),
-        DeValue::Boolean(truth) => Some(truth.to_string()),
+        DeValue::Boolean(boolean) => Some(boolean.to_string()),
         _ => None,
     }
 }
 
 /// A name for people, by default that of the machine.
 fn name(value: &str) -> Result<String, String> {
-    let is_good = |letter: char| letter.is_alphanumeric() || "-_.".contains(letter);
+    let is_allowed = |letter: char| letter.is_alphanumeric() || "-_.".contains(letter);
     if value.is_empty() {
         return Ok(rustix::system::uname().nodename().to_string_lossy().into_owned());
     }
-    if value.len() > NAME || !value.chars().all(is_good) {
-        return Err(format!("expected at most {NAME} letters, digits, dots, - or _, not '{value}'"));
+    if value.len() > MAX_NAME_LEN || !value.chars().all(is_allowed) {
+        return Err(format!("expected at most {MAX_NAME_LEN} letters, digits, dots, - or _, not '{value}'"));
     }
     Ok(value.to_owned())
 }
@@ -373,15 +377,16 @@ fn advertised(value: &str) -> Result<Option<Vec<String>>, String> {
 
 /// Checks that these look like addresses that a node can connect to.
 pub fn check_addresses(addresses: &[String]) -> Result<(), String> {
-    let is_dialled = |address: &String| {
+    let is_connectable = |address: &String| {
         let port = address.rsplit_once(':').filter(|(host, _)| !host.is_empty()).map(|(_, port)| port);
-        address.len() <= ADDRESS && port.is_some_and(|port| port.parse::<u16>().is_ok_and(|port| port > 0))
+        address.len() <= MAX_ADDRESS_BYTES
+            && port.is_some_and(|port| port.parse::<u16>().is_ok_and(|port| port > 0))
     };
-    if addresses.len() > ADDRESSES {
-        return Err(format!("at most {ADDRESSES} addresses"));
+    if addresses.len() > MAX_ADDRESSES {
+        return Err(format!("at most {MAX_ADDRESSES} addresses"));
     }
-    match addresses.iter().find(|address| !is_dialled(address)) {
-        Some(wrong) => Err(format!("expected addresses like n1.example.org:7098, not '{wrong}'")),
+    match addresses.iter().find(|address| !is_connectable(address)) {
+        Some(invalid) => Err(format!("expected addresses like n1.example.org:7098, not '{invalid}'")),
         None => Ok(()),
     }
 }
@@ -389,29 +394,29 @@ pub fn check_addresses(addresses: &[String]) -> Result<(), String> {
 /// Parses host names, separated by spaces.
 fn hosts(value: &str) -> Result<Vec<String>, String> {
     let hosts: Vec<String> = value.split_whitespace().map(str::to_owned).collect();
-    let is_good =
+    let is_allowed =
         |host: &String| host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-    match hosts.iter().find(|host| !is_good(host)) {
-        Some(wrong) => Err(format!(
-            "expected host names like store.example.org, of ASCII letters and without ports, not '{wrong}'"
+    match hosts.iter().find(|host| !is_allowed(host)) {
+        Some(invalid) => Err(format!(
+            "expected host names like store.example.org, of ASCII letters and without ports, not '{invalid}'"
         )),
         None => Ok(hosts),
     }
 }
 
-fn number(value: &str, least: usize, most: usize) -> Result<usize, String> {
-    let parsed = value.parse().ok().filter(|number| (least..=most).contains(number));
-    parsed.ok_or_else(|| format!("expected a number from {least} to {most}, not '{value}'"))
+fn number(value: &str, min: usize, max: usize) -> Result<usize, String> {
+    let parsed = value.parse().ok().filter(|number| (min..=max).contains(number));
+    parsed.ok_or_else(|| format!("expected a number from {min} to {max}, not '{value}'"))
 }
 
 /// By default, one lane for each processor.
-fn lanes(value: &str) -> Result<u8, String> {
-    let most = usize::from(MOST_LANES);
-    let lanes = match value {
-        "" => std::thread::available_parallelism().map_or(1, NonZero::get).min(most),
-        value => number(value, 1, most)?,
+fn parse_worker_threads(value: &str) -> Result<u8, String> {
+    let max = usize::from(MAX_SHARDS);
+    let worker_threads = match value {
+        "" => std::thread::available_parallelism().map_or(1, NonZero::get).min(max),
+        value => number(value, 1, max)?,
     };
-    Ok(lanes as u8)
+    Ok(worker_threads as u8)
 }
 
 /// Checks what to log. A word alone would mean a part of the program, and turn off everything else.
@@ -421,9 +426,9 @@ fn log_filter(value: &str) -> Result<String, String> {
         level.parse::<tracing::level_filters::LevelFilter>().is_ok()
     };
     match value.split(',').find(|part| !is_known(part)) {
-        Some(wrong) => {
+        Some(invalid) => {
             let levels = "off, error, warn, info, debug or trace";
-            Err(format!("expected {levels}, or PART=LEVEL, separated by commas, not '{wrong}'"))
+            Err(format!("expected {levels}, or PART=LEVEL, separated by commas, not '{invalid}'"))
         }
         None => Ok(value.to_owned()),
     }
@@ -431,7 +436,7 @@ fn log_filter(value: &str) -> Result<String, String> {
 
 fn log_format(value: &str) -> Result<LogFormat, String> {
     match value {
-        "human" => Ok(LogFormat::Human),
+        "human" => Ok(LogFormat::Text),
         "json" => Ok(LogFormat::Json),
         _ => Err(format!("expected human or json, not '{value}'")),
     }
@@ -440,16 +445,16 @@ fn log_format(value: &str) -> Result<LogFormat, String> {
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {
-    Human,
+    Text,
     Json,
 }
 
 /// The log target of security events, such as rejected logins.
-pub const AUDIT: &str = "gramme::audit";
+pub const AUDIT_TARGET: &str = "gramme::audit";
 
 #[cfg(any(test, fuzzing))]
 pub fn fuzz(text: &str) {
-    let mut reader = Reader { given: BTreeMap::new(), base: PathBuf::new(), errors: Vec::new() };
+    let mut reader = ConfigReader { raw_settings: BTreeMap::new(), base: PathBuf::new(), errors: Vec::new() };
     reader.read_text(Path::new("gramme.toml"), text);
     let _ = reader.build();
 }
@@ -467,14 +472,14 @@ mod tests {
         let variable = |name: &str| {
             environment.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned())
         };
-        let shown = directory.path().display().to_string() + "/";
-        Config::load(&path, &overrides, variable).map_err(|error| error.to_string().replace(&shown, ""))
+        let prefix = directory.path().display().to_string() + "/";
+        Config::load(&path, &overrides, variable).map_err(|error| error.to_string().replace(&prefix, ""))
     }
 
     const MINIMAL: &str = "http = \"127.0.0.1:1\"\nquic = \"127.0.0.1:2\"\n";
 
     #[test]
-    fn the_nearer_source_wins() {
+    fn flags_override_environment_and_environment_overrides_file() {
         let file = format!("{MINIMAL}max_requests = 10\n");
         let from_file = load(&file, &[], &[]).expect("valid");
         assert_eq!((from_file.max_requests, from_file.log.as_str()), (10, "info"));
@@ -484,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn every_mistake_is_told_with_its_place() {
+    fn all_errors_are_reported_with_source_location() {
         let file = "http = \"nowhere\"\nengine = \"rocks\"\n\ncolour = 3\nlog = [1]\n";
         let error =
             load(file, &[("shape", "round")], &[("GRAMME_MAX_REQUESTS", "none")]).expect_err("mistakes");
@@ -502,7 +507,7 @@ mod tests {
     }
 
     #[test]
-    fn http_is_encrypted_where_others_can_reach_it() {
+    fn http_defaults_to_tls_on_non_loopback_address() {
         let file = "http = \"0.0.0.0:1\"\nquic = \"127.0.0.1:2\"\n";
         let is_encrypted = |more: &[_]| load(file, more, &[]).map(|config| config.http_tls);
         assert_eq!(is_encrypted(&[]), Ok(true));
@@ -512,19 +517,22 @@ mod tests {
     }
 
     #[test]
-    fn advertised_addresses_have_a_host_and_a_port() {
+    fn advertised_addresses_require_host_and_port() {
         let addresses = |text: &str| load(&format!("{MINIMAL}advertise = \"{text}\"\n"), &[], &[]);
         assert_eq!(addresses("").expect("none").advertise, None);
         let two = addresses("n1.example.org:7098 [::1]:7098").expect("two").advertise;
         assert_eq!(two, Some(vec!["n1.example.org:7098".to_owned(), "[::1]:7098".to_owned()]));
-        for wrong in ["n1.example.org", ":7098", "n1:0", "n1:70000", "a:1 b"] {
-            assert!(addresses(wrong).expect_err("refused").contains("gramme.toml:3: advertise: "), "{wrong}");
+        for invalid in ["n1.example.org", ":7098", "n1:0", "n1:70000", "a:1 b"] {
+            assert!(
+                addresses(invalid).expect_err("refused").contains("gramme.toml:3: advertise: "),
+                "{invalid}"
+            );
         }
         assert!(addresses(&"n:1 ".repeat(9)).expect_err("too many").contains("at most 8"));
     }
 
     #[test]
-    fn broken_toml_is_placed() {
+    fn invalid_toml_error_has_line_number() {
         let error = load("http = \"127.0.0.1:1\"\nquic = = 3\n", &[], &[]).expect_err("broken");
         assert!(error.contains("gramme.toml:2:"), "{error}");
     }

@@ -7,33 +7,33 @@ pub const USAGE: u8 = 2;
 /// No node could be reached.
 pub const UNREACHABLE: u8 = 3;
 /// The request was refused, its outcome is unknown, or any other error.
-pub const REFUSED: u8 = 4;
+pub const REJECTED: u8 = 4;
 
 /// The cluster is not well.
-pub const UNWELL: u8 = 5;
+pub const UNHEALTHY: u8 = 5;
 
 /// An error with the process's exit code.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
-pub struct Failure {
+pub struct ExitError {
     code: u8,
     message: String,
 }
 
 /// An error that ends the process with `code`.
-pub fn failure(code: u8, message: impl Into<String>) -> anyhow::Error {
-    Failure { code, message: message.into() }.into()
+pub fn exit_error(code: u8, message: impl Into<String>) -> anyhow::Error {
+    ExitError { code, message: message.into() }.into()
 }
 
 /// The same error with another text.
-pub fn retell(error: anyhow::Error, tell: impl FnOnce(&str) -> String) -> anyhow::Error {
-    match error.downcast::<Failure>() {
-        Ok(Failure { code, message }) => failure(code, tell(&message)),
+pub fn map_message(error: anyhow::Error, map: impl FnOnce(&str) -> String) -> anyhow::Error {
+    match error.downcast::<ExitError>() {
+        Ok(ExitError { code, message }) => exit_error(code, map(&message)),
         Err(error) => error,
     }
 }
 
 /// Returns the exit code for an error.
 pub fn code(error: &anyhow::Error) -> u8 {
-    error.downcast_ref::<Failure>().map_or(REFUSED, |failure| failure.code)
+    error.downcast_ref::<ExitError>().map_or(REJECTED, |exit| exit.code)
 }

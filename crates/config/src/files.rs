@@ -13,12 +13,12 @@ pub fn write_private(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
 }
 
 /// Creates a directory that only its owner may enter. An existing directory keeps its permissions.
-pub fn make_private(directory: &Path) -> anyhow::Result<()> {
+pub fn create_private_dir(directory: &Path) -> anyhow::Result<()> {
     raw::create_directories(directory).with_context(|| format!("cannot make {}", directory.display()))
 }
 
 /// Refuses a file that other users may read, because it contains a key.
-pub fn refuse_readable_by_others(path: &Path) -> anyhow::Result<()> {
+pub fn ensure_private(path: &Path) -> anyhow::Result<()> {
     let metadata = fs::metadata(path).with_context(|| format!("cannot read {}", path.display()))?;
     let mode = metadata.permissions().mode() & 0o777;
     ensure!(mode & 0o077 == 0, "{} can be read by other users (mode {mode:o}); make it 0600", path.display());

@@ -1,16 +1,16 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
+pub mod bootstrap;
 pub mod certificates;
 pub mod config;
-pub mod network_partition;
 pub mod exit;
 pub mod files;
-pub mod bootstrap;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
 pub mod fuzz;
 pub mod joining;
+pub mod network_partition;
 pub mod ports;
 pub mod removal;
 pub mod ring_file;

@@ -6,23 +6,27 @@ use std::ops::RangeInclusive;
 
 use anyhow::bail;
 
-use crate::exit::{USAGE, failure};
+use crate::exit::{USAGE, exit_error};
 
 /// Names the ports to pick from. Two clusters with different ones never take those of each other's stopped nodes.
-const RANGE: &str = "GRAMME_DEV_PORTS";
-const USUAL: &str = "10000-65535";
-const TRIES: usize = 1_000;
+const PORT_RANGE_ENV: &str = "GRAMME_DEV_PORTS";
+const DEFAULT_PORT_RANGE: &str = "10000-65535";
+const MAX_ATTEMPTS: usize = 1_000;
 
 /// `count` different ports, each currently free for TCP and UDP on this machine, and not `taken` by a node that does not run.
 pub fn pick(count: usize, taken: &[u16]) -> anyhow::Result<Vec<u16>> {
-    let range = std::env::var_os(RANGE).map_or_else(|| USUAL.into(), |range| range.display().to_string());
+    let range = std::env::var_os(PORT_RANGE_ENV)
+        .map_or_else(|| DEFAULT_PORT_RANGE.into(), |range| range.display().to_string());
     let Some(ports) = parse(&range) else {
-        return Err(failure(USAGE, format!("{RANGE}: expected ports such as 7000-7999, not '{range}'")));
+        return Err(exit_error(
+            USAGE,
+            format!("{PORT_RANGE_ENV}: expected ports such as 7000-7999, not '{range}'"),
+        ));
     };
     // Whoever names ports gets them.
-    let (low, high) = if range == USUAL { ephemeral_range() } else { (0, 0) };
+    let (low, high) = if range == DEFAULT_PORT_RANGE { ephemeral_range() } else { (0, 0) };
     let mut picked = Vec::new();
-    for _ in 0..TRIES + 4 * count {
+    for _ in 0..MAX_ATTEMPTS + 4 * count {
         let port = rand::random_range(ports.clone());
         if !(low..=high).contains(&port) && !picked.contains(&port) && !taken.contains(&port) && is_free(port)
         {
@@ -32,7 +36,7 @@ pub fn pick(count: usize, taken: &[u16]) -> anyhow::Result<Vec<u16>> {
             return Ok(picked);
         }
     }
-    bail!("could not find {count} free ports in {range}; name others in {RANGE}")
+    bail!("could not find {count} free ports in {range}; name others in {PORT_RANGE_ENV}")
 }
 
 fn parse(range: &str) -> Option<RangeInclusive<u16>> {
@@ -61,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_range_has_at_least_one_port() {
+    fn parse_rejects_empty_or_invalid_range() {
         assert_eq!(parse("7000-7000"), Some(7_000..=7_000));
         assert_eq!(["", "7000", "7001-7000", "0-9", "1-65536"].map(parse), [const { None }; 5]);
     }

@@ -13,13 +13,13 @@ use anyhow::{Context, bail};
 
 use crate::config::Config;
 
-fn note_path(ring: &Path) -> PathBuf {
+fn marker_path(ring: &Path) -> PathBuf {
     ring.with_extension("removed")
 }
 
 /// The message for the operator.
-pub const fn reason(is_given_up: bool) -> &'static str {
-    if is_given_up {
+pub const fn reason(is_force_removed: bool) -> &'static str {
+    if is_force_removed {
         "this node was given up as lost, or is an old copy of one that was removed. Only in the first case may it have writes that \
          the cluster lacks. To save them, start it with `gramme node --apart`, and run `gramme backup saved --partial` there and \
          `gramme restore saved` in the cluster; that also brings back values that were deleted or replaced since. `gramme join` lets the machine \
@@ -31,15 +31,15 @@ pub const fn reason(is_given_up: bool) -> &'static str {
 }
 
 /// Records the removal beside the ring file.
-pub fn note(ring: &Path, reason: &str) {
-    if let Err(error) = fs::write(note_path(ring), reason) {
+pub fn record(ring: &Path, reason: &str) {
+    if let Err(error) = fs::write(marker_path(ring), reason) {
         tracing::error!(%error, "cannot record that this node was removed; do not start it again");
     }
 }
 
 /// When the node was removed from its cluster, if it was.
-pub fn since(ring: &Path) -> Option<SystemTime> {
-    fs::metadata(note_path(ring)).and_then(|note| note.modified()).ok()
+pub fn removed_at(ring: &Path) -> Option<SystemTime> {
+    fs::metadata(marker_path(ring)).and_then(|marker| marker.modified()).ok()
 }
 
 /// Checks that the node was not removed from its cluster.
@@ -47,41 +47,42 @@ pub fn since(ring: &Path) -> Option<SystemTime> {
 /// # Errors
 /// The reason why the node must not start.
 pub fn check(ring: &Path) -> anyhow::Result<()> {
-    match fs::read_to_string(note_path(ring)) {
+    match fs::read_to_string(marker_path(ring)) {
         Ok(reason) => bail!("{reason}"),
         Err(_) => Ok(()),
     }
 }
 
 /// Moves the files of a removed node aside, so that its machine can belong to a cluster again. Returns the new names.
-pub fn set_aside(config: &Config) -> anyhow::Result<Vec<PathBuf>> {
-    let note = note_path(&config.ring);
-    if !note.exists() {
+pub fn archive_files(config: &Config) -> anyhow::Result<Vec<PathBuf>> {
+    let marker = marker_path(&config.ring);
+    if !marker.exists() {
         return Ok(Vec::new());
     }
     let Config { data_dir, ca, ca_key, cert, key, ring, .. } = config;
-    let with = |path: &Path, number: u32| {
+    let with_suffix = |path: &Path, number: u32| {
         let mut name = path.as_os_str().to_owned();
         name.push(format!(".removed-{number}"));
         PathBuf::from(name)
     };
     // The note goes last: without it, the rest would pass for a member.
-    let files = [data_dir, ca, ca_key, cert, key, ring, &note];
-    let number =
-        (1..).find(|number| !files.iter().any(|file| with(file, *number).exists())).unwrap_or_default();
-    let mut kept = Vec::new();
+    let files = [data_dir, ca, ca_key, cert, key, ring, &marker];
+    let number = (1..)
+        .find(|number| !files.iter().any(|file| with_suffix(file, *number).exists()))
+        .unwrap_or_default();
+    let mut archived = Vec::new();
     for file in files.into_iter().filter(|file| file.exists()) {
-        let aside = with(file, number);
+        let aside = with_suffix(file, number);
         fs::rename(file, &aside).with_context(|| {
             format!("cannot move {} aside; if it is a mount point, mount it elsewhere", file.display())
         })?;
-        kept.push(aside);
+        archived.push(aside);
     }
-    Ok(kept)
+    Ok(archived)
 }
 
 /// What it means that a node has met another history of its cluster.
-pub const TWO_HISTORIES: &str = "this cluster has become two, which go on without each other's writes: nodes that were \
+pub const SPLIT_BRAIN_MESSAGE: &str = "this cluster has become two, which go on without each other's writes: nodes that were \
     removed here have gone on by themselves, or old copies of nodes were started. Choose the one that stays. At the other, run \
     `gramme backup`, and stop its nodes for good. Then run `gramme restore` here";
 
@@ -90,11 +91,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_was_removed_does_not_start_again() {
+    fn removed_node_does_not_restart() {
         let directory = tempfile::tempdir().unwrap();
         let ring = directory.path().join("cluster.ring");
         assert!(check(&ring).is_ok());
-        note(&ring, reason(true));
+        record(&ring, reason(true));
         assert!(check(&ring).unwrap_err().to_string().contains("given up"));
     }
 }

@@ -4,13 +4,13 @@
 //! "GRMRING3" | u8 secret's id | secret (32) | ring reply (see gramme-wire) | u32 CRC-32
 //! ```
 
-use crate::files::{refuse_readable_by_others, write_private};
+use crate::files::{ensure_private, write_private};
 use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, ensure};
 use bytes::{Buf, Bytes};
-use gramme_api::Secrets;
+use gramme_api::SigningKeys;
 use gramme_base::Codec;
 use gramme_wire::client::RingReply;
 
@@ -20,14 +20,14 @@ const MAGIC: &[u8; 8] = b"GRMRING3";
 #[derive(Clone, Debug)]
 pub struct RingFile {
     pub ring: RingReply,
-    pub secrets: Secrets,
+    pub signing_keys: SigningKeys,
 }
 
 impl RingFile {
     fn encode(&self) -> Vec<u8> {
         let mut bytes = MAGIC.to_vec();
-        bytes.push(self.secrets.current.0);
-        bytes.extend_from_slice(&self.secrets.current.1);
+        bytes.push(self.signing_keys.current.0);
+        bytes.extend_from_slice(&self.signing_keys.current.1);
         self.ring.encode_to(&mut bytes);
         bytes.extend_from_slice(&crc32fast::hash(&bytes).to_le_bytes());
         bytes
@@ -42,16 +42,16 @@ impl RingFile {
             "it is damaged or not a ring file"
         );
         rest.advance(MAGIC.len());
-        let id = u8::parse(&mut rest)?;
-        let secret = <[u8; 32]>::parse(&mut rest)?;
-        let ring = RingReply::parse(&mut rest)?;
+        let id = u8::decode_from(&mut rest)?;
+        let secret = <[u8; 32]>::decode_from(&mut rest)?;
+        let ring = RingReply::decode_from(&mut rest)?;
         ensure!(rest.is_empty(), "there is unexpected data after the ring");
-        Ok(Self { ring, secrets: Secrets { current: (id, secret), previous: None } })
+        Ok(Self { ring, signing_keys: SigningKeys { current: (id, secret), previous: None } })
     }
 
     pub fn read(path: &Path) -> anyhow::Result<Self> {
         let read = || {
-            refuse_readable_by_others(path)?;
+            ensure_private(path)?;
             Self::decode(&fs::read(path)?.into())
         };
         read().with_context(|| format!("cannot read the ring in {}", path.display()))
@@ -79,12 +79,12 @@ mod tests {
         let layout = plan(&request).expect("a plan").layout;
         let addresses = vec![(NodeId(1), vec!["127.0.0.1:1".to_owned()])];
         let ring = RingReply { cluster: "c".into(), placement_key: [1; 32], addresses, layout };
-        RingFile { ring, secrets: Secrets { current: (1, [2; 32]), previous: None } }
+        RingFile { ring, signing_keys: SigningKeys { current: (1, [2; 32]), previous: None } }
     }
 
     /// The format of the ring files on every node's disk.
     #[test]
-    fn golden() {
+    fn format_matches_golden_file() {
         let hex: String = file().encode().iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(hex, include_str!("../tests/golden/ring-3.hex").trim());
         let bytes = Bytes::from(file().encode());
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_that_others_can_read_is_refused() {
+    fn ring_file_readable_by_others_is_rejected() {
         use std::os::unix::fs::PermissionsExt;
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("ring");

@@ -3,17 +3,17 @@
 use std::time::{Duration, SystemTime};
 
 /// The time since 1970, or zero if the clock is set to an earlier date.
-pub fn since_1970() -> Duration {
+pub fn unix_time() -> Duration {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
 }
 
 /// The time in seconds. One that is too short for that is still not none.
-pub const fn seconds(time: Duration) -> u64 {
+pub const fn ceil_secs(time: Duration) -> u64 {
     time.as_secs() + (time.subsec_nanos() > 0) as u64
 }
 
 /// A duration for people, such as `2m 5s`, in the form that commands take.
-pub fn spoken(time: Duration) -> String {
+pub fn format_duration(time: Duration) -> String {
     let all = time.as_secs();
     let parts = [(all / 86_400, "d"), (all / 3_600 % 24, "h"), (all / 60 % 60, "m"), (all % 60, "s")];
     let parts: Vec<_> =
@@ -26,10 +26,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_told_as_they_are_typed() {
-        for (time, said) in [(0, "0s"), (125, "2m 5s"), (365 * 86_400, "365d"), (3_600, "1h")] {
-            assert_eq!(spoken(Duration::from_secs(time)), said);
+    fn durations_are_formatted_in_cli_syntax() {
+        for (time, expected) in [(0, "0s"), (125, "2m 5s"), (365 * 86_400, "365d"), (3_600, "1h")] {
+            assert_eq!(format_duration(Duration::from_secs(time)), expected);
         }
-        assert_eq!((seconds(Duration::from_millis(500)), seconds(Duration::from_secs(2))), (1, 2));
+        assert_eq!((ceil_secs(Duration::from_millis(500)), ceil_secs(Duration::from_secs(2))), (1, 2));
     }
 }

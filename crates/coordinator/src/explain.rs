@@ -6,105 +6,130 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use gramme_api::{Explained, Held, Holder, Response};
-use gramme_gossip::Opinion;
+use gramme_api::{ExplainResult, ReplicaContent, ReplicaInfo, Response};
+use gramme_gossip::MemberState;
 use gramme_object::Key;
-use gramme_quorum::{Failure, GetError, GetReply};
+use gramme_quorum::{GetError, GetReply, ReplicaError};
 use gramme_ring::NodeId;
-use gramme_shard::{Local, request_header};
-use gramme_step::{RequestId, Ticket, Timer};
+use gramme_shard::{ShardContext, request_header};
+use gramme_step::{ClientRequestId, RequestId, Timer};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Read, ReadReply};
 
-use crate::get::reply_of;
-use crate::pending::{Coordinator, Explain};
+use crate::get::to_get_reply;
+use crate::pending::{Coordinator, PendingExplain};
 
 /// Limit of concurrent explanations.
-const UNDER_WAY: usize = 64;
+const MAX_CONCURRENT_EXPLAINS: usize = 64;
 
 impl Coordinator {
-    pub fn start_explain(&mut self, local: &mut Local<'_>, ticket: Ticket, key: Key, timeout: u32) {
-        let Local { cx, node, .. } = local;
-        let refused = if node.properties(&key).is_none() {
+    pub fn start_explain(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        request_id: ClientRequestId,
+        key: Key,
+        timeout: u32,
+    ) {
+        let ShardContext { cx, cluster, .. } = local;
+        let rejection = if cluster.properties(&key).is_none() {
             Some(GetError::UnknownType(key.bucket_type().to_owned()))
         } else {
-            (self.explains.len() >= UNDER_WAY).then_some(GetError::Busy)
+            (self.explains.len() >= MAX_CONCURRENT_EXPLAINS).then_some(GetError::Overloaded)
         };
-        if let Some(error) = refused {
-            return cx.reply(ticket, Response::Explained(Err(error)));
+        if let Some(error) = rejection {
+            return cx.reply(request_id, Response::Explain(Err(error)));
         }
-        let place = node.map.place(key);
-        let mut asked: Vec<NodeId> = node.map.holders(place.partition).collect();
-        asked.extend(node.map.fallbacks(place.partition).iter());
-        let (id, deadline) = (cx.next_request(), cx.after(timeout));
+        let hashed_key = cluster.map.hash_key(key);
+        let mut queried: Vec<NodeId> = cluster.map.all_owners(hashed_key.partition).collect();
+        queried.extend(cluster.map.fallbacks(hashed_key.partition).iter());
+        let (id, deadline) = (cx.next_request_id(), cx.deadline_after(timeout));
         cx.timers.set(deadline, Timer::Explain(id));
-        for &to in &asked {
-            let header = request_header(node, place.partition);
-            let read = Read { header, key: place.key.clone(), withhold: 0, asked: None };
+        for &to in &queried {
+            let header = request_header(cluster, hashed_key.partition);
+            let read = Read { header, key: hashed_key.key.clone(), omit_above_bytes: 0, extras: None };
             cx.send(to, id, u64::from(timeout) * 1_000, PeerMessage::Read(read));
         }
-        let held = BTreeMap::new();
-        self.explains.insert(id, Explain { ticket, place, asked, held, blocked: None, deadline });
+        let content = BTreeMap::new();
+        self.explains.insert(
+            id,
+            PendingExplain {
+                request_id,
+                hashed_key,
+                queried,
+                contents: content,
+                gc_blockers: None,
+                deadline,
+            },
+        );
     }
 
     /// Takes a reply, if it belongs to an explanation.
     pub(crate) fn on_explain_reply(
         &mut self,
-        local: &mut Local<'_>,
+        local: &mut ShardContext<'_>,
         from: NodeId,
         id: RequestId,
         mut reply: ReadReply,
     ) {
         let Some(explain) = self.explains.get_mut(&id) else { return };
-        let held = match reply_of(&reply.header, &mut reply.object) {
-            GetReply::Object(object) => Held::Copy { object: Arc::unwrap_or_clone(object), uncounted: None },
-            GetReply::Uncounted(object, why) => {
-                Held::Copy { object: Arc::unwrap_or_clone(object), uncounted: Some(why) }
+        let content = match to_get_reply(&reply.header, &mut reply.object) {
+            GetReply::Object(object) => {
+                ReplicaContent::Object { object: Arc::unwrap_or_clone(object), ineligible: None }
             }
-            GetReply::Failed(why) => Held::Unknown(why),
+            GetReply::Ineligible(object, reason) => {
+                ReplicaContent::Object { object: Arc::unwrap_or_clone(object), ineligible: Some(reason) }
+            }
+            GetReply::Failed(reason) => ReplicaContent::Unknown(reason),
         };
-        if let Held::Copy { object, .. } = &held
-            && from == local.cx.me()
+        if let ReplicaContent::Object { object, .. } = &content
+            && from == local.cx.local_id()
         {
-            explain.blocked = local.shard.blocked(from, &explain.place, object);
+            explain.gc_blockers = local.store.gc_blockers(from, &explain.hashed_key, object);
         }
-        self.note_held(local, id, from, held);
+        self.record_content(local, id, from, content);
     }
 
     pub(crate) fn on_explain_failure(
         &mut self,
-        local: &mut Local<'_>,
+        local: &mut ShardContext<'_>,
         id: RequestId,
         node: NodeId,
-        why: Failure,
+        reason: ReplicaError,
     ) {
-        self.note_held(local, id, node, Held::Unknown(why));
+        self.record_content(local, id, node, ReplicaContent::Unknown(reason));
     }
 
-    fn note_held(&mut self, local: &mut Local<'_>, id: RequestId, node: NodeId, held: Held) {
+    fn record_content(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        id: RequestId,
+        node: NodeId,
+        content: ReplicaContent,
+    ) {
         let Some(explain) = self.explains.get_mut(&id) else { return };
-        if explain.asked.contains(&node) {
-            explain.held.entry(node).or_insert(held);
+        if explain.queried.contains(&node) {
+            explain.contents.entry(node).or_insert(content);
         }
-        if explain.held.len() == explain.asked.len() {
+        if explain.contents.len() == explain.queried.len() {
             self.on_explain_deadline(local, id);
         }
     }
 
-    pub fn on_explain_deadline(&mut self, local: &mut Local<'_>, id: RequestId) {
+    pub fn on_explain_deadline(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(mut explain) = self.explains.remove(&id) else { return };
-        let Local { cx, node, .. } = local;
+        let ShardContext { cx, cluster, .. } = local;
         cx.timers.cancel(explain.deadline, Timer::Explain(id));
-        let partition = explain.place.partition;
-        let holder = |&id: &NodeId| {
-            let slot = node.map.layout().slot_of(partition, id);
-            let state = if id == cx.me() { Opinion::Alive } else { node.peers.state(id) };
-            let held = explain.held.remove(&id).unwrap_or(Held::Unknown(Failure::Silent));
-            Holder { node: id, slot, state, held }
+        let partition = explain.hashed_key.partition;
+        let replica_info = |&id: &NodeId| {
+            let index = cluster.map.layout().replica_index(partition, id);
+            let state = if id == cx.local_id() { MemberState::Alive } else { cluster.peers.state(id) };
+            let content =
+                explain.contents.remove(&id).unwrap_or(ReplicaContent::Unknown(ReplicaError::Timeout));
+            ReplicaInfo { node: id, index, state, content }
         };
-        let holders = explain.asked.iter().map(holder).collect();
-        let epoch = node.map.epoch(partition).version;
-        let explained = Explained { partition, epoch, blocked: explain.blocked, holders };
-        cx.reply(explain.ticket, Response::Explained(Ok(explained)));
+        let replicas = explain.queried.iter().map(replica_info).collect();
+        let epoch = cluster.map.epoch(partition).version;
+        let result = ExplainResult { partition, epoch, gc_blockers: explain.gc_blockers, replicas };
+        cx.reply(explain.request_id, Response::Explain(Ok(result)));
     }
 }

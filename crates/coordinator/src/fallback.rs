@@ -4,75 +4,77 @@
 //! fallback, because silence proves nothing. An owner that cannot take a request gets a fallback at once. An overloaded
 //! owner does not: its load would move to another node, and then to the next.
 
-use gramme_cluster::Node;
-use gramme_gossip::Opinion;
-use gramme_quorum::Seat;
+use gramme_cluster::ClusterState;
+use gramme_gossip::MemberState;
+use gramme_quorum::ReplicaPosition;
 use gramme_ring::{NodeId, PartitionId};
-use gramme_shard::Local;
+use gramme_shard::ShardContext;
 
 /// A request that counts seats.
-pub(crate) trait Seated {
-    fn seat_of(&self, node: NodeId) -> Option<Seat>;
+pub(crate) trait QuorumRequest {
+    fn position_of(&self, node: NodeId) -> Option<ReplicaPosition>;
     /// Assigns a node to a seat. Returns false if that is not allowed.
-    fn substitute(&mut self, seat: Seat, node: NodeId) -> bool;
+    fn assign_fallback(&mut self, position: ReplicaPosition, node: NodeId) -> bool;
 }
 
-impl Seated for gramme_quorum::PutRequest {
-    fn seat_of(&self, node: NodeId) -> Option<Seat> {
-        self.seat_of(node)
+impl QuorumRequest for gramme_quorum::PutFsm {
+    fn position_of(&self, node: NodeId) -> Option<ReplicaPosition> {
+        self.position_of(node)
     }
 
-    fn substitute(&mut self, seat: Seat, node: NodeId) -> bool {
-        self.substitute(seat, node)
+    fn assign_fallback(&mut self, position: ReplicaPosition, node: NodeId) -> bool {
+        self.assign_fallback(position, node)
     }
 }
 
-impl Seated for gramme_quorum::GetRequest {
-    fn seat_of(&self, node: NodeId) -> Option<Seat> {
-        self.seat_of(node)
+impl QuorumRequest for gramme_quorum::GetFsm {
+    fn position_of(&self, node: NodeId) -> Option<ReplicaPosition> {
+        self.position_of(node)
     }
 
-    fn substitute(&mut self, seat: Seat, node: NodeId) -> bool {
-        self.substitute(seat, node)
+    fn assign_fallback(&mut self, position: ReplicaPosition, node: NodeId) -> bool {
+        self.assign_fallback(position, node)
     }
 }
 
 /// The most fallbacks of one request: two for each owner. If disks are full everywhere, more would not help, and each would
 /// be sent the write.
-pub(crate) fn fallbacks(node: &Node, partition: PartitionId) -> u8 {
-    let most = 2 * usize::from(node.map.replicas());
+pub(crate) fn max_fallbacks(cluster: &ClusterState, partition: PartitionId) -> u8 {
+    let max = 2 * usize::from(cluster.map.replication_factor());
     // The list has at most 32.
-    node.map.fallbacks(partition).len().min(most) as u8
+    cluster.map.fallbacks(partition).len().min(max) as u8
 }
 
 /// Assigns the next reachable node to a seat. `None` if there is none.
-pub(crate) fn stand_in(
-    local: &mut Local<'_>,
+pub(crate) fn assign_fallback(
+    local: &mut ShardContext<'_>,
     partition: PartitionId,
-    request: &mut impl Seated,
-    seat: Seat,
+    request: &mut impl QuorumRequest,
+    position: ReplicaPosition,
 ) -> Option<NodeId> {
-    let Local { cx, node, .. } = local;
-    let fallbacks = node.map.fallbacks(partition);
-    let is_healthy = |id: NodeId| id == cx.me() || node.peers.state(id) == Opinion::Alive;
-    let next = fallbacks.iter().copied().find(|&id| is_healthy(id) && request.seat_of(id).is_none())?;
-    request.substitute(seat, next).then_some(next)
+    let ShardContext { cx, cluster, .. } = local;
+    let fallbacks = cluster.map.fallbacks(partition);
+    let is_alive = |id: NodeId| id == cx.local_id() || cluster.peers.state(id) == MemberState::Alive;
+    let next = fallbacks.iter().copied().find(|&id| is_alive(id) && request.position_of(id).is_none())?;
+    request.assign_fallback(position, next).then_some(next)
 }
 
 /// Assigns fallbacks to the seats of owners that are not alive, except for the seat `taken`.
-pub(crate) fn stand_in_for_silent(
-    local: &mut Local<'_>,
+pub(crate) fn assign_fallbacks_for_unreachable(
+    local: &mut ShardContext<'_>,
     partition: PartitionId,
-    request: &mut impl Seated,
-    taken: Option<Seat>,
+    request: &mut impl QuorumRequest,
+    own_position: Option<ReplicaPosition>,
 ) {
-    let me = local.cx.me();
-    let node = &local.node;
-    let owners = node.map.holders(partition).filter(|&owner| owner != me);
-    let silent: Vec<_> = owners.filter(|&owner| node.peers.state(owner) != Opinion::Alive).collect();
-    for owner in silent {
-        if let Some(seat) = request.seat_of(owner).filter(|seat| Some(*seat) != taken) {
-            stand_in(local, partition, request, seat);
+    let local_id = local.cx.local_id();
+    let cluster = &local.cluster;
+    let owners = cluster.map.all_owners(partition).filter(|&owner| owner != local_id);
+    let unresponsive: Vec<_> =
+        owners.filter(|&owner| cluster.peers.state(owner) != MemberState::Alive).collect();
+    for owner in unresponsive {
+        if let Some(position) = request.position_of(owner).filter(|position| Some(*position) != own_position)
+        {
+            assign_fallback(local, partition, request, position);
         }
     }
 }

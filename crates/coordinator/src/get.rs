@@ -4,492 +4,528 @@
 //! answered at R, and owners are repaired that late replies show to lack something.
 
 use bytes::Bytes;
-use gramme_api::{ClientGet, Found, Properties, Response};
-use gramme_cluster::{Need, Node};
-use gramme_gossip::Opinion;
+use gramme_api::{BucketProperties, ClientGet, GetResult, Response};
+use gramme_cluster::{ClusterState, QuorumSpec};
+use gramme_gossip::MemberState;
 use gramme_object::{Key, Object, StoredObject, limits};
-use gramme_quorum::{Beside, Failure, GetError, GetOptions, GetReply, GetRequest, GetVerdict, Question};
+use gramme_quorum::{DotQuery, GetAction, GetError, GetFsm, GetOptions, GetReply, ReplicaError, ReplyExtras};
 use gramme_ring::{NodeId, PartitionId};
-use gramme_shard::{Local, failure, request_header};
-use gramme_step::{Cx, RequestId, Ticket, Timer};
+use gramme_shard::{ShardContext, request_header, to_replica_error};
+use gramme_step::{ClientRequestId, RequestId, StepContext, Timer};
 use gramme_vclock::{Context, Dot};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{self, Read, ReadReply, Repair, ReplyHeader, Status};
+use gramme_wire::peer::{self, Read, ReadReply, Repair, ReplicaStatus, ReplyHeader};
 
-use crate::range::{PageEvent, size};
+use crate::fallback::{assign_fallback, assign_fallbacks_for_unreachable, max_fallbacks};
+use crate::pending::{Coordinator, GetRequester, LINGER_US, PendingGet, Reading};
 use crate::put::PutEvent;
-use crate::fallback::{fallbacks, stand_in, stand_in_for_silent};
-use crate::pending::{Asked, Coordinator, Get, GetAsker, LINGER};
+use crate::range::{RangeEvent, rows_bytes};
 
 /// How long a repair is worth sending, in microseconds.
-const REPAIR_TTL: u64 = 5_000_000;
+const READ_REPAIR_TTL_US: u64 = 5_000_000;
 /// The first and the longest pause before all are asked again for what a session needs, in microseconds.
-const AGAIN: u64 = 20_000;
-const LONGEST: u64 = 1_000_000;
+const SESSION_MIN_BACKOFF_US: u64 = 20_000;
+const SESSION_MAX_BACKOFF_US: u64 = 1_000_000;
 /// How long the first node may take to send a large value before another is asked, in microseconds.
-const PATIENCE: u64 = 25_000;
+const VALUE_TIMEOUT_US: u64 = 25_000;
 /// How many nodes other than owners are asked for what a session needs.
-const WITNESSES: usize = 8;
+const MAX_OBSERVERS: usize = 8;
 /// The most contexts that a session may bring, and the most dots in them.
-const CONTEXTS: usize = 64;
-const DOTS: usize = 4_096;
+const MAX_SESSION_CONTEXTS: usize = 64;
+const MAX_SESSION_DOTS: usize = 4_096;
 
 /// From how many bytes on a value may be left out (0 for never), and what else is asked of a replica.
-type Wanted = (u32, Option<Box<peer::Asked>>);
+type ReadParams = (u32, Option<Box<peer::ReadExtras>>);
 
-impl Asked {
+impl Reading {
     /// Tells the get of the answer.
-    fn tell(&self, get: &mut GetRequest, reply: GetReply, covered: &[Dot]) -> GetVerdict {
-        match self.is_for_values {
-            true => get.on_values(self.question.node, reply, covered),
-            false => get.on_covered(self.question.node, reply, covered),
+    fn apply_reply(&self, get: &mut GetFsm, reply: GetReply, superseded: &[Dot]) -> GetAction {
+        match self.is_value_fetch {
+            true => get.on_values(self.query.node, reply, superseded),
+            false => get.on_dots_checked(self.query.node, reply, superseded),
         }
     }
 }
 
 /// The checked parameters of a get.
-struct Checked {
-    r: Need,
+struct GetParams {
+    r: QuorumSpec,
     pr: u8,
     allow_mult: bool,
     sloppy: bool,
     session: Context,
 }
 
-impl Get {
-    fn found(&self, local: &Local<'_>, object: Object) -> Result<Found, GetError> {
-        local.found(&self.place.key, object, self.allow_mult, self.request.owners_heard())
+impl PendingGet {
+    fn to_result(&self, local: &ShardContext<'_>, object: Object) -> Result<GetResult, GetError> {
+        local.get_result(&self.hashed_key.key, object, self.allow_mult, self.fsm.owners_responded())
     }
 
     /// Forgets all replies.
-    fn begin_anew(&mut self, node: &Node) {
-        self.request = request_of(node, self.place.partition, self.r, self.pr);
-        self.is_wide = false;
+    fn restart(&mut self, cluster: &ClusterState) {
+        self.fsm = new_get_fsm(cluster, self.hashed_key.partition, self.r, self.pr);
+        self.includes_fallbacks = false;
         self.last = StoredObject::default();
-        self.span.iter_mut().for_each(|span| span.1.clear());
+        self.key_range.iter_mut().for_each(|key_range| key_range.1.clear());
         self.memory.release();
     }
 
     /// What owners are asked beyond the key's object.
-    fn asked(&self) -> Option<Box<peer::Asked>> {
-        let asked = || {
-            Box::new(peer::Asked {
-                span: self.span.as_ref().map(|span| span.0.clone()),
+    fn read_extras(&self) -> Option<Box<peer::ReadExtras>> {
+        let build = || {
+            Box::new(peer::ReadExtras {
+                key_range: self.key_range.as_ref().map(|key_range| key_range.0.clone()),
                 dots: Vec::new(),
                 session: self.session.clone(),
             })
         };
-        (!self.session.is_empty() || self.span.is_some()).then(asked)
+        (!self.session.is_empty() || self.key_range.is_some()).then(build)
     }
 }
 
 impl Coordinator {
-    pub fn start_client_get(&mut self, local: &mut Local<'_>, ticket: Ticket, asked: ClientGet) {
-        self.start_get(local, GetAsker::Client(ticket), asked.key, &asked.options);
+    pub fn start_client_get(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        request_id: ClientRequestId,
+        request: ClientGet,
+    ) {
+        self.start_get(local, GetRequester::Client(request_id), request.key, &request.options);
     }
 
     pub(crate) fn start_get(
         &mut self,
-        local: &mut Local<'_>,
-        asker: GetAsker,
+        local: &mut ShardContext<'_>,
+        requester: GetRequester,
         key: Key,
         options: &GetOptions,
     ) {
-        let checked = match self.check_get(local.cx, local.node, &key, options) {
-            Ok(checked) => checked,
+        let params = match self.check_get(local.cx, local.cluster, &key, options) {
+            Ok(params) => params,
             Err(error) => {
-                return match asker {
-                    GetAsker::Put(put) => self.on_put(local, put, PutEvent::Read(Err(error))),
-                    GetAsker::Span(page) | GetAsker::Item(page) => {
-                        self.on_page_event(local, page, Err(error));
+                return match requester {
+                    GetRequester::PendingPut(put) => {
+                        self.on_put(local, put, PutEvent::ReadCompleted(Err(error)))
                     }
-                    GetAsker::Client(ticket) => local.cx.reply(ticket, Response::Get(Err(error))),
+                    GetRequester::Range(page) | GetRequester::Item(page) => {
+                        self.on_range_event(local, page, Err(error));
+                    }
+                    GetRequester::Client(request_id) => local.cx.reply(request_id, Response::Get(Err(error))),
                 };
             }
         };
-        let Checked { r, pr, allow_mult, sloppy, session } = checked;
-        local.cx.stats.gets_coordinated += u64::from(matches!(asker, GetAsker::Client(_)));
-        let place = local.node.map.place(key);
-        let (id, deadline) = (local.cx.next_request(), local.cx.after(options.timeout));
+        let GetParams { r, pr, allow_mult, sloppy, session } = params;
+        local.cx.stats.gets_coordinated += u64::from(matches!(requester, GetRequester::Client(_)));
+        let hashed_key = local.cluster.map.hash_key(key);
+        let (id, deadline) = (local.cx.next_request_id(), local.cx.deadline_after(options.timeout_ms));
         local.cx.timers.set(deadline, Timer::Get(id));
-        let request = request_of(local.node, place.partition, r, pr);
-        let (is_wide, pause) = (false, AGAIN);
-        let get = Get {
-            asker,
-            place,
+        let fsm = new_get_fsm(local.cluster, hashed_key.partition, r, pr);
+        let (includes_fallbacks, backoff_us) = (false, SESSION_MIN_BACKOFF_US);
+        let get = PendingGet {
+            requester,
+            hashed_key,
             allow_mult,
             session,
             r,
             pr,
             sloppy,
-            is_wide,
-            pause,
-            request,
+            includes_fallbacks,
+            backoff_us,
+            fsm,
             last: StoredObject::default(),
-            span: self.span_for(asker).map(|span| Box::new((span, Vec::new()))),
+            key_range: self.key_range_for(requester).map(|key_range| Box::new((key_range, Vec::new()))),
             deadline,
-            memory: self.memory.take(0),
+            memory: self.memory.acquire(0),
         };
         self.gets.insert(id, Box::new(get));
-        self.ask_all(local, id);
+        self.read_from_all(local, id);
     }
 
     /// Asks all owners or their fallbacks.
-    fn ask_all(&mut self, local: &mut Local<'_>, id: RequestId) {
+    fn read_from_all(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(get) = self.gets.get_mut(&id) else { return };
-        get.request.require(get.session.clone());
+        get.fsm.require_session(get.session.clone());
         if get.sloppy {
-            get.request.allow_fallbacks(fallbacks(local.node, get.place.partition));
-            stand_in_for_silent(local, get.place.partition, &mut get.request, None);
+            get.fsm.allow_fallbacks(max_fallbacks(local.cluster, get.hashed_key.partition));
+            assign_fallbacks_for_unreachable(local, get.hashed_key.partition, &mut get.fsm, None);
         }
-        let (me, get) = (local.cx.me(), &*get);
-        let full = with_values(local, get);
-        for to in get.request.members() {
-            let may_withhold = ![me, full].contains(&to) && get.request.is_owner(to);
-            let withhold = if may_withhold { local.cx.bounds.large } else { 0 };
-            send_read(local, id, get, to, (withhold, get.asked()));
+        let (local_id, get) = (local.cx.local_id(), &*get);
+        let source = value_source(local, get);
+        for to in get.fsm.participants() {
+            let may_omit = ![local_id, source].contains(&to) && get.fsm.is_owner(to);
+            let omit_above_bytes = if may_omit { local.cx.limits.large_value_bytes } else { 0 };
+            send_read(local, id, get, to, (omit_above_bytes, get.read_extras()));
         }
     }
 
     /// The life of a get from top to bottom, after all owners were asked. Called with what follows from each reply, failure and
     /// pause.
-    fn on_get(&mut self, local: &mut Local<'_>, id: RequestId, verdict: GetVerdict) {
+    fn on_get(&mut self, local: &mut ShardContext<'_>, id: RequestId, action: GetAction) {
         let Some(get) = self.gets.get_mut(&id) else { return };
         let cx = &mut *local.cx;
-        match verdict {
-            GetVerdict::Wait | GetVerdict::Finished => {}
-            GetVerdict::WaitForValue => cx.timers.set(cx.now.monotonic + PATIENCE, Timer::GetValue(id)),
+        match action {
+            GetAction::Wait | GetAction::Finished => {}
+            GetAction::WaitForValue => {
+                cx.timers.set(cx.now.monotonic + VALUE_TIMEOUT_US, Timer::GetValue(id))
+            }
             // A fallback that takes a seat may have what is missing.
-            GetVerdict::Behind if get.request.vacant().is_some() => return self.fill_get_seats(local, id),
-            GetVerdict::Behind => return self.on_behind(local, id),
-            GetVerdict::Ask(questions) => {
+            GetAction::SessionNotSatisfied if get.fsm.next_unfilled().is_some() => {
+                return self.assign_get_fallbacks(local, id);
+            }
+            GetAction::SessionNotSatisfied => return self.on_session_not_satisfied(local, id),
+            GetAction::CheckDots(queries) => {
                 cx.stats.gets_asked_again += 1;
-                return self.ask_questions(local, id, questions, false);
+                return self.send_queries(local, id, queries, false);
             }
-            GetVerdict::AskValues(questions) => {
-                cx.timers.set(cx.now.monotonic + PATIENCE, Timer::GetValue(id));
-                return self.ask_questions(local, id, questions, true);
+            GetAction::FetchValues(queries) => {
+                cx.timers.set(cx.now.monotonic + VALUE_TIMEOUT_US, Timer::GetValue(id));
+                return self.send_queries(local, id, queries, true);
             }
-            GetVerdict::Answer(object) => {
+            GetAction::ReplicaResponse(object) => {
                 cx.timers.cancel(get.deadline, Timer::Get(id));
-                get.deadline = get.deadline.min(cx.now.monotonic + LINGER);
+                get.deadline = get.deadline.min(cx.now.monotonic + LINGER_US);
                 cx.timers.set(get.deadline, Timer::Get(id));
                 get.memory.release();
-                if get.span.is_none() {
+                if get.key_range.is_none() {
                     cx.stats.count_versions(object.siblings().len());
                 }
-                self.answer_get(local, id, Ok(object));
+                self.respond_get(local, id, Ok(object));
             }
-            GetVerdict::Fail(shortfall) => {
-                self.answer_get(local, id, Err(GetError::Unavailable(shortfall)));
+            GetAction::Fail(not_met) => {
+                self.respond_get(local, id, Err(GetError::Unavailable(not_met)));
             }
         }
-        self.fill_get_seats(local, id);
-        if self.gets.get(&id).is_some_and(|get| get.request.is_answered() && get.request.is_complete()) {
+        self.assign_get_fallbacks(local, id);
+        if self.gets.get(&id).is_some_and(|get| get.fsm.has_responded() && get.fsm.is_complete()) {
             self.finish_get(local, id);
         }
     }
 
     /// Notes something about a get, and does what follows.
-    fn note_get(
+    fn update_get(
         &mut self,
-        local: &mut Local<'_>,
+        local: &mut ShardContext<'_>,
         id: RequestId,
-        note: impl FnOnce(&mut GetRequest) -> GetVerdict,
+        update: impl FnOnce(&mut GetFsm) -> GetAction,
     ) {
         if let Some(get) = self.gets.get_mut(&id) {
-            let verdict = note(&mut get.request);
-            self.on_get(local, id, verdict);
+            let action = update(&mut get.fsm);
+            self.on_get(local, id, action);
         }
     }
 
     /// No replica heard so far has all that the session needs. Asks other nodes that may keep it, and after a while all
     /// again.
-    fn on_behind(&mut self, local: &mut Local<'_>, id: RequestId) {
+    fn on_session_not_satisfied(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(get) = self.gets.get_mut(&id) else { return };
         if local.cx.now.monotonic >= get.deadline {
-            self.answer_get(local, id, Err(GetError::Behind));
+            self.respond_get(local, id, Err(GetError::SessionNotSatisfied));
             return self.finish_get(local, id);
         }
-        let mut witnesses = Vec::new();
-        if get.sloppy && !std::mem::replace(&mut get.is_wide, true) {
-            let all = local.node.map.fallbacks(get.place.partition);
-            let me = local.cx.me();
-            let is_there = |node: &NodeId| *node == me || local.node.peers.state(*node) == Opinion::Alive;
-            let few = all.iter().copied().filter(is_there).take(WITNESSES);
-            witnesses.extend(few.filter(|&node| get.request.add_witness(node)));
+        let mut observers = Vec::new();
+        if get.sloppy && !std::mem::replace(&mut get.includes_fallbacks, true) {
+            let all = local.cluster.map.fallbacks(get.hashed_key.partition);
+            let local_id = local.cx.local_id();
+            let is_alive =
+                |node: &NodeId| *node == local_id || local.cluster.peers.state(*node) == MemberState::Alive;
+            let candidates = all.iter().copied().filter(is_alive).take(MAX_OBSERVERS);
+            observers.extend(candidates.filter(|&node| get.fsm.add_observer(node)));
         }
-        if witnesses.is_empty() {
-            let at = local.cx.now.monotonic + get.pause;
-            get.pause = (get.pause * 2).min(LONGEST);
-            return local.cx.timers.set(at.min(get.deadline), Timer::GetAgain(id));
+        if observers.is_empty() {
+            let at = local.cx.now.monotonic + get.backoff_us;
+            get.backoff_us = (get.backoff_us * 2).min(SESSION_MAX_BACKOFF_US);
+            return local.cx.timers.set(at.min(get.deadline), Timer::GetRetry(id));
         }
         local.cx.stats.gets_asked_again += 1;
-        witnesses.into_iter().for_each(|to| self.ask(local, id, to));
+        observers.into_iter().for_each(|to| self.read_from(local, id, to));
     }
 
     /// What a session needs may have arrived meanwhile.
-    pub fn on_get_again(&mut self, local: &mut Local<'_>, id: RequestId) {
-        let Some(get) = self.gets.get_mut(&id).filter(|get| !get.request.is_answered()) else { return };
+    pub fn on_get_retry(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
+        let Some(get) = self.gets.get_mut(&id).filter(|get| !get.fsm.has_responded()) else { return };
         if local.cx.now.monotonic >= get.deadline {
             return;
         }
         // Replies to earlier questions are dropped.
-        self.questions.retain(|_, asked| asked.get != id);
-        get.begin_anew(local.node);
-        self.ask_all(local, id);
+        self.queries.retain(|_, pending| pending.get != id);
+        get.restart(local.cluster);
+        self.read_from_all(local, id);
     }
 
     /// Partitions have other owners. Gets of their keys begin again under new numbers, so that late replies do not count.
-    pub(crate) fn on_get_layout(&mut self, local: &mut Local<'_>, changed: &[PartitionId]) {
-        let is_changed = |get: &Get| changed.binary_search(&get.place.partition).is_ok();
-        let of_changed: Vec<RequestId> =
+    pub(crate) fn on_get_layout(&mut self, local: &mut ShardContext<'_>, changed: &[PartitionId]) {
+        let is_changed = |get: &PendingGet| changed.binary_search(&get.hashed_key.partition).is_ok();
+        let affected: Vec<RequestId> =
             self.gets.iter().filter(|(_, get)| is_changed(get)).map(|(id, _)| *id).collect();
-        for old in of_changed {
-            self.questions.retain(|_, asked| asked.get != old);
+        for old in affected {
+            self.queries.retain(|_, pending| pending.get != old);
             let Some(mut get) = self.gets.remove(&old) else { continue };
             local.cx.timers.cancel(get.deadline, Timer::Get(old));
-            if get.request.is_answered() {
+            if get.fsm.has_responded() {
                 continue;
             }
             local.cx.stats.gets_restarted += 1;
-            get.begin_anew(local.node);
-            let id = local.cx.next_request();
+            get.restart(local.cluster);
+            let id = local.cx.next_request_id();
             local.cx.timers.set(get.deadline, Timer::Get(id));
             self.gets.insert(id, get);
-            self.ask_all(local, id);
+            self.read_from_all(local, id);
         }
     }
 
     /// A large value has not come for a while.
-    pub fn on_get_value(&mut self, local: &mut Local<'_>, id: RequestId) {
-        self.note_get(local, id, GetRequest::on_patience_over);
+    pub fn on_get_value_timeout(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
+        self.update_get(local, id, GetFsm::on_value_timeout);
     }
 
     /// Asks a node, perhaps this one, for what it has of a get's key.
-    fn ask(&mut self, local: &mut Local<'_>, id: RequestId, to: NodeId) {
+    fn read_from(&mut self, local: &mut ShardContext<'_>, id: RequestId, to: NodeId) {
         if let Some(get) = self.gets.get(&id) {
-            send_read(local, id, get, to, (0, get.asked()));
+            send_read(local, id, get, to, (0, get.read_extras()));
         }
     }
 
     /// Has fallbacks asked in place of owners that cannot answer.
-    fn fill_get_seats(&mut self, local: &mut Local<'_>, id: RequestId) {
-        while let Some(get) = self.gets.get_mut(&id).filter(|get| !get.request.is_answered())
-            && let Some(seat) = get.request.vacant()
+    fn assign_get_fallbacks(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
+        while let Some(get) = self.gets.get_mut(&id).filter(|get| !get.fsm.has_responded())
+            && let Some(position) = get.fsm.next_unfilled()
         {
-            match stand_in(local, get.place.partition, &mut get.request, seat) {
-                Some(to) => self.ask(local, id, to),
-                None => return self.note_get(local, id, GetRequest::on_no_fallback),
+            match assign_fallback(local, get.hashed_key.partition, &mut get.fsm, position) {
+                Some(to) => self.read_from(local, id, to),
+                None => return self.update_get(local, id, GetFsm::on_no_fallback),
             }
         }
     }
 
     /// A node is silent: others are asked as well.
-    pub(crate) fn on_get_peer_suspect(&mut self, local: &mut Local<'_>, node: NodeId) {
-        let waits = |get: &Get| get.request.awaits(node) && !get.request.is_answered();
-        let waiting = self.gets.iter().filter(|(_, get)| waits(get));
+    pub(crate) fn on_get_peer_suspect(&mut self, local: &mut ShardContext<'_>, node: NodeId) {
+        let is_waiting = |get: &PendingGet| get.fsm.is_pending(node) && !get.fsm.has_responded();
+        let waiting = self.gets.iter().filter(|(_, get)| is_waiting(get));
         for id in waiting.map(|(id, _)| *id).collect::<Vec<_>>() {
             let Some(get) = self.gets.get_mut(&id) else { continue };
-            let seat = get.request.seat_of(node);
-            let to = seat.and_then(|seat| stand_in(local, get.place.partition, &mut get.request, seat));
-            to.into_iter().for_each(|to| self.ask(local, id, to));
+            let position = get.fsm.position_of(node);
+            let to = position.and_then(|position| {
+                assign_fallback(local, get.hashed_key.partition, &mut get.fsm, position)
+            });
+            to.into_iter().for_each(|to| self.read_from(local, id, to));
         }
-        self.give_up_questions(local, node);
+        self.abandon_queries(local, node);
     }
 
     /// A node does not answer questions about versions. Others may.
-    fn give_up_questions(&mut self, local: &mut Local<'_>, node: NodeId) {
-        let asked = self.questions.iter().filter(|(_, asked)| asked.question.node == node);
-        for number in asked.map(|(number, _)| *number).collect::<Vec<_>>() {
-            self.on_question_failure(local, number, Failure::Silent);
+    fn abandon_queries(&mut self, local: &mut ShardContext<'_>, node: NodeId) {
+        let pending = self.queries.iter().filter(|(_, pending)| pending.query.node == node);
+        for query_id in pending.map(|(query_id, _)| *query_id).collect::<Vec<_>>() {
+            self.on_query_failure(local, query_id, ReplicaError::Timeout);
         }
     }
 
     fn check_get(
         &self,
-        cx: &mut Cx,
-        node: &Node,
+        cx: &mut StepContext,
+        cluster: &ClusterState,
         key: &Key,
         options: &GetOptions,
-    ) -> Result<Checked, GetError> {
-        let Some(Properties { r, pr, allow_mult, sloppy, .. }) = node.properties(key) else {
+    ) -> Result<GetParams, GetError> {
+        let Some(BucketProperties { r, pr, allow_mult, sloppy, .. }) = cluster.properties(key) else {
             return Err(GetError::UnknownType(key.bucket_type().to_owned()));
         };
-        options.r.resolve_positive(node.map.replicas(), r)?;
-        node.map.check_zones(options.zones)?;
-        let r = Need::new(options.r, r).across(options.zones);
-        let pr = options.pr.resolve(node.map.replicas(), pr)?;
+        options.r.resolve_positive(cluster.map.replication_factor(), r)?;
+        cluster.map.check_zones(options.zones)?;
+        let r = QuorumSpec::new(options.r, r).with_zones(options.zones);
+        let pr = options.pr.resolve(cluster.map.replication_factor(), pr)?;
         if self.is_overloaded(cx) {
             cx.stats.requests_busy += 1;
-            return Err(GetError::Busy);
+            return Err(GetError::Overloaded);
         }
         let sloppy = options.sloppy.unwrap_or(sloppy);
-        let session = session_of(cx, key, &options.session)?;
-        Ok(Checked { r, pr, allow_mult, sloppy, session })
+        let session = session_context(cx, key, &options.session)?;
+        Ok(GetParams { r, pr, allow_mult, sloppy, session })
     }
 
     pub fn on_read_reply(
         &mut self,
-        local: &mut Local<'_>,
+        local: &mut ShardContext<'_>,
         from: NodeId,
         id: RequestId,
         mut reply: ReadReply,
     ) {
-        if let Some(asked) = self.questions.remove(&id) {
-            return self.on_question_reply(local, from, asked, reply);
+        if let Some(pending) = self.queries.remove(&id) {
+            return self.on_query_reply(local, from, pending, reply);
         }
         // Replies that come after the end say nothing that is not in the next hello.
         let Some(get) = self.gets.get(&id) else { return self.on_explain_reply(local, from, id, reply) };
-        let partition = get.place.partition;
-        let is_behind = local.hear_reply(from, partition, &reply.header);
-        if is_behind && reply.header.status == Status::Stale {
+        let partition = get.hashed_key.partition;
+        let has_newer_layout = local.observe_reply(from, partition, &reply.header);
+        if has_newer_layout && reply.header.status == ReplicaStatus::StaleEpoch {
             // The get begins again once this node has that layout.
             return;
         }
-        let rows = reply.told.as_ref().map_or(0, |told| size(&told.slice));
-        if !self.has_room_for(local.cx, id, reply.object.as_bytes().len() + rows) {
-            return self.on_get_failure(local, id, from, Failure::Busy);
+        let rows = reply.extras.as_ref().map_or(0, |extras| rows_bytes(&extras.range_rows));
+        if !self.reserve_memory(local.cx, id, reply.object.as_bytes().len() + rows) {
+            return self.on_get_failure(local, id, from, ReplicaError::Overloaded);
         }
         let Some(get) = self.gets.get_mut(&id) else { return };
-        if let (Some(span), Some(told)) = (&mut get.span, &mut reply.told)
-            && get.request.awaits(from)
+        if let (Some(key_range), Some(extras)) = (&mut get.key_range, &mut reply.extras)
+            && get.fsm.is_pending(from)
         {
-            let is_whole = get.request.is_owner(from) && failure(reply.header.status).is_none();
-            span.1.push((std::mem::take(&mut told.slice), is_whole));
+            let is_eligible_owner = get.fsm.is_owner(from) && to_replica_error(reply.header.status).is_none();
+            key_range.1.push((std::mem::take(&mut extras.range_rows), is_eligible_owner));
         }
         // Most replicas have the same state, which is decoded once.
         if get.last != reply.object {
             get.last = reply.object;
         }
-        let verdict = get.request.on_reply_with(
+        let action = get.fsm.on_reply_with(
             from,
-            reply_of(&reply.header, &mut get.last),
-            beside(reply.told.as_deref()),
+            to_get_reply(&reply.header, &mut get.last),
+            to_reply_extras(reply.extras.as_deref()),
         );
-        self.on_get(local, id, verdict);
+        self.on_get(local, id, action);
     }
 
     /// Counts what a get has been sent, if there is room for it.
-    fn has_room_for(&mut self, cx: &Cx, get: RequestId, bytes: usize) -> bool {
-        let most = cx.bounds.under_way;
-        self.gets.get_mut(&get).is_none_or(|get| get.memory.grow(bytes, most))
+    fn reserve_memory(&mut self, cx: &StepContext, get: RequestId, bytes: usize) -> bool {
+        let max = cx.limits.in_flight_bytes;
+        self.gets.get_mut(&get).is_none_or(|get| get.memory.try_grow(bytes, max))
     }
 
     /// Asks for the fate of versions, or for their values.
-    fn ask_questions(
+    fn send_queries(
         &mut self,
-        local: &mut Local<'_>,
+        local: &mut ShardContext<'_>,
         get: RequestId,
-        questions: Vec<Question>,
-        is_for_values: bool,
+        queries: Vec<DotQuery>,
+        is_value_fetch: bool,
     ) {
-        local.cx.stats.versions_asked += questions.len() as u64;
-        for question in questions {
-            self.ask_question(local, Asked { get, question, is_for_values });
+        local.cx.stats.versions_asked += queries.len() as u64;
+        for query in queries {
+            self.send_query(local, Reading { get, query, is_value_fetch });
         }
     }
 
-    fn ask_question(&mut self, local: &mut Local<'_>, asked: Asked) {
-        let Some(get) = self.gets.get(&asked.get) else { return };
-        let (number, to) = (local.cx.next_request(), asked.question.node);
-        let dots = asked.question.dots.clone();
-        let wanted = Some(Box::new(peer::Asked { span: None, dots, session: Context::new() }));
-        send_read(local, number, get, to, (0, wanted));
-        self.questions.insert(number, asked);
+    fn send_query(&mut self, local: &mut ShardContext<'_>, pending: Reading) {
+        let Some(get) = self.gets.get(&pending.get) else { return };
+        let (query_id, to) = (local.cx.next_request_id(), pending.query.node);
+        let dots = pending.query.dots.clone();
+        let extras = Some(Box::new(peer::ReadExtras { key_range: None, dots, session: Context::new() }));
+        send_read(local, query_id, get, to, (0, extras));
+        self.queries.insert(query_id, pending);
     }
 
-    fn on_question_reply(&mut self, local: &mut Local<'_>, from: NodeId, asked: Asked, mut reply: ReadReply) {
-        let Some(get) = self.gets.get_mut(&asked.get).filter(|_| asked.question.node == from) else { return };
-        let partition = get.place.partition;
-        if local.hear_epoch(from, partition, &reply.header) && reply.header.status == Status::Stale {
+    fn on_query_reply(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        from: NodeId,
+        pending: Reading,
+        mut reply: ReadReply,
+    ) {
+        let Some(get) = self.gets.get_mut(&pending.get).filter(|_| pending.query.node == from) else {
+            return;
+        };
+        let partition = get.hashed_key.partition;
+        if local.observe_epoch(from, partition, &reply.header)
+            && reply.header.status == ReplicaStatus::StaleEpoch
+        {
             return;
         }
-        if !self.has_room_for(local.cx, asked.get, reply.object.as_bytes().len()) {
-            return self.on_no_answer(local, &asked, Failure::Busy);
+        if !self.reserve_memory(local.cx, pending.get, reply.object.as_bytes().len()) {
+            return self.fail_query(local, &pending, ReplicaError::Overloaded);
         }
-        let covered = covered_of(reply.told.as_deref());
-        self.note_get(local, asked.get, |get| {
-            asked.tell(get, reply_of(&reply.header, &mut reply.object), &covered)
+        let superseded = superseded_dots(reply.extras.as_deref());
+        self.update_get(local, pending.get, |get| {
+            pending.apply_reply(get, to_get_reply(&reply.header, &mut reply.object), &superseded)
         });
     }
 
     /// If `id` is a question about versions, it will not be answered.
-    pub(crate) fn on_question_failure(&mut self, local: &mut Local<'_>, id: RequestId, failure: Failure) {
-        if let Some(asked) = self.questions.remove(&id) {
-            self.on_no_answer(local, &asked, failure);
+    pub(crate) fn on_query_failure(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        id: RequestId,
+        failure: ReplicaError,
+    ) {
+        if let Some(pending) = self.queries.remove(&id) {
+            self.fail_query(local, &pending, failure);
         }
     }
 
-    fn on_no_answer(&mut self, local: &mut Local<'_>, asked: &Asked, failure: Failure) {
-        self.note_get(local, asked.get, |get| asked.tell(get, GetReply::Failed(failure), &[]));
+    fn fail_query(&mut self, local: &mut ShardContext<'_>, pending: &Reading, failure: ReplicaError) {
+        self.update_get(local, pending.get, |get| pending.apply_reply(get, GetReply::Failed(failure), &[]));
     }
 
     pub(crate) fn on_get_failure(
         &mut self,
-        local: &mut Local<'_>,
+        local: &mut ShardContext<'_>,
         id: RequestId,
         node: NodeId,
-        failure: Failure,
+        failure: ReplicaError,
     ) {
-        self.note_get(local, id, |request| request.on_reply(node, GetReply::Failed(failure)));
+        self.update_get(local, id, |request| request.on_reply(node, GetReply::Failed(failure)));
     }
 
     /// Answers whoever waits for a get. A client is shown what it may see, a put gets all that was found.
-    fn answer_get(&mut self, local: &mut Local<'_>, id: RequestId, answer: Result<Object, GetError>) {
+    fn respond_get(&mut self, local: &mut ShardContext<'_>, id: RequestId, result: Result<Object, GetError>) {
         let Some(get) = self.gets.get_mut(&id) else { return };
-        match get.asker {
-            GetAsker::Span(page) => {
-                let (slices, owners) =
-                    (get.span.take().map(|span| span.1).unwrap_or_default(), get.request.owners_heard());
-                self.on_page_event(local, page, answer.map(|_| PageEvent::Rows(slices, owners)));
+        match get.requester {
+            GetRequester::Range(page) => {
+                let (replica_rows, owners) = (
+                    get.key_range.take().map(|key_range| key_range.1).unwrap_or_default(),
+                    get.fsm.owners_responded(),
+                );
+                self.on_range_event(local, page, result.map(|_| RangeEvent::Rows(replica_rows, owners)));
             }
-            GetAsker::Item(page) => {
-                let event = answer
-                    .and_then(|object| get.found(local, object))
-                    .map(|found| PageEvent::Item(get.place.key.clone(), found));
-                self.on_page_event(local, page, event);
+            GetRequester::Item(page) => {
+                let event = result
+                    .and_then(|object| get.to_result(local, object))
+                    .map(|found| RangeEvent::Item(get.hashed_key.key.clone(), found));
+                self.on_range_event(local, page, event);
             }
-            GetAsker::Put(put) => self.on_put(local, put, PutEvent::Read(answer)),
-            GetAsker::Client(ticket) => {
-                let found = answer.and_then(|object| get.found(local, object));
+            GetRequester::PendingPut(put) => self.on_put(local, put, PutEvent::ReadCompleted(result)),
+            GetRequester::Client(request_id) => {
+                let found = result.and_then(|object| get.to_result(local, object));
                 local.cx.stats.gets_failed += u64::from(found.is_err());
-                local.cx.reply(ticket, Response::Get(found));
+                local.cx.reply(request_id, Response::Get(found));
             }
         }
     }
 
     /// Everybody has been heard: sends the replicas what they lack.
-    fn finish_get(&mut self, local: &mut Local<'_>, id: RequestId) {
+    fn finish_get(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(get) = self.gets.remove(&id) else { return };
-        self.questions.retain(|_, asked| asked.get != id);
-        let Local { cx, node, .. } = local;
+        self.queries.retain(|_, pending| pending.get != id);
+        let ShardContext { cx, cluster, .. } = local;
         cx.timers.cancel(get.deadline, Timer::Get(id));
-        for repair in get.request.repairs() {
+        for repair in get.fsm.read_repairs() {
             let stored = Bytes::from(repair.object.encode());
-            if stored.len() as u64 > limits::STORED {
+            if stored.len() as u64 > limits::MAX_STORED_OBJECT_BYTES {
                 // No replica could store it or pass it on. A reader sees all of it, and can replace it.
                 cx.stats.too_large += 1;
                 continue;
             }
             cx.stats.read_repairs += 1;
-            let request = cx.next_request();
-            let header = request_header(node, get.place.partition);
-            let key = get.place.key.clone();
-            let message = PeerMessage::Repair(Repair { header, key, seat: repair.seat, object: stored });
-            cx.send(repair.node, request, REPAIR_TTL, message);
+            let request = cx.next_request_id();
+            let header = request_header(cluster, get.hashed_key.partition);
+            let key = get.hashed_key.key.clone();
+            let message =
+                PeerMessage::Repair(Repair { header, key, position: repair.position, object: stored });
+            cx.send(repair.node, request, READ_REPAIR_TTL_US, message);
         }
     }
 
-    pub fn on_get_deadline(&mut self, local: &mut Local<'_>, id: RequestId) {
-        self.note_get(local, id, GetRequest::on_deadline);
+    pub fn on_get_deadline(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
+        self.update_get(local, id, GetFsm::on_deadline);
     }
 
-    pub(crate) fn discount_own_reads(&mut self, local: &mut Local<'_>) {
-        let me = local.cx.me();
+    pub(crate) fn exclude_own_reads(&mut self, local: &mut ShardContext<'_>) {
+        let local_id = local.cx.local_id();
         for id in self.gets.keys().copied().collect::<Vec<_>>() {
-            if self.gets.get(&id).is_some_and(|get| local.shard.counts(get.place.partition).is_err()) {
-                self.note_get(local, id, |request| request.discount(me, Failure::Amnesiac));
+            if self
+                .gets
+                .get(&id)
+                .is_some_and(|get| local.store.check_eligible(get.hashed_key.partition).is_err())
+            {
+                self.update_get(local, id, |request| request.exclude(local_id, ReplicaError::Recovering));
             }
         }
     }
@@ -497,58 +533,72 @@ impl Coordinator {
 
 /// The owner that sends its values whatever their size: this node if it is an owner whose copy counts, else an owner that
 /// answers.
-fn with_values(local: &Local<'_>, get: &Get) -> NodeId {
-    let (me, request) = (local.cx.me(), &get.request);
-    let is_there = |node: &NodeId| *node != me && local.node.peers.state(*node) == Opinion::Alive;
-    let counts = local.shard.counts(get.place.partition).is_ok() && !local.shard.is_crowded(local.cx);
-    if request.is_owner(me) && request.awaits(me) && counts {
-        return me;
+fn value_source(local: &ShardContext<'_>, get: &PendingGet) -> NodeId {
+    let (local_id, request) = (local.cx.local_id(), &get.fsm);
+    let is_alive =
+        |node: &NodeId| *node != local_id && local.cluster.peers.state(*node) == MemberState::Alive;
+    let is_eligible =
+        local.store.check_eligible(get.hashed_key.partition).is_ok() && !local.store.is_overloaded(local.cx);
+    if request.is_owner(local_id) && request.is_pending(local_id) && is_eligible {
+        return local_id;
     }
     // Owners in this node's own zone first, where the way is short.
-    let (map, mut owners) = (&local.node.map, request.members().filter(|&node| request.is_owner(node)));
-    let is_near = |node: &NodeId| map.zone(*node) == map.zone(me);
-    let near = request.members().filter(|&node| request.is_owner(node)).filter(is_near).find(is_there);
-    near.or_else(|| owners.find(is_there)).unwrap_or(me)
+    let (map, mut owners) =
+        (&local.cluster.map, request.participants().filter(|&node| request.is_owner(node)));
+    let is_same_zone = |node: &NodeId| map.zone(*node) == map.zone(local_id);
+    let near =
+        request.participants().filter(|&node| request.is_owner(node)).filter(is_same_zone).find(is_alive);
+    near.or_else(|| owners.find(is_alive)).unwrap_or(local_id)
 }
 
 /// All that a session's contexts cover.
-fn session_of(cx: &Cx, key: &Key, contexts: &[Bytes]) -> Result<Context, GetError> {
+fn session_context(cx: &StepContext, key: &Key, contexts: &[Bytes]) -> Result<Context, GetError> {
     let mut session = Context::new();
-    for context in contexts.iter().take(CONTEXTS + 1) {
-        session.join(&cx.config.secrets.open(key, context)?);
+    for context in contexts.iter().take(MAX_SESSION_CONTEXTS + 1) {
+        session.join(&cx.config.signing_keys.verify(key, context)?);
     }
-    if contexts.len() > CONTEXTS || session.len() > DOTS {
+    if contexts.len() > MAX_SESSION_CONTEXTS || session.len() > MAX_SESSION_DOTS {
         return Err(GetError::Context(gramme_quorum::ContextError::Malformed));
     }
     Ok(session)
 }
 
 /// A replica's reply, as it is counted.
-pub(crate) fn reply_of(header: &ReplyHeader, object: &mut StoredObject) -> GetReply {
-    match (failure(header.status), object.object()) {
+pub(crate) fn to_get_reply(header: &ReplyHeader, object: &mut StoredObject) -> GetReply {
+    match (to_replica_error(header.status), object.object()) {
         (None, Ok(object)) => GetReply::Object(object),
-        (Some(why @ (Failure::Amnesiac | Failure::Unproven)), Ok(object)) => GetReply::Uncounted(object, why),
-        (failure, _) => GetReply::Failed(failure.unwrap_or(Failure::Disk)),
+        (Some(reason @ (ReplicaError::Recovering | ReplicaError::Unverified)), Ok(object)) => {
+            GetReply::Ineligible(object, reason)
+        }
+        (failure, _) => GetReply::Failed(failure.unwrap_or(ReplicaError::Disk)),
     }
 }
 
-fn beside(told: Option<&peer::Told>) -> Beside {
-    told.map(|told| Beside { seen: told.seen.clone(), withheld: told.withheld.clone() }).unwrap_or_default()
+fn to_reply_extras(extras: Option<&peer::ReadReplyExtras>) -> ReplyExtras {
+    extras
+        .map(|extras| ReplyExtras { seen: extras.seen.clone(), omitted: extras.omitted.clone() })
+        .unwrap_or_default()
 }
 
-fn covered_of(told: Option<&peer::Told>) -> Vec<Dot> {
-    told.map(|told| told.covered.clone()).unwrap_or_default()
+fn superseded_dots(extras: Option<&peer::ReadReplyExtras>) -> Vec<Dot> {
+    extras.map(|extras| extras.superseded.clone()).unwrap_or_default()
 }
 
-fn send_read(local: &mut Local<'_>, id: RequestId, get: &Get, to: NodeId, (withhold, asked): Wanted) {
-    let Local { cx, node, .. } = local;
+fn send_read(
+    local: &mut ShardContext<'_>,
+    id: RequestId,
+    get: &PendingGet,
+    to: NodeId,
+    (omit_above_bytes, extras): ReadParams,
+) {
+    let ShardContext { cx, cluster, .. } = local;
     let ttl = get.deadline.since(cx.now.monotonic);
-    let header = request_header(node, get.place.partition);
-    let read = Read { header, key: get.place.key.clone(), withhold, asked };
+    let header = request_header(cluster, get.hashed_key.partition);
+    let read = Read { header, key: get.hashed_key.key.clone(), omit_above_bytes, extras };
     cx.send(to, id, ttl, PeerMessage::Read(read));
 }
 
 /// A get that asks a partition's owners for R replies, of which `pr` must come from owners themselves.
-fn request_of(node: &Node, partition: PartitionId, r: Need, pr: u8) -> GetRequest {
-    GetRequest::new(&node.map.read_sets(partition, r), node.map.read_primaries(partition, pr))
+fn new_get_fsm(cluster: &ClusterState, partition: PartitionId, r: QuorumSpec, pr: u8) -> GetFsm {
+    GetFsm::new(&cluster.map.read_sets(partition, r), cluster.map.read_primaries(partition, pr))
 }

@@ -7,48 +7,53 @@
 //! Each page is requested under a new number, which becomes the listing's number. Under one number for all pages, a late or
 //! repeated reply would pass for the next page, and keys would show twice.
 
-use gramme_api::{ClientKeys, Cursor, KeysPage, Place, Response};
-use gramme_cluster::Node;
-use gramme_gossip::Opinion;
-use gramme_quorum::{Failure, GetError, Shortfall};
+use gramme_api::{ClientListKeys, Cursor, HashedKey, KeysPage, Response};
+use gramme_cluster::ClusterState;
+use gramme_gossip::MemberState;
+use gramme_quorum::{GetError, QuorumNotMet, ReplicaError};
 use gramme_ring::{KeyHash, NodeId, PartitionId};
-use gramme_shard::{Local, failure, request_header};
-use gramme_step::{Cx, PAGE_ROWS, RequestId, Ticket, Timer};
+use gramme_shard::{ShardContext, request_header, to_replica_error};
+use gramme_step::{ClientRequestId, PAGE_ROWS, RequestId, StepContext, Timer};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{Keys, KeysReply, Status};
+use gramme_wire::peer::{ListKeys, ListKeysReply, ReplicaStatus};
 
-use crate::pending::{Coordinator, List};
+use crate::pending::{Coordinator, PendingList};
 
 /// Rows after which a page of keys is returned, however few of them match.
-const ANSWER_ROWS: usize = 8 * PAGE_ROWS;
+const MAX_ROWS_PER_RESPONSE: usize = 8 * PAGE_ROWS;
 
-impl List {
-    fn partition(&self, node: &Node) -> PartitionId {
-        node.map.layout().partition_of(self.cursor.hash)
+impl PendingList {
+    fn partition(&self, cluster: &ClusterState) -> PartitionId {
+        cluster.map.layout().partition_of(self.cursor.hash)
     }
 }
 
 impl Coordinator {
-    pub fn start_list(&mut self, local: &mut Local<'_>, ticket: Ticket, asked: ClientKeys) {
-        let Local { cx, node, .. } = local;
-        let ClientKeys { bucket_type, bucket, after, timeout } = asked;
-        if node.buckets.get(&bucket_type, b"").is_none() {
-            return cx.reply(ticket, Response::Keys(Err(GetError::UnknownType(bucket_type))));
+    pub fn start_list(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        request_id: ClientRequestId,
+        request: ClientListKeys,
+    ) {
+        let ShardContext { cx, cluster, .. } = local;
+        let ClientListKeys { bucket_type, bucket, after, timeout_ms } = request;
+        if cluster.buckets.get(&bucket_type, b"").is_none() {
+            return cx.reply(request_id, Response::ListKeys(Err(GetError::UnknownType(bucket_type))));
         }
         if self.is_overloaded(cx) {
             cx.stats.requests_busy += 1;
-            return cx.reply(ticket, Response::Keys(Err(GetError::Busy)));
+            return cx.reply(request_id, Response::ListKeys(Err(GetError::Overloaded)));
         }
         let cursor = after.unwrap_or(Cursor::at(KeyHash(0)));
-        let (id, deadline) = (cx.next_request(), cx.after(timeout));
+        let (id, deadline) = (cx.next_request_id(), cx.deadline_after(timeout_ms));
         let (candidates, failed, keys) = (Vec::new(), Vec::new(), Vec::new());
-        let list = List {
-            ticket,
+        let list = PendingList {
+            request_id,
             bucket_type,
             bucket,
             cursor,
             candidates,
-            asked: None,
+            sent_to: None,
             failed,
             keys,
             rows: 0,
@@ -60,18 +65,18 @@ impl Coordinator {
     }
 
     /// Begins with the present partition: sorts its owners, the best one last.
-    fn list_partition(&mut self, local: &mut Local<'_>, id: RequestId) {
+    fn list_partition(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(list) = self.lists.get_mut(&id) else { return };
-        let partition = list.partition(local.node);
-        let me = local.cx.me();
-        let mut owners: Vec<NodeId> = local.node.map.owners(partition).collect();
-        let counts = local.shard.counts(partition).is_ok();
-        owners.sort_by_key(|&owner| match local.node.peers.state(owner) {
-            _ if owner == me && counts => 4,
-            Opinion::Alive if owner != me => 3,
-            _ if owner == me => 2,
-            Opinion::Suspect => 1,
-            Opinion::Alive | Opinion::Down => 0,
+        let partition = list.partition(local.cluster);
+        let local_id = local.cx.local_id();
+        let mut owners: Vec<NodeId> = local.cluster.map.read_owners(partition).collect();
+        let is_eligible = local.store.check_eligible(partition).is_ok();
+        owners.sort_by_key(|&owner| match local.cluster.peers.state(owner) {
+            _ if owner == local_id && is_eligible => 4,
+            MemberState::Alive if owner != local_id => 3,
+            _ if owner == local_id => 2,
+            MemberState::Suspect => 1,
+            MemberState::Alive | MemberState::Down => 0,
         });
         list.candidates = owners;
         list.failed.clear();
@@ -79,8 +84,8 @@ impl Coordinator {
     }
 
     /// Adapts listings to a new layout. In partitions with new owners, these are asked.
-    pub(crate) fn on_list_layout(&mut self, local: &mut Local<'_>, changed: &[PartitionId]) {
-        let is_changed = |list: &List| changed.binary_search(&list.partition(local.node)).is_ok();
+    pub(crate) fn on_list_layout(&mut self, local: &mut ShardContext<'_>, changed: &[PartitionId]) {
+        let is_changed = |list: &PendingList| changed.binary_search(&list.partition(local.cluster)).is_ok();
         let lists = self.lists.iter().filter(|(_, list)| is_changed(list));
         for id in lists.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.list_partition(local, id);
@@ -88,67 +93,79 @@ impl Coordinator {
     }
 
     /// Asks the next owner for a page.
-    fn list_next(&mut self, local: &mut Local<'_>, id: RequestId) {
+    fn list_next(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(list) = self.lists.get_mut(&id) else { return };
         let Some(owner) = list.candidates.pop() else {
-            let shortfall = Shortfall { needed: 1, answered: Vec::new(), failed: list.failed.clone() };
-            return self.conclude_list(local.cx, id, Err(GetError::Unavailable(shortfall)));
+            let not_met = QuorumNotMet { required: 1, responded: Vec::new(), failed: list.failed.clone() };
+            return self.complete_list(local.cx, id, Err(GetError::Unavailable(not_met)));
         };
-        list.asked = Some(owner);
+        list.sent_to = Some(owner);
         self.list_page(local, id);
     }
 
-    fn list_page(&mut self, local: &mut Local<'_>, id: RequestId) {
+    fn list_page(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(list) = self.lists.remove(&id) else { return };
-        let Local { cx, node, .. } = local;
-        let (id, before) = (cx.next_request(), id);
+        let ShardContext { cx, cluster, .. } = local;
+        let (id, before) = (cx.next_request_id(), id);
         cx.timers.cancel(list.deadline, Timer::List(before));
         cx.timers.set(list.deadline, Timer::List(id));
         let list = &*self.lists.entry(id).or_insert(list);
-        let (partition, first, after) = (list.partition(node), list.cursor.hash.0, list.cursor.after.clone());
-        let Some(owner) = list.asked else { return };
-        let header = request_header(node, partition);
+        let (partition, first, after) =
+            (list.partition(cluster), list.cursor.hash.0, list.cursor.after.clone());
+        let Some(owner) = list.sent_to else { return };
+        let header = request_header(cluster, partition);
         let (bucket_type, bucket) = (list.bucket_type.clone(), list.bucket.clone());
         let ttl = list.deadline.since(cx.now.monotonic);
-        cx.send(owner, id, ttl, PeerMessage::Keys(Keys { header, bucket_type, bucket, first, after }));
+        cx.send(
+            owner,
+            id,
+            ttl,
+            PeerMessage::ListKeys(ListKeys { header, bucket_type, bucket, first, after }),
+        );
     }
 
-    pub fn on_keys_reply(&mut self, local: &mut Local<'_>, from: NodeId, id: RequestId, reply: KeysReply) {
-        let Some(list) = self.lists.get_mut(&id).filter(|list| list.asked == Some(from)) else { return };
-        let is_behind = local.hear_epoch(from, list.partition(local.node), &reply.header);
-        if is_behind && reply.header.status == Status::Stale {
+    pub fn on_list_keys_reply(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        from: NodeId,
+        id: RequestId,
+        reply: ListKeysReply,
+    ) {
+        let Some(list) = self.lists.get_mut(&id).filter(|list| list.sent_to == Some(from)) else { return };
+        let has_newer_layout = local.observe_epoch(from, list.partition(local.cluster), &reply.header);
+        if has_newer_layout && reply.header.status == ReplicaStatus::StaleEpoch {
             // This page is requested again once this node has that layout.
             return;
         }
-        if let Some(failure) = failure(reply.header.status) {
+        if let Some(failure) = to_replica_error(reply.header.status) {
             return self.on_list_failure(local, id, from, failure);
         }
         list.keys.extend(reply.keys);
         list.rows += PAGE_ROWS;
-        let next = reply.next.map(|key| local.node.map.place(key));
+        let next = reply.next.map(|key| local.cluster.map.hash_key(key));
         self.on_page(local, id, next);
     }
 
     /// A page has arrived. `next` is where the partition continues, if it does.
-    fn on_page(&mut self, local: &mut Local<'_>, id: RequestId, next: Option<Place>) {
+    fn on_page(&mut self, local: &mut ShardContext<'_>, id: RequestId, next: Option<HashedKey>) {
         let Some(list) = self.lists.get_mut(&id) else { return };
         let has_more = next.is_some();
         let next_partition =
-            || Some(Cursor::at(KeyHash(list.partition(local.node).range().1.checked_add(1)?)));
+            || Some(Cursor::at(KeyHash(list.partition(local.cluster).range().1.checked_add(1)?)));
         let Some(next) =
-            next.map(|Place { hash, key, .. }| Cursor { hash, after: Some(key) }).or_else(next_partition)
+            next.map(|HashedKey { hash, key, .. }| Cursor { hash, after: Some(key) }).or_else(next_partition)
         else {
             let keys = std::mem::take(&mut list.keys);
-            return self.conclude_list(local.cx, id, Ok(KeysPage { keys, next: None }));
+            return self.complete_list(local.cx, id, Ok(KeysPage { keys, next: None }));
         };
         list.cursor = next;
         // The next page may be for another lane.
-        if !local.cx.has(list.partition(local.node))
-            || list.rows >= ANSWER_ROWS
+        if !local.cx.contains(list.partition(local.cluster))
+            || list.rows >= MAX_ROWS_PER_RESPONSE
             || list.keys.len() >= PAGE_ROWS
         {
             let (keys, next) = (std::mem::take(&mut list.keys), Some(list.cursor.clone()));
-            return self.conclude_list(local.cx, id, Ok(KeysPage { keys, next }));
+            return self.complete_list(local.cx, id, Ok(KeysPage { keys, next }));
         }
         match has_more {
             true => self.list_page(local, id),
@@ -158,30 +175,30 @@ impl Coordinator {
 
     pub(crate) fn on_list_failure(
         &mut self,
-        local: &mut Local<'_>,
+        local: &mut ShardContext<'_>,
         id: RequestId,
         node: NodeId,
-        failure: Failure,
+        failure: ReplicaError,
     ) {
-        if let Some(list) = self.lists.get_mut(&id).filter(|list| list.asked == Some(node)) {
+        if let Some(list) = self.lists.get_mut(&id).filter(|list| list.sent_to == Some(node)) {
             list.failed.push((node, failure));
             // Another owner has other rows, but in the same order, so it continues from the same key.
             self.list_next(local, id);
         }
     }
 
-    pub fn on_list_deadline(&mut self, cx: &mut Cx, id: RequestId) {
+    pub fn on_list_deadline(&mut self, cx: &mut StepContext, id: RequestId) {
         if let Some(list) = self.lists.get(&id) {
-            let failed = list.asked.map(|node| (node, Failure::Silent)).into_iter().collect();
-            let shortfall = Shortfall { needed: 1, answered: Vec::new(), failed };
-            self.conclude_list(cx, id, Err(GetError::Unavailable(shortfall)));
+            let failed = list.sent_to.map(|node| (node, ReplicaError::Timeout)).into_iter().collect();
+            let not_met = QuorumNotMet { required: 1, responded: Vec::new(), failed };
+            self.complete_list(cx, id, Err(GetError::Unavailable(not_met)));
         }
     }
 
-    fn conclude_list(&mut self, cx: &mut Cx, id: RequestId, result: Result<KeysPage, GetError>) {
+    fn complete_list(&mut self, cx: &mut StepContext, id: RequestId, result: Result<KeysPage, GetError>) {
         if let Some(list) = self.lists.remove(&id) {
             cx.timers.cancel(list.deadline, Timer::List(id));
-            cx.reply(list.ticket, Response::Keys(result));
+            cx.reply(list.request_id, Response::ListKeys(result));
         }
     }
 }

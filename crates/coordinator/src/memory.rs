@@ -8,43 +8,43 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Replies up to this size in bytes are always taken: they report a request's outcome.
-const SMALL: u64 = 4 << 10;
+const SMALL_REPLY_BYTES: u64 = 4 << 10;
 
 /// The bytes of all requests of a node.
 #[derive(Clone, Debug, Default)]
-pub struct Memory(Arc<AtomicU64>);
+pub struct RequestMemory(Arc<AtomicU64>);
 
-impl Memory {
+impl RequestMemory {
     /// Whether `most` bytes or more are taken.
-    pub(crate) fn is_full(&self, most: u64) -> bool {
-        self.0.load(Ordering::Relaxed) >= most
+    pub(crate) fn is_full(&self, max_bytes: u64) -> bool {
+        self.0.load(Ordering::Relaxed) >= max_bytes
     }
 
     /// Counts the bytes of one request until the result is dropped.
-    pub(crate) fn take(&self, bytes: usize) -> Share {
-        let mut share = Share { of: Arc::clone(&self.0), bytes: 0 };
-        share.add(bytes as u64);
-        share
+    pub(crate) fn acquire(&self, bytes: usize) -> MemoryPermit {
+        let mut permit = MemoryPermit { total: Arc::clone(&self.0), bytes: 0 };
+        permit.add(bytes as u64);
+        permit
     }
 }
 
 /// The bytes of one request.
 #[derive(Debug)]
-pub(crate) struct Share {
-    of: Arc<AtomicU64>,
+pub(crate) struct MemoryPermit {
+    total: Arc<AtomicU64>,
     bytes: u64,
 }
 
-impl Share {
+impl MemoryPermit {
     fn add(&mut self, bytes: u64) {
         self.bytes += bytes;
-        self.of.fetch_add(bytes, Ordering::Relaxed);
+        self.total.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Takes more, unless all requests together would then have more than `most` bytes.
-    pub(crate) fn grow(&mut self, bytes: usize, most: u64) -> bool {
+    pub(crate) fn try_grow(&mut self, bytes: usize, max_bytes: u64) -> bool {
         let bytes = bytes as u64;
-        let fits = bytes <= SMALL || self.of.load(Ordering::Relaxed) + bytes <= most;
+        let fits = bytes <= SMALL_REPLY_BYTES || self.total.load(Ordering::Relaxed) + bytes <= max_bytes;
         if fits {
             self.add(bytes);
         }
@@ -53,11 +53,11 @@ impl Share {
 
     /// The request is answered.
     pub(crate) fn release(&mut self) {
-        self.of.fetch_sub(std::mem::take(&mut self.bytes), Ordering::Relaxed);
+        self.total.fetch_sub(std::mem::take(&mut self.bytes), Ordering::Relaxed);
     }
 }
 
-impl Drop for Share {
+impl Drop for MemoryPermit {
     fn drop(&mut self) {
         self.release();
     }

@@ -1,162 +1,180 @@
 //! Puts that this node coordinates, as an owner of the key, or as a fallback if no owner can be reached.
 //!
 //! [`Coordinator::on_put`] is the life of a put from top to bottom: read the present value if the write depends on it, decide
-//! ([`gramme_object::Object::mutate`]), store here and at the other owners, answer at W, and go on until all have been heard.
+//! ([`gramme_object::Object::apply`]), store here and at the other owners, answer at W, and go on until all have been heard.
 
 mod admit;
-mod retry;
 mod response;
+mod retry;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use gramme_api::{ClientPut, Place, Properties, Response};
+use gramme_api::{BucketProperties, ClientPut, HashedKey, Response};
 use gramme_base::planted;
-use gramme_cluster::{Need, Node};
-use gramme_object::{Knows, Minted, Mutated, Mutation, Object, Occasion, Ran, Refusal, Replies};
+use gramme_cluster::{ClusterState, QuorumSpec};
+use gramme_object::{
+    CommandContext, CommandOutcome, Freshness, Mutation, MutationError, MutationResult, NewVersion, Object,
+    Replies,
+};
 use gramme_quorum::{
-    Ack, Failure, GetError, GetOptions, PutError, PutNeeds, PutRequest, PutVerdict, Seat, Tenure,
+    Ack, ActorEpoch, GetError, GetOptions, PutAction, PutError, PutFsm, PutRequirements, ReplicaError,
+    ReplicaPosition,
 };
 use gramme_ring::{NodeId, PartitionId};
-use gramme_shard::{Local, failure, request_header};
-use gramme_step::{Caller, Cx, Demand, Level, LoadFailed, Notice, Ready, RequestId, Ticket, Timer, Writer};
+use gramme_shard::{ShardContext, request_header, to_replica_error};
+use gramme_step::{
+    CachedObject, ClientRequestId, DurabilityLevel, LoadFailed, ReplyTo, RequestId, ShardEvent, StepContext,
+    Timer, WriteOptions, WriteWaiter,
+};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{self, Class, Durability, PutDone, ReplyHeader, Status, Write, WriteReply};
+use gramme_wire::peer::{
+    self, Durability, ForwardResult, Priority, ReplicaStatus, ReplyHeader, Write, WriteReply,
+};
 
-use crate::dedup::{Asker, Identity, Seen, Window};
-use crate::fallback::{fallbacks, stand_in, stand_in_for_silent};
-use crate::pending::{Coordinator, GetAsker, Kept, LINGER, Levels, Put};
-use admit::put_needs;
-use response::{answer, shortens, tell};
+use crate::dedup::{DedupResult, DedupWindow, PutId, PutRequester};
+use crate::fallback::{assign_fallback, assign_fallbacks_for_unreachable, max_fallbacks};
+use crate::pending::{Coordinator, GetRequester, LINGER_US, PendingPut, PreparedWrite, PutDurability};
+use admit::put_requirements;
+use response::{build_result, send_outcome, should_shorten_context};
 
 /// How long a put is remembered after its deadline, in microseconds: a duplicate may be late.
-const REMEMBERED: u64 = 5_000_000;
+const DEDUP_GRACE_US: u64 = 5_000_000;
 /// How long a put waits for owners beyond its quorum so that its context gets shorter, in microseconds.
-const PATIENCE: u64 = 100_000;
+const SHORT_CONTEXT_TIMEOUT_US: u64 = 100_000;
 
 /// What a put hears.
 pub enum PutEvent {
     /// It begins.
-    Begun,
+    Started,
     /// The present value was read from R owners, or could not be.
-    Read(Result<Object, GetError>),
+    ReadCompleted(Result<Object, GetError>),
     /// Its key is loaded, or cannot be read.
     Loaded(Result<(), LoadFailed>),
     /// A replica has answered, or will not.
-    Counted(PutVerdict),
+    ReplicaResponded(PutAction),
 }
 
 impl Coordinator {
     /// The life of a put, from top to bottom. Called with each event of it.
-    pub fn on_put(&mut self, local: &mut Local<'_>, id: RequestId, event: PutEvent) {
+    pub fn on_put(&mut self, local: &mut ShardContext<'_>, id: RequestId, event: PutEvent) {
         // The put may have been given up meanwhile.
         let Some(put) = self.puts.get_mut(&id) else { return };
-        let verdict = match event {
-            PutEvent::Begun if put.mutation.as_ref().is_some_and(Mutation::depends_on_value) => {
+        let action = match event {
+            PutEvent::Started if put.mutation.as_ref().is_some_and(Mutation::depends_on_value) => {
                 return self.read_for_put(local, id);
             }
-            PutEvent::Read(Err(error)) => return self.abandon_put(local.cx, id, error.into()),
-            PutEvent::Begun | PutEvent::Read(Ok(_)) => {
-                put.found = if let PutEvent::Read(Ok(found)) = event { Some(found) } else { None };
-                return local.shard.load_for_put(local.cx, &put.place, id);
+            PutEvent::ReadCompleted(Err(error)) => return self.abandon_put(local.cx, id, error.into()),
+            PutEvent::Started | PutEvent::ReadCompleted(Ok(_)) => {
+                put.current = if let PutEvent::ReadCompleted(Ok(found)) = event { Some(found) } else { None };
+                return local.store.load_for_put(local.cx, &put.hashed_key, id);
             }
             PutEvent::Loaded(Err(LoadFailed)) => return self.abandon_put(local.cx, id, PutError::Disk),
             PutEvent::Loaded(Ok(()))
-                if self.memory.is_full(local.cx.bounds.under_way / 8) && swells(local, put) =>
+                if self.memory.is_full(local.cx.limits.in_flight_bytes / 8) && is_amplified(local, put) =>
             {
-                return self.abandon_put(local.cx, id, PutError::Busy);
+                return self.abandon_put(local.cx, id, PutError::Overloaded);
             }
-            PutEvent::Loaded(Ok(())) => match decide(local, put) {
-                Ok(Ran::Unread) => return self.read_for_put(local, id),
-                Ok(Ran::Unchanged(replies)) => {
-                    return self.end_unwritten(local.cx, id, Ok(PutDone { replies, ..PutDone::default() }));
+            PutEvent::Loaded(Ok(())) => match apply_mutation(local, put) {
+                Ok(CommandOutcome::NeedsQuorumRead) => return self.read_for_put(local, id),
+                Ok(CommandOutcome::Unchanged(replies)) => {
+                    return self.complete_unwritten(
+                        local.cx,
+                        id,
+                        Ok(ForwardResult { replies, ..ForwardResult::default() }),
+                    );
                 }
-                Ok(Ran::Changed(mutated, replies)) => {
-                    store(local, id, put, mutated, replies);
+                Ok(CommandOutcome::Changed(result, replies)) => {
+                    store_and_replicate(local, id, put, result, replies);
                     // A touch came without the value that it now keeps in memory.
-                    let bytes = put.write.as_ref().map_or(0, |kept| kept.object.len());
-                    put.memory = self.memory.take(bytes);
-                    PutVerdict::Wait
+                    let bytes = put.write.as_ref().map_or(0, |prepared| prepared.object.len());
+                    put.memory = self.memory.acquire(bytes);
+                    PutAction::Wait
                 }
                 Err(error) => return self.abandon_put(local.cx, id, error),
             },
-            PutEvent::Counted(verdict) => verdict,
+            PutEvent::ReplicaResponded(action) => action,
         };
-        match verdict {
-            PutVerdict::Wait | PutVerdict::Finished => {}
-            PutVerdict::Done(receipt) => {
+        match action {
+            PutAction::Wait | PutAction::Finished => {}
+            PutAction::Done(receipt) => {
                 put.receipt = Some(receipt);
-                if put.shortens() {
-                    reschedule(local.cx, id, put, PATIENCE);
+                if put.should_shorten_context() {
+                    reschedule(local.cx, id, put, SHORT_CONTEXT_TIMEOUT_US);
                 }
             }
-            PutVerdict::Fail(shortfall) => {
+            PutAction::Fail(not_met) => {
                 local.cx.stats.puts_failed += 1;
                 put.memory.release();
-                let identity = put.identity;
-                self.conclude(local.cx, identity, Err(PutError::Unavailable(shortfall)));
+                let put_id = put.put_id;
+                self.complete(local.cx, put_id, Err(PutError::Unavailable(not_met)));
             }
         }
-        self.answer_put(local.cx, id);
+        self.respond_put(local.cx, id);
         // Also after the client is answered, since there should be as many copies as slots.
-        self.fill_put_seats(local, id);
-        if self.puts.get(&id).is_some_and(|put| put.counted.is_complete() && put.receipt.is_none()) {
-            self.end_put(local.cx, id);
+        self.assign_put_fallbacks(local, id);
+        if self.puts.get(&id).is_some_and(|put| put.fsm.is_complete() && put.receipt.is_none()) {
+            self.finish_put(local.cx, id);
         }
     }
 
-    pub fn start_client_put(&mut self, local: &mut Local<'_>, ticket: Ticket, put: ClientPut) {
-        let request = local.cx.next_number();
-        let identity = match put.identity {
-            Some((origin, request)) => Identity { origin, boot: 0, request },
-            None => Identity { origin: local.cx.me().0, boot: local.cx.boot, request },
+    pub fn start_client_put(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        request_id: ClientRequestId,
+        put: ClientPut,
+    ) {
+        let request = local.cx.next_id();
+        let put_id = match put.put_id {
+            Some((origin, request)) => PutId { origin, boot: 0, request },
+            None => PutId { origin: local.cx.local_id().0, boot: local.cx.boot, request },
         };
-        let (asker, restores) = (Asker::Client(ticket, put.key.clone()), put.restores);
-        let put = match put.open(&local.cx.config.secrets) {
+        let (requester, restores) = (PutRequester::Client(request_id, put.key.clone()), put.is_restore);
+        let put = match put.verify_contexts(&local.cx.config.signing_keys) {
             Ok(put) => put,
-            Err(error) => return local.cx.reply(ticket, Response::Put(Err(error.into()))),
+            Err(error) => return local.cx.reply(request_id, Response::Put(Err(error.into()))),
         };
-        let place = local.node.map.place(put.key.clone());
-        if planted!(HandOnCopy) && !local.shard.owns(place.partition) {
-            let _ = self.is_first(local.cx, identity, &put, asker);
-            return self.start_forward(local, identity, place, put);
+        let hashed_key = local.cluster.map.hash_key(put.key.clone());
+        if planted!(HandOnCopy) && !local.store.owns(hashed_key.partition) {
+            let _ = self.register_put(local.cx, put_id, &put, requester);
+            return self.start_forward(local, put_id, hashed_key, put);
         }
-        if !self.is_first(local.cx, identity, &put, asker) {
+        if !self.register_put(local.cx, put_id, &put, requester) {
             return;
         }
         // After the duplicates: the first copy of a put may have been stored before the bucket became read-only.
-        if !restores && local.node.properties(&put.key).is_some_and(|properties| properties.read_only) {
-            return self.conclude(local.cx, identity, Err(PutError::ReadOnly));
+        if !restores && local.cluster.properties(&put.key).is_some_and(|properties| properties.read_only) {
+            return self.complete(local.cx, put_id, Err(PutError::ReadOnly));
         }
-        match self.may_coordinate(local, &place, &put) {
-            Ok(()) => self.start_put(local, identity, place, put),
-            Err(_) => self.start_forward(local, identity, place, put),
+        match self.check_can_coordinate(local, &hashed_key, &put) {
+            Ok(()) => self.start_put(local, put_id, hashed_key, put),
+            Err(_) => self.start_forward(local, put_id, hashed_key, put),
         }
     }
 
     /// Whether a put is not a duplicate. The sender of a duplicate gets the first one's answer. This is checked before a put
     /// is coordinated and before it is forwarded: two copies of one put must not reach two owners.
-    pub(crate) fn is_first(
+    pub(crate) fn register_put(
         &mut self,
-        cx: &mut Cx,
-        identity: Identity,
+        cx: &mut StepContext,
+        put_id: PutId,
         put: &peer::Put,
-        asker: Asker,
+        requester: PutRequester,
     ) -> bool {
-        let until = cx.after(put.options.timeout) + REMEMBERED;
-        let window = Window { now: cx.now.monotonic, until, may_wait: !self.is_overloaded(cx) };
-        match self.duplicates.see(identity, put, asker, window) {
-            Seen::First => return true,
-            Seen::Reused(asker) => tell(cx, asker, Err(PutError::RequestReused)),
-            Seen::UnderWay => cx.stats.put_duplicates += 1,
-            // Not `Busy`, which would say that nothing was begun: the first one was.
-            Seen::Crowded(asker) => {
-                let me = cx.me();
-                tell(cx, asker, Err(PutError::Unknown(me)));
+        let expires_at = cx.deadline_after(put.options.timeout_ms) + DEDUP_GRACE_US;
+        let window = DedupWindow { now: cx.now.monotonic, expires_at, may_wait: !self.is_overloaded(cx) };
+        match self.dedup.check(put_id, put, requester, window) {
+            DedupResult::New => return true,
+            DedupResult::Reused(requester) => send_outcome(cx, requester, Err(PutError::RequestReused)),
+            DedupResult::InFlight => cx.stats.put_duplicates += 1,
+            // Not `Overloaded`, which would say that nothing was begun: the first one was.
+            DedupResult::TooManyWaiters(requester) => {
+                let local_id = cx.local_id();
+                send_outcome(cx, requester, Err(PutError::OutcomeUnknown(local_id)));
             }
-            Seen::Done(asker, outcome) => {
+            DedupResult::Done(requester, outcome) => {
                 cx.stats.put_duplicates += 1;
-                tell(cx, asker, *outcome);
+                send_outcome(cx, requester, *outcome);
             }
         }
         false
@@ -165,385 +183,442 @@ impl Coordinator {
     /// Coordinates a put.
     pub(crate) fn start_put(
         &mut self,
-        local: &mut Local<'_>,
-        identity: Identity,
-        place: Place,
-        asked: peer::Put,
+        local: &mut ShardContext<'_>,
+        put_id: PutId,
+        hashed_key: HashedKey,
+        request: peer::Put,
     ) {
-        let (properties, need, needs) = match self.check_put(local.cx, local.node, place.partition, &asked) {
-            Ok(checked) => checked,
-            Err(error) => return self.conclude(local.cx, identity, Err(error)),
-        };
+        let (properties, quorum, requirements) =
+            match self.check_put(local.cx, local.cluster, hashed_key.partition, &request) {
+                Ok(params) => params,
+                Err(error) => return self.complete(local.cx, put_id, Err(error)),
+            };
         local.cx.stats.puts_coordinated += 1;
         // A fallback keeps what it coordinates as a hint for the owner of the first slot.
-        let place = match local.shard.owns(place.partition) {
-            true => place,
-            false => local.node.map.hint_place(&place, Seat::default()).unwrap_or(place),
+        let hashed_key = match local.store.owns(hashed_key.partition) {
+            true => hashed_key,
+            false => {
+                local.cluster.map.hint_key(&hashed_key, ReplicaPosition::default()).unwrap_or(hashed_key)
+            }
         };
-        let peer::Put { mutation, options, reading, .. } = asked;
+        let peer::Put { mutation, options, read_options, .. } = request;
         // While the partition moves, each set of owners needs a synced copy, and this node may be in only one of them.
-        let is_in_all = local.node.map.is_in_all_sets(place.partition, local.cx.me());
-        let counts = local.shard.counts(place.partition).is_ok() && is_in_all;
-        let levels = match mutation.read.as_ref().is_some_and(|read| shortens(read, options.return_body)) {
+        let is_in_all = local.cluster.map.is_in_all_sets(hashed_key.partition, local.cx.local_id());
+        let is_eligible = local.store.check_eligible(hashed_key.partition).is_ok() && is_in_all;
+        let durability = match mutation
+            .context
+            .as_ref()
+            .is_some_and(|read| should_shorten_context(read, options.return_body))
+        {
             // About every sixteenth put of a chain. The answer may then be short, whatever durability the bucket has.
-            true => Levels::SYNCED,
-            false => Levels::of(properties.durability, needs.synced, counts),
+            true => PutDurability::SYNCED,
+            false => PutDurability::for_bucket(properties.durability, requirements.dw, is_eligible),
         };
-        let counted = PutRequest::new(&local.node.map.write_sets(place.partition, need), needs);
-        let (id, deadline) = (local.cx.next_request(), local.cx.after(options.timeout));
-        let mut put = Put {
-            identity,
-            place,
-            memory: self.memory.take(mutation.size()),
+        let fsm = PutFsm::new(&local.cluster.map.write_sets(hashed_key.partition, quorum), requirements);
+        let (id, deadline) = (local.cx.next_request_id(), local.cx.deadline_after(options.timeout_ms));
+        let mut put = PendingPut {
+            put_id,
+            hashed_key,
+            memory: self.memory.acquire(mutation.size()),
             mutation: Some(mutation),
-            found: None,
-            decided_at: 0,
+            current: None,
+            applied_at_ms: 0,
             properties,
             sloppy: options.sloppy.unwrap_or(properties.sloppy),
-            need,
+            quorum,
             options,
-            reading,
-            counted,
-            levels,
+            read_options,
+            fsm,
+            durability,
             deadline,
             write: None,
             receipt: None,
         };
-        put.take_seats(local);
+        put.assign_initial_fallbacks(local);
         self.puts.insert(id, Box::new(put));
         local.cx.timers.set(deadline, Timer::Put(id));
-        self.on_put(local, id, PutEvent::Begun);
+        self.on_put(local, id, PutEvent::Started);
     }
 
     fn check_put(
         &self,
-        cx: &mut Cx,
-        node: &Node,
+        cx: &mut StepContext,
+        cluster: &ClusterState,
         partition: PartitionId,
         put: &peer::Put,
-    ) -> Result<(Properties, Need, PutNeeds), PutError> {
-        let Some(properties) = node.properties(&put.key) else {
+    ) -> Result<(BucketProperties, QuorumSpec, PutRequirements), PutError> {
+        let Some(properties) = cluster.properties(&put.key) else {
             return Err(PutError::UnknownType(put.key.bucket_type().to_owned()));
         };
         if self.is_overloaded(cx) {
             cx.stats.requests_busy += 1;
-            return Err(PutError::Busy);
+            return Err(PutError::Overloaded);
         }
-        let needs = put_needs(put, &properties, &node.map, partition)?;
-        node.map.check_zones(put.options.zones)?;
-        let need = Need::new(put.options.w, properties.w).across(put.options.zones);
-        Ok((properties, need, needs))
+        let requirements = put_requirements(put, &properties, &cluster.map, partition)?;
+        cluster.map.check_zones(put.options.zones)?;
+        let quorum = QuorumSpec::new(put.options.w, properties.w).with_zones(put.options.zones);
+        Ok((properties, quorum, requirements))
     }
 
     /// Reads the value that a put depends on, as a client would.
-    fn read_for_put(&mut self, local: &mut Local<'_>, id: RequestId) {
+    fn read_for_put(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(put) = self.puts.get(&id) else { return };
-        let timeout = (put.deadline.since(local.cx.now.monotonic) / 1_000) as u32;
-        let (key, reading) = (put.place.key.clone(), GetOptions { timeout, ..put.reading.clone() });
-        self.start_get(local, GetAsker::Put(id), key, &reading);
+        let timeout_ms = (put.deadline.since(local.cx.now.monotonic) / 1_000) as u32;
+        let (key, read_options) =
+            (put.hashed_key.key.clone(), GetOptions { timeout_ms, ..put.read_options.clone() });
+        self.start_get(local, GetRequester::PendingPut(id), key, &read_options);
     }
 
     /// Ends a put that was answered.
-    fn end_put(&mut self, cx: &mut Cx, id: RequestId) {
+    fn finish_put(&mut self, cx: &mut StepContext, id: RequestId) {
         let Some(put) = self.puts.remove(&id) else { return };
         cx.timers.cancel(put.deadline, Timer::Put(id));
-        put.note_silent(cx);
-        for (_, puts) in &mut self.reports {
-            puts.remove(&put.identity);
+        put.mark_pending_stale(cx);
+        for (_, puts) in &mut self.progress_waiters {
+            puts.remove(&put.put_id);
         }
-        self.report(cx);
+        self.notify_puts_ended(cx);
     }
 
     /// A node asks for this node's progress. The answer waits for the writes that not all owners have acknowledged: this node may
     /// have their only copy, and an owner that lacks them is known only when they end.
-    pub fn on_ask_progress(&mut self, cx: &mut Cx, caller: Caller) {
-        let open = self.puts.values().filter(|put| put.write.is_some() && !put.counted.is_complete());
-        let open = open.map(|put| put.identity).collect();
-        self.reports.retain(|(other, _)| other.node != caller.node);
-        self.reports.push((caller, open));
-        self.report(cx);
+    pub fn on_get_progress(&mut self, cx: &mut StepContext, reply_to: ReplyTo) {
+        let pending = self.puts.values().filter(|put| put.write.is_some() && !put.fsm.is_complete());
+        let pending = pending.map(|put| put.put_id).collect();
+        self.progress_waiters.retain(|(other, _)| other.node != reply_to.node);
+        self.progress_waiters.push((reply_to, pending));
+        self.notify_puts_ended(cx);
     }
 
-    fn report(&mut self, cx: &mut Cx) {
-        let ready = self.reports.extract_if(.., |(_, puts)| puts.is_empty());
-        ready.for_each(|(caller, _)| cx.notice(Notice::PutsEnded(caller.node, caller.id)));
+    fn notify_puts_ended(&mut self, cx: &mut StepContext) {
+        let ended = self.progress_waiters.extract_if(.., |(_, puts)| puts.is_empty());
+        ended.for_each(|(reply_to, _)| cx.notify_global(ShardEvent::PutsEnded(reply_to.node, reply_to.id)));
     }
 
-    fn abandon_put(&mut self, cx: &mut Cx, id: RequestId, error: PutError) {
+    fn abandon_put(&mut self, cx: &mut StepContext, id: RequestId, error: PutError) {
         cx.stats.puts_too_many_siblings += u64::from(error.code() == "too-many-siblings");
-        self.end_unwritten(cx, id, Err(error));
+        self.complete_unwritten(cx, id, Err(error));
     }
 
     /// Ends a put of which nothing was written.
-    fn end_unwritten(&mut self, cx: &mut Cx, id: RequestId, outcome: Result<PutDone, PutError>) {
+    fn complete_unwritten(
+        &mut self,
+        cx: &mut StepContext,
+        id: RequestId,
+        outcome: Result<ForwardResult, PutError>,
+    ) {
         if let Some(put) = self.puts.remove(&id) {
             cx.timers.cancel(put.deadline, Timer::Put(id));
-            self.conclude(cx, put.identity, outcome);
+            self.complete(cx, put.put_id, outcome);
         }
     }
 
-    pub fn on_write_reply(&mut self, local: &mut Local<'_>, from: NodeId, id: RequestId, reply: WriteReply) {
+    pub fn on_write_reply(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        from: NodeId,
+        id: RequestId,
+        reply: WriteReply,
+    ) {
         let id = if planted!(OldReply) { self.other_put(id, from) } else { id };
         // Replies that come after the end say nothing that is not in the next hello.
         let Some(put) = self.puts.get_mut(&id) else { return };
-        let partition = put.place.partition;
-        let is_own = from == local.cx.me();
-        if let Some(kept) = put.write.as_mut().filter(|_| is_own) {
-            kept.is_stored = true;
+        let partition = put.hashed_key.partition;
+        let is_own = from == local.cx.local_id();
+        if let Some(prepared) = put.write.as_mut().filter(|_| is_own) {
+            prepared.is_stored = true;
         }
-        let is_behind = local.hear_reply(from, partition, &reply.header);
-        let status = failure(reply.header.status);
+        let has_newer_layout = local.observe_reply(from, partition, &reply.header);
+        let status = to_replica_error(reply.header.status);
         // A write that was done under a later layout may have come too late for the new owners' copy.
-        let is_void = is_behind && matches!(status, None | Some(Failure::Stale));
-        if is_void || !put.counted.awaits(from) {
+        let is_void = has_newer_layout && matches!(status, None | Some(ReplicaError::StaleEpoch));
+        if is_void || !put.fsm.is_pending(from) {
             // The put begins again once this node has that layout.
             return;
         }
-        let zone = local.node.map.zone(from);
-        let verdict = match status {
-            None => put.counted.on_ack(ack(from, zone, put.levels.of_node(is_own), reply.header)),
+        let zone = local.cluster.map.zone(from);
+        let action = match status {
+            None => put.fsm.on_ack(to_ack(from, zone, put.durability.for_node(is_own), reply.header)),
             Some(failure) => {
-                local.cx.note_lacking(from);
-                put.counted.on_failure(from, failure)
+                local.cx.mark_stale(from);
+                put.fsm.on_failure(from, failure)
             }
         };
-        self.on_put(local, id, PutEvent::Counted(verdict));
+        self.on_put(local, id, PutEvent::ReplicaResponded(action));
     }
 
     /// With the planted bug: the put that an old reply is taken for.
     fn other_put(&self, id: RequestId, from: NodeId) -> RequestId {
         let is_old = !self.puts.contains_key(&id);
-        let other = self.puts.iter().find(|(_, put)| is_old && put.counted.awaits(from));
+        let other = self.puts.iter().find(|(_, put)| is_old && put.fsm.is_pending(from));
         other.map_or(id, |(other, _)| *other)
     }
 
     /// Answers a put whose quorum is reached, once the state that the answer shows is durable.
-    fn answer_put(&mut self, cx: &mut Cx, id: RequestId) {
+    fn respond_put(&mut self, cx: &mut StepContext, id: RequestId) {
         let Some(put) = self.puts.get_mut(&id) else { return };
         let Some(receipt) = put.receipt else { return };
-        if put.write.is_none() || put.waits() {
+        if put.write.is_none() || put.must_wait() {
             return;
         }
-        let answer = answer(put, receipt);
-        let identity = put.identity;
+        let response = build_result(put, receipt);
+        let put_id = put.put_id;
         put.receipt = None;
         put.memory.release();
-        reschedule(cx, id, put, LINGER);
-        if let Some(done) = answer {
-            self.conclude(cx, identity, Ok(done));
+        reschedule(cx, id, put, LINGER_US);
+        if let Some(done) = response {
+            self.complete(cx, put_id, Ok(done));
         }
     }
 
-    pub fn on_put_deadline(&mut self, local: &mut Local<'_>, id: RequestId) {
+    pub fn on_put_deadline(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(put) = self.puts.get_mut(&id) else { return };
         if put.write.is_none() {
             // The key was never loaded, so nothing was written.
             return self.abandon_put(local.cx, id, PutError::Disk);
         }
         // The quorum was reached, but the state that the answer shows did not become durable in time.
-        let (late, identity) = (put.receipt.take(), put.identity);
+        let (late, put_id) = (put.receipt.take(), put.put_id);
         if let Some(receipt) = late {
             let outcome = match put.options.return_body {
-                true => Err(PutError::Unknown(local.cx.me())),
-                false => answer(put, receipt).ok_or(PutError::Unknown(local.cx.me())),
+                true => Err(PutError::OutcomeUnknown(local.cx.local_id())),
+                false => build_result(put, receipt).ok_or(PutError::OutcomeUnknown(local.cx.local_id())),
             };
-            self.conclude(local.cx, identity, outcome);
+            self.complete(local.cx, put_id, outcome);
         }
         if let Some(put) = self.puts.get_mut(&id) {
-            put.note_silent(local.cx);
-            let verdict = put.counted.on_deadline();
-            self.on_put(local, id, PutEvent::Counted(verdict));
+            put.mark_pending_stale(local.cx);
+            let action = put.fsm.on_deadline();
+            self.on_put(local, id, PutEvent::ReplicaResponded(action));
         }
     }
 
     /// Has fallbacks write in place of owners that cannot.
-    fn fill_put_seats(&mut self, local: &mut Local<'_>, id: RequestId) {
+    fn assign_put_fallbacks(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         while let Some(put) = self.puts.get_mut(&id).filter(|put| put.write.is_some())
-            && let Some(seat) = put.counted.vacant()
+            && let Some(position) = put.fsm.next_unfilled()
         {
-            match stand_in(local, put.place.partition, &mut put.counted, seat) {
-                Some(to) => send_write(local.cx, local.node, id, put, to),
+            match assign_fallback(local, put.hashed_key.partition, &mut put.fsm, position) {
+                Some(to) => send_write(local.cx, local.cluster, id, put, to),
                 None => {
-                    let verdict = put.counted.on_no_fallback();
-                    return self.on_put(local, id, PutEvent::Counted(verdict));
+                    let action = put.fsm.on_no_fallback();
+                    return self.on_put(local, id, PutEvent::ReplicaResponded(action));
                 }
             }
         }
     }
 
     /// A node is silent, so a fallback writes as well.
-    pub(crate) fn on_put_peer_suspect(&mut self, local: &mut Local<'_>, node: NodeId) {
-        let waiting = self.puts.iter().filter(|(_, put)| put.write.is_some() && put.counted.awaits(node));
+    pub(crate) fn on_put_peer_suspect(&mut self, local: &mut ShardContext<'_>, node: NodeId) {
+        let waiting = self.puts.iter().filter(|(_, put)| put.write.is_some() && put.fsm.is_pending(node));
         for id in waiting.map(|(id, _)| *id).collect::<Vec<_>>() {
             let Some(put) = self.puts.get_mut(&id) else { continue };
-            let seat = put.counted.seat_of(node);
-            let to = seat.and_then(|seat| stand_in(local, put.place.partition, &mut put.counted, seat));
-            to.into_iter().for_each(|to| send_write(local.cx, local.node, id, put, to));
+            let position = put.fsm.position_of(node);
+            let to = position.and_then(|position| {
+                assign_fallback(local, put.hashed_key.partition, &mut put.fsm, position)
+            });
+            to.into_iter().for_each(|to| send_write(local.cx, local.cluster, id, put, to));
         }
     }
 
     pub(crate) fn on_put_failure(
         &mut self,
-        local: &mut Local<'_>,
+        local: &mut ShardContext<'_>,
         id: RequestId,
         node: NodeId,
-        failure: Failure,
+        failure: ReplicaError,
     ) {
         if let Some(put) = self.puts.get_mut(&id) {
-            local.cx.note_lacking(node);
-            let verdict = put.counted.on_failure(node, failure);
-            self.on_put(local, id, PutEvent::Counted(verdict));
+            local.cx.mark_stale(node);
+            let action = put.fsm.on_failure(node, failure);
+            self.on_put(local, id, PutEvent::ReplicaResponded(action));
         }
     }
 
-    pub(crate) fn discount_own_acks(&mut self, local: &mut Local<'_>) {
-        let me = local.cx.me();
+    pub(crate) fn exclude_own_acks(&mut self, local: &mut ShardContext<'_>) {
+        let local_id = local.cx.local_id();
         for id in self.puts.keys().copied().collect::<Vec<_>>() {
-            let uncounted = |put: &&mut Box<Put>| local.shard.counts(put.place.partition).is_err();
-            let Some(put) = self.puts.get_mut(&id).filter(uncounted) else { continue };
-            let verdict = put.counted.discount(me, Failure::Amnesiac);
-            self.on_put(local, id, PutEvent::Counted(verdict));
+            let ineligible =
+                |put: &&mut Box<PendingPut>| local.store.check_eligible(put.hashed_key.partition).is_err();
+            let Some(put) = self.puts.get_mut(&id).filter(ineligible) else { continue };
+            let action = put.fsm.exclude(local_id, ReplicaError::Recovering);
+            self.on_put(local, id, PutEvent::ReplicaResponded(action));
         }
     }
 
     /// Tells everybody who waits for this put its outcome, and remembers it for duplicates.
-    pub(crate) fn conclude(&mut self, cx: &mut Cx, identity: Identity, outcome: Result<PutDone, PutError>) {
-        let mut askers = self.duplicates.conclude(identity, &outcome);
-        let last = askers.pop();
-        askers.into_iter().for_each(|asker| tell(cx, asker, outcome.clone()));
-        if let Some(asker) = last {
-            tell(cx, asker, outcome);
+    pub(crate) fn complete(
+        &mut self,
+        cx: &mut StepContext,
+        put_id: PutId,
+        outcome: Result<ForwardResult, PutError>,
+    ) {
+        let mut requesters = self.dedup.complete(put_id, &outcome);
+        let last = requesters.pop();
+        requesters.into_iter().for_each(|requester| send_outcome(cx, requester, outcome.clone()));
+        if let Some(requester) = last {
+            send_outcome(cx, requester, outcome);
         }
     }
 }
 
-impl Put {
+impl PendingPut {
     /// Notes that owners which have not answered may lack the write.
-    fn note_silent(&self, cx: &mut Cx) {
-        let silent = self.counted.members().filter(|node| self.counted.awaits(*node));
-        silent.for_each(|node| cx.note_lacking(node));
+    fn mark_pending_stale(&self, cx: &mut StepContext) {
+        let unresponsive = self.fsm.participants().filter(|node| self.fsm.is_pending(*node));
+        unresponsive.for_each(|node| cx.mark_stale(node));
     }
 
     /// Has fallbacks, perhaps this node, take the seats of owners that have not answered lately.
-    fn take_seats(&mut self, local: &mut Local<'_>) {
+    fn assign_initial_fallbacks(&mut self, local: &mut ShardContext<'_>) {
         if !self.sloppy {
             return;
         }
-        let (partition, me) = (self.place.partition, local.cx.me());
-        self.counted.allow_fallbacks(fallbacks(local.node, partition));
-        let taken = (!local.shard.owns(partition)).then(Seat::default);
-        if let Some(seat) = taken {
-            self.counted.substitute(seat, me);
+        let (partition, local_id) = (self.hashed_key.partition, local.cx.local_id());
+        self.fsm.allow_fallbacks(max_fallbacks(local.cluster, partition));
+        let own_position = (!local.store.owns(partition)).then(ReplicaPosition::default);
+        if let Some(position) = own_position {
+            self.fsm.assign_fallback(position, local_id);
         }
-        stand_in_for_silent(local, partition, &mut self.counted, taken);
+        assign_fallbacks_for_unreachable(local, partition, &mut self.fsm, own_position);
     }
 }
 
 /// Moves a put's deadline to `within` microseconds from now, unless it is earlier.
-fn reschedule(cx: &mut Cx, id: RequestId, put: &mut Put, within: u64) {
+fn reschedule(cx: &mut StepContext, id: RequestId, put: &mut PendingPut, delay_us: u64) {
     cx.timers.cancel(put.deadline, Timer::Put(id));
-    put.deadline = put.deadline.min(cx.now.monotonic + within);
+    put.deadline = put.deadline.min(cx.now.monotonic + delay_us);
     cx.timers.set(put.deadline, Timer::Put(id));
 }
 
 /// Whether a small command sends a large value. Many of them arrive faster than any network can send what they write.
-fn swells(local: &Local<'_>, put: &Put) -> bool {
-    let carried = put.mutation.as_ref().map_or(0, Mutation::size);
-    let siblings = local.shard.ready(&put.place).into_iter().flat_map(|ready| ready.object.siblings().iter());
+fn is_amplified(local: &ShardContext<'_>, put: &PendingPut) -> bool {
+    let request_bytes = put.mutation.as_ref().map_or(0, Mutation::size);
+    let siblings =
+        local.store.cached(&put.hashed_key).into_iter().flat_map(|cached| cached.object.siblings().iter());
     let stored: usize =
         siblings.filter_map(|(_, sibling)| Some(sibling.content.as_ref()?.as_bytes().len())).sum();
-    put.place.key.has_data_types() && stored > 2 * carried + (16 << 10)
+    put.hashed_key.key.is_crdt() && stored > 2 * request_bytes + (16 << 10)
 }
 
 /// The key is loaded: decides the write on its newest state.
-fn decide(local: &mut Local<'_>, put: &mut Put) -> Result<Ran, PutError> {
-    let Local { cx, node, shard } = local;
-    let object = shard.ready(&put.place).map(|ready| Arc::clone(&ready.object));
+fn apply_mutation(local: &mut ShardContext<'_>, put: &mut PendingPut) -> Result<CommandOutcome, PutError> {
+    let ShardContext { cx, cluster, store } = local;
+    let object = store.cached(&put.hashed_key).map(|cached| Arc::clone(&cached.object));
     let (Some(mut object), Some(mutation)) = (object, put.mutation.take()) else {
         debug_assert!(false, "a put is decided twice, or its key is not loaded");
         return Err(PutError::Disk);
     };
-    if cx.journal.is_flooded(&cx.bounds) {
-        return Err(PutError::Busy);
+    if cx.commits.is_over_hard_limit(&cx.limits) {
+        return Err(PutError::Overloaded);
     }
-    let (partition, me, is_read) = (put.place.partition, cx.me(), put.found.is_some());
-    if let Some(found) = put.found.take().filter(|_| !planted!(TrustOwnCopy)) {
+    let (partition, local_id, is_read) = (put.hashed_key.partition, cx.local_id(), put.current.is_some());
+    if let Some(found) = put.current.take().filter(|_| !planted!(TrustOwnCopy)) {
         // What was seen here and is not live here was replaced, whoever still shows it.
-        let is_news = |dot: &_| object.versions().is_live(*dot) || !shard.has_seen(partition, *dot);
-        let found = found.versions_of(is_news);
+        let is_new = |dot: &_| object.versions().is_live(*dot) || !store.has_seen(partition, *dot);
+        let found = found.filter_versions(is_new);
         Arc::make_mut(&mut object).merge(&found);
     }
-    let (time, rules) = (node.clock.time(cx.now), put.properties.rules());
-    put.decided_at = time.earliest;
-    cx.observe(object.newest_stamp(), time.now);
-    let minted =
-        Minted { dot: shard.mint(cx, partition), stamp: cx.next_stamp(time.now), random: cx.random() };
-    let ran = if put.place.key.has_data_types() {
-        let settled = || node.settled_by(me, partition).min(shard.settled(partition));
-        let settled = if object.versions().is_empty() { settled() } else { 0 };
-        let is_whole = node.map.is_in_all_sets(partition, me);
-        let knows = if is_read {
-            Knows::Quorum
-        } else if is_whole {
-            Knows::OwnCopy
-        } else {
-            Knows::Little
-        };
-        let ran = object.run(
-            &mutation,
-            Occasion { time, minted, knows, settled, ttl: rules.ttl, limit: cx.bounds.collection },
-        );
-        put.mutation = matches!(ran, Ok(Ran::Unread)).then_some(mutation);
-        ran
-    } else {
-        object.mutate(mutation, rules, time, || minted).map(|mutated| Ran::Changed(mutated, Vec::new()))
+    let (time, policy) = (cluster.clock.time(cx.now), put.properties.policy());
+    put.applied_at_ms = time.earliest;
+    cx.observe_timestamp(object.newest_timestamp(), time.now);
+    let new_version = NewVersion {
+        dot: store.next_dot(cx, partition),
+        stamp: cx.next_timestamp(time.now),
+        random: cx.random(),
     };
-    if !matches!(ran, Ok(Ran::Changed(..))) {
-        shard.unmint(partition);
+    let outcome = if put.hashed_key.key.is_crdt() {
+        let stable_before_ms =
+            || cluster.stable_before(local_id, partition).min(store.stable_before(partition));
+        let stable_before_ms = if object.versions().is_empty() { stable_before_ms() } else { 0 };
+        let is_in_all_sets = cluster.map.is_in_all_sets(partition, local_id);
+        let freshness = if is_read {
+            Freshness::Quorum
+        } else if is_in_all_sets {
+            Freshness::Local
+        } else {
+            Freshness::Unknown
+        };
+        let outcome = object.apply_commands(
+            &mutation,
+            CommandContext {
+                time,
+                new_version,
+                freshness,
+                stable_before_ms,
+                ttl: policy.ttl,
+                max_collection_bytes: cx.limits.collection_bytes,
+            },
+        );
+        put.mutation = matches!(outcome, Ok(CommandOutcome::NeedsQuorumRead)).then_some(mutation);
+        outcome
+    } else {
+        object
+            .apply(mutation, policy, time, || new_version)
+            .map(|result| CommandOutcome::Changed(result, Vec::new()))
+    };
+    if !matches!(outcome, Ok(CommandOutcome::Changed(..))) {
+        store.release_dot(partition);
     }
     // Another owner may know the time.
-    ran.map_err(|refusal| if refusal == Refusal::Clock { PutError::Clock } else { refusal.into() })
+    outcome.map_err(|rejection| {
+        if rejection == MutationError::ClockSkew { PutError::ClockSkew } else { rejection.into() }
+    })
 }
 
 /// Stores a key's new state here, and sends it to the other owners.
-fn store(local: &mut Local<'_>, id: RequestId, put: &mut Put, mutated: Mutated, replies: Replies) {
-    let (Local { cx, node, shard }, partition) = (local, put.place.partition);
-    let state = Arc::new(mutated.state);
+fn store_and_replicate(
+    local: &mut ShardContext<'_>,
+    id: RequestId,
+    put: &mut PendingPut,
+    result: MutationResult,
+    replies: Replies,
+) {
+    let (ShardContext { cx, cluster, store }, partition) = (local, put.hashed_key.partition);
+    let state = Arc::new(result.state);
     let stored = Bytes::from(state.encode());
-    let sent = mutated.sent.map_or_else(|| stored.clone(), |sent| sent.encode().into());
-    let (dot, read) = (mutated.dot, mutated.read);
-    put.write = Some(Kept { dot, read, object: sent, state: Arc::clone(&state), replies, is_stored: false });
-    let me = cx.me();
-    for to in put.counted.members().filter(|&to| to != me) {
-        send_write(cx, node, id, put, to);
+    let sent = result.delta.map_or_else(|| stored.clone(), |sent| sent.encode().into());
+    let (dot, writer_context) = (result.dot, result.context);
+    put.write = Some(PreparedWrite {
+        dot,
+        writer_context,
+        object: sent,
+        state: Arc::clone(&state),
+        replies,
+        is_stored: false,
+    });
+    let local_id = cx.local_id();
+    for to in put.fsm.participants().filter(|&to| to != local_id) {
+        send_write(cx, cluster, id, put, to);
     }
-    let seat = put.counted.seat_of(me).unwrap_or_default();
-    let writer = Writer::Peer { caller: Caller { node: me, id }, partition, seat, dot: Some(dot) };
-    let demand = Demand { writer, level: put.levels.own, class: Class::Foreground };
-    let new = Ready { object: state, stored, digest: None, staged: None };
-    shard.stage_put(cx, &put.place, new, demand);
+    let position = put.fsm.position_of(local_id).unwrap_or_default();
+    let writer =
+        WriteWaiter::Peer { reply_to: ReplyTo { node: local_id, id }, partition, position, dot: Some(dot) };
+    let write_options = WriteOptions { writer, level: put.durability.own, priority: Priority::Foreground };
+    let new = CachedObject { object: state, stored, digest: None, staged: None };
+    store.stage_put(cx, &put.hashed_key, new, write_options);
 }
 
-fn send_write(cx: &mut Cx, node: &Node, id: RequestId, put: &Put, to: NodeId) {
-    let Some(kept) = &put.write else { return };
-    let durability = match put.levels.of_node(to == cx.me()) {
-        Level::Synced => Durability::Synced,
-        Level::Written => Durability::Buffered,
+fn send_write(cx: &mut StepContext, cluster: &ClusterState, id: RequestId, put: &PendingPut, to: NodeId) {
+    let Some(prepared) = &put.write else { return };
+    let durability = match put.durability.for_node(to == cx.local_id()) {
+        DurabilityLevel::Synced => Durability::Synced,
+        DurabilityLevel::Written => Durability::Buffered,
     };
     let ttl = put.deadline.since(cx.now.monotonic);
-    let header = request_header(node, put.place.partition);
-    let seat = put.counted.seat_of(to).unwrap_or_default();
-    let (key, object) = (put.place.key.clone(), kept.object.clone());
-    let write = Write { header, key, seat, durability, dot: kept.dot, object };
+    let header = request_header(cluster, put.hashed_key.partition);
+    let position = put.fsm.position_of(to).unwrap_or_default();
+    let (key, object) = (put.hashed_key.key.clone(), prepared.object.clone());
+    let write = Write { header, key, position, durability, dot: prepared.dot, object };
     cx.send(to, id, ttl, PeerMessage::Write(write));
 }
 
-fn ack(from: NodeId, zone: u16, asked: Level, header: ReplyHeader) -> Ack {
+fn to_ack(from: NodeId, zone: u16, requested: DurabilityLevel, header: ReplyHeader) -> Ack {
     // A version that was seen and replaced counts as durable as the write asked.
     let synced = match header.status {
-        Status::Covered => asked == Level::Synced,
-        status => status == Status::DoneSynced,
+        ReplicaStatus::Superseded => requested == DurabilityLevel::Synced,
+        status => status == ReplicaStatus::DoneSynced,
     };
-    let tenure: Tenure = header.tenure;
-    Ack { node: from, zone, synced, tenure, known: header.known }
+    let actor_epoch: ActorEpoch = header.actor_epoch;
+    Ack { node: from, zone, synced, actor_epoch, known_epochs: header.known_epochs }
 }

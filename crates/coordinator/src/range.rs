@@ -7,129 +7,160 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use gramme_api::{Found, Items, Response};
+use gramme_api::{GetResult, RangeResult, Response};
 use gramme_base::planted;
 use gramme_object::{Key, Object, limits};
 use gramme_quorum::{GetError, GetOptions};
-use gramme_shard::Local;
-use gramme_step::{RequestId, Ticket};
-use gramme_wire::client::Page;
-use gramme_wire::peer::{Slice, Span};
+use gramme_shard::ShardContext;
+use gramme_step::{ClientRequestId, RequestId};
+use gramme_wire::client::RangeQuery;
+use gramme_wire::peer::{KeyRange, RangeRows};
 
-use crate::pending::{Coordinator, GetAsker, Paging, Row, Sliced};
+use crate::pending::{Coordinator, GetRequester, PendingRange, RangeRowState, ReplicaRows};
 
 /// A page ends early after so many bytes, or so many rounds through deleted keys.
-const BYTES: usize = 1 << 20;
-const ROUNDS: u32 = 20;
+const MAX_PAGE_BYTES: usize = 1 << 20;
+const MAX_ROUNDS: u32 = 20;
 /// The most gets of one page at the same time.
-const GETS: usize = 16;
+const MAX_CONCURRENT_GETS: usize = 16;
 
-pub(crate) enum PageEvent {
+pub(crate) enum RangeEvent {
     /// R replicas have sent their rows, so many owners among them.
-    Rows(Vec<Sliced>, u8),
+    Rows(Vec<ReplicaRows>, u8),
     /// A key was read on which they differed.
-    Item(Key, Found),
+    Item(Key, GetResult),
 }
 
 impl Coordinator {
-    pub fn start_page(&mut self, local: &mut Local<'_>, ticket: Ticket, mut asked: Page) {
-        let is_elsewhere =
-            asked.span.after.as_ref().is_some_and(|after| after.placed_by() != asked.prefix.placed_by());
-        if asked.prefix.group().is_none() || is_elsewhere || !(1..=limits::PAGE).contains(&asked.span.limit) {
-            return local.cx.reply(ticket, Response::Page(Err(GetError::Page)));
+    pub fn start_range(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        request_id: ClientRequestId,
+        mut query: RangeQuery,
+    ) {
+        let is_other_group = query
+            .key_range
+            .after
+            .as_ref()
+            .is_some_and(|after| after.partition_key() != query.prefix.partition_key());
+        if query.prefix.group().is_none()
+            || is_other_group
+            || !(1..=limits::MAX_PAGE_KEYS).contains(&query.key_range.limit)
+        {
+            return local.cx.reply(request_id, Response::Range(Err(GetError::InvalidRange)));
         }
         local.cx.stats.pages_coordinated += 1;
         // A context is of one key.
-        asked.options.session.clear();
-        let (id, deadline, prefix) =
-            (local.cx.next_request(), local.cx.after(asked.options.timeout), asked.prefix.clone());
-        let (items, rows, memory) = (Vec::new(), VecDeque::new(), self.memory.take(0));
-        self.pages.insert(
-            id,
-            Paging { ticket, asked, items, bytes: 0, rounds: 0, rows, through: None, deadline, memory },
+        query.options.session.clear();
+        let (id, deadline, prefix) = (
+            local.cx.next_request_id(),
+            local.cx.deadline_after(query.options.timeout_ms),
+            query.prefix.clone(),
         );
-        self.read_for_page(local, GetAsker::Span(id), prefix);
+        let (items, rows, memory) = (Vec::new(), VecDeque::new(), self.memory.acquire(0));
+        self.ranges.insert(
+            id,
+            PendingRange {
+                request_id,
+                query,
+                items,
+                bytes: 0,
+                rounds: 0,
+                rows,
+                through: None,
+                deadline,
+                memory,
+            },
+        );
+        self.read_for_range(local, GetRequester::Range(id), prefix);
     }
 
     /// The life of a page, from top to bottom. Called with the outcome of each of its gets.
-    pub(crate) fn on_page_event(
+    pub(crate) fn on_range_event(
         &mut self,
-        local: &mut Local<'_>,
+        local: &mut ShardContext<'_>,
         id: RequestId,
-        event: Result<PageEvent, GetError>,
+        event: Result<RangeEvent, GetError>,
     ) {
         // An earlier key may have filled the page.
-        let Some(page) = self.pages.get_mut(&id) else { return };
-        if let Err(error) = event.and_then(|event| page.take(local, event)) {
-            return self.end_page(local, id, Err(error));
+        let Some(page) = self.ranges.get_mut(&id) else { return };
+        if let Err(error) = event.and_then(|event| page.on_event(local, event)) {
+            return self.complete_range(local, id, Err(error));
         }
-        while let Some((key, Row::Known(found))) =
-            page.rows.pop_front_if(|(_, row)| matches!(row, Row::Known(_)))
+        while let Some((key, RangeRowState::Resolved(result))) =
+            page.rows.pop_front_if(|(_, row)| matches!(row, RangeRowState::Resolved(_)))
         {
-            if !found.object.has_value() {
+            if !result.object.has_value() {
                 continue;
             }
-            if page.items.len() == page.asked.span.limit as usize || page.bytes >= BYTES {
+            if page.items.len() == page.query.key_range.limit as usize || page.bytes >= MAX_PAGE_BYTES {
                 let last = page.items.last().map(|(key, _)| key.clone());
-                return self.end_page(local, id, Ok(last));
+                return self.complete_range(local, id, Ok(last));
             }
-            page.bytes += bytes(&found);
-            page.items.push((key, found));
+            page.bytes += bytes(&result);
+            page.items.push((key, result));
         }
         if !page.rows.is_empty() {
             return page
-                .unsettled()
+                .take_divergent()
                 .into_iter()
-                .for_each(|key| self.read_for_page(local, GetAsker::Item(id), key));
+                .for_each(|key| self.read_for_range(local, GetRequester::Item(id), key));
         }
-        let (through, prefix) = (page.through.take(), page.asked.prefix.clone());
+        let (through, prefix) = (page.through.take(), page.query.prefix.clone());
         page.rounds += 1;
-        if through.is_none() || page.rounds == ROUNDS {
-            return self.end_page(local, id, Ok(through));
+        if through.is_none() || page.rounds == MAX_ROUNDS {
+            return self.complete_range(local, id, Ok(through));
         }
-        (page.asked.span.after, page.memory) = (through, self.memory.take(page.bytes));
-        self.read_for_page(local, GetAsker::Span(id), prefix);
+        (page.query.key_range.after, page.memory) = (through, self.memory.acquire(page.bytes));
+        self.read_for_range(local, GetRequester::Range(id), prefix);
     }
 
     /// The rows that a get must ask for. One more than the page lacks shows whether it is the last. Each round asks for twice as
     /// many, to get through deleted keys.
-    pub(crate) fn span_for(&self, asker: GetAsker) -> Option<Span> {
-        let GetAsker::Span(id) = asker else { return None };
-        let Paging { asked, items, bytes, rounds, .. } = self.pages.get(&id)?;
-        let lacking = if *bytes < BYTES { asked.span.limit - items.len() as u32 } else { 0 };
-        Some(Span { limit: (lacking + 1) << rounds, ..asked.span.clone() })
+    pub(crate) fn key_range_for(&self, requester: GetRequester) -> Option<KeyRange> {
+        let GetRequester::Range(id) = requester else { return None };
+        let PendingRange { query, items, bytes, rounds, .. } = self.ranges.get(&id)?;
+        let remaining = if *bytes < MAX_PAGE_BYTES { query.key_range.limit - items.len() as u32 } else { 0 };
+        Some(KeyRange { limit: (remaining + 1) << rounds, ..query.key_range.clone() })
     }
 
-    fn read_for_page(&mut self, local: &mut Local<'_>, asker: GetAsker, key: Key) {
-        if let GetAsker::Span(id) | GetAsker::Item(id) = asker
-            && let Some(page) = self.pages.get(&id)
+    fn read_for_range(&mut self, local: &mut ShardContext<'_>, requester: GetRequester, key: Key) {
+        if let GetRequester::Range(id) | GetRequester::Item(id) = requester
+            && let Some(page) = self.ranges.get(&id)
         {
-            let timeout = (page.deadline.since(local.cx.now.monotonic) / 1_000) as u32;
-            self.start_get(local, asker, key, &GetOptions { timeout, ..page.asked.options.clone() });
+            let timeout_ms = (page.deadline.since(local.cx.now.monotonic) / 1_000) as u32;
+            self.start_get(local, requester, key, &GetOptions { timeout_ms, ..page.query.options.clone() });
         }
     }
 
-    fn end_page(&mut self, local: &mut Local<'_>, id: RequestId, next: Result<Option<Key>, GetError>) {
-        if let Some(Paging { ticket, items, .. }) = self.pages.remove(&id) {
-            local.cx.reply(ticket, Response::Page(next.map(|next| Items { items, next })));
+    fn complete_range(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        id: RequestId,
+        next: Result<Option<Key>, GetError>,
+    ) {
+        if let Some(PendingRange { request_id, items, .. }) = self.ranges.remove(&id) {
+            local.cx.reply(request_id, Response::Range(next.map(|next| RangeResult { items, next })));
         }
     }
 }
 
-impl Paging {
-    fn take(&mut self, local: &Local<'_>, event: PageEvent) -> Result<(), GetError> {
+impl PendingRange {
+    fn on_event(&mut self, local: &ShardContext<'_>, event: RangeEvent) -> Result<(), GetError> {
         let more = match &event {
-            PageEvent::Rows(slices, _) => slices.iter().map(|(slice, _)| size(slice)).sum(),
-            PageEvent::Item(_, found) => bytes(found),
+            RangeEvent::Rows(replica_rows, _) => {
+                replica_rows.iter().map(|(range_rows, _)| rows_bytes(range_rows)).sum()
+            }
+            RangeEvent::Item(_, result) => bytes(result),
         };
-        if !self.memory.grow(more, local.cx.bounds.under_way) {
-            return Err(GetError::Busy);
+        if !self.memory.try_grow(more, local.cx.limits.in_flight_bytes) {
+            return Err(GetError::Overloaded);
         }
         match event {
-            PageEvent::Rows(slices, owners) => self.compare(local, slices, owners)?,
-            PageEvent::Item(key, found) => {
-                if let Some((_, row)) = self.rows.iter_mut().find(|(asked, _)| *asked == key) {
-                    *row = Row::Known(found);
+            RangeEvent::Rows(replica_rows, owners) => self.compare(local, replica_rows, owners)?,
+            RangeEvent::Item(key, result) => {
+                if let Some((_, row)) = self.rows.iter_mut().find(|(query, _)| *query == key) {
+                    *row = RangeRowState::Resolved(result);
                 }
             }
         }
@@ -137,48 +168,68 @@ impl Paging {
     }
 
     /// Lines up the replicas' rows, as far as all have sent theirs.
-    fn compare(&mut self, local: &Local<'_>, mut slices: Vec<Sliced>, owners: u8) -> Result<(), GetError> {
-        slices.truncate(if planted!(PageOfOne) { 1 } else { usize::MAX });
-        let (span, whole) = (&self.asked.span, slices.iter().filter(|(_, is_whole)| *is_whole).count());
+    fn compare(
+        &mut self,
+        local: &ShardContext<'_>,
+        mut replica_rows: Vec<ReplicaRows>,
+        owners: u8,
+    ) -> Result<(), GetError> {
+        replica_rows.truncate(if planted!(PageOfOne) { 1 } else { usize::MAX });
+        let (key_range, owner_count) = (
+            &self.query.key_range,
+            replica_rows.iter().filter(|(_, is_eligible_owner)| *is_eligible_owner).count(),
+        );
         debug_assert!(owners > 0, "fallbacks cannot know which keys are missing");
-        self.through = slices
+        self.through = replica_rows
             .iter()
-            .filter_map(|(slice, _)| slice.through.clone())
-            .min_by(|one, other| span.order(one, other));
-        let copies = slices
-            .iter()
-            .flat_map(|(slice, is_whole)| slice.rows.iter().map(|(key, stored)| (key, stored, *is_whole)));
-        let is_within = |key| self.through.as_ref().is_none_or(|through| span.order(key, through).is_le());
-        let mut copies: Vec<_> = copies.filter(|(key, ..)| is_within(key)).collect();
-        copies.sort_by(|one, other| span.order(one.0, other.0));
+            .filter_map(|(range_rows, _)| range_rows.through.clone())
+            .min_by(|one, other| key_range.order(one, other));
+        let replicas = replica_rows.iter().flat_map(|(range_rows, is_eligible_owner)| {
+            range_rows.rows.iter().map(|(key, stored)| (key, stored, *is_eligible_owner))
+        });
+        let is_within =
+            |key| self.through.as_ref().is_none_or(|through| key_range.order(key, through).is_le());
+        let mut replicas: Vec<_> = replicas.filter(|(key, ..)| is_within(key)).collect();
+        replicas.sort_by(|one, other| key_range.order(one.0, other.0));
         let allow_mult =
-            local.node.properties(&self.asked.prefix).is_none_or(|properties| properties.allow_mult);
-        for copies in copies.chunk_by(|one, other| one.0 == other.0) {
+            local.cluster.properties(&self.query.prefix).is_none_or(|properties| properties.allow_mult);
+        for replicas in replicas.chunk_by(|one, other| one.0 == other.0) {
             // If a fallback lacks a key, that says nothing.
-            let (key, is_everywhere) =
-                (copies[0].0, copies.iter().filter(|(.., is_whole)| *is_whole).count() == whole);
-            let object = agreed(copies.iter().map(|(_, stored, _)| *stored)).filter(|_| is_everywhere);
-            let found = object.map(|object| local.found(key, object, allow_mult, owners)).transpose()?;
-            self.rows.push_back((key.clone(), found.map_or(Row::Unsettled, Row::Known)));
+            let (key, is_everywhere) = (
+                replicas[0].0,
+                replicas.iter().filter(|(.., is_eligible_owner)| *is_eligible_owner).count() == owner_count,
+            );
+            let object =
+                agreed_object(replicas.iter().map(|(_, stored, _)| *stored)).filter(|_| is_everywhere);
+            let result =
+                object.map(|object| local.get_result(key, object, allow_mult, owners)).transpose()?;
+            self.rows
+                .push_back((key.clone(), result.map_or(RangeRowState::Divergent, RangeRowState::Resolved)));
         }
         Ok(())
     }
 
     /// The keys that are to be read now.
-    fn unsettled(&mut self) -> Vec<Key> {
-        let open = self.rows.iter_mut().filter(|(_, row)| !matches!(row, Row::Known(_))).take(GETS);
-        open.filter_map(|(key, row)| {
-            matches!(std::mem::replace(row, Row::Asked), Row::Unsettled).then(|| key.clone())
-        })
-        .collect()
+    fn take_divergent(&mut self) -> Vec<Key> {
+        let unresolved = self
+            .rows
+            .iter_mut()
+            .filter(|(_, row)| !matches!(row, RangeRowState::Resolved(_)))
+            .take(MAX_CONCURRENT_GETS);
+        unresolved
+            .filter_map(|(key, row)| {
+                matches!(std::mem::replace(row, RangeRowState::Reading), RangeRowState::Divergent)
+                    .then(|| key.clone())
+            })
+            .collect()
     }
 }
 
 /// The object, if all copies have the same versions.
-fn agreed<'a>(mut copies: impl Iterator<Item = &'a Bytes>) -> Option<Object> {
-    let first = copies.next()?;
+fn agreed_object<'a>(mut replicas: impl Iterator<Item = &'a Bytes>) -> Option<Object> {
+    let first = replicas.next()?;
     let mut object = Object::decode(first).ok()?;
-    for other in copies.filter(|other| *other != first) {
+    for other in replicas.filter(|other| *other != first) {
         object.merge(
             &Object::decode(other)
                 .ok()
@@ -188,12 +239,12 @@ fn agreed<'a>(mut copies: impl Iterator<Item = &'a Bytes>) -> Option<Object> {
     Some(object)
 }
 
-pub(crate) fn size(slice: &Slice) -> usize {
-    slice.rows.iter().map(|(key, stored)| key.as_bytes().len() + stored.len()).sum()
+pub(crate) fn rows_bytes(range_rows: &RangeRows) -> usize {
+    range_rows.rows.iter().map(|(key, stored)| key.as_bytes().len() + stored.len()).sum()
 }
 
-fn bytes(found: &Found) -> usize {
-    found
+fn bytes(result: &GetResult) -> usize {
+    result
         .object
         .versions()
         .values()

@@ -16,320 +16,345 @@ use gramme_ring::NodeId;
 use rand::Rng;
 use rand::seq::{IteratorRandom, SliceRandom};
 
-use crate::io::{Config, Effect, Opinion};
-use crate::message::{Message, RUMOURS};
+use crate::io::{Config, Effect, MemberState};
+use crate::message::{MAX_SUSPICIONS_PER_MESSAGE, Message};
 
 /// The maximum number of members to ping in a period.
-const AT_ONCE: usize = 4;
+const MAX_PROBES_PER_ROUND: usize = 4;
 /// The maximum number of pings for others at the same time.
-const RELAYS: usize = 64;
+const MAX_INDIRECT_PROBES: usize = 64;
 /// How many periods a rumour is passed on, and for how many more it is remembered, so that it does not start again.
-const SPREAD: u64 = 12;
-const STALE: u64 = 30;
+const SUSPICION_GOSSIP_ROUNDS: u64 = 12;
+const SUSPICION_RETENTION_ROUNDS: u64 = 30;
 /// The maximum number of rumours.
-const KEPT: usize = 64;
+const MAX_SUSPICIONS: usize = 64;
 /// How many timeouts in a row may be ignored because they were noticed late.
-const VOIDS: u8 = 3;
+const MAX_IGNORED_TIMEOUTS: u8 = 3;
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Peer {
-    opinion: Opinion,
-    silences: u32,
-    voids: u8,
+struct PeerState {
+    state: MemberState,
+    missed_probes: u32,
+    ignored_timeouts: u8,
 }
 
 #[derive(Clone, Debug)]
 struct Probe {
     target: NodeId,
     /// When the ping times out.
-    due: u64,
+    deadline: u64,
     /// The members that were asked to ping the target, once it has not answered us.
     helpers: Option<Vec<NodeId>>,
 }
 
 /// A ping on behalf of another member.
 #[derive(Clone, Copy, Debug)]
-struct Relay {
-    asker: NodeId,
-    number: u64,
+struct IndirectProbe {
+    requester: NodeId,
+    seq: u64,
     target: NodeId,
-    until: u64,
+    expires_at: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Rumour {
-    passed_on_until: u64,
-    known_until: u64,
+struct Suspicion {
+    gossip_until: u64,
+    expires_at: u64,
 }
 
 #[derive(Debug)]
-pub(crate) struct Detector {
+pub(crate) struct FailureDetector {
     config: Config,
     members: BTreeSet<NodeId>,
-    peers: BTreeMap<NodeId, Peer>,
+    peers: BTreeMap<NodeId, PeerState>,
     /// The members that have not been pinged in the current cycle, in random order.
-    turn: Vec<NodeId>,
+    probe_order: Vec<NodeId>,
     /// Members to ping soon, because of this node's own observations, or because of rumours.
-    questions: BTreeSet<NodeId>,
-    hearsay: BTreeSet<NodeId>,
+    urgent_probes: BTreeSet<NodeId>,
+    suspected_by_peers: BTreeSet<NodeId>,
     probes: BTreeMap<u64, Probe>,
-    relays: BTreeMap<u64, Relay>,
-    rumours: BTreeMap<NodeId, Rumour>,
-    numbers: u64,
+    indirect_probes: BTreeMap<u64, IndirectProbe>,
+    suspicions: BTreeMap<NodeId, Suspicion>,
+    last_seq: u64,
 }
 
-impl Detector {
+impl FailureDetector {
     /// Pings are numbered from `numbers` on, so that answers to an earlier start's pings do not match.
-    pub(crate) fn new(config: Config, numbers: u64) -> Self {
+    pub(crate) fn new(config: Config, last_seq: u64) -> Self {
         Self {
             config,
-            numbers,
+            last_seq,
             members: BTreeSet::new(),
             peers: BTreeMap::new(),
-            turn: Vec::new(),
-            questions: BTreeSet::new(),
-            hearsay: BTreeSet::new(),
+            probe_order: Vec::new(),
+            urgent_probes: BTreeSet::new(),
+            suspected_by_peers: BTreeSet::new(),
             probes: BTreeMap::new(),
-            relays: BTreeMap::new(),
-            rumours: BTreeMap::new(),
+            indirect_probes: BTreeMap::new(),
+            suspicions: BTreeMap::new(),
         }
     }
 
-    pub(crate) fn opinion(&self, node: NodeId) -> Opinion {
-        self.peers.get(&node).copied().unwrap_or_default().opinion
+    pub(crate) fn state(&self, node: NodeId) -> MemberState {
+        self.peers.get(&node).copied().unwrap_or_default().state
     }
 
     /// When the next ping times out.
-    pub(crate) fn next_due(&self) -> Option<u64> {
-        self.probes.values().map(|probe| probe.due).min()
+    pub(crate) fn next_deadline(&self) -> Option<u64> {
+        self.probes.values().map(|probe| probe.deadline).min()
     }
 
     /// Forgets a node that is no longer a member.
-    pub(crate) fn forget(&mut self, node: NodeId) {
+    pub(crate) fn remove_member(&mut self, node: NodeId) {
         self.members.remove(&node);
         self.probes.retain(|_, probe| probe.target != node);
         self.peers.remove(&node);
-        self.questions.remove(&node);
-        self.hearsay.remove(&node);
-        self.rumours.remove(&node);
+        self.urgent_probes.remove(&node);
+        self.suspected_by_peers.remove(&node);
+        self.suspicions.remove(&node);
     }
 
     /// A member has restarted, so old rumours about it are dropped.
-    pub(crate) fn restarted(&mut self, node: NodeId) {
-        self.rumours.remove(&node);
-        self.question(node);
+    pub(crate) fn on_restart(&mut self, node: NodeId) {
+        self.suspicions.remove(&node);
+        self.schedule_probe(node);
     }
 
     /// Schedules a ping to this member.
-    pub(crate) fn question(&mut self, node: NodeId) {
-        self.questions.insert(node);
+    pub(crate) fn schedule_probe(&mut self, node: NodeId) {
+        self.urgent_probes.insert(node);
     }
 
     /// A member has answered one of our messages.
-    pub(crate) fn heard(&mut self, node: NodeId, out: &mut Vec<Effect>) {
+    pub(crate) fn on_response(&mut self, node: NodeId, out: &mut Vec<Effect>) {
         self.probes.retain(|_, probe| probe.target != node);
-        self.questions.remove(&node);
-        self.hearsay.remove(&node);
+        self.urgent_probes.remove(&node);
+        self.suspected_by_peers.remove(&node);
         // Keep the rumour for a while without passing it on. Otherwise, members that have not checked it yet could start it
         // again.
-        if let Some(rumour) = self.rumours.get_mut(&node) {
-            rumour.passed_on_until = 0;
+        if let Some(suspicion) = self.suspicions.get_mut(&node) {
+            suspicion.gossip_until = 0;
         }
-        self.judge(node, Peer::default(), out);
+        self.set_state(node, PeerState::default(), out);
     }
 
     /// A request to a member has failed, or the connection was closed.
-    pub(crate) fn failed(&mut self, node: NodeId, out: &mut Vec<Effect>) {
-        self.question(node);
+    pub(crate) fn on_request_failed(&mut self, node: NodeId, out: &mut Vec<Effect>) {
+        self.schedule_probe(node);
         let peer = self.peers.get(&node).copied().unwrap_or_default();
-        if peer.opinion == Opinion::Alive {
-            self.judge(node, Peer { opinion: Opinion::Suspect, ..peer }, out);
+        if peer.state == MemberState::Alive {
+            self.set_state(node, PeerState { state: MemberState::Suspect, ..peer }, out);
         }
     }
 
     /// Sends the pings of a period: to the next member in the cycle, and to members about which there are doubts.
-    pub(crate) fn ask(
+    pub(crate) fn send_probes(
         &mut self,
         now: u64,
         members: impl Iterator<Item = NodeId>,
         rng: &mut impl Rng,
         out: &mut Vec<Effect>,
     ) {
-        self.rumours.retain(|_, rumour| rumour.known_until > now);
-        self.relays.retain(|_, relay| relay.until > now);
-        self.members = members.filter(|node| *node != self.config.me).collect();
-        self.questions.retain(|node| self.members.contains(node));
-        self.hearsay.retain(|node| self.members.contains(node));
+        self.suspicions.retain(|_, suspicion| suspicion.expires_at > now);
+        self.indirect_probes.retain(|_, indirect| indirect.expires_at > now);
+        self.members = members.filter(|node| *node != self.config.local_id).collect();
+        self.urgent_probes.retain(|node| self.members.contains(node));
+        self.suspected_by_peers.retain(|node| self.members.contains(node));
         let suspects = self.peers.iter().filter(|(node, peer)| {
-            peer.opinion == Opinion::Suspect && self.members.contains(node) && !self.questions.contains(node)
+            peer.state == MemberState::Suspect
+                && self.members.contains(node)
+                && !self.urgent_probes.contains(node)
         });
         // One ping is for the cycle and at least one for suspects. Rumours have the lowest priority.
-        let mut asked: Vec<NodeId> = suspects.map(|(node, _)| *node).sample(rng, 1);
-        for questions in [&self.questions, &self.hearsay] {
-            let room = AT_ONCE - 1 - asked.len();
-            asked.extend(questions.iter().copied().filter(|node| !asked.contains(node)).sample(rng, room));
+        let mut targets: Vec<NodeId> = suspects.map(|(node, _)| *node).sample(rng, 1);
+        for candidates in [&self.urgent_probes, &self.suspected_by_peers] {
+            let free_slots = MAX_PROBES_PER_ROUND - 1 - targets.len();
+            targets.extend(
+                candidates.iter().copied().filter(|node| !targets.contains(node)).sample(rng, free_slots),
+            );
         }
-        asked.extend(self.next_in_turn(rng));
-        for node in asked {
-            self.questions.remove(&node);
-            self.hearsay.remove(&node);
+        targets.extend(self.next_in_probe_order(rng));
+        for node in targets {
+            self.urgent_probes.remove(&node);
+            self.suspected_by_peers.remove(&node);
             self.ping(now, node, out);
         }
     }
 
-    fn next_in_turn(&mut self, rng: &mut impl Rng) -> Option<NodeId> {
-        if self.turn.is_empty() {
-            self.turn = self.members.iter().copied().collect();
-            self.turn.shuffle(rng);
+    fn next_in_probe_order(&mut self, rng: &mut impl Rng) -> Option<NodeId> {
+        if self.probe_order.is_empty() {
+            self.probe_order = self.members.iter().copied().collect();
+            self.probe_order.shuffle(rng);
         }
-        std::iter::from_fn(|| self.turn.pop()).find(|node| self.members.contains(node))
+        std::iter::from_fn(|| self.probe_order.pop()).find(|node| self.members.contains(node))
     }
 
     fn ping(&mut self, now: u64, target: NodeId, out: &mut Vec<Effect>) {
         if self.probes.values().any(|probe| probe.target == target) {
             return;
         }
-        let number = self.number();
-        self.probes.insert(number, Probe { target, due: now + self.config.patience, helpers: None });
-        let rumours = self.rumours(now);
-        out.push(Effect::Send { to: target, message: Message::Ping { number, rumours } });
+        let seq = self.next_seq();
+        self.probes.insert(seq, Probe { target, deadline: now + self.config.probe_timeout, helpers: None });
+        let suspicions = self.suspicions(now);
+        out.push(Effect::Send { to: target, message: Message::Ping { seq, suspicions } });
     }
 
-    const fn number(&mut self) -> u64 {
-        self.numbers += 1;
-        self.numbers
+    const fn next_seq(&mut self) -> u64 {
+        self.last_seq += 1;
+        self.last_seq
     }
 
     /// Handles timeouts: asks other members for help, or changes the opinion.
-    pub(crate) fn expire(&mut self, now: u64, rng: &mut impl Rng, out: &mut Vec<Effect>) {
-        let is_due = |(number, probe): (&u64, &Probe)| (probe.due <= now).then_some(*number);
-        for number in self.probes.iter().filter_map(is_due).collect::<Vec<_>>() {
-            let Some(Probe { target, due, helpers }) = self.probes.remove(&number) else { continue };
-            if now >= due + self.config.patience / 2 && self.is_void(target) {
+    pub(crate) fn handle_timeouts(&mut self, now: u64, rng: &mut impl Rng, out: &mut Vec<Effect>) {
+        let is_due = |(seq, probe): (&u64, &Probe)| (probe.deadline <= now).then_some(*seq);
+        for seq in self.probes.iter().filter_map(is_due).collect::<Vec<_>>() {
+            let Some(Probe { target, deadline, helpers }) = self.probes.remove(&seq) else { continue };
+            if now >= deadline + self.config.probe_timeout / 2 && self.should_ignore_timeout(target) {
                 // This node was not running in time to receive an answer, so ping again.
-                self.question(target);
+                self.schedule_probe(target);
             } else if helpers.is_some() {
-                self.silent(now, target, out);
+                self.on_probe_timeout(now, target, out);
             } else {
-                self.ask_others(now, number, target, rng, out);
+                self.probe_indirectly(now, seq, target, rng, out);
             }
         }
     }
 
     /// Whether to ignore a timeout that was noticed late. This is limited, or a node that is always late would never find
     /// anybody down.
-    fn is_void(&mut self, node: NodeId) -> bool {
+    fn should_ignore_timeout(&mut self, node: NodeId) -> bool {
         let peer = self.peers.entry(node).or_default();
-        peer.voids = peer.voids.saturating_add(1);
-        peer.voids <= VOIDS
+        peer.ignored_timeouts = peer.ignored_timeouts.saturating_add(1);
+        peer.ignored_timeouts <= MAX_IGNORED_TIMEOUTS
     }
 
-    fn ask_others(
+    fn probe_indirectly(
         &mut self,
         now: u64,
-        number: u64,
+        seq: u64,
         target: NodeId,
         rng: &mut impl Rng,
         out: &mut Vec<Effect>,
     ) {
         // Ping again, because a lost message is more likely than a dead member.
-        out.push(Effect::Send { to: target, message: Message::Ping { number, rumours: Vec::new() } });
-        let is_alive = |node: &NodeId| *node != target && self.opinion(*node) == Opinion::Alive;
-        let helpers = self.members.iter().copied().filter(is_alive).sample(rng, self.config.helpers);
-        let ask = |to: &NodeId| Effect::Send { to: *to, message: Message::Probe { number, target } };
-        out.extend(helpers.iter().map(ask));
-        self.probes
-            .insert(number, Probe { target, due: now + 2 * self.config.patience, helpers: Some(helpers) });
+        out.push(Effect::Send { to: target, message: Message::Ping { seq, suspicions: Vec::new() } });
+        let is_alive = |node: &NodeId| *node != target && self.state(*node) == MemberState::Alive;
+        let helpers = self.members.iter().copied().filter(is_alive).sample(rng, self.config.indirect_checks);
+        let ping_req = |to: &NodeId| Effect::Send { to: *to, message: Message::PingReq { seq, target } };
+        out.extend(helpers.iter().map(ping_req));
+        self.probes.insert(
+            seq,
+            Probe { target, deadline: now + 2 * self.config.probe_timeout, helpers: Some(helpers) },
+        );
     }
 
-    fn silent(&mut self, now: u64, node: NodeId, out: &mut Vec<Effect>) {
+    fn on_probe_timeout(&mut self, now: u64, node: NodeId, out: &mut Vec<Effect>) {
         let peer = self.peers.get(&node).copied().unwrap_or_default();
-        let silences = peer.silences.saturating_add(1);
-        let opinion = if silences < self.config.silences { Opinion::Suspect } else { Opinion::Down };
-        if opinion == Opinion::Down && peer.opinion != Opinion::Down {
-            self.hear_rumour(now, node);
+        let missed_probes = peer.missed_probes.saturating_add(1);
+        let state = if missed_probes < self.config.max_missed_probes {
+            MemberState::Suspect
+        } else {
+            MemberState::Down
+        };
+        if state == MemberState::Down && peer.state != MemberState::Down {
+            self.add_suspicion(now, node);
         }
-        self.judge(node, Peer { opinion, silences, ..peer }, out);
+        self.set_state(node, PeerState { state, missed_probes, ..peer }, out);
     }
 
-    fn judge(&mut self, node: NodeId, peer: Peer, out: &mut Vec<Effect>) {
+    fn set_state(&mut self, node: NodeId, peer: PeerState, out: &mut Vec<Effect>) {
         let before = self.peers.insert(node, peer).unwrap_or_default();
-        if before.opinion != peer.opinion {
-            out.push(Effect::Opinion { node, opinion: peer.opinion });
+        if before.state != peer.state {
+            out.push(Effect::StateChanged { node, state: peer.state });
         }
     }
 
-    pub(crate) fn on_ping(&mut self, now: u64, from: NodeId, number: u64, out: &mut Vec<Effect>) {
-        let rumours = self.rumours(now);
-        out.push(Effect::Send { to: from, message: Message::Ack { number, rumours } });
+    pub(crate) fn on_ping(&mut self, now: u64, from: NodeId, seq: u64, out: &mut Vec<Effect>) {
+        let suspicions = self.suspicions(now);
+        out.push(Effect::Send { to: from, message: Message::Ack { seq, suspicions } });
     }
 
     /// Handles the answer to a ping. Unexpected and late answers prove nothing. Like any message of a member that is not
     /// considered alive, they only cause another ping.
-    pub(crate) fn on_ack(&mut self, from: NodeId, number: u64, out: &mut Vec<Effect>) {
-        if let Some(relay) = self.relays.get(&number).copied().filter(|relay| relay.target == from) {
-            self.relays.remove(&number);
-            out.push(Effect::Send { to: relay.asker, message: Message::Reached { number: relay.number } });
-            self.heard(from, out);
-        } else if self.probes.get(&number).is_some_and(|probe| probe.target == from) {
-            self.heard(from, out);
+    pub(crate) fn on_ack(&mut self, from: NodeId, seq: u64, out: &mut Vec<Effect>) {
+        if let Some(indirect) =
+            self.indirect_probes.get(&seq).copied().filter(|indirect| indirect.target == from)
+        {
+            self.indirect_probes.remove(&seq);
+            out.push(Effect::Send {
+                to: indirect.requester,
+                message: Message::IndirectAck { seq: indirect.seq },
+            });
+            self.on_response(from, out);
+        } else if self.probes.get(&seq).is_some_and(|probe| probe.target == from) {
+            self.on_response(from, out);
         }
     }
 
     /// Pings a member on behalf of another.
-    pub(crate) fn on_probe(
+    pub(crate) fn on_ping_req(
         &mut self,
         now: u64,
         from: NodeId,
-        number: u64,
+        seq: u64,
         target: NodeId,
         out: &mut Vec<Effect>,
     ) {
-        if self.relays.len() >= RELAYS {
+        if self.indirect_probes.len() >= MAX_INDIRECT_PROBES {
             return;
         }
-        let ours = self.number();
-        self.relays
-            .insert(ours, Relay { asker: from, number, target, until: now + 4 * self.config.patience });
-        out.push(Effect::Send { to: target, message: Message::Ping { number: ours, rumours: Vec::new() } });
+        let local_seq = self.next_seq();
+        self.indirect_probes.insert(
+            local_seq,
+            IndirectProbe { requester: from, seq, target, expires_at: now + 4 * self.config.probe_timeout },
+        );
+        out.push(Effect::Send {
+            to: target,
+            message: Message::Ping { seq: local_seq, suspicions: Vec::new() },
+        });
     }
 
     /// A helper has reached a member that does not answer us. So it is alive, but requests should avoid it.
-    pub(crate) fn on_reached(&mut self, from: NodeId, number: u64, out: &mut Vec<Effect>) {
-        let is_asked = |probe: &&Probe| probe.helpers.as_ref().is_some_and(|helpers| helpers.contains(&from));
-        let Some(target) = self.probes.get(&number).filter(is_asked).map(|probe| probe.target) else {
+    pub(crate) fn on_indirect_ack(&mut self, from: NodeId, seq: u64, out: &mut Vec<Effect>) {
+        let is_helper =
+            |probe: &&Probe| probe.helpers.as_ref().is_some_and(|helpers| helpers.contains(&from));
+        let Some(target) = self.probes.get(&seq).filter(is_helper).map(|probe| probe.target) else {
             return;
         };
-        self.probes.remove(&number);
-        self.judge(target, Peer { opinion: Opinion::Suspect, ..Peer::default() }, out);
+        self.probes.remove(&seq);
+        self.set_state(target, PeerState { state: MemberState::Suspect, ..PeerState::default() }, out);
     }
 
     /// Schedules a ping for each member in new rumours.
-    pub(crate) fn on_rumours(&mut self, now: u64, rumours: &[NodeId]) {
-        let is_news =
-            |detector: &Self, node| detector.members.contains(&node) && !detector.rumours.contains_key(&node);
-        for &node in rumours.iter().take(RUMOURS) {
-            if !is_news(self, node) || self.rumours.len() >= KEPT {
+    pub(crate) fn on_suspicions(&mut self, now: u64, suspicions: &[NodeId]) {
+        let is_new = |detector: &Self, node| {
+            detector.members.contains(&node) && !detector.suspicions.contains_key(&node)
+        };
+        for &node in suspicions.iter().take(MAX_SUSPICIONS_PER_MESSAGE) {
+            if !is_new(self, node) || self.suspicions.len() >= MAX_SUSPICIONS {
                 continue;
             }
-            self.hear_rumour(now, node);
-            if self.opinion(node) != Opinion::Down {
-                self.hearsay.insert(node);
+            self.add_suspicion(now, node);
+            if self.state(node) != MemberState::Down {
+                self.suspected_by_peers.insert(node);
             }
         }
     }
 
-    fn hear_rumour(&mut self, now: u64, node: NodeId) {
-        let passed_on_until = now + SPREAD * self.config.period;
-        let rumour = Rumour { passed_on_until, known_until: passed_on_until + STALE * self.config.period };
-        self.rumours.insert(node, rumour);
+    fn add_suspicion(&mut self, now: u64, node: NodeId) {
+        let gossip_until = now + SUSPICION_GOSSIP_ROUNDS * self.config.probe_interval;
+        let suspicion = Suspicion {
+            gossip_until,
+            expires_at: gossip_until + SUSPICION_RETENTION_ROUNDS * self.config.probe_interval,
+        };
+        self.suspicions.insert(node, suspicion);
     }
 
     /// The rumours to pass on, newest first.
-    fn rumours(&self, now: u64) -> Vec<NodeId> {
-        let mut rumours: Vec<_> =
-            self.rumours.iter().filter(|(_, rumour)| rumour.passed_on_until > now).collect();
-        rumours.sort_by_key(|(_, rumour)| std::cmp::Reverse(rumour.passed_on_until));
-        rumours.into_iter().take(RUMOURS).map(|(node, _)| *node).collect()
+    fn suspicions(&self, now: u64) -> Vec<NodeId> {
+        let mut suspicions: Vec<_> =
+            self.suspicions.iter().filter(|(_, suspicion)| suspicion.gossip_until > now).collect();
+        suspicions.sort_by_key(|(_, suspicion)| std::cmp::Reverse(suspicion.gossip_until));
+        suspicions.into_iter().take(MAX_SUSPICIONS_PER_MESSAGE).map(|(node, _)| *node).collect()
     }
 }

@@ -12,15 +12,15 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::io::Opinion;
-use crate::membership::{DetailsTooLong, Event, Membership, NoMember, check};
-use crate::peer::Peer;
+use crate::io::MemberState;
+use crate::membership::{Event, Membership, MetadataTooLongError, UnknownMemberError, validate_address};
+use crate::peer::MemberInfo;
 
 /// How many datagrams may wait for a name to be looked up. More are dropped.
-const LOOKUPS: usize = 64;
+const MAX_PENDING_LOOKUPS: usize = 64;
 
 /// A running member of a group. When it is dropped, the others see it go down.
-pub struct Member {
+pub struct GossipHandle {
     shared: Arc<Shared>,
     name: String,
     address: SocketAddr,
@@ -30,11 +30,11 @@ pub struct Member {
 struct Shared {
     membership: Mutex<Membership>,
     socket: Arc<UdpSocket>,
-    began: Instant,
+    started_at: Instant,
     changed: Notify,
 }
 
-impl Member {
+impl GossipHandle {
     /// Listens at an address that others can reach, and joins whoever answers at `others` with the same secret, now or later.
     /// No other member may have its name.
     ///
@@ -43,23 +43,23 @@ impl Member {
     pub async fn start(
         name: &str,
         address: impl ToSocketAddrs + std::fmt::Display,
-        others: impl IntoIterator<Item: Into<String>>,
+        seeds: impl IntoIterator<Item: Into<String>>,
         secret: [u8; 32],
     ) -> io::Result<Self> {
-        let cannot =
+        let bind_error =
             |error: io::Error| io::Error::new(error.kind(), format!("cannot listen on {address}: {error}"));
-        let socket = UdpSocket::bind(&address).await.map_err(cannot)?;
+        let socket = UdpSocket::bind(&address).await.map_err(bind_error)?;
         let address = socket.local_addr()?;
-        let started = SystemTime::UNIX_EPOCH.elapsed().map_err(io::Error::other)?.as_micros() as u64;
+        let incarnation = SystemTime::UNIX_EPOCH.elapsed().map_err(io::Error::other)?.as_micros() as u64;
         let mut membership =
-            Membership::new(name, &address.to_string(), started, secret).map_err(io::Error::other)?;
-        let others: Vec<String> = others.into_iter().map(Into::into).collect();
-        others.iter().try_for_each(|other| check(other)).map_err(io::Error::other)?;
-        membership.join(others);
+            Membership::new(name, &address.to_string(), incarnation, secret).map_err(io::Error::other)?;
+        let seeds: Vec<String> = seeds.into_iter().map(Into::into).collect();
+        seeds.iter().try_for_each(|seed| validate_address(seed)).map_err(io::Error::other)?;
+        membership.join(seeds);
         let shared = Arc::new(Shared {
             membership: membership.into(),
             socket: socket.into(),
-            began: Instant::now(),
+            started_at: Instant::now(),
             changed: Notify::new(),
         });
         let task = JoinSet::from_iter([Arc::clone(&shared).run()]);
@@ -74,46 +74,49 @@ impl Member {
 
     /// All members, this one included, whether they are alive or not.
     #[must_use]
-    pub fn members(&self) -> Vec<Peer> {
+    pub fn members(&self) -> Vec<MemberInfo> {
         self.shared.lock().members().collect()
     }
 
     /// Whom to give work to: the other members that seem to be alive and have details, in a new random order each time. None
     /// if this member was removed: it watches nobody then.
     #[must_use]
-    pub fn others(&self) -> Vec<Peer> {
-        let mut others = self.members();
-        let is_member = others.iter().any(|peer| peer.name == self.name);
-        others.retain(|peer| {
-            is_member && peer.name != self.name && peer.opinion == Opinion::Alive && !peer.details.is_empty()
+    pub fn live_peers(&self) -> Vec<MemberInfo> {
+        let mut peers = self.members();
+        let is_member = peers.iter().any(|peer| peer.name == self.name);
+        peers.retain(|peer| {
+            is_member
+                && peer.name != self.name
+                && peer.state == MemberState::Alive
+                && !peer.metadata.is_empty()
         });
-        others.shuffle(&mut rand::rng());
-        others
+        peers.shuffle(&mut rand::rng());
+        peers
     }
 
     /// Waits until [`Self::members`] has news of others since the last call, and returns it. For one task at a time. It may be
     /// cancelled, as in `select!`.
-    pub async fn changed(&self) -> Vec<Peer> {
+    pub async fn changed(&self) -> Vec<MemberInfo> {
         self.shared.changed.notified().await;
         self.members()
     }
 
-    /// See [`Membership::set_details`].
+    /// See [`Membership::set_metadata`].
     ///
     /// # Errors
-    /// [`DetailsTooLong`].
-    pub fn set_details(&self, details: impl ToString) -> Result<(), DetailsTooLong> {
-        self.shared.lock().set_details(self.shared.now(), &details.to_string())
+    /// [`MetadataTooLongError`].
+    pub fn set_metadata(&self, metadata: impl ToString) -> Result<(), MetadataTooLongError> {
+        self.shared.lock().set_metadata(self.shared.now(), &metadata.to_string())
     }
 
     /// Removes a member for good: it can only come back under another name. To leave, a member removes itself.
     ///
     /// # Errors
-    /// [`NoMember`].
-    pub async fn remove(&self, name: &str) -> Result<(), NoMember> {
+    /// [`UnknownMemberError`].
+    pub async fn remove(&self, name: &str) -> Result<(), UnknownMemberError> {
         let (mut events, mut lookups) = (Vec::new(), JoinSet::new());
         self.shared.lock().remove(self.shared.now(), name, &mut events)?;
-        self.shared.carry_out(events, &mut lookups).await;
+        self.shared.handle_events(events, &mut lookups).await;
         lookups.join_all().await;
         Ok(())
     }
@@ -125,7 +128,7 @@ impl Shared {
     }
 
     fn now(&self) -> u64 {
-        self.began.elapsed().as_micros() as u64
+        self.started_at.elapsed().as_micros() as u64
     }
 
     /// Datagrams that are lost, or come from strangers, do no harm, so no error ends this.
@@ -138,11 +141,11 @@ impl Shared {
             let mut events = Vec::new();
             let _ = self.lock().step(self.now(), datagram, &mut events);
             while lookups.try_join_next().is_some() {}
-            self.carry_out(events, &mut lookups).await;
+            self.handle_events(events, &mut lookups).await;
         }
     }
 
-    async fn carry_out(&self, events: Vec<Event>, lookups: &mut JoinSet<()>) {
+    async fn handle_events(&self, events: Vec<Event>, lookups: &mut JoinSet<()>) {
         for event in events {
             let Event::Send { to, datagram } = event else {
                 self.changed.notify_one();
@@ -150,7 +153,7 @@ impl Shared {
             };
             if let Ok(address) = to.parse::<SocketAddr>() {
                 let _ = self.socket.send_to(&datagram, address).await;
-            } else if lookups.len() < LOOKUPS {
+            } else if lookups.len() < MAX_PENDING_LOOKUPS {
                 // A slow name server must not make this member look dead.
                 lookups.spawn(send_by_name(Arc::clone(&self.socket), to, datagram));
             }
@@ -169,37 +172,39 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn others_are_those_that_live_and_have_details() {
-        let one = Member::start("one", "127.0.0.1:0", None::<String>, [7; 32]).await.expect("a port");
-        let two =
-            Member::start("two", "127.0.0.1:0", [one.address().to_string()], [7; 32]).await.expect("a port");
-        one.set_details("port 1").expect("short");
+    async fn live_peers_are_alive_and_have_metadata() {
+        let one = GossipHandle::start("one", "127.0.0.1:0", None::<String>, [7; 32]).await.expect("a port");
+        let two = GossipHandle::start("two", "127.0.0.1:0", [one.address().to_string()], [7; 32])
+            .await
+            .expect("a port");
+        one.set_metadata("port 1").expect("short");
         while one.changed().await.len() < 2 {}
-        assert!(one.others().is_empty());
-        two.set_details("port 2").expect("short");
-        while one.others().pop().is_none_or(|two| (&*two.name, &*two.details) != ("two", "port 2")) {
+        assert!(one.live_peers().is_empty());
+        two.set_metadata("port 2").expect("short");
+        while one.live_peers().pop().is_none_or(|two| (&*two.name, &*two.metadata) != ("two", "port 2")) {
             one.changed().await;
         }
         drop(two);
-        while one.changed().await.iter().all(|peer| peer.opinion == Opinion::Alive) {}
-        assert!(one.others().is_empty());
+        while one.changed().await.iter().all(|peer| peer.state == MemberState::Alive) {}
+        assert!(one.live_peers().is_empty());
     }
 
     #[tokio::test]
-    async fn a_member_that_leaves_is_gone_and_not_down() {
-        let one = Member::start("one", "127.0.0.1:0", None::<String>, [7; 32]).await.expect("a port");
-        let two =
-            Member::start("two", "127.0.0.1:0", [one.address().to_string()], [7; 32]).await.expect("a port");
-        one.set_details("port 1").expect("short");
-        while two.others().is_empty() {
+    async fn leaving_member_is_removed_without_being_marked_down() {
+        let one = GossipHandle::start("one", "127.0.0.1:0", None::<String>, [7; 32]).await.expect("a port");
+        let two = GossipHandle::start("two", "127.0.0.1:0", [one.address().to_string()], [7; 32])
+            .await
+            .expect("a port");
+        one.set_metadata("port 1").expect("short");
+        while two.live_peers().is_empty() {
             two.changed().await;
         }
         assert!(two.remove("tow").await.is_err());
         two.remove("two").await.expect("a member");
-        assert!(two.others().is_empty());
+        assert!(two.live_peers().is_empty());
         drop(two);
         while let [first, second] = &one.changed().await[..] {
-            assert!(first.opinion != Opinion::Down && second.opinion != Opinion::Down);
+            assert!(first.state != MemberState::Down && second.state != MemberState::Down);
         }
     }
 }

@@ -4,42 +4,42 @@ use bytes::Bytes;
 use gramme_ring::NodeId;
 
 use crate::message::Message;
-use crate::record::Record;
+use crate::record::MemberRecord;
 
 /// The configuration of a member. All times are in microseconds.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// This node's id.
-    pub me: NodeId,
+    pub local_id: NodeId,
     /// The number of this start of the node. It must be higher than those of all earlier starts, as far as the node knows.
     pub incarnation: u64,
     /// The time between rounds. In each round, the member sends its table's hash to one other member, and pings some.
-    pub period: u64,
+    pub probe_interval: u64,
     /// The timeout of a ping. A ping through other members may take twice as long.
-    pub patience: u64,
+    pub probe_timeout: u64,
     /// How many other members are asked to ping one that does not answer.
-    pub helpers: usize,
+    pub indirect_checks: usize,
     /// After this many timeouts in a row, a member is considered down.
-    pub silences: u32,
+    pub max_missed_probes: u32,
     /// The limit for synchronising tables, in bytes per second.
     pub bytes_per_second: u32,
     /// The limit for a message with several records, in bytes.
-    pub message: usize,
+    pub max_message_bytes: usize,
 }
 
 impl Config {
     /// One round per second, 300 ms for a ping, three helpers, four timeouts, and 32 KiB per second.
     #[must_use]
-    pub const fn usual(me: NodeId, incarnation: u64) -> Self {
+    pub const fn new(local_id: NodeId, incarnation: u64) -> Self {
         Self {
-            me,
+            local_id,
             incarnation,
-            period: 1_000_000,
-            patience: 300_000,
-            helpers: 3,
-            silences: 4,
+            probe_interval: 1_000_000,
+            probe_timeout: 300_000,
+            indirect_checks: 3,
+            max_missed_probes: 4,
             bytes_per_second: 32 << 10,
-            message: 16 << 10,
+            max_message_bytes: 16 << 10,
         }
     }
 }
@@ -56,21 +56,21 @@ pub enum Input {
         message: Message,
     },
     /// A member has answered a request that is not part of this protocol.
-    Answered(NodeId),
+    RequestSucceeded(NodeId),
     /// A connection to a member was established. The member is told this node's address at once, because either of them may
     /// have moved. If one of them stopped before the next round, they might not find each other again.
-    Met(NodeId),
+    Connected(NodeId),
     /// A request to a member has failed, or the connection was closed.
-    Failed(NodeId),
+    RequestFailed(NodeId),
     /// Sets what this node publishes about itself. Needed at each start.
     Publish {
         /// The addresses where other nodes reach this node.
         addresses: Vec<String>,
-        /// Additional information, see [`Profile::details`](crate::Profile::details).
-        details: Bytes,
+        /// Additional information, see [`NodeMetadata::user_data`](crate::NodeMetadata::user_data).
+        metadata: Bytes,
     },
     /// An administrator admits a node with this record.
-    Admit(Record),
+    AddMember(MemberRecord),
     /// An administrator removes a node permanently.
     Remove {
         node: NodeId,
@@ -85,14 +85,14 @@ pub enum Effect {
     /// Send a message to another member. It may get lost.
     Send { to: NodeId, message: Message },
     /// Store this record for the next start.
-    Store(Record),
+    Store(MemberRecord),
     /// The opinion of a member has changed.
-    Opinion { node: NodeId, opinion: Opinion },
+    StateChanged { node: NodeId, state: MemberState },
 }
 
 /// Whether a member seems to be alive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Opinion {
+pub enum MemberState {
     /// The member answers, or has not been pinged yet.
     #[default]
     Alive,

@@ -2,26 +2,28 @@
 #![forbid(unsafe_code)]
 
 mod detector;
-mod sync;
 mod gossip;
-mod io;
 #[cfg(feature = "tokio")]
 mod handle;
+mod io;
 mod membership;
 mod message;
 mod peer;
 mod record;
+mod sync;
 mod table;
 
 pub use gossip::{Gossip, Stats};
 pub use gramme_ring::NodeId;
-pub use io::{Config, Effect, Input, Opinion};
 #[cfg(feature = "tokio")]
-pub use handle::Member;
-pub use membership::{DetailsTooLong, Event, Foreign, Membership, NoMember, StartError};
+pub use handle::GossipHandle;
+pub use io::{Config, Effect, Input, MemberState};
+pub use membership::{
+    Event, InvalidDatagramError, Membership, MetadataTooLongError, StartError, UnknownMemberError,
+};
 pub use message::Message;
-pub use peer::Peer;
-pub use record::{ADDRESS, ADDRESSES, DETAILS, Profile, Record};
+pub use peer::MemberInfo;
+pub use record::{MAX_ADDRESS_BYTES, MAX_ADDRESSES, MAX_METADATA_BYTES, MemberRecord, NodeMetadata};
 
 // Public signatures have types of these.
 pub use bytes;

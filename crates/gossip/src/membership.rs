@@ -20,29 +20,29 @@ use rand::rngs::StdRng;
 use crate::gossip::Gossip;
 use crate::io::{Config, Effect, Input};
 use crate::message::Message;
-use crate::peer::Peer;
-use crate::record::{ADDRESS, DETAILS, Record};
+use crate::peer::MemberInfo;
+use crate::record::{MAX_ADDRESS_BYTES, MAX_METADATA_BYTES, MemberRecord};
 
 const VERSION: u8 = 2;
-const SEAL: usize = 16;
+const MAC_BYTES: usize = 16;
 /// Larger datagrams are sent in fragments, which some networks drop.
-const DATAGRAM: usize = 1_200;
+const MAX_DATAGRAM_BYTES: usize = 1_200;
 /// The longest name and the longest details, in bytes. A record has room for both, and for their lengths.
-const NAME: usize = 255;
-const TEXT: usize = 750;
-const _: () = assert!(NAME + TEXT + 8 <= DETAILS);
+const MAX_NAME_BYTES: usize = 255;
+const MAX_USER_METADATA_BYTES: usize = 750;
+const _: () = assert!(MAX_NAME_BYTES + MAX_USER_METADATA_BYTES + 8 <= MAX_METADATA_BYTES);
 
 /// What members send each other.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Said {
+enum Datagram {
     Message(Message),
     /// The sender wants to join.
-    Join(Record),
+    Join(MemberRecord),
     /// A record that the recipient should have at once: the sender's own for a new member, or that of somebody who was removed.
-    Record(Record),
+    Record(MemberRecord),
 }
 
-gramme_base::enums! { Said { Message(message) = 1, Join(record) = 2, Record(record) = 3 } }
+gramme_base::enums! { Datagram { Message(message) = 1, Join(record) = 2, Record(record) = 3 } }
 
 /// What the caller should do, or may want to know.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,7 +51,7 @@ pub enum Event {
     /// Send this datagram. It may get lost.
     Send { to: String, datagram: Vec<u8> },
     /// Somebody joined, has another address or other details, or this member's opinion of it has changed.
-    Changed(Peer),
+    Changed(MemberInfo),
     /// The member of this name was removed, perhaps this one itself.
     Removed(String),
 }
@@ -59,33 +59,33 @@ pub enum Event {
 /// A datagram was dropped: it was not sent by a member of this group, or it was damaged on the way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the datagram is damaged, or its sender has another secret or version")]
-pub struct Foreign;
+pub struct InvalidDatagramError;
 
 /// Why there can be no such member.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StartError {
     /// An address must have a port, and must not be the one of all interfaces (`0.0.0.0`).
     #[error("no member can be reached at '{0}': give a host and a port, such as 10.0.0.1:7000")]
-    Address(String),
-    #[error("the name of a member has 1 to {NAME} bytes")]
-    Name,
+    InvalidAddress(String),
+    #[error("the name of a member has 1 to {MAX_NAME_BYTES} bytes")]
+    InvalidName,
 }
 
 /// Nobody was removed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("no member is called '{0}'")]
-pub struct NoMember(String);
+pub struct UnknownMemberError(String);
 
 /// Details were refused, and the old ones stay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the details of a member have at most {TEXT} bytes")]
-pub struct DetailsTooLong;
+#[error("the details of a member have at most {MAX_USER_METADATA_BYTES} bytes")]
+pub struct MetadataTooLongError;
 
 /// A member of a group, which finds the others and watches them. Times are in microseconds, on any clock that never goes back.
 pub struct Membership {
     name: String,
-    me: NodeId,
-    started: u64,
+    local_id: NodeId,
+    started_at: u64,
     secret: [u8; 32],
     gossip: Gossip,
     /// Whom to ask for others, the next one first.
@@ -98,20 +98,28 @@ impl Membership {
     ///
     /// # Errors
     /// [`StartError`].
-    pub fn new(name: &str, address: &str, started: u64, secret: [u8; 32]) -> Result<Self, StartError> {
-        check(address)?;
-        if !(1..=NAME).contains(&name.len()) {
-            return Err(StartError::Name);
+    pub fn new(name: &str, address: &str, started_at: u64, secret: [u8; 32]) -> Result<Self, StartError> {
+        validate_address(address)?;
+        if !(1..=MAX_NAME_BYTES).contains(&name.len()) {
+            return Err(StartError::InvalidName);
         }
-        let me = NodeId::named(name);
+        let local_id = NodeId::from_name(name);
         let addresses = vec![address.to_owned()];
-        let record = Record::joined(me, started, addresses.clone());
-        let seed = blake3::keyed_hash(&secret, &[me.0.to_le_bytes(), started.to_le_bytes()].concat());
+        let record = MemberRecord::joined(local_id, started_at, addresses.clone());
+        let seed =
+            blake3::keyed_hash(&secret, &[local_id.0.to_le_bytes(), started_at.to_le_bytes()].concat());
         let rng = StdRng::from_seed(*seed.as_bytes());
-        let mut gossip =
-            Gossip::new(Config { message: DATAGRAM, ..Config::usual(me, started) }, vec![record], rng);
-        gossip.step(0, Input::Publish { addresses, details: Peer::pack(name, "") }, &mut Vec::new());
-        Ok(Self { name: name.to_owned(), me, started, secret, gossip, seeds: Vec::new() })
+        let mut gossip = Gossip::new(
+            Config { max_message_bytes: MAX_DATAGRAM_BYTES, ..Config::new(local_id, started_at) },
+            vec![record],
+            rng,
+        );
+        gossip.step(
+            0,
+            Input::Publish { addresses, metadata: MemberInfo::encode_metadata(name, "") },
+            &mut Vec::new(),
+        );
+        Ok(Self { name: name.to_owned(), local_id, started_at, secret, gossip, seeds: Vec::new() })
     }
 
     /// Joins the group of whoever answers at these addresses, now or later. Needed at each start, also of the first member: a
@@ -123,12 +131,13 @@ impl Membership {
     /// Tells the others something about this member, such as a port or its load, within the next rounds.
     ///
     /// # Errors
-    /// [`DetailsTooLong`].
-    pub fn set_details(&mut self, now: u64, details: &str) -> Result<(), DetailsTooLong> {
-        let details =
-            (details.len() <= TEXT).then(|| Peer::pack(&self.name, details)).ok_or(DetailsTooLong)?;
-        let addresses = self.record().map(|record| record.profile.addresses).unwrap_or_default();
-        self.gossip.step(now, Input::Publish { addresses, details }, &mut Vec::new());
+    /// [`MetadataTooLongError`].
+    pub fn set_metadata(&mut self, now: u64, metadata: &str) -> Result<(), MetadataTooLongError> {
+        let metadata = (metadata.len() <= MAX_USER_METADATA_BYTES)
+            .then(|| MemberInfo::encode_metadata(&self.name, metadata))
+            .ok_or(MetadataTooLongError)?;
+        let addresses = self.local_record().map(|record| record.metadata.addresses).unwrap_or_default();
+        self.gossip.step(now, Input::Publish { addresses, metadata }, &mut Vec::new());
         Ok(())
     }
 
@@ -141,122 +150,136 @@ impl Membership {
     /// Handles a datagram, if there is one, and whatever is due at `now`.
     ///
     /// # Errors
-    /// [`Foreign`] if the datagram was dropped. Everything else was done.
-    pub fn step(&mut self, now: u64, datagram: Option<&[u8]>, out: &mut Vec<Event>) -> Result<(), Foreign> {
-        let heard = datagram.map_or(Ok(()), |datagram| self.hear(now, datagram, out));
+    /// [`InvalidDatagramError`] if the datagram was dropped. Everything else was done.
+    pub fn step(
+        &mut self,
+        now: u64,
+        datagram: Option<&[u8]>,
+        out: &mut Vec<Event>,
+    ) -> Result<(), InvalidDatagramError> {
+        let result = datagram.map_or(Ok(()), |datagram| self.receive(now, datagram, out));
         if self.next_timer() <= now {
             // One is enough to bring together groups that were founded apart. A member that is alone asks all.
-            let asked =
+            let seed_count =
                 if self.records().nth(1).is_none() { self.seeds.len() } else { 1.min(self.seeds.len()) };
-            if let Some(join) = self.record().map(Said::Join) {
-                out.extend(self.seeds[..asked].iter().map(|to| self.send(to, &join)));
-                self.seeds.rotate_left(asked.min(1));
+            if let Some(join) = self.local_record().map(Datagram::Join) {
+                out.extend(self.seeds[..seed_count].iter().map(|to| self.send(to, &join)));
+                self.seeds.rotate_left(seed_count.min(1));
             }
-            self.pass(now, Input::Timer, out);
+            self.step_gossip(now, Input::Timer, out);
         }
-        heard
+        result
     }
 
     /// Removes a member, for as long as any member that has heard of it goes on. Its machine can come back under another name. To
     /// leave, a member removes itself, and sends what that returns.
     ///
     /// # Errors
-    /// [`NoMember`], so that a mistyped name is not banned.
-    pub fn remove(&mut self, now: u64, name: &str, out: &mut Vec<Event>) -> Result<(), NoMember> {
-        let node = NodeId::named(name);
-        self.gossip.record(node).ok_or_else(|| NoMember(name.to_owned()))?;
-        let others: Vec<_> = self.records().filter(|record| record.node != self.me).cloned().collect();
-        self.pass(now, Input::Remove { node, at: self.started.saturating_add(now) }, out);
-        let Some(removed) = self.gossip.record(node).cloned().map(Said::Record) else { return Ok(()) };
-        let addresses = others.iter().filter_map(|record| record.profile.addresses.first());
+    /// [`UnknownMemberError`], so that a mistyped name is not banned.
+    pub fn remove(&mut self, now: u64, name: &str, out: &mut Vec<Event>) -> Result<(), UnknownMemberError> {
+        let node = NodeId::from_name(name);
+        self.gossip.record(node).ok_or_else(|| UnknownMemberError(name.to_owned()))?;
+        let others: Vec<_> = self.records().filter(|record| record.node != self.local_id).cloned().collect();
+        self.step_gossip(now, Input::Remove { node, at: self.started_at.saturating_add(now) }, out);
+        let Some(removed) = self.gossip.record(node).cloned().map(Datagram::Record) else { return Ok(()) };
+        let addresses = others.iter().filter_map(|record| record.metadata.addresses.first());
         out.extend(addresses.map(|to| self.send(to, &removed)));
         Ok(())
     }
 
     /// All members, this one included, whether they are alive or not.
-    pub fn members(&self) -> impl Iterator<Item = Peer> {
-        self.records().map(|record| self.peer(record))
+    pub fn members(&self) -> impl Iterator<Item = MemberInfo> {
+        self.records().map(|record| self.member_info(record))
     }
 
-    fn records(&self) -> impl Iterator<Item = &Record> {
+    fn records(&self) -> impl Iterator<Item = &MemberRecord> {
         self.gossip.records().filter(|record| record.is_member())
     }
 
-    fn peer(&self, record: &Record) -> Peer {
-        Peer::new(record, self.gossip.opinion(record.node))
+    fn member_info(&self, record: &MemberRecord) -> MemberInfo {
+        MemberInfo::new(record, self.gossip.state(record.node))
     }
 
-    fn record(&self) -> Option<Record> {
-        self.gossip.record(self.me).cloned()
+    fn local_record(&self) -> Option<MemberRecord> {
+        self.gossip.record(self.local_id).cloned()
     }
 
-    fn hear(&mut self, now: u64, datagram: &[u8], out: &mut Vec<Event>) -> Result<(), Foreign> {
-        let (from, said) = self.open(datagram).ok_or(Foreign)?;
-        match said {
-            Said::Message(message) => self.pass(now, Input::Message { from, message }, out),
-            Said::Join(record) => {
-                let to = record.profile.addresses.first().cloned();
-                self.pass(now, Input::Admit(record), out);
-                let welcome = self.record().map(Said::Record);
+    fn receive(
+        &mut self,
+        now: u64,
+        datagram: &[u8],
+        out: &mut Vec<Event>,
+    ) -> Result<(), InvalidDatagramError> {
+        let (from, payload) = self.verify_and_decode(datagram).ok_or(InvalidDatagramError)?;
+        match payload {
+            Datagram::Message(message) => self.step_gossip(now, Input::Message { from, message }, out),
+            Datagram::Join(record) => {
+                let to = record.metadata.addresses.first().cloned();
+                self.step_gossip(now, Input::AddMember(record), out);
+                let welcome = self.local_record().map(Datagram::Record);
                 out.extend(to.iter().zip(&welcome).map(|(to, welcome)| self.send(to, welcome)));
             }
-            Said::Record(record) => {
-                self.pass(now, Input::Admit(record), out);
+            Datagram::Record(record) => {
+                self.step_gossip(now, Input::AddMember(record), out);
                 // Compares the tables at once, and not after the next round.
-                self.pass(now, Input::Met(from), out);
+                self.step_gossip(now, Input::Connected(from), out);
             }
         }
         Ok(())
     }
 
     /// Hands an input on, and finds the addresses for what the machine wants to send.
-    fn pass(&mut self, now: u64, input: Input, out: &mut Vec<Event>) {
+    fn step_gossip(&mut self, now: u64, input: Input, out: &mut Vec<Event>) {
         let mut effects = Vec::new();
         self.gossip.step(now, input, &mut effects);
         for effect in effects {
             out.extend(match effect {
                 Effect::Send { to, message } => {
-                    let address = self.gossip.record(to).and_then(|record| record.profile.addresses.first());
-                    address.map(|address| self.send(address, &Said::Message(message)))
+                    let address = self.gossip.record(to).and_then(|record| record.metadata.addresses.first());
+                    address.map(|address| self.send(address, &Datagram::Message(message)))
                 }
-                Effect::Store(record) if !record.is_member() => Some(Event::Removed(self.peer(&record).name)),
-                Effect::Store(record) => (record.node != self.me).then(|| Event::Changed(self.peer(&record))),
-                Effect::Opinion { node, .. } => {
-                    self.gossip.record(node).map(|record| Event::Changed(self.peer(record)))
+                Effect::Store(record) if !record.is_member() => {
+                    Some(Event::Removed(self.member_info(&record).name))
+                }
+                Effect::Store(record) => {
+                    (record.node != self.local_id).then(|| Event::Changed(self.member_info(&record)))
+                }
+                Effect::StateChanged { node, .. } => {
+                    self.gossip.record(node).map(|record| Event::Changed(self.member_info(record)))
                 }
             });
         }
     }
 
-    fn send(&self, to: &str, said: &Said) -> Event {
-        let mut datagram = vec![0; SEAL];
+    fn send(&self, to: &str, payload: &Datagram) -> Event {
+        let mut datagram = vec![0; MAC_BYTES];
         datagram.push(VERSION);
-        self.me.encode_to(&mut datagram);
-        said.encode_to(&mut datagram);
-        let seal = self.seal(&datagram[SEAL..]);
-        datagram[..SEAL].copy_from_slice(&seal);
+        self.local_id.encode_to(&mut datagram);
+        payload.encode_to(&mut datagram);
+        let mac = self.mac(&datagram[MAC_BYTES..]);
+        datagram[..MAC_BYTES].copy_from_slice(&mac);
         Event::Send { to: to.to_owned(), datagram }
     }
 
-    fn open(&self, datagram: &[u8]) -> Option<(NodeId, Said)> {
-        let (seal, rest) = datagram.split_first_chunk::<SEAL>()?;
+    fn verify_and_decode(&self, datagram: &[u8]) -> Option<(NodeId, Datagram)> {
+        let (mac, rest) = datagram.split_first_chunk::<MAC_BYTES>()?;
         // Compared as hashes, which takes the same time wherever they differ.
-        if blake3::hash(seal) != blake3::hash(&self.seal(rest)) {
+        if blake3::hash(mac) != blake3::hash(&self.mac(rest)) {
             return None;
         }
         let (version, rest) = rest.split_first()?;
         let body = Bytes::copy_from_slice(rest);
-        (*version == VERSION).then(|| <(NodeId, Said)>::parse_all(body).ok()).flatten()
+        (*version == VERSION).then(|| <(NodeId, Datagram)>::decode_exact(body).ok()).flatten()
     }
 
-    fn seal(&self, bytes: &[u8]) -> [u8; SEAL] {
+    fn mac(&self, bytes: &[u8]) -> [u8; MAC_BYTES] {
         let hash = blake3::keyed_hash(&self.secret, bytes);
         hash.as_bytes().first_chunk().copied().unwrap_or_default()
     }
 }
 
 /// Refuses what cannot be the address of a member.
-pub(crate) fn check(address: &str) -> Result<(), StartError> {
+pub(crate) fn validate_address(address: &str) -> Result<(), StartError> {
     let is_label = |label: &str| {
         !label.is_empty()
             && label.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_".contains(letter))
@@ -267,7 +290,7 @@ pub(crate) fn check(address: &str) -> Result<(), StartError> {
     let is_named = |(host, port): (&str, &str)| is_host(host) && port.parse::<NonZeroU16>().is_ok();
     let is_reachable = match address.parse::<SocketAddr>() {
         Ok(parsed) => parsed.port() != 0 && !parsed.ip().to_canonical().is_unspecified(),
-        Err(_) => address.len() <= ADDRESS && address.split_once(':').is_some_and(is_named),
+        Err(_) => address.len() <= MAX_ADDRESS_BYTES && address.split_once(':').is_some_and(is_named),
     };
-    is_reachable.then_some(()).ok_or_else(|| StartError::Address(address.to_owned()))
+    is_reachable.then_some(()).ok_or_else(|| StartError::InvalidAddress(address.to_owned()))
 }

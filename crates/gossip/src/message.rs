@@ -3,10 +3,10 @@
 use gramme_base::Codec;
 use gramme_ring::NodeId;
 
-use crate::record::Record;
+use crate::record::MemberRecord;
 
 /// The maximum number of rumours in a ping or its answer.
-pub(crate) const RUMOURS: usize = 8;
+pub(crate) const MAX_SUSPICIONS_PER_MESSAGE: usize = 8;
 
 /// A message. Lost, late and duplicate messages do no harm, because each is complete by itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,32 +27,32 @@ pub enum Message {
     /// Records that the recipient lacks or has in another version, and requests for records.
     Records {
         /// Records to merge.
-        records: Vec<Record>,
+        records: Vec<MemberRecord>,
         /// Nodes whose records the sender requests.
         wants: Vec<NodeId>,
     },
     /// Asks whether the recipient is alive.
     Ping {
         /// The number that the answer must repeat.
-        number: u64,
+        seq: u64,
         /// Nodes that are rumoured to be down.
-        rumours: Vec<NodeId>,
+        suspicions: Vec<NodeId>,
     },
     /// The answer to a ping.
     Ack {
-        number: u64,
+        seq: u64,
         /// Nodes that are rumoured to be down.
-        rumours: Vec<NodeId>,
+        suspicions: Vec<NodeId>,
     },
     /// Asks the recipient to ping another node.
-    Probe {
+    PingReq {
         /// The number that the answer must repeat.
-        number: u64,
+        seq: u64,
         /// The node to ping.
         target: NodeId,
     },
     /// The answer to a probe: the other node is alive.
-    Reached { number: u64 },
+    IndirectAck { seq: u64 },
     /// An unknown message of a later version, which is ignored.
     Unknown,
 }
@@ -63,10 +63,10 @@ gramme_base::enums! {
         Buckets(hashes) = 2,
         Digest { buckets, first, last, records } = 3,
         Records { records, wants } = 4,
-        Ping { number, rumours } = 5,
-        Ack { number, rumours } = 6,
-        Probe { number, target } = 7,
-        Reached { number } = 8,
+        Ping { seq, suspicions } = 5,
+        Ack { seq, suspicions } = 6,
+        PingReq { seq, target } = 7,
+        IndirectAck { seq } = 8,
         Unknown = 255,
     } | Unknown
 }
@@ -76,14 +76,14 @@ impl Message {
     #[must_use]
     pub fn size(&self) -> usize {
         match self {
-            Self::Root(_) | Self::Reached { .. } => 9,
+            Self::Root(_) | Self::IndirectAck { .. } => 9,
             Self::Buckets(hashes) => 5 + 8 * hashes.len(),
             Self::Digest { records, .. } => 29 + 16 * records.len(),
             Self::Records { records, wants } => {
                 9 + 8 * wants.len() + records.iter().map(|record| record.to_bytes().len()).sum::<usize>()
             }
-            Self::Ping { rumours, .. } | Self::Ack { rumours, .. } => 13 + 8 * rumours.len(),
-            Self::Probe { .. } => 17,
+            Self::Ping { suspicions, .. } | Self::Ack { suspicions, .. } => 13 + 8 * suspicions.len(),
+            Self::PingReq { .. } => 17,
             Self::Unknown => 1,
         }
     }

@@ -9,30 +9,30 @@ use gramme_base::Codec;
 use gramme_ring::NodeId;
 
 /// The maximum number of a node's addresses.
-pub const ADDRESSES: usize = 8;
+pub const MAX_ADDRESSES: usize = 8;
 /// The maximum length of an address in bytes.
-pub const ADDRESS: usize = 256;
+pub const MAX_ADDRESS_BYTES: usize = 256;
 /// The maximum length of a node's details in bytes.
-pub const DETAILS: usize = 1_024;
+pub const MAX_METADATA_BYTES: usize = 1_024;
 
 /// An upper limit for the size of a record, and of other messages that cannot be split.
-pub(crate) const LARGEST: usize = ADDRESSES * (ADDRESS + 4) + DETAILS + 128;
+pub(crate) const MAX_RECORD_BYTES: usize = MAX_ADDRESSES * (MAX_ADDRESS_BYTES + 4) + MAX_METADATA_BYTES + 128;
 
 /// A current or former member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Record {
+pub struct MemberRecord {
     pub node: NodeId,
     /// When the node became a member, in microseconds since 1970, by the clock of the node that admitted it.
     pub joined: u64,
     /// When the node was removed. A removed node never comes back; the machine would have to join with a new id.
     pub removed: Option<u64>,
     /// What the node says about itself.
-    pub profile: Profile,
+    pub metadata: NodeMetadata,
 }
 
 /// What a node says about itself. Only the node itself creates new versions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Profile {
+pub struct NodeMetadata {
     /// The number of the node's start. Later starts have higher numbers.
     pub incarnation: u64,
     /// Counts the changes within a start.
@@ -41,20 +41,20 @@ pub struct Profile {
     pub addresses: Vec<String>,
     /// Additional information in the application's own format. Members pass it on even if they do not understand it, so
     /// later versions can add information here.
-    pub details: Bytes,
+    pub user_data: Bytes,
 }
 
 gramme_base::structs! {
-    Record { node: NodeId, joined: u64, removed: Option<u64>, profile: Profile }
-    Profile { incarnation: u64, revision: u32, addresses: Vec<String>, details: Bytes }
+    MemberRecord { node: NodeId, joined: u64, removed: Option<u64>, metadata: NodeMetadata }
+    NodeMetadata { incarnation: u64, revision: u32, addresses: Vec<String>, user_data: Bytes }
 }
 
-impl Record {
+impl MemberRecord {
     /// The record of a new member, which has not published anything itself yet.
     #[must_use]
     pub fn joined(node: NodeId, at: u64, addresses: Vec<String>) -> Self {
-        let profile = Profile { addresses, ..Profile::default() };
-        Self { node, joined: at, removed: None, profile }
+        let metadata = NodeMetadata { addresses, ..NodeMetadata::default() };
+        Self { node, joined: at, removed: None, metadata }
     }
 
     /// Whether the node is currently a member.
@@ -66,12 +66,12 @@ impl Record {
     /// Whether the record is within the size limits.
     #[must_use]
     pub fn is_valid(&self) -> bool {
-        let Profile { addresses, details, .. } = &self.profile;
+        let NodeMetadata { addresses, user_data, .. } = &self.metadata;
         // The node must be able to publish with a higher number.
-        self.profile.incarnation < u64::MAX
-            && addresses.len() <= ADDRESSES
-            && addresses.iter().all(|address| address.len() <= ADDRESS)
-            && details.len() <= DETAILS
+        self.metadata.incarnation < u64::MAX
+            && addresses.len() <= MAX_ADDRESSES
+            && addresses.iter().all(|address| address.len() <= MAX_ADDRESS_BYTES)
+            && user_data.len() <= MAX_METADATA_BYTES
     }
 
     /// Merges another version of this record. Returns whether that changed anything.
@@ -82,11 +82,11 @@ impl Record {
             (one, two) => one.or(two),
         };
         // If two profiles have the same number, two processes have the same identity. All members choose the same profile.
-        let is_later = other.profile > self.profile;
+        let is_later = other.metadata > self.metadata;
         let is_changed = is_later || (joined, removed) != (self.joined, self.removed);
         (self.joined, self.removed) = (joined, removed);
         if is_later {
-            self.profile = other.profile.clone();
+            self.metadata = other.metadata.clone();
             self.detach();
         }
         is_changed
@@ -94,7 +94,7 @@ impl Record {
 
     /// Copies the details, so that the record does not keep the whole message in memory.
     pub(crate) fn detach(&mut self) {
-        self.profile.details = Bytes::copy_from_slice(&self.profile.details);
+        self.metadata.user_data = Bytes::copy_from_slice(&self.metadata.user_data);
     }
 
     /// A hash of the record.

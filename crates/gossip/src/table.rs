@@ -7,14 +7,14 @@ use std::collections::BTreeMap;
 
 use gramme_ring::NodeId;
 
-use crate::record::Record;
+use crate::record::MemberRecord;
 
 /// The number of buckets.
-pub(crate) const BUCKETS: usize = 64;
+pub(crate) const BUCKET_COUNT: usize = 64;
 /// The maximum number of records.
-const RECORDS: usize = 16_384;
+const MAX_RECORDS: usize = 16_384;
 /// The range of all ids.
-pub(crate) const ALL: (NodeId, NodeId) = (NodeId(0), NodeId(u64::MAX));
+pub(crate) const FULL_ID_RANGE: (NodeId, NodeId) = (NodeId(0), NodeId(u64::MAX));
 
 /// The records of some nodes: those in some buckets, with ids between two.
 #[derive(Clone, Copy, Debug)]
@@ -27,14 +27,14 @@ pub(crate) struct Selection {
 
 #[derive(Debug)]
 struct Entry {
-    record: Record,
+    record: MemberRecord,
     hash: u64,
 }
 
 #[derive(Debug)]
-pub(crate) struct Table {
+pub(crate) struct MemberTable {
     entries: BTreeMap<NodeId, Entry>,
-    buckets: [u64; BUCKETS],
+    buckets: [u64; BUCKET_COUNT],
 }
 
 /// The bucket of a node. Small consecutive ids are spread over the buckets too.
@@ -42,19 +42,19 @@ pub(crate) const fn bucket(node: NodeId) -> usize {
     (node.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 58) as usize
 }
 
-impl Table {
+impl MemberTable {
     pub(crate) const fn new() -> Self {
-        Self { entries: BTreeMap::new(), buckets: [0; BUCKETS] }
+        Self { entries: BTreeMap::new(), buckets: [0; BUCKET_COUNT] }
     }
 
     /// Whether the record is valid and the table has room for it.
-    pub(crate) fn takes(&self, record: &Record) -> bool {
-        record.is_valid() && (self.entries.len() < RECORDS || self.entries.contains_key(&record.node))
+    pub(crate) fn can_accept(&self, record: &MemberRecord) -> bool {
+        record.is_valid() && (self.entries.len() < MAX_RECORDS || self.entries.contains_key(&record.node))
     }
 
     /// Merges a record. Returns whether that changed anything. Does nothing if the table cannot take the record.
-    pub(crate) fn merge(&mut self, record: &Record) -> bool {
-        if !self.takes(record) {
+    pub(crate) fn merge(&mut self, record: &MemberRecord) -> bool {
+        if !self.can_accept(record) {
             return false;
         }
         let is_known = self.entries.contains_key(&record.node);
@@ -72,11 +72,11 @@ impl Table {
         is_changed
     }
 
-    pub(crate) fn get(&self, node: NodeId) -> Option<&Record> {
+    pub(crate) fn get(&self, node: NodeId) -> Option<&MemberRecord> {
         self.entries.get(&node).map(|entry| &entry.record)
     }
 
-    pub(crate) fn records(&self) -> impl Iterator<Item = &Record> {
+    pub(crate) fn records(&self) -> impl Iterator<Item = &MemberRecord> {
         self.entries.values().map(|entry| &entry.record)
     }
 
@@ -87,7 +87,7 @@ impl Table {
 
     /// The hash of the whole table. This is not the sum of the buckets' hashes, because equal changes in two buckets could
     /// cancel out.
-    pub(crate) fn root(&self) -> u64 {
+    pub(crate) fn root_hash(&self) -> u64 {
         let mut hasher = blake3::Hasher::new();
         for bucket in &self.buckets {
             hasher.update(&bucket.to_le_bytes());
@@ -95,12 +95,12 @@ impl Table {
         hasher.finalize().as_bytes().first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))
     }
 
-    pub(crate) const fn buckets(&self) -> &[u64; BUCKETS] {
+    pub(crate) const fn buckets(&self) -> &[u64; BUCKET_COUNT] {
         &self.buckets
     }
 
     /// A selection of the records, with their hashes.
-    pub(crate) fn within(&self, selection: Selection) -> impl Iterator<Item = (&Record, u64)> {
+    pub(crate) fn select(&self, selection: Selection) -> impl Iterator<Item = (&MemberRecord, u64)> {
         let Selection { buckets, first, last } = selection;
         let ids = (first <= last).then_some(first..=last);
         let entries = ids.into_iter().flat_map(|ids| self.entries.range(ids));

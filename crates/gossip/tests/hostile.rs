@@ -5,9 +5,9 @@
 mod cluster;
 
 use bytes::Bytes;
-use cluster::{Cluster, SECOND};
+use cluster::{Cluster, SECOND_US};
 use gramme_base::Codec;
-use gramme_gossip::{Config, Effect, Gossip, Input, Message, Opinion, Profile, Record};
+use gramme_gossip::{Config, Effect, Gossip, Input, MemberRecord, MemberState, Message, NodeMetadata};
 use gramme_ring::NodeId;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -16,13 +16,13 @@ const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);
 const C: NodeId = NodeId(3);
 
-fn record(id: u64) -> Record {
-    Record::joined(NodeId(id), 0, vec![format!("host-{id}:1")])
+fn record(id: u64) -> MemberRecord {
+    MemberRecord::joined(NodeId(id), 0, vec![format!("host-{id}:1")])
 }
 
 /// Node A in a cluster of this size.
 fn gossip(nodes: u64) -> Gossip {
-    Gossip::new(Config::usual(A, 1), (1..=nodes).map(record).collect(), StdRng::seed_from_u64(1))
+    Gossip::new(Config::new(A, 1), (1..=nodes).map(record).collect(), StdRng::seed_from_u64(1))
 }
 
 fn step(gossip: &mut Gossip, now: u64, input: Input) -> Vec<Effect> {
@@ -31,205 +31,212 @@ fn step(gossip: &mut Gossip, now: u64, input: Input) -> Vec<Effect> {
     effects
 }
 
-fn tell(gossip: &mut Gossip, now: u64, from: NodeId, message: Message) -> Vec<Effect> {
+fn deliver(gossip: &mut Gossip, now: u64, from: NodeId, message: Message) -> Vec<Effect> {
     step(gossip, now, Input::Message { from, message })
 }
 
-fn records(records: Vec<Record>) -> Message {
+fn records(records: Vec<MemberRecord>) -> Message {
     Message::Records { records, wants: Vec::new() }
 }
 
 fn pings(effects: &[Effect]) -> Vec<(NodeId, u64)> {
     let ping = |effect: &Effect| match effect {
-        Effect::Send { to, message: Message::Ping { number, .. } } => Some((*to, *number)),
+        Effect::Send { to, message: Message::Ping { seq, .. } } => Some((*to, *seq)),
         _ => None,
     };
     effects.iter().filter_map(ping).collect()
 }
 
-fn removed(cluster: &Cluster, node: NodeId) -> bool {
+fn is_removed_everywhere(cluster: &Cluster, node: NodeId) -> bool {
     cluster.nodes.values().all(|gossip| gossip.record(node).is_some_and(|record| !record.is_member()))
 }
 
 #[test]
-fn a_removal_that_only_the_removed_node_knows_spreads() {
+fn self_removal_propagates() {
     let mut cluster = Cluster::new(10, 1);
-    cluster.run_for(5 * SECOND);
-    cluster.tell(A, Input::Remove { node: A, at: 5 });
-    assert!(cluster.run_until(cluster.now + 120 * SECOND, |cluster| removed(cluster, A)));
+    cluster.run_for(5 * SECOND_US);
+    cluster.step(A, Input::Remove { node: A, at: 5 });
+    assert!(cluster.run_until(cluster.now + 120 * SECOND_US, |cluster| is_removed_everywhere(cluster, A)));
 }
 
 #[test]
-fn a_node_can_be_removed_where_nobody_knows_it_yet() {
+fn removal_of_unknown_node_is_retained() {
     let mut gossip = gossip(3);
     step(&mut gossip, 1, Input::Remove { node: NodeId(50), at: 9 });
-    tell(&mut gossip, 2, B, records(vec![record(50)]));
-    assert_eq!(gossip.record(NodeId(50)).map(Record::is_member), Some(false));
+    deliver(&mut gossip, 2, B, records(vec![record(50)]));
+    assert_eq!(gossip.record(NodeId(50)).map(MemberRecord::is_member), Some(false));
 }
 
 /// Ids can be chosen so that too many for one message fall into the same bucket.
 #[test]
-fn a_bucket_that_is_larger_than_a_message_is_compared_in_parts() {
+fn bucket_larger_than_message_is_compared_in_parts() {
     let bucket = |id: u64| id.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 58;
     let ids = (1_000..).filter(|id| bucket(*id) == bucket(1)).take(3_000);
-    let many: Vec<Record> = ids.map(|id| Record { removed: Some(1), ..record(id) }).collect();
+    let many: Vec<MemberRecord> = ids.map(|id| MemberRecord { removed: Some(1), ..record(id) }).collect();
     let mut cluster = Cluster::new(4, 1);
     for (to, from) in [(A, B), (B, C), (C, A), (NodeId(4), A)] {
-        cluster.tell(to, Input::Message { from, message: records(many.clone()) });
+        cluster.step(to, Input::Message { from, message: records(many.clone()) });
     }
-    cluster.tell(A, Input::Publish { addresses: vec!["moved:1".to_owned()], details: Bytes::new() });
-    assert!(cluster.run_until(cluster.now + 300 * SECOND, Cluster::is_agreed));
+    cluster.step(A, Input::Publish { addresses: vec!["moved:1".to_owned()], metadata: Bytes::new() });
+    assert!(cluster.run_until(cluster.now + 300 * SECOND_US, Cluster::is_converged));
 }
 
 #[test]
-fn a_budget_fills_however_short_the_steps_are() {
+fn token_bucket_refills_with_short_time_steps() {
     let mut gossip = gossip(3);
     let mut now = 5_000_000;
     for _ in 0..200 {
-        tell(&mut gossip, now, B, Message::Root(0));
+        deliver(&mut gossip, now, B, Message::Root(0));
     }
     for _ in 0..100_000 {
         now += 20;
-        tell(&mut gossip, now, NodeId(999), Message::Unknown);
+        deliver(&mut gossip, now, NodeId(999), Message::Unknown);
     }
-    assert!(!tell(&mut gossip, now, B, Message::Root(0)).is_empty());
+    assert!(!deliver(&mut gossip, now, B, Message::Root(0)).is_empty());
 }
 
 #[test]
-fn a_record_does_not_keep_the_message_that_it_came_in() {
+fn record_does_not_retain_message_buffer() {
     let mut gossip = gossip(3);
-    let details = |node, details| Record {
-        profile: Profile { incarnation: 1, details: Bytes::from_static(details), ..Profile::default() },
+    let with_user_data = |node, with_user_data| MemberRecord {
+        metadata: NodeMetadata {
+            incarnation: 1,
+            user_data: Bytes::from_static(with_user_data),
+            ..NodeMetadata::default()
+        },
         ..record(node)
     };
-    for wanted in [details(3, b"d"), details(77, b"e")] {
+    for wanted in [with_user_data(3, b"d"), with_user_data(77, b"e")] {
         let frame = Message::Records { records: vec![wanted], wants: vec![NodeId(7); 1_000] }.to_bytes();
-        let message = Message::parse_all(frame.clone()).expect("a message");
-        tell(&mut gossip, 1, B, message);
+        let message = Message::decode_exact(frame.clone()).expect("a message");
+        deliver(&mut gossip, 1, B, message);
         assert!(frame.is_unique());
     }
 }
 
 #[test]
-fn only_who_was_asked_can_say_that_another_is_reached() {
+fn indirect_ack_is_accepted_only_from_helpers() {
     let mut gossip = gossip(10);
-    let (target, number) = pings(&step(&mut gossip, 1_000_000, Input::Timer))[0];
+    let (target, seq) = pings(&step(&mut gossip, 1_000_000, Input::Timer))[0];
     for liar in (2..=10).map(NodeId) {
-        tell(&mut gossip, 1_000_100, liar, Message::Reached { number });
+        deliver(&mut gossip, 1_000_100, liar, Message::IndirectAck { seq });
     }
-    assert_eq!(gossip.opinion(target), Opinion::Alive);
+    assert_eq!(gossip.state(target), MemberState::Alive);
     // Now other members are asked for help.
     let due = gossip.next_timer();
-    let asked = step(&mut gossip, due, Input::Timer);
-    let helper = asked.iter().find_map(|effect| match effect {
-        Effect::Send { to, message: Message::Probe { .. } } => Some(*to),
+    let effects = step(&mut gossip, due, Input::Timer);
+    let helper = effects.iter().find_map(|effect| match effect {
+        Effect::Send { to, message: Message::PingReq { .. } } => Some(*to),
         _ => None,
     });
-    tell(&mut gossip, due + 1, helper.expect("a helper"), Message::Reached { number });
-    assert_eq!(gossip.opinion(target), Opinion::Suspect);
+    deliver(&mut gossip, due + 1, helper.expect("a helper"), Message::IndirectAck { seq });
+    assert_eq!(gossip.state(target), MemberState::Suspect);
 }
 
 #[test]
-fn an_answer_to_what_was_not_asked_revives_nobody() {
+fn unsolicited_ack_does_not_revive_down_node() {
     let mut cluster = Cluster::new(3, 6);
-    cluster.run_for(5 * SECOND);
+    cluster.run_for(5 * SECOND_US);
     cluster.stop(B);
-    assert!(cluster.run_until(cluster.now + 60 * SECOND, |cluster| cluster.all_find(B, Opinion::Down)));
-    for number in 0..100 {
-        cluster.tell(A, Input::Message { from: B, message: Message::Ack { number, rumours: Vec::new() } });
+    assert!(
+        cluster
+            .run_until(cluster.now + 60 * SECOND_US, |cluster| cluster.all_see_state(B, MemberState::Down))
+    );
+    for seq in 0..100 {
+        cluster.step(A, Input::Message { from: B, message: Message::Ack { seq, suspicions: Vec::new() } });
     }
-    assert_eq!(cluster.nodes[&A].opinion(B), Opinion::Down);
+    assert_eq!(cluster.nodes[&A].state(B), MemberState::Down);
 }
 
 #[test]
-fn a_node_has_no_opinion_of_itself() {
+fn node_never_suspects_itself() {
     let mut gossip = gossip(3);
-    step(&mut gossip, 1, Input::Failed(A));
-    assert_eq!(gossip.opinion(A), Opinion::Alive);
+    step(&mut gossip, 1, Input::RequestFailed(A));
+    assert_eq!(gossip.state(A), MemberState::Alive);
 }
 
 #[test]
-fn what_a_full_table_does_not_take_is_counted() {
+fn full_table_rejects_and_counts_new_records() {
     let all = (1..=16_384).map(record).collect();
-    let mut gossip = Gossip::new(Config::usual(A, 1), all, StdRng::seed_from_u64(1));
-    step(&mut gossip, 1, Input::Admit(record(20_000)));
-    assert_eq!((gossip.record(NodeId(20_000)), gossip.stats().refused), (None, 1));
+    let mut gossip = Gossip::new(Config::new(A, 1), all, StdRng::seed_from_u64(1));
+    step(&mut gossip, 1, Input::AddMember(record(20_000)));
+    assert_eq!((gossip.record(NodeId(20_000)), gossip.stats().rejected), (None, 1));
 }
 
 #[test]
-fn a_node_that_does_not_know_itself_is_told() {
-    let mut gossip = Gossip::new(Config::usual(A, 1), vec![record(2)], StdRng::seed_from_u64(1));
-    assert_eq!(tell(&mut gossip, 1, B, Message::Root(1)), []);
-    tell(&mut gossip, 2, B, records(vec![record(1)]));
-    assert!(gossip.record(A).is_some_and(Record::is_member));
+fn node_without_own_record_accepts_only_records() {
+    let mut gossip = Gossip::new(Config::new(A, 1), vec![record(2)], StdRng::seed_from_u64(1));
+    assert_eq!(deliver(&mut gossip, 1, B, Message::Root(1)), []);
+    deliver(&mut gossip, 2, B, records(vec![record(1)]));
+    assert!(gossip.record(A).is_some_and(MemberRecord::is_member));
 }
 
 /// If a record does not fit, smaller ones are still sent. And every valid record fits at some time.
 #[test]
-fn a_small_budget_still_carries_the_largest_record() {
-    let large = Profile {
+fn low_rate_limit_still_sends_largest_record() {
+    let large = NodeMetadata {
         incarnation: 1,
         revision: 0,
         addresses: vec!["a".repeat(256); 8],
-        details: vec![0; 1_024].into(),
+        user_data: vec![0; 1_024].into(),
     };
-    let config = Config { bytes_per_second: 1, ..Config::usual(A, 1) };
-    let all = vec![record(1), record(2), Record { profile: large, ..record(3) }];
+    let config = Config { bytes_per_second: 1, ..Config::new(A, 1) };
+    let all = vec![record(1), record(2), MemberRecord { metadata: large, ..record(3) }];
     let mut gossip = Gossip::new(config, all, StdRng::seed_from_u64(1));
-    let wish = Message::Records { records: Vec::new(), wants: vec![C] };
-    assert_eq!(tell(&mut gossip, 1_000_000, B, wish).len(), 1);
+    let request = Message::Records { records: Vec::new(), wants: vec![C] };
+    assert_eq!(deliver(&mut gossip, 1_000_000, B, request).len(), 1);
 }
 
 #[test]
-fn timers_move_on_however_short_the_period() {
-    let config = Config { period: 1, ..Config::usual(A, 1) };
+fn timer_advances_with_minimal_probe_interval() {
+    let config = Config { probe_interval: 1, ..Config::new(A, 1) };
     let mut gossip = Gossip::new(config, vec![record(1)], StdRng::seed_from_u64(1));
     step(&mut gossip, 100, Input::Timer);
     assert!(gossip.next_timer() > 100);
 }
 
 #[test]
-fn a_node_whose_timers_are_always_late_finds_the_dead_all_the_same() {
+fn dead_nodes_are_detected_when_timers_are_always_late() {
     let mut gossip = gossip(3);
     let mut now = 0;
     for _ in 0..1_000 {
         now = gossip.next_timer().max(now) + 160_000;
         step(&mut gossip, now, Input::Timer);
     }
-    assert_eq!((gossip.opinion(B), gossip.opinion(C)), (Opinion::Down, Opinion::Down));
+    assert_eq!((gossip.state(B), gossip.state(C)), (MemberState::Down, MemberState::Down));
 }
 
 /// Many false rumours must not prevent a member from finding the dead one.
 #[test]
-fn rumours_do_not_push_out_what_a_member_sees_itself() {
+fn false_suspicions_do_not_starve_failure_detection() {
     let mut cluster = Cluster::new(60, 5);
-    cluster.run_for(5 * SECOND);
+    cluster.run_for(5 * SECOND_US);
     cluster.stop(B);
     let others: Vec<NodeId> = cluster.nodes.keys().copied().filter(|id| *id != C).collect();
     for _ in 0..12 {
         for &to in &others {
             for first in (4..60).step_by(8) {
-                let rumours = (first..first + 8).map(NodeId).collect();
-                cluster.tell(to, Input::Message { from: C, message: Message::Ping { number: 1, rumours } });
+                let suspicions = (first..first + 8).map(NodeId).collect();
+                cluster.step(to, Input::Message { from: C, message: Message::Ping { seq: 1, suspicions } });
             }
         }
-        cluster.run_for(5 * SECOND);
+        cluster.run_for(5 * SECOND_US);
     }
-    let found = others.iter().filter(|id| cluster.nodes[id].opinion(B) == Opinion::Down).count();
+    let found = others.iter().filter(|id| cluster.nodes[id].state(B) == MemberState::Down).count();
     assert!(found > others.len() * 9 / 10, "{found} of {}", others.len());
 }
 
 /// A node that has moved may stop before the next round. Without an immediate message, the two nodes could not find each
 /// other again.
 #[test]
-fn whoever_is_met_is_told_where_one_listens() {
+fn newly_connected_member_receives_local_address() {
     let mut moved = gossip(3);
     let addresses = vec!["moved:1".to_owned()];
-    step(&mut moved, 0, Input::Publish { addresses: addresses.clone(), details: Bytes::new() });
-    let effects = step(&mut moved, 0, Input::Met(NodeId(2)));
+    step(&mut moved, 0, Input::Publish { addresses: addresses.clone(), metadata: Bytes::new() });
+    let effects = step(&mut moved, 0, Input::Connected(NodeId(2)));
     let [Effect::Send { to: NodeId(2), message: Message::Records { records, .. } }] = &effects[..] else {
         panic!("{effects:?}")
     };
-    assert_eq!(records[0].profile.addresses, addresses);
-    assert!(step(&mut moved, 0, Input::Met(NodeId(99))).is_empty(), "no member");
+    assert_eq!(records[0].metadata.addresses, addresses);
+    assert!(step(&mut moved, 0, Input::Connected(NodeId(99))).is_empty(), "no member");
 }

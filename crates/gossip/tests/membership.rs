@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use gramme_gossip::{Event, Foreign, Membership, Opinion};
+use gramme_gossip::{Event, InvalidDatagramError, MemberState, Membership};
 
-const SECOND: u64 = 1_000_000;
+const SECOND_US: u64 = 1_000_000;
 const SECRET: [u8; 32] = [7; 32];
 
 /// Members by their addresses. Datagrams to others get lost.
@@ -48,61 +48,61 @@ impl Net {
     }
 
     /// The names that a member knows to be alive.
-    fn alive(&self, address: &str) -> usize {
+    fn alive_count(&self, address: &str) -> usize {
         let member = &self.members[address];
-        member.members().filter(|peer| peer.opinion == Opinion::Alive).count()
+        member.members().filter(|peer| peer.state == MemberState::Alive).count()
     }
 }
 
 #[test]
-fn members_find_each_other_and_notice_a_death() {
+fn members_discover_each_other_and_detect_failure() {
     let mut net = Net::default();
     net.start("one", "a:1", &[]);
     // One knows the first, the other only the second. None of them is there yet.
     net.start("two", "b:1", &["a:1"]);
     net.start("three", "c:1", &["b:1"]);
-    net.run(5 * SECOND);
-    assert_eq!(["a:1", "b:1", "c:1"].map(|address| net.alive(address)), [3, 3, 3]);
+    net.run(5 * SECOND_US);
+    assert_eq!(["a:1", "b:1", "c:1"].map(|address| net.alive_count(address)), [3, 3, 3]);
     net.members.remove("b:1");
-    net.run(20 * SECOND);
-    assert_eq!(["a:1", "c:1"].map(|address| net.alive(address)), [2, 2]);
+    net.run(20 * SECOND_US);
+    assert_eq!(["a:1", "c:1"].map(|address| net.alive_count(address)), [2, 2]);
     assert_eq!(net.members["a:1"].members().count(), 3, "it stays a member");
     // It comes back at another address.
     net.start("two", "b:2", &["c:1"]);
-    net.run(20 * SECOND);
-    assert_eq!(["a:1", "b:2", "c:1"].map(|address| net.alive(address)), [3, 3, 3]);
+    net.run(20 * SECOND_US);
+    assert_eq!(["a:1", "b:2", "c:1"].map(|address| net.alive_count(address)), [3, 3, 3]);
     assert!(net.members["a:1"].members().any(|peer| peer.to_string() == "two at b:2 is alive"));
 }
 
 #[test]
-fn the_longest_name_and_the_longest_details_arrive() {
-    let (mut net, name, details) = (Net::default(), "n".repeat(255), "d".repeat(750));
+fn max_length_name_and_metadata_propagate() {
+    let (mut net, name, metadata) = (Net::default(), "n".repeat(255), "d".repeat(750));
     assert!(Membership::new(&format!("{name}n"), "a:1", 1, SECRET).is_err());
     net.start(&name, "a:1", &[]);
     net.start("two", "b:1", &["a:1"]);
     let member = net.members.get_mut("a:1").expect("a member");
-    member.set_details(0, &details).expect("short enough");
-    assert!(member.set_details(0, &format!("{details}d")).is_err());
-    net.run(5 * SECOND);
-    assert!(net.members["b:1"].members().any(|peer| peer.name == name && peer.details == details));
+    member.set_metadata(0, &metadata).expect("short enough");
+    assert!(member.set_metadata(0, &format!("{metadata}d")).is_err());
+    net.run(5 * SECOND_US);
+    assert!(net.members["b:1"].members().any(|peer| peer.name == name && peer.metadata == metadata));
 }
 
 #[test]
-fn groups_that_began_apart_meet_and_a_removal_is_heard_at_once() {
+fn separate_groups_merge_and_removal_propagates_immediately() {
     let mut net = Net::default();
     let all = ["a:1", "b:1", "c:1", "d:1"];
     // Two of them start, then the other two in a network where they only reach each other.
     net.start("a", "a:1", &all);
     net.start("b", "b:1", &all);
-    net.run(5 * SECOND);
-    let apart = std::mem::take(&mut net.members);
+    net.run(5 * SECOND_US);
+    let isolated = std::mem::take(&mut net.members);
     net.start("c", "c:1", &all);
     net.start("d", "d:1", &all);
-    net.run(5 * SECOND);
-    assert_eq!(net.alive("c:1"), 2);
-    net.members.extend(apart);
-    net.run(20 * SECOND);
-    assert_eq!(all.map(|address| net.alive(address)), [4; 4]);
+    net.run(5 * SECOND_US);
+    assert_eq!(net.alive_count("c:1"), 2);
+    net.members.extend(isolated);
+    net.run(20 * SECOND_US);
+    assert_eq!(all.map(|address| net.alive_count(address)), [4; 4]);
 
     let mut events = Vec::new();
     let leaving = net.members.get_mut("d:1").expect("a member");
@@ -117,7 +117,7 @@ fn groups_that_began_apart_meet_and_a_removal_is_heard_at_once() {
 }
 
 #[test]
-fn an_address_that_nobody_can_reach_is_refused() {
+fn unreachable_address_is_rejected() {
     for address in [
         "0.0.0.0:7000",
         "127.0.0.1:0",
@@ -138,20 +138,20 @@ fn an_address_that_nobody_can_reach_is_refused() {
 }
 
 #[test]
-fn strangers_are_refused() {
+fn unauthenticated_datagrams_are_rejected() {
     let mut ours = Membership::new("one", "a:1", 1, SECRET).expect("an address");
     let mut other = Membership::new("two", "b:1", 1, [8; 32]).expect("an address");
     other.join(["a:1"]);
     let mut events = Vec::new();
     other.step(0, None, &mut events).expect("no datagram");
     let Some(Event::Send { datagram, .. }) = events.pop() else { panic!("it asks to join") };
-    assert_eq!(ours.step(0, Some(&datagram), &mut events), Err(Foreign));
-    assert_eq!(ours.step(0, Some(b""), &mut events), Err(Foreign));
+    assert_eq!(ours.step(0, Some(&datagram), &mut events), Err(InvalidDatagramError));
+    assert_eq!(ours.step(0, Some(b""), &mut events), Err(InvalidDatagramError));
     assert_eq!(ours.members().count(), 1);
 }
 
 #[test]
-fn the_format_of_datagrams_is_fixed() {
+fn datagram_format_matches_golden_file() {
     let mut member = Membership::new("one", "a:1", 2, SECRET).expect("an address");
     member.join(["b:1"]);
     let mut events = Vec::new();

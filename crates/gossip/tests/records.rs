@@ -2,23 +2,25 @@
 
 use bytes::Bytes;
 use gramme_base::Codec;
-use gramme_gossip::{ADDRESS, Config, DETAILS, Effect, Gossip, Input, Message, Profile, Record};
+use gramme_gossip::{
+    Config, Effect, Gossip, Input, MAX_ADDRESS_BYTES, MAX_METADATA_BYTES, MemberRecord, Message, NodeMetadata,
+};
 use gramme_ring::NodeId;
 use proptest::prelude::*;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
-const ME: NodeId = NodeId(1);
-const OTHER: NodeId = NodeId(2);
+const LOCAL_ID: NodeId = NodeId(1);
+const PEER_ID: NodeId = NodeId(2);
 
-fn record() -> Record {
-    let profile = Profile {
+fn record() -> MemberRecord {
+    let metadata = NodeMetadata {
         incarnation: 5,
         revision: 6,
         addresses: vec!["a:1".to_owned()],
-        details: Bytes::from_static(b"d"),
+        user_data: Bytes::from_static(b"d"),
     };
-    Record { node: NodeId(3), joined: 4, removed: Some(7), profile }
+    MemberRecord { node: NodeId(3), joined: 4, removed: Some(7), metadata }
 }
 
 fn hex(value: &impl Codec) -> String {
@@ -27,16 +29,16 @@ fn hex(value: &impl Codec) -> String {
 
 /// The format on disks and in messages. Later additions to a node's profile belong in its details.
 #[test]
-fn golden() {
+fn record_and_message_encodings_match_golden_bytes() {
     let bytes = "030000000000000004000000000000000107000000000000000500000000000000060000000100000003000000613a310100000064";
     assert_eq!(hex(&record()), bytes);
-    assert_eq!(Record::parse_all(record().to_bytes()), Ok(record()));
+    assert_eq!(MemberRecord::decode_exact(record().to_bytes()), Ok(record()));
     let node = NodeId(9);
     let messages = [
         (Message::Root(1), "01 0100000000000000".to_owned()),
         (Message::Buckets(vec![9]), "02 01000000 0900000000000000".to_owned()),
         (
-            Message::Digest { buckets: 1, first: ME, last: node, records: vec![(node, 2)] },
+            Message::Digest { buckets: 1, first: LOCAL_ID, last: node, records: vec![(node, 2)] },
             "03 0100000000000000 0100000000000000 0900000000000000 01000000 0900000000000000 0200000000000000".to_owned(),
         ),
         (
@@ -44,119 +46,123 @@ fn golden() {
             format!("04 01000000 {bytes} 01000000 0900000000000000"),
         ),
         (
-            Message::Ping { number: 1, rumours: vec![node] },
+            Message::Ping { seq: 1, suspicions: vec![node] },
             "05 0100000000000000 01000000 0900000000000000".to_owned(),
         ),
         (
-            Message::Ack { number: 1, rumours: vec![node] },
+            Message::Ack { seq: 1, suspicions: vec![node] },
             "06 0100000000000000 01000000 0900000000000000".to_owned(),
         ),
-        (Message::Probe { number: 1, target: node }, "07 0100000000000000 0900000000000000".to_owned()),
-        (Message::Reached { number: 1 }, "08 0100000000000000".to_owned()),
+        (Message::PingReq { seq: 1, target: node }, "07 0100000000000000 0900000000000000".to_owned()),
+        (Message::IndirectAck { seq: 1 }, "08 0100000000000000".to_owned()),
     ];
     for (message, bytes) in messages {
         assert_eq!(hex(&message), bytes.replace(' ', ""), "{message:?}");
         assert_eq!(message.size(), message.to_bytes().len(), "{message:?}");
-        assert_eq!(Message::parse_all(message.to_bytes()), Ok(message));
+        assert_eq!(Message::decode_exact(message.to_bytes()), Ok(message));
     }
-    assert_eq!(Message::parse_all(vec![99].into()), Ok(Message::Unknown));
+    assert_eq!(Message::decode_exact(vec![99].into()), Ok(Message::Unknown));
 }
 
-fn any_record() -> impl Strategy<Value = Record> {
+fn any_record() -> impl Strategy<Value = MemberRecord> {
     let parts = (1..4_u64, 0..3_u64, prop::option::of(0..3_u64), 0..3_u64, 0..3_u32, "[ab]?");
     parts.prop_map(|(node, joined, removed, incarnation, revision, address)| {
-        let profile = Profile { incarnation, revision, addresses: vec![address], details: Bytes::new() };
+        let metadata =
+            NodeMetadata { incarnation, revision, addresses: vec![address], user_data: Bytes::new() };
         // Do not include the member's own record, because it would publish a new one.
-        Record { node: NodeId(node + 1), joined, removed, profile }
+        MemberRecord { node: NodeId(node + 1), joined, removed, metadata }
     })
 }
 
-fn gossip(records: Vec<Record>) -> Gossip {
-    Gossip::new(Config::usual(ME, 1), records, StdRng::seed_from_u64(1))
+fn gossip(records: Vec<MemberRecord>) -> Gossip {
+    Gossip::new(Config::new(LOCAL_ID, 1), records, StdRng::seed_from_u64(1))
 }
 
-fn tell(gossip: &mut Gossip, message: Message) -> Vec<Effect> {
+fn deliver(gossip: &mut Gossip, message: Message) -> Vec<Effect> {
     let mut effects = Vec::new();
-    gossip.step(1_000_000, Input::Message { from: OTHER, message }, &mut effects);
+    gossip.step(1_000_000, Input::Message { from: PEER_ID, message }, &mut effects);
     effects
 }
 
 proptest! {
     #[test]
-    fn any_order_of_merging_ends_in_the_same(
+    fn merge_is_order_independent(
         (records, shuffled) in prop::collection::vec(any_record(), 0..12)
             .prop_flat_map(|records| (Just(records.clone()), Just(records).prop_shuffle())),
     ) {
         let one = gossip(records.clone());
         let other = gossip(shuffled.into_iter().chain(records).collect());
-        prop_assert_eq!(one.root(), other.root());
+        prop_assert_eq!(one.root_hash(), other.root_hash());
         prop_assert!(one.records().eq(other.records()));
     }
 }
 
 /// Records that are too large are refused and counted.
 #[test]
-fn a_record_that_is_too_large_is_not_taken() {
-    let members = || vec![Record::joined(ME, 0, vec![]), Record::joined(OTHER, 0, vec![])];
+fn oversized_record_is_rejected() {
+    let members =
+        || vec![MemberRecord::joined(LOCAL_ID, 0, vec![]), MemberRecord::joined(PEER_ID, 0, vec![])];
     let mut gossip = gossip(members());
-    let large = |addresses: Vec<String>, details: usize| Record {
-        profile: Profile {
+    let large = |addresses: Vec<String>, user_data_len: usize| MemberRecord {
+        metadata: NodeMetadata {
             incarnation: 9,
             addresses,
-            details: vec![0; details].into(),
-            ..Profile::default()
+            user_data: vec![0; user_data_len].into(),
+            ..NodeMetadata::default()
         },
-        ..Record::joined(OTHER, 0, vec![])
+        ..MemberRecord::joined(PEER_ID, 0, vec![])
     };
     let wrong = [
-        large(vec!["a".repeat(ADDRESS + 1)], 0),
+        large(vec!["a".repeat(MAX_ADDRESS_BYTES + 1)], 0),
         large(vec![String::new(); 9], 0),
-        large(vec![], DETAILS + 1),
+        large(vec![], MAX_METADATA_BYTES + 1),
     ];
-    let root = gossip.root();
-    let effects = tell(&mut gossip, Message::Records { records: wrong.to_vec(), wants: vec![] });
-    assert_eq!((effects, gossip.root(), gossip.stats().refused), (vec![], root, 3));
+    let root = gossip.root_hash();
+    let effects = deliver(&mut gossip, Message::Records { records: wrong.to_vec(), wants: vec![] });
+    assert_eq!((effects, gossip.root_hash(), gossip.stats().rejected), (vec![], root, 3));
     let mut effects = Vec::new();
     gossip.step(
         2_000_000,
-        Input::Publish { addresses: vec!["a".repeat(ADDRESS + 1)], details: Bytes::new() },
+        Input::Publish { addresses: vec!["a".repeat(MAX_ADDRESS_BYTES + 1)], metadata: Bytes::new() },
         &mut effects,
     );
-    assert_eq!((effects, gossip.root(), gossip.stats().refused), (vec![], root, 4));
+    assert_eq!((effects, gossip.root_hash(), gossip.stats().rejected), (vec![], root, 4));
 }
 
 /// A refused address is not published later either, when the node has to replace an outdated profile.
 #[test]
-fn a_refused_address_does_not_come_back() {
-    let mut gossip = gossip(vec![Record::joined(ME, 0, vec![]), Record::joined(OTHER, 0, vec![])]);
-    let publish = |address: String| Input::Publish { addresses: vec![address], details: Bytes::new() };
+fn rejected_address_is_not_republished_on_refutation() {
+    let mut gossip =
+        gossip(vec![MemberRecord::joined(LOCAL_ID, 0, vec![]), MemberRecord::joined(PEER_ID, 0, vec![])]);
+    let publish = |address: String| Input::Publish { addresses: vec![address], metadata: Bytes::new() };
     let mut effects = Vec::new();
     gossip.step(1, publish("true:1".to_owned()), &mut effects);
-    gossip.step(2, publish("a".repeat(ADDRESS + 1)), &mut effects);
-    let profile = Profile { incarnation: 9, addresses: vec!["old:1".to_owned()], ..Profile::default() };
-    let heard = Record { profile, ..Record::joined(ME, 0, vec![]) };
-    tell(&mut gossip, Message::Records { records: vec![heard], wants: vec![] });
-    let mine = gossip.record(ME).map(|record| record.profile.clone()).expect("a record");
+    gossip.step(2, publish("a".repeat(MAX_ADDRESS_BYTES + 1)), &mut effects);
+    let metadata =
+        NodeMetadata { incarnation: 9, addresses: vec!["old:1".to_owned()], ..NodeMetadata::default() };
+    let received = MemberRecord { metadata, ..MemberRecord::joined(LOCAL_ID, 0, vec![]) };
+    deliver(&mut gossip, Message::Records { records: vec![received], wants: vec![] });
+    let mine = gossip.record(LOCAL_ID).map(|record| record.metadata.clone()).expect("a record");
     assert_eq!((mine.incarnation, &mine.addresses[0][..]), (10, "true:1"));
 }
 
 /// A member never sends more than its budget allows, whatever others request. Nodes that are not members get nothing.
 #[test]
-fn nobody_gets_more_than_the_budget() {
-    let address = || vec!["a".repeat(ADDRESS)];
-    let members = (1..=2_000).map(|id| Record::joined(NodeId(id), 0, address())).collect();
+fn responses_never_exceed_rate_limit() {
+    let address = || vec!["a".repeat(MAX_ADDRESS_BYTES)];
+    let members = (1..=2_000).map(|id| MemberRecord::joined(NodeId(id), 0, address())).collect();
     let mut gossip = gossip(members);
     let wants: Vec<_> = (1..=2_000).map(NodeId).collect();
     for _ in 0..50 {
-        tell(&mut gossip, Message::Records { records: vec![], wants: wants.clone() });
+        deliver(&mut gossip, Message::Records { records: vec![], wants: wants.clone() });
         let (first, last) = (NodeId(0), NodeId(u64::MAX));
-        tell(&mut gossip, Message::Digest { buckets: u64::MAX, first, last, records: vec![] });
-        tell(&mut gossip, Message::Buckets(vec![0; 64]));
+        deliver(&mut gossip, Message::Digest { buckets: u64::MAX, first, last, records: vec![] });
+        deliver(&mut gossip, Message::Buckets(vec![0; 64]));
     }
     let sent = gossip.stats().bytes;
     assert!((20_000..=32 << 10).contains(&sent), "{sent} bytes");
     let mut effects = Vec::new();
-    let message = Message::Ping { number: 1, rumours: vec![] };
+    let message = Message::Ping { seq: 1, suspicions: vec![] };
     gossip.step(1_000_000, Input::Message { from: NodeId(77_777), message }, &mut effects);
-    assert_eq!((effects, gossip.stats().strangers), (vec![], 1));
+    assert_eq!((effects, gossip.stats().non_member_messages), (vec![], 1));
 }

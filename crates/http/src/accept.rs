@@ -10,13 +10,16 @@ pub(crate) fn weight(headers: &HeaderMap, kind: &str, subtype: &str) -> u32 {
     for range in lines.flat_map(|line| line.split(',')) {
         is_given = true;
         let mut parts = range.split(';').map(str::trim);
-        let Some((of, sub)) = parts.next().and_then(|range| range.split_once('/')) else { continue };
-        let specific = match (of.eq_ignore_ascii_case(kind), sub.eq_ignore_ascii_case(subtype)) {
-            (true, true) => 3,
-            (true, false) if sub == "*" => 2,
-            (false, _) if of == "*" && sub == "*" => 1,
-            _ => continue,
+        let Some((range_type, range_subtype)) = parts.next().and_then(|range| range.split_once('/')) else {
+            continue;
         };
+        let specific =
+            match (range_type.eq_ignore_ascii_case(kind), range_subtype.eq_ignore_ascii_case(subtype)) {
+                (true, true) => 3,
+                (true, false) if range_subtype == "*" => 2,
+                (false, _) if range_type == "*" && range_subtype == "*" => 1,
+                _ => continue,
+            };
         let weight = parts.find_map(quality).unwrap_or(1_000);
         // The most specific range decides.
         best = best.max(Some((specific, weight)));
@@ -42,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_most_specific_range_decides() {
+    fn most_specific_media_range_wins() {
         let weights = |accept: &'static str| {
             let mut headers = HeaderMap::new();
             headers.insert(header::ACCEPT, accept.parse().expect("a header"));

@@ -6,83 +6,89 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use gramme_api::{Role, hash_secret};
-use gramme_config::config::AUDIT;
-use gramme_runtime::access::{Denied, Need, PENALTY, Users};
+use gramme_config::config::AUDIT_TARGET;
+use gramme_runtime::access::{AUTH_FAILURE_DELAY, AuthError, Authorizer, Permission};
 use hyper::http::request::Parts;
 use hyper::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 
+use crate::context::RequestContext;
 use crate::error::HttpError;
 use crate::path::{Page, Resource};
-use crate::context::Served;
 
 /// What a proxy on this machine adds to the requests of others.
-static PASSED_ON: [HeaderName; 3] =
+static PROXY_HEADERS: [HeaderName; 3] =
     [header::FORWARDED, HeaderName::from_static("x-forwarded-for"), header::VIA];
 
 /// How many bytes of a path are logged.
-const SHOWN: usize = 256;
+const MAX_LOGGED_PATH_BYTES: usize = 256;
 
 /// Lets a request pass if its sender may make it. The audit log says who has changed the cluster, and who was refused.
 ///
 /// Returns the user's name, if there are users.
 pub(crate) async fn check(
-    served: &Served,
+    context: &RequestContext,
     parts: &Parts,
     resource: &Resource,
-    is_operator: bool,
+    is_local_admin: bool,
 ) -> Result<Option<String>, HttpError> {
-    let need = need(resource, &parts.method);
-    let allowed = match is_operator {
+    let permission = required_permission(resource, &parts.method);
+    let allowed = match is_local_admin {
         true => Ok(Some("the operator of this node".to_owned())),
         // A proxy on this machine may pass on what strangers send, and they would shut everybody out.
-        false if matches!(resource, Resource::User(_)) && has_no_users(served) => Err(Denied::FirstUser),
-        false => judge(served, &parts.headers, need),
+        false if matches!(resource, Resource::User(_)) && has_no_users(context) => Err(AuthError::FirstUser),
+        false => authorize(context, &parts.headers, permission),
     };
-    let (method, path, peer) = (&parts.method, parts.uri.path(), served.peer);
+    let (method, path, peer) = (&parts.method, parts.uri.path(), context.peer);
     match allowed {
         Ok(user) => {
-            if need == Need::Cluster(Role::Admin) && !matches!(*method, Method::GET | Method::HEAD) {
-                tracing::info!(target: AUDIT, user = user.as_deref().unwrap_or("-"), %peer, %method, path = shown(path), "audit: a change is asked for");
+            if permission == Permission::Cluster(Role::Admin)
+                && !matches!(*method, Method::GET | Method::HEAD)
+            {
+                tracing::info!(target: AUDIT_TARGET, user = user.as_deref().unwrap_or("-"), %peer, %method, path = redact_path(path), "audit: a change is asked for");
             }
             Ok(user)
         }
-        Err(denied) => {
-            tracing::warn!(target: AUDIT, %peer, %method, path = shown(path), "audit: refused: {denied}");
-            tokio::time::sleep(PENALTY).await;
-            Err(denied.into())
+        Err(auth_error) => {
+            tracing::warn!(target: AUDIT_TARGET, %peer, %method, path = redact_path(path), "audit: refused: {auth_error}");
+            tokio::time::sleep(AUTH_FAILURE_DELAY).await;
+            Err(auth_error.into())
         }
     }
 }
 
 /// Whether nobody needs a secret, as there are no users.
-pub(crate) fn has_no_users(served: &Served) -> bool {
-    served.handle.shared.users().is_some_and(|users| !users.is_closed())
+pub(crate) fn has_no_users(context: &RequestContext) -> bool {
+    context.handle.shared.users().is_some_and(|users| !users.requires_auth())
 }
 
 /// Whether the sender may do what needs this. Returns the user's name, if there are users.
-pub(crate) fn judge(served: &Served, headers: &HeaderMap, need: Need<'_>) -> Result<Option<String>, Denied> {
-    let is_passed_on = PASSED_ON.iter().any(|name| headers.contains_key(name));
+pub(crate) fn authorize(
+    context: &RequestContext,
+    headers: &HeaderMap,
+    permission: Permission<'_>,
+) -> Result<Option<String>, AuthError> {
+    let is_proxied = PROXY_HEADERS.iter().any(|name| headers.contains_key(name));
     let (digest, is_local) = (
         secret(headers).map(|secret| hash_secret(&secret)),
-        served.is_local && !is_passed_on || served.is_open,
+        context.is_local && !is_proxied || context.is_insecure,
     );
-    match served.handle.shared.users() {
-        Some(users) => users.allow(digest, need, is_local).map(|user| user.map(str::to_owned)),
-        None if need == Need::Nothing => Ok(None),
-        None => Err(Denied::Unknown),
+    match context.handle.shared.users() {
+        Some(users) => users.authorize(digest, permission, is_local).map(|user| user.map(str::to_owned)),
+        None if permission == Permission::Nothing => Ok(None),
+        None => Err(AuthError::UsersUnknown),
     }
 }
 
 /// Users, for `gramme user list`.
-pub(crate) fn users(served: &Served) -> Result<std::sync::Arc<Users>, HttpError> {
-    served.handle.shared.users().ok_or_else(|| Denied::Unknown.into())
+pub(crate) fn users(context: &RequestContext) -> Result<std::sync::Arc<Authorizer>, HttpError> {
+    context.handle.shared.users().ok_or_else(|| AuthError::UsersUnknown.into())
 }
 
 /// The beginning of a path, without the key: keys may be secret, and the log is not.
-fn shown(path: &str) -> &str {
+fn redact_path(path: &str) -> &str {
     let end = ["/keys/", "/explain/"].iter().filter_map(|before| path.find(before)).min();
     // Paths are ASCII, or they would not have been parsed.
-    path.get(..end.unwrap_or(path.len()).min(SHOWN)).unwrap_or_default()
+    path.get(..end.unwrap_or(path.len()).min(MAX_LOGGED_PATH_BYTES)).unwrap_or_default()
 }
 
 fn secret(headers: &HeaderMap) -> Option<String> {
@@ -95,19 +101,19 @@ fn secret(headers: &HeaderMap) -> Option<String> {
     Some(String::from_utf8(pair).ok()?.split_once(':')?.1.to_owned())
 }
 
-fn need<'a>(resource: &'a Resource, method: &Method) -> Need<'a> {
+fn required_permission<'a>(resource: &'a Resource, method: &Method) -> Permission<'a> {
     let is_read = matches!(*method, Method::GET | Method::HEAD);
     let role = if is_read { Role::Read } else { Role::Write };
     match resource {
         Resource::Admin(
             Page::Ping | Page::Livez | Page::Readyz | Page::Style | Page::Script | Page::Openapi,
         )
-        | Resource::Operator(_) => Need::Nothing,
-        Resource::Object(name) => Need::Bucket(role, Some(&name.bucket.bucket)),
-        Resource::Keys(bucket) => Need::Bucket(role, Some(&bucket.bucket)),
-        Resource::Explain(name) => Need::Bucket(Role::Read, Some(&name.bucket.bucket)),
-        Resource::Properties(bucket) if is_read => Need::Bucket(Role::Read, Some(&bucket.bucket)),
-        Resource::Buckets(_) => Need::Bucket(Role::Read, None),
+        | Resource::AuthChallenge(_) => Permission::Nothing,
+        Resource::Object(name) => Permission::Bucket(role, Some(&name.bucket.bucket)),
+        Resource::Keys(bucket) => Permission::Bucket(role, Some(&bucket.bucket)),
+        Resource::Explain(name) => Permission::Bucket(Role::Read, Some(&name.bucket.bucket)),
+        Resource::Properties(bucket) if is_read => Permission::Bucket(Role::Read, Some(&bucket.bucket)),
+        Resource::Buckets(_) => Permission::Bucket(Role::Read, None),
         Resource::Admin(_)
         | Resource::TypeProperties(_)
         | Resource::Ring
@@ -115,25 +121,27 @@ fn need<'a>(resource: &'a Resource, method: &Method) -> Need<'a> {
         | Resource::Transfers
             if is_read =>
         {
-            Need::Cluster(Role::Read)
+            Permission::Cluster(Role::Read)
         }
         // Backups read all buckets, and plans change them.
-        _ => Need::Cluster(Role::Admin),
+        _ => Permission::Cluster(Role::Admin),
     }
 }
 
-impl From<Denied> for HttpError {
-    fn from(denied: Denied) -> Self {
-        let message = denied.to_string();
-        match denied {
-            Denied::Unknown => Self::new(StatusCode::SERVICE_UNAVAILABLE, "not-ready", message),
-            Denied::NoUsers | Denied::FirstUser => Self::new(StatusCode::FORBIDDEN, "no-users", message),
-            Denied::Role { .. } => Self::new(StatusCode::FORBIDDEN, "not-allowed", message),
-            Denied::NoSecret | Denied::WrongSecret => {
+impl From<AuthError> for HttpError {
+    fn from(auth_error: AuthError) -> Self {
+        let message = auth_error.to_string();
+        match auth_error {
+            AuthError::UsersUnknown => Self::new(StatusCode::SERVICE_UNAVAILABLE, "not-ready", message),
+            AuthError::NoUsers | AuthError::FirstUser => {
+                Self::new(StatusCode::FORBIDDEN, "no-users", message)
+            }
+            AuthError::Role { .. } => Self::new(StatusCode::FORBIDDEN, "not-allowed", message),
+            AuthError::NoSecret | AuthError::WrongSecret => {
                 let error = Self::new(StatusCode::UNAUTHORIZED, "unauthorized", message);
                 // Browsers only understand one.
-                let how = HeaderValue::from_static("Basic realm=\"gramme\"");
-                error.with_header(header::WWW_AUTHENTICATE, how)
+                let challenge = HeaderValue::from_static("Basic realm=\"gramme\"");
+                error.with_header(header::WWW_AUTHENTICATE, challenge)
             }
         }
     }
@@ -145,32 +153,32 @@ mod tests {
     use crate::path;
 
     #[test]
-    fn both_ways_to_send_a_secret_are_understood() {
+    fn secret_is_parsed_from_bearer_and_basic_auth() {
         let secret = |value: &str| {
             let value = HeaderValue::from_str(value).expect("a header");
             secret(&HeaderMap::from_iter([(header::AUTHORIZATION, value)]))
         };
         assert_eq!(secret("Bearer abc").as_deref(), Some("abc"));
         assert_eq!(secret("basic dXNlcjphOmI=").as_deref(), Some("a:b"));
-        for wrong in ["abc", "Basic abc", "Basic dXNlcg==", "Digest x"] {
-            assert_eq!(secret(wrong), None, "{wrong}");
+        for invalid in ["abc", "Basic abc", "Basic dXNlcg==", "Digest x"] {
+            assert_eq!(secret(invalid), None, "{invalid}");
         }
     }
 
     /// Whoever may read one bucket learns nothing of others, and only an admin changes what belongs to all.
     #[test]
-    fn each_resource_needs_a_role() {
-        let needs = |method: Method, target: &str| {
+    fn resources_require_expected_roles() {
+        let required = |method: Method, target: &str| {
             let resource = path::parse(target).expect("a resource");
-            format!("{:?}", need(&resource, &method))
+            format!("{:?}", required_permission(&resource, &method))
         };
-        assert_eq!(needs(Method::GET, "/readyz"), "Nothing");
-        assert_eq!(needs(Method::GET, "/buckets/b/keys/k"), needs(Method::HEAD, "/buckets/b/props"));
-        assert!(needs(Method::POST, "/buckets/b/keys").starts_with("Bucket(Write, Some("));
-        assert_eq!(needs(Method::GET, "/buckets"), "Bucket(Read, None)");
+        assert_eq!(required(Method::GET, "/readyz"), "Nothing");
+        assert_eq!(required(Method::GET, "/buckets/b/keys/k"), required(Method::HEAD, "/buckets/b/props"));
+        assert!(required(Method::POST, "/buckets/b/keys").starts_with("Bucket(Write, Some("));
+        assert_eq!(required(Method::GET, "/buckets"), "Bucket(Read, None)");
         for open in ["/metrics", "/stats", "/admin/status", "/admin/ring", "/admin/plan", "/admin/transfers"]
         {
-            assert_eq!(needs(Method::GET, open), "Cluster(Read)", "{open}");
+            assert_eq!(required(Method::GET, open), "Cluster(Read)", "{open}");
         }
         for (method, target) in [
             (Method::PUT, "/buckets/b/props"),
@@ -183,7 +191,7 @@ mod tests {
             (Method::POST, "/admin/accept-loss"),
             (Method::POST, "/admin/plan/commit"),
         ] {
-            assert_eq!(needs(method, target), "Cluster(Admin)", "{target}");
+            assert_eq!(required(method, target), "Cluster(Admin)", "{target}");
         }
     }
 }

@@ -15,14 +15,14 @@ use hyper::body::Body as _;
 use hyper::http::{HeaderMap, StatusCode, header};
 
 use crate::error::HttpError;
-use crate::memory::{self, SMALL, Share};
+use crate::memory::{self, MemoryPermit, UNTRACKED_BYTES};
 
 /// How much of a rejected body is read and discarded.
-const DRAIN: u64 = 128 << 20;
+const MAX_DRAIN_BYTES: u64 = 128 << 20;
 /// The largest signed body. All that the command line sends are smaller.
-const SIGNED: usize = 64 << 20;
+const MAX_SIGNED_BODY_BYTES: usize = 64 << 20;
 /// Timeout for receiving a body.
-const BODY_WITHIN: Duration = Duration::from_secs(60);
+const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A response without a body.
 pub(crate) fn empty(status: StatusCode) -> Response {
@@ -30,31 +30,34 @@ pub(crate) fn empty(status: StatusCode) -> Response {
 }
 
 /// Reads a body whose hash was signed, and passes it on if it is the one.
-pub(crate) async fn check(handle: &Handle, body: Unread, hash: &str) -> Result<Body, HttpError> {
-    let (bytes, _share) = body.read(handle, SIGNED, Vec::new()).await?;
+pub(crate) async fn verify_signed(handle: &Handle, body: PendingBody, hash: &str) -> Result<Body, HttpError> {
+    let (bytes, _permit) = body.read(handle, MAX_SIGNED_BODY_BYTES, Vec::new()).await?;
     if blake3::hash(&bytes).to_hex().as_str() == hash {
         return Ok(Body::from(bytes));
     }
-    Err(bad("this is not the body that was signed"))
+    Err(bad_body("this is not the body that was signed"))
 }
 
 /// A body that has not been read yet.
-pub(crate) struct Unread {
+pub(crate) struct PendingBody {
     body: Body,
     /// The client waits for `100 Continue`, which is sent when we begin to read.
-    waits: bool,
+    expects_continue: bool,
 }
 
-impl Unread {
+impl PendingBody {
     pub(crate) fn new(headers: &HeaderMap, body: Body) -> Self {
         let expect = headers.get(header::EXPECT).and_then(|expect| expect.to_str().ok());
-        Self { body, waits: expect.is_some_and(|expect| expect.eq_ignore_ascii_case("100-continue")) }
+        Self {
+            body,
+            expects_continue: expect.is_some_and(|expect| expect.eq_ignore_ascii_case("100-continue")),
+        }
     }
 
     /// Makes sure that the client will read the error, and returns it.
-    pub(crate) async fn refuse(self, error: HttpError) -> HttpError {
-        if !self.waits {
-            drop_body(self.body).await;
+    pub(crate) async fn reject(self, error: HttpError) -> HttpError {
+        if !self.expects_continue {
+            drain_body(self.body).await;
         }
         error
     }
@@ -64,13 +67,13 @@ impl Unread {
         self,
         handle: &Handle,
         limit: usize,
-        before: Vec<u8>,
-    ) -> Result<(Bytes, Option<Share>), HttpError> {
-        let known = self.body.size_hint().lower();
-        if known > limit as u64 {
-            return Err(self.refuse(HttpError::too_large(limit)).await);
+        prefix: Vec<u8>,
+    ) -> Result<(Bytes, Option<MemoryPermit>), HttpError> {
+        let size_hint = self.body.size_hint().lower();
+        if size_hint > limit as u64 {
+            return Err(self.reject(HttpError::too_large(limit)).await);
         }
-        read(self.body, handle, limit, known as usize, before).await
+        read(self.body, handle, limit, size_hint as usize, prefix).await
     }
 }
 
@@ -78,18 +81,18 @@ async fn read(
     mut body: Body,
     handle: &Handle,
     limit: usize,
-    known: usize,
-    before: Vec<u8>,
-) -> Result<(Bytes, Option<Share>), HttpError> {
-    let (start, mut bytes, mut share) = (before.len(), before, None::<Share>);
+    size_hint: usize,
+    prefix: Vec<u8>,
+) -> Result<(Bytes, Option<MemoryPermit>), HttpError> {
+    let (start, mut bytes, mut permit) = (prefix.len(), prefix, None::<MemoryPermit>);
     let read = async {
         // All of what the client says that it will send, before it can send it slowly.
-        if known > SMALL {
-            share = Some(memory::take(handle, known)?);
+        if size_hint > UNTRACKED_BYTES {
+            permit = Some(memory::acquire(handle, size_hint)?);
         }
-        bytes.reserve_exact(known);
+        bytes.reserve_exact(size_hint);
         while let Some(frame) = body.frame().await {
-            let frame = frame.map_err(|_| bad("the request's body ended early"))?;
+            let frame = frame.map_err(|_| bad_body("the request's body ended early"))?;
             let Ok(data) = frame.into_data() else { continue };
             if bytes.len() - start + data.len() > limit {
                 return Err(HttpError::too_large(limit));
@@ -97,50 +100,50 @@ async fn read(
             if bytes.len() + data.len() > bytes.capacity() {
                 // A body of unknown length, which doubles what it takes.
                 let more = bytes.capacity().max(data.len());
-                let taken = share.as_mut().is_some_and(|share| share.add(more as u64));
-                if !taken && bytes.len() + more > SMALL {
-                    drop(share.replace(memory::take(handle, bytes.capacity() + more)?));
+                let acquired = permit.as_mut().is_some_and(|permit| permit.try_grow(more as u64));
+                if !acquired && bytes.len() + more > UNTRACKED_BYTES {
+                    drop(permit.replace(memory::acquire(handle, bytes.capacity() + more)?));
                 }
                 bytes.reserve_exact(more);
             }
             bytes.extend_from_slice(&data);
-            let_others_go_on(data.len()).await;
+            yield_if_large(data.len()).await;
         }
         Ok(())
     };
-    let late = |_| bad("the request's body did not arrive in time");
-    let read = tokio::time::timeout(BODY_WITHIN, read).await.map_err(late);
+    let late = |_| bad_body("the request's body did not arrive in time");
+    let read = tokio::time::timeout(BODY_TIMEOUT, read).await.map_err(late);
     if let Err(error) = read.and_then(std::convert::identity) {
-        drop((bytes, share));
-        drop_body(body).await;
+        drop((bytes, permit));
+        drain_body(body).await;
         return Err(error);
     }
-    Ok((bytes.into(), share))
+    Ok((bytes.into(), permit))
 }
 
-fn bad(message: &str) -> HttpError {
+fn bad_body(message: &str) -> HttpError {
     HttpError::bad_request("bad-body", message)
 }
 
 /// Many large bodies may arrive at once. Each is read in small parts, or a health check would have to wait for all.
-async fn let_others_go_on(read: usize) {
-    if read > SMALL {
+async fn yield_if_large(read: usize) {
+    if read > UNTRACKED_BYTES {
         tokio::task::yield_now().await;
     }
 }
 
-async fn drop_body(mut body: Body) {
+async fn drain_body(mut body: Body) {
     let drain = async {
-        let mut left = DRAIN;
+        let mut remaining = MAX_DRAIN_BYTES;
         while let Some(Ok(frame)) = body.frame().await {
             let length = frame.data_ref().map_or(0, |data| data.len() as u64);
-            match left.checked_sub(length) {
-                Some(rest) => left = rest,
+            match remaining.checked_sub(length) {
+                Some(rest) => remaining = rest,
                 None => return,
             }
-            let_others_go_on(length as usize).await;
+            yield_if_large(length as usize).await;
         }
     };
     // A client that takes longer may not see the error.
-    let _ = tokio::time::timeout(BODY_WITHIN, drain).await;
+    let _ = tokio::time::timeout(BODY_TIMEOUT, drain).await;
 }

@@ -3,9 +3,9 @@
 use axum_core::body::Body;
 use axum_core::response::Response;
 use gramme_api::PropertiesError;
-use gramme_object::{KeyError, Refusal};
-use gramme_quorum::{GetError, PutError, Shortfall};
-use gramme_runtime::requests::Failed;
+use gramme_object::{KeyError, MutationError};
+use gramme_quorum::{GetError, PutError, QuorumNotMet};
+use gramme_runtime::requests::RequestError;
 use hyper::http::{HeaderMap, HeaderValue, StatusCode, header};
 use serde_json::{Value, json};
 
@@ -27,7 +27,7 @@ impl HttpError {
     }
 
     /// Whether the same request may succeed later.
-    pub(crate) fn is_passing(&self) -> bool {
+    pub(crate) fn is_transient(&self) -> bool {
         self.status == StatusCode::TOO_MANY_REQUESTS || self.status.is_server_error()
     }
 
@@ -35,7 +35,7 @@ impl HttpError {
         &self.message
     }
 
-    fn with(mut self, detail: Value) -> Self {
+    fn with_detail(mut self, detail: Value) -> Self {
         self.detail = detail;
         self
     }
@@ -73,7 +73,8 @@ impl HttpError {
 
     pub(crate) fn too_large(limit: usize) -> Self {
         let message = format!("the value is larger than the limit of {limit} bytes");
-        Self::new(StatusCode::PAYLOAD_TOO_LARGE, "value-too-large", message).with(json!({ "limit": limit }))
+        Self::new(StatusCode::PAYLOAD_TOO_LARGE, "value-too-large", message)
+            .with_detail(json!({ "limit": limit }))
     }
 
     pub(crate) fn precondition(message: &str) -> Self {
@@ -81,7 +82,7 @@ impl HttpError {
     }
 
     /// The node is shutting down, or its thread has ended.
-    pub(crate) fn going_down(is_write: bool) -> Self {
+    pub(crate) fn shutting_down(is_write: bool) -> Self {
         let code = if is_write { "outcome-unknown" } else { "going-down" };
         let message = if is_write {
             "the node is shutting down; the write may be stored and seen later"
@@ -89,7 +90,7 @@ impl HttpError {
             "the node is shutting down; ask another node"
         };
         let error = Self::new(StatusCode::SERVICE_UNAVAILABLE, code, message);
-        if is_write { error.with(json!({ "may_be_stored": true })) } else { error }
+        if is_write { error.with_detail(json!({ "may_be_stored": true })) } else { error }
     }
 
     pub(crate) fn busy(message: String) -> Self {
@@ -125,11 +126,11 @@ pub(crate) fn wants_text(headers: &HeaderMap) -> bool {
         && accept::weight(headers, "text", "plain") > accept::weight(headers, "application", "json")
 }
 
-fn shortfall_detail(shortfall: &Shortfall, is_write: bool) -> Value {
-    let answered: Vec<_> = shortfall.answered.iter().map(ToString::to_string).collect();
-    let failed = |(node, failure): &(gramme_ring::NodeId, gramme_quorum::Failure)| json!({ "node": node.to_string(), "reason": failure.to_string() });
-    let failed: Vec<_> = shortfall.failed.iter().map(failed).collect();
-    json!({ "needed": shortfall.needed, "answered": answered, "failed": failed, "may_be_stored": is_write })
+fn quorum_detail(not_met: &QuorumNotMet, is_write: bool) -> Value {
+    let responded: Vec<_> = not_met.responded.iter().map(ToString::to_string).collect();
+    let failed = |(node, failure): &(gramme_ring::NodeId, gramme_quorum::ReplicaError)| json!({ "node": node.to_string(), "reason": failure.to_string() });
+    let failed: Vec<_> = not_met.failed.iter().map(failed).collect();
+    json!({ "needed": not_met.required, "answered": responded, "failed": failed, "may_be_stored": is_write })
 }
 
 impl From<KeyError> for HttpError {
@@ -138,19 +139,21 @@ impl From<KeyError> for HttpError {
     }
 }
 
-impl From<Failed> for HttpError {
-    fn from(failed: Failed) -> Self {
+impl From<RequestError> for HttpError {
+    fn from(failed: RequestError) -> Self {
         match failed {
-            Failed::Get(error) => error.into(),
-            Failed::Put(error) => error.into(),
-            Failed::Condition(unmet) => Self::precondition(&unmet.to_string()),
-            Failed::Partition => Self::new(
+            RequestError::Get(error) => error.into(),
+            RequestError::Put(error) => error.into(),
+            RequestError::Precondition(precondition) => Self::precondition(&precondition.to_string()),
+            RequestError::UnknownPartition => Self::new(
                 StatusCode::CONFLICT,
                 "no-such-partition",
                 "there is no such partition, or these places are not in it; `/admin/status` shows the number of partitions",
             ),
-            Failed::Row(key) => Self::bad_request("bad-body", format!("the object for {key} is malformed")),
-            Failed::GoingDown { is_write } => Self::going_down(is_write),
+            RequestError::MalformedRow(key) => {
+                Self::bad_request("bad-body", format!("the object for {key} is malformed"))
+            }
+            RequestError::ShuttingDown { is_write } => Self::shutting_down(is_write),
         }
     }
 }
@@ -159,13 +162,14 @@ impl From<GetError> for HttpError {
     fn from(error: GetError) -> Self {
         let (code, message) = (error.code(), error.to_string());
         match error {
-            GetError::Page | GetError::Threshold(_) | GetError::UnknownType(_) | GetError::Context(_) => {
-                Self::bad_request(code, message)
-            }
-            GetError::Unavailable(shortfall) => Self::new(StatusCode::SERVICE_UNAVAILABLE, code, message)
-                .with(shortfall_detail(&shortfall, false)),
-            GetError::Busy => Self::busy(message),
-            GetError::Behind | GetError::Clock | GetError::Other => {
+            GetError::InvalidRange
+            | GetError::InvalidQuorum(_)
+            | GetError::UnknownType(_)
+            | GetError::Context(_) => Self::bad_request(code, message),
+            GetError::Unavailable(not_met) => Self::new(StatusCode::SERVICE_UNAVAILABLE, code, message)
+                .with_detail(quorum_detail(&not_met, false)),
+            GetError::Overloaded => Self::busy(message),
+            GetError::SessionNotSatisfied | GetError::ClockSkew | GetError::Other => {
                 Self::new(StatusCode::SERVICE_UNAVAILABLE, code, message)
             }
         }
@@ -177,47 +181,47 @@ impl From<PutError> for HttpError {
         let (code, message) = (error.code(), error.to_string());
         let unavailable = || Self::new(StatusCode::SERVICE_UNAVAILABLE, code, message.clone());
         match error {
-            PutError::Threshold(_)
+            PutError::InvalidQuorum(_)
             | PutError::UnknownType(_)
             | PutError::Context(_)
             | PutError::RequestReused
             | PutError::Content => Self::bad_request(code, message),
-            PutError::Refused(refusal) => refused(refusal, code, message),
+            PutError::Rejected(mutation_error) => from_mutation_error(mutation_error, code, message),
             PutError::ReadOnly => Self::new(StatusCode::FORBIDDEN, code, message),
             PutError::ValueTooLarge { limit } => Self::too_large(limit as usize),
-            PutError::Unavailable(shortfall) => unavailable().with(shortfall_detail(&shortfall, true)),
-            PutError::Unknown(node) => {
-                unavailable().with(json!({ "coordinator": node.to_string(), "may_be_stored": true }))
+            PutError::Unavailable(not_met) => unavailable().with_detail(quorum_detail(&not_met, true)),
+            PutError::OutcomeUnknown(node) => {
+                unavailable().with_detail(json!({ "coordinator": node.to_string(), "may_be_stored": true }))
             }
-            PutError::NoCoordinator(shortfall) | PutError::Unread(shortfall) => {
-                unavailable().with(shortfall_detail(&shortfall, false))
+            PutError::NoCoordinator(not_met) | PutError::ReadQuorumNotMet(not_met) => {
+                unavailable().with_detail(quorum_detail(&not_met, false))
             }
-            PutError::Busy => Self::busy(message),
-            PutError::WriteStopped | PutError::Disk | PutError::Clock => unavailable(),
-            PutError::Other => unavailable().with(json!({ "may_be_stored": true })),
+            PutError::Overloaded => Self::busy(message),
+            PutError::DiskFull | PutError::Disk | PutError::ClockSkew => unavailable(),
+            PutError::Other => unavailable().with_detail(json!({ "may_be_stored": true })),
         }
     }
 }
 
 /// A write that was decided on the key's present state.
-fn refused(refusal: Refusal, code: &str, message: String) -> HttpError {
-    let (status, detail) = match refusal {
-        Refusal::Unmet(_) => (StatusCode::PRECONDITION_FAILED, json!({})),
-        Refusal::Absent => (StatusCode::NOT_FOUND, json!({})),
-        Refusal::TooLarge { limit } => (StatusCode::PAYLOAD_TOO_LARGE, json!({ "limit": limit })),
-        Refusal::ExpiresAtOnce | Refusal::NoDataTypes | Refusal::TooManyCommands => {
+fn from_mutation_error(mutation_error: MutationError, code: &str, message: String) -> HttpError {
+    let (status, detail) = match mutation_error {
+        MutationError::PreconditionFailed(_) => (StatusCode::PRECONDITION_FAILED, json!({})),
+        MutationError::NotFound => (StatusCode::NOT_FOUND, json!({})),
+        MutationError::TooLarge { limit } => (StatusCode::PAYLOAD_TOO_LARGE, json!({ "limit": limit })),
+        MutationError::ExpiryInPast | MutationError::NotCrdtBucket | MutationError::TooManyCommands => {
             (StatusCode::BAD_REQUEST, json!({}))
         }
-        Refusal::Clock => (StatusCode::SERVICE_UNAVAILABLE, json!({})),
-        Refusal::Siblings(siblings) => (StatusCode::CONFLICT, json!({ "siblings": siblings })),
-        Refusal::TooManySiblings { siblings, limit } => {
+        MutationError::ClockSkew => (StatusCode::SERVICE_UNAVAILABLE, json!({})),
+        MutationError::HasSiblings(siblings) => (StatusCode::CONFLICT, json!({ "siblings": siblings })),
+        MutationError::TooManySiblings { siblings, limit } => {
             (StatusCode::CONFLICT, json!({ "siblings": siblings, "limit": limit }))
         }
-        Refusal::SiblingsTooLarge { bytes, limit } => {
+        MutationError::SiblingsTooLarge { bytes, limit } => {
             (StatusCode::CONFLICT, json!({ "bytes": bytes, "limit": limit }))
         }
     };
-    HttpError::new(status, code, message).with(detail)
+    HttpError::new(status, code, message).with_detail(detail)
 }
 
 impl From<PropertiesError> for HttpError {
@@ -229,7 +233,7 @@ impl From<PropertiesError> for HttpError {
             PropertiesError::Unacknowledged { missing } => {
                 let missing: Vec<_> = missing.iter().map(ToString::to_string).collect();
                 Self::new(StatusCode::SERVICE_UNAVAILABLE, "unacknowledged", message)
-                    .with(json!({ "missing": missing }))
+                    .with_detail(json!({ "missing": missing }))
             }
             PropertiesError::Conflict => {
                 Self::new(StatusCode::SERVICE_UNAVAILABLE, "properties-conflict", message)

@@ -1,11 +1,11 @@
 //! Conditional requests: parses `If-Match` and similar headers.
 
 use bytes::Bytes;
-use gramme_object::{Condition, Tag};
+use gramme_object::{ETag, Precondition};
 use hyper::http::{HeaderMap, HeaderName, header};
 
 use crate::error::HttpError;
-use crate::params::context_of;
+use crate::params::decode_context;
 
 const IF_NOT_MODIFIED: HeaderName = HeaderName::from_static("x-gramme-if-not-modified");
 const RIAK_IF_NOT_MODIFIED: HeaderName = HeaderName::from_static("x-riak-if-not-modified");
@@ -17,21 +17,21 @@ pub(crate) fn quoted(tag: &str) -> String {
 
 /// The context that must cover every present version, if the client wants that.
 pub(crate) fn covered_by(headers: &HeaderMap) -> Result<Option<Bytes>, HttpError> {
-    headers.get(IF_NOT_MODIFIED).or_else(|| headers.get(RIAK_IF_NOT_MODIFIED)).map(context_of).transpose()
+    headers.get(IF_NOT_MODIFIED).or_else(|| headers.get(RIAK_IF_NOT_MODIFIED)).map(decode_context).transpose()
 }
 
 /// The other conditions of a request. A header may be repeated.
-pub(crate) fn condition(headers: &HeaderMap) -> Result<Condition, HttpError> {
-    Ok(Condition {
-        matches: tags(headers, &header::IF_MATCH)?,
-        none_match: tags(headers, &header::IF_NONE_MATCH)?,
+pub(crate) fn precondition(headers: &HeaderMap) -> Result<Precondition, HttpError> {
+    Ok(Precondition {
+        if_match: tags(headers, &header::IF_MATCH)?,
+        if_none_match: tags(headers, &header::IF_NONE_MATCH)?,
         unmodified_since: time(headers, &header::IF_UNMODIFIED_SINCE),
         modified_since: time(headers, &header::IF_MODIFIED_SINCE),
         covered_by: None,
     })
 }
 
-fn tags(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Vec<Tag>>, HttpError> {
+fn tags(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Vec<ETag>>, HttpError> {
     let mut all = None;
     for value in headers.get_all(name) {
         let mut rest = value.to_str().map_err(|_| bad(name))?.trim();
@@ -43,19 +43,19 @@ fn tags(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Vec<Tag>>, Http
         }
     }
     // `*` must be the only tag.
-    let is_mixed = all.as_ref().is_some_and(|all| all.len() > 1 && all.contains(&Tag::Any));
+    let is_mixed = all.as_ref().is_some_and(|all| all.len() > 1 && all.contains(&ETag::Any));
     if is_mixed { Err(bad(name)) } else { Ok(all) }
 }
 
 /// Splits off the first tag of a list. A comma inside quotes belongs to the tag.
-fn next_tag(list: &str) -> Option<(Tag, &str)> {
+fn next_tag(list: &str) -> Option<(ETag, &str)> {
     let (tag, after) = if let Some(after) = list.strip_prefix('*') {
-        (Tag::Any, after)
+        (ETag::Any, after)
     } else {
         let weak = list.strip_prefix("W/");
         let (tag, after) = weak.unwrap_or(list).strip_prefix('"')?.split_once('"')?;
         let tag = tag.to_owned();
-        (if weak.is_some() { Tag::Weak(tag) } else { Tag::Strong(tag) }, after)
+        (if weak.is_some() { ETag::Weak(tag) } else { ETag::Strong(tag) }, after)
     };
     match after.trim_start() {
         "" => Some((tag, "")),
@@ -80,16 +80,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_lines_count_and_weak_tags_are_told_apart() {
+    fn if_match_parses_repeated_headers_and_weak_tags() {
         let mut headers = HeaderMap::new();
         headers.append(header::IF_MATCH, HeaderValue::from_static("\"a,b\", W/\"c\""));
         headers.append(header::IF_MATCH, HeaderValue::from_static("\"d\""));
-        let tags = [Tag::Strong("a,b".into()), Tag::Weak("c".into()), Tag::Strong("d".into())];
-        assert_eq!(condition(&headers).expect("valid").matches.as_deref(), Some(&tags[..]));
+        let tags = [ETag::Strong("a,b".into()), ETag::Weak("c".into()), ETag::Strong("d".into())];
+        assert_eq!(precondition(&headers).expect("valid").if_match.as_deref(), Some(&tags[..]));
         for bad in ["a", "\"a", "\"a\" \"b\"", "* \"a\"", "*, \"a\""] {
             let mut headers = HeaderMap::new();
             headers.append(header::IF_NONE_MATCH, HeaderValue::from_static(bad));
-            assert!(condition(&headers).is_err(), "{bad}");
+            assert!(precondition(&headers).is_err(), "{bad}");
         }
     }
 }

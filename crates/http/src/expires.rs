@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use gramme_object::Expiry;
-use gramme_object::limits::LATEST_EXPIRY;
+use gramme_object::limits::MAX_EXPIRY_MS;
 use hyper::http::{HeaderMap, HeaderName};
 
 use crate::error::HttpError;
@@ -13,12 +13,12 @@ pub(crate) const EXPIRES: HeaderName = HeaderName::from_static("x-gramme-expires
 /// The expiry that a write requests: seconds from now, a date, or `never`.
 pub(crate) fn expiry(headers: &HeaderMap) -> Result<Expiry, HttpError> {
     let mut values = headers.get_all(EXPIRES).iter();
-    let Some(value) = values.next() else { return Ok(Expiry::AsBucket) };
+    let Some(value) = values.next() else { return Ok(Expiry::BucketDefault) };
     let parsed = value.to_str().ok().filter(|_| values.next().is_none()).and_then(parse);
     parsed.ok_or_else(|| {
-        let wanted = "expected one value: seconds from now (at least 1), a time such as 2030-01-31T12:00:00Z or \
+        let expected = "expected one value: seconds from now (at least 1), a time such as 2030-01-31T12:00:00Z or \
                       Thu, 31 Jan 2030 12:00:00 GMT, or never";
-        HttpError::bad_request("bad-header", format!("{EXPIRES}: {wanted}"))
+        HttpError::bad_request("bad-header", format!("{EXPIRES}: {expected}"))
     })
 }
 
@@ -37,7 +37,7 @@ fn parse(text: &str) -> Option<Expiry> {
 
 /// Formats a time in milliseconds since 1970 as an HTTP date.
 pub(crate) fn http_date(millis: u64) -> String {
-    httpdate::fmt_http_date(SystemTime::UNIX_EPOCH + Duration::from_millis(millis.min(LATEST_EXPIRY)))
+    httpdate::fmt_http_date(SystemTime::UNIX_EPOCH + Duration::from_millis(millis.min(MAX_EXPIRY_MS)))
 }
 
 #[cfg(test)]
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seconds_instants_and_never_are_told_apart() {
+    fn expires_header_parses_seconds_dates_and_never() {
         let read = |text: &str| {
             let headers = [(EXPIRES, HeaderValue::from_str(text).expect("a header"))].into_iter().collect();
             expiry(&headers).ok()
@@ -61,13 +61,14 @@ mod tests {
         assert_eq!(read("Sun, 27 Jan 2030 12:00:00 GMT"), instant);
         assert_eq!(http_date(1_895_745_600_000), "Sun, 27 Jan 2030 12:00:00 GMT");
         assert_eq!(http_date(u64::MAX), "Fri, 31 Dec 9999 23:59:59 GMT");
-        for wrong in ["", "0", "-1", "1.5", "soon", "Never", "1969-12-31T23:59:59Z", "2030-13-01T00:00:00Z"] {
-            assert_eq!(read(wrong), None, "{wrong}");
+        for invalid in ["", "0", "-1", "1.5", "soon", "Never", "1969-12-31T23:59:59Z", "2030-13-01T00:00:00Z"]
+        {
+            assert_eq!(read(invalid), None, "{invalid}");
         }
         let twice: HeaderMap = HeaderMap::from_iter([(EXPIRES, HeaderValue::from_static("1"))]);
         let mut twice = twice;
         twice.append(EXPIRES, HeaderValue::from_static("2"));
         assert!(expiry(&twice).is_err());
-        assert_eq!(expiry(&HeaderMap::new()).ok(), Some(Expiry::AsBucket));
+        assert_eq!(expiry(&HeaderMap::new()).ok(), Some(Expiry::BucketDefault));
     }
 }

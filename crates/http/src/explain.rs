@@ -3,39 +3,39 @@
 use std::time::Duration;
 
 use axum_core::response::Response;
-use gramme_api::{Blocked, ClientRequest, Explained, Held, Holder, Response as Answer};
+use gramme_api::{ClientRequest, ExplainResult, GcBlocker, ReplicaContent, ReplicaInfo, Response as Answer};
 use gramme_object::{Key, Object};
 use gramme_runtime::driver::Handle;
 use serde_json::{Value, json};
 
-use crate::admin::{json_page, slow, state};
+use crate::admin::{json_response, state_name, timeout_error};
 use crate::error::HttpError;
 use crate::path::ObjectName;
 
 /// Timeout for the other nodes' answers, in milliseconds.
-const TIMEOUT: u32 = 700;
+const REPLICA_TIMEOUT_MS: u32 = 700;
 /// Timeout for the whole request.
-const PATIENCE: Duration = Duration::from_millis(950);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(950);
 
 pub(crate) async fn get(handle: &Handle, name: &ObjectName) -> Result<Response, HttpError> {
     let key = Key::new(&name.bucket.bucket_type, &name.bucket.bucket, &name.key)?;
-    Ok(json_page(&ask(handle, key).await?))
+    Ok(json_response(&explain(handle, key).await?))
 }
 
-pub(crate) async fn ask(handle: &Handle, key: Key) -> Result<Value, HttpError> {
+pub(crate) async fn explain(handle: &Handle, key: Key) -> Result<Value, HttpError> {
     let name = key.clone();
-    let asked = handle.ask(ClientRequest::Explain { key, timeout: TIMEOUT });
-    match tokio::time::timeout(PATIENCE, asked).await {
-        Ok(Some(Answer::Explained(result))) => Ok(render(&name, &result?)),
-        Ok(_) => Err(HttpError::going_down(false)),
-        Err(_) => Err(slow()),
+    let request = handle.request(ClientRequest::Explain { key, timeout_ms: REPLICA_TIMEOUT_MS });
+    match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
+        Ok(Some(Answer::Explain(result))) => Ok(render(&name, &result?)),
+        Ok(_) => Err(HttpError::shutting_down(false)),
+        Err(_) => Err(timeout_error()),
     }
 }
 
-fn render(name: &Key, explained: &Explained) -> Value {
-    let Explained { partition, epoch, blocked, holders } = explained;
-    let blocked = blocked.as_ref().map(|blocked| {
-        let owner = |blocked: &Blocked| json!({ "node": blocked.node.to_string(), "lacks": blocked.lacks });
+fn render(name: &Key, explained: &ExplainResult) -> Value {
+    let ExplainResult { partition, epoch, gc_blockers, replicas } = explained;
+    let blocked = gc_blockers.as_ref().map(|blocked| {
+        let owner = |blocked: &GcBlocker| json!({ "node": blocked.node.to_string(), "lacks": blocked.is_missing_versions });
         blocked.iter().map(owner).collect::<Vec<_>>()
     });
     json!({
@@ -44,24 +44,24 @@ fn render(name: &Key, explained: &Explained) -> Value {
         "key": String::from_utf8_lossy(name.key()),
         "partition": partition.to_string(),
         "epoch": epoch,
-        "preference_list": holders.iter().map(holder).collect::<Vec<_>>(),
-        "equal": are_equal(holders),
+        "preference_list": replicas.iter().map(render_replica).collect::<Vec<_>>(),
+        "equal": are_equal(replicas),
         "reclaim_blocked_by": blocked,
     })
 }
 
-fn holder(holder: &Holder) -> Value {
-    let (versions, uncounted, unknown) = match &holder.held {
-        Held::Copy { object, uncounted } => (Some(versions(object)), *uncounted, None),
-        Held::Unknown(why) => (None, None, Some(*why)),
+fn render_replica(replica: &ReplicaInfo) -> Value {
+    let (versions, ineligible, unknown) = match &replica.content {
+        ReplicaContent::Object { object, ineligible } => (Some(versions(object)), *ineligible, None),
+        ReplicaContent::Unknown(reason) => (None, None, Some(*reason)),
     };
     json!({
-        "node": holder.node.to_string(),
-        "slot": holder.slot,
-        "state": state(holder.state),
+        "node": replica.node.to_string(),
+        "slot": replica.index,
+        "state": state_name(replica.state),
         "versions": versions,
-        "uncounted": uncounted.map(|why| why.to_string()),
-        "unknown": unknown.map(|why| why.to_string()),
+        "uncounted": ineligible.map(|reason| reason.to_string()),
+        "unknown": unknown.map(|reason| reason.to_string()),
     })
 }
 
@@ -69,10 +69,10 @@ fn versions(object: &Object) -> Vec<Value> {
     let siblings = object.siblings().iter().map(|(dot, sibling)| {
         json!({
             "dot": dot.to_string(),
-            "written_ms": sibling.stamp.millis(),
+            "written_ms": sibling.timestamp.millis(),
             "write_id": format!("{:016x}", sibling.write_id),
             "deleted": sibling.is_tombstone(),
-            "expires_ms": sibling.expires,
+            "expires_ms": sibling.expires_at_ms,
             "bytes": sibling.content.as_ref().map(|content| content.body().len()),
         })
     });
@@ -80,12 +80,12 @@ fn versions(object: &Object) -> Vec<Value> {
 }
 
 /// Whether all owners have the same versions, or `None` if an owner has not answered.
-fn are_equal(holders: &[Holder]) -> Option<bool> {
-    let owners = holders.iter().filter(|holder| holder.slot.is_some());
-    let held = |holder: &Holder| match &holder.held {
-        Held::Copy { object, .. } => Some(object.versions().dots().collect::<Vec<_>>()),
-        Held::Unknown(_) => None,
+fn are_equal(replicas: &[ReplicaInfo]) -> Option<bool> {
+    let owners = replicas.iter().filter(|replica| replica.index.is_some());
+    let dots = |replica: &ReplicaInfo| match &replica.content {
+        ReplicaContent::Object { object, .. } => Some(object.versions().dots().collect::<Vec<_>>()),
+        ReplicaContent::Unknown(_) => None,
     };
-    let all: Vec<_> = owners.map(held).collect::<Option<_>>()?;
+    let all: Vec<_> = owners.map(dots).collect::<Option<_>>()?;
     Some(all.windows(2).all(|pair| pair[0] == pair[1]))
 }

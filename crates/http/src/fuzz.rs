@@ -20,7 +20,7 @@ pub fn request(input: &[u8]) {
         headers.append(name, value);
     });
     let _ = params::context(&headers);
-    let _ = etag::condition(&headers);
+    let _ = etag::precondition(&headers);
     let _ = expires::expiry(&headers);
     let _ = accept::weight(&headers, "text", "plain");
     let _ = render::stored_headers(&headers);

@@ -13,14 +13,14 @@ pub(crate) struct Item<'a> {
     key: Option<String>,
     /// The only value.
     #[serde(flatten)]
-    only: Option<Shown<'a>>,
+    only: Option<ValueJson<'a>>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    siblings: Vec<Shown<'a>>,
+    siblings: Vec<ValueJson<'a>>,
     context: String,
 }
 
 #[derive(Serialize)]
-struct Shown<'a> {
+struct ValueJson<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<&'a str>,
     /// In place of a value that is not text.
@@ -33,15 +33,19 @@ struct Shown<'a> {
 
 impl<'a> Item<'a> {
     pub(crate) fn new(key: Option<String>, object: &'a Object, context: &[u8]) -> Self {
-        let mut siblings: Vec<_> =
-            object.versions().values().flat_map(|sibling| &sibling.content).map(Shown::of).collect();
+        let mut siblings: Vec<_> = object
+            .versions()
+            .values()
+            .flat_map(|sibling| &sibling.content)
+            .map(ValueJson::from_content)
+            .collect();
         let only = if siblings.len() == 1 { siblings.pop() } else { None };
         Self { key, only, siblings, context: STANDARD.encode(context) }
     }
 }
 
-impl<'a> Shown<'a> {
-    fn of(content: &'a Content) -> Self {
+impl<'a> ValueJson<'a> {
+    fn from_content(content: &'a Content) -> Self {
         let header = |name: &str| content.header(name.as_bytes()).map(String::from_utf8_lossy);
         // JSON needs six bytes for each of the others.
         let is_text = |text: &&str| text.bytes().all(|byte| byte >= b' ' || byte.is_ascii_whitespace());

@@ -3,9 +3,11 @@
 
 mod accept;
 mod admin;
+mod auth;
+mod backup;
 mod body;
 mod console;
-mod backup;
+mod context;
 mod error;
 mod etag;
 mod expires;
@@ -13,19 +15,17 @@ mod explain;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
 pub mod fuzz;
-mod origin;
 mod item;
 mod listing;
-mod auth;
+mod memory;
 mod object;
 mod operations;
+mod origin;
 mod params;
 mod path;
 mod props;
 mod render;
 mod ring;
-mod memory;
-mod context;
 mod server;
 mod users;
 
@@ -33,27 +33,27 @@ use axum_core::body::Body;
 use axum_core::extract::Request;
 use axum_core::response::Response;
 use gramme_api::{ClientRequest, PlanCommand};
-use gramme_runtime::driver::{Handle, Holder};
+use gramme_runtime::driver::{ClientId, Handle};
 use hyper::http::request::Parts;
 use hyper::http::{Method, Version, header};
 
-use crate::body::Unread;
+use crate::body::PendingBody;
 use crate::error::HttpError;
 use crate::path::{Page, Resource};
 
-pub use crate::origin::Guard;
-pub use crate::context::Served;
+pub use crate::context::RequestContext;
+pub use crate::origin::OriginCheck;
 pub use crate::server::serve;
 
-async fn answer(served: &Served, request: Request) -> Response {
+async fn handle_request(context: &RequestContext, request: Request) -> Response {
     let wants_text = error::wants_text(request.headers());
-    let mut response = route(served, request).await.unwrap_or_else(|error| error.render(wants_text));
-    origin::disarm(response.headers_mut());
+    let mut response = route(context, request).await.unwrap_or_else(|error| error.render(wants_text));
+    origin::add_security_headers(response.headers_mut());
     response
 }
 
 /// Checks that apply to every request, required by the HTTP standard.
-fn check(parts: &Parts) -> Result<(), HttpError> {
+fn check_headers(parts: &Parts) -> Result<(), HttpError> {
     let bad = |message: &str| Err(HttpError::bad_request("bad-header", message));
     let headers = &parts.headers;
     if parts.version == Version::HTTP_11 && headers.get_all(header::HOST).iter().count() != 1 {
@@ -67,35 +67,37 @@ fn check(parts: &Parts) -> Result<(), HttpError> {
     Ok(())
 }
 
-async fn route(served: &Served, request: Request) -> Result<Response, HttpError> {
-    let Served { guard, .. } = served;
+async fn route(context: &RequestContext, request: Request) -> Result<Response, HttpError> {
+    let RequestContext { origin_check, .. } = context;
     let (parts, body) = request.into_parts();
-    check(&parts)?;
-    guard.check(&parts, auth::has_no_users(served))?;
+    check_headers(&parts)?;
+    origin_check.check(&parts, auth::has_no_users(context))?;
     if parts.method == Method::OPTIONS {
         // Some load balancers ask in this way whether a server is there.
-        return admin::get(&served.handle, Page::Readyz, &parts.headers).await;
+        return admin::get(&context.handle, Page::Readyz, &parts.headers).await;
     }
     let resource = path::parse(parts.uri.path())?;
-    let signed = served.operator.signed(&parts);
-    let user = auth::check(served, &parts, &resource, signed.is_some()).await?;
+    let signed = context.local_admin.verify(&parts);
+    let user = auth::check(context, &parts, &resource, signed.is_some()).await?;
     let body = match signed {
-        Some(hash) => body::check(&served.handle, Unread::new(&parts.headers, body), &hash).await?,
+        Some(hash) => {
+            body::verify_signed(&context.handle, PendingBody::new(&parts.headers, body), &hash).await?
+        }
         None => body,
     };
-    let of_user = user.map(|user| served.handle.held_by(Holder::User(user.into())));
-    let handle = of_user.as_ref().unwrap_or(&served.handle);
+    let user_handle = user.map(|user| context.handle.for_client(ClientId::User(user.into())));
+    let handle = user_handle.as_ref().unwrap_or(&context.handle);
     match (&resource, &parts.method) {
         (Resource::Object(name), &Method::GET | &Method::HEAD) => object::get(handle, name, &parts).await,
         (Resource::Object(name), &Method::PUT) => object::put(handle, name, &parts, body).await,
         // A future is as large as its largest step, and is copied for each request.
-        _ => Box::pin(route_others(served, handle, resource, parts, body)).await,
+        _ => Box::pin(route_others(context, handle, resource, parts, body)).await,
     }
 }
 
 /// All but the gets and puts of keys.
 async fn route_others(
-    served: &Served,
+    context: &RequestContext,
     handle: &Handle,
     resource: Resource,
     parts: Parts,
@@ -116,40 +118,40 @@ async fn route_others(
         }
         (Resource::Buckets(_), _) => Err(HttpError::method("GET, HEAD")),
         (Resource::Properties(bucket), Method::GET | Method::HEAD) => {
-            props::get(handle, props::of_bucket(&bucket)?).await
+            props::get(handle, props::bucket_scope(&bucket)?).await
         }
         (Resource::Properties(bucket), Method::PUT) => {
-            props::put(handle, props::of_bucket(&bucket)?, &parts, body).await
+            props::put(handle, props::bucket_scope(&bucket)?, &parts, body).await
         }
         (Resource::Properties(bucket), Method::DELETE) => {
-            props::delete(handle, props::of_bucket(&bucket)?, &parts).await
+            props::delete(handle, props::bucket_scope(&bucket)?, &parts).await
         }
 
         (Resource::TypeProperties(name), Method::GET | Method::HEAD) => {
-            props::get(handle, props::of_type(name)).await
+            props::get(handle, props::type_scope(name)).await
         }
         (Resource::TypeProperties(name), Method::PUT) => {
-            props::put(handle, props::of_type(name), &parts, body).await
+            props::put(handle, props::type_scope(name), &parts, body).await
         }
         (Resource::TypeProperties(name), Method::DELETE) => {
-            props::delete(handle, props::of_type(name), &parts).await
+            props::delete(handle, props::type_scope(name), &parts).await
         }
         (Resource::Properties(_) | Resource::TypeProperties(_), _) => {
             Err(HttpError::method("GET, HEAD, PUT, DELETE"))
         }
         (Resource::Explain(name), Method::GET | Method::HEAD) => explain::get(handle, &name).await,
         (Resource::Explain(_), _) => Err(HttpError::method("GET, HEAD")),
-        (Resource::AcceptLoss, Method::GET | Method::HEAD) => admin::losses(handle, false).await,
-        (Resource::AcceptLoss, Method::POST) => admin::losses(handle, true).await,
-        (Resource::AcceptLoss, _) => Err(HttpError::method("GET, HEAD, POST")),
+        (Resource::AcceptDataLoss, Method::GET | Method::HEAD) => admin::losses(handle, false).await,
+        (Resource::AcceptDataLoss, Method::POST) => admin::losses(handle, true).await,
+        (Resource::AcceptDataLoss, _) => Err(HttpError::method("GET, HEAD, POST")),
         (Resource::Plan, Method::GET | Method::HEAD) => ring::plan(handle, PlanCommand::Show).await,
         (Resource::Plan, Method::POST) => ring::stage(handle, &parts, body).await,
         (Resource::Plan, Method::DELETE) => ring::plan(handle, PlanCommand::Discard).await,
         (Resource::Plan, _) => Err(HttpError::method("GET, HEAD, POST, DELETE")),
         (Resource::Commit, Method::POST) => ring::plan(handle, PlanCommand::Commit).await,
         (Resource::Commit, _) => Err(HttpError::method("POST")),
-        (Resource::Force, Method::POST) => ring::force(handle, &parts, body).await,
-        (Resource::Force, _) => Err(HttpError::method("POST")),
+        (Resource::UnsafeRecover, Method::POST) => ring::unsafe_recover(handle, &parts, body).await,
+        (Resource::UnsafeRecover, _) => Err(HttpError::method("POST")),
         (Resource::Transfers, Method::GET | Method::HEAD) => {
             ring::transfers(handle, ClientRequest::Transfers).await
         }
@@ -164,17 +166,19 @@ async fn route_others(
         (Resource::Leaves, Method::GET) => backup::leaves(handle, &parts).await,
         (Resource::AllProperties, Method::GET) => backup::properties(handle).await,
         (Resource::Leaves | Resource::AllProperties, _) => Err(HttpError::method("GET")),
-        (Resource::Users, Method::GET | Method::HEAD) => users::list(served),
+        (Resource::Users, Method::GET | Method::HEAD) => users::list(context),
         (Resource::Users, _) => Err(HttpError::method("GET, HEAD")),
-        (Resource::User(name), Method::PUT) => users::put(served, name, body).await,
-        (Resource::User(name), Method::DELETE) => users::delete(served, name).await,
+        (Resource::User(name), Method::PUT) => users::put(context, name, body).await,
+        (Resource::User(name), Method::DELETE) => users::delete(context, name).await,
         (Resource::User(_), _) => Err(HttpError::method("PUT, DELETE")),
-        (Resource::Operator(number), Method::GET) => {
-            Ok(admin::json_page(&serde_json::json!(served.operator.prove(&number))))
+        (Resource::AuthChallenge(number), Method::GET) => {
+            Ok(admin::json_response(&serde_json::json!(context.local_admin.respond_to_challenge(&number))))
         }
-        (Resource::Operator(_), _) => Err(HttpError::method("GET")),
-        (Resource::Admin(Page::Index), Method::GET | Method::HEAD) if console::is_wanted(&parts.headers) => {
-            console::get(served, &parts).await
+        (Resource::AuthChallenge(_), _) => Err(HttpError::method("GET")),
+        (Resource::Admin(Page::Index), Method::GET | Method::HEAD)
+            if console::prefers_html(&parts.headers) =>
+        {
+            console::get(context, &parts).await
         }
         (Resource::Admin(Page::Style), Method::GET | Method::HEAD) => Ok(console::style()),
         (Resource::Admin(Page::Script), Method::GET | Method::HEAD) => Ok(console::script()),

@@ -7,13 +7,13 @@ use axum_core::body::Body;
 use axum_core::response::Response;
 use bytes::Bytes;
 use gramme_admin::sanitize::encode_segment;
-use gramme_api::ClientKeys;
+use gramme_api::ClientListKeys;
 use gramme_object::{GROUPED_TYPE, Key, limits};
 use gramme_quorum::GetError;
 use gramme_runtime::driver::Handle;
-use gramme_runtime::requests::{self, Failed};
-use gramme_wire::client::Page;
-use gramme_wire::peer::Span;
+use gramme_runtime::requests::{self, RequestError};
+use gramme_wire::client::RangeQuery;
+use gramme_wire::peer::KeyRange;
 use http_body_util::channel::{Channel, Sender};
 use hyper::http::request::Parts;
 use hyper::http::{HeaderValue, StatusCode, Version, header};
@@ -22,20 +22,20 @@ use serde_json::json;
 
 use crate::error::HttpError;
 use crate::item::Item;
+use crate::memory::{self, MemoryPermit};
 use crate::params::Params;
 use crate::path::BucketName;
-use crate::memory::{self, Share};
 
 /// The maximum number of buckets in a listing: their names are kept in memory until it is complete.
-const BUCKETS: usize = 100_000;
+const MAX_BUCKETS: usize = 100_000;
 
 /// What the pages of a listing take that are on their way: at most three, each with a thousand names of two kilobytes.
-const PAGES: usize = 6 << 20;
+const PAGE_BUFFER_BYTES: usize = 6 << 20;
 
 /// The keys in a page of a group, unless the request says otherwise.
-const LIMIT: u32 = 100;
+const DEFAULT_LIMIT: u32 = 100;
 
-type Cut = Sender<Bytes, std::io::Error>;
+type BodySender = Sender<Bytes, std::io::Error>;
 
 /// Lists keys: `?keys=true` returns one JSON object, `?keys=stream` a sequence of them. Both are sent page by page.
 pub(crate) async fn keys(handle: &Handle, bucket: &BucketName, parts: &Parts) -> Result<Response, HttpError> {
@@ -47,7 +47,7 @@ pub(crate) async fn keys(handle: &Handle, bucket: &BucketName, parts: &Parts) ->
         // one.
         Some("stream") => parts.version >= Version::HTTP_11,
         None if bucket.bucket_type == GROUPED_TYPE || is_paged => {
-            return page(handle, asked(bucket, &params)?).await;
+            return page(handle, range_query(bucket, &params)?).await;
         }
         _ => {
             let message = "listing keys reads all data; confirm with ?keys=true or ?keys=stream";
@@ -55,17 +55,20 @@ pub(crate) async fn keys(handle: &Handle, bucket: &BucketName, parts: &Parts) ->
         }
     };
     Key::new(&bucket.bucket_type, &bucket.bucket, b"-")?;
-    let share = begin(handle)?;
+    let permit = acquire_listing(handle)?;
     let (bucket_type, name) = (bucket.bucket_type.clone(), Some(bucket.bucket.clone().into()));
-    let source = match asked(bucket, &Params { limit: Some(limits::PAGE), ..params.clone() }) {
+    let source = match range_query(bucket, &Params { limit: Some(limits::MAX_PAGE_KEYS), ..params.clone() }) {
         _ if params.limit.is_some() => {
             return Err(HttpError::bad_request("bad-parameter", "limit: it is for pages; leave out `keys`"));
         }
         Ok(page) => Source::Group(page),
         Err(error) if is_paged => return Err(error),
-        Err(_) => {
-            Source::All(ClientKeys { bucket_type, bucket: name, after: None, timeout: params.get.timeout })
-        }
+        Err(_) => Source::All(ClientListKeys {
+            bucket_type,
+            bucket: name,
+            after: None,
+            timeout_ms: params.get.timeout_ms,
+        }),
     };
     // Read the first page before answering, so that an error can still set the status.
     let (mut keys, mut next) = source.read(handle).await?;
@@ -73,17 +76,17 @@ pub(crate) async fn keys(handle: &Handle, bucket: &BucketName, parts: &Parts) ->
     let (mut sender, body) = Channel::<Bytes, std::io::Error>::new(1);
     let handle = handle.clone();
     tokio::spawn(async move {
-        let _share = share;
-        let mut writer = Writer::new(is_stream);
+        let _permit = permit;
+        let mut writer = ListingWriter::new(is_stream);
         loop {
             keys.retain(|key| key.key().starts_with(&params.prefix));
-            let piece = writer.piece(&keys, next.is_none());
+            let chunk = writer.chunk(&keys, next.is_none());
             // Skip empty pieces: an empty chunk would end the body.
-            let is_sent = piece.is_empty() || sender.send_data(piece).await.is_ok();
+            let is_sent = chunk.is_empty() || sender.send_data(chunk).await.is_ok();
             let Some(source) = next.filter(|_| is_sent) else { return };
             match source.read(&handle).await {
                 Ok(more) => (keys, next) = more,
-                Err(_) => return cut_off(sender),
+                Err(_) => return abort_body(sender),
             }
         }
     });
@@ -92,92 +95,96 @@ pub(crate) async fn keys(handle: &Handle, bucket: &BucketName, parts: &Parts) ->
 
 /// The request for the next keys of a listing.
 enum Source {
-    All(ClientKeys),
-    Group(Page),
+    All(ClientListKeys),
+    Group(RangeQuery),
 }
 
 impl Source {
-    async fn read(self, handle: &Handle) -> Result<(Vec<Key>, Option<Self>), Failed> {
+    async fn read(self, handle: &Handle) -> Result<(Vec<Key>, Option<Self>), RequestError> {
         match self {
-            Self::All(asked) => {
-                let page = requests::keys_page(handle, asked.clone()).await?;
-                Ok((page.keys, page.next.map(|next| Self::All(ClientKeys { after: Some(next), ..asked }))))
+            Self::All(query) => {
+                let page = requests::keys_page(handle, query.clone()).await?;
+                Ok((
+                    page.keys,
+                    page.next.map(|next| Self::All(ClientListKeys { after: Some(next), ..query })),
+                ))
             }
-            Self::Group(mut asked) => {
-                let page = requests::page(handle, asked.clone()).await?;
-                asked.span.after = page.next;
+            Self::Group(mut query) => {
+                let page = requests::range(handle, query.clone()).await?;
+                query.key_range.after = page.next;
                 let keys = page.items.into_iter().map(|(key, _)| key).collect();
-                Ok((keys, asked.span.after.is_some().then_some(Self::Group(asked))))
+                Ok((keys, query.key_range.after.is_some().then_some(Self::Group(query))))
             }
         }
     }
 }
 
 /// The page that a request asks for, if its prefix names a group.
-fn asked(bucket: &BucketName, params: &Params) -> Result<Page, HttpError> {
+fn range_query(bucket: &BucketName, params: &Params) -> Result<RangeQuery, HttpError> {
     let key = |name| Key::new(&bucket.bucket_type, &bucket.bucket, name);
     let prefix = key(&params.prefix)
         .ok()
         .filter(|prefix| prefix.group().is_some())
-        .ok_or(Failed::Get(GetError::Page))?;
+        .ok_or(RequestError::Get(GetError::InvalidRange))?;
     // It is written as keys are shown.
     let after: Option<Vec<u8>> =
-        params.after.as_ref().map(|shown| percent_encoding::percent_decode(shown).collect());
+        params.after.as_ref().map(|encoded| percent_encoding::percent_decode(encoded).collect());
     let after = after.as_ref().map(key).transpose()?;
-    let span = Span { after, is_reversed: params.reverse, limit: params.limit.unwrap_or(LIMIT) };
-    Ok(Page { prefix, span, options: params.get.clone() })
+    let range = KeyRange { after, is_reversed: params.reverse, limit: params.limit.unwrap_or(DEFAULT_LIMIT) };
+    Ok(RangeQuery { prefix, key_range: range, options: params.get.clone() })
 }
 
 /// Keys of a group with their values and contexts.
-async fn page(handle: &Handle, asked: Page) -> Result<Response, HttpError> {
+async fn page(handle: &Handle, query: RangeQuery) -> Result<Response, HttpError> {
     #[derive(Serialize)]
-    struct Answer<'a> {
+    struct RangeResponse<'a> {
         items: Vec<Item<'a>>,
         #[serde(skip_serializing_if = "Option::is_none")]
         next: Option<String>,
     }
-    let page = requests::page(handle, asked).await?;
+    let page = requests::range(handle, query).await?;
     let items =
         page.items.iter().map(|(key, found)| Item::new(Some(text(key.key())), &found.object, &found.context));
-    let answer = Answer { items: items.collect(), next: page.next.as_ref().map(|key| text(key.key())) };
+    let range_response =
+        RangeResponse { items: items.collect(), next: page.next.as_ref().map(|key| text(key.key())) };
     // Strings and lists always have a JSON form.
-    let body = serde_json::to_vec(&answer).unwrap_or_default().into_boxed_slice();
-    memory::keep(handle, json_response(Bytes::from(body).into()), 0).await
+    let body = serde_json::to_vec(&range_response).unwrap_or_default().into_boxed_slice();
+    memory::track_response(handle, json_response(Bytes::from(body).into()), 0).await
 }
 
 /// A place among the listings, and memory for its pages.
-fn begin(handle: &Handle) -> Result<(Share, Share), HttpError> {
-    let place = handle.shared.listings.take(handle.holder.clone(), 1);
-    let place =
-        place.ok_or_else(|| HttpError::busy("too many keys are being listed at the same time".to_owned()))?;
-    Ok((place, memory::take(handle, PAGES)?))
+fn acquire_listing(handle: &Handle) -> Result<(MemoryPermit, MemoryPermit), HttpError> {
+    let slot = handle.shared.listing_pool.try_acquire(handle.client_id.clone(), 1);
+    let slot =
+        slot.ok_or_else(|| HttpError::busy("too many keys are being listed at the same time".to_owned()))?;
+    Ok((slot, memory::acquire(handle, PAGE_BUFFER_BYTES)?))
 }
 
 /// Aborts the connection, so that the client notices that the listing is incomplete.
-fn cut_off(sender: Cut) {
+fn abort_body(sender: BodySender) {
     sender.abort(std::io::Error::other("the listing could not be finished"));
 }
 
 /// Writes a listing page by page. Pages may be empty.
-struct Writer {
+struct ListingWriter {
     is_stream: bool,
-    is_begun: bool,
+    has_started: bool,
     has_names: bool,
 }
 
-impl Writer {
+impl ListingWriter {
     const fn new(is_stream: bool) -> Self {
-        Self { is_stream, is_begun: false, has_names: false }
+        Self { is_stream, has_started: false, has_names: false }
     }
 
     /// The part of the body for one page.
-    fn piece(&mut self, keys: &[Key], is_last: bool) -> Bytes {
+    fn chunk(&mut self, keys: &[Key], is_last: bool) -> Bytes {
         let names = keys.iter().map(|key| json!(text(key.key())));
         if self.is_stream {
             return format!("{}", json!({ "keys": names.collect::<Vec<_>>() })).into();
         }
         let mut out = String::new();
-        if !std::mem::replace(&mut self.is_begun, true) {
+        if !std::mem::replace(&mut self.has_started, true) {
             out += "{\"keys\":[";
         }
         for name in names {
@@ -210,10 +217,10 @@ pub(crate) async fn buckets(
         let message = "listing buckets reads all data; confirm with ?buckets=true";
         return Err(HttpError::bad_request("bad-parameter", message));
     }
-    let (_place, mut share) = begin(handle)?;
+    let (_slot, mut permit) = acquire_listing(handle)?;
     let (mut names, mut size) = (BTreeSet::new(), 0);
-    let (bucket_type, timeout) = (bucket_type.to_owned(), params.get.timeout);
-    let mut keys = ClientKeys { bucket_type, bucket: None, after: None, timeout };
+    let (bucket_type, timeout_ms) = (bucket_type.to_owned(), params.get.timeout_ms);
+    let mut keys = ClientListKeys { bucket_type, bucket: None, after: None, timeout_ms };
     loop {
         let page = requests::keys_page(handle, keys.clone()).await?;
         for key in &page.keys {
@@ -222,13 +229,13 @@ pub(crate) async fn buckets(
             }
         }
         // They are copied twice on their way into the response.
-        if !share.add(3 * std::mem::take(&mut size)) {
+        if !permit.try_grow(3 * std::mem::take(&mut size)) {
             return Err(HttpError::busy(
                 "the buckets' names need more memory than one client may have".to_owned(),
             ));
         }
-        if names.len() > BUCKETS {
-            let message = format!("there are more than {BUCKETS} buckets");
+        if names.len() > MAX_BUCKETS {
+            let message = format!("there are more than {MAX_BUCKETS} buckets");
             return Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "too-many-buckets", message));
         }
         keys.after = page.next;
@@ -238,7 +245,7 @@ pub(crate) async fn buckets(
     }
     let names: Vec<_> = names.iter().map(|name| text(name)).collect();
     let response = json_response(Body::from(json!({ "buckets": names }).to_string()));
-    Ok(memory::attach(response, Some(share)).await)
+    Ok(memory::attach(response, Some(permit)).await)
 }
 
 fn json_response(body: Body) -> Response {
@@ -254,7 +261,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_without_names_leave_the_json_whole() {
+    fn empty_pages_keep_json_valid() {
         let page = |names: &[&str]| {
             let keys = names.iter().map(|name| Key::new("default", "b", *name).expect("valid parts"));
             keys.collect::<Vec<_>>()
@@ -265,15 +272,15 @@ mod tests {
             &[&["a", "b", "c"]],
             &[&[], &["a", "b", "c"], &[]],
         ] {
-            let mut writer = Writer::new(false);
+            let mut writer = ListingWriter::new(false);
             let mut body = Vec::new();
             for (at, names) in pages.iter().enumerate() {
-                body.extend(writer.piece(&page(names), at + 1 == pages.len()));
+                body.extend(writer.chunk(&page(names), at + 1 == pages.len()));
             }
             let body: serde_json::Value = serde_json::from_slice(&body).expect("JSON");
             assert_eq!(body, json!({ "keys": ["a", "b", "c"] }));
         }
-        let body = Writer::new(false).piece(&page(&[]), true);
+        let body = ListingWriter::new(false).chunk(&page(&[]), true);
         assert_eq!(body, "{\"keys\":[]}");
     }
 }

@@ -4,22 +4,22 @@ use std::collections::BTreeMap;
 
 use axum_core::body::Body;
 use axum_core::response::Response;
-use gramme_admin::collection::{bytes, names, pairs};
-use gramme_object::{Change, Command, CommandError, Reply};
+use gramme_admin::collection::{decode_bytes, decode_names, decode_pairs};
+use gramme_object::{Command, CommandError, Reply, WriteOp};
 use gramme_runtime::driver::Handle;
 use hyper::http::StatusCode;
 use hyper::http::request::Parts;
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::body::Unread;
+use crate::body::PendingBody;
 use crate::error::HttpError;
-use crate::object::Asked;
+use crate::object::WriteRequest;
 use crate::path::ObjectName;
-use crate::{admin, render, memory};
+use crate::{admin, memory, render};
 
 /// How many times its own size a body takes as commands, at most.
-const PARSED: usize = 16;
+const PARSE_MEMORY_FACTOR: usize = 16;
 
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -46,28 +46,28 @@ impl Operations {
             kinds.iter().filter(|is| **is).count() == 1,
             "expected operations of one data type: increment; or set, unset and increment_fields; or add and remove"
         );
-        let whole = [
+        let updates = [
             ("increment", increment.map(|by| Ok(Command::Increment { field: None, by }))),
-            ("set", set.map(|fields| pairs(&fields, base64).map(Command::SetFields))),
-            ("add", add.map(|members| names(&members, base64).map(Command::Add))),
+            ("set", set.map(|fields| decode_pairs(&fields, base64).map(Command::SetFields))),
+            ("add", add.map(|members| decode_names(&members, base64).map(Command::AddMembers))),
         ];
         // Last, since a key loses its deadline with its last field or member.
         let removals = [
-            ("unset", unset.map(|fields| names(&fields, base64).map(Command::RemoveFields))),
-            ("remove", remove.map(|members| names(&members, base64).map(Command::Remove))),
+            ("unset", unset.map(|fields| decode_names(&fields, base64).map(Command::RemoveFields))),
+            ("remove", remove.map(|members| decode_names(&members, base64).map(Command::RemoveMembers))),
         ];
-        let labelled = |(name, command): (_, Option<anyhow::Result<_>>)| {
+        let labeled = |(name, command): (_, Option<anyhow::Result<_>>)| {
             Some(command?.map(|command| ((name, None), command)))
         };
-        let of_fields = increment_fields.into_iter().map(|(name, by)| {
-            let field = Some(bytes(&name, base64)?);
+        let field_increments = increment_fields.into_iter().map(|(name, by)| {
+            let field = Some(decode_bytes(&name, base64)?);
             Ok((("increment_fields", Some(name)), Command::Increment { field, by }))
         });
-        whole
+        updates
             .into_iter()
-            .filter_map(labelled)
-            .chain(of_fields)
-            .chain(removals.into_iter().filter_map(labelled))
+            .filter_map(labeled)
+            .chain(field_increments)
+            .chain(removals.into_iter().filter_map(labeled))
             .collect()
     }
 }
@@ -78,24 +78,28 @@ pub(crate) async fn post(
     parts: &Parts,
     body: Body,
 ) -> Result<Response, HttpError> {
-    let (body, _) =
-        Unread::new(&parts.headers, body).read(handle, handle.shared.max_value_bytes, Vec::new()).await?;
-    let (asked, _share) = (Asked::of(name, parts)?, memory::take_large(handle, PARSED * body.len())?);
+    let (body, _) = PendingBody::new(&parts.headers, body)
+        .read(handle, handle.shared.max_value_bytes, Vec::new())
+        .await?;
+    let (request, _permit) = (
+        WriteRequest::parse(name, parts)?,
+        memory::acquire_if_large(handle, PARSE_MEMORY_FACTOR * body.len())?,
+    );
     let parsed = serde_json::from_slice(&body).map_err(Into::into).and_then(Operations::commands);
     let parsed = parsed
         .map_err(|error| HttpError::bad_request("bad-operation", format!("{error}; PUT writes a string")))?;
     let (labels, commands): (Vec<_>, Vec<_>) = parsed.into_iter().unzip();
 
-    let (stored, _) = asked.send(handle, Change::Commands(commands)).await?;
-    let mut answer = json!({});
-    for ((name, field), reply) in labels.into_iter().zip(&stored.replies) {
+    let (result, _) = request.send(handle, WriteOp::Commands(commands)).await?;
+    let mut results = json!({});
+    for ((name, field), reply) in labels.into_iter().zip(&result.replies) {
         match (reply, field) {
-            (Ok(Reply::Number(number)), Some(field)) => answer[name][field] = json!(number),
-            (Ok(Reply::Number(number)), None) => answer[name] = json!(number),
+            (Ok(Reply::Number(number)), Some(field)) => results[name][field] = json!(number),
+            (Ok(Reply::Number(number)), None) => results[name] = json!(number),
             (Ok(Reply::String(_)), _) => {}
             (Err(error), _) => {
                 let code = if *error == CommandError::WrongType { "wrong-type" } else { "bad-increment" };
-                let rest = if stored.context.is_empty() {
+                let rest = if result.context.is_empty() {
                     "nothing was changed"
                 } else {
                     "the rest of the request was done"
@@ -104,7 +108,7 @@ pub(crate) async fn post(
             }
         }
     }
-    let mut response = admin::json_page(&answer);
-    render::put_written(response.headers_mut(), &stored.context, &stored.receipt);
-    memory::keep(handle, response, 0).await.or_else(|_| Ok(admin::json_page(&json!({}))))
+    let mut response = admin::json_response(&results);
+    render::put_write_headers(response.headers_mut(), &result.context, &result.receipt);
+    memory::track_response(handle, response, 0).await.or_else(|_| Ok(admin::json_response(&json!({}))))
 }

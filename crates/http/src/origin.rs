@@ -14,25 +14,25 @@ use hyper::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header
 
 use crate::error::HttpError;
 
-const EMBEDDED_BY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
+const CROSS_ORIGIN_RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
 
 /// Checks requests for signs of foreign web pages.
 #[derive(Debug)]
-pub struct Guard {
+pub struct OriginCheck {
     /// The host names under which other nodes reach this one.
     advertised: Vec<String>,
     /// The host names that the operator has allowed, such as that of a proxy.
     allowed: Vec<String>,
 }
 
-impl Guard {
+impl OriginCheck {
     pub fn new(config: &Config) -> Self {
         let advertised = config.advertise.iter().flatten().map(|address| host_of(address).to_owned());
         Self { advertised: advertised.collect(), allowed: config.http_hosts.clone() }
     }
 
-    /// `is_open` says that the request needs no secret, which a foreign page could not have.
-    pub(crate) fn check(&self, parts: &Parts, is_open: bool) -> Result<(), HttpError> {
+    /// `is_insecure` says that the request needs no secret, which a foreign page could not have.
+    pub(crate) fn check(&self, parts: &Parts, is_unauthenticated: bool) -> Result<(), HttpError> {
         let text = |name: HeaderName| Some(parts.headers.get(name)?.to_str().unwrap_or_default());
         let host = text(header::HOST).unwrap_or_default();
         let origin = text(header::ORIGIN).map(|origin| origin.split_once("://").map_or("", |(_, from)| from));
@@ -42,7 +42,7 @@ impl Guard {
             return Err(HttpError::new(StatusCode::FORBIDDEN, "foreign-origin", message));
         }
         let is_admin = parts.uri.path() == "/" || parts.uri.path().starts_with("/admin/");
-        if (is_open || is_admin || origin.is_some()) && !self.is_ours(host) {
+        if (is_unauthenticated || is_admin || origin.is_some()) && !self.is_own_host(host) {
             let message = format!(
                 "'{host}' is not a name of this node: use its IP address, or add the name to `http_hosts` in its settings"
             );
@@ -63,7 +63,7 @@ impl Guard {
     }
 
     /// Whether `host` is this node. HTTP/1.0 clients may omit the host; browsers always send it.
-    fn is_ours(&self, host: &str) -> bool {
+    fn is_own_host(&self, host: &str) -> bool {
         let name = host_of(host);
         let is_address = name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
         let is_known = is_in(&self.advertised, host) || is_in(&self.allowed, host);
@@ -73,11 +73,11 @@ impl Guard {
 
 /// Keeps a stored value from acting as a page of this node. It may be HTML that somebody else has written, and its scripts
 /// would pass the guard.
-pub(crate) fn disarm(headers: &mut HeaderMap) {
+pub(crate) fn add_security_headers(headers: &mut HeaderMap) {
     headers.entry(header::CONTENT_SECURITY_POLICY).or_insert(HeaderValue::from_static("sandbox"));
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     // Pages of other sites may not embed it either, and so learn what it is.
-    headers.insert(EMBEDDED_BY, HeaderValue::from_static("same-origin"));
+    headers.insert(CROSS_ORIGIN_RESOURCE_POLICY, HeaderValue::from_static("same-origin"));
 }
 
 fn is_in(names: &[String], host: &str) -> bool {
@@ -99,13 +99,16 @@ mod tests {
     use super::*;
 
     /// A guard, and whether there are no users.
-    fn guard(is_open: bool, advertised: &str, allowed: &str) -> (Guard, bool) {
-        (Guard { advertised: vec![advertised.to_owned()], allowed: vec![allowed.to_owned()] }, is_open)
+    fn origin_check(is_unauthenticated: bool, advertised: &str, allowed: &str) -> (OriginCheck, bool) {
+        (
+            OriginCheck { advertised: vec![advertised.to_owned()], allowed: vec![allowed.to_owned()] },
+            is_unauthenticated,
+        )
     }
 
     /// The error for a refused request, or an empty text.
-    fn refusal(
-        (guard, is_open): &(Guard, bool),
+    fn rejection(
+        (checker, is_unauthenticated): &(OriginCheck, bool),
         method: &str,
         target: &str,
         headers: &[(&str, &str)],
@@ -115,14 +118,16 @@ mod tests {
             request = request.header(*name, *value);
         }
         let (parts, ()) = request.body(()).expect("a request").into_parts();
-        guard.check(&parts, *is_open).map_or_else(|error| format!("{error:?}"), |()| String::new())
+        checker
+            .check(&parts, *is_unauthenticated)
+            .map_or_else(|error| format!("{error:?}"), |()| String::new())
     }
 
     #[test]
-    fn web_pages_are_refused() {
-        let guard = guard(true, "", "");
+    fn cross_origin_requests_are_rejected() {
+        let checker = origin_check(true, "", "");
         let (host, json) = (("host", "127.0.0.1:8098"), ("content-type", "application/json"));
-        let commit = |headers: &[_]| refusal(&guard, "POST", "/admin/plan/commit", headers);
+        let commit = |headers: &[_]| rejection(&checker, "POST", "/admin/plan/commit", headers);
         assert_eq!(commit(&[host, json]), "");
         assert_eq!(commit(&[host, ("origin", "http://127.0.0.1:8098"), json]), "");
         for origin in ["http://evil.example", "null", "http://127.0.0.1:1"] {
@@ -133,27 +138,28 @@ mod tests {
         assert_eq!(commit(&[host, ("content-type", "Application/JSON; charset=utf-8")]), "");
         // DNS rebinding: the page's own host name now resolves to this machine.
         for target in ["/admin/status", "/buckets/b/keys/k"] {
-            let rebound = refusal(&guard, "GET", target, &[("host", "evil.example:8098")]);
+            let rebound = rejection(&checker, "GET", target, &[("host", "evil.example:8098")]);
             assert!(rebound.contains("foreign-host"), "{target}");
         }
     }
 
     #[test]
-    fn a_node_is_called_by_its_names() {
-        let guard = guard(false, "n1.example", "");
-        let status = |host: &str| refusal(&guard, "GET", "/admin/status", &[("host", host)]);
+    fn admin_requests_require_known_host() {
+        let checker = origin_check(false, "n1.example", "");
+        let status = |host: &str| rejection(&checker, "GET", "/admin/status", &[("host", host)]);
         for host in ["N1.example", "n1.example:80", "localhost:1", "[::1]:8098", "[::1]", "10.0.0.1"] {
             assert_eq!(status(host), "", "{host}");
         }
         assert!(status("n2.example").contains("foreign-host"));
         // Object requests may come through a proxy, under any name.
-        assert_eq!(refusal(&guard, "GET", "/buckets/b/keys/k", &[("host", "store.example")]), "");
+        assert_eq!(rejection(&checker, "GET", "/buckets/b/keys/k", &[("host", "store.example")]), "");
     }
     #[test]
-    fn pages_behind_an_allowed_proxy_may_write() {
-        let guard = guard(true, "", "store.example");
-        let write =
-            |host, origin| refusal(&guard, "PUT", "/buckets/b/keys/k", &[("host", host), ("origin", origin)]);
+    fn allowed_proxy_origin_can_write() {
+        let checker = origin_check(true, "", "store.example");
+        let write = |host, origin| {
+            rejection(&checker, "PUT", "/buckets/b/keys/k", &[("host", host), ("origin", origin)])
+        };
         // Some proxies keep the client's `Host`, others send the node's.
         assert_eq!(write("store.example", "https://store.example"), "");
         assert_eq!(write("127.0.0.1:8098", "https://store.example"), "");
@@ -161,9 +167,9 @@ mod tests {
     }
 
     #[test]
-    fn a_rebound_page_writes_nowhere() {
-        let guard = guard(false, "", "");
+    fn dns_rebinding_write_is_rejected() {
+        let checker = origin_check(false, "", "");
         let rebound = [("host", "evil.example"), ("origin", "http://evil.example")];
-        assert!(refusal(&guard, "DELETE", "/buckets/b/keys/k", &rebound).contains("foreign-host"));
+        assert!(rejection(&checker, "DELETE", "/buckets/b/keys/k", &rebound).contains("foreign-host"));
     }
 }

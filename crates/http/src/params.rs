@@ -75,8 +75,8 @@ impl Params {
             "pw" => self.put.pw = threshold()?,
             "dw" => self.put.dw = threshold()?,
             "timeout" => {
-                self.get.timeout = parse_timeout(value)?;
-                self.put.timeout = self.get.timeout;
+                self.get.timeout_ms = parse_timeout(value)?;
+                self.put.timeout_ms = self.get.timeout_ms;
             }
             "returnbody" => self.put.return_body = parse_bool(name, value)?,
             "touch" => self.touch = parse_bool(name, value)?,
@@ -99,8 +99,8 @@ impl Params {
     }
 }
 
-fn bad(name: &str, why: &str) -> HttpError {
-    HttpError::bad_request("bad-parameter", format!("{name}: {why}"))
+fn bad(name: &str, reason: &str) -> HttpError {
+    HttpError::bad_request("bad-parameter", format!("{name}: {reason}"))
 }
 
 fn parse_bool(name: &str, value: &str) -> Result<bool, HttpError> {
@@ -125,16 +125,16 @@ fn parse_timeout(value: &str) -> Result<u32, HttpError> {
 /// The sealed context of a write, or nothing. Riak's header is accepted as well.
 pub(crate) fn context(headers: &HeaderMap) -> Result<Bytes, HttpError> {
     let Some(value) = headers.get(CONTEXT).or_else(|| headers.get(VCLOCK)) else { return Ok(Bytes::new()) };
-    context_of(value)
+    decode_context(value)
 }
 
 /// The contexts that a read must cover. The header may be repeated.
 pub(crate) fn session(headers: &HeaderMap) -> Result<Vec<Bytes>, HttpError> {
-    headers.get_all(SESSION).iter().map(context_of).collect()
+    headers.get_all(SESSION).iter().map(decode_context).collect()
 }
 
 /// Decodes the sealed context in a header's value.
-pub(crate) fn context_of(value: &HeaderValue) -> Result<Bytes, HttpError> {
+pub(crate) fn decode_context(value: &HeaderValue) -> Result<Bytes, HttpError> {
     let malformed = || HttpError::bad_request("context-malformed", "the context is not base64");
     let decoded = STANDARD.decode(value.as_bytes()).map_err(|_| malformed())?;
     if decoded.is_empty() {
@@ -145,7 +145,7 @@ pub(crate) fn context_of(value: &HeaderValue) -> Result<Bytes, HttpError> {
 
 #[cfg(test)]
 mod tests {
-    use gramme_quorum::Threshold;
+    use gramme_quorum::Quorum;
 
     use super::*;
 
@@ -155,15 +155,15 @@ mod tests {
     }
 
     #[test]
-    fn known_parameters_are_read_and_checked() {
+    fn known_parameters_are_parsed_and_validated() {
         let params = parse(
             "r=1&w=all&dw=one&pw=2&timeout=70&returnbody=true&touch=true&sloppy=false&vtag=a%20b&w_zones=2&r_zones=3&x=y",
         );
         let params = params.expect("valid");
-        let (w, pw, dw, sloppy) = (Threshold::All, Threshold::Count(2), Threshold::One, Some(false));
-        let put = PutOptions { return_body: true, zones: 2, timeout: 70, w, pw, dw, sloppy };
+        let (w, pw, dw, sloppy) = (Quorum::All, Quorum::Count(2), Quorum::One, Some(false));
+        let put = PutOptions { return_body: true, zones: 2, timeout_ms: 70, w, pw, dw, sloppy };
         let get =
-            GetOptions { r: Threshold::Count(1), timeout: 70, sloppy, zones: 3, ..GetOptions::default() };
+            GetOptions { r: Quorum::Count(1), timeout_ms: 70, sloppy, zones: 3, ..GetOptions::default() };
         assert_eq!((params.put, params.get), (put, get));
         assert_eq!((params.touch, params.vtag.as_deref()), (true, Some("a b")));
         for query in [

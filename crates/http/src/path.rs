@@ -11,7 +11,7 @@ pub(crate) struct BucketName {
     pub(crate) bucket_type: String,
     pub(crate) bucket: Vec<u8>,
     /// Whether the path contained the bucket type.
-    typed: bool,
+    has_type: bool,
 }
 
 /// A key of a bucket.
@@ -51,13 +51,13 @@ pub(crate) enum Resource {
     /// What the nodes hold of a key.
     Explain(ObjectName),
     /// Shows or accepts a node's loss of data.
-    AcceptLoss,
+    AcceptDataLoss,
     /// The staged plan.
     Plan,
     /// Commits the plan.
     Commit,
     /// Continues without a majority of the members.
-    Force,
+    UnsafeRecover,
     /// The progress of transfers.
     Transfers,
     /// The members, and the partitions that they own.
@@ -71,7 +71,7 @@ pub(crate) enum Resource {
     Users,
     User(String),
     /// Proves to a command of this node's operator that this is the node.
-    Operator(String),
+    AuthChallenge(String),
 }
 
 const PAGES: [(&str, Page); 10] = [
@@ -87,11 +87,11 @@ const PAGES: [(&str, Page); 10] = [
     ("/readyz", Page::Readyz),
 ];
 
-const ADMIN: [(&str, Resource); 10] = [
-    ("/admin/accept-loss", Resource::AcceptLoss),
+const ADMIN_PATHS: [(&str, Resource); 10] = [
+    ("/admin/accept-loss", Resource::AcceptDataLoss),
     ("/admin/plan", Resource::Plan),
     ("/admin/plan/commit", Resource::Commit),
-    ("/admin/plan/force", Resource::Force),
+    ("/admin/plan/force", Resource::UnsafeRecover),
     ("/admin/transfers", Resource::Transfers),
     ("/admin/ring", Resource::Ring),
     ("/admin/rows", Resource::Rows),
@@ -111,10 +111,10 @@ pub(crate) fn parse(path: &str) -> Result<Resource, HttpError> {
         let name = String::from_utf8(decode(name)?);
         return Ok(Resource::User(name.map_err(|_| HttpError::bad_path("a user's name must be UTF-8"))?));
     }
-    if let Some(number) = path.strip_prefix("/admin/operator/") {
-        return Ok(Resource::Operator(number.to_owned()));
+    if let Some(nonce) = path.strip_prefix("/admin/operator/") {
+        return Ok(Resource::AuthChallenge(nonce.to_owned()));
     }
-    if let Some((_, resource)) = ADMIN.iter().find(|(known, _)| *known == path) {
+    if let Some((_, resource)) = ADMIN_PATHS.iter().find(|(known, _)| *known == path) {
         return Ok(resource.clone());
     }
     let unknown = || HttpError::no_such_resource(path);
@@ -134,7 +134,7 @@ pub(crate) fn parse(path: &str) -> Result<Resource, HttpError> {
         _ => return Err(unknown()),
     };
     let bucket_name = || -> Result<BucketName, HttpError> {
-        Ok(BucketName { bucket_type: type_name()?, bucket: decode(bucket)?, typed: bucket_type.is_some() })
+        Ok(BucketName { bucket_type: type_name()?, bucket: decode(bucket)?, has_type: bucket_type.is_some() })
     };
     match rest {
         ["keys", key] => Ok(Resource::Object(ObjectName { bucket: bucket_name()?, key: decode(key)? })),
@@ -148,7 +148,7 @@ pub(crate) fn parse(path: &str) -> Result<Resource, HttpError> {
 /// Parses `BUCKET/KEY` or `types/TYPE/BUCKET/KEY`.
 fn explain(name: &str) -> Result<Resource, HttpError> {
     let segments: Vec<&str> = name.split('/').collect();
-    let (bucket_type, bucket, key, typed) = match segments[..] {
+    let (bucket_type, bucket, key, has_type) = match segments[..] {
         [bucket, key] => ("default", bucket, key, false),
         ["types", bucket_type, bucket, key] => (bucket_type, bucket, key, true),
         _ => {
@@ -159,7 +159,7 @@ fn explain(name: &str) -> Result<Resource, HttpError> {
     };
     let bucket_type = String::from_utf8(decode(bucket_type)?);
     let bucket_type = bucket_type.map_err(|_| HttpError::bad_path("a bucket type must be UTF-8"))?;
-    let bucket = BucketName { bucket_type, bucket: decode(bucket)?, typed };
+    let bucket = BucketName { bucket_type, bucket: decode(bucket)?, has_type };
     Ok(Resource::Explain(ObjectName { bucket, key: decode(key)? }))
 }
 
@@ -178,9 +178,12 @@ fn decode(segment: &str) -> Result<Vec<u8>, HttpError> {
 impl ObjectName {
     /// The path of this object.
     pub(crate) fn path(&self) -> String {
-        let BucketName { bucket_type, bucket, typed } = &self.bucket;
-        let prefix =
-            if *typed { format!("/types/{}", encode_segment(bucket_type.as_bytes())) } else { String::new() };
+        let BucketName { bucket_type, bucket, has_type } = &self.bucket;
+        let prefix = if *has_type {
+            format!("/types/{}", encode_segment(bucket_type.as_bytes()))
+        } else {
+            String::new()
+        };
         format!("{prefix}/buckets/{}/keys/{}", encode_segment(bucket), encode_segment(&self.key))
     }
 }
@@ -197,16 +200,16 @@ mod tests {
     }
 
     #[test]
-    fn all_pages_are_described_for_programs() {
-        let described = include_str!("openapi.yaml");
-        let pages = PAGES.iter().map(|(path, _)| path).chain(ADMIN.iter().map(|(path, _)| path));
+    fn all_paths_are_in_openapi_spec() {
+        let spec = include_str!("openapi.yaml");
+        let pages = PAGES.iter().map(|(path, _)| path).chain(ADMIN_PATHS.iter().map(|(path, _)| path));
         for path in pages {
-            assert!(described.contains(&format!("\n  {path}:\n")), "{path}");
+            assert!(spec.contains(&format!("\n  {path}:\n")), "{path}");
         }
     }
 
     #[test]
-    fn names_are_bytes() {
+    fn bucket_and_key_are_percent_decoded_to_bytes() {
         assert_eq!(object("/buckets/b/keys/k"), ("default".into(), b"b".to_vec(), b"k".to_vec()));
         assert_eq!(
             object("/types/lww/buckets/a%2Fb/keys/%00%ff"),
@@ -216,22 +219,22 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_explained_by_its_bucket_and_name() {
+    fn explain_path_parses_type_bucket_and_key() {
         let explained = |path: &str| match parse(path) {
             Ok(Resource::Explain(name)) => Some((name.bucket.bucket_type, name.bucket.bucket, name.key)),
             _ => None,
         };
-        let of =
+        let expected =
             |name: &str, bucket: &[u8], key: &[u8]| Some((name.to_owned(), bucket.to_vec(), key.to_vec()));
-        assert_eq!(explained("/admin/explain/b/a%2Fk"), of("default", b"b", b"a/k"));
-        assert_eq!(explained("/admin/explain/types/lww/b/k"), of("lww", b"b", b"k"));
-        for wrong in ["/admin/explain/b", "/admin/explain/a/b/c", "/admin/explain/types/%ff/b/k"] {
-            assert_eq!(explained(wrong), None, "{wrong}");
+        assert_eq!(explained("/admin/explain/b/a%2Fk"), expected("default", b"b", b"a/k"));
+        assert_eq!(explained("/admin/explain/types/lww/b/k"), expected("lww", b"b", b"k"));
+        for invalid in ["/admin/explain/b", "/admin/explain/a/b/c", "/admin/explain/types/%ff/b/k"] {
+            assert_eq!(explained(invalid), None, "{invalid}");
         }
     }
 
     #[test]
-    fn what_is_no_path_is_told() {
+    fn invalid_path_returns_400_and_unknown_path_404() {
         for path in [
             "/buckets/b/keys/a/b",
             "/buckets/b/keys/%zz",
@@ -246,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_names_what_it_came_from() {
+    fn object_path_round_trips() {
         for path in ["/buckets/a%2Fb/keys/%00k", "/types/lww/buckets/b/keys/k~1"] {
             let Ok(Resource::Object(name)) = parse(path) else { panic!("{path}") };
             assert_eq!(name.path(), path);

@@ -3,8 +3,8 @@
 use axum_core::body::Body;
 use axum_core::response::Response;
 use gramme_api::{
-    ClientRequest, Properties, PropertiesChange, PropertiesError, PropertiesPatch, Response as Answer, Scope,
-    Setting, USERS,
+    BucketProperties, ClientRequest, PropertiesChange, PropertiesError, PropertiesPatch, PropertyValue,
+    Response as Answer, Scope, USERS,
 };
 use gramme_object::Key;
 use gramme_runtime::driver::Handle;
@@ -19,26 +19,27 @@ use crate::params::Params;
 use crate::path::BucketName;
 
 /// The largest accepted body.
-const LIMIT: usize = 64 << 10;
+const MAX_BODY_BYTES: usize = 64 << 10;
 
 /// The scope of a bucket's properties.
-pub(crate) fn of_bucket(bucket: &BucketName) -> Result<Scope, HttpError> {
+pub(crate) fn bucket_scope(bucket: &BucketName) -> Result<Scope, HttpError> {
     // Validates the bucket's name with an arbitrary key.
     Key::new(&bucket.bucket_type, &bucket.bucket, b"-")?;
     Ok(Scope { bucket_type: bucket.bucket_type.clone(), bucket: Some(bucket.bucket.clone().into()) })
 }
 
 /// The scope of a type's properties.
-pub(crate) fn of_type(bucket_type: String) -> Scope {
+pub(crate) fn type_scope(bucket_type: String) -> Scope {
     Scope { bucket_type, bucket: None }
 }
 
 pub(crate) async fn get(handle: &Handle, scope: Scope) -> Result<Response, HttpError> {
-    let Some(Answer::Properties(result)) = handle.ask(ClientRequest::Properties(scope.clone())).await else {
-        return Err(HttpError::going_down(false));
+    let Some(Answer::Properties(result)) = handle.request(ClientRequest::Properties(scope.clone())).await
+    else {
+        return Err(HttpError::shutting_down(false));
     };
-    let Some(Answer::Status(status)) = handle.ask(ClientRequest::Status).await else {
-        return Err(HttpError::going_down(false));
+    let Some(Answer::Status(status)) = handle.request(ClientRequest::Status).await else {
+        return Err(HttpError::shutting_down(false));
     };
     let body = render(&result?, status.replicas, &scope);
     let mut response = Response::new(Body::from(format!("{body}\n")));
@@ -53,15 +54,15 @@ pub(crate) fn render_patch(patch: &PropertiesPatch) -> Value {
 
 fn settings(patch: &PropertiesPatch) -> Map<String, Value> {
     let value = |setting| match setting {
-        Setting::Flag(flag) => json!(flag),
-        Setting::Number(number) => json!(number),
-        Setting::Text(text) => json!(text),
+        PropertyValue::Bool(flag) => json!(flag),
+        PropertyValue::Number(number) => json!(number),
+        PropertyValue::Text(text) => json!(text),
     };
     patch.settings().into_iter().map(|(name, setting)| (name.to_owned(), value(setting))).collect()
 }
 
-fn render(properties: &Properties, replicas: u8, scope: &Scope) -> Value {
-    let mut props = settings(&PropertiesPatch::of(properties));
+fn render(properties: &BucketProperties, replicas: u8, scope: &Scope) -> Value {
+    let mut props = settings(&PropertiesPatch::from_properties(properties));
     props.insert("type".to_owned(), json!(scope.bucket_type));
     props.insert("n_val".to_owned(), json!(replicas));
     if let Some(bucket) = &scope.bucket {
@@ -76,7 +77,7 @@ pub(crate) async fn put(
     parts: &Parts,
     body: Body,
 ) -> Result<Response, HttpError> {
-    let body = Limited::new(body, LIMIT).collect().await.map(http_body_util::Collected::to_bytes);
+    let body = Limited::new(body, MAX_BODY_BYTES).collect().await.map(http_body_util::Collected::to_bytes);
     let body = body.map_err(|_| bad("the body is larger than 64 KiB or incomplete"))?;
     change(handle, scope, parts, PropertiesChange::Set(parse(&body)?)).await
 }
@@ -95,16 +96,16 @@ async fn change(
     if scope.bucket_type == USERS {
         return Err(PropertiesError::UnknownType(scope.bucket_type).into());
     }
-    let timeout = Params::parse(&parts.uri)?.put.timeout;
-    match handle.ask(ClientRequest::SetProperties { scope, change, timeout }).await {
+    let timeout_ms = Params::parse(&parts.uri)?.put.timeout_ms;
+    match handle.request(ClientRequest::SetProperties { scope, change, timeout_ms }).await {
         Some(Answer::SetProperties(result)) => result?,
-        _ => return Err(HttpError::going_down(true)),
+        _ => return Err(HttpError::shutting_down(true)),
     }
     Ok(empty(StatusCode::NO_CONTENT))
 }
 
-fn bad(why: impl Into<String>) -> HttpError {
-    HttpError::bad_request("bad-property", why)
+fn bad(reason: impl Into<String>) -> HttpError {
+    HttpError::bad_request("bad-property", reason)
 }
 
 fn parse(body: &[u8]) -> Result<PropertiesPatch, HttpError> {
@@ -121,12 +122,12 @@ fn parse_props(props: &Map<String, Value>) -> Result<PropertiesPatch, HttpError>
             return Err(bad("n_val: it applies to the whole cluster and cannot be set for a bucket"));
         }
         let setting = match value {
-            Value::Bool(flag) => Some(Setting::Flag(*flag)),
-            Value::String(text) => Some(Setting::Text(text.clone())),
-            value => value.as_u64().and_then(|number| u32::try_from(number).ok()).map(Setting::Number),
+            Value::Bool(flag) => Some(PropertyValue::Bool(*flag)),
+            Value::String(text) => Some(PropertyValue::Text(text.clone())),
+            value => value.as_u64().and_then(|number| u32::try_from(number).ok()).map(PropertyValue::Number),
         };
         let setting = setting.ok_or_else(|| bad(format!("{name}: no property can be {value}")))?;
-        patch.set(name, &setting).map_err(|why| bad(format!("{name}: {why}, not {value}")))?;
+        patch.set(name, &setting).map_err(|reason| bad(format!("{name}: {reason}, not {value}")))?;
     }
     Ok(patch)
 }
@@ -138,7 +139,7 @@ pub(crate) fn fuzz(body: &[u8]) {
 
 #[cfg(test)]
 mod tests {
-    use gramme_quorum::Threshold;
+    use gramme_quorum::Quorum;
 
     use super::*;
 
@@ -146,8 +147,8 @@ mod tests {
     #[test]
     fn each_property_is_documented() {
         let documentation = include_str!("../../../docs/http.md");
-        let defaults = settings(&PropertiesPatch::of(&Properties::default()));
-        for (name, help) in Properties::HELP {
+        let defaults = settings(&PropertiesPatch::from_properties(&BucketProperties::default()));
+        for (name, help) in BucketProperties::HELP {
             let default = defaults[*name].to_string().replace('"', "`");
             let row = format!("| `{name}` |{help} | {default} |");
             assert!(documentation.contains(&row), "docs/http.md needs this row:\n{row}");
@@ -156,7 +157,7 @@ mod tests {
 
     /// A backup restores the properties that were set.
     #[test]
-    fn what_is_set_is_the_body_that_sets_it() {
+    fn rendered_patch_round_trips() {
         for body in [
             r#"{"props":{"r":1,"w":"all","pr":"one","pw":"quorum","durability":"one-of-n"}}"#,
             r#"{"props":{"allow_mult":false,"max_siblings":7,"sloppy":false,"ttl":60,"read_only":true}}"#,
@@ -168,10 +169,10 @@ mod tests {
     }
 
     #[test]
-    fn properties_are_checked_one_by_one() {
+    fn invalid_properties_are_rejected() {
         let patch = parse(br#"{"props":{"r":1,"w":"all","durability":"buffered","allow_mult":false}}"#)
             .expect("valid");
-        assert_eq!((patch.r, patch.w), (Some(Threshold::Count(1)), Some(Threshold::All)));
+        assert_eq!((patch.r, patch.w), (Some(Quorum::Count(1)), Some(Quorum::All)));
         for body in [
             "",
             "[]",

@@ -6,7 +6,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use gramme_admin::collection::Collection;
-use gramme_object::{Object, Sibling, object_tag, version_tag};
+use gramme_object::{Object, Sibling, object_etag, version_etag};
 use gramme_quorum::Receipt;
 use gramme_vclock::Dot;
 use hyper::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
@@ -25,11 +25,11 @@ const RIAK_META: &str = "x-riak-meta-";
 const RECEIPT: HeaderName = HeaderName::from_static("x-gramme-receipt");
 const TOMBSTONES: HeaderName = HeaderName::from_static("x-gramme-tombstones");
 /// A response has room for so many from the start.
-const USUAL_HEADERS: usize = 12;
+const INITIAL_HEADER_CAPACITY: usize = 12;
 
 /// How a client wants to receive siblings.
 #[derive(Clone, Debug)]
-pub(crate) struct Wanted {
+pub(crate) struct SiblingFormat {
     /// All siblings in one multipart body.
     pub(crate) multipart: bool,
     /// Otherwise, all siblings as JSON.
@@ -38,10 +38,10 @@ pub(crate) struct Wanted {
     pub(crate) vtag: Option<String>,
 }
 
-impl Wanted {
-    pub(crate) fn of(headers: &HeaderMap, vtag: Option<String>) -> Self {
+impl SiblingFormat {
+    pub(crate) fn from_headers(headers: &HeaderMap, vtag: Option<String>) -> Self {
         // A client that names neither gets a list of tags, like in Riak.
-        let is_wanted = |name: &str, kind, subtype| {
+        let accepts = |name: &str, kind, subtype| {
             let names = |accept: &HeaderValue| {
                 accept.to_str().is_ok_and(|accept| accept.to_ascii_lowercase().contains(name))
             };
@@ -49,16 +49,20 @@ impl Wanted {
                 && accept::weight(headers, kind, subtype) >= accept::weight(headers, "text", "plain").max(1)
         };
         Self {
-            multipart: is_wanted("multipart/", "multipart", "mixed"),
-            json: is_wanted("/json", "application", "json"),
+            multipart: accepts("multipart/", "multipart", "mixed"),
+            json: accepts("/json", "application", "json"),
             vtag,
         }
     }
 }
 
 /// The response to a read: 200 for a value, 300 for siblings, 404 for nothing or a tombstone.
-pub(crate) fn object(object: &Object, context: &Bytes, wanted: &Wanted) -> Result<Response, HttpError> {
-    if let Some(vtag) = &wanted.vtag {
+pub(crate) fn object(
+    object: &Object,
+    context: &Bytes,
+    format: &SiblingFormat,
+) -> Result<Response, HttpError> {
+    if let Some(vtag) = &format.vtag {
         return one_version(object, context, vtag);
     }
     match object.siblings() {
@@ -68,15 +72,15 @@ pub(crate) fn object(object: &Object, context: &Bytes, wanted: &Wanted) -> Resul
             let mut live = all.iter().filter(|(_, sibling)| !sibling.is_tombstone());
             match (live.next(), live.next()) {
                 (None, _) => Err(deleted(context)),
-                (Some((dot, sibling)), None) => beside_tombstones(object, dot, sibling, context),
-                (Some(_), Some(_)) => Ok(siblings(object, context, wanted)),
+                (Some((dot, sibling)), None) => value_with_tombstones(object, dot, sibling, context),
+                (Some(_), Some(_)) => Ok(siblings(object, context, format)),
             }
         }
     }
 }
 
 /// One value with concurrent deletes. The response shows the value, but its context and tag also cover the deletes.
-fn beside_tombstones(
+fn value_with_tombstones(
     object: &Object,
     dot: &Dot,
     sibling: &Sibling,
@@ -84,25 +88,25 @@ fn beside_tombstones(
 ) -> Result<Response, HttpError> {
     let mut response = version(dot, sibling, context)?;
     let headers = response.headers_mut();
-    put(headers, header::ETAG, &quoted(&object_tag(object)));
+    put(headers, header::ETAG, &quoted(&object_etag(object)));
     put(headers, TOMBSTONES, &(object.siblings().len() - 1).to_string());
     Ok(response)
 }
 
 fn one_version(object: &Object, context: &Bytes, vtag: &str) -> Result<Response, HttpError> {
-    let found = object.siblings().iter().find(|(dot, _)| version_tag(*dot) == vtag);
+    let found = object.siblings().iter().find(|(dot, _)| version_etag(*dot) == vtag);
     let (dot, sibling) = found.ok_or_else(|| HttpError::not_found("no version of this key has this tag"))?;
     version(dot, sibling, context)
 }
 
 fn version(dot: &Dot, sibling: &Sibling, context: &Bytes) -> Result<Response, HttpError> {
     let Some(content) = &sibling.content else { return Err(deleted(context)) };
-    let json = Collection::of(content).map(|collection| serde_json::json!(collection).to_string());
-    let usual = if json.is_some() { "application/json" } else { "application/octet-stream" };
+    let json = Collection::from_content(content).map(|collection| serde_json::json!(collection).to_string());
+    let default_type = if json.is_some() { "application/json" } else { "application/octet-stream" };
     let mut response = Response::new(json.map_or_else(|| Body::from(content.body()), Body::from));
     let headers = response.headers_mut();
     *headers = version_headers(*dot, sibling);
-    headers.entry(header::CONTENT_TYPE).or_insert(HeaderValue::from_static(usual));
+    headers.entry(header::CONTENT_TYPE).or_insert(HeaderValue::from_static(default_type));
     put_context(headers, context);
     Ok(response)
 }
@@ -116,18 +120,18 @@ fn deleted(context: &Bytes) -> HttpError {
     error.with_header(CONTEXT, value.clone()).with_header(VCLOCK, value)
 }
 
-fn siblings(object: &Object, context: &Bytes, wanted: &Wanted) -> Response {
-    let tag = object_tag(object);
-    let (content_type, body) = if wanted.multipart {
+fn siblings(object: &Object, context: &Bytes, format: &SiblingFormat) -> Response {
+    let tag = object_etag(object);
+    let (content_type, body) = if format.multipart {
         let boundary = format!("gramme-{:032x}", rand::random::<u128>());
         (format!("multipart/mixed; boundary={boundary}"), multipart(object, &boundary))
-    } else if wanted.json {
+    } else if format.json {
         (
             "application/json".to_owned(),
             serde_json::to_vec(&Item::new(None, object, context)).unwrap_or_default(),
         )
     } else {
-        let tags: String = object.siblings().iter().map(|(dot, _)| version_tag(*dot) + "\n").collect();
+        let tags: String = object.siblings().iter().map(|(dot, _)| version_etag(*dot) + "\n").collect();
         ("text/plain; charset=utf-8".to_owned(), format!("Siblings:\n{tags}").into_bytes())
     };
     let mut response = Response::new(Body::from(body));
@@ -136,7 +140,7 @@ fn siblings(object: &Object, context: &Bytes, wanted: &Wanted) -> Response {
     put(headers, header::CONTENT_TYPE, &content_type);
     put(headers, header::ETAG, &quoted(&tag));
     put(headers, header::VARY, "accept");
-    put(headers, header::LAST_MODIFIED, &http_date(object.newest_stamp().millis()));
+    put(headers, header::LAST_MODIFIED, &http_date(object.newest_timestamp().millis()));
     put_context(headers, context);
     response
 }
@@ -162,7 +166,7 @@ fn multipart(object: &Object, boundary: &str) -> Vec<u8> {
 
 /// The headers of one version: its stored headers, its tag and its time.
 fn version_headers(dot: Dot, sibling: &Sibling) -> HeaderMap {
-    let mut headers = HeaderMap::with_capacity(USUAL_HEADERS);
+    let mut headers = HeaderMap::with_capacity(INITIAL_HEADER_CAPACITY);
     match &sibling.content {
         None => {
             put(&mut headers, HeaderName::from_static(DELETED), "true");
@@ -172,11 +176,11 @@ fn version_headers(dot: Dot, sibling: &Sibling) -> HeaderMap {
             for (name, value) in content.headers() {
                 put_stored(&mut headers, name, value);
             }
-            sibling.expires.into_iter().for_each(|at| put(&mut headers, EXPIRES, &http_date(at)));
+            sibling.expires_at_ms.into_iter().for_each(|at| put(&mut headers, EXPIRES, &http_date(at)));
         }
     }
-    put(&mut headers, header::ETAG, &quoted(&version_tag(dot)));
-    put(&mut headers, header::LAST_MODIFIED, &http_date(sibling.stamp.millis()));
+    put(&mut headers, header::ETAG, &quoted(&version_etag(dot)));
+    put(&mut headers, header::LAST_MODIFIED, &http_date(sibling.timestamp.millis()));
     headers
 }
 
@@ -196,35 +200,35 @@ fn put_stored(headers: &mut HeaderMap, name: &[u8], value: &[u8]) {
 }
 
 /// Names and values of stored headers.
-pub(crate) type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
+pub(crate) type HeaderPairs = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// The headers to store with a value: content type, encoding and user metadata. The latter is always stored with Riak's
 /// prefix. Repeated headers are an error.
-pub(crate) fn stored_headers(headers: &HeaderMap) -> Result<Pairs, HttpError> {
+pub(crate) fn stored_headers(headers: &HeaderMap) -> Result<HeaderPairs, HttpError> {
     let mut stored: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
     for (name, value) in headers {
         let name = name.as_str();
-        let kept = match name.strip_prefix(META) {
+        let stored_name = match name.strip_prefix(META) {
             Some(rest) => format!("{RIAK_META}{rest}"),
             None if name.starts_with(RIAK_META) || name == "content-type" || name == "content-encoding" => {
                 name.to_owned()
             }
             None => continue,
         };
-        if stored.iter().any(|(other, _)| other == kept.as_bytes()) {
+        if stored.iter().any(|(other, _)| other == stored_name.as_bytes()) {
             return Err(HttpError::bad_request("bad-header", format!("{name} must not be repeated")));
         }
-        stored.push((kept.into_bytes(), value.as_bytes().to_vec()));
+        stored.push((stored_name.into_bytes(), value.as_bytes().to_vec()));
     }
     Ok(stored)
 }
 
 /// Adds the context and the receipt of a successful write.
-pub(crate) fn put_written(headers: &mut HeaderMap, context: &Bytes, receipt: &Receipt) {
+pub(crate) fn put_write_headers(headers: &mut HeaderMap, context: &Bytes, receipt: &Receipt) {
     let Receipt { acks, primaries, fallbacks, zones, synced } = receipt;
     let receipt =
         format!("acks={acks}; primaries={primaries}; fallbacks={fallbacks}; zones={zones}; synced={synced}");
-    headers.reserve(USUAL_HEADERS.saturating_sub(headers.len()));
+    headers.reserve(INITIAL_HEADER_CAPACITY.saturating_sub(headers.len()));
     put(headers, RECEIPT, &receipt);
     put_context(headers, context);
 }

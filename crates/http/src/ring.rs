@@ -7,7 +7,7 @@ use gramme_api::{
     ClientRequest, PlanChange, PlanCommand, PlanError, PlanNode, PlanView, Response as Answer, TransferNode,
     TransfersView,
 };
-use gramme_config::config::AUDIT;
+use gramme_config::config::AUDIT_TARGET;
 use gramme_ring::{Layout, Member, NodeId};
 use gramme_runtime::driver::Handle;
 use gramme_transport::Role;
@@ -16,12 +16,12 @@ use hyper::http::request::Parts;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::admin::{json_page, state};
-use crate::body::Unread;
+use crate::admin::{json_response, state_name};
+use crate::body::PendingBody;
 use crate::error::HttpError;
 
 /// The largest accepted body.
-const BODY: usize = 1 << 20;
+const MAX_BODY_BYTES: usize = 1 << 20;
 
 fn id(text: &str) -> Result<NodeId, HttpError> {
     text.parse().map_err(|error| HttpError::bad_request("bad-node", format!("'{text}': {error}")))
@@ -30,7 +30,7 @@ fn id(text: &str) -> Result<NodeId, HttpError> {
 fn change(change: Change) -> Result<PlanChange, HttpError> {
     Ok(match change {
         Change::Add { node, zone, weight } => PlanChange::Add(Member { id: id(&node)?, zone, weight }),
-        Change::Forget { node } => PlanChange::Forget(id(&node)?),
+        Change::Forget { node } => PlanChange::ForceRemove(id(&node)?),
         Change::Remove { node } => PlanChange::Remove(id(&node)?),
         Change::Revoke { client } => PlanChange::Revoke(Role::Client(client).id()),
         Change::Replace { old, new } => PlanChange::Replace { old: id(&old)?, new: id(&new)? },
@@ -46,7 +46,8 @@ async fn parse<T: serde::de::DeserializeOwned>(
     parts: &Parts,
     body: Body,
 ) -> Result<T, HttpError> {
-    let (body, _share) = Unread::new(&parts.headers, body).read(handle, BODY, Vec::new()).await?;
+    let (body, _permit) =
+        PendingBody::new(&parts.headers, body).read(handle, MAX_BODY_BYTES, Vec::new()).await?;
     serde_json::from_slice(&body).map_err(|error| HttpError::bad_request("bad-body", error.to_string()))
 }
 
@@ -58,50 +59,50 @@ pub(crate) async fn stage(handle: &Handle, parts: &Parts, body: Body) -> Result<
 }
 
 pub(crate) async fn plan(handle: &Handle, command: PlanCommand) -> Result<Response, HttpError> {
-    let what = match &command {
+    let action = match &command {
         PlanCommand::Show => None,
         PlanCommand::Stage(_) => Some("staged"),
         PlanCommand::Commit => Some("committed"),
         PlanCommand::Discard => Some("discarded"),
         PlanCommand::Cancel => Some("transfers were cancelled"),
-        PlanCommand::Force(_) => Some("forced"),
+        PlanCommand::UnsafeRecover(_) => Some("forced"),
     };
-    match handle.ask(ClientRequest::Plan(command)).await {
+    match handle.request(ClientRequest::Plan(command)).await {
         Some(Answer::Plan(Ok(view))) => {
-            if let Some(what) = what {
+            if let Some(action) = action {
                 let changes: Vec<String> = view.changes.iter().map(render_change).collect();
-                tracing::info!(target: AUDIT, changes = changes.join("; "), "audit: {what}");
+                tracing::info!(target: AUDIT_TARGET, changes = changes.join("; "), "audit: {action}");
             }
-            Ok(json_page(&render_plan(&view)))
+            Ok(json_response(&render_plan(&view)))
         }
-        Some(Answer::Plan(Err(error))) => Err(refused(&error)),
-        _ => Err(HttpError::going_down(what.is_some())),
+        Some(Answer::Plan(Err(error))) => Err(plan_error(&error)),
+        _ => Err(HttpError::shutting_down(action.is_some())),
     }
 }
 
-fn refused(error: &PlanError) -> HttpError {
+fn plan_error(error: &PlanError) -> HttpError {
     let (status, code) = match error {
         PlanError::Empty => (StatusCode::NOT_FOUND, "no-plan"),
-        PlanError::NoMember(_) => (StatusCode::BAD_REQUEST, "no-member"),
+        PlanError::NotMember(_) => (StatusCode::BAD_REQUEST, "no-member"),
         PlanError::NotJoined(_) => (StatusCode::BAD_REQUEST, "not-joined"),
-        PlanError::Silent(_) => (StatusCode::CONFLICT, "silent"),
-        PlanError::Answers(_) => (StatusCode::CONFLICT, "answers"),
-        PlanError::Apart(_) => (StatusCode::CONFLICT, "apart"),
-        PlanError::NoVote => (StatusCode::CONFLICT, "no-vote"),
-        PlanError::Majority => (StatusCode::CONFLICT, "majority"),
-        PlanError::Member(_) => (StatusCode::BAD_REQUEST, "member"),
+        PlanError::NodeUnreachable(_) => (StatusCode::CONFLICT, "silent"),
+        PlanError::NodeStillAlive(_) => (StatusCode::CONFLICT, "answers"),
+        PlanError::SurvivorUnavailable(_) => (StatusCode::CONFLICT, "apart"),
+        PlanError::CannotVote => (StatusCode::CONFLICT, "no-vote"),
+        PlanError::MajorityAvailable => (StatusCode::CONFLICT, "majority"),
+        PlanError::AlreadyMember(_) => (StatusCode::BAD_REQUEST, "member"),
         PlanError::Removed(_) => (StatusCode::BAD_REQUEST, "removed"),
         PlanError::Impossible(_) => (StatusCode::BAD_REQUEST, "impossible"),
-        PlanError::NotAlone => (StatusCode::CONFLICT, "not-alone"),
+        PlanError::SplitNotExclusive => (StatusCode::CONFLICT, "not-alone"),
         PlanError::TooMany => (StatusCode::BAD_REQUEST, "too-many-changes"),
-        PlanError::UnderWay { .. } => (StatusCode::CONFLICT, "under-way"),
-        PlanError::Still => (StatusCode::CONFLICT, "nothing-moves"),
-        PlanError::Outdated => (StatusCode::CONFLICT, "outdated"),
+        PlanError::TransfersInProgress { .. } => (StatusCode::CONFLICT, "under-way"),
+        PlanError::NoTransfers => (StatusCode::CONFLICT, "nothing-moves"),
+        PlanError::StalePlan => (StatusCode::CONFLICT, "outdated"),
         PlanError::Busy => (StatusCode::CONFLICT, "busy"),
-        PlanError::TooFew => (StatusCode::SERVICE_UNAVAILABLE, "too-few"),
-        PlanError::Undecided => (StatusCode::SERVICE_UNAVAILABLE, "undecided"),
+        PlanError::NoMajority => (StatusCode::SERVICE_UNAVAILABLE, "too-few"),
+        PlanError::OutcomeUnknown => (StatusCode::SERVICE_UNAVAILABLE, "undecided"),
         PlanError::Committed => (StatusCode::CONFLICT, "committed"),
-        PlanError::Missed => (StatusCode::SERVICE_UNAVAILABLE, "missed"),
+        PlanError::LayoutChanged => (StatusCode::SERVICE_UNAVAILABLE, "missed"),
     };
     HttpError::new(status, code, error.to_string())
 }
@@ -109,7 +110,7 @@ fn refused(error: &PlanError) -> HttpError {
 /// Members that are lost for good.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Lost {
+struct UnsafeRecoverBody {
     lost: Vec<String>,
     /// Whether to accept the loss of data that only these members had. Otherwise, the response only describes that loss.
     #[serde(default)]
@@ -117,55 +118,60 @@ struct Lost {
 }
 
 /// Continues without members that are lost for good, or describes the data that would be lost.
-pub(crate) async fn force(handle: &Handle, parts: &Parts, body: Body) -> Result<Response, HttpError> {
-    let Lost { lost, accept } = parse(handle, parts, body).await?;
+pub(crate) async fn unsafe_recover(
+    handle: &Handle,
+    parts: &Parts,
+    body: Body,
+) -> Result<Response, HttpError> {
+    let UnsafeRecoverBody { lost, accept } = parse(handle, parts, body).await?;
     let lost = lost.iter().map(|node| id(node)).collect::<Result<Vec<_>, _>>()?;
     if accept {
-        return plan(handle, PlanCommand::Force(lost)).await;
+        return plan(handle, PlanCommand::UnsafeRecover(lost)).await;
     }
-    match handle.ask(ClientRequest::Forfeits(lost)).await {
-        Some(Answer::Forfeits(Ok(forfeits))) => Ok(json_page(&json!({
-            "partitions": forfeits.partitions,
-            "gone": forfeits.gone,
-            "thinned": forfeits.thinned,
-            "n": forfeits.replicas,
-            "members": forfeits.members,
+    match handle.request(ClientRequest::EstimateDataLoss(lost)).await {
+        Some(Answer::EstimateDataLoss(Ok(report))) => Ok(json_response(&json!({
+            "partitions": report.partitions,
+            "gone": report.lost,
+            "thinned": report.quorum_lost,
+            "n": report.replicas,
+            "members": report.members,
         }))),
-        Some(Answer::Forfeits(Err(error))) => Err(refused(&error)),
-        _ => Err(HttpError::going_down(false)),
+        Some(Answer::EstimateDataLoss(Err(error))) => Err(plan_error(&error)),
+        _ => Err(HttpError::shutting_down(false)),
     }
 }
 
 pub(crate) async fn get(handle: &Handle) -> Result<Response, HttpError> {
-    match handle.ask(ClientRequest::Ring).await {
-        Some(Answer::Ring { layout, addresses }) => Ok(json_page(&render_ring(&layout, &addresses))),
-        _ => Err(HttpError::going_down(false)),
+    match handle.request(ClientRequest::Ring).await {
+        Some(Answer::Ring { layout, addresses }) => Ok(json_response(&render_ring(&layout, &addresses))),
+        _ => Err(HttpError::shutting_down(false)),
     }
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Hold {
+struct PauseBody {
     hold: bool,
 }
 
 /// Pauses or resumes copying to new owners.
 pub(crate) async fn hold(handle: &Handle, parts: &Parts, body: Body) -> Result<Response, HttpError> {
-    let Hold { hold } = parse(handle, parts, body).await?;
-    transfers(handle, ClientRequest::HoldTransfers(hold)).await
+    let PauseBody { hold } = parse(handle, parts, body).await?;
+    transfers(handle, ClientRequest::PauseTransfers(hold)).await
 }
 
 pub(crate) async fn transfers(handle: &Handle, request: ClientRequest) -> Result<Response, HttpError> {
-    match handle.ask(request).await {
-        Some(Answer::Transfers(view)) => Ok(json_page(&render_transfers(&view))),
-        _ => Err(HttpError::going_down(false)),
+    match handle.request(request).await {
+        Some(Answer::Transfers(view)) => Ok(json_response(&render_transfers(&view))),
+        _ => Err(HttpError::shutting_down(false)),
     }
 }
 
 fn render_ring(layout: &Layout, addresses: &[(NodeId, Vec<String>)]) -> Value {
     let joined = addresses.iter().filter(|(node, _)| !layout.is_member(*node));
     let joined = joined.map(|(node, at)| json!({ "id": node.to_string(), "addresses": at }));
-    let owned = |id| layout.partitions().filter(|partition| layout.slot_of(*partition, id).is_some()).count();
+    let owned =
+        |id| layout.partitions().filter(|partition| layout.replica_index(*partition, id).is_some()).count();
     let member = |member: &Member| {
         json!({
             "id": member.id.to_string(),
@@ -179,9 +185,9 @@ fn render_ring(layout: &Layout, addresses: &[(NodeId, Vec<String>)]) -> Value {
     json!({
         "generation": layout.generation(),
         "version": layout.version(),
-        "n": layout.replicas(),
+        "n": layout.replication_factor(),
         "partitions": layout.partitions().len(),
-        "moving": layout.moving().count(),
+        "moving": layout.transferring().count(),
         "members": layout.members().iter().map(member).collect::<Vec<_>>(),
         "joined": joined.collect::<Vec<_>>(),
         "removed": layout.roster().removed.iter().map(NodeId::to_string).collect::<Vec<_>>(),
@@ -192,7 +198,7 @@ pub(crate) fn render_plan(view: &PlanView) -> Value {
     let node = |node: &PlanNode| {
         json!({
             "id": node.id.to_string(),
-            "state": state(node.state),
+            "state": state_name(node.state),
             "zone": node.zone,
             "weight": node.weight,
             "before": node.before,
@@ -203,15 +209,15 @@ pub(crate) fn render_plan(view: &PlanView) -> Value {
         "layout": { "generation": view.layout.generation, "version": view.layout.version },
         "changes": view.changes.iter().map(render_change).collect::<Vec<_>>(),
         "n": { "before": view.replicas.0, "after": view.replicas.1 },
-        "q": { "before": view.q.0, "after": view.q.1 },
+        "q": { "before": view.partition_count.0, "after": view.partition_count.1 },
         "nodes": view.nodes.iter().map(node).collect::<Vec<_>>(),
         "partitions": view.partitions,
-        "copies": view.copies,
+        "copies": view.moved_replicas,
         "bytes": view.bytes,
-        "crowded": view.crowded,
-        "moving": view.moving,
-        "gone": view.gone,
-        "thinned": view.thinned,
+        "crowded": view.zone_imbalanced,
+        "moving": view.transferring,
+        "gone": view.lost,
+        "thinned": view.quorum_lost,
     })
 }
 
@@ -221,7 +227,7 @@ fn render_change(change: &PlanChange) -> String {
             format!("add {id}, weight {weight}")
         }
         PlanChange::Add(Member { id, zone, weight }) => format!("add {id}, zone {zone}, weight {weight}"),
-        PlanChange::Forget(id) => format!("forget {id}"),
+        PlanChange::ForceRemove(id) => format!("forget {id}"),
         PlanChange::Remove(id) => format!("remove {id}"),
         PlanChange::Revoke(id) => format!("refuse the client {id}"),
         PlanChange::Replace { old, new } => format!("replace {old} by {new}"),
@@ -236,21 +242,21 @@ fn render_transfers(view: &TransfersView) -> Value {
     let node = |node: &TransferNode| {
         json!({
             "id": node.id.to_string(),
-            "state": state(node.state),
+            "state": state_name(node.state),
             "leaving": node.is_leaving,
-            "answered": node.has_answered,
+            "answered": node.has_responded,
             "has_layout": node.has_layout,
-            "arriving": node.arriving,
+            "arriving": node.inbound,
             "complete": node.complete,
-            "hands_over": node.keeps,
+            "hands_over": node.has_pending_handoff,
         })
     };
     json!({
         "layout": { "generation": view.layout.generation, "version": view.layout.version },
-        "held": view.is_held,
-        "joining": view.joining,
-        "leaving": view.leaving,
-        "lacks_owners": view.lacks_owners,
+        "held": view.is_paused,
+        "joining": view.write_both_read_old,
+        "leaving": view.write_both_read_new,
+        "lacks_owners": view.is_under_replicated,
         "nodes": view.nodes.iter().map(node).collect::<Vec<_>>(),
     })
 }

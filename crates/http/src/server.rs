@@ -6,10 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum_core::body::Body;
-use gramme_runtime::driver::Holder;
-use gramme_runtime::interfaces::connections::{BUFFER, Connections, Place, owner};
-use gramme_runtime::interfaces::sockets::{self, DRAIN, READS_WITHIN, Stream};
-use gramme_runtime::interfaces::threads::Threads;
+use gramme_runtime::driver::ClientId;
+use gramme_runtime::interfaces::connections::{
+    ConnectionPermit, Connections, READ_BUFFER_BYTES, client_network,
+};
+use gramme_runtime::interfaces::sockets::{self, DRAIN_TIMEOUT, Stream, WRITE_TIMEOUT};
+use gramme_runtime::interfaces::threads::ClientThreads;
 use gramme_transport::TlsServer;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -22,16 +24,16 @@ use tokio::task::JoinSet;
 use tokio_io_timeout::TimeoutStream;
 use tokio_util::io::{InspectReader, InspectWriter};
 
-use crate::{Served, answer};
+use crate::{RequestContext, handle_request};
 
 /// Timeout for receiving a request's headers, and therefore also for idle connections. Load balancers keep those for up to ten
 /// minutes, and take it for an error if the other side closes them first.
-const HEADERS_WITHIN: Duration = Duration::from_secs(620);
+const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(620);
 /// How requests for health checks begin.
-const CHECKS: [&[u8]; 2] = [b"GET /livez", b"GET /readyz"];
+const HEALTH_CHECK_PREFIXES: [&[u8]; 2] = [b"GET /livez", b"GET /readyz"];
 /// As many bytes as tell them from others.
-const FIRST: usize = 11;
-const NOT_ENCRYPTED: &[u8] =
+const PEEK_BYTES: usize = 11;
+const PLAINTEXT_ERROR_RESPONSE: &[u8] =
     b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-type: text/plain\r\n\r\n\
     this port speaks HTTPS; `gramme ca` prints the certificate for --ca\n";
 
@@ -42,100 +44,111 @@ const NOT_ENCRYPTED: &[u8] =
 pub async fn serve(
     listener: TcpListener,
     tls: Option<Arc<TlsServer>>,
-    served: Served,
-    (connections, threads): (Arc<Connections>, Arc<Threads>),
+    context: RequestContext,
+    (connections, threads): (Arc<Connections>, Arc<ClientThreads>),
     stop: impl Future<Output = ()> + Send + 'static,
 ) {
     let graceful = GracefulShutdown::new();
     tokio::pin!(stop);
     tokio::select! {
-        () = sockets::warm_up(&served.handle.shared) => {}
+        () = sockets::warm_up(&context.handle.shared) => {}
         () = &mut stop => return,
     }
-    let mut silent = JoinSet::new();
+    let mut idle = JoinSet::new();
     loop {
         tokio::select! {
             (stream, peer) = sockets::accept(&listener) => {
-                silent.spawn(begin(stream, peer.ip(), connections.enter(owner(peer.ip())), tls.is_some()));
+                idle.spawn(peek_first_bytes(stream, peer.ip(), connections.admit(client_network(peer.ip())), tls.is_some()));
             }
-            Some(begun) = silent.join_next() => {
-                let Ok(Some(begun)) = begun else { continue };
-                let thread = if begun.is_check { Handle::current() } else { threads.next().clone() };
-                thread.spawn(converse(begun, served.clone(), tls.clone(), graceful.watcher()));
+            Some(accepted) = idle.join_next() => {
+                let Ok(Some(accepted)) = accepted else { continue };
+                let thread = if accepted.is_health_check { Handle::current() } else { threads.next().clone() };
+                thread.spawn(serve_connection(accepted, context.clone(), tls.clone(), graceful.watcher()));
             }
             () = &mut stop => break,
         }
     }
-    drop((listener, silent));
+    drop((listener, idle));
     tokio::select! {
         () = graceful.shutdown() => {}
-        () = tokio::time::sleep(DRAIN) => tracing::warn!("aborted requests that were still in progress"),
+        () = tokio::time::sleep(DRAIN_TIMEOUT) => tracing::warn!("aborted requests that were still in progress"),
     }
 }
 
 /// A connection on which something has arrived. Its socket belongs to no runtime yet.
-struct Begun {
+struct AcceptedConnection {
     stream: std::net::TcpStream,
     peer: IpAddr,
-    place: Place,
+    permit: ConnectionPermit,
     /// Whether its first request is a health check.
-    is_check: bool,
+    is_health_check: bool,
 }
 
 /// Waits for the first bytes of a client.
-async fn begin(stream: TcpStream, peer: IpAddr, place: Place, is_encrypted: bool) -> Option<Begun> {
-    let mut first = [0; FIRST];
+async fn peek_first_bytes(
+    stream: TcpStream,
+    peer: IpAddr,
+    permit: ConnectionPermit,
+    is_encrypted: bool,
+) -> Option<AcceptedConnection> {
+    let mut first = [0; PEEK_BYTES];
     let read = tokio::select! {
-        read = tokio::time::timeout(HEADERS_WITHIN, stream.peek(&mut first)) => read.ok()?.ok()?,
-        () = place.ended() => return None,
+        read = tokio::time::timeout(HEADER_READ_TIMEOUT, stream.peek(&mut first)) => read.ok()?.ok()?,
+        () = permit.evicted() => return None,
     };
-    let is_check = !is_encrypted && CHECKS.iter().any(|check| first[..read].starts_with(check));
-    Some(Begun { stream: stream.into_std().ok()?, peer, place, is_check })
+    let is_health_check =
+        !is_encrypted && HEALTH_CHECK_PREFIXES.iter().any(|check| first[..read].starts_with(check));
+    Some(AcceptedConnection { stream: stream.into_std().ok()?, peer, permit, is_health_check })
 }
 
 /// Answers the requests of one connection.
-async fn converse(begun: Begun, served: Served, tls: Option<Arc<TlsServer>>, watcher: Watcher) {
-    let Begun { stream, peer, place, is_check } = begun;
+async fn serve_connection(
+    accepted: AcceptedConnection,
+    context: RequestContext,
+    tls: Option<Arc<TlsServer>>,
+    watcher: Watcher,
+) {
+    let AcceptedConnection { stream, peer, permit, is_health_check } = accepted;
     let is_local = stream.local_addr().is_ok_and(|own| sockets::is_local(peer, own.ip()));
-    let handle = served.handle.held_by(Holder::Address(owner(peer)));
-    let served = Arc::new(Served { handle, peer, is_local, ..served });
-    let place = Arc::new(place);
-    let used = Arc::clone(&place);
+    let handle = context.handle.for_client(ClientId::Address(client_network(peer)));
+    let context = Arc::new(RequestContext { handle, peer, is_local, ..context });
+    let permit = Arc::new(permit);
+    let task_permit = Arc::clone(&permit);
     // A task of its own, so that its place is not looked at for each request. It ends when the set is dropped.
-    let mut answered = JoinSet::from_iter([async move {
-        if let Some(stream) = sockets::open(stream, tls.as_deref(), NOT_ENCRYPTED).await {
+    let mut task = JoinSet::from_iter([async move {
+        if let Some(stream) = sockets::open(stream, tls.as_deref(), PLAINTEXT_ERROR_RESPONSE).await {
             // The client broke off the connection.
-            let _ = watcher.watch(connection(stream, served, used, !is_check)).await;
+            let _ = watcher.watch(connection(stream, context, task_permit, !is_health_check)).await;
         }
     }]);
     tokio::select! {
-        _ = answered.join_next() => {}
-        () = place.ended() => {}
+        _ = task.join_next() => {}
+        () = permit.evicted() => {}
     }
 }
 
 /// One for a health check ends with the answer, so that other requests can't follow it to its thread.
 fn connection(
     stream: Box<dyn Stream>,
-    served: Arc<Served>,
-    place: Arc<Place>,
-    may_stay: bool,
+    context: Arc<RequestContext>,
+    permit: Arc<ConnectionPermit>,
+    keep_alive: bool,
 ) -> impl GracefulConnection<Error = hyper::Error> {
-    let reading = Arc::clone(&place);
-    let stream = InspectReader::new(stream, move |_| reading.note_use());
-    let mut stream = TimeoutStream::new(InspectWriter::new(stream, move |_| place.note_use()));
-    stream.set_write_timeout(Some(READS_WITHIN));
+    let read_permit = Arc::clone(&permit);
+    let stream = InspectReader::new(stream, move |_| read_permit.mark_used());
+    let mut stream = TimeoutStream::new(InspectWriter::new(stream, move |_| permit.mark_used()));
+    stream.set_write_timeout(Some(WRITE_TIMEOUT));
     let stream = Box::pin(stream);
     let mut builder = http1::Builder::new();
     builder
         .timer(TokioTimer::new())
-        .header_read_timeout(HEADERS_WITHIN)
+        .header_read_timeout(HEADER_READ_TIMEOUT)
         .half_close(true)
-        .keep_alive(may_stay)
-        .max_buf_size(BUFFER);
+        .keep_alive(keep_alive)
+        .max_buf_size(READ_BUFFER_BYTES);
     let service = service_fn(move |request: hyper::Request<Incoming>| {
-        let served = Arc::clone(&served);
-        async move { Ok::<_, Infallible>(answer(&served, request.map(Body::new)).await) }
+        let context = Arc::clone(&context);
+        async move { Ok::<_, Infallible>(handle_request(&context, request.map(Body::new)).await) }
     });
     builder.serve_connection(TokioIo::new(stream), service)
 }

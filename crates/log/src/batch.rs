@@ -8,8 +8,8 @@ use bytes::Bytes;
 
 use crate::error::AppendError;
 
-const CHANGES: u8 = 1;
-const SNAPSHOT: u8 = 2;
+const KIND_CHANGES: u8 = 1;
+const KIND_SNAPSHOT: u8 = 2;
 
 /// A valid batch, as it is on the disk.
 pub(crate) struct Batch(Bytes);
@@ -17,12 +17,12 @@ pub(crate) struct Batch(Bytes);
 impl Batch {
     /// Records that change the state.
     pub(crate) fn changes(records: impl IntoIterator<Item: AsRef<[u8]>>) -> Result<Self, AppendError> {
-        Self::new(CHANGES, records)
+        Self::new(KIND_CHANGES, records)
     }
 
     /// Records that build the state from its default, and so replace all earlier ones.
     pub(crate) fn snapshot(records: Vec<Vec<u8>>) -> Result<Self, AppendError> {
-        Self::new(SNAPSHOT, records)
+        Self::new(KIND_SNAPSHOT, records)
     }
 
     fn new(kind: u8, records: impl IntoIterator<Item: AsRef<[u8]>>) -> Result<Self, AppendError> {
@@ -37,14 +37,14 @@ impl Batch {
     }
 
     /// `None` if these bytes are no batch.
-    pub(crate) fn read(bytes: Bytes) -> Option<Self> {
-        matches!(bytes.first()?, &(CHANGES | SNAPSHOT)).then_some(Self(bytes)).filter(|batch| {
+    pub(crate) fn decode(bytes: Bytes) -> Option<Self> {
+        matches!(bytes.first()?, &(KIND_CHANGES | KIND_SNAPSHOT)).then_some(Self(bytes)).filter(|batch| {
             1 + batch.records().map(|record| 4 + record.len()).sum::<usize>() == batch.0.len()
         })
     }
 
     pub(crate) fn is_snapshot(&self) -> bool {
-        self.0[0] == SNAPSHOT
+        self.0[0] == KIND_SNAPSHOT
     }
 
     pub(crate) fn bytes(&self) -> &[u8] {
@@ -67,14 +67,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn golden() {
+    fn batch_format_matches_golden_file() {
         let batches = [Batch::changes(["one", ""]), Batch::snapshot(vec![b"all".to_vec()])];
-        for (batch, golden) in batches.into_iter().zip(include_str!("../tests/golden/batch-1.hex").lines()) {
+        for (batch, batch_format_matches_golden_file) in
+            batches.into_iter().zip(include_str!("../tests/golden/batch-1.hex").lines())
+        {
             let bytes = batch.expect("small").0;
-            assert_eq!(bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>(), golden);
-            assert!(Batch::read(bytes.slice(..bytes.len() - 1)).is_none());
-            assert!(Batch::read(bytes).is_some());
+            assert_eq!(
+                bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>(),
+                batch_format_matches_golden_file
+            );
+            assert!(Batch::decode(bytes.slice(..bytes.len() - 1)).is_none());
+            assert!(Batch::decode(bytes).is_some());
         }
-        assert!(Batch::read(Bytes::new()).is_none() && Batch::read(Bytes::from_static(&[3])).is_none());
+        assert!(Batch::decode(Bytes::new()).is_none() && Batch::decode(Bytes::from_static(&[3])).is_none());
     }
 }

@@ -26,12 +26,12 @@ pub fn create_directories(path: &Path) -> io::Result<()> {
 }
 
 /// Creates a directory that only its owner may enter. Refuses an existing one that others may enter.
-pub fn make_private(path: &Path) -> io::Result<()> {
+pub fn create_private_dir(path: &Path) -> io::Result<()> {
     create_directories(path)?;
     let mode = fs::metadata(path)?.permissions().mode();
     if mode & 0o077 != 0 {
-        let why = format!("other users may enter it (mode {:o}); make it 0700", mode & 0o777);
-        return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
+        let reason = format!("other users may enter it (mode {:o}); make it 0700", mode & 0o777);
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
     }
     Ok(())
 }
@@ -45,12 +45,12 @@ pub fn private_options() -> OpenOptions {
 
 /// Replaces a file. After a crash, either the old or the new file is there.
 pub fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    write_beside(path, bytes)?;
-    put_in_place(path)
+    write_temp(path, bytes)?;
+    persist_temp(path)
 }
 
 /// Writes and syncs the replacement of a file without changing the file itself.
-pub fn write_beside(path: &Path, bytes: &[u8]) -> io::Result<()> {
+pub fn write_temp(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temporary = temporary_path(path);
     // A leftover file may have wider permissions, which opening it would keep. If removal fails, so does `create_new`.
     let _ = fs::remove_file(&temporary);
@@ -59,8 +59,8 @@ pub fn write_beside(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Replaces a file with the one that [`write_beside`] wrote.
-pub fn put_in_place(path: &Path) -> io::Result<()> {
+/// Replaces a file with the one that [`write_temp`] wrote.
+pub fn persist_temp(path: &Path) -> io::Result<()> {
     fs::rename(temporary_path(path), path)?;
     sync_parent(path)
 }
@@ -92,7 +92,7 @@ pub fn remove_directory(path: &Path) -> io::Result<()> {
 }
 
 /// How many bytes are free on the disk of a path, and how many there are.
-pub fn space(path: &Path) -> Option<(u64, u64)> {
+pub fn disk_space(path: &Path) -> Option<(u64, u64)> {
     let stat = rustix::fs::statvfs(path).ok()?;
     Some((stat.f_bavail.saturating_mul(stat.f_frsize), stat.f_blocks.saturating_mul(stat.f_frsize)))
 }
@@ -100,5 +100,5 @@ pub fn space(path: &Path) -> Option<(u64, u64)> {
 /// Whether less than `minimum` bytes are free.
 pub fn is_nearly_full(path: &Path, minimum: u64) -> bool {
     // If the file system does not answer, wait for a write to fail.
-    space(path).is_some_and(|(free, _)| free < minimum)
+    disk_space(path).is_some_and(|(free, _)| free < minimum)
 }

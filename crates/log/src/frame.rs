@@ -11,13 +11,13 @@
 use bytes::{Buf, BufMut, Bytes};
 
 pub(crate) const MAGIC: &[u8; 4] = b"GRFM";
-const CHECKED: usize = 4 + 4 + 8 + 8;
-pub(crate) const HEADER: usize = CHECKED + 4 + 4;
+const CHECKSUMMED_HEADER_BYTES: usize = 4 + 4 + 8 + 8;
+pub(crate) const HEADER_BYTES: usize = CHECKSUMMED_HEADER_BYTES + 4 + 4;
 
 /// Appends a frame to `out`. `encode` writes the batch.
-pub fn put_frame(
+pub fn encode_frame(
     out: &mut Vec<u8>,
-    store: &[u8; 16],
+    store_id: &[u8; 16],
     sequence: u64,
     synced: u64,
     encode: impl FnOnce(&mut Vec<u8>),
@@ -29,17 +29,18 @@ pub fn put_frame(
     out.put_u64_le(synced);
     out.put_u64_le(0);
     encode(out);
-    let length = (out.len() - start - HEADER) as u32;
+    let length = (out.len() - start - HEADER_BYTES) as u32;
     out[start + 4..start + 8].copy_from_slice(&length.to_le_bytes());
-    let header = checksum(store, &out[start..start + CHECKED]);
-    let batch = checksum(store, &out[start + HEADER..]);
-    out[start + CHECKED..start + CHECKED + 4].copy_from_slice(&header.to_le_bytes());
-    out[start + CHECKED + 4..start + HEADER].copy_from_slice(&batch.to_le_bytes());
+    let header = checksum(store_id, &out[start..start + CHECKSUMMED_HEADER_BYTES]);
+    let batch = checksum(store_id, &out[start + HEADER_BYTES..]);
+    out[start + CHECKSUMMED_HEADER_BYTES..start + CHECKSUMMED_HEADER_BYTES + 4]
+        .copy_from_slice(&header.to_le_bytes());
+    out[start + CHECKSUMMED_HEADER_BYTES + 4..start + HEADER_BYTES].copy_from_slice(&batch.to_le_bytes());
 }
 
-fn checksum(store: &[u8; 16], bytes: &[u8]) -> u32 {
+fn checksum(store_id: &[u8; 16], bytes: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
-    hasher.update(store);
+    hasher.update(store_id);
     hasher.update(bytes);
     hasher.finalize()
 }
@@ -51,26 +52,26 @@ pub(crate) struct Header {
     pub(crate) sequence: u64,
     /// Everything up to this sequence was synced when the frame was written.
     pub(crate) synced: u64,
-    batch: u32,
+    batch_checksum: u32,
 }
 
 impl Header {
     /// The header at the start of `bytes`, if it is valid.
-    pub(crate) fn read(store: &[u8; 16], bytes: &[u8]) -> Option<Self> {
-        let header = bytes.get(..HEADER).filter(|header| header.starts_with(MAGIC))?;
-        let (checked, mut sums) = header.split_at(CHECKED);
-        if checksum(store, checked) != sums.get_u32_le() {
+    pub(crate) fn decode(store_id: &[u8; 16], bytes: &[u8]) -> Option<Self> {
+        let header = bytes.get(..HEADER_BYTES).filter(|header| header.starts_with(MAGIC))?;
+        let (checked, mut checksums) = header.split_at(CHECKSUMMED_HEADER_BYTES);
+        if checksum(store_id, checked) != checksums.get_u32_le() {
             return None;
         }
         let mut rest = &checked[MAGIC.len()..];
         let length = rest.get_u32_le() as usize;
         let (sequence, synced) = (rest.get_u64_le(), rest.get_u64_le());
-        Some(Self { length, sequence, synced, batch: sums.get_u32_le() })
+        Some(Self { length, sequence, synced, batch_checksum: checksums.get_u32_le() })
     }
 
     /// The size of the whole frame in bytes.
     pub(crate) const fn size(&self) -> usize {
-        HEADER + self.length
+        HEADER_BYTES + self.length
     }
 }
 
@@ -81,23 +82,23 @@ pub struct Frame {
 }
 
 /// Takes a complete, valid frame from the front of `rest`.
-pub(crate) fn take_frame(store: &[u8; 16], rest: &mut Bytes) -> Option<Frame> {
-    let header = Header::read(store, rest)?;
-    let batch = rest.get(HEADER..header.size())?;
-    if checksum(store, batch) != header.batch {
+pub(crate) fn decode_frame(store_id: &[u8; 16], rest: &mut Bytes) -> Option<Frame> {
+    let header = Header::decode(store_id, rest)?;
+    let batch = rest.get(HEADER_BYTES..header.size())?;
+    if checksum(store_id, batch) != header.batch_checksum {
         return None;
     }
-    let batch = rest.split_to(header.size()).slice(HEADER..);
+    let batch = rest.split_to(header.size()).slice(HEADER_BYTES..);
     Some(Frame { sequence: header.sequence, batch })
 }
 
 /// Decodes any bytes as a frame, and as its content.
 pub fn fuzz(bytes: &Bytes) {
-    let store = [1; 16];
-    let _ = take_frame(&store, &mut bytes.clone());
+    let store_id = [1; 16];
+    let _ = decode_frame(&store_id, &mut bytes.clone());
     let mut framed = Vec::new();
-    put_frame(&mut framed, &store, 2, 1, |out| out.extend_from_slice(bytes));
-    assert!(take_frame(&store, &mut framed.into()).is_some_and(|frame| frame.batch == bytes));
+    encode_frame(&mut framed, &store_id, 2, 1, |out| out.extend_from_slice(bytes));
+    assert!(decode_frame(&store_id, &mut framed.into()).is_some_and(|frame| frame.batch == bytes));
 }
 
 #[cfg(test)]
@@ -106,16 +107,16 @@ mod tests {
 
     /// The format of all logs.
     #[test]
-    fn golden() {
+    fn frame_format_matches_golden_file() {
         let mut out = Vec::new();
-        put_frame(&mut out, &[7; 16], 3, 2, |out| out.extend_from_slice(b"batch"));
+        encode_frame(&mut out, &[7; 16], 3, 2, |out| out.extend_from_slice(b"batch"));
         let hex: String = out.iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(hex, include_str!("../tests/golden/frame-2.hex").trim());
         let mut bytes = Bytes::from(out);
-        assert!(take_frame(&[8; 16], &mut bytes.clone()).is_none(), "a frame of another store");
-        let header = Header::read(&[7; 16], &bytes).expect("a header");
+        assert!(decode_frame(&[8; 16], &mut bytes.clone()).is_none(), "a frame of another store");
+        let header = Header::decode(&[7; 16], &bytes).expect("a header");
         assert_eq!((header.sequence, header.synced, header.size()), (3, 2, bytes.len()));
-        let frame = take_frame(&[7; 16], &mut bytes).expect("a frame");
+        let frame = decode_frame(&[7; 16], &mut bytes).expect("a frame");
         assert_eq!((frame.sequence, &frame.batch[..], bytes.len()), (3, &b"batch"[..], 0));
     }
 }

@@ -12,13 +12,13 @@ use std::sync::{Condvar, Mutex, MutexGuard, PoisonError, RwLock};
 
 use crate::batch::Batch;
 use crate::error::{AppendError, OpenError};
-use crate::files::{lock, make_private, sync_directory};
-use crate::frame::put_frame;
-use crate::recover::{Oldest, oldest, resume, scan};
+use crate::files::{create_private_dir, lock, sync_directory};
+use crate::frame::encode_frame;
+use crate::recover::{FirstSegment, first_segment, resume, scan};
 use crate::writer::LogWriter;
 
 /// A new file begins when the current one reaches this size, in bytes.
-const SEGMENT: u64 = 32 << 20;
+const MAX_SEGMENT_BYTES: u64 = 32 << 20;
 
 type Apply<S> = Box<dyn Fn(&mut S, &[u8]) + Send + Sync>;
 
@@ -26,7 +26,7 @@ type Apply<S> = Box<dyn Fn(&mut S, &[u8]) + Send + Sync>;
 pub struct Log<S> {
     state: RwLock<S>,
     apply: Apply<S>,
-    waiting: Mutex<Waiting>,
+    pending: Mutex<PendingBatches>,
     written: Condvar,
     /// Only locked by the thread whose turn it is.
     writer: Mutex<LogWriter>,
@@ -35,14 +35,14 @@ pub struct Log<S> {
 
 /// Batches that are not on the disk yet.
 #[derive(Default)]
-struct Waiting {
+struct PendingBatches {
     batches: Vec<Batch>,
     /// How many batches there have been since the log was opened, and how many of them are synced and applied.
     appended: u64,
     applied: u64,
     is_writing: bool,
     /// Compactions that wait for their turn. They go first, and write for the others too.
-    compactions: usize,
+    waiting_compactions: usize,
     failed: Option<AppendError>,
 }
 
@@ -62,21 +62,21 @@ impl<S: Default> Log<S> {
         apply: impl Fn(&mut S, &[u8]) + Send + Sync + 'static,
     ) -> Result<Self, OpenError> {
         let path = path.as_ref();
-        let whole = std::path::absolute(path).map_err(OpenError::io(path))?;
-        let new = whole.ancestors().take_while(|directory| !directory.exists()).count();
-        make_private(path).map_err(OpenError::io(path))?;
+        let absolute = std::path::absolute(path).map_err(OpenError::io(path))?;
+        let new = absolute.ancestors().take_while(|directory| !directory.exists()).count();
+        create_private_dir(path).map_err(OpenError::io(path))?;
         // Otherwise the whole log could be gone after a loss of power.
-        whole.ancestors().skip(1).take(new).try_for_each(sync_directory).map_err(OpenError::io(path))?;
+        absolute.ancestors().skip(1).take(new).try_for_each(sync_directory).map_err(OpenError::io(path))?;
         let lock = lock(path)?;
-        let (state, writer) = match oldest(path)? {
+        let (state, writer) = match first_segment(path)? {
             Some(oldest) => replay(path, &oldest, &apply)?,
             None if lock.metadata().map_err(OpenError::io(path))?.len() > 0 => {
-                return Err(OpenError::damaged(path, "its files are missing"));
+                return Err(OpenError::corrupt(path, "its files are missing"));
             }
             None => {
                 // Nobody may guess it: a record that looks like a frame of this log would hide damage.
-                let store = (u128::from(random()) << 64 | u128::from(random())).to_le_bytes();
-                (S::default(), LogWriter::create(path, store, 1, 0).map_err(OpenError::io(path))?)
+                let store_id = (u128::from(random()) << 64 | u128::from(random())).to_le_bytes();
+                (S::default(), LogWriter::create(path, store_id, 1, 0).map_err(OpenError::io(path))?)
             }
         };
         // A lock file that is not empty says that there has been a log.
@@ -84,7 +84,7 @@ impl<S: Default> Log<S> {
         Ok(Self {
             state: RwLock::new(state),
             apply: Box::new(apply),
-            waiting: Mutex::default(),
+            pending: Mutex::default(),
             written: Condvar::new(),
             writer: Mutex::new(writer),
             _lock: lock,
@@ -96,8 +96,8 @@ impl<S: Default> Log<S> {
     ///
     /// # Panics
     /// If `apply` has panicked, and so left the state half changed.
-    pub fn read<T>(&self, look: impl FnOnce(&S) -> T) -> T {
-        look(&self.state.read().expect("`apply` has panicked"))
+    pub fn read<T>(&self, f: impl FnOnce(&S) -> T) -> T {
+        f(&self.state.read().expect("`apply` has panicked"))
     }
 
     /// Returns when the record survives a loss of power, and is applied. Threads that append at the same time share a sync.
@@ -114,17 +114,17 @@ impl<S: Default> Log<S> {
     /// As for [`Log::append`].
     pub fn append_all(&self, records: impl IntoIterator<Item: AsRef<[u8]>>) -> Result<(), AppendError> {
         let batch = Batch::changes(records)?;
-        let mut waiting = self.waiting();
-        waiting.failed.map_or(Ok(()), Err)?;
-        waiting.batches.push(batch);
-        waiting.appended += 1;
-        let own = waiting.appended;
-        while waiting.applied < own {
-            waiting.failed.map_or(Ok(()), Err)?;
-            waiting = if waiting.is_writing || waiting.compactions > 0 {
-                self.wait(waiting)
+        let mut pending = self.pending();
+        pending.failed.map_or(Ok(()), Err)?;
+        pending.batches.push(batch);
+        pending.appended += 1;
+        let sequence = pending.appended;
+        while pending.applied < sequence {
+            pending.failed.map_or(Ok(()), Err)?;
+            pending = if pending.is_writing || pending.waiting_compactions > 0 {
+                self.wait(pending)
             } else {
-                self.take_turn(waiting, |_| Ok(()))
+                self.commit_group(pending, |_| Ok(()))
             };
         }
         Ok(())
@@ -137,30 +137,30 @@ impl<S: Default> Log<S> {
     /// # Errors
     /// [`AppendError`]. No record is lost.
     pub fn compact(&self, records: impl FnOnce(&S) -> Vec<Vec<u8>>) -> Result<(), AppendError> {
-        let mut waiting = self.waiting();
-        waiting.compactions += 1;
-        while waiting.is_writing {
-            waiting = self.wait(waiting);
+        let mut pending = self.pending();
+        pending.waiting_compactions += 1;
+        while pending.is_writing {
+            pending = self.wait(pending);
         }
-        waiting.compactions -= 1;
-        waiting.failed.map_or(Ok(()), Err)?;
+        pending.waiting_compactions -= 1;
+        pending.failed.map_or(Ok(()), Err)?;
         let mut fits = Ok(());
-        let waiting = self.take_turn(waiting, |writer| {
+        let pending = self.commit_group(pending, |writer| {
             let snapshot = Batch::snapshot(self.read(records)).inspect_err(|error| fits = Err(*error));
-            snapshot.map_or(Ok(()), |snapshot| replace(writer, snapshot))
+            snapshot.map_or(Ok(()), |snapshot| write_snapshot(writer, snapshot))
         });
-        waiting.failed.map_or(fits, Err)
+        pending.failed.map_or(fits, Err)
     }
 
     /// Writes and applies what all threads have appended by now, and does `then` before anybody else writes.
-    fn take_turn<'a>(
+    fn commit_group<'a>(
         &'a self,
-        mut waiting: MutexGuard<'a, Waiting>,
+        mut pending: MutexGuard<'a, PendingBatches>,
         then: impl FnOnce(&mut LogWriter) -> Result<(), AppendError>,
-    ) -> MutexGuard<'a, Waiting> {
-        waiting.is_writing = true;
-        let (batches, mut applied) = (std::mem::take(&mut waiting.batches), 0);
-        drop(waiting);
+    ) -> MutexGuard<'a, PendingBatches> {
+        pending.is_writing = true;
+        let (batches, mut applied) = (std::mem::take(&mut pending.batches), 0);
+        drop(pending);
         // The caller's functions may panic, and the other threads must not wait for ever then.
         let outcome = catch_unwind(AssertUnwindSafe(|| {
             let mut writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
@@ -171,34 +171,34 @@ impl<S: Default> Log<S> {
             applied = batches.len() as u64;
             then(&mut writer)
         }));
-        let mut waiting = self.waiting();
-        waiting.is_writing = false;
-        waiting.applied += applied;
-        waiting.failed = outcome.as_ref().map_or(Some(AppendError::Final), |written| written.err());
+        let mut pending = self.pending();
+        pending.is_writing = false;
+        pending.applied += applied;
+        pending.failed = outcome.as_ref().map_or(Some(AppendError::Poisoned), |written| written.err());
         self.written.notify_all();
-        outcome.map_or_else(|panic| resume_unwind(panic), |_| waiting)
+        outcome.map_or_else(|panic| resume_unwind(panic), |_| pending)
     }
 
-    fn wait<'a>(&self, waiting: MutexGuard<'a, Waiting>) -> MutexGuard<'a, Waiting> {
-        self.written.wait(waiting).unwrap_or_else(PoisonError::into_inner)
+    fn wait<'a>(&self, pending: MutexGuard<'a, PendingBatches>) -> MutexGuard<'a, PendingBatches> {
+        self.written.wait(pending).unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    fn pending(&self) -> MutexGuard<'_, PendingBatches> {
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 fn replay<S: Default>(
     path: &Path,
-    oldest: &Oldest,
+    oldest: &FirstSegment,
     apply: &impl Fn(&mut S, &[u8]),
 ) -> Result<(S, LogWriter), OpenError> {
     // A crash may leave the later part of the records that a snapshot replaces. They mean nothing without the earlier part.
-    let mut state = (oldest.first == 1).then(S::default);
-    let scanned = scan(path, oldest.store, oldest.number, oldest.first - 1, |frame| {
+    let mut state = (oldest.first_sequence == 1).then(S::default);
+    let scan_result = scan(path, oldest.store_id, oldest.number, oldest.first_sequence - 1, |frame| {
         let unknown =
-            || OpenError::damaged(path, "another program, or a later version, has written this log");
-        let batch = Batch::read(frame.batch).ok_or_else(unknown)?;
+            || OpenError::corrupt(path, "another program, or a later version, has written this log");
+        let batch = Batch::decode(frame.batch).ok_or_else(unknown)?;
         if batch.is_snapshot() {
             state = Some(S::default());
         }
@@ -206,34 +206,43 @@ fn replay<S: Default>(
         Ok(())
     })?;
     let state = state
-        .ok_or_else(|| OpenError::damaged(path, "its snapshot is damaged, or earlier files are missing"))?;
-    Ok((state, resume(path, oldest.store, scanned)?.writer))
+        .ok_or_else(|| OpenError::corrupt(path, "its snapshot is damaged, or earlier files are missing"))?;
+    Ok((state, resume(path, oldest.store_id, scan_result)?.writer))
 }
 
 /// Never tries again after a failed sync: the kernel may have dropped the data, and would then report success.
 fn write(writer: &mut LogWriter, batches: &[Batch]) -> Result<(), AppendError> {
-    let (mut frames, synced) = (Vec::new(), writer.last());
+    let (mut frames, synced) = (Vec::new(), writer.last_sequence());
     for (sequence, batch) in (synced + 1..).zip(batches) {
-        put_frame(&mut frames, &writer.store, sequence, synced, |out| out.extend_from_slice(batch.bytes()));
+        encode_frame(&mut frames, &writer.store_id, sequence, synced, |out| {
+            out.extend_from_slice(batch.bytes())
+        });
     }
     let appended = writer.append(&frames, synced + batches.len() as u64);
     // Also if the disk is full: what was taken back must not be there after a loss of power.
-    writer.sync().map_err(|_| AppendError::Final)?;
+    writer.sync().map_err(|_| AppendError::Poisoned)?;
     appended?;
-    if writer.open_bytes() > SEGMENT { writer.rotate().map_err(|_| AppendError::Final) } else { Ok(()) }
+    if writer.open_bytes() > MAX_SEGMENT_BYTES {
+        writer.rotate().map_err(|_| AppendError::Poisoned)
+    } else {
+        Ok(())
+    }
 }
 
 /// Writes a snapshot into a new file, and deletes the files before it.
-fn replace(writer: &mut LogWriter, snapshot: Batch) -> Result<(), AppendError> {
+fn write_snapshot(writer: &mut LogWriter, snapshot: Batch) -> Result<(), AppendError> {
     let is_full = |error: &std::io::Error| error.kind() == std::io::ErrorKind::StorageFull;
-    writer.rotate().map_err(|error| if is_full(&error) { AppendError::Full } else { AppendError::Final })?;
-    let needed = writer.first_needed(writer.last());
+    writer
+        .rotate()
+        .map_err(|error| if is_full(&error) { AppendError::DiskFull } else { AppendError::Poisoned })?;
+    let needed = writer.first_needed_segment(writer.last_sequence());
     write(writer, &[snapshot])?;
     // One by one, so that a loss of power leaves no gap.
-    let mut numbers = writer.first_number() + 1..=needed;
-    let dropped =
-        numbers.try_for_each(|at| writer.drop_before(at).and_then(|()| sync_directory(&writer.directory)));
-    dropped.map_err(|_| AppendError::Final)
+    let mut numbers = writer.first_segment_number() + 1..=needed;
+    let dropped = numbers.try_for_each(|at| {
+        writer.delete_segments_before(at).and_then(|()| sync_directory(&writer.directory))
+    });
+    dropped.map_err(|_| AppendError::Poisoned)
 }
 
 /// Each `RandomState` has keys of its own.

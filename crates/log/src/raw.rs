@@ -8,10 +8,10 @@
 //! the file's new length as well (and wait for a journal, if there is one). Overwriting zeros needs only one write. A
 //! completed segment has no zeros after its last frame.
 
-pub use crate::error::is_damage;
+pub use crate::error::is_corruption;
 pub use crate::files::*;
 #[doc(hidden)]
 pub use crate::frame::fuzz;
-pub use crate::frame::{Frame, put_frame};
-pub use crate::recover::{Recovered, continue_after_damage, recover};
+pub use crate::frame::{Frame, encode_frame};
+pub use crate::recover::{RecoveredLog, recover, resume_after_corruption};
 pub use crate::writer::LogWriter;

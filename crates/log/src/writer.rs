@@ -12,10 +12,10 @@ use crate::error::AppendError;
 use crate::files::{private_options, sync_directory};
 
 pub(crate) const MAGIC: &[u8; 8] = b"GRMLOG02";
-pub(crate) const HEADER: usize = 8 + 8 + 16 + 8 + 4;
+pub(crate) const HEADER_BYTES: usize = 8 + 8 + 16 + 8 + 4;
 /// How many zeros are written ahead at once.
-const AHEAD: usize = 1 << 20;
-static ZEROS: [u8; AHEAD] = [0; AHEAD];
+const PREALLOCATE_BYTES: usize = 1 << 20;
+static ZEROS: [u8; PREALLOCATE_BYTES] = [0; PREALLOCATE_BYTES];
 
 #[derive(Debug)]
 pub(crate) struct Segment {
@@ -29,7 +29,7 @@ pub(crate) struct Segment {
 #[derive(Debug)]
 pub struct LogWriter {
     pub(crate) directory: PathBuf,
-    pub(crate) store: [u8; 16],
+    pub(crate) store_id: [u8; 16],
     pub(crate) file: File,
     /// The length of the open segment's file, including the zeros.
     pub(crate) reserved: u64,
@@ -39,38 +39,42 @@ pub struct LogWriter {
 
 impl LogWriter {
     /// Creates segment `number`, whose first frame will follow the sequence `last`.
-    pub fn create(directory: &Path, store: [u8; 16], number: u64, last: u64) -> io::Result<Self> {
-        let file = create_segment(directory, store, number, last)?;
-        let segments = [Segment { number, last, bytes: HEADER as u64 }].into();
-        Ok(Self { directory: directory.to_owned(), store, file, reserved: HEADER as u64, segments })
+    pub fn create(directory: &Path, store_id: [u8; 16], number: u64, last: u64) -> io::Result<Self> {
+        let file = create_segment(directory, store_id, number, last)?;
+        let segments = [Segment { number, last, bytes: HEADER_BYTES as u64 }].into();
+        Ok(Self { directory: directory.to_owned(), store_id, file, reserved: HEADER_BYTES as u64, segments })
     }
 
-    /// Appends complete frames, the last of which has the sequence `last`. After [`AppendError::Full`], the log is
+    /// Appends complete frames, the last of which has the sequence `last`. After [`AppendError::DiskFull`], the log is
     /// unchanged.
     pub fn append(&mut self, frames: &[u8], last: u64) -> Result<(), AppendError> {
-        let Some(open) = self.segments.back_mut() else { return Err(AppendError::Final) };
+        let Some(open) = self.segments.back_mut() else { return Err(AppendError::Poisoned) };
         let end = open.bytes + frames.len() as u64;
         if let Err(error) = self.file.write_all_at(frames, open.bytes) {
             // Remove a partly written frame, so that later frames do not follow it.
-            let taken_back = self.file.set_len(open.bytes);
+            let truncated = self.file.set_len(open.bytes);
             self.reserved = open.bytes;
             tracing::error!(%error, "cannot write to the commit log");
             let full = error.kind() == io::ErrorKind::StorageFull;
-            return Err(if full && taken_back.is_ok() { AppendError::Full } else { AppendError::Final });
+            return Err(if full && truncated.is_ok() {
+                AppendError::DiskFull
+            } else {
+                AppendError::Poisoned
+            });
         }
         open.bytes = end;
         open.last = last;
-        self.write_ahead(frames.len(), end);
+        self.preallocate(frames.len(), end);
         Ok(())
     }
 
     /// Writes zeros after `end` if the next frames would make the file longer. Skips this for large frames, for which it
     /// would only write everything twice.
-    fn write_ahead(&mut self, frames: usize, end: u64) {
-        if self.reserved < end + frames as u64 && frames < AHEAD / 4 {
+    fn preallocate(&mut self, frames: usize, end: u64) {
+        if self.reserved < end + frames as u64 && frames < PREALLOCATE_BYTES / 4 {
             // If there is no room for zeros, there may still be room for frames. Do not try again before the next segment.
             let is_written = self.file.write_all_at(&ZEROS, end).is_ok();
-            self.reserved = if is_written { end + AHEAD as u64 } else { u64::MAX };
+            self.reserved = if is_written { end + PREALLOCATE_BYTES as u64 } else { u64::MAX };
         }
     }
 
@@ -80,12 +84,12 @@ impl LogWriter {
     }
 
     /// The sequence of the last frame.
-    pub(crate) fn last(&self) -> u64 {
+    pub(crate) fn last_sequence(&self) -> u64 {
         self.segments.back().map_or(0, |open| open.last)
     }
 
     /// The number of the oldest segment.
-    pub(crate) fn first_number(&self) -> u64 {
+    pub(crate) fn first_segment_number(&self) -> u64 {
         self.segments.front().map_or(1, |oldest| oldest.number)
     }
 
@@ -105,25 +109,25 @@ impl LogWriter {
         self.file.set_len(self.reserved)?;
         self.sync()?;
         let (number, last) = self.segments.back().map_or((1, 0), |open| (open.number + 1, open.last));
-        let next = create_segment(&self.directory, self.store, number, last);
+        let next = create_segment(&self.directory, self.store_id, number, last);
         if next.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::StorageFull) {
             // Its name is needed when there is room. If even the file could not be made, there is nothing to remove.
             let _ = fs::remove_file(segment_path(&self.directory, number));
         }
         self.file = next?;
-        self.reserved = HEADER as u64;
-        self.segments.push_back(Segment { number, last, bytes: HEADER as u64 });
+        self.reserved = HEADER_BYTES as u64;
+        self.segments.push_back(Segment { number, last, bytes: HEADER_BYTES as u64 });
         Ok(())
     }
 
     /// The first segment with a frame after `sequence`, or the open one if there is none.
-    pub fn first_needed(&self, sequence: u64) -> u64 {
+    pub fn first_needed_segment(&self, sequence: u64) -> u64 {
         let open = self.segments.back().map_or(1, |open| open.number);
         self.segments.iter().find(|segment| segment.last > sequence).map_or(open, |segment| segment.number)
     }
 
     /// Deletes the segments before `number`.
-    pub fn drop_before(&mut self, number: u64) -> io::Result<()> {
+    pub fn delete_segments_before(&mut self, number: u64) -> io::Result<()> {
         while let Some(oldest) = self.segments.front().filter(|oldest| oldest.number < number) {
             if self.segments.len() == 1 {
                 break;
@@ -139,11 +143,11 @@ pub(crate) fn segment_path(directory: &Path, number: u64) -> PathBuf {
     directory.join(format!("{number:016x}.log"))
 }
 
-fn create_segment(directory: &Path, store: [u8; 16], number: u64, last: u64) -> io::Result<File> {
-    let mut header = Vec::with_capacity(HEADER);
+fn create_segment(directory: &Path, store_id: [u8; 16], number: u64, last: u64) -> io::Result<File> {
+    let mut header = Vec::with_capacity(HEADER_BYTES);
     header.extend_from_slice(MAGIC);
     header.put_u64_le(number);
-    header.extend_from_slice(&store);
+    header.extend_from_slice(&store_id);
     header.put_u64_le(last + 1);
     header.put_u32_le(crc32fast::hash(&header));
     let mut file = private_options().create_new(true).open(segment_path(directory, number))?;
@@ -162,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn small_frames_are_written_over_zeros_and_large_ones_are_not() {
+    fn segment_is_preallocated_only_for_small_frames() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let mut log = LogWriter::create(directory.path(), [1; 16], 1, 0).expect("a log");
         let frame = vec![1; 60_000];
@@ -173,11 +177,11 @@ mod tests {
                 free >= frame.len() as u64,
                 "the next frame would make the file longer: {free} bytes are free"
             );
-            assert!(free <= AHEAD as u64, "{free} bytes are written ahead");
+            assert!(free <= PREALLOCATE_BYTES as u64, "{free} bytes are written ahead");
         }
         log.rotate().expect("a next segment");
-        assert_eq!(length(&log), HEADER as u64);
-        log.append(&vec![1; AHEAD / 4], 100).expect("room on the disk");
+        assert_eq!(length(&log), HEADER_BYTES as u64);
+        log.append(&vec![1; PREALLOCATE_BYTES / 4], 100).expect("room on the disk");
         assert_eq!(length(&log), log.open_bytes());
     }
 }

@@ -9,9 +9,9 @@ use alloc::vec::Vec;
 use crate::{Leaf, Tree};
 
 /// How many levels a round goes down.
-const LEVELS: u8 = 4;
+const LEVELS_PER_ROUND: u8 = 4;
 /// The most subtrees in a question.
-const AT_ONCE: usize = 256;
+const MAX_SUBTREES_PER_REQUEST: usize = 256;
 
 /// All keys whose hash begins with the `depth` bits of `prefix`. Depth 0 is the whole tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -30,58 +30,59 @@ pub struct Subtree {
 ///     theirs.add(&key.to_le_bytes(), if key == 77 { b"2" } else { b"1" });
 /// }
 /// let (mut walk, mut leaves) = (Walk::new(), Vec::new());
-/// while let Some(question) = walk.question() {
+/// while let Some(question) = walk.next_request() {
 ///     let answer = theirs.sums(question); // Over the network.
-///     leaves.extend(walk.answer(&ours, &answer));
+///     leaves.extend(walk.handle_response(&ours, &answer));
 /// }
 /// assert_eq!(leaves, [ours.leaf_of_key(&77_u32.to_le_bytes())]);
 /// ```
 #[derive(Clone, Debug)]
-pub struct Walk {
+pub struct TreeDiff {
     /// Subtrees that may differ.
-    open: Vec<Subtree>,
-    asked: Vec<Subtree>,
+    pending: Vec<Subtree>,
+    in_flight: Vec<Subtree>,
 }
 
-impl Default for Walk {
+impl Default for TreeDiff {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl Walk {
+impl TreeDiff {
     /// A walk that begins at the root.
     #[must_use]
     pub fn new() -> Self {
-        Self { open: [Subtree { depth: 0, prefix: 0 }].into(), asked: Vec::new() }
+        Self { pending: [Subtree { depth: 0, prefix: 0 }].into(), in_flight: Vec::new() }
     }
 
     /// The subtrees whose sums the other side should send next ([`Tree::sums`]). `None` at the end of the walk. Asks again if
     /// the last question was not answered.
-    pub fn question(&mut self) -> Option<&[Subtree]> {
-        if self.asked.is_empty() {
-            self.asked = self.open.split_off(self.open.len().saturating_sub(AT_ONCE));
+    pub fn next_request(&mut self) -> Option<&[Subtree]> {
+        if self.in_flight.is_empty() {
+            self.in_flight =
+                self.pending.split_off(self.pending.len().saturating_sub(MAX_SUBTREES_PER_REQUEST));
         }
-        (!self.asked.is_empty()).then_some(&self.asked)
+        (!self.in_flight.is_empty()).then_some(&self.in_flight)
     }
 
     /// Takes the answer to the last question, and returns the leaves that are known to differ by now. A sum that is missing in
     /// the answer counts as different.
-    pub fn answer(&mut self, ours: &Tree, theirs: &[Leaf]) -> Vec<u32> {
+    pub fn handle_response(&mut self, ours: &Tree, theirs: &[Leaf]) -> Vec<u32> {
         let mut leaves = Vec::new();
-        for (at, subtree) in core::mem::take(&mut self.asked).into_iter().enumerate() {
+        for (index, subtree) in core::mem::take(&mut self.in_flight).into_iter().enumerate() {
             let Subtree { depth, prefix } = subtree;
-            if theirs.get(at) == Some(&ours.total(depth, prefix)) {
+            if theirs.get(index) == Some(&ours.total(depth, prefix)) {
                 continue;
             }
             if depth >= ours.bits() {
                 leaves.push(prefix);
                 continue;
             }
-            let below = LEVELS.min(ours.bits() - depth);
+            let below = LEVELS_PER_ROUND.min(ours.bits() - depth);
             let children = (0..1 << below)
                 .map(|child| Subtree { depth: depth + below, prefix: prefix << below | child });
-            self.open.extend(children);
+            self.pending.extend(children);
         }
         leaves
     }
@@ -91,8 +92,9 @@ impl Tree {
     /// The sums of subtrees, in the order of the question. O(leaves below them). Ends early if the question is too long or comes
     /// from a tree with more bits, so that everything counts as different there.
     #[must_use]
-    pub fn sums(&self, question: &[Subtree]) -> Vec<Leaf> {
-        let known = question.iter().take(AT_ONCE).take_while(|subtree| subtree.depth <= self.bits());
-        known.map(|subtree| self.total(subtree.depth, subtree.prefix)).collect()
+    pub fn sums(&self, request: &[Subtree]) -> Vec<Leaf> {
+        let valid =
+            request.iter().take(MAX_SUBTREES_PER_REQUEST).take_while(|subtree| subtree.depth <= self.bits());
+        valid.map(|subtree| self.total(subtree.depth, subtree.prefix)).collect()
     }
 }

@@ -9,8 +9,8 @@ mod diff;
 use alloc::vec;
 use alloc::vec::Vec;
 
+pub use diff::{Subtree, TreeDiff};
 use smallvec::SmallVec;
-pub use diff::{Subtree, Walk};
 
 /// The largest number of hash bits that a tree's leaves may tell apart.
 pub const MAX_BITS: u8 = 24;
@@ -22,11 +22,11 @@ pub struct Digest(pub u128);
 impl Digest {
     /// The digest of a row that adds nothing to its leaf and is not counted there: a key without a version. Replicas are
     /// equal whether or not they have already forgotten such a key.
-    pub const NOTHING: Self = Self(0);
+    pub const EMPTY: Self = Self(0);
 
     /// The digest of `key` with the versions that `clock` encodes.
     #[must_use]
-    pub fn of(key: &[u8], clock: &[u8]) -> Self {
+    pub fn new(key: &[u8], clock: &[u8]) -> Self {
         // One call costs less than a hasher that is fed in parts.
         let mut row = SmallVec::<[u8; 256]>::from_elem(0, 8 + key.len() + clock.len());
         row[..8].copy_from_slice(&(key.len() as u64).to_le_bytes());
@@ -48,13 +48,13 @@ pub struct Leaf {
 }
 
 impl Leaf {
-    /// Replaces `old` by `new`. `None` means that the key is not there, and so does [`Digest::NOTHING`].
+    /// Replaces `old` by `new`. `None` means that the key is not there, and so does [`Digest::EMPTY`].
     pub fn replace(&mut self, old: Option<Digest>, new: Option<Digest>) {
-        if let Some(old) = old.filter(|old| *old != Digest::NOTHING) {
+        if let Some(old) = old.filter(|old| *old != Digest::EMPTY) {
             self.count = self.count.wrapping_sub(1);
             self.sum = self.sum.wrapping_sub(old.0);
         }
-        if let Some(new) = new.filter(|new| *new != Digest::NOTHING) {
+        if let Some(new) = new.filter(|new| *new != Digest::EMPTY) {
             self.count = self.count.wrapping_add(1);
             self.sum = self.sum.wrapping_add(new.0);
         }
@@ -102,19 +102,19 @@ impl Tree {
 
     /// Adds a version of a key, which must not be in the tree yet. To replace a version, subtract the old one.
     pub fn add(&mut self, key: &[u8], version: &[u8]) {
-        self.replace(hash_of(key), None, Some(Digest::of(key, version)));
+        self.replace(hash_key(key), None, Some(Digest::new(key, version)));
     }
 
     /// Takes a version of a key out, which must be in the tree. The tree only keeps sums: if a version is added twice, or one is
     /// subtracted that is not there, its leaf is wrong from now on, and nothing notices.
     pub fn subtract(&mut self, key: &[u8], version: &[u8]) {
-        self.replace(hash_of(key), Some(Digest::of(key, version)), None);
+        self.replace(hash_key(key), Some(Digest::new(key, version)), None);
     }
 
     /// The number of the leaf that a key is in.
     #[must_use]
     pub fn leaf_of_key(&self, key: &[u8]) -> u32 {
-        self.leaf_of(hash_of(key))
+        self.leaf_of(hash_key(key))
     }
 
     /// The leaves, to be changed. They are allocated at the first change.
@@ -162,7 +162,7 @@ impl Tree {
     /// The trees of the lower and the upper half of the hashes: the same leaves, numbered with one bit less. A tree of a
     /// single leaf becomes itself and an empty tree.
     #[must_use]
-    pub fn halves(mut self) -> [Self; 2] {
+    pub fn split(mut self) -> [Self; 2] {
         let bits = self.bits.saturating_sub(1);
         let upper = if self.leaves.is_empty() { Vec::new() } else { self.leaves.split_off(1 << bits) };
         [self.leaves, upper].map(|leaves| Self { bits, leaves })
@@ -182,7 +182,7 @@ impl Tree {
 }
 
 /// Where a key lies: the first 64 bits of its hash.
-fn hash_of(key: &[u8]) -> u64 {
+fn hash_key(key: &[u8]) -> u64 {
     blake3::hash(key).as_bytes().first_chunk().map_or(0, |first| u64::from_be_bytes(*first))
 }
 

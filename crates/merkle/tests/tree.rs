@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gramme_merkle::{Digest, Leaf, Tree, Walk};
+use gramme_merkle::{Digest, Leaf, Tree, TreeDiff};
 use proptest::prelude::*;
 
 const BITS: u8 = 6;
 
-fn built(keys: &BTreeMap<u64, Digest>) -> Tree {
+fn build_tree(keys: &BTreeMap<u64, Digest>) -> Tree {
     let mut tree = Tree::new(BITS);
     for (&hash, &digest) in keys {
         tree.replace(hash, None, Some(digest));
@@ -27,7 +27,7 @@ proptest! {
             };
             tree.replace(hash, old, digest);
         }
-        let rebuilt = built(&keys);
+        let rebuilt = build_tree(&keys);
         for depth in 0..=BITS {
             for prefix in 0..1 << depth {
                 prop_assert_eq!(tree.total(depth, prefix), rebuilt.total(depth, prefix));
@@ -38,7 +38,7 @@ proptest! {
     }
 
     #[test]
-    fn leaves_survive_their_bytes(count in any::<u64>(), sum in any::<u128>()) {
+    fn leaf_encoding_round_trips(count in any::<u64>(), sum in any::<u128>()) {
         let leaf = Leaf { count, sum };
         prop_assert_eq!(Leaf::from_bytes(&leaf.to_bytes()), Some(leaf));
         prop_assert_eq!(Leaf::from_bytes(&leaf.to_bytes()[1..]), None);
@@ -46,69 +46,70 @@ proptest! {
 }
 
 /// The leaves in which two trees differ, and the number of sums that were sent.
-fn walked(ours: &Tree, theirs: &Tree) -> (BTreeSet<u32>, usize) {
-    let (mut walk, mut leaves, mut sums) = (Walk::new(), BTreeSet::new(), 0);
-    while let Some(question) = walk.question() {
-        assert!(question.len() <= 256);
-        let answer = theirs.sums(question);
-        sums += answer.len();
-        leaves.extend(walk.answer(ours, &answer));
+fn diff_trees(ours: &Tree, theirs: &Tree) -> (BTreeSet<u32>, usize) {
+    let (mut diff, mut leaves, mut sums) = (TreeDiff::new(), BTreeSet::new(), 0);
+    while let Some(request) = diff.next_request() {
+        assert!(request.len() <= 256);
+        let response = theirs.sums(request);
+        sums += response.len();
+        leaves.extend(diff.handle_response(ours, &response));
     }
     (leaves, sums)
 }
 
 proptest! {
     #[test]
-    fn a_walk_finds_the_leaves_that_differ(
+    fn diff_finds_exactly_differing_leaves(
         bits in 0..=11_u8,
         ours in prop::collection::btree_map(any::<u16>(), 0..3_u8, 0..200),
         changes in prop::collection::btree_map(any::<u16>(), 0..3_u8, 0..200),
     ) {
         let mut theirs = ours.clone();
         theirs.extend(changes);
-        let built = |keys: &BTreeMap<u16, u8>| {
+        let build_tree = |keys: &BTreeMap<u16, u8>| {
             let mut tree = Tree::new(bits);
             keys.iter().for_each(|(key, version)| tree.add(&key.to_le_bytes(), &[*version]));
             tree
         };
-        let (one, other) = (built(&ours), built(&theirs));
+        let (one, other) = (build_tree(&ours), build_tree(&theirs));
         let changed = theirs.iter().filter(|(key, version)| ours.get(key) != Some(version));
         let leaves: BTreeSet<_> = changed.map(|(key, _)| one.leaf_of_key(&key.to_le_bytes())).collect();
-        prop_assert_eq!(walked(&one, &other).0, leaves);
+        prop_assert_eq!(diff_trees(&one, &other).0, leaves);
     }
 }
 
 #[test]
-fn traffic_grows_with_the_difference() {
+fn diff_traffic_grows_with_difference() {
     let mut ours = Tree::new(12);
     (0..10_000_u32).for_each(|key| ours.add(&key.to_le_bytes(), b"1"));
     let mut theirs = ours.clone();
-    assert_eq!(walked(&ours, &theirs), (BTreeSet::new(), 1));
+    assert_eq!(diff_trees(&ours, &theirs), (BTreeSet::new(), 1));
     theirs.subtract(&7_u32.to_le_bytes(), b"1");
     theirs.add(&7_u32.to_le_bytes(), b"2");
     // The root, and sixteen for each four of the twelve levels.
-    assert_eq!(walked(&ours, &theirs), (BTreeSet::from([ours.leaf_of_key(&7_u32.to_le_bytes())]), 49));
+    assert_eq!(diff_trees(&ours, &theirs), (BTreeSet::from([ours.leaf_of_key(&7_u32.to_le_bytes())]), 49));
     // No answer at all: everything may differ, and nothing is found to be equal.
-    let mut walk = Walk::new();
-    walk.question();
+    let mut diff = TreeDiff::new();
+    diff.next_request();
     assert!(
-        walk.answer(&ours, &[]).is_empty() && walk.question().is_some_and(|question| question.len() == 16)
+        diff.handle_response(&ours, &[]).is_empty()
+            && diff.next_request().is_some_and(|request| request.len() == 16)
     );
 }
 
 #[test]
-fn a_digest_tells_key_from_clock() {
-    assert_ne!(Digest::of(b"ab", b"c"), Digest::of(b"a", b"bc"));
+fn digest_separates_key_from_clock() {
+    assert_ne!(Digest::new(b"ab", b"c"), Digest::new(b"a", b"bc"));
     // These bytes are stored, so they are fixed for ever.
-    assert_eq!(Digest::of(b"key", b"clock").0, GOLDEN);
+    assert_eq!(Digest::new(b"key", b"clock").0, GOLDEN);
 }
 
 const GOLDEN: u128 = 324456733789575380543306136937813648278;
 
 #[test]
-fn halves_are_as_if_built_from_their_keys() {
+fn split_trees_equal_rebuilt_trees() {
     let keys: BTreeMap<u64, Digest> = (0..64_u64).map(|key| (key << 58 | 5, Digest(1 << key))).collect();
-    let halves = built(&keys).halves();
+    let halves = build_tree(&keys).split();
     for (upper, half) in (0..).zip(&halves) {
         let mut own = Tree::new(BITS - 1);
         for (hash, digest) in keys.iter().filter(|(hash, _)| *hash >> 63 == upper) {
@@ -116,6 +117,6 @@ fn halves_are_as_if_built_from_their_keys() {
         }
         assert_eq!((half, half.total(0, 0).count), (&own, 32));
     }
-    let [lower, upper] = Tree::new(BITS).halves();
+    let [lower, upper] = Tree::new(BITS).split();
     assert_eq!((lower.bits(), upper.total(0, 0)), (BITS - 1, Leaf::default()));
 }

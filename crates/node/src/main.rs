@@ -6,7 +6,7 @@ use std::process::Command;
 
 use gramme_cli::{NodeArgs, logging};
 use gramme_config::config::Config;
-use gramme_config::exit::{USAGE, failure};
+use gramme_config::exit::{USAGE, exit_error};
 use gramme_server::{Control, Server, StartOptions, is_reopen_request};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
@@ -29,7 +29,7 @@ fn run_node(args: &NodeArgs) -> anyhow::Result<()> {
     drop(runtime);
     logging::flush();
     match result {
-        Err(error) if is_reopen_request(&error) => Err(begin_anew(&error)),
+        Err(error) if is_reopen_request(&error) => Err(restart_process(&error)),
         result => result,
     }
 }
@@ -39,7 +39,7 @@ fn load_config(args: &NodeArgs) -> anyhow::Result<Config> {
     let mut overrides = Vec::new();
     for set in &args.set {
         let Some((name, value)) = set.split_once('=') else {
-            return Err(failure(USAGE, format!("--set {set}: expected KEY=VALUE")));
+            return Err(exit_error(USAGE, format!("--set {set}: expected KEY=VALUE")));
         };
         overrides.push((name.to_owned(), value.to_owned()));
     }
@@ -50,14 +50,14 @@ fn load_config(args: &NodeArgs) -> anyhow::Result<Config> {
         overrides.push(("insecure_http".to_owned(), "true".to_owned()));
     }
     let config = Config::load(&args.config, &overrides, |name| std::env::var(name).ok());
-    let mut config = config.map_err(|errors| failure(USAGE, errors.to_string()))?;
+    let mut config = config.map_err(|errors| exit_error(USAGE, errors.to_string()))?;
     if args.apart && gramme_config::removal::check(&config.ring).is_ok() {
-        return Err(failure(
+        return Err(exit_error(
             USAGE,
             "--apart is for a node that has ended since it was given up; start this one without it",
         ));
     }
-    config.is_apart = args.apart;
+    config.is_rescue_mode = args.apart;
     Ok(config)
 }
 
@@ -83,13 +83,13 @@ fn forward_signals() -> std::io::Result<mpsc::Receiver<Control>> {
 }
 
 /// Starts the program again in the same process, so that no supervisor is needed for it. Only returns if that fails.
-fn begin_anew(why: &anyhow::Error) -> anyhow::Error {
-    tracing::error!("{why:#}");
+fn restart_process(cause: &anyhow::Error) -> anyhow::Error {
+    tracing::error!("{cause:#}");
     logging::flush();
     // After an upgrade there is another program, or none, at the path. Linux still has the one that is running.
-    let program = std::env::current_exe();
-    let program = program.map(|path| if path.exists() { path } else { "/proc/self/exe".into() });
+    let binary = std::env::current_exe();
+    let binary = binary.map(|path| if path.exists() { path } else { "/proc/self/exe".into() });
     let arguments = std::env::args_os().skip(1).filter(|argument| argument != "--lost-disk");
     let name = std::env::args_os().next().unwrap_or_else(|| "gramme".into());
-    program.map_or_else(Into::into, |program| Command::new(program).arg0(name).args(arguments).exec().into())
+    binary.map_or_else(Into::into, |binary| Command::new(binary).arg0(name).args(arguments).exec().into())
 }

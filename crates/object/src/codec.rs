@@ -13,17 +13,17 @@
 use bytes::{Buf, BufMut, Bytes, TryGetError};
 use gramme_vclock::{Actor, Context, Dot, VersionSet};
 
-use crate::crdt_state::Table;
-use crate::{Content, ContentError, Object, Sibling, Stamp};
+use crate::crdt_state::CrdtState;
+use crate::{Content, ContentError, Object, Sibling, Timestamp};
 
 /// The version that this crate writes, and the only one so far.
 pub const FORMAT_VERSION: u8 = 1;
 
-const TOMBSTONE: u8 = 1;
-const EXPIRES: u8 = 2;
-const PAST: u8 = 4;
-const TABLE: u8 = 8;
-const SIBLING_HEADER: usize = 8 + 8 + 1 + 8 + 8 + 4;
+const FLAG_TOMBSTONE: u8 = 1;
+const FLAG_EXPIRES: u8 = 2;
+const FLAG_PAST: u8 = 4;
+const FLAG_CRDT: u8 = 8;
+const SIBLING_HEADER_BYTES: usize = 8 + 8 + 1 + 8 + 8 + 4;
 
 /// Why bytes are not an object. Read from a disk, such bytes are damage, and never "no object".
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -33,7 +33,7 @@ pub enum DecodeError {
     Checksum,
     /// Written by a newer version of this software.
     #[error("the object has format version {0}, this software knows {FORMAT_VERSION}")]
-    Version(u8),
+    UnsupportedVersion(u8),
     /// The bytes are cut off or not in their canonical order.
     #[error("the object's bytes are not well formed")]
     Malformed,
@@ -63,11 +63,11 @@ impl Object {
     pub fn encode(&self) -> Vec<u8> {
         let values: usize = self.siblings().iter().map(|(_, sibling)| encoded_content(sibling).len()).sum();
         let siblings = self.siblings().len();
-        let expiring = self.siblings().iter().filter(|(_, sibling)| sibling.expires.is_some()).count();
-        let pasts = self.siblings().iter().filter_map(|(_, sibling)| sibling.past.as_ref());
+        let expiring = self.siblings().iter().filter(|(_, sibling)| sibling.expires_at_ms.is_some()).count();
+        let pasts = self.siblings().iter().filter_map(|(_, sibling)| sibling.origin.as_ref());
         let pasts: usize = pasts.map(|past| 8 + 16 * past.len()).sum();
         let mut out = Vec::with_capacity(
-            18 + 16 * self.context().len() + siblings * SIBLING_HEADER + expiring * 8 + pasts + values,
+            18 + 16 * self.context().len() + siblings * SIBLING_HEADER_BYTES + expiring * 8 + pasts + values,
         );
         out.put_u8(FORMAT_VERSION);
         out.put_u8(0);
@@ -81,15 +81,15 @@ impl Object {
             let form = sibling
                 .content
                 .as_ref()
-                .map_or(TOMBSTONE, |content| if content.is_table() { TABLE } else { 0 });
-            let past = if sibling.past.is_some() { PAST } else { 0 };
-            out.put_u8(form | past | if sibling.expires.is_some() { EXPIRES } else { 0 });
-            out.put_u64_le(sibling.stamp.0);
+                .map_or(FLAG_TOMBSTONE, |content| if content.is_crdt() { FLAG_CRDT } else { 0 });
+            let past = if sibling.origin.is_some() { FLAG_PAST } else { 0 };
+            out.put_u8(form | past | if sibling.expires_at_ms.is_some() { FLAG_EXPIRES } else { 0 });
+            out.put_u64_le(sibling.timestamp.0);
             out.put_u64_le(sibling.write_id);
-            if let Some(expires) = sibling.expires {
+            if let Some(expires) = sibling.expires_at_ms {
                 out.put_u64_le(expires);
             }
-            if let Some(past) = &sibling.past {
+            if let Some(past) = &sibling.origin {
                 past.encode(&mut out);
             }
             out.put_u32_le(content.len() as u32);
@@ -112,14 +112,14 @@ impl Object {
         let mut rest = body;
         let version = rest.try_get_u8()?;
         if version != FORMAT_VERSION {
-            return Err(DecodeError::Version(version));
+            return Err(DecodeError::UnsupportedVersion(version));
         }
         if rest.try_get_u8()? != 0 {
             return Err(DecodeError::Malformed);
         }
         let context = Context::decode(&mut rest)?;
         let count = rest.try_get_u32_le()? as usize;
-        if count.saturating_mul(SIBLING_HEADER) > rest.len() {
+        if count.saturating_mul(SIBLING_HEADER_BYTES) > rest.len() {
             return Err(DecodeError::Malformed);
         }
         let mut live: Vec<(Dot, Sibling)> = Vec::with_capacity(count);
@@ -145,22 +145,22 @@ fn encoded_content(sibling: &Sibling) -> &[u8] {
 fn decode_sibling(bytes: &Bytes, rest: &mut &[u8]) -> Result<(Dot, Sibling), DecodeError> {
     let dot = Dot::new(Actor(rest.try_get_u64_le()?), rest.try_get_u64_le()?);
     let flags = rest.try_get_u8()?;
-    let stamp = Stamp(rest.try_get_u64_le()?);
+    let timestamp = Timestamp(rest.try_get_u64_le()?);
     let write_id = rest.try_get_u64_le()?;
-    let expires = (flags & EXPIRES != 0).then(|| rest.try_get_u64_le()).transpose()?;
-    let past = (flags & PAST != 0).then(|| Context::decode(rest)).transpose()?;
+    let expires_at_ms = (flags & FLAG_EXPIRES != 0).then(|| rest.try_get_u64_le()).transpose()?;
+    let past = (flags & FLAG_PAST != 0).then(|| Context::decode(rest)).transpose()?;
     if past.as_ref().is_some_and(Context::is_empty) {
         return Err(DecodeError::Malformed);
     }
-    let past = past.map(Box::new);
+    let origin = past.map(Box::new);
     let length = rest.try_get_u32_le()? as usize;
     let (content, after) = rest.split_at_checked(length).ok_or(DecodeError::Malformed)?;
     *rest = after;
-    let content = match flags & !(EXPIRES | PAST) {
+    let content = match flags & !(FLAG_EXPIRES | FLAG_PAST) {
         0 => Some(Content::from_bytes(bytes.slice_ref(content))?),
-        TABLE => Some(Table::checked(Content::from_bytes(bytes.slice_ref(content))?)?),
-        TOMBSTONE if content.is_empty() => None,
+        FLAG_CRDT => Some(CrdtState::validate(Content::from_bytes(bytes.slice_ref(content))?)?),
+        FLAG_TOMBSTONE if content.is_empty() => None,
         _ => return Err(DecodeError::Malformed),
     };
-    Ok((dot, Sibling { stamp, write_id, expires, content, past }))
+    Ok((dot, Sibling { timestamp, write_id, expires_at_ms, content, origin }))
 }

@@ -6,13 +6,15 @@ use bytes::Bytes;
 use gramme_base::planted;
 use gramme_vclock::Actor;
 
-use crate::crdt_state::{Author, Data, Kind, NEVER, Name, Table, names};
-use crate::{Content, Expiry, Stamp, Value};
+use crate::crdt_state::{
+    CrdtState, ElementKey, ElementValue, Kind, NEVER, WriteOrigin, value_and_count_keys,
+};
+use crate::{Content, Expiry, Timestamp, Value};
 
 /// How long the counts of a collected counter are kept, in milliseconds: a node that is cut off may still add to its own.
-const TAKEN: u64 = 7 * 86_400_000;
+const DRAINED_COUNTER_TTL_MS: u64 = 7 * 86_400_000;
 /// The least that a stored field or member takes beside its name, in bytes.
-const ELEMENT: usize = 14;
+const MIN_ELEMENT_OVERHEAD_BYTES: usize = 14;
 
 /// A change of a string, a counter, a hash or a set.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,12 +27,12 @@ pub enum Command {
         /// Whether the key must exist, or must not.
         if_exists: Option<bool>,
         /// Whether the reply is the previous string. A counter that is set to 0 in this way keeps concurrent increments.
-        returns: bool,
+        return_previous: bool,
     },
     /// Ends the key, with all older writes. Replies 1 if it existed.
     Delete,
     /// Replies with the string, and deletes it. A counter keeps concurrent increments.
-    Take,
+    GetDel,
     /// Gives the key another deadline. Replies 1, or 0 if the key is absent or a condition does not hold.
     Expire {
         expiry: Expiry,
@@ -40,19 +42,19 @@ pub enum Command {
         if_later: Option<bool>,
     },
     /// Replies with the string, and gives it another deadline.
-    Renew(Expiry),
+    GetEx(Expiry),
     /// Adds to a counter, or to a field of a hash. Replies with the sum.
     Increment { field: Option<Bytes>, by: i64 },
     /// Writes fields of a hash. Replies how many are new.
     SetFields(Vec<(Bytes, Bytes)>),
     /// Writes a field unless it exists. Replies 1 if it is new.
-    SetNewField(Bytes, Bytes),
+    SetFieldIfAbsent(Bytes, Bytes),
     /// Replies how many of the fields existed.
     RemoveFields(Vec<Bytes>),
     /// Adds members to a set. Replies how many are new.
-    Add(Vec<Bytes>),
+    AddMembers(Vec<Bytes>),
     /// Replies how many of the members existed.
-    Remove(Vec<Bytes>),
+    RemoveMembers(Vec<Bytes>),
 }
 
 /// The reply to a [`Command`].
@@ -79,17 +81,17 @@ pub type Replies = Vec<Result<Reply, CommandError>>;
 
 gramme_base::enums! {
     Command {
-        Set { content, expiry, if_exists, returns } = 0,
+        Set { content, expiry, if_exists, return_previous } = 0,
         Delete = 1,
-        Take = 2,
+        GetDel = 2,
         Expire { expiry, if_expires, if_later } = 3,
-        Renew(expiry) = 4,
+        GetEx(expiry) = 4,
         Increment { field, by } = 5,
         SetFields(fields) = 6,
-        SetNewField(field, value) = 7,
+        SetFieldIfAbsent(field, value) = 7,
         RemoveFields(fields) = 8,
-        Add(members) = 9,
-        Remove(members) = 10,
+        AddMembers(members) = 9,
+        RemoveMembers(members) = 10,
     }
     Reply { Number(number) = 0, String(string) = 1 }
     CommandError { WrongType = 0, NotAnInteger = 1, Overflow = 2 }
@@ -99,7 +101,7 @@ impl Command {
     /// A [`Self::Set`] without conditions.
     #[must_use]
     pub const fn set(content: Content, expiry: Expiry) -> Self {
-        Self::Set { content, expiry: Some(expiry), if_exists: None, returns: false }
+        Self::Set { content, expiry: Some(expiry), if_exists: None, return_previous: false }
     }
 
     /// An [`Self::Expire`] without conditions.
@@ -114,7 +116,7 @@ impl Command {
         let fill = match value {
             Value::String(content) => return vec![Self::set(content, expiry)],
             Value::Hash(fields) => Self::SetFields(fields.into_iter().collect()),
-            Value::Set(members) => Self::Add(members.into_iter().collect()),
+            Value::Set(members) => Self::AddMembers(members.into_iter().collect()),
         };
         vec![Self::Delete, fill, Self::expire(expiry)]
     }
@@ -124,14 +126,15 @@ impl Command {
     pub fn size(&self) -> usize {
         match self {
             Self::Set { content, .. } => content.body().len(),
-            Self::Delete | Self::Take | Self::Expire { .. } | Self::Renew(_) => 0,
+            Self::Delete | Self::GetDel | Self::Expire { .. } | Self::GetEx(_) => 0,
             Self::Increment { field, .. } => field.as_ref().map_or(0, Bytes::len),
-            Self::SetFields(fields) => {
-                fields.iter().map(|(field, value)| field.len() + value.len() + ELEMENT).sum()
-            }
-            Self::SetNewField(field, value) => field.len() + value.len(),
-            Self::RemoveFields(names) | Self::Add(names) | Self::Remove(names) => {
-                names.iter().map(|name| name.len() + ELEMENT).sum()
+            Self::SetFields(fields) => fields
+                .iter()
+                .map(|(field, value)| field.len() + value.len() + MIN_ELEMENT_OVERHEAD_BYTES)
+                .sum(),
+            Self::SetFieldIfAbsent(field, value) => field.len() + value.len(),
+            Self::RemoveFields(names) | Self::AddMembers(names) | Self::RemoveMembers(names) => {
+                names.iter().map(|name| name.len() + MIN_ELEMENT_OVERHEAD_BYTES).sum()
             }
         }
     }
@@ -139,28 +142,28 @@ impl Command {
     /// Whether its reply is a string, which may be large.
     #[must_use]
     pub const fn returns_string(&self) -> bool {
-        matches!(self, Self::Set { returns: true, .. } | Self::Take | Self::Renew(_))
+        matches!(self, Self::Set { return_previous: true, .. } | Self::GetDel | Self::GetEx(_))
     }
 
     /// Whether its effect depends on the present value, which must then be read from R owners.
     pub(crate) fn depends_on_value(&self) -> bool {
         let is_blind = matches!(
             self,
-            Self::Set { expiry: Some(_), if_exists: None, returns: false, .. }
+            Self::Set { expiry: Some(_), if_exists: None, return_previous: false, .. }
                 | Self::Increment { .. }
                 | Self::SetFields(_)
-                | Self::Add(_)
+                | Self::AddMembers(_)
         );
         !is_blind && !planted!(TableUnread)
     }
 
     /// Whether it may make a hash or a set larger.
-    pub(crate) const fn adds(&self) -> bool {
+    pub(crate) const fn can_grow(&self) -> bool {
         matches!(
             self,
             Self::SetFields(_)
-                | Self::SetNewField(..)
-                | Self::Add(_)
+                | Self::SetFieldIfAbsent(..)
+                | Self::AddMembers(_)
                 | Self::Increment { field: Some(_), .. }
         )
     }
@@ -168,14 +171,15 @@ impl Command {
     /// The kind of key that it needs, if it needs one.
     const fn kind(&self) -> Option<Kind> {
         match self {
-            Self::Set { returns: false, .. } | Self::Delete | Self::Expire { .. } => None,
-            Self::Set { .. } | Self::Take | Self::Renew(_) | Self::Increment { field: None, .. } => {
+            Self::Set { return_previous: false, .. } | Self::Delete | Self::Expire { .. } => None,
+            Self::Set { .. } | Self::GetDel | Self::GetEx(_) | Self::Increment { field: None, .. } => {
                 Some(Kind::String)
             }
-            Self::Increment { .. } | Self::SetFields(_) | Self::SetNewField(..) | Self::RemoveFields(_) => {
-                Some(Kind::Hash)
-            }
-            Self::Add(_) | Self::Remove(_) => Some(Kind::Set),
+            Self::Increment { .. }
+            | Self::SetFields(_)
+            | Self::SetFieldIfAbsent(..)
+            | Self::RemoveFields(_) => Some(Kind::Hash),
+            Self::AddMembers(_) | Self::RemoveMembers(_) => Some(Kind::Set),
         }
     }
 }
@@ -183,20 +187,26 @@ impl Command {
 impl Value {
     /// The content of a version that holds this value alone. `expires` is in milliseconds since 1970. `None` if nothing is left.
     #[must_use]
-    pub fn into_content(self, actor: Actor, stamp: Stamp, expires: Option<u64>) -> Option<Content> {
-        let by = Author { actor, stamp: stamp.next(0) };
-        let mut draft = Draft { table: Table::default(), by, ttl: 0, now: stamp.millis(), is_changed: false };
+    pub fn into_content(self, actor: Actor, timestamp: Timestamp, expires: Option<u64>) -> Option<Content> {
+        let origin = WriteOrigin { actor, timestamp: timestamp.next(0) };
+        let mut executor = CommandExecutor {
+            state: CrdtState::default(),
+            origin,
+            ttl: 0,
+            now: timestamp.millis(),
+            is_changed: false,
+        };
         for command in Command::replace(self, expires.map_or(Expiry::Never, Expiry::At)) {
-            draft.run(&command).ok()?;
+            executor.run(&command).ok()?;
         }
-        draft.table.into_version(by).0
+        executor.state.into_version(origin).0
     }
 }
 
 /// A table while the commands of one write change it.
-pub(crate) struct Draft {
-    pub(crate) table: Table,
-    pub(crate) by: Author,
+pub(crate) struct CommandExecutor {
+    pub(crate) state: CrdtState,
+    pub(crate) origin: WriteOrigin,
     /// The bucket's lifetime of new keys, in seconds. 0 for ever.
     pub(crate) ttl: u32,
     /// The time from which lifetimes count, in milliseconds since 1970.
@@ -204,138 +214,149 @@ pub(crate) struct Draft {
     pub(crate) is_changed: bool,
 }
 
-impl Draft {
+impl CommandExecutor {
     /// Runs one command. O(elements).
     pub(crate) fn run(&mut self, command: &Command) -> Result<Reply, CommandError> {
         // An earlier delete may have left a deadline for those who have not heard of it.
-        let left = self.table.longest(&Name::Deadline).unwrap_or(NEVER);
-        self.table.pass(self.by.stamp.millis());
-        let kind = self.table.kind();
+        let leftover_deadline = self.state.latest_instant(&ElementKey::Deadline).unwrap_or(NEVER);
+        self.state.expire(self.origin.timestamp.millis());
+        let kind = self.state.kind();
         if kind.zip(command.kind()).is_some_and(|(has, needs)| has != needs) {
             return Err(CommandError::WrongType);
         }
-        let (exists, deadline) = (kind.is_some(), kind.map_or(NEVER, |_| self.table.deadline()));
-        let before = command.returns_string().then(|| self.table.string().map(|content| content.body()));
+        let (exists, deadline) = (kind.is_some(), kind.map_or(NEVER, |_| self.state.deadline()));
+        let previous = command.returns_string().then(|| self.state.string().map(|content| content.body()));
         let number = match command {
             Command::Set { if_exists: Some(wanted), .. } if *wanted != exists => None,
-            Command::Set { content, expiry, returns, .. } => {
-                let until = expiry.map_or(deadline, |expiry| self.instant(expiry));
-                match *returns && content.body() == "0" && self.collect() {
-                    true if until == deadline => {}
-                    true => self.expire(until),
-                    false => self.set(content, until),
+            Command::Set { content, expiry, return_previous, .. } => {
+                let expires_at = expiry.map_or(deadline, |expiry| self.resolve_expiry(expiry));
+                match *return_previous && content.body() == "0" && self.drain_counter() {
+                    true if expires_at == deadline => {}
+                    true => self.expire(expires_at),
+                    false => self.set(content, expires_at),
                 }
                 Some(1)
             }
-            Command::Take | Command::Expire { .. } | Command::Renew(_) if !exists => None,
-            Command::Take if self.table.has(&Name::Count) && self.collect() => {
-                self.table.write(Name::Taken, Data::Instant(self.now + TAKEN), self.by);
+            Command::GetDel | Command::Expire { .. } | Command::GetEx(_) if !exists => None,
+            Command::GetDel if self.state.has(&ElementKey::Count) && self.drain_counter() => {
+                self.state.write(
+                    ElementKey::CounterReset,
+                    ElementValue::Instant(self.now + DRAINED_COUNTER_TTL_MS),
+                    self.origin,
+                );
                 if deadline == NEVER {
-                    self.table.remove(&Name::Deadline);
+                    self.state.remove(&ElementKey::Deadline);
                 }
                 Some(1)
             }
             // Also if nothing is here: the key may have been written where this node cannot hear of it.
-            Command::Delete | Command::Take => {
-                self.delete(if exists { deadline } else { left });
+            Command::Delete | Command::GetDel => {
+                self.delete(if exists { deadline } else { leftover_deadline });
                 Some(exists.into())
             }
             Command::Expire { expiry, if_expires, if_later } => {
-                let until = self.instant(*expiry);
+                let expires_at = self.resolve_expiry(*expiry);
                 let holds = if_expires.is_none_or(|wanted| wanted == (deadline != NEVER))
-                    && if_later.is_none_or(|later| until != deadline && later == (until > deadline));
-                holds.then(|| self.expire(until)).map(|()| 1)
+                    && if_later
+                        .is_none_or(|later| expires_at != deadline && later == (expires_at > deadline));
+                holds.then(|| self.expire(expires_at)).map(|()| 1)
             }
-            Command::Renew(expiry) => {
-                self.expire(self.instant(*expiry));
+            Command::GetEx(expiry) => {
+                self.expire(self.resolve_expiry(*expiry));
                 Some(1)
             }
             Command::Increment { field, by } => Some(self.increment(field.as_ref(), *by)?),
-            Command::SetFields(fields) => Some(count(fields, |(field, value)| self.set_field(field, value))),
-            Command::SetNewField(field, _) if names(Some(field)).iter().any(|name| self.table.has(name)) => {
+            Command::SetFields(fields) => {
+                Some(count_true(fields, |(field, value)| self.set_field(field, value)))
+            }
+            Command::SetFieldIfAbsent(field, _)
+                if value_and_count_keys(Some(field)).iter().any(|name| self.state.has(name)) =>
+            {
                 None
             }
-            Command::SetNewField(field, value) => Some(self.set_field(field, value).into()),
-            Command::Add(members) => Some(count(members, |member| {
-                !self.table.write(Name::Member(member.clone()), Data::Nothing, self.by)
+            Command::SetFieldIfAbsent(field, value) => Some(self.set_field(field, value).into()),
+            Command::AddMembers(members) => Some(count_true(members, |member| {
+                !self.state.write(ElementKey::Member(member.clone()), ElementValue::Empty, self.origin)
             })),
-            Command::RemoveFields(_) | Command::Remove(_) if !exists => None,
-            Command::RemoveFields(fields) => Some(count(fields, |field| self.remove_field(field))),
-            Command::Remove(members) => {
-                Some(count(members, |member| self.table.remove(&Name::Member(member.clone()))))
+            Command::RemoveFields(_) | Command::RemoveMembers(_) if !exists => None,
+            Command::RemoveFields(fields) => Some(count_true(fields, |field| self.remove_field(field))),
+            Command::RemoveMembers(members) => {
+                Some(count_true(members, |member| self.state.remove(&ElementKey::Member(member.clone()))))
             }
         };
-        let begins = !exists && (command.adds() || matches!(command, Command::Increment { .. }));
-        if begins && self.ttl > 0 {
-            self.expire(self.instant(Expiry::AsBucket));
+        let creates_key = !exists && (command.can_grow() || matches!(command, Command::Increment { .. }));
+        if creates_key && self.ttl > 0 {
+            self.expire(self.resolve_expiry(Expiry::BucketDefault));
         }
         if number.is_none() && !exists && self.is_changed {
-            self.leave(left);
+            self.retain_deadline(leftover_deadline);
         }
         self.is_changed |= number.is_some();
-        Ok(before.map_or(Reply::Number(number.unwrap_or(0)), Reply::String))
+        Ok(previous.map_or(Reply::Number(number.unwrap_or(0)), Reply::String))
     }
 
-    fn instant(&self, expiry: Expiry) -> u64 {
-        expiry.instant(self.ttl, self.now).unwrap_or(NEVER)
+    fn resolve_expiry(&self, expiry: Expiry) -> u64 {
+        expiry.expires_at(self.ttl, self.now).unwrap_or(NEVER)
     }
 
-    fn set(&mut self, content: &Content, until: u64) {
-        self.table.clear(self.by);
-        self.table.write(Name::Value, Data::Content(content.clone()), self.by);
-        if until != NEVER {
-            self.expire(until);
+    fn set(&mut self, content: &Content, expires_at: u64) {
+        self.state.clear(self.origin);
+        self.state.write(ElementKey::Value, ElementValue::Content(content.clone()), self.origin);
+        if expires_at != NEVER {
+            self.expire(expires_at);
         }
     }
 
     fn delete(&mut self, deadline: u64) {
-        self.table.clear(self.by);
-        self.leave(deadline);
+        self.state.clear(self.origin);
+        self.retain_deadline(deadline);
     }
 
     /// Leaves the deadline of a key that has ended to concurrent writes. Otherwise a rate limit that is reset would never expire.
-    fn leave(&mut self, deadline: u64) {
+    fn retain_deadline(&mut self, deadline: u64) {
         if (self.now + 1..NEVER).contains(&deadline) && !planted!(TableDropDeadline) {
-            self.table.write(Name::Deadline, Data::Instant(deadline), self.by);
+            self.state.write(ElementKey::Deadline, ElementValue::Instant(deadline), self.origin);
         }
     }
 
-    fn expire(&mut self, until: u64) {
-        match until > self.now {
-            true => drop(self.table.write(Name::Deadline, Data::Instant(until), self.by)),
-            false => self.delete(self.table.deadline()),
+    fn expire(&mut self, expires_at: u64) {
+        match expires_at > self.now {
+            true => {
+                drop(self.state.write(ElementKey::Deadline, ElementValue::Instant(expires_at), self.origin))
+            }
+            false => self.delete(self.state.deadline()),
         }
     }
 
     /// Brings a counter to 0 by subtracting what is known here. Returns whether the string is a number.
-    fn collect(&mut self) -> bool {
-        let Some(number) = self.table.number(None).filter(|_| !planted!(TableReset)) else { return false };
-        self.table.remove(&Name::Taken);
-        self.table.add(None, -i128::from(number), self.by);
+    fn drain_counter(&mut self) -> bool {
+        let Some(number) = self.state.number(None).filter(|_| !planted!(TableReset)) else { return false };
+        self.state.remove(&ElementKey::CounterReset);
+        self.state.add(None, -i128::from(number), self.origin);
         true
     }
 
     fn increment(&mut self, field: Option<&Bytes>, by: i64) -> Result<i64, CommandError> {
-        let number = self.table.number(field).ok_or(CommandError::NotAnInteger)?;
+        let number = self.state.number(field).ok_or(CommandError::NotAnInteger)?;
         let sum = number.checked_add(by).ok_or(CommandError::Overflow)?;
-        self.table.remove(&Name::Taken);
-        self.table.add(field, by.into(), self.by);
+        self.state.remove(&ElementKey::CounterReset);
+        self.state.add(field, by.into(), self.origin);
         Ok(sum)
     }
 
     /// Returns whether the field is new.
     fn set_field(&mut self, field: &Bytes, value: &Bytes) -> bool {
-        let had = self.remove_field(field);
-        self.table.write(Name::Field(field.clone()), Data::Bytes(value.clone()), self.by);
-        !had
+        let existed = self.remove_field(field);
+        self.state.write(ElementKey::Field(field.clone()), ElementValue::Bytes(value.clone()), self.origin);
+        !existed
     }
 
     fn remove_field(&mut self, field: &Bytes) -> bool {
-        names(Some(field)).map(|name| self.table.remove(&name)).contains(&true)
+        value_and_count_keys(Some(field)).map(|name| self.state.remove(&name)).contains(&true)
     }
 }
 
 /// For how many items a change returns true.
-fn count<T>(items: &[T], change: impl FnMut(&T) -> bool) -> i64 {
+fn count_true<T>(items: &[T], change: impl FnMut(&T) -> bool) -> i64 {
     items.iter().map(change).map(i64::from).sum()
 }

@@ -7,22 +7,22 @@
 //!
 //! The instant is fixed once, by the write's coordinator. A lifetime would begin anew with every copy.
 
-use crate::limits::LATEST_EXPIRY;
+use crate::limits::MAX_EXPIRY_MS;
 
 /// When a write's value is to expire.
 ///
 /// ```
 /// use gramme_object::Expiry;
-/// assert_eq!(Expiry::After(5_000).instant(0, 1_000_000), Some(1_005_000));
-/// assert_eq!(Expiry::AsBucket.instant(60, 1_000_000), Some(1_060_000));
-/// assert_eq!(Expiry::AsBucket.instant(0, 1_000_000), None);
-/// assert_eq!(Expiry::Never.instant(60, 1_000_000), None);
+/// assert_eq!(Expiry::After(5_000).expires_at(0, 1_000_000), Some(1_005_000));
+/// assert_eq!(Expiry::BucketDefault.expires_at(60, 1_000_000), Some(1_060_000));
+/// assert_eq!(Expiry::BucketDefault.expires_at(0, 1_000_000), None);
+/// assert_eq!(Expiry::Never.expires_at(60, 1_000_000), None);
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Expiry {
     /// As the bucket says.
     #[default]
-    AsBucket,
+    BucketDefault,
     /// Never, whatever the bucket says.
     Never,
     /// This many milliseconds after the write.
@@ -31,20 +31,20 @@ pub enum Expiry {
     At(u64),
 }
 
-gramme_base::enums! { Expiry { AsBucket = 0, Never = 1, After(millis) = 2, At(millis) = 3 } }
+gramme_base::enums! { Expiry { BucketDefault = 0, Never = 1, After(millis) = 2, At(millis) = 3 } }
 
 impl Expiry {
     /// When a value expires that was written at `now`, in milliseconds since 1970, if it does. `ttl` is the lifetime in
-    /// seconds that the bucket gives its values, 0 for ever. Never later than [`LATEST_EXPIRY`].
+    /// seconds that the bucket gives its values, 0 for ever. Never later than [`MAX_EXPIRY_MS`].
     #[must_use]
-    pub fn instant(self, ttl: u32, now: u64) -> Option<u64> {
+    pub fn expires_at(self, ttl: u32, now: u64) -> Option<u64> {
         let instant = match self {
-            Self::AsBucket if ttl == 0 => return None,
+            Self::BucketDefault if ttl == 0 => return None,
             Self::Never => return None,
-            Self::AsBucket => now.saturating_add(u64::from(ttl) * 1_000),
+            Self::BucketDefault => now.saturating_add(u64::from(ttl) * 1_000),
             Self::After(millis) => now.saturating_add(millis),
             Self::At(instant) => instant,
         };
-        Some(instant.min(LATEST_EXPIRY))
+        Some(instant.min(MAX_EXPIRY_MS))
     }
 }

@@ -18,9 +18,11 @@ fn read(bytes: Bytes) {
         let mut merged = object.clone();
         merged.merge(&object);
         assert_eq!(merged, object);
-        let _ = object.reclaimed_whole(1);
-        let shown = object.shown(crate::Resolution::Join, crate::Time::at(1)).unwrap_or_default();
-        shown
+        let _ = object.gc_crdt(1);
+        let visible = object
+            .visible(crate::ConflictResolution::CrdtMerge, crate::TimeBounds::exact(1))
+            .unwrap_or_default();
+        visible
             .versions()
             .values()
             .flat_map(|sibling| &sibling.content)
@@ -34,7 +36,7 @@ mod tests {
 
     /// Inputs that the fuzzers found interesting run as an ordinary test.
     #[test]
-    fn the_corpus_breaks_nothing() {
+    fn fuzz_corpus_does_not_panic() {
         let corpus = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/corpus/object");
         for entry in std::fs::read_dir(corpus).expect("a corpus") {
             super::objects(&std::fs::read(entry.expect("an entry").path()).expect("an input"));

@@ -33,13 +33,13 @@ pub struct Key {
 /// Why parts do not name an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
-    /// A bucket of no bytes or more than [`limits::NAME`].
+    /// A bucket of no bytes or more than [`limits::MAX_NAME_BYTES`].
     #[error("a bucket's name has 1 to 1,024 bytes, this one {0}")]
     Bucket(usize),
-    /// A key of no bytes or more than [`limits::NAME`].
+    /// A key of no bytes or more than [`limits::MAX_NAME_BYTES`].
     #[error("a key has 1 to 1,024 bytes, this one {0}")]
     Key(usize),
-    /// A type's name of no bytes or more than [`limits::TYPE`].
+    /// A type's name of no bytes or more than [`limits::MAX_BUCKET_TYPE_BYTES`].
     #[error("a bucket type's name has 1 to 255 bytes, this one {0}")]
     Type(usize),
     /// A key of the [`GROUPED_TYPE`] begins with `/`.
@@ -57,7 +57,7 @@ impl Key {
     /// [`KeyError`] names the part whose length is out of range.
     pub fn new(bucket_type: &str, bucket: impl AsRef<[u8]>, key: impl AsRef<[u8]>) -> Result<Self, KeyError> {
         let (bucket, key) = (bucket.as_ref(), key.as_ref());
-        check(bucket_type.as_bytes(), bucket, key)?;
+        validate_parts(bucket_type.as_bytes(), bucket, key)?;
         let mut encoded = Vec::with_capacity(3 + bucket_type.len() + bucket.len() + key.len());
         // Both lengths were checked to fit.
         encoded.push(bucket_type.len() as u8);
@@ -77,7 +77,7 @@ impl Key {
         if bucket_type != DEFAULT_TYPE.as_bytes() {
             std::str::from_utf8(bucket_type).map_err(|_| KeyError::Malformed)?;
         }
-        check(bucket_type, bucket, key)?;
+        validate_parts(bucket_type, bucket, key)?;
         Ok(Self { encoded })
     }
 
@@ -91,7 +91,7 @@ impl Key {
     #[must_use]
     pub fn bucket_type(&self) -> &str {
         // A request asks several times, and comparing is quicker than validating.
-        if self.is_of(DEFAULT_TYPE) {
+        if self.has_type(DEFAULT_TYPE) {
             DEFAULT_TYPE
         } else {
             std::str::from_utf8(self.parts().0).unwrap_or_default()
@@ -112,15 +112,15 @@ impl Key {
 
     /// Whether it is of the [`REDIS_TYPE`].
     #[must_use]
-    pub fn has_data_types(&self) -> bool {
-        self.is_of(REDIS_TYPE)
+    pub fn is_crdt(&self) -> bool {
+        self.has_type(REDIS_TYPE)
     }
 
     /// What stands before its first `/`, if it has one and is of the [`GROUPED_TYPE`].
     #[must_use]
     #[inline]
     pub fn group(&self) -> Option<&[u8]> {
-        let key = self.is_of(GROUPED_TYPE).then(|| self.key())?;
+        let key = self.has_type(GROUPED_TYPE).then(|| self.key())?;
         Some(&key[..key.iter().position(|byte| *byte == b'/')?])
     }
 
@@ -129,18 +129,18 @@ impl Key {
     /// ```
     /// use gramme_object::Key;
     /// let [one, other] = ["ann/1", "ann/2/3"].map(|key| Key::new("grouped", "orders", key));
-    /// assert_eq!(one?.placed_by(), other?.placed_by());
+    /// assert_eq!(one?.partition_key(), other?.partition_key());
     /// # Ok::<(), gramme_object::KeyError>(())
     /// ```
     #[must_use]
     #[inline]
-    pub fn placed_by(&self) -> &[u8] {
-        let behind = self.group().map_or(0, |group| self.key().len() - group.len());
-        &self.encoded[..self.encoded.len() - behind]
+    pub fn partition_key(&self) -> &[u8] {
+        let suffix_len = self.group().map_or(0, |group| self.key().len() - group.len());
+        &self.encoded[..self.encoded.len() - suffix_len]
     }
 
     #[inline]
-    fn is_of(&self, bucket_type: &str) -> bool {
+    fn has_type(&self, bucket_type: &str) -> bool {
         usize::from(self.encoded[0]) == bucket_type.len()
             && self.encoded[1..].starts_with(bucket_type.as_bytes())
     }
@@ -152,16 +152,16 @@ impl Key {
 }
 
 /// Up to how many bytes behind it a key may share its memory with.
-const SMALL: usize = 1 << 10;
+const MAX_SHARED_BUFFER_BYTES: usize = 1 << 10;
 
-fn check(bucket_type: &[u8], bucket: &[u8], key: &[u8]) -> Result<(), KeyError> {
-    if !(1..=limits::TYPE).contains(&bucket_type.len()) {
+fn validate_parts(bucket_type: &[u8], bucket: &[u8], key: &[u8]) -> Result<(), KeyError> {
+    if !(1..=limits::MAX_BUCKET_TYPE_BYTES).contains(&bucket_type.len()) {
         return Err(KeyError::Type(bucket_type.len()));
     }
-    if !(1..=limits::NAME).contains(&bucket.len()) {
+    if !(1..=limits::MAX_NAME_BYTES).contains(&bucket.len()) {
         return Err(KeyError::Bucket(bucket.len()));
     }
-    if !(1..=limits::NAME).contains(&key.len()) {
+    if !(1..=limits::MAX_NAME_BYTES).contains(&key.len()) {
         return Err(KeyError::Key(key.len()));
     }
     if key[0] == b'/' && bucket_type == GROUPED_TYPE.as_bytes() {
@@ -197,9 +197,9 @@ impl Codec for Key {
         self.encoded.encode_to(out);
     }
 
-    fn parse(input: &mut Bytes) -> Result<Self, DecodeError> {
-        let mut encoded = Bytes::parse(input)?;
-        if input.len() > SMALL {
+    fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
+        let mut encoded = Bytes::decode_from(input)?;
+        if input.len() > MAX_SHARED_BUFFER_BYTES {
             // Keys are kept for long, and this one would keep a large message in memory.
             encoded = Bytes::copy_from_slice(&encoded);
         }

@@ -3,35 +3,38 @@
 
 mod codec;
 mod command;
-mod precondition;
+mod crdt_apply;
+mod crdt_read;
+mod crdt_state;
 mod expiry;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
 pub mod fuzz;
-mod crdt_read;
 mod key;
 pub mod limits;
 mod mutation;
 mod object;
-mod crdt_apply;
+mod precondition;
 mod sibling;
-mod timestamp;
 mod stored;
-mod crdt_state;
+mod timestamp;
 mod value;
 
 pub use codec::{DecodeError, FORMAT_VERSION};
 pub use command::{Command, CommandError, Replies, Reply};
-pub use precondition::{Condition, Tag, Unmet, object_tag, version_tag};
+pub use crdt_apply::{CommandContext, CommandOutcome, Freshness};
 pub use expiry::Expiry;
 pub use key::{DEFAULT_TYPE, GROUPED_TYPE, Key, KeyError, REDIS_TYPE};
-pub use mutation::{Change, Minted, Mutated, Mutation, Refusal, Resolution, Rules, Time};
+pub use mutation::{
+    BucketPolicy, ConflictResolution, Mutation, MutationError, MutationResult, NewVersion, TimeBounds,
+    WriteOp,
+};
 pub use object::{Object, clock_bytes};
-pub use crdt_apply::{Knows, Occasion, Ran};
+pub use precondition::{ETag, Precondition, PreconditionFailed, object_etag, version_etag};
 pub use sibling::{Content, ContentError, Sibling, write_id};
-pub use timestamp::Stamp;
 pub use stored::StoredObject;
-pub use value::{Value, integer};
+pub use timestamp::Timestamp;
+pub use value::{Value, parse_integer};
 
 // Public signatures have types of these.
 pub use bytes;

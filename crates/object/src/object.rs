@@ -6,7 +6,7 @@ use gramme_base::planted;
 use gramme_vclock::{Context, Dot, VersionSet};
 use smallvec::SmallVec;
 
-use crate::{Content, Sibling, Stamp};
+use crate::{Content, Sibling, Timestamp};
 
 /// The siblings of a key under one causal context.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -31,7 +31,7 @@ impl Object {
 
     /// One of its versions alone, with its dot and nothing that it replaced.
     #[must_use]
-    pub fn only(&self, dot: Dot) -> Self {
+    pub fn single_version(&self, dot: Dot) -> Self {
         let live = self.siblings().iter().filter(|(other, _)| *other == dot).cloned().collect();
         Self { versions: VersionSet::from_parts(Context::new(), live) }
     }
@@ -82,31 +82,34 @@ impl Object {
     pub fn merge(&mut self, other: &Self) {
         self.versions.merge(&other.versions);
         for (dot, theirs) in other.siblings() {
-            if self.differs(*dot, theirs) && self.sibling(*dot).is_some_and(|ours| rank(ours) < rank(theirs))
+            if self.differs(*dot, theirs)
+                && self.sibling(*dot).is_some_and(|ours| conflict_order(ours) < conflict_order(theirs))
             {
                 self.versions.replace(*dot, theirs.clone());
             }
         }
-        self.settle();
+        self.drop_obsolete_touches();
         if planted!(LastWriteWins) {
-            *self = self.last_writer(u64::MAX >> 17);
+            *self = self.resolve_lww(u64::MAX >> 17);
         }
     }
 
     /// Ends touches that have become pointless. A delete that knew the repeated value holds, whatever happened meanwhile to
     /// the value's expiry. Of several touches of one write only the one that lives longest stays, since all have the same
     /// value. All other concurrent versions stay.
-    pub(crate) fn settle(&mut self) {
+    pub(crate) fn drop_obsolete_touches(&mut self) {
         let siblings = self.siblings();
-        if siblings.len() < 2 || siblings.iter().all(|(_, sibling)| sibling.past.is_none()) {
+        if siblings.len() < 2 || siblings.iter().all(|(_, sibling)| sibling.origin.is_none()) {
             return;
         }
-        let is_ended = |(dot, touch): &&(Dot, Sibling)| {
-            siblings.iter().any(|(other, by)| by.outlaws(touch) || by.outlives(touch, *other > *dot))
+        let is_obsolete = |(dot, touch): &&(Dot, Sibling)| {
+            siblings
+                .iter()
+                .any(|(other, by)| by.cancels_touch(touch) || by.expires_later_than(touch, *other > *dot))
         };
-        let ended: Vec<Dot> = siblings.iter().filter(is_ended).map(|(dot, _)| *dot).collect();
-        if !ended.is_empty() && !planted!(TouchUndoesDelete) {
-            self.versions.retain(|dot, _| !ended.contains(&dot));
+        let obsolete: Vec<Dot> = siblings.iter().filter(is_obsolete).map(|(dot, _)| *dot).collect();
+        if !obsolete.is_empty() && !planted!(TouchUndoesDelete) {
+            self.versions.retain(|dot, _| !obsolete.contains(&dot));
         }
     }
 
@@ -114,47 +117,48 @@ impl Object {
     /// with the greatest stamp, then the latest expiry, then the greatest dot. Stamps too far ahead of `wall_millis` to be
     /// believed come last. The context stays whole, so a write after this read replaces the losers too.
     #[must_use]
-    pub fn last_writer(&self, wall_millis: u64) -> Self {
-        let is_believed = |stamp: Stamp| planted!(TrustClock) || !stamp.is_runaway(wall_millis);
-        let rank = |(dot, sibling): &&(Dot, Sibling)| {
+    pub fn resolve_lww(&self, wall_millis: u64) -> Self {
+        let is_trusted =
+            |timestamp: Timestamp| planted!(TrustClock) || !timestamp.exceeds_max_skew(wall_millis);
+        let lww_order = |(dot, sibling): &&(Dot, Sibling)| {
             // Of two touches of one version, which both have its stamp, the later expiry wins.
-            let expires = sibling.expires.unwrap_or(u64::MAX);
-            (is_believed(sibling.stamp), sibling.stamp, expires, *dot)
+            let expires = sibling.expires_at_ms.unwrap_or(u64::MAX);
+            (is_trusted(sibling.timestamp), sibling.timestamp, expires, *dot)
         };
-        let Some(winner) = self.siblings().iter().max_by_key(rank).map(|(dot, _)| *dot) else {
+        let Some(winner) = self.siblings().iter().max_by_key(lww_order).map(|(dot, _)| *dot) else {
             return self.clone();
         };
-        self.versions_of(|dot| *dot == winner)
+        self.filter_versions(|dot| *dot == winner)
     }
 
     /// The object with only those siblings that `is_wanted` selects. Its context stays whole.
     #[must_use]
-    pub fn versions_of(&self, is_wanted: impl Fn(&Dot) -> bool) -> Self {
-        let mut some = self.clone();
-        some.versions.retain(|dot, _| is_wanted(&dot));
-        some
+    pub fn filter_versions(&self, predicate: impl Fn(&Dot) -> bool) -> Self {
+        let mut filtered = self.clone();
+        filtered.versions.retain(|dot, _| predicate(&dot));
+        filtered
     }
 
     /// The object without its values of more than `limit` bytes, and the dots of those versions. They stay with an empty
     /// value, which gives way to the real one in any merge. The result must not be stored.
     #[must_use]
-    pub fn withhold(&self, limit: usize) -> (Self, Vec<Dot>) {
+    pub fn omit_large_values(&self, limit: usize) -> (Self, Vec<Dot>) {
         let is_large = |content: &Content| content.as_bytes().len() > limit;
         let large =
             self.siblings().iter().filter(|(_, sibling)| sibling.content.as_ref().is_some_and(is_large));
         let large: Vec<_> = large.map(|(dot, sibling)| (*dot, sibling.clone())).collect();
-        let mut hollow = self.clone();
+        let mut stripped = self.clone();
         let mut dots = Vec::with_capacity(large.len());
         for (dot, sibling) in large {
-            hollow.versions.replace(dot, Sibling { content: Some(Content::from_body(b"")), ..sibling });
+            stripped.versions.replace(dot, Sibling { content: Some(Content::from_body(b"")), ..sibling });
             dots.push(dot);
         }
-        (hollow, dots)
+        (stripped, dots)
     }
 
     /// What a reader is shown at a time, in milliseconds since 1970: expired values are deletes.
     #[must_use]
-    pub fn at_time(mut self, millis: u64) -> Self {
+    pub fn visible_at(mut self, millis: u64) -> Self {
         self.purge(millis);
         self
     }
@@ -175,20 +179,20 @@ impl Object {
     #[must_use]
     pub fn next_expiry(&self) -> Option<u64> {
         let values = self.versions.values().filter(|sibling| !sibling.is_tombstone());
-        values.filter_map(|sibling| sibling.expires).min()
+        values.filter_map(|sibling| sibling.expires_at_ms).min()
     }
 
     /// The greatest stamp of its siblings.
     #[must_use]
-    pub fn newest_stamp(&self) -> Stamp {
-        self.versions.values().map(|sibling| sibling.stamp).max().unwrap_or_default()
+    pub fn newest_timestamp(&self) -> Timestamp {
+        self.versions.values().map(|sibling| sibling.timestamp).max().unwrap_or_default()
     }
 
     /// What is left once every replica has seen all that the object covers: its values. Tombstones go, and so does the
     /// context except for the values' own dots, since replicas refuse what they have seen replaced. For a last-write-wins
-    /// bucket, call this on the [`Self::last_writer`]: a loser must not come back when a tombstone goes.
+    /// bucket, call this on the [`Self::resolve_lww`]: a loser must not come back when a tombstone goes.
     #[must_use]
-    pub fn reclaimed(&self) -> Self {
+    pub fn after_gc(&self) -> Self {
         let values = self.siblings().iter().filter(|(_, sibling)| !sibling.is_tombstone());
         Self { versions: VersionSet::from_parts(Context::new(), values.cloned().collect()) }
     }
@@ -206,9 +210,9 @@ impl Object {
 
 /// Of two siblings under one dot the greater one stays: the purged one, whose value is gone. Otherwise one dot names one
 /// value. If that rule was broken, all replicas choose the same value.
-fn rank(sibling: &Sibling) -> impl Ord + '_ {
+fn conflict_order(sibling: &Sibling) -> impl Ord + '_ {
     let content = sibling.content.as_ref().map(Content::as_bytes);
-    (sibling.is_purged(), sibling.expires, sibling.stamp, sibling.write_id, content)
+    (sibling.is_purged(), sibling.expires_at_ms, sibling.timestamp, sibling.write_id, content)
 }
 
 /// What a key's digest in the hash tree covers: the live dots, tombstones included, and when each expires. Replicas with the
@@ -220,7 +224,7 @@ pub fn clock_bytes(object: &Object) -> impl Deref<Target = [u8]> {
     for (dot, sibling) in object.siblings() {
         let dot = u128::from(dot.counter) << 64 | u128::from(dot.actor.0);
         bytes.extend_from_slice(&dot.to_le_bytes());
-        if let Some(expires) = sibling.expires {
+        if let Some(expires) = sibling.expires_at_ms {
             bytes.extend_from_slice(&expires.to_le_bytes());
         }
     }

@@ -6,15 +6,15 @@ use crate::Object;
 
 /// The tag of one version.
 #[must_use]
-pub fn version_tag(dot: Dot) -> String {
+pub fn version_etag(dot: Dot) -> String {
     short_hash(dot.to_string().as_bytes())
 }
 
 /// The tag of a key's present state: that of its only version, or a digest of all siblings' dots.
 #[must_use]
-pub fn object_tag(object: &Object) -> String {
+pub fn object_etag(object: &Object) -> String {
     match object.siblings() {
-        [(dot, _)] => version_tag(*dot),
+        [(dot, _)] => version_etag(*dot),
         siblings => {
             // When a value expires, the state changes but the dots do not. The context may differ between equal replicas.
             let part = |(dot, sibling): &(Dot, crate::Sibling)| format!("{dot} {} ", sibling.is_tombstone());
@@ -29,7 +29,7 @@ fn short_hash(bytes: &[u8]) -> String {
 
 /// A tag in a condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Tag {
+pub enum ETag {
     /// `*`: any value.
     Any,
     /// The tag of a state.
@@ -40,14 +40,14 @@ pub enum Tag {
 
 /// The conditions of a request, with the meaning that HTTP gives them. Those that are `None` always hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Condition {
+pub struct Precondition {
     /// The present state has one of these tags.
-    pub matches: Option<Vec<Tag>>,
+    pub if_match: Option<Vec<ETag>>,
     /// The present state has none of these tags.
-    pub none_match: Option<Vec<Tag>>,
+    pub if_none_match: Option<Vec<ETag>>,
     /// The value was not written after this time, in seconds since 1970. Ignored if `matches` is given.
     pub unmodified_since: Option<u64>,
-    /// The value was written after this time, in seconds since 1970. For reads only, and ignored if `none_match` is given.
+    /// The value was written after this time, in seconds since 1970. For reads only, and ignored if `if_none_match` is given.
     pub modified_since: Option<u64>,
     /// Every present version is covered by this context.
     pub covered_by: Option<Context>,
@@ -55,39 +55,39 @@ pub struct Condition {
 
 /// Why a condition does not hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unmet {
+pub enum PreconditionFailed {
     /// The state has none of the wanted tags.
     #[error("the current version does not match the condition's tags")]
-    Matches,
+    IfMatch,
     /// The state has a tag that is excluded.
     #[error("the current version matches a tag that the condition excludes")]
-    NoneMatch,
+    IfNoneMatch,
     /// The value was written later.
     #[error("the value was written after the time in the condition")]
-    Unmodified,
+    IfUnmodifiedSince,
     /// There is another version.
     #[error("there is a version that the condition's context does not cover")]
-    Covered,
+    IfNotModified,
 }
 
 gramme_base::enums! {
-    Tag { Any = 0, Strong(tag) = 1, Weak(tag) = 2 }
-    Unmet { Matches = 0, NoneMatch = 1, Unmodified = 2, Covered = 3 } | Matches
+    ETag { Any = 0, Strong(tag) = 1, Weak(tag) = 2 }
+    PreconditionFailed { IfMatch = 0, IfNoneMatch = 1, IfUnmodifiedSince = 2, IfNotModified = 3 } | IfMatch
 }
 
 gramme_base::structs! {
-    Condition {
-        matches: Option<Vec<Tag>>, none_match: Option<Vec<Tag>>, unmodified_since: Option<u64>,
+    Precondition {
+        if_match: Option<Vec<ETag>>, if_none_match: Option<Vec<ETag>>, unmodified_since: Option<u64>,
         modified_since: Option<u64>, covered_by: Option<Context>,
     }
 }
 
-impl Condition {
+impl Precondition {
     /// Whether a write with this condition depends on the present state.
     #[must_use]
-    pub const fn is_of_write(&self) -> bool {
-        self.matches.is_some()
-            || self.none_match.is_some()
+    pub const fn applies_to_write(&self) -> bool {
+        self.if_match.is_some()
+            || self.if_none_match.is_some()
             || self.unmodified_since.is_some()
             || self.covered_by.is_some()
     }
@@ -95,58 +95,64 @@ impl Condition {
     /// Checks the condition of a write against what a reader is shown.
     ///
     /// # Errors
-    /// [`Unmet`] names the part that does not hold.
-    pub fn check_write(&self, shown: &Object) -> Result<(), Unmet> {
-        self.check_read(shown)?;
-        if self.none_match.as_ref().is_some_and(|tags| names(tags, shown, true)) {
-            return Err(Unmet::NoneMatch);
+    /// [`PreconditionFailed`] names the part that does not hold.
+    pub fn check_write(&self, visible: &Object) -> Result<(), PreconditionFailed> {
+        self.check_read(visible)?;
+        if self.if_none_match.as_ref().is_some_and(|tags| any_etag_matches(tags, visible, true)) {
+            return Err(PreconditionFailed::IfNoneMatch);
         }
-        let is_covered = |by: &Context| shown.versions().dots().all(|dot| by.covers(dot));
-        if self.covered_by.as_ref().is_none_or(is_covered) { Ok(()) } else { Err(Unmet::Covered) }
+        let is_covered = |by: &Context| visible.versions().dots().all(|dot| by.covers(dot));
+        if self.covered_by.as_ref().is_none_or(is_covered) {
+            Ok(())
+        } else {
+            Err(PreconditionFailed::IfNotModified)
+        }
     }
 
-    /// Checks the condition of a read. [`Self::is_known`] handles values that were not modified.
+    /// Checks the condition of a read. [`Self::is_not_modified`] handles values that were not modified.
     ///
     /// # Errors
-    /// [`Unmet`] names the part that does not hold.
-    pub fn check_read(&self, shown: &Object) -> Result<(), Unmet> {
-        match (&self.matches, self.unmodified_since) {
-            (Some(tags), _) if !names(tags, shown, false) => Err(Unmet::Matches),
-            (None, Some(since)) if shown.has_value() && modified(shown) > since => Err(Unmet::Unmodified),
+    /// [`PreconditionFailed`] names the part that does not hold.
+    pub fn check_read(&self, visible: &Object) -> Result<(), PreconditionFailed> {
+        match (&self.if_match, self.unmodified_since) {
+            (Some(tags), _) if !any_etag_matches(tags, visible, false) => Err(PreconditionFailed::IfMatch),
+            (None, Some(since)) if visible.has_value() && last_modified_secs(visible) > since => {
+                Err(PreconditionFailed::IfUnmodifiedSince)
+            }
             _ => Ok(()),
         }
     }
 
     /// Whether the client already has the state with this tag.
     #[must_use]
-    pub fn is_known(&self, shown: &Object, tag: &str) -> bool {
-        match (&self.none_match, self.modified_since) {
-            _ if !shown.has_value() => false,
-            (Some(tags), _) => tags.iter().any(|wanted| is_tag(wanted, tag, true)),
-            (None, Some(since)) => modified(shown) <= since,
+    pub fn is_not_modified(&self, visible: &Object, tag: &str) -> bool {
+        match (&self.if_none_match, self.modified_since) {
+            _ if !visible.has_value() => false,
+            (Some(tags), _) => tags.iter().any(|wanted| etag_matches(wanted, tag, true)),
+            (None, Some(since)) => last_modified_secs(visible) <= since,
             (None, None) => false,
         }
     }
 }
 
-fn is_tag(wanted: &Tag, tag: &str, weakly: bool) -> bool {
+fn etag_matches(wanted: &ETag, tag: &str, allow_weak: bool) -> bool {
     match wanted {
-        Tag::Any => true,
-        Tag::Strong(wanted) => wanted == tag,
-        Tag::Weak(wanted) => weakly && wanted == tag,
+        ETag::Any => true,
+        ETag::Strong(wanted) => wanted == tag,
+        ETag::Weak(wanted) => allow_weak && wanted == tag,
     }
 }
 
-fn names(tags: &[Tag], object: &Object, weakly: bool) -> bool {
-    let tag = object_tag(object);
-    object.has_value() && tags.iter().any(|wanted| is_tag(wanted, &tag, weakly))
+fn any_etag_matches(tags: &[ETag], object: &Object, allow_weak: bool) -> bool {
+    let tag = object_etag(object);
+    object.has_value() && tags.iter().any(|wanted| etag_matches(wanted, &tag, allow_weak))
 }
 
 /// When the key was last written, or when a version of it expired, in seconds since 1970, the resolution of HTTP dates.
-fn modified(object: &Object) -> u64 {
+fn last_modified_secs(object: &Object) -> u64 {
     let expired = object.versions().values().filter(|sibling| sibling.is_purged());
-    let expired = expired.filter_map(|sibling| sibling.expires).max().unwrap_or_default();
-    object.newest_stamp().millis().max(expired) / 1_000
+    let expired = expired.filter_map(|sibling| sibling.expires_at_ms).max().unwrap_or_default();
+    object.newest_timestamp().millis().max(expired) / 1_000
 }
 
 #[cfg(test)]
@@ -154,14 +160,19 @@ mod tests {
     use gramme_vclock::Actor;
 
     use super::*;
-    use crate::{Content, Sibling, Stamp};
+    use crate::{Content, Sibling, Timestamp};
 
     /// A version that never expires, and one that does.
     fn siblings() -> Object {
-        let version = |number, expires| {
+        let version = |number, expires_at_ms| {
             let content = Some(Content::from_body(b"v"));
-            let sibling =
-                Sibling { stamp: Stamp::at_millis(1_000), write_id: number, expires, content, past: None };
+            let sibling = Sibling {
+                timestamp: Timestamp::from_millis(1_000),
+                write_id: number,
+                expires_at_ms,
+                content,
+                origin: None,
+            };
             Object::from_write(&Context::new(), Dot::new(Actor(number), 1), sibling)
         };
         let mut object = version(1, None);
@@ -170,29 +181,38 @@ mod tests {
     }
 
     #[test]
-    fn an_expired_version_changes_the_tag() {
-        let (before, after) = (siblings().at_time(4_999), siblings().at_time(5_000));
-        let none_match = Some(vec![Tag::Strong(object_tag(&before))]);
-        let known = Condition { none_match, ..Condition::default() };
-        assert!(known.is_known(&before, &object_tag(&before)));
-        assert!(!known.is_known(&after, &object_tag(&after)));
-        let known = Condition { modified_since: Some(4), ..Condition::default() };
-        assert!(known.is_known(&before, "") && !known.is_known(&after, ""));
+    fn expired_version_changes_etag() {
+        let (before, after) = (siblings().visible_at(4_999), siblings().visible_at(5_000));
+        let if_none_match = Some(vec![ETag::Strong(object_etag(&before))]);
+        let precondition = Precondition { if_none_match, ..Precondition::default() };
+        assert!(precondition.is_not_modified(&before, &object_etag(&before)));
+        assert!(!precondition.is_not_modified(&after, &object_etag(&after)));
+        let precondition = Precondition { modified_since: Some(4), ..Precondition::default() };
+        assert!(precondition.is_not_modified(&before, "") && !precondition.is_not_modified(&after, ""));
     }
 
     #[test]
-    fn a_condition_names_what_is_not_met() {
+    fn failed_precondition_reports_failing_part() {
         let object = siblings();
-        let tags = |tag: &str| Some(vec![Tag::Strong(tag.to_owned())]);
-        let none = Condition::default;
+        let tags = |tag: &str| Some(vec![ETag::Strong(tag.to_owned())]);
+        let none = Precondition::default;
         let context = |dot| Some(Context::from_iter([dot]));
         let cases = [
-            (Condition { matches: tags(&object_tag(&object)), ..none() }, Ok(())),
-            (Condition { matches: tags("other"), ..none() }, Err(Unmet::Matches)),
-            (Condition { none_match: Some(vec![Tag::Any]), ..none() }, Err(Unmet::NoneMatch)),
-            (Condition { unmodified_since: Some(0), ..none() }, Err(Unmet::Unmodified)),
-            (Condition { covered_by: Some(object.context().clone()), ..none() }, Ok(())),
-            (Condition { covered_by: context(Dot::new(Actor(1), 1)), ..none() }, Err(Unmet::Covered)),
+            (Precondition { if_match: tags(&object_etag(&object)), ..none() }, Ok(())),
+            (Precondition { if_match: tags("other"), ..none() }, Err(PreconditionFailed::IfMatch)),
+            (
+                Precondition { if_none_match: Some(vec![ETag::Any]), ..none() },
+                Err(PreconditionFailed::IfNoneMatch),
+            ),
+            (
+                Precondition { unmodified_since: Some(0), ..none() },
+                Err(PreconditionFailed::IfUnmodifiedSince),
+            ),
+            (Precondition { covered_by: Some(object.context().clone()), ..none() }, Ok(())),
+            (
+                Precondition { covered_by: context(Dot::new(Actor(1), 1)), ..none() },
+                Err(PreconditionFailed::IfNotModified),
+            ),
         ];
         for (condition, expected) in cases {
             assert_eq!(condition.check_write(&object), expected, "{condition:?}");

@@ -77,7 +77,7 @@ impl Codec for StoredObject {
         self.bytes.encode_to(out);
     }
 
-    fn parse(input: &mut Bytes) -> Result<Self, gramme_base::DecodeError> {
-        Bytes::parse(input).map(Self::from)
+    fn decode_from(input: &mut Bytes) -> Result<Self, gramme_base::DecodeError> {
+        Bytes::decode_from(input).map(Self::from)
     }
 }

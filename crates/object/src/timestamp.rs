@@ -9,28 +9,28 @@ use gramme_base::{Codec, DecodeError};
 /// Stamps decide nothing about causality. Last-write-wins buckets read the greatest among *concurrent*
 /// siblings, and HTTP shows it as `Last-Modified`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Stamp(pub u64);
+pub struct Timestamp(pub u64);
 
-impl Codec for Stamp {
+impl Codec for Timestamp {
     const MIN_SIZE: usize = u64::MIN_SIZE;
 
     fn encode_to(&self, out: &mut Vec<u8>) {
         self.0.encode_to(out);
     }
 
-    fn parse(input: &mut Bytes) -> Result<Self, DecodeError> {
-        u64::parse(input).map(Self)
+    fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
+        u64::decode_from(input).map(Self)
     }
 }
 
-impl Stamp {
+impl Timestamp {
     /// How far ahead of our clock another's stamp may be before it is refused, in milliseconds. A clock that
     /// runs away would otherwise win every conflict for ever.
-    pub const MAX_AHEAD_MILLIS: u64 = 10_000;
+    pub const MAX_SKEW_MS: u64 = 10_000;
 
     /// The first stamp of a millisecond.
     #[must_use]
-    pub const fn at_millis(millis: u64) -> Self {
+    pub const fn from_millis(millis: u64) -> Self {
         Self(millis << 16)
     }
 
@@ -41,7 +41,7 @@ impl Stamp {
     }
 
     /// The last stamp before it.
-    pub(crate) const fn before(self) -> Self {
+    pub(crate) const fn prev(self) -> Self {
         Self(self.0.saturating_sub(1))
     }
 
@@ -49,13 +49,13 @@ impl Stamp {
     ///
     /// ```
     /// use gramme_object::Stamp;
-    /// let first = Stamp::at_millis(1_000);
+    /// let first = Stamp::from_millis(1_000);
     /// assert!(first.next(900) > first && first.next(900).millis() == 1_000);
-    /// assert_eq!(first.next(2_000), Stamp::at_millis(2_000));
+    /// assert_eq!(first.next(2_000), Stamp::from_millis(2_000));
     /// ```
     #[must_use]
     pub const fn next(self, wall_millis: u64) -> Self {
-        let wall = Self::at_millis(wall_millis);
+        let wall = Self::from_millis(wall_millis);
         if wall.0 > self.0 { wall } else { Self(self.0.saturating_add(1)) }
     }
 
@@ -63,12 +63,12 @@ impl Stamp {
     /// refused, so that what we write after it is not refused elsewhere.
     #[must_use]
     pub const fn is_ahead(self, wall_millis: u64) -> bool {
-        self.millis() > wall_millis.saturating_add(Self::MAX_AHEAD_MILLIS / 2)
+        self.millis() > wall_millis.saturating_add(Self::MAX_SKEW_MS / 2)
     }
 
     /// Whether it is too far ahead of `wall_millis` to be believed.
     #[must_use]
-    pub const fn is_runaway(self, wall_millis: u64) -> bool {
-        self.millis() > wall_millis.saturating_add(Self::MAX_AHEAD_MILLIS)
+    pub const fn exceeds_max_skew(self, wall_millis: u64) -> bool {
+        self.millis() > wall_millis.saturating_add(Self::MAX_SKEW_MS)
     }
 }

@@ -20,12 +20,12 @@ pub enum Value {
 /// The number that these bytes spell, in the only way that Redis accepts.
 ///
 /// ```
-/// use gramme_object::integer;
-/// assert_eq!(integer(b"-12"), Some(-12));
-/// assert_eq!([integer(b"+1"), integer(b"01"), integer(b"-0"), integer(b" 1")], [None; 4]);
+/// use gramme_object::parse_integer;
+/// assert_eq!(parse_integer(b"-12"), Some(-12));
+/// assert_eq!([parse_integer(b"+1"), parse_integer(b"01"), parse_integer(b"-0"), parse_integer(b" 1")], [None; 4]);
 /// ```
 #[must_use]
-pub fn integer(bytes: &[u8]) -> Option<i64> {
+pub fn parse_integer(bytes: &[u8]) -> Option<i64> {
     match bytes {
         [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..] if bytes.len() <= 20 => {
             std::str::from_utf8(bytes).ok()?.parse().ok()

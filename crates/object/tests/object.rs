@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use gramme_base::Codec;
 use gramme_object::{
-    Content, ContentError, DecodeError, Key, KeyError, Object, Sibling, Stamp, clock_bytes, limits,
+    Content, ContentError, DecodeError, Key, KeyError, Object, Sibling, Timestamp, clock_bytes, limits,
 };
 use gramme_vclock::{Actor, Context, Dot};
 use proptest::prelude::*;
@@ -11,21 +11,21 @@ use proptest::prelude::*;
 fn sibling(millis: u64, body: &str) -> Sibling {
     let content = Content::new(&[(b"content-type", b"text/plain")], body.as_bytes()).expect("small headers");
     Sibling {
-        stamp: Stamp::at_millis(millis),
+        timestamp: Timestamp::from_millis(millis),
         write_id: 7,
-        expires: None,
+        expires_at_ms: None,
         content: Some(content),
-        past: Default::default(),
+        origin: Default::default(),
     }
 }
 
 fn tombstone(millis: u64) -> Sibling {
     Sibling {
-        stamp: Stamp::at_millis(millis),
+        timestamp: Timestamp::from_millis(millis),
         write_id: 8,
-        expires: None,
+        expires_at_ms: None,
         content: None,
-        past: Default::default(),
+        origin: Default::default(),
     }
 }
 
@@ -39,7 +39,7 @@ fn two_siblings() -> Object {
 
 /// The bytes on every disk. A change here is a new format version.
 #[test]
-fn golden() {
+fn object_encoding_matches_golden_file() {
     let hex: String = two_siblings().encode().iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(hex, include_str!("golden/object-1.hex").trim());
     let bytes: Vec<u8> =
@@ -49,7 +49,7 @@ fn golden() {
 
 /// A value that expires, and one that has expired and was purged.
 fn expiring() -> Object {
-    let expires = |sibling: Sibling, at| Sibling { expires: Some(at), ..sibling };
+    let expires = |sibling: Sibling, at| Sibling { expires_at_ms: Some(at), ..sibling };
     let mut object =
         Object::from_write(&Context::new(), Dot::new(Actor(1), 1), expires(sibling(1, "soon"), 5_000));
     object.merge(&Object::from_write(&Context::new(), Dot::new(Actor(2), 1), expires(tombstone(2), 4_000)));
@@ -58,7 +58,7 @@ fn expiring() -> Object {
 
 /// A purged value keeps its expiry, because its hash must not change.
 #[test]
-fn golden_of_expiring_values() {
+fn expiring_object_encoding_matches_golden_file() {
     let hex: String = expiring().encode().iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(hex, include_str!("golden/expiring-1.hex").trim());
     assert_eq!(Object::decode(&expiring().encode().into()), Ok(expiring()));
@@ -67,17 +67,17 @@ fn golden_of_expiring_values() {
         bytes.extend(number.to_le_bytes());
     }
     assert_eq!(clock_bytes(&expiring())[..], bytes[..]);
-    assert_eq!(clock_bytes(&expiring().at_time(5_000))[..], bytes[..]);
+    assert_eq!(clock_bytes(&expiring().visible_at(5_000))[..], bytes[..]);
 }
 
 #[test]
-fn a_purged_value_is_purged_whichever_way_it_is_merged() {
-    let whole = expiring();
-    assert_eq!(whole.next_expiry(), Some(5_000));
-    assert_eq!(whole.clone().at_time(4_999), whole);
-    let purged = whole.clone().at_time(5_000);
+fn purged_value_stays_purged_in_either_merge_order() {
+    let original = expiring();
+    assert_eq!(original.next_expiry(), Some(5_000));
+    assert_eq!(original.clone().visible_at(4_999), original);
+    let purged = original.clone().visible_at(5_000);
     assert!(!purged.has_value() && purged.next_expiry().is_none());
-    for (mut one, other) in [(whole.clone(), &purged), (purged.clone(), &whole)] {
+    for (mut one, other) in [(original.clone(), &purged), (purged.clone(), &original)] {
         one.merge(other);
         assert_eq!(one, purged);
     }
@@ -85,12 +85,18 @@ fn a_purged_value_is_purged_whichever_way_it_is_merged() {
 
 /// One dot names one value. If that rule is broken, replicas still agree.
 #[test]
-fn merging_is_commutative_whatever_stands_under_a_dot() {
-    let of = |expires, body| {
-        let sibling = Sibling { expires, ..sibling(1, body) };
+fn merge_is_commutative_with_different_values_for_one_dot() {
+    let with_version = |expires_at_ms, body| {
+        let sibling = Sibling { expires_at_ms, ..sibling(1, body) };
         Object::from_write(&Context::new(), Dot::new(Actor(1), 1), sibling)
     };
-    let all = [of(None, "a"), of(None, "b"), of(Some(5), "a"), of(Some(6), "a"), of(Some(6), "a").at_time(9)];
+    let all = [
+        with_version(None, "a"),
+        with_version(None, "b"),
+        with_version(Some(5), "a"),
+        with_version(Some(6), "a"),
+        with_version(Some(6), "a").visible_at(9),
+    ];
     for (one, other) in all.iter().flat_map(|one| all.iter().map(move |other| (one, other))) {
         let (mut left, mut right) = (one.clone(), other.clone());
         left.merge(other);
@@ -100,7 +106,7 @@ fn merging_is_commutative_whatever_stands_under_a_dot() {
 }
 
 #[test]
-fn encoding_knows_its_size_beforehand() {
+fn encode_allocates_exact_capacity() {
     for object in [Object::default(), two_siblings(), expiring()] {
         let encoded = object.encode();
         assert_eq!(encoded.capacity(), encoded.len());
@@ -109,7 +115,7 @@ fn encoding_knows_its_size_beforehand() {
 
 /// What hash trees hash. A change here makes replicas of two versions look different to each other.
 #[test]
-fn a_clock_is_the_live_dots_and_nothing_else() {
+fn clock_bytes_contain_only_live_dots() {
     let mut bytes = Vec::new();
     for number in [1_u64, 6, 2, 1] {
         bytes.extend(number.to_le_bytes());
@@ -119,18 +125,18 @@ fn a_clock_is_the_live_dots_and_nothing_else() {
 }
 
 #[test]
-fn headers_over_the_limit_are_refused_with_their_size() {
+fn oversized_headers_are_rejected_with_size() {
     let encoded = |length: usize| {
         let parts = [&[1, 0, 1, 0], &b"n"[..], &(length as u16).to_le_bytes(), &vec![b'v'; length]];
         Content::from_bytes(parts.concat().into())
     };
-    let fitting = limits::HEADERS - 5;
+    let fitting = limits::MAX_HEADER_BYTES - 5;
     assert!(encoded(fitting).is_ok());
-    assert_eq!(encoded(fitting + 1), Err(ContentError::HeadersTooLarge(limits::HEADERS + 1)));
+    assert_eq!(encoded(fitting + 1), Err(ContentError::HeadersTooLarge(limits::MAX_HEADER_BYTES + 1)));
 }
 
 #[test]
-fn an_object_without_siblings_is_legal() {
+fn object_without_siblings_round_trips() {
     let mut object = two_siblings();
     object.versions_mut().retain(|_, _| false);
     assert!(!object.has_value() && !object.context().is_empty());
@@ -138,9 +144,9 @@ fn an_object_without_siblings_is_legal() {
 }
 
 #[test]
-fn last_writer_wins_only_in_reading() {
+fn lww_resolution_keeps_full_context() {
     let object = two_siblings();
-    let read = object.last_writer(1 << 40);
+    let read = object.resolve_lww(1 << 40);
     assert_eq!(read.siblings().len(), 1);
     assert_eq!(read.siblings()[0].1.content.as_ref().map(Content::body), Some(Bytes::from("left")));
     assert_eq!(read.context(), object.context());
@@ -149,46 +155,49 @@ fn last_writer_wins_only_in_reading() {
 /// A stamp that is too far in the future wins only if nothing else is left. Our own stamps stop following others at half
 /// that distance.
 #[test]
-fn a_runaway_stamp_wins_nothing() {
-    let (now, far) = (1_000_000, Stamp::MAX_AHEAD_MILLIS);
-    let bounds = |millis| (Stamp::at_millis(millis).is_ahead(now), Stamp::at_millis(millis).is_runaway(now));
-    assert_eq!(bounds(now + far / 2), (false, false));
-    assert_eq!(bounds(now + far / 2 + 1), (true, false));
-    assert_eq!(bounds(now + far), (true, false));
-    assert_eq!(bounds(now + far + 1), (true, true));
+fn timestamp_beyond_max_skew_loses_lww() {
+    let (now, max_skew) = (1_000_000, Timestamp::MAX_SKEW_MS);
+    let bounds = |millis| {
+        (Timestamp::from_millis(millis).is_ahead(now), Timestamp::from_millis(millis).exceeds_max_skew(now))
+    };
+    assert_eq!(bounds(now + max_skew / 2), (false, false));
+    assert_eq!(bounds(now + max_skew / 2 + 1), (true, false));
+    assert_eq!(bounds(now + max_skew), (true, false));
+    assert_eq!(bounds(now + max_skew + 1), (true, true));
     let written = |actor, millis, body| {
         Object::from_write(&Context::new(), Dot::new(Actor(actor), 1), sibling(millis, body))
     };
-    let mut object = written(1, now + far + 1, "runaway");
-    let shows = |object: &Object| object.last_writer(now).siblings()[0].1.content.as_ref().map(Content::body);
-    assert_eq!(shows(&object), Some(Bytes::from("runaway")));
+    let mut object = written(1, now + max_skew + 1, "runaway");
+    let visible_body =
+        |object: &Object| object.resolve_lww(now).siblings()[0].1.content.as_ref().map(Content::body);
+    assert_eq!(visible_body(&object), Some(Bytes::from("runaway")));
     object.merge(&written(2, now, "believed"));
-    assert_eq!(shows(&object), Some(Bytes::from("believed")));
+    assert_eq!(visible_body(&object), Some(Bytes::from("believed")));
 }
 
 #[test]
-fn any_damage_is_noticed() {
-    let whole = two_siblings().encode();
-    for at in 0..whole.len() {
-        let mut flipped = whole.clone();
+fn decode_detects_bit_flips_and_truncation() {
+    let original = two_siblings().encode();
+    for at in 0..original.len() {
+        let mut flipped = original.clone();
         flipped[at] ^= 0x10;
         assert!(Object::decode(&flipped.into()).is_err(), "byte {at}");
-        assert!(Object::decode(&whole[..at].to_vec().into()).is_err(), "cut at {at}");
+        assert!(Object::decode(&original[..at].to_vec().into()).is_err(), "cut at {at}");
     }
 }
 
 #[test]
-fn a_newer_version_is_named() {
+fn decode_reports_unsupported_format_version() {
     let mut bytes = two_siblings().encode();
     bytes[0] = 9;
     let end = bytes.len() - 4;
     let checksum = crc32fast::hash(&bytes[..end]).to_le_bytes();
     bytes[end..].copy_from_slice(&checksum);
-    assert_eq!(Object::decode(&bytes.into()), Err(DecodeError::Version(9)));
+    assert_eq!(Object::decode(&bytes.into()), Err(DecodeError::UnsupportedVersion(9)));
 }
 
 #[test]
-fn keys_keep_their_parts_apart() {
+fn key_encoding_is_unambiguous() {
     let key = Key::new("default", b"a/b", b"c\0\xff").expect("valid parts");
     assert_eq!(
         (format!("{key}"), format!("{key:?}")),
@@ -202,7 +211,7 @@ fn keys_keep_their_parts_apart() {
 }
 
 #[test]
-fn headers_come_back_in_order() {
+fn headers_are_returned_in_order() {
     let content = Content::new(&[(b"Content-Type", b"a"), (b"x", b"")], b"body").expect("small headers");
     assert_eq!(content.headers().collect::<Vec<_>>(), [(&b"Content-Type"[..], &b"a"[..]), (b"x", b"")]);
     assert_eq!((content.header(b"content-type"), content.body()), (Some(&b"a"[..]), Bytes::from("body")));
@@ -211,11 +220,11 @@ fn headers_come_back_in_order() {
 
 proptest! {
     #[test]
-    fn decoders_take_any_bytes(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
-        let mut sealed = bytes.clone();
-        sealed.extend_from_slice(&crc32fast::hash(&bytes).to_le_bytes());
-        if let Ok(object) = Object::decode(&sealed.clone().into()) {
-            prop_assert_eq!(object.encode(), sealed);
+    fn decoders_do_not_panic_on_arbitrary_bytes(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+        let mut checksummed = bytes.clone();
+        checksummed.extend_from_slice(&crc32fast::hash(&bytes).to_le_bytes());
+        if let Ok(object) = Object::decode(&checksummed.clone().into()) {
+            prop_assert_eq!(object.encode(), checksummed);
         }
         let _ = Key::from_bytes(bytes.clone().into());
         if let Ok(content) = Content::from_bytes(bytes.into()) {
@@ -225,7 +234,7 @@ proptest! {
 
     /// A random object survives. A random cut of its *inside*, with the right checksum, never panics.
     #[test]
-    fn resealed_damage_is_taken_calmly(at in 0..200_usize, byte in any::<u8>()) {
+    fn decode_does_not_panic_on_corruption_with_valid_checksum(at in 0..200_usize, byte in any::<u8>()) {
         let object = if at % 2 == 0 { two_siblings() } else { expiring() };
         let mut bytes = object.encode();
         let end = bytes.len() - 4;
@@ -240,22 +249,28 @@ proptest! {
 
 /// As documented, and as every stored object was checked against.
 #[test]
-fn limits_are_what_is_documented() {
-    assert_eq!((limits::NAME, limits::TYPE, limits::HEADERS), (1_024, 255, 16_384));
-    assert_eq!((limits::VALUE, limits::MAX_VALUE), (1_048_576, 16_777_216));
-    assert_eq!((limits::OBJECT, limits::STORED, limits::SIBLINGS), (33_554_432, 50_331_648, 100));
+fn limits_match_documentation() {
+    assert_eq!(
+        (limits::MAX_NAME_BYTES, limits::MAX_BUCKET_TYPE_BYTES, limits::MAX_HEADER_BYTES),
+        (1_024, 255, 16_384)
+    );
+    assert_eq!((limits::DEFAULT_MAX_VALUE_BYTES, limits::MAX_VALUE_BYTES), (1_048_576, 16_777_216));
+    assert_eq!(
+        (limits::MAX_OBJECT_BYTES, limits::MAX_STORED_OBJECT_BYTES, limits::DEFAULT_MAX_SIBLINGS),
+        (33_554_432, 50_331_648, 100)
+    );
 }
 
 /// A key may be kept for much longer than the message that brought it.
 #[test]
-fn a_key_does_not_keep_a_large_message_in_memory() {
+fn decoded_key_does_not_retain_large_message_buffer() {
     let key = Key::new("default", "b", "k").expect("valid parts");
     let mut message = Vec::new();
     key.encode_to(&mut message);
     message.resize(1 << 20, 0);
     let mut rest = Bytes::from(message);
-    let whole = rest.as_ptr_range();
-    let parsed = Key::parse(&mut rest).expect("a key");
+    let original = rest.as_ptr_range();
+    let parsed = Key::decode_from(&mut rest).expect("a key");
     assert_eq!(parsed, key);
-    assert!(!whole.contains(&parsed.as_bytes().as_ptr()));
+    assert!(!original.contains(&parsed.as_bytes().as_ptr()));
 }

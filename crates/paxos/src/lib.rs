@@ -1,14 +1,14 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
+mod acceptor;
 mod message;
 mod paxos;
 mod proposer;
-mod acceptor;
 
+pub use acceptor::AcceptorState;
 pub use message::{Ballot, Message};
 pub use paxos::{Config, Effect, Input, Paxos};
-pub use acceptor::Vote;
 
 // Public signatures have types of these.
 pub use bytes;

@@ -30,14 +30,14 @@ pub enum Message {
     Promise {
         ballot: Ballot,
         /// The accepted value and its ballot, if any.
-        taken: Option<(Ballot, Bytes)>,
+        accepted: Option<(Ballot, Bytes)>,
     },
     /// Asks the voter to accept a value.
     Accept { ballot: Ballot, value: Bytes },
     /// The voter has accepted the value of this ballot.
     Accepted(Ballot),
     /// The voter has promised a later ballot to another proposer.
-    Refused {
+    Nack {
         ballot: Ballot,
         /// The ballot that was promised.
         promised: Ballot,
@@ -49,10 +49,10 @@ pub enum Message {
 gramme_base::enums! {
     Message {
         Prepare(ballot) = 1,
-        Promise { ballot, taken } = 2,
+        Promise { ballot, accepted } = 2,
         Accept { ballot, value } = 3,
         Accepted(ballot) = 4,
-        Refused { ballot, promised } = 5,
+        Nack { ballot, promised } = 5,
         Decided(value) = 6,
     }
 }

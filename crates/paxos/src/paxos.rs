@@ -5,22 +5,22 @@ use gramme_base::planted;
 use gramme_ring::NodeId;
 use rand::{Rng, RngExt};
 
+use crate::acceptor::AcceptorState;
 use crate::message::{Ballot, Message};
 use crate::proposer::{Progress, Proposer};
-use crate::acceptor::Vote;
 
 /// The waiting time between attempts doubles at most this many times.
-const MOST_DOUBLINGS: u32 = 5;
+const MAX_BACKOFF_DOUBLINGS: u32 = 5;
 
 /// The participants of a decision.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// This node's id.
-    pub me: NodeId,
+    pub local_id: NodeId,
     /// All voters. This must be the same on all nodes. A node can propose without being a voter.
-    pub voters: Vec<NodeId>,
+    pub acceptors: Vec<NodeId>,
     /// The timeout of an attempt in microseconds. It should allow for some round trips and syncs.
-    pub patience: u64,
+    pub timeout: u64,
 }
 
 /// An event.
@@ -42,7 +42,7 @@ pub enum Input {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// Replace the stored vote. The effects after this one must wait until the vote is durable.
-    Store(Vote),
+    Store(AcceptorState),
     /// Send a message. A message to this node itself must be returned as an input.
     Send { to: NodeId, message: Message },
     /// The decision, which another node may have proposed. Reported once.
@@ -53,33 +53,33 @@ pub enum Effect {
 #[derive(Debug)]
 pub struct Paxos<R> {
     config: Config,
-    vote: Vote,
+    acceptor: AcceptorState,
     proposer: Option<Proposer>,
     decided: Option<Bytes>,
     /// The values that this node has asked voters to accept.
     offered: Vec<Bytes>,
     /// The highest round that this node knows of.
-    highest: u64,
+    highest_round: u64,
     timer: Option<u64>,
     rng: R,
 }
 
 impl<R: Rng> Paxos<R> {
     /// An open decision, with this node's stored vote, or the default if there is none.
-    pub fn new(config: Config, vote: Vote, rng: R, now: u64) -> Self {
-        let highest = vote.promised.round.max(vote.used);
+    pub fn new(config: Config, acceptor: AcceptorState, rng: R, now: u64) -> Self {
+        let highest_round = acceptor.promised.round.max(acceptor.last_round);
         let mut paxos = Self {
             config,
-            vote,
+            acceptor,
             proposer: None,
             decided: None,
             offered: Vec::new(),
-            highest,
+            highest_round,
             timer: None,
             rng,
         };
-        if paxos.vote.taken.is_some() {
-            paxos.wait(now, 0);
+        if paxos.acceptor.accepted.is_some() {
+            paxos.schedule_retry(now, 0);
         }
         paxos
     }
@@ -93,11 +93,13 @@ impl<R: Rng> Paxos<R> {
     /// Stops proposing a value, unless a voter may have accepted it already. Says whether it is certain that this value will
     /// not be decided.
     pub fn withdraw(&mut self, value: &Bytes) -> bool {
-        let is_taken = self.vote.taken.as_ref().is_some_and(|(_, taken)| taken == value);
-        if is_taken || self.offered.contains(value) || self.decided.as_ref() == Some(value) {
+        let is_accepted = self.acceptor.accepted.as_ref().is_some_and(|(_, accepted)| accepted == value);
+        if is_accepted || self.offered.contains(value) || self.decided.as_ref() == Some(value) {
             return false;
         }
-        if self.proposer.take_if(|proposer| proposer.wish == *value).is_some() && self.vote.taken.is_none() {
+        if self.proposer.take_if(|proposer| proposer.proposed_value == *value).is_some()
+            && self.acceptor.accepted.is_none()
+        {
             self.timer = None;
         }
         true
@@ -112,12 +114,12 @@ impl<R: Rng> Paxos<R> {
     /// Handles an event, and appends the resulting effects to `out`.
     pub fn step(&mut self, now: u64, input: Input, out: &mut Vec<Effect>) {
         match input {
-            Input::Propose(wish) => {
+            Input::Propose(value) => {
                 match &mut self.proposer {
                     _ if self.decided.is_some() => {}
                     // The attempt under way proposes it, unless it has gone too far.
-                    Some(proposer) => proposer.wish = wish,
-                    None => self.attempt(now, wish, 0, out),
+                    Some(proposer) => proposer.proposed_value = value,
+                    None => self.start_attempt(now, value, 0, out),
                 }
             }
             Input::Message { from, message } => self.on_message(now, from, message, out),
@@ -126,24 +128,24 @@ impl<R: Rng> Paxos<R> {
     }
 
     /// Starts an attempt with a new ballot.
-    fn attempt(&mut self, now: u64, wish: Bytes, attempts: u32, out: &mut Vec<Effect>) {
-        self.highest = self.highest.saturating_add(1);
-        self.vote.used = self.highest;
-        let ballot = Ballot { round: self.highest, node: self.config.me };
-        self.proposer = Some(Proposer::new(ballot, wish, attempts));
-        out.push(Effect::Store(self.vote.clone()));
-        self.ask_all(&Message::Prepare(ballot), out);
-        self.wait(now, attempts);
+    fn start_attempt(&mut self, now: u64, value: Bytes, attempts: u32, out: &mut Vec<Effect>) {
+        self.highest_round = self.highest_round.saturating_add(1);
+        self.acceptor.last_round = self.highest_round;
+        let ballot = Ballot { round: self.highest_round, node: self.config.local_id };
+        self.proposer = Some(Proposer::new(ballot, value, attempts));
+        out.push(Effect::Store(self.acceptor.clone()));
+        self.broadcast(&Message::Prepare(ballot), out);
+        self.schedule_retry(now, attempts);
     }
 
-    fn ask_all(&self, message: &Message, out: &mut Vec<Effect>) {
-        out.extend(self.config.voters.iter().map(|&to| Effect::Send { to, message: message.clone() }));
+    fn broadcast(&self, message: &Message, out: &mut Vec<Effect>) {
+        out.extend(self.config.acceptors.iter().map(|&to| Effect::Send { to, message: message.clone() }));
     }
 
     /// Sets the timer. The time grows with each attempt, and is random to separate rivals.
-    fn wait(&mut self, now: u64, attempts: u32) {
-        let most = self.config.patience.max(1) << attempts.min(MOST_DOUBLINGS);
-        self.timer = Some(now + most + self.rng.random_range(0..=most));
+    fn schedule_retry(&mut self, now: u64, attempts: u32) {
+        let backoff = self.config.timeout.max(1) << attempts.min(MAX_BACKOFF_DOUBLINGS);
+        self.timer = Some(now + backoff + self.rng.random_range(0..=backoff));
     }
 
     fn on_timer(&mut self, now: u64, out: &mut Vec<Effect>) {
@@ -151,10 +153,12 @@ impl<R: Rng> Paxos<R> {
             return;
         }
         self.timer = None;
-        match (self.proposer.take(), &self.vote.taken) {
-            (Some(proposer), _) => self.attempt(now, proposer.wish, proposer.attempts + 1, out),
+        match (self.proposer.take(), &self.acceptor.accepted) {
+            (Some(proposer), _) => {
+                self.start_attempt(now, proposer.proposed_value, proposer.attempts + 1, out)
+            }
             // The proposer of this value may be gone.
-            (None, Some((_, value))) => self.attempt(now, value.clone(), 0, out),
+            (None, Some((_, value))) => self.start_attempt(now, value.clone(), 0, out),
             (None, None) => {}
         }
     }
@@ -163,72 +167,82 @@ impl<R: Rng> Paxos<R> {
         if planted!(DecideAlone) {
             return 1;
         }
-        self.config.voters.len() / 2 + 1
+        self.config.acceptors.len() / 2 + 1
     }
 
     fn on_message(&mut self, now: u64, from: NodeId, message: Message, out: &mut Vec<Effect>) {
-        let is_voter = self.config.voters.contains(&from);
+        let is_acceptor = self.config.acceptors.contains(&from);
         match message {
             Message::Decided(value) => self.decide(value, out),
             Message::Prepare(_) | Message::Accept { .. } if self.decided.is_some() => {
                 let message = Message::Decided(self.decided.clone().unwrap_or_default());
                 out.push(Effect::Send { to: from, message });
             }
-            Message::Prepare(ballot) => self.answer(from, out, |vote| vote.on_prepare(ballot)),
+            Message::Prepare(ballot) => self.respond(from, out, |acceptor| acceptor.on_prepare(ballot)),
             Message::Accept { ballot, value } => {
-                self.answer(from, out, |vote| vote.on_accept(ballot, value));
-                if self.timer.is_none() && self.vote.taken.is_some() {
-                    self.wait(now, 0);
+                self.respond(from, out, |acceptor| acceptor.on_accept(ballot, value));
+                if self.timer.is_none() && self.acceptor.accepted.is_some() {
+                    self.schedule_retry(now, 0);
                 }
             }
-            Message::Promise { ballot, taken } if is_voter => {
+            Message::Promise { ballot, accepted } if is_acceptor => {
                 let majority = self.majority();
-                let progress = self.proposer.as_mut().map(|it| it.on_promise(from, ballot, taken, majority));
-                self.go_on(progress, out);
+                let progress = self
+                    .proposer
+                    .as_mut()
+                    .map(|proposer| proposer.on_promise(from, ballot, accepted, majority));
+                self.advance(progress, out);
             }
-            Message::Accepted(ballot) if is_voter => {
+            Message::Accepted(ballot) if is_acceptor => {
                 let majority = self.majority();
-                let progress = self.proposer.as_mut().map(|it| it.on_accepted(from, ballot, majority));
-                self.go_on(progress, out);
+                let progress =
+                    self.proposer.as_mut().map(|proposer| proposer.on_accepted(from, ballot, majority));
+                self.advance(progress, out);
             }
-            Message::Refused { ballot, promised } if is_voter => {
-                self.highest = self.highest.max(promised.round);
-                self.proposer.iter_mut().for_each(|proposer| proposer.on_refused(ballot));
+            Message::Nack { ballot, promised } if is_acceptor => {
+                self.highest_round = self.highest_round.max(promised.round);
+                self.proposer.iter_mut().for_each(|proposer| proposer.on_nack(ballot));
             }
-            Message::Promise { .. } | Message::Accepted(_) | Message::Refused { .. } => {}
+            Message::Promise { .. } | Message::Accepted(_) | Message::Nack { .. } => {}
         }
     }
 
     /// Answers as a voter. Does nothing if this node is not one.
-    fn answer(&mut self, to: NodeId, out: &mut Vec<Effect>, vote: impl FnOnce(&mut Vote) -> (Message, bool)) {
-        if !self.config.voters.contains(&self.config.me) {
+    fn respond(
+        &mut self,
+        to: NodeId,
+        out: &mut Vec<Effect>,
+        handler: impl FnOnce(&mut AcceptorState) -> (Message, bool),
+    ) {
+        if !self.config.acceptors.contains(&self.config.local_id) {
             return;
         }
-        let (message, is_new) = vote(&mut self.vote);
-        self.highest = self.highest.max(self.vote.promised.round);
+        let (message, is_new) = handler(&mut self.acceptor);
+        self.highest_round = self.highest_round.max(self.acceptor.promised.round);
         if is_new {
-            out.push(Effect::Store(self.vote.clone()));
+            out.push(Effect::Store(self.acceptor.clone()));
         }
         out.push(Effect::Send { to, message });
     }
 
-    fn go_on(&mut self, progress: Option<Progress>, out: &mut Vec<Effect>) {
+    fn advance(&mut self, progress: Option<Progress>, out: &mut Vec<Effect>) {
         match progress {
-            Some(Progress::Ask(message)) => {
+            Some(Progress::Broadcast(message)) => {
                 if let Message::Accept { value, .. } = &message
                     && !self.offered.contains(value)
                 {
                     self.offered.push(value.clone());
                 }
-                self.ask_all(&message, out);
+                self.broadcast(&message, out);
             }
             Some(Progress::Decided(value)) => {
-                let others = self.config.voters.iter().filter(|voter| **voter != self.config.me);
+                let others =
+                    self.config.acceptors.iter().filter(|acceptor| **acceptor != self.config.local_id);
                 let message = Message::Decided(value.clone());
                 out.extend(others.map(|&to| Effect::Send { to, message: message.clone() }));
                 self.decide(value, out);
             }
-            Some(Progress::Nothing) | None => {}
+            Some(Progress::Pending) | None => {}
         }
     }
 

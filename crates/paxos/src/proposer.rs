@@ -15,14 +15,14 @@ enum Phase {
     /// The value, and the voters that have accepted it.
     Accepting(Bytes, BTreeSet<NodeId>),
     /// Another proposer has a later ballot.
-    Outdone,
+    Preempted,
 }
 
 #[derive(Debug)]
 pub(crate) struct Proposer {
     pub(crate) ballot: Ballot,
     /// The value to propose if no voter has accepted one yet.
-    pub(crate) wish: Bytes,
+    pub(crate) proposed_value: Bytes,
     /// The number of earlier attempts.
     pub(crate) attempts: u32,
     phase: Phase,
@@ -31,15 +31,15 @@ pub(crate) struct Proposer {
 /// What follows from an answer.
 #[derive(Debug)]
 pub(crate) enum Progress {
-    Nothing,
+    Pending,
     /// Send this message to all voters.
-    Ask(Message),
+    Broadcast(Message),
     Decided(Bytes),
 }
 
 impl Proposer {
-    pub(crate) const fn new(ballot: Ballot, wish: Bytes, attempts: u32) -> Self {
-        Self { ballot, wish, attempts, phase: Phase::Preparing(BTreeMap::new()) }
+    pub(crate) const fn new(ballot: Ballot, proposed_value: Bytes, attempts: u32) -> Self {
+        Self { ballot, proposed_value, attempts, phase: Phase::Preparing(BTreeMap::new()) }
     }
 
     /// Handles a voter's promise.
@@ -47,38 +47,38 @@ impl Proposer {
         &mut self,
         from: NodeId,
         ballot: Ballot,
-        taken: Option<(Ballot, Bytes)>,
+        accepted: Option<(Ballot, Bytes)>,
         majority: usize,
     ) -> Progress {
-        let Phase::Preparing(promises) = &mut self.phase else { return Progress::Nothing };
+        let Phase::Preparing(promises) = &mut self.phase else { return Progress::Pending };
         if ballot != self.ballot {
-            return Progress::Nothing;
+            return Progress::Pending;
         }
-        promises.insert(from, taken);
+        promises.insert(from, accepted);
         if promises.len() < majority {
-            return Progress::Nothing;
+            return Progress::Pending;
         }
         // If a value was already decided, a majority has accepted it, so at least one of these voters has.
-        let taken = promises.values().flatten().max_by_key(|(ballot, _)| *ballot);
-        let value = taken.map_or_else(|| self.wish.clone(), |(_, value)| value.clone());
+        let accepted = promises.values().flatten().max_by_key(|(ballot, _)| *ballot);
+        let value = accepted.map_or_else(|| self.proposed_value.clone(), |(_, value)| value.clone());
         self.phase = Phase::Accepting(value.clone(), BTreeSet::new());
-        Progress::Ask(Message::Accept { ballot, value })
+        Progress::Broadcast(Message::Accept { ballot, value })
     }
 
     /// Handles a voter's acceptance of the value.
     pub(crate) fn on_accepted(&mut self, from: NodeId, ballot: Ballot, majority: usize) -> Progress {
-        let Phase::Accepting(value, accepted) = &mut self.phase else { return Progress::Nothing };
+        let Phase::Accepting(value, accepted) = &mut self.phase else { return Progress::Pending };
         if ballot != self.ballot {
-            return Progress::Nothing;
+            return Progress::Pending;
         }
         accepted.insert(from);
-        if accepted.len() < majority { Progress::Nothing } else { Progress::Decided(value.clone()) }
+        if accepted.len() < majority { Progress::Pending } else { Progress::Decided(value.clone()) }
     }
 
     /// Handles a refusal. It only matters if it is for the current ballot.
-    pub(crate) fn on_refused(&mut self, ballot: Ballot) {
+    pub(crate) fn on_nack(&mut self, ballot: Ballot) {
         if ballot == self.ballot {
-            self.phase = Phase::Outdone;
+            self.phase = Phase::Preempted;
         }
     }
 }

@@ -5,18 +5,18 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use gramme_base::Codec;
-use gramme_paxos::{Ballot, Config, Effect, Input, Message, Paxos, Vote};
+use gramme_paxos::{AcceptorState, Ballot, Config, Effect, Input, Message, Paxos};
 use gramme_ring::NodeId;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-const PATIENCE: u64 = 1_000;
+const ATTEMPT_TIMEOUT_US: u64 = 1_000;
 
 /// A node whose disk takes some time. Effects after a store have to wait for it.
 struct Node {
     paxos: Option<Paxos<StdRng>>,
-    disk: Vote,
-    waiting: VecDeque<Effect>,
+    disk: AcceptorState,
+    pending_effects: VecDeque<Effect>,
     is_storing: bool,
 }
 
@@ -28,42 +28,46 @@ enum Event {
 
 struct Cluster {
     nodes: BTreeMap<NodeId, Node>,
-    voters: Vec<NodeId>,
+    acceptors: Vec<NodeId>,
     events: BTreeMap<(u64, u64), Event>,
-    pushed: u64,
+    event_count: u64,
     now: u64,
-    lives: BTreeMap<NodeId, u64>,
+    run_ids: BTreeMap<NodeId, u64>,
     is_healed: bool,
     proposed: BTreeSet<Bytes>,
     decided: BTreeSet<Bytes>,
     rng: StdRng,
 }
 
-fn config(me: NodeId, voters: &[NodeId]) -> Config {
-    Config { me, voters: voters.to_vec(), patience: PATIENCE }
+fn config(local_id: NodeId, acceptors: &[NodeId]) -> Config {
+    Config { local_id, acceptors: acceptors.to_vec(), timeout: ATTEMPT_TIMEOUT_US }
 }
 
 impl Cluster {
     /// The last node is not a voter, but it proposes values.
     fn new(seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
-        let voters: Vec<NodeId> = (1..=rng.random_range(1..=6)).map(NodeId).collect();
-        let ids = (1..=voters.len() as u64 + 1).map(NodeId);
+        let acceptors: Vec<NodeId> = (1..=rng.random_range(1..=6)).map(NodeId).collect();
+        let ids = (1..=acceptors.len() as u64 + 1).map(NodeId);
         let mut cluster = Self {
             nodes: BTreeMap::new(),
-            voters,
+            acceptors,
             events: BTreeMap::new(),
-            pushed: 0,
+            event_count: 0,
             now: 0,
-            lives: BTreeMap::new(),
+            run_ids: BTreeMap::new(),
             is_healed: false,
             proposed: BTreeSet::new(),
             decided: BTreeSet::new(),
             rng,
         };
         for id in ids {
-            let node =
-                Node { paxos: None, disk: Vote::default(), waiting: VecDeque::new(), is_storing: false };
+            let node = Node {
+                paxos: None,
+                disk: AcceptorState::default(),
+                pending_effects: VecDeque::new(),
+                is_storing: false,
+            };
             cluster.nodes.insert(id, node);
             cluster.start(id);
         }
@@ -71,26 +75,26 @@ impl Cluster {
     }
 
     fn push(&mut self, after: u64, event: Event) {
-        self.pushed += 1;
-        self.events.insert((self.now + after, self.pushed), event);
+        self.event_count += 1;
+        self.events.insert((self.now + after, self.event_count), event);
     }
 
     fn start(&mut self, id: NodeId) {
-        *self.lives.entry(id).or_default() += 1;
+        *self.run_ids.entry(id).or_default() += 1;
         let rng = StdRng::seed_from_u64(self.rng.random());
         let node = self.nodes.get_mut(&id).expect("a node");
         if node.paxos.is_none() {
-            let vote = Vote::parse_all(node.disk.to_bytes()).expect("what was stored");
-            node.paxos = Some(Paxos::new(config(id, &self.voters), vote, rng, self.now));
+            let state = AcceptorState::decode_exact(node.disk.to_bytes()).expect("what was stored");
+            node.paxos = Some(Paxos::new(config(id, &self.acceptors), state, rng, self.now));
         }
     }
 
     fn crash(&mut self, id: NodeId) {
         let node = self.nodes.get_mut(&id).expect("a node");
         if node.paxos.take().is_some() {
-            node.waiting.clear();
+            node.pending_effects.clear();
             node.is_storing = false;
-            *self.lives.entry(id).or_default() += 1;
+            *self.run_ids.entry(id).or_default() += 1;
             let after = self.rng.random_range(1..5_000);
             self.push(after, Event::Start(id));
         }
@@ -102,25 +106,25 @@ impl Cluster {
         let Some(paxos) = &mut node.paxos else { return };
         let mut effects = Vec::new();
         paxos.step(now, input, &mut effects);
-        node.waiting.extend(effects);
-        self.go_on(id);
+        node.pending_effects.extend(effects);
+        self.process_effects(id);
     }
 
     /// Handles the effects that do not have to wait for the disk.
-    fn go_on(&mut self, id: NodeId) {
+    fn process_effects(&mut self, id: NodeId) {
         while let Some(node) = self.nodes.get_mut(&id).filter(|node| !node.is_storing)
-            && let Some(effect) = node.waiting.front().cloned()
+            && let Some(effect) = node.pending_effects.front().cloned()
         {
             match effect {
                 Effect::Store(_) => {
                     node.is_storing = true;
-                    let (after, life) = (self.rng.random_range(1..200), self.lives[&id]);
-                    return self.push(after, Event::Stored(id, life));
+                    let (after, run_id) = (self.rng.random_range(1..200), self.run_ids[&id]);
+                    return self.push(after, Event::Stored(id, run_id));
                 }
                 Effect::Send { to, message } => self.send(id, to, &message),
                 Effect::Decided(value) => drop(self.decided.insert(value)),
             }
-            self.nodes.get_mut(&id).expect("a node").waiting.pop_front();
+            self.nodes.get_mut(&id).expect("a node").pending_effects.pop_front();
         }
     }
 
@@ -132,8 +136,8 @@ impl Cluster {
         let copies = if self.is_healed { 1 } else { self.rng.random_range(1..3) };
         for _ in 0..copies {
             // Some messages arrive after their attempt is over.
-            let most = if !self.is_healed && self.rng.random_range(0..8) == 0 { 20_000 } else { 300 };
-            let after = self.rng.random_range(1..most);
+            let max_delay = if !self.is_healed && self.rng.random_range(0..8) == 0 { 20_000 } else { 300 };
+            let after = self.rng.random_range(1..max_delay);
             self.push(after, Event::Deliver(from, to, body.clone()));
         }
     }
@@ -168,44 +172,44 @@ impl Cluster {
     fn handle(&mut self, event: Event) {
         match event {
             Event::Deliver(from, to, body) => {
-                let message = Message::parse_all(body).expect("a message");
+                let message = Message::decode_exact(body).expect("a message");
                 self.step(to, Input::Message { from, message });
             }
-            Event::Stored(id, life) if self.lives[&id] == life => {
+            Event::Stored(id, run_id) if self.run_ids[&id] == run_id => {
                 let node = self.nodes.get_mut(&id).expect("a node");
-                if let Some(Effect::Store(vote)) = node.waiting.pop_front() {
-                    node.disk = vote;
+                if let Some(Effect::Store(state)) = node.pending_effects.pop_front() {
+                    node.disk = state;
                 }
                 node.is_storing = false;
-                self.go_on(id);
+                self.process_effects(id);
             }
             Event::Stored(..) => {}
             Event::Start(id) => self.start(id),
         }
     }
 
-    fn some(&mut self) -> NodeId {
+    fn random_node(&mut self) -> NodeId {
         NodeId(self.rng.random_range(1..=self.nodes.len() as u64))
     }
 }
 
 #[test]
-fn one_value_is_decided_whatever_happens() {
-    let (mut early, mut rivals) = (0, 0);
+fn exactly_one_value_is_decided_under_faults() {
+    let (mut early, mut contended) = (0, 0);
     for seed in 0..3_000 {
         let mut cluster = Cluster::new(seed);
         for _ in 0..cluster.rng.random_range(1..30) {
-            let id = cluster.some();
+            let id = cluster.random_node();
             match cluster.rng.random_range(0..3) {
                 0 => cluster.crash(id),
                 _ => cluster.propose(id),
             }
-            let pause = cluster.rng.random_range(1..2_000);
-            cluster.run_until(cluster.now + pause);
+            let delay = cluster.rng.random_range(1..2_000);
+            cluster.run_until(cluster.now + delay);
         }
         assert!(cluster.decided.len() <= 1, "seed {seed}: {:?}", cluster.decided);
         early += cluster.decided.len();
-        rivals += usize::from(cluster.proposed.len() > 1);
+        contended += usize::from(cluster.proposed.len() > 1);
         // After the faults, every node that proposes something learns the decision.
         cluster.is_healed = true;
         cluster.run_until(cluster.now + 30_000);
@@ -220,14 +224,14 @@ fn one_value_is_decided_whatever_happens() {
         assert!(all.iter().all(|value| cluster.decided.contains(value)), "seed {seed}");
     }
     // Many runs must reach a decision in spite of the faults, and many must have rivals.
-    assert!(early > 1_000 && rivals > 1_000, "{early} {rivals}");
+    assert!(early > 1_000 && contended > 1_000, "{early} {contended}");
 }
 
 /// A minority keeps proposing, but never decides.
 #[test]
-fn a_minority_decides_nothing() {
+fn minority_cannot_decide() {
     let mut cluster = Cluster::new(1);
-    cluster.voters = (1..=4).map(NodeId).collect();
+    cluster.acceptors = (1..=4).map(NodeId).collect();
     cluster.is_healed = true;
     cluster.nodes.retain(|id, _| id.0 <= 2);
     cluster.nodes.values_mut().for_each(|node| node.paxos = None);
@@ -254,17 +258,18 @@ fn a_minority_decides_nothing() {
 
 /// Promises of nodes that are not voters do not count.
 #[test]
-fn only_voters_count() {
-    let voters = [NodeId(1), NodeId(2), NodeId(3)];
-    let mut paxos = Paxos::new(config(NodeId(1), &voters), Vote::default(), StdRng::seed_from_u64(1), 0);
+fn promises_from_non_acceptors_are_ignored() {
+    let acceptors = [NodeId(1), NodeId(2), NodeId(3)];
+    let mut paxos =
+        Paxos::new(config(NodeId(1), &acceptors), AcceptorState::default(), StdRng::seed_from_u64(1), 0);
     let mut effects = Vec::new();
     paxos.step(0, Input::Propose(Bytes::from_static(b"it")), &mut effects);
     let Some(Effect::Send { message: Message::Prepare(ballot), .. }) = effects.pop() else {
         panic!("it asks")
     };
-    for stranger in 4..9 {
-        let promise = Message::Promise { ballot, taken: None };
-        paxos.step(1, Input::Message { from: NodeId(stranger), message: promise }, &mut effects);
+    for non_acceptor in 4..9 {
+        let promise = Message::Promise { ballot, accepted: None };
+        paxos.step(1, Input::Message { from: NodeId(non_acceptor), message: promise }, &mut effects);
     }
     assert!(
         !effects.iter().any(|effect| matches!(effect, Effect::Send { message: Message::Accept { .. }, .. }))
@@ -272,20 +277,20 @@ fn only_voters_count() {
 }
 
 /// One of three nodes, whose messages the test handles itself.
-struct Hand {
+struct ManualNode {
     paxos: Paxos<StdRng>,
-    stored: Vote,
+    stored: AcceptorState,
     effects: Vec<Effect>,
 }
 
-const VOTERS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
+const ACCEPTORS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
-impl Hand {
-    fn new(vote: Vote) -> Self {
+impl ManualNode {
+    fn new(state: AcceptorState) -> Self {
         let rng = StdRng::seed_from_u64(7);
         Self {
-            paxos: Paxos::new(config(NodeId(1), &VOTERS), vote.clone(), rng, 0),
-            stored: vote,
+            paxos: Paxos::new(config(NodeId(1), &ACCEPTORS), state.clone(), rng, 0),
+            stored: state,
             effects: Vec::new(),
         }
     }
@@ -294,23 +299,23 @@ impl Hand {
         self.effects.clear();
         self.paxos.step(now, input, &mut self.effects);
         for effect in &self.effects {
-            if let Effect::Store(vote) = effect {
-                self.stored = vote.clone();
+            if let Effect::Store(state) = effect {
+                self.stored = state.clone();
             }
         }
     }
 
     fn propose(&mut self, value: &'static [u8]) -> Ballot {
         self.step(0, Input::Propose(Bytes::from_static(value)));
-        self.asked().expect("it asks for promises")
+        self.prepared_ballot().expect("it asks for promises")
     }
 
-    fn hear(&mut self, from: u64, message: Message) {
+    fn receive(&mut self, from: u64, message: Message) {
         self.step(1, Input::Message { from: NodeId(from), message });
     }
 
     /// The ballot for which the node requests promises.
-    fn asked(&self) -> Option<Ballot> {
+    fn prepared_ballot(&self) -> Option<Ballot> {
         self.effects.iter().find_map(|effect| match effect {
             Effect::Send { message: Message::Prepare(ballot), .. } => Some(*ballot),
             _ => None,
@@ -318,7 +323,7 @@ impl Hand {
     }
 
     /// The value that the node asks voters to accept.
-    fn wanted(&self) -> Option<Bytes> {
+    fn proposed_value(&self) -> Option<Bytes> {
         self.effects.iter().find_map(|effect| match effect {
             Effect::Send { message: Message::Accept { value, .. }, .. } => Some(value.clone()),
             _ => None,
@@ -328,102 +333,102 @@ impl Hand {
     fn time_out(&mut self) -> Option<Ballot> {
         let at = self.paxos.next_timer()?;
         self.step(at, Input::Timer);
-        self.asked()
+        self.prepared_ballot()
     }
 }
 
 #[test]
-fn the_value_of_the_highest_ballot_is_asked_for() {
-    let mut hand = Hand::new(Vote::default());
-    let ballot = hand.propose(b"mine");
-    let taken = |round, value| Some((Ballot { round, node: NodeId(3) }, Bytes::from_static(value)));
-    hand.hear(2, Message::Promise { ballot, taken: taken(0, b"older") });
-    assert_eq!(hand.wanted(), None);
-    hand.hear(3, Message::Promise { ballot, taken: taken(1, b"newer") });
-    assert_eq!(hand.wanted(), Some(Bytes::from_static(b"newer")));
+fn proposer_adopts_value_of_highest_accepted_ballot() {
+    let mut node = ManualNode::new(AcceptorState::default());
+    let ballot = node.propose(b"mine");
+    let accepted = |round, value| Some((Ballot { round, node: NodeId(3) }, Bytes::from_static(value)));
+    node.receive(2, Message::Promise { ballot, accepted: accepted(0, b"older") });
+    assert_eq!(node.proposed_value(), None);
+    node.receive(3, Message::Promise { ballot, accepted: accepted(1, b"newer") });
+    assert_eq!(node.proposed_value(), Some(Bytes::from_static(b"newer")));
 }
 
 /// Each ballot is used for one value only, even after a crash.
 #[test]
-fn no_ballot_is_used_twice() {
-    let mut hand = Hand::new(Vote::default());
-    let first = hand.propose(b"one");
-    let second = hand.time_out().expect("it tries again");
-    let third = Hand::new(hand.stored).propose(b"another");
+fn ballot_is_not_reused_after_retry_or_crash() {
+    let mut node = ManualNode::new(AcceptorState::default());
+    let first = node.propose(b"one");
+    let second = node.time_out().expect("it tries again");
+    let third = ManualNode::new(node.stored).propose(b"another");
     assert!(first < second && second < third, "{first:?} {second:?} {third:?}");
 }
 
 #[test]
-fn what_somebody_else_proposed_is_brought_to_an_end() {
-    let mut hand = Hand::new(Vote::default());
+fn acceptor_completes_abandoned_proposal() {
+    let mut node = ManualNode::new(AcceptorState::default());
     let (ballot, value) = (Ballot { round: 5, node: NodeId(3) }, Bytes::from_static(b"theirs"));
-    hand.hear(3, Message::Accept { ballot, value: value.clone() });
+    node.receive(3, Message::Accept { ballot, value: value.clone() });
     // This must also work after a restart.
-    for mut hand in [Hand::new(hand.stored.clone()), hand] {
-        let ballot = hand.time_out().expect("it proposes by itself");
-        [2, 3].into_iter().for_each(|from| hand.hear(from, Message::Promise { ballot, taken: None }));
-        assert_eq!(hand.wanted(), Some(value.clone()));
+    for mut node in [ManualNode::new(node.stored.clone()), node] {
+        let ballot = node.time_out().expect("it proposes by itself");
+        [2, 3].into_iter().for_each(|from| node.receive(from, Message::Promise { ballot, accepted: None }));
+        assert_eq!(node.proposed_value(), Some(value.clone()));
     }
 }
 
 /// Before anybody was asked to accept a value, it can be withdrawn for certain. Afterwards it cannot.
 #[test]
-fn a_value_is_withdrawn_for_certain_or_not_at_all() {
+fn withdraw_succeeds_only_before_accept_phase() {
     let mine = Bytes::from_static(b"mine");
-    let mut hand = Hand::new(Vote::default());
-    let ballot = hand.propose(b"mine");
-    hand.hear(2, Message::Promise { ballot, taken: None });
-    assert!(hand.paxos.withdraw(&mine) && hand.paxos.next_timer().is_none());
-    hand.hear(3, Message::Promise { ballot, taken: None });
-    assert_eq!(hand.wanted(), None);
-    let ballot = hand.propose(b"mine");
-    [2, 3].into_iter().for_each(|from| hand.hear(from, Message::Promise { ballot, taken: None }));
-    assert_eq!(hand.wanted(), Some(mine.clone()));
-    assert!(!hand.paxos.withdraw(&mine));
+    let mut node = ManualNode::new(AcceptorState::default());
+    let ballot = node.propose(b"mine");
+    node.receive(2, Message::Promise { ballot, accepted: None });
+    assert!(node.paxos.withdraw(&mine) && node.paxos.next_timer().is_none());
+    node.receive(3, Message::Promise { ballot, accepted: None });
+    assert_eq!(node.proposed_value(), None);
+    let ballot = node.propose(b"mine");
+    [2, 3].into_iter().for_each(|from| node.receive(from, Message::Promise { ballot, accepted: None }));
+    assert_eq!(node.proposed_value(), Some(mine.clone()));
+    assert!(!node.paxos.withdraw(&mine));
     // Another value takes its place, if nobody has accepted it yet.
-    hand.step(1, Input::Propose(Bytes::from_static(b"nothing")));
-    let ballot = hand.time_out().expect("it tries again");
-    [2, 3].into_iter().for_each(|from| hand.hear(from, Message::Promise { ballot, taken: None }));
-    assert_eq!(hand.wanted(), Some(Bytes::from_static(b"nothing")));
+    node.step(1, Input::Propose(Bytes::from_static(b"nothing")));
+    let ballot = node.time_out().expect("it tries again");
+    [2, 3].into_iter().for_each(|from| node.receive(from, Message::Promise { ballot, accepted: None }));
+    assert_eq!(node.proposed_value(), Some(Bytes::from_static(b"nothing")));
 }
 
 #[test]
-fn answers_to_an_earlier_attempt_do_not_count() {
-    let mut hand = Hand::new(Vote::default());
-    let old = hand.propose(b"mine");
-    let new = hand.time_out().expect("it tries again");
+fn responses_to_earlier_ballot_are_ignored() {
+    let mut node = ManualNode::new(AcceptorState::default());
+    let old = node.propose(b"mine");
+    let new = node.time_out().expect("it tries again");
     for from in [2, 3] {
-        hand.hear(from, Message::Promise { ballot: old, taken: None });
-        assert_eq!(hand.wanted(), None);
+        node.receive(from, Message::Promise { ballot: old, accepted: None });
+        assert_eq!(node.proposed_value(), None);
     }
-    [2, 3].into_iter().for_each(|from| hand.hear(from, Message::Promise { ballot: new, taken: None }));
-    assert!(hand.wanted().is_some());
+    [2, 3].into_iter().for_each(|from| node.receive(from, Message::Promise { ballot: new, accepted: None }));
+    assert!(node.proposed_value().is_some());
     for from in [1, 2, 3] {
-        hand.hear(from, Message::Accepted(old));
+        node.receive(from, Message::Accepted(old));
     }
-    assert_eq!(hand.paxos.decided(), None);
-    [1, 3].into_iter().for_each(|from| hand.hear(from, Message::Accepted(new)));
-    assert!(hand.paxos.decided().is_some());
+    assert_eq!(node.paxos.decided(), None);
+    [1, 3].into_iter().for_each(|from| node.receive(from, Message::Accepted(new)));
+    assert!(node.paxos.decided().is_some());
 }
 
 #[test]
-fn golden() {
+fn message_encoding_matches_golden_file() {
     let (ballot, value) = (Ballot { round: 3, node: NodeId(2) }, Bytes::from_static(b"v"));
-    let taken = Some((ballot, value.clone()));
+    let accepted = Some((ballot, value.clone()));
     let messages = [
         Message::Prepare(ballot),
-        Message::Promise { ballot, taken: taken.clone() },
+        Message::Promise { ballot, accepted: accepted.clone() },
         Message::Accept { ballot, value: value.clone() },
         Message::Accepted(ballot),
-        Message::Refused { ballot, promised: Ballot { round: 4, node: NodeId(1) } },
+        Message::Nack { ballot, promised: Ballot { round: 4, node: NodeId(1) } },
         Message::Decided(value),
     ];
     let hex = |bytes: Bytes| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let mut lines: Vec<String> = messages.iter().map(|message| hex(message.to_bytes())).collect();
-    lines.push(hex(Vote { promised: ballot, taken, used: 9 }.to_bytes()));
+    lines.push(hex(AcceptorState { promised: ballot, accepted, last_round: 9 }.to_bytes()));
     let lines = lines.join("\n") + "\n";
     assert!(lines == include_str!("golden/messages-1.txt"), "the format has changed; it is now\n{lines}");
     for message in messages {
-        assert_eq!(Message::parse_all(message.to_bytes()), Ok(message));
+        assert_eq!(Message::decode_exact(message.to_bytes()), Ok(message));
     }
 }

@@ -2,40 +2,40 @@
 
 use std::fmt;
 
-use gramme_object::Refusal;
+use gramme_object::MutationError;
 use gramme_ring::NodeId;
 
-use crate::ThresholdError;
+use crate::QuorumError;
 
 /// Why one replica did not do its part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Failure {
+pub enum ReplicaError {
     /// It did not answer in time, or the connection broke after the request was sent. It may have done it.
-    Silent,
+    Timeout,
     /// There is no connection to it, so it has done nothing.
     Down,
     /// It is overloaded and has done nothing. Busy is not down.
-    Busy,
+    Overloaded,
     /// It cannot read or write its disk.
     Disk,
     /// It takes no writes, because its disk is nearly full.
-    WriteStopped,
+    DiskFull,
     /// It may lack acknowledged writes, so its copy does not count.
-    Amnesiac,
+    Recovering,
     /// It knows a later epoch of the partition.
-    Stale,
+    StaleEpoch,
     /// It does not own the partition.
     NotOwner,
     /// It refused the write: the stamp is too far ahead of its clock, or the writer's tenure is closed.
-    Refused,
+    Rejected,
     /// It has started, and other members have not yet confirmed that its data is not outdated.
-    Unproven,
+    Unverified,
     /// The object that it would have to store or send is too large.
     TooLarge,
     /// It runs a version that does not know the request.
     Unsupported,
     /// Its clock is far from the others'.
-    Clock,
+    ClockSkew,
     /// It is a fallback, and its limit of hints for the owner is reached.
     HintsFull,
     /// It gave a reason that this version does not know.
@@ -43,91 +43,96 @@ pub enum Failure {
 }
 
 gramme_base::enums! {
-    Failure {
-        Silent = 0,
+    ReplicaError {
+        Timeout = 0,
         Down = 1,
-        Busy = 2,
+        Overloaded = 2,
         Disk = 3,
-        WriteStopped = 4,
-        Amnesiac = 5,
-        Stale = 6,
+        DiskFull = 4,
+        Recovering = 5,
+        StaleEpoch = 6,
         NotOwner = 7,
-        Refused = 8,
-        Unproven = 9,
+        Rejected = 8,
+        Unverified = 9,
         TooLarge = 10,
         Unsupported = 11,
-        Clock = 12,
+        ClockSkew = 12,
         HintsFull = 13,
         Other = 255,
     } | Other
 }
 
-impl fmt::Display for Failure {
+impl fmt::Display for ReplicaError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Silent => "silent",
+            Self::Timeout => "silent",
             Self::Down => "down",
-            Self::Busy => "busy",
+            Self::Overloaded => "busy",
             Self::Disk => "disk-error",
-            Self::WriteStopped => "disk-full",
-            Self::Amnesiac => "amnesiac",
-            Self::Stale => "stale",
+            Self::DiskFull => "disk-full",
+            Self::Recovering => "amnesiac",
+            Self::StaleEpoch => "stale",
             Self::NotOwner => "not-owner",
-            Self::Refused => "refused",
-            Self::Unproven => "unproven",
+            Self::Rejected => "refused",
+            Self::Unverified => "unproven",
             Self::TooLarge => "too-large",
             Self::Unsupported => "unsupported",
-            Self::Clock => "clock-off",
+            Self::ClockSkew => "clock-off",
             Self::HintsFull => "hints-full",
             Self::Other => "failed",
         })
     }
 }
 
-impl Failure {
+impl ReplicaError {
     /// Whether a fallback may stand in for a replica after this failure. Not if the replica is busy, since more load does
     /// not help an overloaded cluster, and not if every other node would fail alike.
     #[must_use]
-    pub const fn vacates(self) -> bool {
+    pub const fn allows_fallback(self) -> bool {
         match self {
-            Self::Silent
+            Self::Timeout
             | Self::Down
             | Self::Disk
-            | Self::WriteStopped
-            | Self::Amnesiac
-            | Self::Unproven
+            | Self::DiskFull
+            | Self::Recovering
+            | Self::Unverified
             | Self::Unsupported
             | Self::HintsFull
             | Self::Other => true,
-            Self::Busy | Self::Stale | Self::NotOwner | Self::Refused | Self::TooLarge | Self::Clock => false,
+            Self::Overloaded
+            | Self::StaleEpoch
+            | Self::NotOwner
+            | Self::Rejected
+            | Self::TooLarge
+            | Self::ClockSkew => false,
         }
     }
 }
 
 /// Too few replicas answered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Shortfall {
+pub struct QuorumNotMet {
     /// How many were needed.
-    pub needed: u8,
+    pub required: u8,
     /// Replicas that answered, and count.
-    pub answered: Vec<NodeId>,
+    pub responded: Vec<NodeId>,
     /// Replicas that failed, and why. Replicas whose replies were outstanding are left out.
-    pub failed: Vec<(NodeId, Failure)>,
+    pub failed: Vec<(NodeId, ReplicaError)>,
 }
 
 gramme_base::structs! {
-    Shortfall { needed: u8, answered: Vec<NodeId>, failed: Vec<(NodeId, Failure)> }
+    QuorumNotMet { required: u8, responded: Vec<NodeId>, failed: Vec<(NodeId, ReplicaError)> }
 }
 
-impl fmt::Display for Shortfall {
+impl fmt::Display for QuorumNotMet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // A request fails as soon as it must, while answers may be on their way.
-        write!(f, "{} needed, and {} had answered by then", self.needed, self.answered.len())?;
-        if self.answered.len() >= usize::from(self.needed) {
+        write!(f, "{} needed, and {} had answered by then", self.required, self.responded.len())?;
+        if self.responded.len() >= usize::from(self.required) {
             write!(f, ", but in too few zones, or not durably enough")?;
         }
-        for (node, failure) in &self.failed {
-            write!(f, "; {node} {failure}")?;
+        for (node, error) in &self.failed {
+            write!(f, "; {node} {error}")?;
         }
         Ok(())
     }
@@ -135,15 +140,15 @@ impl fmt::Display for Shortfall {
 
 /// Tells the caller whether another node may succeed where this one failed, and whether it is safe to ask one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Blame {
+pub enum RetryClass {
     /// It has too much to do and did not begin.
-    Busy,
+    Overloaded,
     /// It failed, and nothing was changed. Another node may succeed.
-    Unable,
+    Retryable,
     /// Too few replicas answered, and something may have been changed.
-    Unsure,
+    Indeterminate,
     /// The request itself is at fault: every node would refuse it.
-    Request,
+    InvalidRequest,
 }
 
 /// Why a get has no answer. Nothing was changed.
@@ -151,7 +156,7 @@ pub enum Blame {
 pub enum GetError {
     /// R or pr is out of range.
     #[error(transparent)]
-    Threshold(#[from] ThresholdError),
+    InvalidQuorum(#[from] QuorumError),
     /// There is no such bucket type.
     #[error("there is no bucket type '{0}'")]
     UnknownType(String),
@@ -160,30 +165,30 @@ pub enum GetError {
     Context(#[from] ContextError),
     /// Fewer replicas answered than needed. Try again, or ask for fewer.
     #[error("too few replicas answered in time: {0}")]
-    Unavailable(Shortfall),
+    Unavailable(QuorumNotMet),
     /// No replica that could be reached in time has all that the session has read or written. Try again, or read
     /// without the session.
     #[error(
         "no replica that could be reached in time has all that the session has read or written; try again, or \
          read without the session"
     )]
-    Behind,
+    SessionNotSatisfied,
     /// Since its start, the node has heard no other clock, or a single one far from its own. So it cannot tell whether a
     /// value of the key has expired. Ask another node.
     #[error(
         "the clocks of the nodes are far apart, and this one cannot tell whether the value has expired; ask another \
          node"
     )]
-    Clock,
+    ClockSkew,
     /// This node has too much to do. Try again later, or another node.
     #[error("this node is overloaded and did not begin; try again later")]
-    Busy,
+    Overloaded,
     /// The request for a page names no group, or too many keys.
     #[error(
         "a page has 1 to 1,000 keys of one group: it needs a bucket of the type `grouped`, and a prefix with a /, such as ann/; \
          `after` is a whole key of that group"
     )]
-    Page,
+    InvalidRange,
     /// The node gave a reason that this version does not know.
     #[error("the node refused for a reason that this version does not know")]
     Other,
@@ -194,7 +199,7 @@ pub enum GetError {
 pub enum PutError {
     /// W, pw or dw is out of range. Nothing was changed.
     #[error(transparent)]
-    Threshold(#[from] ThresholdError),
+    InvalidQuorum(#[from] QuorumError),
     /// There is no such bucket type. Nothing was changed.
     #[error("there is no bucket type '{0}'")]
     UnknownType(String),
@@ -209,30 +214,30 @@ pub enum PutError {
     Content,
     /// The write was decided on the key's present state, and refused. Nothing was changed.
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Rejected(#[from] MutationError),
     /// The write depends on the present value, and too few replicas answered the read for it. Nothing was changed.
     #[error(
         "the write depends on the present value, and too few replicas answered in time: {0}; nothing was changed"
     )]
-    Unread(Shortfall),
+    ReadQuorumNotMet(QuorumNotMet),
     /// The value is over the node's limit. Nothing was changed.
     #[error("the value is over the limit of {limit} bytes")]
     ValueTooLarge { limit: u64 },
     /// Fewer replicas acknowledged than needed. The write may still be stored somewhere, and be seen later.
     #[error("too few replicas acknowledged in time: {0}; the write may still be stored and seen later")]
-    Unavailable(Shortfall),
+    Unavailable(QuorumNotMet),
     /// The write was forwarded to a replica, and no reply came. It may be stored and seen later.
     #[error("the write was handed to {0}, and no answer came; it may be stored and seen later")]
-    Unknown(NodeId),
+    OutcomeUnknown(NodeId),
     /// No replica could be reached to coordinate the write. Nothing was changed.
     #[error("no replica could take the write: {0}; nothing was changed")]
-    NoCoordinator(Shortfall),
+    NoCoordinator(QuorumNotMet),
     /// This node has too much to do. Nothing was changed.
     #[error("this node is overloaded and did not begin; try again later")]
-    Busy,
+    Overloaded,
     /// The coordinator's disk is nearly full. Nothing was changed.
     #[error("the node's disk is nearly full and it takes no writes; nothing was changed")]
-    WriteStopped,
+    DiskFull,
     /// The coordinator could not read what it holds of the key. Nothing was changed.
     #[error("the node could not read its disk; nothing was changed")]
     Disk,
@@ -242,7 +247,7 @@ pub enum PutError {
         "the node's clock is far from the other nodes', and this write goes by the clock: its bucket shows the last \
          writer, or its value expires; nothing was changed"
     )]
-    Clock,
+    ClockSkew,
     /// The bucket's property `read_only` is set. Nothing was changed.
     #[error(
         "the bucket is read-only; nothing was changed. Its property `read_only` lets it be written again"
@@ -264,38 +269,38 @@ pub enum ContextError {
     Expired,
     /// The seal does not fit the context and key.
     #[error("the context was not given out for this key")]
-    Forged,
+    InvalidSignature,
 }
 
 gramme_base::enums! {
-    ContextError { Malformed = 0, Expired = 1, Forged = 2 } | Malformed
+    ContextError { Malformed = 0, Expired = 1, InvalidSignature = 2 } | Malformed
     GetError {
-        Threshold(error) = 0,
+        InvalidQuorum(error) = 0,
         UnknownType(name) = 1,
-        Unavailable(shortfall) = 2,
-        Busy = 3,
+        Unavailable(not_met) = 2,
+        Overloaded = 3,
         Context(error) = 4,
-        Behind = 5,
-        Clock = 6,
-        Page = 7,
+        SessionNotSatisfied = 5,
+        ClockSkew = 6,
+        InvalidRange = 7,
         Other = 255,
     } | Other
     PutError {
-        Threshold(error) = 0,
+        InvalidQuorum(error) = 0,
         UnknownType(name) = 1,
         Context(error) = 2,
-        Refused(refusal) = 3,
-        Unavailable(shortfall) = 4,
-        Unknown(node) = 5,
-        NoCoordinator(shortfall) = 6,
-        Busy = 7,
-        WriteStopped = 8,
+        Rejected(rejection) = 3,
+        Unavailable(not_met) = 4,
+        OutcomeUnknown(node) = 5,
+        NoCoordinator(not_met) = 6,
+        Overloaded = 7,
+        DiskFull = 8,
         Disk = 9,
-        Unread(shortfall) = 10,
+        ReadQuorumNotMet(not_met) = 10,
         ValueTooLarge { limit } = 11,
         RequestReused = 12,
         Content = 13,
-        Clock = 14,
+        ClockSkew = 14,
         ReadOnly = 15,
         Other = 255,
     } | Other
@@ -308,7 +313,7 @@ impl ContextError {
         match self {
             Self::Malformed => "context-malformed",
             Self::Expired => "context-expired",
-            Self::Forged => "context-forged",
+            Self::InvalidSignature => "context-forged",
         }
     }
 }
@@ -316,11 +321,15 @@ impl ContextError {
 impl GetError {
     /// Whose fault it is.
     #[must_use]
-    pub const fn blame(&self) -> Blame {
+    pub const fn retry_class(&self) -> RetryClass {
         match self {
-            Self::Busy => Blame::Busy,
-            Self::Unavailable(_) | Self::Behind | Self::Clock | Self::Other => Blame::Unable,
-            Self::Threshold(_) | Self::UnknownType(_) | Self::Context(_) | Self::Page => Blame::Request,
+            Self::Overloaded => RetryClass::Overloaded,
+            Self::Unavailable(_) | Self::SessionNotSatisfied | Self::ClockSkew | Self::Other => {
+                RetryClass::Retryable
+            }
+            Self::InvalidQuorum(_) | Self::UnknownType(_) | Self::Context(_) | Self::InvalidRange => {
+                RetryClass::InvalidRequest
+            }
         }
     }
 
@@ -328,14 +337,14 @@ impl GetError {
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
-            Self::Threshold(_) => "bad-quorum",
+            Self::InvalidQuorum(_) => "bad-quorum",
             Self::UnknownType(_) => "unknown-bucket-type",
             Self::Context(error) => error.code(),
             Self::Unavailable(_) => "unavailable",
-            Self::Page => "bad-page",
-            Self::Behind => "session-behind",
-            Self::Clock => "clock-off",
-            Self::Busy => "busy",
+            Self::InvalidRange => "bad-page",
+            Self::SessionNotSatisfied => "session-behind",
+            Self::ClockSkew => "clock-off",
+            Self::Overloaded => "busy",
             Self::Other => "failed",
         }
     }
@@ -345,12 +354,15 @@ impl From<GetError> for PutError {
     /// Converts the failure of a read that the put depends on.
     fn from(error: GetError) -> Self {
         match error {
-            GetError::Threshold(error) => Self::Threshold(error),
+            GetError::InvalidQuorum(error) => Self::InvalidQuorum(error),
             GetError::UnknownType(name) => Self::UnknownType(name),
             GetError::Context(error) => Self::Context(error),
-            GetError::Unavailable(shortfall) => Self::Unread(shortfall),
-            GetError::Clock => Self::Clock,
-            GetError::Behind | GetError::Busy | GetError::Page | GetError::Other => Self::Busy,
+            GetError::Unavailable(not_met) => Self::ReadQuorumNotMet(not_met),
+            GetError::ClockSkew => Self::ClockSkew,
+            GetError::SessionNotSatisfied
+            | GetError::Overloaded
+            | GetError::InvalidRange
+            | GetError::Other => Self::Overloaded,
         }
     }
 }
@@ -358,21 +370,23 @@ impl From<GetError> for PutError {
 impl PutError {
     /// Whose fault it is.
     #[must_use]
-    pub const fn blame(&self) -> Blame {
+    pub const fn retry_class(&self) -> RetryClass {
         match self {
-            Self::Busy => Blame::Busy,
-            Self::NoCoordinator(_) | Self::Unread(_) | Self::WriteStopped | Self::Disk | Self::Clock => {
-                Blame::Unable
-            }
-            Self::Unavailable(_) | Self::Unknown(_) | Self::Other => Blame::Unsure,
-            Self::Threshold(_)
+            Self::Overloaded => RetryClass::Overloaded,
+            Self::NoCoordinator(_)
+            | Self::ReadQuorumNotMet(_)
+            | Self::DiskFull
+            | Self::Disk
+            | Self::ClockSkew => RetryClass::Retryable,
+            Self::Unavailable(_) | Self::OutcomeUnknown(_) | Self::Other => RetryClass::Indeterminate,
+            Self::InvalidQuorum(_)
             | Self::UnknownType(_)
             | Self::Context(_)
             | Self::RequestReused
             | Self::Content
-            | Self::Refused(_)
+            | Self::Rejected(_)
             | Self::ReadOnly
-            | Self::ValueTooLarge { .. } => Blame::Request,
+            | Self::ValueTooLarge { .. } => RetryClass::InvalidRequest,
         }
     }
 
@@ -380,30 +394,32 @@ impl PutError {
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
-            Self::Threshold(_) => "bad-quorum",
+            Self::InvalidQuorum(_) => "bad-quorum",
             Self::UnknownType(_) => "unknown-bucket-type",
             Self::Context(error) => error.code(),
             Self::RequestReused => "request-reused",
             Self::Content => "bad-content",
-            Self::Refused(refusal) => match refusal {
-                Refusal::Unmet(_) => "precondition-failed",
-                Refusal::Absent => "not-found",
-                Refusal::Siblings(_) => "siblings",
-                Refusal::ExpiresAtOnce => "expires-at-once",
-                Refusal::TooManySiblings { .. } | Refusal::SiblingsTooLarge { .. } => "too-many-siblings",
-                Refusal::Clock => "clock-off",
-                Refusal::NoDataTypes | Refusal::TooManyCommands => "bad-operation",
-                Refusal::TooLarge { .. } => "value-too-large",
+            Self::Rejected(rejection) => match rejection {
+                MutationError::PreconditionFailed(_) => "precondition-failed",
+                MutationError::NotFound => "not-found",
+                MutationError::HasSiblings(_) => "siblings",
+                MutationError::ExpiryInPast => "expires-at-once",
+                MutationError::TooManySiblings { .. } | MutationError::SiblingsTooLarge { .. } => {
+                    "too-many-siblings"
+                }
+                MutationError::ClockSkew => "clock-off",
+                MutationError::NotCrdtBucket | MutationError::TooManyCommands => "bad-operation",
+                MutationError::TooLarge { .. } => "value-too-large",
             },
-            Self::Unread(_) => "unavailable",
+            Self::ReadQuorumNotMet(_) => "unavailable",
             Self::ValueTooLarge { .. } => "value-too-large",
             Self::Unavailable(_) => "unavailable",
-            Self::Unknown(_) => "outcome-unknown",
+            Self::OutcomeUnknown(_) => "outcome-unknown",
             Self::NoCoordinator(_) => "no-coordinator",
-            Self::Busy => "busy",
-            Self::WriteStopped => "disk-full",
+            Self::Overloaded => "busy",
+            Self::DiskFull => "disk-full",
             Self::Disk => "disk-error",
-            Self::Clock => "clock-off",
+            Self::ClockSkew => "clock-off",
             Self::ReadOnly => "read-only",
             Self::Other => "failed",
         }

@@ -23,320 +23,352 @@ use gramme_object::Object;
 use gramme_ring::NodeId;
 use gramme_vclock::{Context, Dot};
 
-use crate::tracker::{Heard, Member, Roll};
-use crate::{Failure, Seat, Sets, Shortfall};
-use types::{Answer, Patience};
-use values::is_hollow;
+use crate::tracker::{Participant, QuorumTracker, ResponseState};
+use crate::{QuorumNotMet, QuorumSets, ReplicaError, ReplicaPosition};
+use types::{ReplicaResponse, ValueWait};
+use values::has_omitted_values;
 
-pub use types::{Beside, GetReply, GetRequest, GetVerdict, Question, Repair};
+pub use types::{DotQuery, GetAction, GetFsm, GetReply, ReadRepair, ReplyExtras};
 
-impl GetRequest {
+impl GetFsm {
     /// A get over these sets. Each must reach its own R, and `primaries` owners must answer.
     #[must_use]
-    pub fn new(sets: &Sets, primaries: u8) -> Self {
-        let (session, fresh) = (Context::new(), Vec::new());
-        Self { primaries, roll: Roll::new(sets), session, fresh, patience: Patience::New, is_over: false }
+    pub fn new(sets: &QuorumSets, pr: u8) -> Self {
+        let (session, from_queries) = (Context::new(), Vec::new());
+        Self {
+            pr,
+            tracker: QuorumTracker::new(sets),
+            session,
+            from_queries,
+            value_wait: ValueWait::NotStarted,
+            deadline_passed: false,
+        }
     }
 
     /// Sets how many more fallbacks may stand in for owners. The default is none.
     pub fn allow_fallbacks(&mut self, count: u8) {
-        self.roll.allow_spares(count);
+        self.tracker.allow_fallbacks(count);
     }
 
     /// Requires that the answer contains each version in `session`, or its replacement.
-    pub fn require(&mut self, session: Context) {
+    pub fn require_session(&mut self, session: Context) {
         self.session = session;
     }
 
     /// Adds a node whose reply may satisfy the session, but does not count. Returns false if it was already asked.
-    pub fn add_witness(&mut self, node: NodeId) -> bool {
-        self.roll.add_witness(node)
+    pub fn add_observer(&mut self, node: NodeId) -> bool {
+        self.tracker.add_observer(node)
     }
 
     /// No further fallback is available. Fails the request if it needed one.
-    pub fn on_no_fallback(&mut self) -> GetVerdict {
-        self.roll.allow_spares(0);
-        self.verdict()
+    pub fn on_no_fallback(&mut self) -> GetAction {
+        self.tracker.allow_fallbacks(0);
+        self.next_action()
     }
 
     /// The next seat that needs a fallback, if one may still be added.
     #[must_use]
-    pub fn vacant(&self) -> Option<Seat> {
-        self.roll.vacant(is_gone)
+    pub fn next_unfilled(&self) -> Option<ReplicaPosition> {
+        self.tracker.next_unfilled(needs_fallback)
     }
 
     /// The seat for which a replica is asked.
     #[must_use]
-    pub fn seat_of(&self, node: NodeId) -> Option<Seat> {
-        self.roll.seat_of(node)
+    pub fn position_of(&self, node: NodeId) -> Option<ReplicaPosition> {
+        self.tracker.position_of(node)
     }
 
     /// Assigns a fallback to a seat, to be asked like an owner. Returns false if the node is an owner, already has a seat of
     /// this set, or exceeds the limit of fallbacks.
-    pub fn substitute(&mut self, seat: Seat, node: NodeId) -> bool {
-        self.roll.substitute(seat, node)
+    pub fn assign_fallback(&mut self, position: ReplicaPosition, node: NodeId) -> bool {
+        self.tracker.assign_fallback(position, node)
     }
 
     /// Owners that have answered with a copy that counts.
     #[must_use]
-    pub fn owners_heard(&self) -> u8 {
+    pub fn owners_responded(&self) -> u8 {
         // At most as many as there are slots.
-        self.owners(counts) as u8
+        self.count_owners(is_eligible) as u8
     }
 
     /// Whether the client has its answer.
     #[must_use]
-    pub const fn is_answered(&self) -> bool {
-        self.roll.answered
+    pub const fn has_responded(&self) -> bool {
+        self.tracker.responded
     }
 
     /// The replicas to ask, each once.
-    pub fn members(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.roll.nodes()
+    pub fn participants(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.tracker.nodes()
     }
 
     /// Whether this replica is an owner, not a fallback or a witness.
     #[must_use]
     pub fn is_owner(&self, node: NodeId) -> bool {
-        self.roll.members.iter().any(|member| member.node == node && member.is_owner)
+        self.tracker.participants.iter().any(|participant| participant.node == node && participant.is_owner)
     }
 
     /// Whether no reply and no answer to a question is outstanding.
     #[must_use]
     pub fn is_complete(&self) -> bool {
-        self.roll.is_complete() && !self.is_asking() && (!self.is_fetching() || self.has_values())
+        self.tracker.is_complete()
+            && !self.has_pending_queries()
+            && (!self.is_fetching() || self.has_values())
     }
 
     /// Whether this replica's reply is outstanding.
     #[must_use]
-    pub fn awaits(&self, node: NodeId) -> bool {
-        self.roll.awaits(node)
+    pub fn is_pending(&self, node: NodeId) -> bool {
+        self.tracker.is_pending(node)
     }
 
     /// Takes a reply. Ignores a second reply of a replica, and one of a node that was not asked.
-    pub fn on_reply(&mut self, from: NodeId, reply: GetReply) -> GetVerdict {
-        self.on_reply_with(from, reply, Beside::default())
+    pub fn on_reply(&mut self, from: NodeId, reply: GetReply) -> GetAction {
+        self.on_reply_with(from, reply, ReplyExtras::default())
     }
 
     /// The same for a reply with additional parts.
-    pub fn on_reply_with(&mut self, from: NodeId, reply: GetReply, beside: Beside) -> GetVerdict {
-        let heard = match reply {
-            GetReply::Object(object) => Heard::Answer(Answer::new(object, None, beside)),
-            GetReply::Uncounted(object, why) => Heard::Answer(Answer::new(object, Some(why), beside)),
-            GetReply::Failed(failure) => Heard::Failure(failure),
+    pub fn on_reply_with(&mut self, from: NodeId, reply: GetReply, extras: ReplyExtras) -> GetAction {
+        let state = match reply {
+            GetReply::Object(object) => ResponseState::Ok(ReplicaResponse::new(object, None, extras)),
+            GetReply::Ineligible(object, reason) => {
+                ResponseState::Ok(ReplicaResponse::new(object, Some(reason), extras))
+            }
+            GetReply::Failed(failure) => ResponseState::Failed(failure),
         };
-        if self.roll.hear(from, heard) { self.verdict() } else { GetVerdict::Wait }
+        if self.tracker.record_response(from, state) { self.next_action() } else { GetAction::Wait }
     }
 
     /// An owner's answer to a question about versions: its present versions, and those in question that it has seen and no
     /// longer holds. Used even if the owner's copy does not count.
-    pub fn on_covered(&mut self, from: NodeId, reply: GetReply, covered: &[Dot]) -> GetVerdict {
-        self.on_told(from, reply, covered, false)
+    pub fn on_dots_checked(&mut self, from: NodeId, reply: GetReply, superseded: &[Dot]) -> GetAction {
+        self.on_extras(from, reply, superseded, false)
     }
 
-    fn on_told(&mut self, from: NodeId, reply: GetReply, covered: &[Dot], is_for_values: bool) -> GetVerdict {
-        let covered = if planted!(ReadUncovered) { &[] } else { covered };
+    fn on_extras(
+        &mut self,
+        from: NodeId,
+        reply: GetReply,
+        superseded: &[Dot],
+        is_value_fetch: bool,
+    ) -> GetAction {
+        let superseded = if planted!(ReadUncovered) { &[] } else { superseded };
         let before = self.merged();
-        let Some(member) = self.roll.members.iter_mut().find(|member| member.node == from) else {
-            return GetVerdict::Wait;
+        let Some(participant) =
+            self.tracker.participants.iter_mut().find(|participant| participant.node == from)
+        else {
+            return GetAction::Wait;
         };
-        match &mut member.heard {
-            Some(Heard::Answer(answer)) if answer.owes(is_for_values) => match reply {
+        match &mut participant.response {
+            Some(ResponseState::Ok(response)) if response.has_pending(is_value_fetch) => match reply {
                 // Without this answer its first reply does not count either.
-                GetReply::Failed(failure) => give_up(member, failure),
-                GetReply::Object(object) => answer.take(&object, covered, None, is_for_values),
-                GetReply::Uncounted(object, why) => answer.take(&object, covered, Some(why), is_for_values),
+                GetReply::Failed(failure) => abandon(participant, failure),
+                GetReply::Object(object) => response.merge_reply(&object, superseded, None, is_value_fetch),
+                GetReply::Ineligible(object, reason) => {
+                    response.merge_reply(&object, superseded, Some(reason), is_value_fetch)
+                }
             },
-            _ => return GetVerdict::Wait,
+            _ => return GetAction::Wait,
         }
         let new = self.objects().flat_map(|object| object.versions().dots());
         let new: Vec<Dot> = new.filter(|dot| !before.context().covers(*dot)).collect();
-        self.fresh.extend(new);
-        self.give_up_hollow(from);
-        self.verdict()
+        self.from_queries.extend(new);
+        self.fail_if_value_lost(from);
+        self.next_action()
     }
 
-    fn answer_mut(&mut self, node: NodeId) -> Option<&mut Answer> {
-        let member = self.roll.members.iter_mut().find(|member| member.node == node)?;
-        match &mut member.heard {
-            Some(Heard::Answer(answer)) => Some(answer),
+    fn response_mut(&mut self, node: NodeId) -> Option<&mut ReplicaResponse> {
+        let participant =
+            self.tracker.participants.iter_mut().find(|participant| participant.node == node)?;
+        match &mut participant.response {
+            Some(ResponseState::Ok(response)) => Some(response),
             _ => None,
         }
     }
 
     /// Discounts a replica's copy. Its versions stay in the answer, but it no longer counts towards R.
-    pub fn discount(&mut self, node: NodeId, why: Failure) -> GetVerdict {
-        match self.answer_mut(node).filter(|answer| answer.uncounted.is_none()) {
-            Some(answer) => answer.uncounted = Some(why),
-            None => return GetVerdict::Wait,
+    pub fn exclude(&mut self, node: NodeId, reason: ReplicaError) -> GetAction {
+        match self.response_mut(node).filter(|response| response.ineligible.is_none()) {
+            Some(response) => response.ineligible = Some(reason),
+            None => return GetAction::Wait,
         }
-        self.verdict()
+        self.next_action()
     }
 
     /// The deadline has passed. Replicas that have not answered are silent.
-    pub fn on_deadline(&mut self) -> GetVerdict {
-        self.roll.on_deadline();
-        self.is_over = true;
-        self.give_up_asked();
-        self.verdict()
+    pub fn on_deadline(&mut self) -> GetAction {
+        self.tracker.on_deadline();
+        self.deadline_passed = true;
+        self.abandon_queries();
+        self.next_action()
     }
 
     /// Gives up open questions, except for values that another replica has sent.
-    fn give_up_asked(&mut self) {
+    fn abandon_queries(&mut self) {
         let has_values = self.has_values();
-        let is_missed = |member: &&mut Member<Answer>| is_asked(member) || is_hollow(member) && !has_values;
-        for member in self.roll.members.iter_mut().filter(is_missed) {
-            give_up(member, Failure::Silent);
+        let is_outstanding = |participant: &&mut Participant<ReplicaResponse>| {
+            has_pending_query(participant) || has_omitted_values(participant) && !has_values
+        };
+        for participant in self.tracker.participants.iter_mut().filter(is_outstanding) {
+            abandon(participant, ReplicaError::Timeout);
         }
     }
 
     /// A repair for each owner whose versions differ from the merged replies.
     #[must_use]
-    pub fn repairs(&self) -> Vec<Repair> {
+    pub fn read_repairs(&self) -> Vec<ReadRepair> {
         // Almost always all agree, and nothing is built. If a value is missing, the repair is left to anti-entropy.
-        if self.do_agree() || !self.has_values() {
+        if self.replicas_agree() || !self.has_values() {
             return Vec::new();
         }
         let merged = self.merged();
-        let lacks = |object: &Object| !object.versions().dots().eq(merged.versions().dots());
-        let repair = |(member, answer): (&Member<Answer>, &Answer)| {
-            let (node, seat) = (member.node, self.roll.seat_of(member.node).unwrap_or_default());
-            (member.is_owner && lacks(&answer.object)).then(|| Repair { node, seat, object: merged.clone() })
+        let is_stale = |object: &Object| !object.versions().dots().eq(merged.versions().dots());
+        let repair = |(participant, response): (&Participant<ReplicaResponse>, &ReplicaResponse)| {
+            let (node, position) =
+                (participant.node, self.tracker.position_of(participant.node).unwrap_or_default());
+            (participant.is_owner && is_stale(&response.object)).then(|| ReadRepair {
+                node,
+                position,
+                object: merged.clone(),
+            })
         };
-        self.answers().filter_map(repair).collect()
+        self.responses().filter_map(repair).collect()
     }
 
-    fn verdict(&mut self) -> GetVerdict {
-        if self.roll.answered {
-            return self.verdict_after();
+    fn next_action(&mut self) -> GetAction {
+        if self.tracker.responded {
+            return self.action_after_response();
         }
         while self.is_satisfied() {
-            let questions = self.questions();
-            let has_questions = !questions.is_empty();
-            if has_questions && !self.is_over {
-                return GetVerdict::Ask(questions);
+            let queries = self.dot_queries();
+            let has_queries = !queries.is_empty();
+            if has_queries && !self.deadline_passed {
+                return GetAction::CheckDots(queries);
             }
-            if !has_questions {
-                if self.is_asking() {
-                    return GetVerdict::Wait;
+            if !has_queries {
+                if self.has_pending_queries() {
+                    return GetAction::Wait;
                 }
                 if self.has_values() {
-                    self.roll.answered = true;
-                    return GetVerdict::Answer(self.merged());
+                    self.tracker.responded = true;
+                    return GetAction::ReplicaResponse(self.merged());
                 }
-                if self.is_fetching() && !self.is_over {
-                    return GetVerdict::Wait;
+                if self.is_fetching() && !self.deadline_passed {
+                    return GetAction::Wait;
                 }
                 if let Some(wait) = self.wait_for_value() {
                     return wait;
                 }
-                let questions = self.value_questions();
-                if !self.is_over {
-                    return GetVerdict::AskValues(questions);
+                let queries = self.value_queries();
+                if !self.deadline_passed {
+                    return GetAction::FetchValues(queries);
                 }
             }
-            self.give_up_asked();
+            self.abandon_queries();
         }
-        if self.is_hopeless() {
-            self.roll.answered = true;
-            return GetVerdict::Fail(self.shortfall());
+        if self.cannot_succeed() {
+            self.tracker.responded = true;
+            return GetAction::Fail(self.quorum_not_met());
         }
-        if self.is_complete() && !self.has_session() {
-            return GetVerdict::Behind;
+        if self.is_complete() && !self.satisfies_session() {
+            return GetAction::SessionNotSatisfied;
         }
-        GetVerdict::Wait
+        GetAction::Wait
     }
 
     /// The client has its answer, but a repair may still need a value.
-    fn verdict_after(&mut self) -> GetVerdict {
+    fn action_after_response(&mut self) -> GetAction {
         if !self.is_complete() {
-            return GetVerdict::Wait;
+            return GetAction::Wait;
         }
-        if self.is_over || self.do_agree() || self.has_values() {
-            return GetVerdict::Finished;
+        if self.deadline_passed || self.replicas_agree() || self.has_values() {
+            return GetAction::Finished;
         }
-        GetVerdict::AskValues(self.value_questions())
+        GetAction::FetchValues(self.value_queries())
     }
 
     /// Whether the replies contain each version that the session has read or written, or its replacement.
-    fn has_session(&self) -> bool {
+    fn satisfies_session(&self) -> bool {
         if self.session.is_empty() {
             return true;
         }
-        let mut has = Context::new();
-        for (_, answer) in self.answers() {
-            has.join(&answer.object.context().part_of(&self.session));
-            answer.seen.iter().for_each(|seen| has.join(seen));
+        let mut covered = Context::new();
+        for (_, response) in self.responses() {
+            covered.join(&response.object.context().intersection(&self.session));
+            response.seen.iter().for_each(|seen| covered.join(seen));
         }
-        has.includes(&self.session) || planted!(ForgetSession)
+        covered.includes(&self.session) || planted!(ForgetSession)
     }
 
     /// Whether a question about versions has no answer yet.
-    fn is_asking(&self) -> bool {
-        self.roll.members.iter().any(is_asked)
+    fn has_pending_queries(&self) -> bool {
+        self.tracker.participants.iter().any(has_pending_query)
     }
 
     /// Whether all replies so far have the same versions.
-    fn do_agree(&self) -> bool {
+    fn replicas_agree(&self) -> bool {
         let mut objects = self.objects();
         let Some(first) = objects.next() else { return true };
         objects.all(|object| object.versions().dots().eq(first.versions().dots()))
     }
 
     /// The questions that owners must still be asked, each version once.
-    fn questions(&mut self) -> Vec<Question> {
-        if self.do_agree() {
+    fn dot_queries(&mut self) -> Vec<DotQuery> {
+        if self.replicas_agree() {
             return Vec::new();
         }
         let merged = self.merged();
-        let mut questions = Vec::new();
-        for member in self.roll.members.iter_mut().filter(|member| member.is_owner) {
-            let Some(Heard::Answer(answer)) = &mut member.heard else { continue };
-            let is_known = |dot: &Dot| answer.object.versions().is_live(*dot) || self.fresh.contains(dot);
-            let is_open = |dot: &Dot| !is_known(dot) && !answer.asked.contains(dot);
-            let dots: Vec<Dot> = merged.versions().dots().filter(is_open).collect();
+        let mut queries = Vec::new();
+        for participant in self.tracker.participants.iter_mut().filter(|participant| participant.is_owner) {
+            let Some(ResponseState::Ok(response)) = &mut participant.response else { continue };
+            let is_known =
+                |dot: &Dot| response.object.versions().is_live(*dot) || self.from_queries.contains(dot);
+            let is_unqueried = |dot: &Dot| !is_known(dot) && !response.queried.contains(dot);
+            let dots: Vec<Dot> = merged.versions().dots().filter(is_unqueried).collect();
             if !dots.is_empty() {
-                answer.asked.extend(&dots);
-                answer.open = answer.open.saturating_add(1);
-                questions.push(Question { node: member.node, dots });
+                response.queried.extend(&dots);
+                response.pending_queries = response.pending_queries.saturating_add(1);
+                queries.push(DotQuery { node: participant.node, dots });
             }
         }
-        questions
+        queries
     }
 
     fn is_satisfied(&self) -> bool {
-        let owners = self.owners(counts);
-        let is_sure = owners > 0 || self.objects().any(|object| !object.versions().is_empty());
-        self.roll.is_reached(|member| counts(member.heard.as_ref()))
-            && self.roll.spans(|member| counts(member.heard.as_ref()))
-            && owners >= usize::from(self.primaries)
-            && is_sure
-            && self.has_session()
+        let owners = self.count_owners(is_eligible);
+        let is_conclusive = owners > 0 || self.objects().any(|object| !object.versions().is_empty());
+        self.tracker.is_quorum_reached(|participant| is_eligible(participant.response.as_ref()))
+            && self.tracker.meets_zones(|participant| is_eligible(participant.response.as_ref()))
+            && owners >= usize::from(self.pr)
+            && is_conclusive
+            && self.satisfies_session()
     }
 
-    fn is_hopeless(&self) -> bool {
-        let owners = self.owners(|heard| heard.is_none() || counts(heard));
-        let may = |member: &Member<Answer>| member.heard.is_none() || counts(member.heard.as_ref());
-        !self.roll.is_within_reach(may, is_gone)
-            || !self.roll.could_span(may, is_gone)
-            || owners < usize::from(self.primaries)
-            || owners == 0 && self.is_complete() && self.vacant().is_none()
+    fn cannot_succeed(&self) -> bool {
+        let owners = self.count_owners(|state| state.is_none() || is_eligible(state));
+        let may_count = |participant: &Participant<ReplicaResponse>| {
+            participant.response.is_none() || is_eligible(participant.response.as_ref())
+        };
+        !self.tracker.can_meet_quorum(may_count, needs_fallback)
+            || !self.tracker.can_meet_zones(may_count, needs_fallback)
+            || owners < usize::from(self.pr)
+            || owners == 0 && self.is_complete() && self.next_unfilled().is_none()
     }
 
-    fn owners(&self, counts: impl Fn(Option<&Heard<Answer>>) -> bool) -> usize {
-        let owners = self.roll.members.iter().filter(|member| member.is_owner);
-        owners.filter(|member| counts(member.heard.as_ref())).count()
+    fn count_owners(&self, is_eligible: impl Fn(Option<&ResponseState<ReplicaResponse>>) -> bool) -> usize {
+        let owners = self.tracker.participants.iter().filter(|participant| participant.is_owner);
+        owners.filter(|participant| is_eligible(participant.response.as_ref())).count()
     }
 
-    fn answers(&self) -> impl Iterator<Item = (&Member<Answer>, &Answer)> {
-        self.roll.members.iter().filter_map(|member| match &member.heard {
-            Some(Heard::Answer(answer)) => Some((member, answer)),
+    fn responses(&self) -> impl Iterator<Item = (&Participant<ReplicaResponse>, &ReplicaResponse)> {
+        self.tracker.participants.iter().filter_map(|participant| match &participant.response {
+            Some(ResponseState::Ok(response)) => Some((participant, response)),
             _ => None,
         })
     }
 
     fn objects(&self) -> impl Iterator<Item = &Object> {
-        self.answers().map(|(_, answer)| &*answer.object)
+        self.responses().map(|(_, response)| &*response.object)
     }
 
     fn merged(&self) -> Object {
@@ -349,75 +381,92 @@ impl GetRequest {
             }
         });
         // The context still covers these versions, so a repair drops them where they are live.
-        if self.answers().any(|(_, answer)| !answer.dead.is_empty()) {
-            let is_dead = |dot| self.answers().any(|(_, answer)| answer.dead.contains(&dot));
+        if self.responses().any(|(_, response)| !response.superseded.is_empty()) {
+            let is_dead = |dot| self.responses().any(|(_, response)| response.superseded.contains(&dot));
             merged.versions_mut().retain(|dot, _| !is_dead(dot));
         }
         merged
     }
 
-    fn shortfall(&self) -> Shortfall {
+    fn quorum_not_met(&self) -> QuorumNotMet {
         // If only fallbacks have answered, none of them counts as an answer.
-        let has_owner = self.owners(counts) > 0;
-        let mut shortfall = self.roll.shortfall(
-            |member| counts(member.heard.as_ref()) && (has_owner || member.is_owner),
-            |member| match &member.heard {
-                Some(Heard::Answer(answer)) => Some(answer.uncounted.unwrap_or(Failure::NotOwner)),
-                Some(Heard::Failure(failure)) => Some(*failure),
+        let has_owner = self.count_owners(is_eligible) > 0;
+        let mut not_met = self.tracker.quorum_not_met(
+            |participant| is_eligible(participant.response.as_ref()) && (has_owner || participant.is_owner),
+            |participant| match &participant.response {
+                Some(ResponseState::Ok(response)) => {
+                    Some(response.ineligible.unwrap_or(ReplicaError::NotOwner))
+                }
+                Some(ResponseState::Failed(failure)) => Some(*failure),
                 None => None,
             },
         );
-        shortfall.needed = shortfall.needed.max(self.primaries);
-        shortfall
+        not_met.required = not_met.required.max(self.pr);
+        not_met
     }
 }
 
-impl Answer {
-    fn new(object: Arc<Object>, uncounted: Option<Failure>, beside: Beside) -> Self {
-        let Beside { seen, withheld } = beside;
+impl ReplicaResponse {
+    fn new(object: Arc<Object>, ineligible: Option<ReplicaError>, extras: ReplyExtras) -> Self {
+        let ReplyExtras { seen, omitted } = extras;
         let seen = (!seen.is_empty()).then(|| Box::new(seen));
-        Self { object, uncounted, seen, withheld, asked: Vec::new(), open: 0, fetching: 0, dead: Vec::new() }
+        Self {
+            object,
+            ineligible,
+            seen,
+            omitted,
+            queried: Vec::new(),
+            pending_queries: 0,
+            pending_fetches: 0,
+            superseded: Vec::new(),
+        }
     }
 
     /// Whether a question to it has no answer yet.
-    const fn owes(&self, is_for_values: bool) -> bool {
-        if is_for_values { self.fetching > 0 } else { self.open > 0 }
+    const fn has_pending(&self, is_value_fetch: bool) -> bool {
+        if is_value_fetch { self.pending_fetches > 0 } else { self.pending_queries > 0 }
     }
 
     /// Takes the answer to an open question: what the replica holds now, with all values, and what it has seen replaced.
-    fn take(&mut self, object: &Object, covered: &[Dot], uncounted: Option<Failure>, is_for_values: bool) {
-        *(if is_for_values { &mut self.fetching } else { &mut self.open }) -= 1;
-        self.dead.extend(covered);
-        self.uncounted = self.uncounted.or(uncounted);
+    fn merge_reply(
+        &mut self,
+        object: &Object,
+        superseded: &[Dot],
+        ineligible: Option<ReplicaError>,
+        is_value_fetch: bool,
+    ) {
+        *(if is_value_fetch { &mut self.pending_fetches } else { &mut self.pending_queries }) -= 1;
+        self.superseded.extend(superseded);
+        self.ineligible = self.ineligible.or(ineligible);
         let ours = Arc::make_mut(&mut self.object);
         ours.merge(object);
-        ours.versions_mut().retain(|dot, _| !covered.contains(&dot));
+        ours.versions_mut().retain(|dot, _| !superseded.contains(&dot));
         let versions = (self.object.versions(), object.versions());
-        self.withheld.retain(|dot| versions.0.is_live(*dot) && !versions.1.is_live(*dot));
+        self.omitted.retain(|dot| versions.0.is_live(*dot) && !versions.1.is_live(*dot));
     }
 }
 
-fn is_asked(member: &Member<Answer>) -> bool {
-    matches!(&member.heard, Some(Heard::Answer(answer)) if answer.open > 0)
+fn has_pending_query(participant: &Participant<ReplicaResponse>) -> bool {
+    matches!(&participant.response, Some(ResponseState::Ok(response)) if response.pending_queries > 0)
 }
 
 /// Drops the reply of a replica that leaves a question open. Keeps it if it does not count and withholds no value.
-fn give_up(member: &mut Member<Answer>, failure: Failure) {
-    match &mut member.heard {
-        Some(Heard::Answer(answer)) if answer.uncounted.is_some() && answer.withheld.is_empty() => {
-            answer.open = 0;
+fn abandon(participant: &mut Participant<ReplicaResponse>, failure: ReplicaError) {
+    match &mut participant.response {
+        Some(ResponseState::Ok(response)) if response.ineligible.is_some() && response.omitted.is_empty() => {
+            response.pending_queries = 0;
         }
-        heard => *heard = Some(Heard::Failure(failure)),
+        state => *state = Some(ResponseState::Failed(failure)),
     }
 }
 
-fn is_gone(heard: &Heard<Answer>) -> bool {
-    match heard {
-        Heard::Answer(answer) => answer.uncounted.is_some(),
-        Heard::Failure(failure) => failure.vacates(),
+fn needs_fallback(state: &ResponseState<ReplicaResponse>) -> bool {
+    match state {
+        ResponseState::Ok(response) => response.ineligible.is_some(),
+        ResponseState::Failed(failure) => failure.allows_fallback(),
     }
 }
 
-fn counts(heard: Option<&Heard<Answer>>) -> bool {
-    matches!(heard, Some(Heard::Answer(answer)) if answer.uncounted.is_none())
+fn is_eligible(state: Option<&ResponseState<ReplicaResponse>>) -> bool {
+    matches!(state, Some(ResponseState::Ok(response)) if response.ineligible.is_none())
 }

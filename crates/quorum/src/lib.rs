@@ -5,15 +5,15 @@ mod error;
 mod get;
 mod options;
 mod put;
-mod tracker;
 mod quorum;
+mod tracker;
 
-pub use error::{Blame, ContextError, Failure, GetError, PutError, Shortfall};
-pub use get::{Beside, GetReply, GetRequest, GetVerdict, Question, Repair};
-pub use options::{GetOptions, PutOptions, TIMEOUT};
-pub use put::{Ack, PutNeeds, PutRequest, PutVerdict, Receipt, Tenure};
-pub use tracker::{MAX_SLOTS, ReplicaSet, Seat, Sets, Zones};
-pub use quorum::{Threshold, ThresholdError};
+pub use error::{ContextError, GetError, PutError, QuorumNotMet, ReplicaError, RetryClass};
+pub use get::{DotQuery, GetAction, GetFsm, GetReply, ReadRepair, ReplyExtras};
+pub use options::{DEFAULT_TIMEOUT_MS, GetOptions, PutOptions};
+pub use put::{Ack, ActorEpoch, PutAction, PutFsm, PutRequirements, Receipt};
+pub use quorum::{Quorum, QuorumError};
+pub use tracker::{MAX_REPLICAS, QuorumSets, ReplicaPosition, ReplicaSet, ZoneRequirement};
 
 // Public signatures have types of these.
 pub use bytes;

@@ -2,17 +2,17 @@
 
 use bytes::Bytes;
 
-use crate::Threshold;
+use crate::Quorum;
 
 /// Options of a read. The bucket decides unset ones.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GetOptions {
     /// R: how many replicas must answer.
-    pub r: Threshold,
+    pub r: Quorum,
     /// How many of them must be owners.
-    pub pr: Threshold,
+    pub pr: Quorum,
     /// How long the client waits, in milliseconds.
-    pub timeout: u32,
+    pub timeout_ms: u32,
     /// Whether fallbacks may stand in for owners. `None` as the bucket says.
     pub sloppy: Option<bool>,
     /// Contexts of this key from earlier answers. The answer must have everything that they cover.
@@ -25,13 +25,13 @@ pub struct GetOptions {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PutOptions {
     /// W: how many replicas must acknowledge.
-    pub w: Threshold,
+    pub w: Quorum,
     /// How many of them must be owners.
-    pub pw: Threshold,
+    pub pw: Quorum,
     /// How many of them must have synced it to their disks.
-    pub dw: Threshold,
+    pub dw: Quorum,
     /// How long the client waits, in milliseconds.
-    pub timeout: u32,
+    pub timeout_ms: u32,
     /// Whether the answer contains what is stored.
     pub return_body: bool,
     /// Whether fallbacks may stand in for owners. `None` as the bucket says.
@@ -42,28 +42,28 @@ pub struct PutOptions {
 
 gramme_base::structs! {
     GetOptions {
-        r: Threshold, pr: Threshold, timeout: u32, sloppy: Option<bool>, session: Vec<Bytes>,
+        r: Quorum, pr: Quorum, timeout_ms: u32, sloppy: Option<bool>, session: Vec<Bytes>,
         zones: u8,
     }
     PutOptions {
-        w: Threshold, pw: Threshold, dw: Threshold, timeout: u32, return_body: bool, sloppy: Option<bool>,
+        w: Quorum, pw: Quorum, dw: Quorum, timeout_ms: u32, return_body: bool, sloppy: Option<bool>,
         zones: u8,
     }
 }
 
 /// The default timeout of a request, in milliseconds.
-pub const TIMEOUT: u32 = 5_000;
+pub const DEFAULT_TIMEOUT_MS: u32 = 5_000;
 
 impl Default for GetOptions {
     fn default() -> Self {
-        let (r, pr) = (Threshold::Default, Threshold::Default);
-        Self { r, pr, timeout: TIMEOUT, sloppy: None, session: Vec::new(), zones: 0 }
+        let (r, pr) = (Quorum::Default, Quorum::Default);
+        Self { r, pr, timeout_ms: DEFAULT_TIMEOUT_MS, sloppy: None, session: Vec::new(), zones: 0 }
     }
 }
 
 impl Default for PutOptions {
     fn default() -> Self {
-        let (w, pw, dw) = (Threshold::Default, Threshold::Default, Threshold::Default);
-        Self { w, pw, dw, timeout: TIMEOUT, return_body: false, sloppy: None, zones: 0 }
+        let (w, pw, dw) = (Quorum::Default, Quorum::Default, Quorum::Default);
+        Self { w, pw, dw, timeout_ms: DEFAULT_TIMEOUT_MS, return_body: false, sloppy: None, zones: 0 }
     }
 }

@@ -5,13 +5,13 @@ use std::str::FromStr;
 
 /// How many replicas must answer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Threshold {
+pub enum Quorum {
     /// The bucket's threshold.
     #[default]
     Default,
     One,
     /// More than half of N.
-    Quorum,
+    Majority,
     /// All N.
     All,
     Count(u8),
@@ -19,7 +19,7 @@ pub enum Threshold {
 
 /// A threshold that cannot be read or met. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ThresholdError {
+pub enum QuorumError {
     /// More replicas than there are.
     #[error("{count} replicas were asked for, and there are {replicas}")]
     TooMany { count: u8, replicas: u8 },
@@ -38,26 +38,26 @@ pub enum ThresholdError {
     Malformed(String),
 }
 
-impl Threshold {
+impl Quorum {
     /// Resolves the threshold to a number, where `replicas` is N. `bucket` is the bucket's own threshold.
     ///
     /// ```
     /// use gramme_quorum::Threshold;
-    /// assert_eq!(Threshold::Default.resolve(3, Threshold::Quorum), Ok(2));
-    /// assert!(Threshold::Count(4).resolve(3, Threshold::Quorum).is_err());
+    /// assert_eq!(Threshold::Default.resolve(3, Threshold::Majority), Ok(2));
+    /// assert!(Threshold::Count(4).resolve(3, Threshold::Majority).is_err());
     /// ```
     ///
     /// # Errors
-    /// [`ThresholdError::TooMany`] over N.
-    pub fn resolve(self, replicas: u8, bucket: Self) -> Result<u8, ThresholdError> {
+    /// [`QuorumError::TooMany`] over N.
+    pub fn resolve(self, replicas: u8, bucket: Self) -> Result<u8, QuorumError> {
         match self {
             // A bucket's own threshold is never `Default`. If it were, it would mean a quorum.
             Self::Default if bucket == Self::Default => Ok(replicas / 2 + 1),
-            Self::Default => bucket.resolve(replicas, Self::Quorum),
+            Self::Default => bucket.resolve(replicas, Self::Majority),
             Self::One => Ok(1),
-            Self::Quorum => Ok(replicas / 2 + 1),
+            Self::Majority => Ok(replicas / 2 + 1),
             Self::All => Ok(replicas),
-            Self::Count(count) if count > replicas => Err(ThresholdError::TooMany { count, replicas }),
+            Self::Count(count) if count > replicas => Err(QuorumError::TooMany { count, replicas }),
             Self::Count(count) => Ok(count),
         }
     }
@@ -65,40 +65,40 @@ impl Threshold {
     /// The same, for R and W, which may not be zero.
     ///
     /// # Errors
-    /// [`ThresholdError::TooMany`] over N, [`ThresholdError::Zero`] for 0.
-    pub fn resolve_positive(self, replicas: u8, bucket: Self) -> Result<u8, ThresholdError> {
+    /// [`QuorumError::TooMany`] over N, [`QuorumError::Zero`] for 0.
+    pub fn resolve_positive(self, replicas: u8, bucket: Self) -> Result<u8, QuorumError> {
         match self.resolve(replicas, bucket)? {
-            0 => Err(ThresholdError::Zero),
+            0 => Err(QuorumError::Zero),
             count => Ok(count),
         }
     }
 }
 
 gramme_base::enums! {
-    Threshold { Default = 0, One = 1, Quorum = 2, All = 3, Count(count) = 4 }
-    ThresholdError { TooMany { count, replicas } = 0, Zero = 1, Malformed(text) = 2, Zones { count, zones } = 3 }
+    Quorum { Default = 0, One = 1, Majority = 2, All = 3, Count(count) = 4 }
+    QuorumError { TooMany { count, replicas } = 0, Zero = 1, Malformed(text) = 2, Zones { count, zones } = 3 }
 }
 
-impl FromStr for Threshold {
-    type Err = ThresholdError;
+impl FromStr for Quorum {
+    type Err = QuorumError;
 
-    fn from_str(text: &str) -> Result<Self, ThresholdError> {
+    fn from_str(text: &str) -> Result<Self, QuorumError> {
         Ok(match text {
             "default" => Self::Default,
             "one" => Self::One,
-            "quorum" => Self::Quorum,
+            "quorum" => Self::Majority,
             "all" => Self::All,
-            _ => Self::Count(text.parse().map_err(|_| ThresholdError::Malformed(text.to_owned()))?),
+            _ => Self::Count(text.parse().map_err(|_| QuorumError::Malformed(text.to_owned()))?),
         })
     }
 }
 
-impl fmt::Display for Threshold {
+impl fmt::Display for Quorum {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Default => f.write_str("default"),
             Self::One => f.write_str("one"),
-            Self::Quorum => f.write_str("quorum"),
+            Self::Majority => f.write_str("quorum"),
             Self::All => f.write_str("all"),
             Self::Count(count) => count.fmt(f),
         }

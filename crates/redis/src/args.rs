@@ -1,14 +1,14 @@
 //! One request, while its arguments are taken.
 
 use bytes::Bytes;
-use gramme_object::{Key, REDIS_TYPE, integer, limits};
+use gramme_object::{Key, REDIS_TYPE, limits, parse_integer};
 use gramme_resp::{Pattern, Reply};
 
-use crate::error::{Outcome, arity, error, no_integer, shown, syntax};
+use crate::error::{Outcome, arity, error, escape_truncated, not_an_integer, syntax};
 use crate::plan::{Action, Fold, Plan, ScanOptions, Step};
 use crate::session::Session;
 
-pub(crate) struct Call<'a> {
+pub(crate) struct Args<'a> {
     pub(crate) session: &'a mut Session,
     /// The command's name, in lower case.
     pub(crate) name: &'static str,
@@ -18,10 +18,10 @@ pub(crate) struct Call<'a> {
 /// An option or a subcommand.
 pub(crate) struct Word {
     pub(crate) lower: String,
-    pub(crate) typed: String,
+    pub(crate) original: String,
 }
 
-impl Call<'_> {
+impl Args<'_> {
     pub(crate) fn bytes(&mut self) -> Outcome<Bytes> {
         self.arguments.next().ok_or_else(syntax)
     }
@@ -31,17 +31,17 @@ impl Call<'_> {
     }
 
     pub(crate) fn integer(&mut self) -> Outcome<i64> {
-        integer(&self.bytes()?).ok_or_else(no_integer)
+        parse_integer(&self.bytes()?).ok_or_else(not_an_integer)
     }
 
     pub(crate) fn word(&mut self) -> Option<Word> {
-        let typed = shown(&self.arguments.next()?).to_string();
-        Some(Word { lower: typed.to_ascii_lowercase(), typed })
+        let original = escape_truncated(&self.arguments.next()?).to_string();
+        Some(Word { lower: original.to_ascii_lowercase(), original })
     }
 
     pub(crate) fn key(&mut self) -> Outcome<Key> {
         let key = Key::new(REDIS_TYPE, self.session.bucket(), self.bytes()?);
-        key.map_err(|_| error(format_args!("a key has 1 to {} bytes", limits::NAME)))
+        key.map_err(|_| error(format_args!("a key has 1 to {} bytes", limits::MAX_NAME_BYTES)))
     }
 
     pub(crate) fn pattern(&mut self) -> Outcome<Pattern> {
@@ -64,9 +64,9 @@ impl Call<'_> {
 
     /// The cursor and the options of `SCAN`, `HSCAN` and `SSCAN`.
     pub(crate) fn scan(&mut self) -> Outcome<(u64, ScanOptions)> {
-        let cursor = integer(&self.bytes()?).and_then(|cursor| u64::try_from(cursor).ok());
+        let cursor = parse_integer(&self.bytes()?).and_then(|cursor| u64::try_from(cursor).ok());
         let cursor = cursor.ok_or_else(|| error("invalid cursor"))?;
-        let mut options = ScanOptions { pattern: Pattern::ANY, count: 10, kind: None };
+        let mut options = ScanOptions { pattern: Pattern::ANY, count: 10, type_filter: None };
         while let Some(word) = self.word() {
             match &*word.lower {
                 "match" => options.pattern = self.pattern()?,
@@ -76,7 +76,7 @@ impl Call<'_> {
                         .filter(|count| *count > 0)
                         .ok_or_else(syntax)?;
                 }
-                "type" if self.name == "scan" => options.kind = Some(self.bytes()?),
+                "type" if self.name == "scan" => options.type_filter = Some(self.bytes()?),
                 _ => return Err(syntax()),
             }
         }
@@ -88,11 +88,11 @@ impl Call<'_> {
         match known.contains(&&*word.lower) {
             true => arity(format_args!("{}|{}", self.name, word.lower)),
             false if word.lower == "help" => {
-                Reply::Text(format!("Subcommands: {}", known.join(", ").to_uppercase()))
+                Reply::VerbatimString(format!("Subcommands: {}", known.join(", ").to_uppercase()))
             }
             false => error(format_args!(
                 "unknown subcommand '{}'. Try {} HELP.",
-                word.typed,
+                word.original,
                 self.name.to_uppercase()
             )),
         }

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use gramme_config::time::since_1970;
+use gramme_config::time::unix_time;
 use gramme_resp::{Pattern, Reply};
 
-use crate::args::Call;
+use crate::args::Args;
 use crate::error::{Outcome, error, syntax};
 use crate::plan::Plan;
 use crate::session::Session;
@@ -14,24 +14,24 @@ use crate::session::Session;
 /// The version of Redis whose replies these are.
 pub(crate) const VERSION: &str = "7.2.0";
 
-pub(crate) fn info(call: &mut Call<'_>) -> Outcome<Plan> {
-    let wanted: Vec<String> = std::iter::from_fn(|| call.word()).map(|word| word.lower).collect();
+pub(crate) fn info(args: &mut Args<'_>) -> Outcome<Plan> {
+    let wanted: Vec<String> = std::iter::from_fn(|| args.word()).map(|word| word.lower).collect();
     let is_named = |name: &str| wanted.iter().any(|word| word.eq_ignore_ascii_case(name));
     let is_all = wanted.is_empty() || ["all", "default", "everything"].into_iter().any(is_named);
-    let sections = sections(call.session).into_iter().filter(|(name, _)| is_all || is_named(name));
+    let sections = sections(args.session).into_iter().filter(|(name, _)| is_all || is_named(name));
     let sections = sections.map(|(name, lines)| format!("# {name}\r\n{}\r\n", lines.replace(' ', "\r\n")));
-    Ok(Reply::Text(sections.collect::<Vec<_>>().join("\r\n")).into())
+    Ok(Reply::VerbatimString(sections.collect::<Vec<_>>().join("\r\n")).into())
 }
 
 /// Each section's name, and its lines with spaces between them.
-fn sections(Session { server, own, .. }: &Session) -> [(&'static str, String); 8] {
+fn sections(Session { server, local_addr, .. }: &Session) -> [(&'static str, String); 8] {
     let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
     let [connections, commands, hits, misses] =
         [&server.connections, &server.commands, &server.hits, &server.misses].map(load);
-    let (run, port, uptime, process) =
-        (server.run, own.port(), server.began.elapsed().as_secs(), std::process::id());
+    let (run_id, port, uptime, process) =
+        (server.run_id, local_addr.port(), server.started_at.elapsed().as_secs(), std::process::id());
     let (stats, memory) =
-        (server.handle.shared.figures().replica, gramme_runtime::metrics::resident_bytes().unwrap_or(0));
+        (server.handle.shared.stats().replica, gramme_runtime::metrics::resident_bytes().unwrap_or(0));
     let (down, megabytes) = (stats.members_down, memory as f64 / f64::from(1 << 20));
     let nodes = server.handle.shared.members();
     // The listener holds the server, too.
@@ -40,7 +40,7 @@ fn sections(Session { server, own, .. }: &Session) -> [(&'static str, String); 8
         (
             "Server",
             format!(
-                "redis_version:{VERSION} redis_mode:standalone run_id:{run:040x} tcp_port:{port} uptime_in_seconds:{uptime} \
+                "redis_version:{VERSION} redis_mode:standalone run_id:{run_id:040x} tcp_port:{port} uptime_in_seconds:{uptime} \
                  process_id:{process}"
             ),
         ),
@@ -65,16 +65,16 @@ fn sections(Session { server, own, .. }: &Session) -> [(&'static str, String); 8
     ]
 }
 
-pub(crate) fn config(call: &mut Call<'_>) -> Outcome<Plan> {
-    let word = call.word().ok_or_else(syntax)?;
-    match (&*word.lower, call.arguments.len()) {
+pub(crate) fn config(args: &mut Args<'_>) -> Outcome<Plan> {
+    let word = args.word().ok_or_else(syntax)?;
+    match (&*word.lower, args.arguments.len()) {
         ("get", 1..=64) => {}
         ("set", _) => return Err(error("CONFIG SET is not supported: see gramme.toml")),
-        _ => return Err(call.bad_subcommand(&word, &["get"])),
+        _ => return Err(args.bad_subcommand(&word, &["get"])),
     }
-    let patterns = call.arguments.by_ref().map(|pattern| Pattern::new(pattern.to_ascii_lowercase().into()));
+    let patterns = args.arguments.by_ref().map(|pattern| Pattern::new(pattern.to_ascii_lowercase().into()));
     let patterns: Vec<Pattern> = patterns.collect::<Result<_, _>>().map_err(error)?;
-    let longest = call.session.server.handle.shared.max_value_bytes.to_string();
+    let max_bulk_len = args.session.server.handle.shared.max_value_bytes.to_string();
     let all = [
         ("save", ""),
         ("appendonly", "yes"),
@@ -84,7 +84,7 @@ pub(crate) fn config(call: &mut Call<'_>) -> Outcome<Plan> {
         ("maxmemory-policy", "noeviction"),
         ("replica-read-only", "no"),
         ("slave-read-only", "no"),
-        ("proto-max-bulk-len", &longest),
+        ("proto-max-bulk-len", &max_bulk_len),
     ];
     let wanted =
         all.into_iter().filter(|(name, _)| patterns.iter().any(|pattern| pattern.matches(name.as_bytes())));
@@ -92,14 +92,14 @@ pub(crate) fn config(call: &mut Call<'_>) -> Outcome<Plan> {
         .into())
 }
 
-pub(crate) fn time(_: &mut Call<'_>) -> Outcome<Plan> {
-    let now = since_1970();
+pub(crate) fn time(_: &mut Args<'_>) -> Outcome<Plan> {
+    let now = unix_time();
     Ok(Reply::Array(
         [now.as_secs(), now.subsec_micros().into()].map(|part| Reply::bulk(part.to_string())).into(),
     )
     .into())
 }
 
-pub(crate) fn role(_: &mut Call<'_>) -> Outcome<Plan> {
+pub(crate) fn role(_: &mut Args<'_>) -> Outcome<Plan> {
     Ok(Reply::Array(vec![Reply::bulk("master"), Reply::Integer(0), Reply::Array(Vec::new())]).into())
 }

@@ -11,17 +11,17 @@ mod info;
 mod keys;
 mod listing;
 mod plan;
-mod unsupported;
 mod server;
 mod session;
 mod strings;
 mod table;
+mod unsupported;
 
 use std::sync::Arc;
 
-use gramme_runtime::interfaces::connections::{Connections, owner};
-use gramme_runtime::interfaces::sockets::{self, DRAIN};
-use gramme_runtime::interfaces::threads::Threads;
+use gramme_runtime::interfaces::connections::{Connections, client_network};
+use gramme_runtime::interfaces::sockets::{self, DRAIN_TIMEOUT};
+use gramme_runtime::interfaces::threads::ClientThreads;
 use gramme_transport::TlsServer;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -30,7 +30,7 @@ use connection::Connection;
 pub use server::Server;
 use session::Session;
 
-const NOT_ENCRYPTED: &[u8] =
+const PLAINTEXT_ERROR_REPLY: &[u8] =
     b"-ERR this port speaks TLS: use rediss:// or --tls, with the certificate that `gramme ca` prints\r\n";
 
 /// Serves until `stop` resolves, then waits for the requests under way.
@@ -38,7 +38,7 @@ pub async fn serve(
     listener: TcpListener,
     tls: Option<Arc<TlsServer>>,
     server: Arc<Server>,
-    (connections, threads): (Arc<Connections>, Arc<Threads>),
+    (connections, threads): (Arc<Connections>, Arc<ClientThreads>),
     stop: impl Future<Output = ()>,
 ) {
     let stopping = watch::Sender::new(());
@@ -46,16 +46,17 @@ pub async fn serve(
         sockets::warm_up(&server.handle.shared).await;
         loop {
             let (stream, peer) = sockets::accept(&listener).await;
-            let (Ok(own), Ok(stream)) = (stream.local_addr(), stream.into_std()) else { continue };
-            let (place, session) = (connections.enter(owner(peer.ip())), Session::new(&server, peer, own));
+            let (Ok(local_addr), Ok(stream)) = (stream.local_addr(), stream.into_std()) else { continue };
+            let (permit, session) =
+                (connections.admit(client_network(peer.ip())), Session::new(&server, peer, local_addr));
             let (tls, stopping) = (tls.clone(), stopping.subscribe());
             threads.next().spawn(async move {
                 let stream = tokio::select! {
-                    stream = sockets::open(stream, tls.as_deref(), NOT_ENCRYPTED) => stream?,
-                    () = place.ended() => return None,
+                    stream = sockets::open(stream, tls.as_deref(), PLAINTEXT_ERROR_REPLY) => stream?,
+                    () = permit.evicted() => return None,
                 };
                 // The client broke off the connection.
-                Connection::new(session, place).converse(stream, stopping).await.ok()
+                Connection::new(session, permit).serve(stream, stopping).await.ok()
             });
         }
     };
@@ -65,7 +66,7 @@ pub async fn serve(
     }
     drop(listener);
     stopping.send_replace(());
-    if tokio::time::timeout(DRAIN, stopping.closed()).await.is_err() {
+    if tokio::time::timeout(DRAIN_TIMEOUT, stopping.closed()).await.is_err() {
         tracing::warn!("aborted Redis commands that were still in progress");
     }
 }

@@ -3,37 +3,37 @@
 //! Rows are sorted by the hashes of their keys. So the cursor of a scan is a hash, without its last bit, since some clients read it
 //! as a signed number. It needs no state, and holds at every node and after any change of the ring.
 
-use gramme_admission::Share;
-use gramme_api::{ClientKeys, Cursor};
+use gramme_admission::Permit;
+use gramme_api::{ClientListKeys, Cursor};
 use gramme_object::{Command, Key, REDIS_TYPE};
-use gramme_quorum::TIMEOUT;
+use gramme_quorum::DEFAULT_TIMEOUT_MS;
 use gramme_resp::{Pattern, Reply};
-use gramme_ring::{KeyHash, Keyspace};
-use gramme_runtime::driver::Holder;
+use gramme_ring::{KeyHash, Partitioner};
+use gramme_runtime::driver::ClientId;
 use gramme_runtime::requests;
 
-use crate::error::{Outcome, again, error, no_room, of_request};
+use crate::error::{Outcome, error, from_request_error, out_of_memory, try_again};
 use crate::executor::Executor;
 use crate::plan;
-use crate::plan::{Action, Alone, ScanOptions, Step};
+use crate::plan::{Action, BarrierCommand, ScanOptions, Step};
 
 /// The most keys that a scan looks for at once, and the most pages that it reads for them.
-const SCANNED: (usize, usize) = (1_000, 256);
+const SCAN_LIMITS: (usize, usize) = (1_000, 256);
 
 /// A listing under way.
 struct Pages {
     bucket: Option<&'static str>,
     /// `None` after the last page.
     next: Option<Cursor>,
-    _place: Share<Holder>,
+    _permit: Permit<ClientId>,
 }
 
 impl Executor<'_> {
-    pub(crate) async fn run_alone(&mut self, alone: Alone) -> Outcome {
-        match alone {
-            Alone::Rename(old, new) => self.rename(old, new).await,
-            Alone::Scan { bucket, cursor, options } => self.scan(bucket, cursor, options).await,
-            Alone::Keys(bucket, pattern) => {
+    pub(crate) async fn run_barrier(&mut self, barrier: BarrierCommand) -> Outcome {
+        match barrier {
+            BarrierCommand::Rename(old, new) => self.rename(old, new).await,
+            BarrierCommand::Scan { bucket, cursor, options } => self.scan(bucket, cursor, options).await,
+            BarrierCommand::Keys(bucket, pattern) => {
                 let (mut pages, mut names) = (self.list(Some(bucket), 0)?, Vec::new());
                 while let Some(keys) = self.page(&mut pages).await? {
                     names
@@ -41,14 +41,14 @@ impl Executor<'_> {
                 }
                 Ok(Reply::Array(names))
             }
-            Alone::Size(bucket) => {
+            BarrierCommand::DbSize(bucket) => {
                 let (mut pages, mut count) = (self.list(Some(bucket), 0)?, 0);
                 while let Some(keys) = self.page(&mut pages).await? {
                     count += keys.len();
                 }
                 Ok(count.into())
             }
-            Alone::Flush(buckets) => {
+            BarrierCommand::Flush(buckets) => {
                 let mut pages = self.list(None, 0)?;
                 while let Some(mut keys) = self.page(&mut pages).await? {
                     keys.retain(|key| buckets.iter().any(|bucket| bucket.as_bytes() == key.bucket()));
@@ -63,51 +63,53 @@ impl Executor<'_> {
         let (mut pages, mut keys, mut read) = (self.list(Some(bucket), cursor << 1)?, Vec::new(), 0);
         let reached = |pages: &Pages| pages.next.as_ref().map(|next| next.hash.0 >> 1);
         while (reached(&pages) == Some(cursor)
-            || keys.len() < options.count.min(SCANNED.0) && read < SCANNED.1)
+            || keys.len() < options.count.min(SCAN_LIMITS.0) && read < SCAN_LIMITS.1)
             && let Some(page) = self.page(&mut pages).await?
         {
             keys.extend(page);
             read += 1;
         }
         // The next call begins with all keys of its cursor.
-        let (next, keyspace) = (reached(&pages), Keyspace::new(self.server.handle.shared.ring.placement_key));
+        let (next, partitioner) =
+            (reached(&pages), Partitioner::new(self.server.handle.shared.ring.placement_key));
         keys.retain(|key| {
-            Some(keyspace.hash(key.placed_by()).0 >> 1) != next && options.pattern.matches(key.key())
+            Some(partitioner.hash(key.partition_key()).0 >> 1) != next && options.pattern.matches(key.key())
         });
-        if let Some(wanted) = options.kind {
-            keys = self.of_kind(keys, &wanted).await?;
+        if let Some(wanted) = options.type_filter {
+            keys = self.filter_by_type(keys, &wanted).await?;
         }
-        let names = self.names(&keys, &Pattern::ANY).ok_or_else(no_room)?;
+        let names = self.names(&keys, &Pattern::ANY).ok_or_else(out_of_memory)?;
         Ok(Reply::Array(vec![Reply::bulk(next.unwrap_or(0).to_string()), Reply::Array(names)]))
     }
 
-    async fn of_kind(&mut self, keys: Vec<Key>, wanted: &[u8]) -> Outcome<Vec<Key>> {
+    async fn filter_by_type(&mut self, keys: Vec<Key>, wanted: &[u8]) -> Outcome<Vec<Key>> {
         let steps =
-            keys.iter().map(|key| Step::new(key.clone(), Action::Read(Box::new(plan::kind)))).collect();
+            keys.iter().map(|key| Step::new(key.clone(), Action::Read(Box::new(plan::type_reply)))).collect();
         let kinds = self.run(steps).await;
-        let kept = keys.into_iter().zip(kinds).filter_map(|(key, kind)| match kind {
-            Reply::Status(kind) => wanted.eq_ignore_ascii_case(kind.as_bytes()).then_some(Ok(key)),
+        let matching = keys.into_iter().zip(kinds).filter_map(|(key, kind)| match kind {
+            Reply::SimpleString(kind) => wanted.eq_ignore_ascii_case(kind.as_bytes()).then_some(Ok(key)),
             failed => Some(Err(failed)),
         });
-        kept.collect()
+        matching.collect()
     }
 
     fn list(&self, bucket: Option<&'static str>, first: u64) -> Outcome<Pages> {
-        let place = self.server.handle.shared.listings.take(self.holder.clone(), 1);
-        let _place = place.ok_or_else(|| again("too many keys are being listed at the same time"))?;
-        Ok(Pages { bucket, next: Some(Cursor::at(KeyHash(first))), _place })
+        let permit = self.server.handle.shared.listing_pool.try_acquire(self.client_id.clone(), 1);
+        let _permit = permit.ok_or_else(|| try_again("too many keys are being listed at the same time"))?;
+        Ok(Pages { bucket, next: Some(Cursor::at(KeyHash(first))), _permit })
     }
 
     async fn page(&self, pages: &mut Pages) -> Outcome<Option<Vec<Key>>> {
         let after @ Some(_) = pages.next.take() else { return Ok(None) };
-        let asked = ClientKeys {
+        let request = ClientListKeys {
             bucket_type: REDIS_TYPE.to_owned(),
             bucket: pages.bucket.map(Into::into),
             after,
-            timeout: TIMEOUT,
+            timeout_ms: DEFAULT_TIMEOUT_MS,
         };
-        let page =
-            requests::keys_page(&self.server.handle, asked).await.map_err(|failed| of_request(&failed))?;
+        let page = requests::keys_page(&self.server.handle, request)
+            .await
+            .map_err(|failed| from_request_error(&failed))?;
         pages.next = page.next;
         Ok(Some(page.keys))
     }
@@ -116,7 +118,7 @@ impl Executor<'_> {
     fn names(&mut self, keys: &[Key], pattern: &Pattern) -> Option<Vec<Reply>> {
         let names = keys.iter().map(Key::key).filter(|name| pattern.matches(name));
         let names: Vec<Reply> = names.map(|name| Reply::bulk(name.to_vec())).collect();
-        self.shares.push(self.take(names.iter().map(Reply::size).sum())?);
+        self.permits.push(self.acquire_memory(names.iter().map(Reply::size).sum())?);
         Some(names)
     }
 }

@@ -4,10 +4,10 @@ use bytes::Bytes;
 use gramme_object::{Command, CommandError, Key, Value};
 use gramme_resp::{Pattern, Reply};
 
-use crate::error::{Outcome, of_command};
+use crate::error::{Outcome, from_command_error};
 
 /// The memory of a step and of a small reply, in bytes.
-pub(crate) const STEP: usize = 512;
+pub(crate) const STEP_BYTES: usize = 512;
 
 pub(crate) enum Plan {
     /// The reply needs no key.
@@ -15,22 +15,22 @@ pub(crate) enum Plan {
     /// Reads or writes of single keys, and how their replies become one.
     Steps(Vec<Step>, Fold),
     /// It runs after all earlier commands, and before all later ones.
-    Alone(Box<Alone>),
+    Barrier(Box<BarrierCommand>),
 }
 
-pub(crate) enum Alone {
+pub(crate) enum BarrierCommand {
     Rename(Key, Key),
     Scan { bucket: &'static str, cursor: u64, options: ScanOptions },
     Keys(&'static str, Pattern),
-    Size(&'static str),
+    DbSize(&'static str),
     Flush(&'static [&'static str]),
 }
 
 pub(crate) struct ScanOptions {
     pub(crate) pattern: Pattern,
     pub(crate) count: usize,
-    /// Only keys of which `TYPE` says this.
-    pub(crate) kind: Option<Bytes>,
+    /// Only keys of which `MAX_BUCKET_TYPE_BYTES` says this.
+    pub(crate) type_filter: Option<Bytes>,
 }
 
 pub(crate) struct Step {
@@ -83,8 +83,8 @@ impl Plan {
     pub(crate) fn memory(&self) -> usize {
         match self {
             Self::Done(reply) => reply.size(),
-            Self::Steps(steps, _) => steps.len() * STEP,
-            Self::Alone(_) => STEP,
+            Self::Steps(steps, _) => steps.len() * STEP_BYTES,
+            Self::Barrier(_) => STEP_BYTES,
         }
     }
 
@@ -95,7 +95,7 @@ impl Plan {
         match self {
             Self::Done(_) => 0,
             Self::Steps(steps, _) => steps.len() - steps.iter().filter(is_small).count(),
-            Self::Alone(_) => 1,
+            Self::Barrier(_) => 1,
         }
     }
 }
@@ -106,15 +106,15 @@ impl From<Reply> for Plan {
     }
 }
 
-impl From<Alone> for Plan {
-    fn from(alone: Alone) -> Self {
-        Self::Alone(Box::new(alone))
+impl From<BarrierCommand> for Plan {
+    fn from(barrier: BarrierCommand) -> Self {
+        Self::Barrier(Box::new(barrier))
     }
 }
 
 impl Fold {
     /// One reply of many. The first error stands for all.
-    pub(crate) fn of(self, mut replies: Vec<Reply>) -> Reply {
+    pub(crate) fn apply(self, mut replies: Vec<Reply>) -> Reply {
         let number = |reply: &Reply| if let Reply::Integer(number) = reply { *number } else { 0 };
         match (replies.iter().position(|reply| matches!(reply, Reply::Error(_))), self) {
             (Some(failed), _) => replies.swap_remove(failed),
@@ -126,20 +126,20 @@ impl Fold {
 }
 
 /// A command's number or string.
-pub(crate) fn as_it_is(reply: Result<gramme_object::Reply, CommandError>) -> Reply {
-    reply.map_or_else(of_command, |reply| match reply {
+pub(crate) fn passthrough(reply: Result<gramme_object::Reply, CommandError>) -> Reply {
+    reply.map_or_else(from_command_error, |reply| match reply {
         gramme_object::Reply::Number(number) => Reply::Integer(number),
         gramme_object::Reply::String(string) => string.into(),
     })
 }
 
 pub(crate) fn as_ok(reply: Result<gramme_object::Reply, CommandError>) -> Reply {
-    reply.map_or_else(of_command, |_| Reply::OK)
+    reply.map_or_else(from_command_error, |_| Reply::OK)
 }
 
-/// The reply to `TYPE`.
-pub(crate) fn kind(entry: Option<&Entry>) -> Outcome {
-    Ok(Reply::Status(entry.map_or("none", |entry| match entry.value {
+/// The reply to `MAX_BUCKET_TYPE_BYTES`.
+pub(crate) fn type_reply(entry: Option<&Entry>) -> Outcome {
+    Ok(Reply::SimpleString(entry.map_or("none", |entry| match entry.value {
         Value::String(_) => "string",
         Value::Hash(_) => "hash",
         Value::Set(_) => "set",

@@ -10,15 +10,15 @@ use tokio::sync::Semaphore;
 pub struct Server {
     pub(crate) handle: Handle,
     /// Whether other machines may send commands although there are no users.
-    pub(crate) is_open: bool,
+    pub(crate) is_insecure: bool,
     /// One permit for each get or put. Redis clients expect to wait when there are many, and not to be refused.
     pub(crate) permits: Semaphore,
     /// The most permits that one connection takes.
-    pub(crate) at_once: usize,
+    pub(crate) max_permits_per_connection: usize,
     /// The largest share of the room, in bytes. An empty room would lend any amount.
-    pub(crate) largest: u64,
-    pub(crate) began: Instant,
-    pub(crate) run: u128,
+    pub(crate) max_permit_bytes: u64,
+    pub(crate) started_at: Instant,
+    pub(crate) run_id: u128,
     /// Connections and commands since the start.
     pub(crate) connections: AtomicU64,
     pub(crate) commands: AtomicU64,
@@ -31,13 +31,13 @@ impl Server {
     pub fn new(handle: Handle, config: &Config) -> Self {
         let permits = config.max_requests.div_ceil(4);
         Self {
-            largest: (handle.shared.room.total() / 4).max(4 * config.max_value_bytes as u64),
+            max_permit_bytes: (handle.shared.memory_pool.total() / 4).max(4 * config.max_value_bytes as u64),
             handle,
-            is_open: config.insecure_redis,
+            is_insecure: config.insecure_redis,
             permits: Semaphore::new(permits),
-            at_once: permits.div_ceil(8).min(128),
-            began: Instant::now(),
-            run: rand::random(),
+            max_permits_per_connection: permits.div_ceil(8).min(128),
+            started_at: Instant::now(),
+            run_id: rand::random(),
             connections: AtomicU64::new(0),
             commands: AtomicU64::new(0),
             hits: AtomicU64::new(0),

@@ -8,9 +8,9 @@ use std::time::Instant;
 use bytes::Bytes;
 use gramme_api::Role;
 use gramme_resp::Version;
-use gramme_runtime::access::{Denied, Need};
-use gramme_runtime::driver::Holder;
-use gramme_runtime::interfaces::connections::owner;
+use gramme_runtime::access::{AuthError, Permission};
+use gramme_runtime::driver::ClientId;
+use gramme_runtime::interfaces::connections::client_network;
 use gramme_runtime::interfaces::sockets::is_local;
 
 use crate::server::Server;
@@ -23,18 +23,18 @@ pub(crate) struct Session {
     pub(crate) server: Arc<Server>,
     pub(crate) id: u64,
     pub(crate) peer: SocketAddr,
-    pub(crate) own: SocketAddr,
-    pub(crate) began: Instant,
-    pub(crate) chosen: Chosen,
+    pub(crate) local_addr: SocketAddr,
+    pub(crate) started_at: Instant,
+    pub(crate) state: ConnectionState,
     /// Whether a secret or a command was refused since the last replies.
-    pub(crate) was_refused: bool,
+    pub(crate) has_auth_failure: bool,
     /// Whether the connection ends after the present reply.
-    pub(crate) is_ending: bool,
+    pub(crate) is_closing: bool,
 }
 
 /// What `RESET` forgets.
 #[derive(Default)]
-pub(crate) struct Chosen {
+pub(crate) struct ConnectionState {
     pub(crate) version: Version,
     pub(crate) database: usize,
     /// The user's name, and the digest of the secret. That is checked at each command, since users can be removed.
@@ -58,50 +58,60 @@ pub(crate) struct Multi {
 }
 
 impl Session {
-    pub(crate) fn new(server: &Arc<Server>, peer: SocketAddr, own: SocketAddr) -> Self {
+    pub(crate) fn new(server: &Arc<Server>, peer: SocketAddr, local_addr: SocketAddr) -> Self {
         let id = server.connections.fetch_add(1, Ordering::Relaxed) + 1;
-        let (server, began, chosen) = (Arc::clone(server), Instant::now(), Chosen::default());
-        Self { server, id, peer, own, began, chosen, was_refused: false, is_ending: false }
+        let (server, started_at, state) = (Arc::clone(server), Instant::now(), ConnectionState::default());
+        Self { server, id, peer, local_addr, started_at, state, has_auth_failure: false, is_closing: false }
     }
 
     pub(crate) const fn bucket(&self) -> &'static str {
-        DATABASES[self.chosen.database]
+        DATABASES[self.state.database]
     }
 
     /// Whose memory the connection takes.
-    pub(crate) fn holder(&self) -> Holder {
-        let user = self.chosen.user.as_ref().map(|(name, _)| Holder::User(Arc::clone(name)));
-        user.unwrap_or_else(|| Holder::Address(owner(self.peer.ip())))
+    pub(crate) fn client_id(&self) -> ClientId {
+        let user = self.state.user.as_ref().map(|(name, _)| ClientId::User(Arc::clone(name)));
+        user.unwrap_or_else(|| ClientId::Address(client_network(self.peer.ip())))
     }
 
     pub(crate) fn user(&self) -> &str {
-        self.chosen.user.as_ref().map_or("default", |(name, _)| name)
+        self.state.user.as_ref().map_or("default", |(name, _)| name)
     }
 
-    pub(crate) fn allow(&self, need: Need<'_>) -> Result<(), Denied> {
-        self.judge(self.chosen.user.as_ref().map(|(_, digest)| *digest), need, |_| ())
+    pub(crate) fn authorize(&self, permission: Permission<'_>) -> Result<(), AuthError> {
+        self.authorize_digest(self.state.user.as_ref().map(|(_, digest)| *digest), permission, |_| ())
     }
 
     /// Whether the client has yet to send a secret.
-    pub(crate) fn is_stranger(&self) -> bool {
-        self.chosen.user.is_none()
-            && matches!(self.allow(Need::Cluster(Role::Read)), Err(Denied::NoSecret | Denied::NoUsers))
+    pub(crate) fn is_unauthenticated(&self) -> bool {
+        self.state.user.is_none()
+            && matches!(
+                self.authorize(Permission::Cluster(Role::Read)),
+                Err(AuthError::NoSecret | AuthError::NoUsers)
+            )
     }
 
     /// Logs in. Returns whether the cluster has users.
-    pub(crate) fn log_in(&mut self, digest: [u8; 32]) -> Result<bool, Denied> {
-        let name = self.judge(Some(digest), Need::Cluster(Role::Read), |name| name.map(Arc::from))?;
-        self.chosen.user = name.map(|name| (name, digest));
-        Ok(self.chosen.user.is_some())
+    pub(crate) fn log_in(&mut self, digest: [u8; 32]) -> Result<bool, AuthError> {
+        let name =
+            self.authorize_digest(Some(digest), Permission::Cluster(Role::Read), |name| name.map(Arc::from))?;
+        self.state.user = name.map(|name| (name, digest));
+        Ok(self.state.user.is_some())
     }
 
-    fn judge<T>(
+    fn authorize_digest<T>(
         &self,
         digest: Option<[u8; 32]>,
-        need: Need<'_>,
-        with: fn(Option<&str>) -> T,
-    ) -> Result<T, Denied> {
-        let users = self.server.handle.shared.users().ok_or(Denied::Unknown)?;
-        users.allow(digest, need, self.server.is_open || is_local(self.peer.ip(), self.own.ip())).map(with)
+        permission: Permission<'_>,
+        map: fn(Option<&str>) -> T,
+    ) -> Result<T, AuthError> {
+        let users = self.server.handle.shared.users().ok_or(AuthError::UsersUnknown)?;
+        users
+            .authorize(
+                digest,
+                permission,
+                self.server.is_insecure || is_local(self.peer.ip(), self.local_addr.ip()),
+            )
+            .map(map)
     }
 }

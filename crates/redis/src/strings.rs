@@ -4,10 +4,10 @@ use bytes::Bytes;
 use gramme_object::{Command, Content, Expiry, Value};
 use gramme_resp::Reply;
 
-use crate::args::Call;
+use crate::args::Args;
 use crate::error::{Outcome, error, syntax, wrong_type};
-use crate::keys::{Unit, expiry};
-use crate::plan::{Action, Entry, Fold, Plan, as_it_is, as_ok};
+use crate::keys::{ExpiryUnit, expiry};
+use crate::plan::{Action, Entry, Fold, Plan, as_ok, passthrough};
 
 fn string(entry: Option<&Entry>) -> Outcome<Option<Bytes>> {
     match entry.map(|entry| &entry.value) {
@@ -17,99 +17,101 @@ fn string(entry: Option<&Entry>) -> Outcome<Option<Bytes>> {
     }
 }
 
-fn content(call: &mut Call<'_>) -> Outcome<Content> {
-    Ok(Content::from_body(&call.bytes()?))
+fn content(args: &mut Args<'_>) -> Outcome<Content> {
+    Ok(Content::from_body(&args.bytes()?))
 }
 
-pub(crate) fn get(call: &mut Call<'_>) -> Outcome<Plan> {
-    Ok(Plan::read(call.key()?, |entry| Ok(string(entry)?.into())))
+pub(crate) fn get(args: &mut Args<'_>) -> Outcome<Plan> {
+    Ok(Plan::read(args.key()?, |entry| Ok(string(entry)?.into())))
 }
 
-pub(crate) fn mget(call: &mut Call<'_>) -> Outcome<Plan> {
-    call.each_key(Fold::Array, |_| {
+pub(crate) fn mget(args: &mut Args<'_>) -> Outcome<Plan> {
+    args.each_key(Fold::Array, |_| {
         Ok(Action::Read(Box::new(|entry| Ok(string(entry).unwrap_or(None).into()))))
     })
 }
 
-pub(crate) fn strlen(call: &mut Call<'_>) -> Outcome<Plan> {
-    Ok(Plan::read(call.key()?, |entry| Ok(string(entry)?.unwrap_or_default().len().into())))
+pub(crate) fn strlen(args: &mut Args<'_>) -> Outcome<Plan> {
+    Ok(Plan::read(args.key()?, |entry| Ok(string(entry)?.unwrap_or_default().len().into())))
 }
 
-pub(crate) fn getrange(call: &mut Call<'_>) -> Outcome<Plan> {
-    let (key, first, last) = (call.key()?, call.integer()?, call.integer()?);
+pub(crate) fn getrange(args: &mut Args<'_>) -> Outcome<Plan> {
+    let (key, first, last) = (args.key()?, args.integer()?, args.integer()?);
     Ok(Plan::read(key, move |entry| {
         let bytes = string(entry)?.filter(|_| !(last < first && first < 0)).unwrap_or_default();
         let from_front = |at: i64| if at < 0 { (at + bytes.len() as i64).max(0) } else { at } as usize;
         let end = bytes.len().min(from_front(last) + 1);
-        Ok(Reply::Bulk(bytes.slice(from_front(first).min(end)..end)))
+        Ok(Reply::BulkString(bytes.slice(from_front(first).min(end)..end)))
     }))
 }
 
-pub(crate) fn set(call: &mut Call<'_>) -> Outcome<Plan> {
-    let (key, content) = (call.key()?, content(call)?);
-    let (mut until, mut if_exists, mut returns) = (Some(Expiry::AsBucket), None, false);
-    while let Some(word) = call.word() {
-        match (&*word.lower, Unit::of(&word.lower)) {
+pub(crate) fn set(args: &mut Args<'_>) -> Outcome<Plan> {
+    let (key, content) = (args.key()?, content(args)?);
+    let (mut new_expiry, mut if_exists, mut return_previous) = (Some(Expiry::BucketDefault), None, false);
+    while let Some(word) = args.word() {
+        match (&*word.lower, ExpiryUnit::from_keyword(&word.lower)) {
             ("nx", _) if if_exists != Some(true) => if_exists = Some(false),
             ("xx", _) if if_exists != Some(false) => if_exists = Some(true),
-            ("get", _) => returns = true,
-            ("keepttl", _) if until == Some(Expiry::AsBucket) => until = None,
-            (_, Some(unit)) if until == Some(Expiry::AsBucket) => until = Some(expiry(call, unit, 1)?),
+            ("get", _) => return_previous = true,
+            ("keepttl", _) if new_expiry == Some(Expiry::BucketDefault) => new_expiry = None,
+            (_, Some(unit)) if new_expiry == Some(Expiry::BucketDefault) => {
+                new_expiry = Some(expiry(args, unit, 1)?)
+            }
             _ => return Err(syntax()),
         }
     }
-    Ok(Plan::write(key, Command::Set { content, expiry: until, if_exists, returns }, |reply| match as_it_is(
-        reply,
-    ) {
-        Reply::Integer(0) => Reply::Null,
-        Reply::Integer(_) => Reply::OK,
-        other => other,
+    Ok(Plan::write(key, Command::Set { content, expiry: new_expiry, if_exists, return_previous }, |reply| {
+        match passthrough(reply) {
+            Reply::Integer(0) => Reply::Null,
+            Reply::Integer(_) => Reply::OK,
+            other => other,
+        }
     }))
 }
 
-pub(crate) fn setex(call: &mut Call<'_>, unit: Unit) -> Outcome<Plan> {
-    let (key, expiry) = (call.key()?, expiry(call, unit, 1)?);
-    Ok(Plan::write(key, Command::set(content(call)?, expiry), as_ok))
+pub(crate) fn setex(args: &mut Args<'_>, unit: ExpiryUnit) -> Outcome<Plan> {
+    let (key, expiry) = (args.key()?, expiry(args, unit, 1)?);
+    Ok(Plan::write(key, Command::set(content(args)?, expiry), as_ok))
 }
 
 /// `SETNX` and `GETSET`.
-pub(crate) fn set_with(call: &mut Call<'_>, if_exists: Option<bool>, returns: bool) -> Outcome<Plan> {
-    let (key, content) = (call.key()?, content(call)?);
+pub(crate) fn set_with(args: &mut Args<'_>, if_exists: Option<bool>, return_previous: bool) -> Outcome<Plan> {
+    let (key, content) = (args.key()?, content(args)?);
     Ok(Plan::write(
         key,
-        Command::Set { content, expiry: Some(Expiry::AsBucket), if_exists, returns },
-        as_it_is,
+        Command::Set { content, expiry: Some(Expiry::BucketDefault), if_exists, return_previous },
+        passthrough,
     ))
 }
 
-pub(crate) fn mset(call: &mut Call<'_>) -> Outcome<Plan> {
-    call.check_pairs()?;
-    call.each_key(Fold::First, |call| {
-        Ok(Action::Write(Command::set(content(call)?, Expiry::AsBucket), as_ok))
+pub(crate) fn mset(args: &mut Args<'_>) -> Outcome<Plan> {
+    args.check_pairs()?;
+    args.each_key(Fold::First, |args| {
+        Ok(Action::Write(Command::set(content(args)?, Expiry::BucketDefault), as_ok))
     })
 }
 
-pub(crate) fn getdel(call: &mut Call<'_>) -> Outcome<Plan> {
-    Ok(Plan::write(call.key()?, Command::Take, as_it_is))
+pub(crate) fn getdel(args: &mut Args<'_>) -> Outcome<Plan> {
+    Ok(Plan::write(args.key()?, Command::GetDel, passthrough))
 }
 
-pub(crate) fn getex(call: &mut Call<'_>) -> Outcome<Plan> {
-    if call.arguments.len() == 1 {
-        return get(call);
+pub(crate) fn getex(args: &mut Args<'_>) -> Outcome<Plan> {
+    if args.arguments.len() == 1 {
+        return get(args);
     }
-    let (key, word) = (call.key()?, call.word().ok_or_else(syntax)?);
-    let until = match (Unit::of(&word.lower), call.arguments.len()) {
-        (Some(unit), 1) => expiry(call, unit, 1)?,
+    let (key, word) = (args.key()?, args.word().ok_or_else(syntax)?);
+    let new_expiry = match (ExpiryUnit::from_keyword(&word.lower), args.arguments.len()) {
+        (Some(unit), 1) => expiry(args, unit, 1)?,
         (None, 0) if word.lower == "persist" => Expiry::Never,
         _ => return Err(syntax()),
     };
-    Ok(Plan::write(key, Command::Renew(until), as_it_is))
+    Ok(Plan::write(key, Command::GetEx(new_expiry), passthrough))
 }
 
 /// `INCR` and its family. `sign` is 1 or -1.
-pub(crate) fn incr(call: &mut Call<'_>, sign: i64) -> Outcome<Plan> {
-    let key = call.key()?;
-    let amount = if call.arguments.len() == 0 { 1 } else { call.integer()? };
+pub(crate) fn incr(args: &mut Args<'_>, sign: i64) -> Outcome<Plan> {
+    let key = args.key()?;
+    let amount = if args.arguments.len() == 0 { 1 } else { args.integer()? };
     let by = amount.checked_mul(sign).ok_or_else(|| error("decrement would overflow"))?;
-    Ok(Plan::write(key, Command::Increment { field: None, by }, as_it_is))
+    Ok(Plan::write(key, Command::Increment { field: None, by }, passthrough))
 }

@@ -1,152 +1,159 @@
 //! All commands: how many words each has, who may send it, and the function that plans it.
 
-use Access::{Anybody, Read, User, Write};
+use Access::{Authenticated, Public, Read, Write};
 use bytes::Bytes;
 use gramme_api::Role;
 use gramme_object::Command;
 use gramme_resp::Reply;
-use gramme_runtime::access::Need;
+use gramme_runtime::access::Permission;
 
-use crate::args::Call;
-use crate::collections::{self, bulks, of_hash, of_set, with_names};
-use crate::error::{Outcome, arity, error, of_denied, syntax};
-use crate::keys::{self, Unit};
-use crate::plan::{Alone, Plan, as_it_is, as_ok};
-use crate::unsupported::refuse;
+use crate::args::Args;
+use crate::collections::{self, bulks, query_hash, query_set, with_names};
+use crate::error::{Outcome, arity, error, from_auth_error, syntax};
+use crate::keys::{self, ExpiryUnit};
+use crate::plan::{BarrierCommand, Plan, as_ok, passthrough};
 use crate::session::Session;
+use crate::unsupported::unknown_command;
 use crate::{handshake, info, plan, strings};
 
 /// A command's name; its number of words, negative for "at least"; who may send it; its planner.
-pub(crate) struct Row(&'static str, i8, Access, fn(&mut Call<'_>) -> Outcome<Plan>);
+pub(crate) struct CommandSpec(&'static str, i8, Access, fn(&mut Args<'_>) -> Outcome<Plan>);
 
 #[derive(Clone, Copy)]
 enum Access {
-    Anybody,
-    User,
-    Read(Keys),
-    Write(Keys),
+    Public,
+    Authenticated,
+    Read(KeySpec),
+    Write(KeySpec),
 }
 
 /// The positions of the first and the last key among the words, and the step between keys. -1 is the last word.
-type Keys = [i8; 3];
-const NONE: Keys = [0, 0, 0];
-const ONE: Keys = [1, 1, 1];
-const ALL: Keys = [1, -1, 1];
+type KeySpec = [i8; 3];
+const NONE: KeySpec = [0, 0, 0];
+const ONE: KeySpec = [1, 1, 1];
+const ALL: KeySpec = [1, -1, 1];
 
 /// Searched from the top, where the frequent ones are.
 #[rustfmt::skip]
-const TABLE: &[Row] = &[
-    Row("get", 2, Read(ONE), strings::get),
-    Row("set", -3, Write(ONE), strings::set),
-    Row("setex", 4, Write(ONE), |call| strings::setex(call, Unit::EX)),
-    Row("psetex", 4, Write(ONE), |call| strings::setex(call, Unit::PX)),
-    Row("incr", 2, Write(ONE), |call| strings::incr(call, 1)),
-    Row("incrby", 3, Write(ONE), |call| strings::incr(call, 1)),
-    Row("decr", 2, Write(ONE), |call| strings::incr(call, -1)),
-    Row("decrby", 3, Write(ONE), |call| strings::incr(call, -1)),
-    Row("mget", -2, Read(ALL), strings::mget),
-    Row("mset", -3, Write([1, -1, 2]), strings::mset),
-    Row("setnx", 3, Write(ONE), |call| strings::set_with(call, Some(false), false)),
-    Row("getset", 3, Write(ONE), |call| strings::set_with(call, None, true)),
-    Row("getdel", 2, Write(ONE), strings::getdel),
-    Row("getex", -2, Write(ONE), strings::getex),
-    Row("strlen", 2, Read(ONE), strings::strlen),
-    Row("getrange", 4, Read(ONE), strings::getrange),
-    Row("substr", 4, Read(ONE), strings::getrange),
+const COMMANDS: &[CommandSpec] = &[
+    CommandSpec("get", 2, Read(ONE), strings::get),
+    CommandSpec("set", -3, Write(ONE), strings::set),
+    CommandSpec("setex", 4, Write(ONE), |args| strings::setex(args, ExpiryUnit::EX)),
+    CommandSpec("psetex", 4, Write(ONE), |args| strings::setex(args, ExpiryUnit::PX)),
+    CommandSpec("incr", 2, Write(ONE), |args| strings::incr(args, 1)),
+    CommandSpec("incrby", 3, Write(ONE), |args| strings::incr(args, 1)),
+    CommandSpec("decr", 2, Write(ONE), |args| strings::incr(args, -1)),
+    CommandSpec("decrby", 3, Write(ONE), |args| strings::incr(args, -1)),
+    CommandSpec("mget", -2, Read(ALL), strings::mget),
+    CommandSpec("mset", -3, Write([1, -1, 2]), strings::mset),
+    CommandSpec("setnx", 3, Write(ONE), |args| strings::set_with(args, Some(false), false)),
+    CommandSpec("getset", 3, Write(ONE), |args| strings::set_with(args, None, true)),
+    CommandSpec("getdel", 2, Write(ONE), strings::getdel),
+    CommandSpec("getex", -2, Write(ONE), strings::getex),
+    CommandSpec("strlen", 2, Read(ONE), strings::strlen),
+    CommandSpec("getrange", 4, Read(ONE), strings::getrange),
+    CommandSpec("substr", 4, Read(ONE), strings::getrange),
 
-    Row("del", -2, Write(ALL), keys::del),
-    Row("unlink", -2, Write(ALL), keys::del),
-    Row("exists", -2, Read(ALL), keys::exists),
-    Row("touch", -2, Read(ALL), keys::exists),
-    Row("type", 2, Read(ONE), |call| Ok(Plan::read(call.key()?, plan::kind))),
-    Row("expire", -3, Write(ONE), |call| keys::expire(call, Unit::EX)),
-    Row("pexpire", -3, Write(ONE), |call| keys::expire(call, Unit::PX)),
-    Row("expireat", -3, Write(ONE), |call| keys::expire(call, Unit::EXAT)),
-    Row("pexpireat", -3, Write(ONE), |call| keys::expire(call, Unit::PXAT)),
-    Row("persist", 2, Write(ONE), keys::persist),
-    Row("ttl", 2, Read(ONE), |call| keys::ttl(call, Unit::EX)),
-    Row("pttl", 2, Read(ONE), |call| keys::ttl(call, Unit::PX)),
-    Row("expiretime", 2, Read(ONE), |call| keys::ttl(call, Unit::EXAT)),
-    Row("pexpiretime", 2, Read(ONE), |call| keys::ttl(call, Unit::PXAT)),
-    Row("rename", 3, Write([1, 2, 1]), |call| Ok(Alone::Rename(call.key()?, call.key()?).into())),
-    Row("scan", -2, Read(NONE), keys::scan),
-    Row("keys", 2, Read(NONE), |call| Ok(Alone::Keys(call.session.bucket(), call.pattern()?).into())),
-    Row("dbsize", 1, Read(NONE), |call| Ok(Alone::Size(call.session.bucket()).into())),
-    Row("flushdb", -1, Write(NONE), |call| keys::flush(call, false)),
-    Row("flushall", -1, Write(NONE), |call| keys::flush(call, true)),
+    CommandSpec("del", -2, Write(ALL), keys::del),
+    CommandSpec("unlink", -2, Write(ALL), keys::del),
+    CommandSpec("exists", -2, Read(ALL), keys::exists),
+    CommandSpec("touch", -2, Read(ALL), keys::exists),
+    CommandSpec("type", 2, Read(ONE), |args| Ok(Plan::read(args.key()?, plan::type_reply))),
+    CommandSpec("expire", -3, Write(ONE), |args| keys::expire(args, ExpiryUnit::EX)),
+    CommandSpec("pexpire", -3, Write(ONE), |args| keys::expire(args, ExpiryUnit::PX)),
+    CommandSpec("expireat", -3, Write(ONE), |args| keys::expire(args, ExpiryUnit::EXAT)),
+    CommandSpec("pexpireat", -3, Write(ONE), |args| keys::expire(args, ExpiryUnit::PXAT)),
+    CommandSpec("persist", 2, Write(ONE), keys::persist),
+    CommandSpec("ttl", 2, Read(ONE), |args| keys::ttl(args, ExpiryUnit::EX)),
+    CommandSpec("pttl", 2, Read(ONE), |args| keys::ttl(args, ExpiryUnit::PX)),
+    CommandSpec("expiretime", 2, Read(ONE), |args| keys::ttl(args, ExpiryUnit::EXAT)),
+    CommandSpec("pexpiretime", 2, Read(ONE), |args| keys::ttl(args, ExpiryUnit::PXAT)),
+    CommandSpec("rename", 3, Write([1, 2, 1]), |args| Ok(BarrierCommand::Rename(args.key()?, args.key()?).into())),
+    CommandSpec("scan", -2, Read(NONE), keys::scan),
+    CommandSpec("keys", 2, Read(NONE), |args| Ok(BarrierCommand::Keys(args.session.bucket(), args.pattern()?).into())),
+    CommandSpec("dbsize", 1, Read(NONE), |args| Ok(BarrierCommand::DbSize(args.session.bucket()).into())),
+    CommandSpec("flushdb", -1, Write(NONE), |args| keys::flush(args, false)),
+    CommandSpec("flushall", -1, Write(NONE), |args| keys::flush(args, true)),
 
-    Row("hset", -4, Write(ONE), |call| collections::hset(call, as_it_is)),
-    Row("hmset", -4, Write(ONE), |call| collections::hset(call, as_ok)),
-    Row("hsetnx", 4, Write(ONE), collections::hsetnx),
-    Row("hincrby", 4, Write(ONE), collections::hincrby),
-    Row("hdel", -3, Write(ONE), |call| with_names(call, Command::RemoveFields)),
-    Row("hget", 3, Read(ONE), |call| of_hash(call, |hash, named| hash.get(&named[0]).cloned().into())),
-    Row("hmget", -3, Read(ONE), |call| of_hash(call, collections::hmget)),
-    Row("hgetall", 2, Read(ONE), |call| of_hash(call, collections::hgetall)),
-    Row("hexists", 3, Read(ONE), |call| of_hash(call, |hash, named| hash.contains_key(&named[0]).into())),
-    Row("hstrlen", 3, Read(ONE), |call| of_hash(call, |hash, named| hash.get(&named[0]).map_or(0, Bytes::len).into())),
-    Row("hlen", 2, Read(ONE), |call| of_hash(call, |hash, _| hash.len().into())),
-    Row("hkeys", 2, Read(ONE), |call| of_hash(call, |hash, _| Reply::Array(bulks(hash.keys())))),
-    Row("hvals", 2, Read(ONE), |call| of_hash(call, |hash, _| Reply::Array(bulks(hash.values())))),
-    Row("hscan", -3, Read(ONE), collections::hscan),
+    CommandSpec("hset", -4, Write(ONE), |args| collections::hset(args, passthrough)),
+    CommandSpec("hmset", -4, Write(ONE), |args| collections::hset(args, as_ok)),
+    CommandSpec("hsetnx", 4, Write(ONE), collections::hsetnx),
+    CommandSpec("hincrby", 4, Write(ONE), collections::hincrby),
+    CommandSpec("hdel", -3, Write(ONE), |args| with_names(args, Command::RemoveFields)),
+    CommandSpec("hget", 3, Read(ONE), |args| query_hash(args, |hash, named| hash.get(&named[0]).cloned().into())),
+    CommandSpec("hmget", -3, Read(ONE), |args| query_hash(args, collections::hmget)),
+    CommandSpec("hgetall", 2, Read(ONE), |args| query_hash(args, collections::hgetall)),
+    CommandSpec("hexists", 3, Read(ONE), |args| query_hash(args, |hash, named| hash.contains_key(&named[0]).into())),
+    CommandSpec("hstrlen", 3, Read(ONE), |args| query_hash(args, |hash, named| hash.get(&named[0]).map_or(0, Bytes::len).into())),
+    CommandSpec("hlen", 2, Read(ONE), |args| query_hash(args, |hash, _| hash.len().into())),
+    CommandSpec("hkeys", 2, Read(ONE), |args| query_hash(args, |hash, _| Reply::Array(bulks(hash.keys())))),
+    CommandSpec("hvals", 2, Read(ONE), |args| query_hash(args, |hash, _| Reply::Array(bulks(hash.values())))),
+    CommandSpec("hscan", -3, Read(ONE), collections::hscan),
 
-    Row("sadd", -3, Write(ONE), |call| with_names(call, Command::Add)),
-    Row("srem", -3, Write(ONE), |call| with_names(call, Command::Remove)),
-    Row("smembers", 2, Read(ONE), |call| of_set(call, |set, _| Reply::Set(bulks(set)))),
-    Row("sismember", 3, Read(ONE), |call| of_set(call, |set, named| set.contains(&named[0]).into())),
-    Row("smismember", -3, Read(ONE), |call| of_set(call, collections::smismember)),
-    Row("scard", 2, Read(ONE), |call| of_set(call, |set, _| set.len().into())),
-    Row("sscan", -3, Read(ONE), collections::sscan),
-    Row("srandmember", -2, Read(ONE), collections::srandmember),
+    CommandSpec("sadd", -3, Write(ONE), |args| with_names(args, Command::AddMembers)),
+    CommandSpec("srem", -3, Write(ONE), |args| with_names(args, Command::RemoveMembers)),
+    CommandSpec("smembers", 2, Read(ONE), |args| query_set(args, |set, _| Reply::Set(bulks(set)))),
+    CommandSpec("sismember", 3, Read(ONE), |args| query_set(args, |set, named| set.contains(&named[0]).into())),
+    CommandSpec("smismember", -3, Read(ONE), |args| query_set(args, collections::smismember)),
+    CommandSpec("scard", 2, Read(ONE), |args| query_set(args, |set, _| set.len().into())),
+    CommandSpec("sscan", -3, Read(ONE), collections::sscan),
+    CommandSpec("srandmember", -2, Read(ONE), collections::srandmember),
 
-    Row("multi", 1, User, handshake::multi),
-    Row("exec", 1, User, |_| Err(error("EXEC without MULTI"))),
-    Row("discard", 1, User, handshake::discard),
-    Row("watch", -2, User, handshake::watch),
-    Row("unwatch", 1, User, |_| Ok(Reply::OK.into())),
-    Row("hello", -1, Anybody, handshake::hello),
-    Row("auth", -2, Anybody, handshake::auth),
-    Row("quit", -1, Anybody, handshake::quit),
-    Row("reset", 1, Anybody, handshake::reset),
-    Row("ping", -1, User, handshake::ping),
-    Row("echo", 2, User, |call| Ok(Reply::Bulk(call.bytes()?).into())),
-    Row("select", 2, User, handshake::select),
-    Row("client", -2, User, handshake::client),
-    Row("subscribe", -2, User, |call| handshake::subscribe(call, true)),
-    Row("unsubscribe", -1, User, |call| handshake::subscribe(call, false)),
-    Row("info", -1, User, info::info),
-    Row("config", -2, User, info::config),
-    Row("time", 1, User, info::time),
-    Row("role", 1, User, info::role),
-    Row("command", -1, User, command),
+    CommandSpec("multi", 1, Authenticated, handshake::multi),
+    CommandSpec("exec", 1, Authenticated, |_| Err(error("EXEC without MULTI"))),
+    CommandSpec("discard", 1, Authenticated, handshake::discard),
+    CommandSpec("watch", -2, Authenticated, handshake::watch),
+    CommandSpec("unwatch", 1, Authenticated, |_| Ok(Reply::OK.into())),
+    CommandSpec("hello", -1, Public, handshake::hello),
+    CommandSpec("auth", -2, Public, handshake::auth),
+    CommandSpec("quit", -1, Public, handshake::quit),
+    CommandSpec("reset", 1, Public, handshake::reset),
+    CommandSpec("ping", -1, Authenticated, handshake::ping),
+    CommandSpec("echo", 2, Authenticated, |args| Ok(Reply::BulkString(args.bytes()?).into())),
+    CommandSpec("select", 2, Authenticated, handshake::select),
+    CommandSpec("client", -2, Authenticated, handshake::client),
+    CommandSpec("subscribe", -2, Authenticated, |args| handshake::subscribe(args, true)),
+    CommandSpec("unsubscribe", -1, Authenticated, |args| handshake::subscribe(args, false)),
+    CommandSpec("info", -1, Authenticated, info::info),
+    CommandSpec("config", -2, Authenticated, info::config),
+    CommandSpec("time", 1, Authenticated, info::time),
+    CommandSpec("role", 1, Authenticated, info::role),
+    CommandSpec("command", -1, Authenticated, command),
 ];
 
-impl Row {
-    fn named(name: &[u8]) -> Option<&'static Self> {
-        TABLE.iter().find(|row| row.0.as_bytes().eq_ignore_ascii_case(name))
+impl CommandSpec {
+    fn by_name(name: &[u8]) -> Option<&'static Self> {
+        COMMANDS.iter().find(|spec| spec.0.as_bytes().eq_ignore_ascii_case(name))
     }
 
     /// The command of a request that has the right number of words.
-    fn of(words: &[Bytes]) -> Outcome<&'static Self> {
-        let row = Self::named(&words[0]).ok_or_else(|| refuse(words))?;
-        let least = usize::from(row.1.unsigned_abs());
-        if words.len() == least || row.1 < 0 && words.len() > least { Ok(row) } else { Err(arity(row.0)) }
+    fn lookup(words: &[Bytes]) -> Outcome<&'static Self> {
+        let spec = Self::by_name(&words[0]).ok_or_else(|| unknown_command(words))?;
+        let min_words = usize::from(spec.1.unsigned_abs());
+        if words.len() == min_words || spec.1 < 0 && words.len() > min_words {
+            Ok(spec)
+        } else {
+            Err(arity(spec.0))
+        }
     }
 
     /// The same if the session's user may send it.
-    pub(crate) fn admit(session: &mut Session, words: &[Bytes]) -> Outcome<&'static Self> {
-        let (row, bucket) = (Self::of(words)?, Some(session.bucket().as_bytes()));
-        let need = match row.2 {
-            Anybody => return Ok(row),
-            User => Need::Cluster(Role::Read),
+    pub(crate) fn lookup_authorized(session: &mut Session, words: &[Bytes]) -> Outcome<&'static Self> {
+        let (spec, bucket) = (Self::lookup(words)?, Some(session.bucket().as_bytes()));
+        let permission = match spec.2 {
+            Public => return Ok(spec),
+            Authenticated => Permission::Cluster(Role::Read),
             // `EXEC` admits it again, in its own database.
-            _ if session.chosen.multi.as_ref().is_some_and(|multi| multi.has_selected) => {
-                Need::Cluster(Role::Read)
+            _ if session.state.multi.as_ref().is_some_and(|multi| multi.has_selected) => {
+                Permission::Cluster(Role::Read)
             }
-            Read(_) => Need::Bucket(Role::Read, bucket),
-            Write(_) => Need::Bucket(Role::Write, bucket),
+            Read(_) => Permission::Bucket(Role::Read, bucket),
+            Write(_) => Permission::Bucket(Role::Write, bucket),
         };
-        session.allow(need).map(|()| row).map_err(|denied| of_denied(session, row.0, &denied))
+        session
+            .authorize(permission)
+            .map(|()| spec)
+            .map_err(|auth_error| from_auth_error(session, spec.0, &auth_error))
     }
 
     pub(crate) const fn name(&self) -> &'static str {
@@ -156,13 +163,13 @@ impl Row {
     pub(crate) fn plan(&self, session: &mut Session, words: Vec<Bytes>) -> Plan {
         let mut arguments = words.into_iter();
         arguments.next();
-        (self.3)(&mut Call { session, name: self.0, arguments }).unwrap_or_else(Plan::Done)
+        (self.3)(&mut Args { session, name: self.0, arguments }).unwrap_or_else(Plan::Done)
     }
 
-    const fn flag_and_keys(&self) -> (&'static str, Keys) {
+    const fn flag_and_keys(&self) -> (&'static str, KeySpec) {
         match self.2 {
-            Anybody => ("no_auth", NONE),
-            User => ("fast", NONE),
+            Public => ("no_auth", NONE),
+            Authenticated => ("fast", NONE),
             Read(keys) => ("readonly", keys),
             Write(keys) => ("write", keys),
         }
@@ -170,31 +177,37 @@ impl Row {
 
     fn describe(&self) -> Reply {
         let (flag, keys) = self.flag_and_keys();
-        let mut fields =
-            vec![Reply::bulk(self.0), Reply::Integer(self.1.into()), Reply::Set(vec![Reply::Status(flag)])];
+        let mut fields = vec![
+            Reply::bulk(self.0),
+            Reply::Integer(self.1.into()),
+            Reply::Set(vec![Reply::SimpleString(flag)]),
+        ];
         fields.extend(keys.map(|position| Reply::Integer(position.into())));
         fields.resize(10, Reply::Set(Vec::new()));
         Reply::Array(fields)
     }
 }
 
-fn command(call: &mut Call<'_>) -> Outcome<Plan> {
-    let (word, words) = (call.word(), call.rest());
+fn command(args: &mut Args<'_>) -> Outcome<Plan> {
+    let (word, words) = (args.word(), args.rest());
     Ok(Plan::Done(match (word.as_ref().map_or("info", |word| &word.lower), words.len()) {
-        ("info", 0) => Reply::Array(TABLE.iter().map(Row::describe).collect()),
+        ("info", 0) => Reply::Array(COMMANDS.iter().map(CommandSpec::describe).collect()),
         ("info", ..1_000) => Reply::Array(
-            words.iter().map(|name| Row::named(name).map_or(Reply::Null, Row::describe)).collect(),
+            words
+                .iter()
+                .map(|name| CommandSpec::by_name(name).map_or(Reply::Null, CommandSpec::describe))
+                .collect(),
         ),
-        ("count", 0) => TABLE.len().into(),
-        ("list", 0) => Reply::Array(TABLE.iter().map(|row| Reply::bulk(row.0)).collect()),
+        ("count", 0) => COMMANDS.len().into(),
+        ("list", 0) => Reply::Array(COMMANDS.iter().map(|spec| Reply::bulk(spec.0)).collect()),
         ("docs", _) => Reply::Map(Vec::new()),
-        ("getkeys", 1..) => match Row::of(&words)?.flag_and_keys().1 {
+        ("getkeys", 1..) => match CommandSpec::lookup(&words)?.flag_and_keys().1 {
             NONE => error("The command has no key arguments"),
             [_, last, step] => {
                 let last = usize::try_from(last).unwrap_or(words.len() - 1);
                 Reply::Array(bulks(words[1..=last].iter().step_by(step as usize)))
             }
         },
-        _ => call.bad_subcommand(&word.ok_or_else(syntax)?, &["info", "count", "list", "docs", "getkeys"]),
+        _ => args.bad_subcommand(&word.ok_or_else(syntax)?, &["info", "count", "list", "docs", "getkeys"]),
     }))
 }

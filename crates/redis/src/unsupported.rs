@@ -3,11 +3,11 @@
 use bytes::Bytes;
 use gramme_resp::Reply;
 
-use crate::error::{coded, error, shown};
+use crate::error::{coded, error, escape_truncated};
 
-pub(crate) const CHANNELS: &str = "nodes pass on keys, and no messages";
+pub(crate) const PUBSUB_REASON: &str = "nodes pass on keys, and no messages";
 
-const REFUSED: [(&str, &str); 8] = [
+const UNSUPPORTED_COMMANDS: [(&str, &str); 8] = [
     (
         "lists and streams need one order, and no node decides it",
         "blmove blmpop blpop brpop brpoplpush lindex linsert llen lmove lmpop lpop lpos lpush lpushx lrange lrem lset ltrim rpop \
@@ -34,7 +34,7 @@ const REFUSED: [(&str, &str); 8] = [
         "read the keys, and compute it in the application",
         "hrandfield lcs randomkey sdiff sinter sintercard sunion",
     ),
-    (CHANNELS, "psubscribe publish pubsub punsubscribe spublish ssubscribe sunsubscribe"),
+    (PUBSUB_REASON, "psubscribe publish pubsub punsubscribe spublish ssubscribe sunsubscribe"),
     ("a write is answered once it has as many copies as the bucket's property w asks for", "wait waitaof"),
     (
         "a cluster is run with the program `gramme`",
@@ -43,25 +43,26 @@ const REFUSED: [(&str, &str); 8] = [
     ),
 ];
 
-pub(crate) fn unsupported(name: &str, why: &str) -> Reply {
-    error(format_args!("'{name}' is not supported by Gramme: {why} (docs/redis.md)"))
+pub(crate) fn unsupported(name: &str, reason: &str) -> Reply {
+    error(format_args!("'{name}' is not supported by Gramme: {reason} (docs/redis.md)"))
 }
 
 /// The error for a command that is not in the table.
-pub(crate) fn refuse(words: &[Bytes]) -> Reply {
-    let typed = shown(&words[0]).to_string();
-    let name = typed.to_ascii_lowercase();
-    let known = REFUSED.iter().find(|(_, names)| names.split(' ').any(|known| known == name));
+pub(crate) fn unknown_command(words: &[Bytes]) -> Reply {
+    let original = escape_truncated(&words[0]).to_string();
+    let name = original.to_ascii_lowercase();
+    let known = UNSUPPORTED_COMMANDS.iter().find(|(_, names)| names.split(' ').any(|known| known == name));
     match (&*name, known) {
-        (_, Some((why, _))) => unsupported(&name, why),
+        (_, Some((reason, _))) => unsupported(&name, reason),
         // Clients recognise these two by their texts.
         ("cluster" | "readonly" | "readwrite" | "asking", _) => {
             error("This instance has cluster support disabled")
         }
         ("evalsha" | "evalsha_ro", _) => coded("NOSCRIPT", "No matching script. Please use EVAL."),
         _ => {
-            let first: String = words[1..].iter().take(8).map(|word| format!("'{}' ", shown(word))).collect();
-            error(format_args!("unknown command '{typed}', with args beginning with: {first}"))
+            let first: String =
+                words[1..].iter().take(8).map(|word| format!("'{}' ", escape_truncated(word))).collect();
+            error(format_args!("unknown command '{original}', with args beginning with: {first}"))
         }
     }
 }

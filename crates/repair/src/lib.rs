@@ -5,6 +5,6 @@ mod antientropy;
 mod handoff;
 mod scrub;
 
-pub use antientropy::{Exchanges, digest_of_all};
-pub use handoff::HandingOn;
+pub use antientropy::{AntiEntropy, combined_digest};
+pub use handoff::HintedHandoff;
 pub use scrub::Scrub;

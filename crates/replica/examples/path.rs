@@ -9,23 +9,25 @@ use std::collections::{BTreeMap, VecDeque};
 use std::error::Error;
 
 use bytes::Bytes;
-use gramme_admission::Limits;
-use gramme_api::{ClientGet, ClientPut, ClientRequest, Response, Secrets};
+use gramme_admission::ThrottleConfig;
+use gramme_api::{ClientGet, ClientPut, ClientRequest, Response, SigningKeys};
 use gramme_object::{Content, Key};
 use gramme_quorum::GetOptions;
 use gramme_replica::Replica;
-use gramme_ring::{Keyspace, Member, NodeId, PlanRequest, plan};
-use gramme_step::{Bounds, Change, Config, Effect, Input, Instant, Now, Recovered, RequestId, Ticket};
+use gramme_ring::{Member, NodeId, Partitioner, PlanRequest, plan};
+use gramme_step::{
+    BatchOp, ClientRequestId, Config, Effect, Input, Instant, Limits, Now, RequestId, StoredState,
+};
 use gramme_wire::PeerMessage;
 
 /// The operations that an average is taken of.
-const TIMES: u64 = 1_000;
+const ITERATIONS: u64 = 1_000;
 
 fn main() -> Result<(), Box<dyn Error>> {
     let mut cluster = Cluster::start()?;
     // What grows once, such as tables and buffers, is no cost of a request.
-    (0..TIMES).for_each(|_| cluster.put());
-    (0..TIMES).for_each(|_| cluster.get());
+    (0..ITERATIONS).for_each(|_| cluster.put());
+    (0..ITERATIONS).for_each(|_| cluster.get());
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     match arguments.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
         [] => {
@@ -41,7 +43,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 
 /// Allocations of one operation, on average.
 fn allocations(mut operation: impl FnMut()) -> u64 {
-    allocation_counter::measure(|| (0..TIMES).for_each(|_| operation())).count_total / TIMES
+    allocation_counter::measure(|| (0..ITERATIONS).for_each(|_| operation())).count_total / ITERATIONS
 }
 
 struct Cluster {
@@ -52,7 +54,7 @@ struct Cluster {
     value: Content,
     context: Bytes,
     inputs: VecDeque<(usize, Input)>,
-    answer: Option<Response>,
+    response: Option<Response>,
     frame: Vec<u8>,
 }
 
@@ -74,39 +76,39 @@ impl Cluster {
             value: Content::from_body(&[b'v'; 100]),
             context: Bytes::new(),
             inputs: VecDeque::new(),
-            answer: None,
+            response: None,
             frame: Vec::new(),
         };
         for at in 0..3 {
             let config = Config {
                 node: NodeId(at + 1),
                 layout: layout.clone(),
-                keyspace: Keyspace::new([5; 32]),
-                lanes: 1,
-                secrets: Secrets { current: (1, [1; 32]), previous: None },
+                partitioner: Partitioner::new([5; 32]),
+                shard_count: 1,
+                signing_keys: SigningKeys { current: (1, [1; 32]), previous: None },
                 addresses: std::collections::BTreeMap::new(),
                 max_requests: 100,
-                bounds: Bounds {
-                    collection: 1 << 20,
-                    bytes: 1 << 20,
-                    under_way: 1 << 28,
-                    batches: 1_000,
-                    reads: 1_000,
-                    cached: 1 << 20,
-                    hints: 1 << 20,
-                    large: 8_192,
+                limits: Limits {
+                    collection_bytes: 1 << 20,
+                    staged_bytes: 1 << 20,
+                    in_flight_bytes: 1 << 28,
+                    staged_batches: 1_000,
+                    pending_reads: 1_000,
+                    cache_bytes: 1 << 20,
+                    hint_bytes: 1 << 20,
+                    large_value_bytes: 8_192,
                 },
-                background: Limits::USUAL,
-                scrub_every: u64::MAX >> 1,
-                details: Default::default(),
+                background: ThrottleConfig::DEFAULT,
+                scrub_interval_us: u64::MAX >> 1,
+                metadata: Default::default(),
                 is_lost: false,
             };
             let (seed, mut effects) = ([at as u8; 32], Vec::new());
-            let replica = Replica::start(config, Recovered::default(), seed, cluster.time(), &mut effects)?;
+            let replica = Replica::start(config, StoredState::default(), seed, cluster.time(), &mut effects)?;
             cluster.nodes.push(Node { replica, objects: BTreeMap::new(), effects });
         }
         for at in 0..3 {
-            cluster.perform(at);
+            cluster.apply_effects(at);
             let others = (0..3).filter(|&other| other != at);
             cluster.inputs.extend(others.map(|other| (at, Input::PeerUp(NodeId(other as u64 + 1)))));
         }
@@ -118,22 +120,22 @@ impl Cluster {
         let content = Some(self.value.clone());
         let put =
             ClientPut { context: Some(self.context.clone()), ..ClientPut::new(self.key.clone(), content) };
-        let answer = self.ask(ClientRequest::Put(Box::new(put)));
-        let Some(Response::Put(Ok(stored))) = answer else { panic!("a put failed: {answer:?}") };
+        let response = self.request(ClientRequest::Put(Box::new(put)));
+        let Some(Response::Put(Ok(stored))) = response else { panic!("a put failed: {response:?}") };
         self.context = stored.context;
     }
 
     fn get(&mut self) {
         let get = ClientGet::new(self.key.clone(), GetOptions::default());
-        let answer = self.ask(ClientRequest::Get(get));
-        assert!(matches!(answer, Some(Response::Get(Ok(_)))), "a get failed: {answer:?}");
+        let response = self.request(ClientRequest::Get(get));
+        assert!(matches!(response, Some(Response::Get(Ok(_)))), "a get failed: {response:?}");
     }
 
-    fn ask(&mut self, request: ClientRequest) -> Option<Response> {
+    fn request(&mut self, request: ClientRequest) -> Option<Response> {
         self.next += 1;
-        self.inputs.push_back((0, Input::Client { ticket: Ticket(self.next), request }));
+        self.inputs.push_back((0, Input::Client { request_id: ClientRequestId(self.next), request }));
         self.run();
-        self.answer.take()
+        self.response.take()
     }
 
     /// Until nothing is left to do.
@@ -141,25 +143,25 @@ impl Cluster {
         while let Some((at, input)) = self.inputs.pop_front() {
             self.now += 10;
             let (now, node) = (self.time(), &mut self.nodes[at]);
-            node.replica.turn(0).step(now, input, &mut node.effects);
-            self.perform(at);
+            node.replica.lock_shard(0).step(now, input, &mut node.effects);
+            self.apply_effects(at);
         }
     }
 
-    fn perform(&mut self, at: usize) {
+    fn apply_effects(&mut self, at: usize) {
         let mut effects = std::mem::take(&mut self.nodes[at].effects);
         for effect in effects.drain(..) {
             match effect {
                 Effect::Send { to, id, message, .. } => self.send(at, to, id, &message),
-                Effect::Reply { response, .. } => self.answer = Some(response),
-                Effect::Load { load, place } => {
-                    let result = Ok(self.nodes[at].objects.get(&place.key).cloned());
+                Effect::Reply { response, .. } => self.response = Some(response),
+                Effect::Load { load, hashed_key } => {
+                    let result = Ok(self.nodes[at].objects.get(&hashed_key.key).cloned());
                     self.inputs.push_back((at, Input::Loaded { load, result }));
                 }
                 Effect::Commit { sequence, changes, .. } => {
                     for change in changes {
-                        if let Change::Object { place, object, .. } = change {
-                            self.nodes[at].objects.insert(place.key, object);
+                        if let BatchOp::Object { hashed_key, object, .. } = change {
+                            self.nodes[at].objects.insert(hashed_key.key, object);
                         }
                     }
                     self.inputs.push_back((
@@ -167,13 +169,10 @@ impl Cluster {
                         Input::Committed { written: sequence, synced: sequence, log: sequence.0 },
                     ));
                 }
-                Effect::Scan { .. }
-                | Effect::SetTimer(_)
-                | Effect::Addresses { .. }
-                | Effect::Accounts(_) => {}
-                Effect::Pass { .. } => panic!("there is one lane"),
+                Effect::Scan { .. } | Effect::SetTimer(_) | Effect::Addresses { .. } | Effect::Users(_) => {}
+                Effect::ForwardToShard { .. } => panic!("there is one lane"),
                 Effect::Fatal(why) => panic!("{why}"),
-                Effect::Damaged(_) | Effect::Removed { .. } | Effect::ForeignLayout => {
+                Effect::Corruption(_) | Effect::Removed { .. } | Effect::SplitBrain => {
                     panic!("nobody changes the layout")
                 }
             }
@@ -192,6 +191,6 @@ impl Cluster {
     }
 
     fn time(&self) -> Now {
-        Now { monotonic: Instant(self.now), wall: 1_700_000_000_000_000 + self.now }
+        Now { monotonic: Instant(self.now), wall_clock_us: 1_700_000_000_000_000 + self.now }
     }
 }

@@ -12,25 +12,25 @@ use std::hint::black_box;
 use std::time::Instant;
 
 use bytes::Bytes;
-use gramme_admission::Limits;
-use gramme_api::{LEAF_BITS, Place, Secrets};
+use gramme_admission::ThrottleConfig;
+use gramme_api::{HashedKey, LEAF_BITS, SigningKeys};
 use gramme_merkle::{Digest, Tree};
-use gramme_object::{Content, Key, Object, Sibling, Stamp, clock_bytes};
-use gramme_quorum::Seat;
+use gramme_object::{Content, Key, Object, Sibling, Timestamp, clock_bytes};
+use gramme_quorum::ReplicaPosition;
 use gramme_replica::Replica;
-use gramme_ring::change::Rank;
-use gramme_ring::{Keyspace, Layout, Member, NodeId, PartitionId, PlanRequest, plan};
-use gramme_step::{Bounds, Change, Config, Effect, Input, Now, Page, Recovered, RequestId, Rows};
+use gramme_ring::change::LayoutId;
+use gramme_ring::{Layout, Member, NodeId, PartitionId, Partitioner, PlanRequest, plan};
+use gramme_step::{BatchOp, Config, Effect, Input, Limits, Now, RequestId, ScanPage, ScanRange, StoredState};
 use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{Durability, Point, RequestHeader, Write};
+use gramme_wire::peer::{Durability, LogPosition, RequestHeader, Write};
 
-const KEYSPACE: Keyspace = Keyspace::new([5; 32]);
-const WALL: u64 = 1_700_000_000_000_000;
+const PARTITIONER: Partitioner = Partitioner::new([5; 32]);
+const WALL_CLOCK_US: u64 = 1_700_000_000_000_000;
 /// Q = 1,024, as founded.
 const DEPTH: u8 = 10;
 /// How long may pass without the replicas being equal, in microseconds.
-const PATIENCE: u64 = 600_000_000;
+const CONVERGENCE_TIMEOUT_US: u64 = 600_000_000;
 
 fn main() -> Result<(), Box<dyn Error>> {
     let mut sizes: Vec<u64> = std::env::args().skip(1).map(|text| text.parse()).collect::<Result<_, _>>()?;
@@ -41,22 +41,22 @@ fn main() -> Result<(), Box<dyn Error>> {
     for keys in sizes {
         let mut pair = Pair::new(keys)?;
         for differing in [0, 1, 10, 100, 1_000] {
-            let Mended { bytes, rows } = pair.mend(differing)?;
+            let RepairCost { bytes, rows } = pair.repair(differing)?;
             println!("| {keys} | {differing} | {bytes} | {rows} |");
         }
     }
-    println!("\n{}", upkeep()?);
+    println!("\n{}", tree_overhead()?);
     Ok(())
 }
 
 struct Node {
     replica: Replica,
-    rows: BTreeMap<Place, Bytes>,
+    rows: BTreeMap<HashedKey, Bytes>,
     timer: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Mended {
+struct RepairCost {
     bytes: usize,
     rows: usize,
 }
@@ -65,7 +65,7 @@ struct Pair {
     nodes: Vec<Node>,
     layout: Layout,
     now: u64,
-    counted: Mended,
+    cost: RepairCost,
     inputs: VecDeque<(usize, Input)>,
     next: u64,
 }
@@ -75,27 +75,28 @@ impl Pair {
         let members: Vec<_> = (1..=2).map(|id| Member::new(NodeId(id))).collect();
         let request = PlanRequest { members: &members, replicas: 2, depth: DEPTH, previous: None };
         let layout = plan(&request)?.layout;
-        let counted = Mended::default();
-        let mut pair = Self { nodes: Vec::new(), layout, now: 1, counted, inputs: VecDeque::new(), next: 0 };
+        let cost = RepairCost::default();
+        let mut pair = Self { nodes: Vec::new(), layout, now: 1, cost, inputs: VecDeque::new(), next: 0 };
         for at in 0..2_u8 {
             let config = Config {
                 node: NodeId(u64::from(at) + 1),
                 layout: pair.layout.clone(),
-                keyspace: KEYSPACE,
-                lanes: 1,
-                secrets: Secrets { current: (1, [1; 32]), previous: None },
+                partitioner: PARTITIONER,
+                shard_count: 1,
+                signing_keys: SigningKeys { current: (1, [1; 32]), previous: None },
                 addresses: BTreeMap::new(),
                 max_requests: 100,
-                bounds: Bounds { cached: 0, ..Bounds::USUAL },
-                background: Limits::USUAL,
-                scrub_every: u64::MAX >> 1,
-                details: Default::default(),
+                limits: Limits { cache_bytes: 0, ..Limits::DEFAULT },
+                background: ThrottleConfig::DEFAULT,
+                scrub_interval_us: u64::MAX >> 1,
+                metadata: Default::default(),
                 is_lost: false,
             };
             let mut effects = Vec::new();
-            let replica = Replica::start(config, Recovered::default(), [at; 32], pair.time(), &mut effects)?;
+            let replica =
+                Replica::start(config, StoredState::default(), [at; 32], pair.time(), &mut effects)?;
             pair.nodes.push(Node { replica, rows: BTreeMap::new(), timer: u64::MAX });
-            effects.into_iter().for_each(|effect| pair.perform(usize::from(at), effect));
+            effects.into_iter().for_each(|effect| pair.apply_effect(usize::from(at), effect));
         }
         for _ in 0..keys {
             let (name, write) = pair.write();
@@ -103,12 +104,12 @@ impl Pair {
             debug_assert!(!name.is_empty());
         }
         pair.connect();
-        pair.settle()?;
+        pair.wait_until_converged()?;
         Ok(pair)
     }
 
     const fn time(&self) -> Now {
-        Now { monotonic: gramme_step::Instant(self.now), wall: WALL + self.now }
+        Now { monotonic: gramme_step::Instant(self.now), wall_clock_us: WALL_CLOCK_US + self.now }
     }
 
     fn connect(&mut self) {
@@ -124,13 +125,16 @@ impl Pair {
         let name = self.next.to_string();
         let key =
             Key::new("default", "bucket", name.as_bytes()).unwrap_or_else(|_| unreachable!("a short name"));
-        let partition = self.layout.partition_of(KEYSPACE.hash(key.as_bytes()));
+        let partition = self.layout.partition_of(PARTITIONER.hash(key.as_bytes()));
         let dot = Dot::new(Actor(9), self.next);
-        let header =
-            RequestHeader { epoch: Rank::new(1, 1), partition, point: Point { start: 0, position: 0 } };
+        let header = RequestHeader {
+            epoch: LayoutId::new(1, 1),
+            partition,
+            log_position: LogPosition { timeline: 0, sequence: 0 },
+        };
         let object = Object::from_write(&Context::new(), dot, sibling()).encode().into();
-        let (seat, durability) = (Seat::default(), Durability::Buffered);
-        (name, PeerMessage::Write(Write { header, key, seat, durability, dot, object }))
+        let (position, durability) = (ReplicaPosition::default(), Durability::Buffered);
+        (name, PeerMessage::Write(Write { header, key, position, durability, dot, object }))
     }
 
     fn send(&mut self, at: usize, message: &PeerMessage) {
@@ -140,25 +144,25 @@ impl Pair {
     }
 
     /// Gives so many keys to one of the two alone, and counts what it takes until the other has them.
-    fn mend(&mut self, differing: u64) -> Result<Mended, Box<dyn Error>> {
+    fn repair(&mut self, differing: u64) -> Result<RepairCost, Box<dyn Error>> {
         for _ in 0..differing {
             let (_, write) = self.write();
             self.send(0, &write);
         }
-        self.counted = Mended::default();
+        self.cost = RepairCost::default();
         // They meet again, as after a cut.
         self.connect();
         if differing == 0 {
             self.wait(2_000_000);
         }
-        self.settle()?;
-        Ok(self.counted)
+        self.wait_until_converged()?;
+        Ok(self.cost)
     }
 
-    fn settle(&mut self) -> Result<(), Box<dyn Error>> {
-        let until = self.now + PATIENCE;
+    fn wait_until_converged(&mut self) -> Result<(), Box<dyn Error>> {
+        let deadline = self.now + CONVERGENCE_TIMEOUT_US;
         while self.nodes[0].rows.len() != self.nodes[1].rows.len() {
-            if self.now > until {
+            if self.now > deadline {
                 return Err("the replicas do not become equal".into());
             }
             self.wait(100_000);
@@ -167,32 +171,32 @@ impl Pair {
     }
 
     fn wait(&mut self, micros: u64) {
-        let until = self.now + micros;
+        let deadline = self.now + micros;
         while let Some(at) =
-            (0..2).filter(|at| self.nodes[*at].timer <= until).min_by_key(|at| self.nodes[*at].timer)
+            (0..2).filter(|at| self.nodes[*at].timer <= deadline).min_by_key(|at| self.nodes[*at].timer)
         {
             self.now = self.now.max(self.nodes[at].timer);
             self.nodes[at].timer = u64::MAX;
             self.inputs.push_back((at, Input::Timer));
             self.run();
         }
-        self.now = until;
+        self.now = deadline;
     }
 
     /// Until nothing is left to do.
     fn run(&mut self) {
         while let Some((at, input)) = self.inputs.pop_front() {
             let (now, mut effects) = (self.time(), Vec::new());
-            self.nodes[at].replica.turn(0).step(now, input, &mut effects);
-            effects.into_iter().for_each(|effect| self.perform(at, effect));
+            self.nodes[at].replica.lock_shard(0).step(now, input, &mut effects);
+            effects.into_iter().for_each(|effect| self.apply_effect(at, effect));
         }
     }
 
-    fn perform(&mut self, at: usize, effect: Effect) {
+    fn apply_effect(&mut self, at: usize, effect: Effect) {
         match effect {
             Effect::Send { id, message, .. } => self.deliver(at, id, &message),
-            Effect::Load { load, place } => {
-                let result = Ok(self.nodes[at].rows.get(&place).cloned());
+            Effect::Load { load, hashed_key } => {
+                let result = Ok(self.nodes[at].rows.get(&hashed_key).cloned());
                 self.inputs.push_back((at, Input::Loaded { load, result }));
             }
             Effect::Scan { scan, rows, limit, .. } => {
@@ -201,18 +205,18 @@ impl Pair {
             }
             Effect::Commit { sequence, changes, .. } => {
                 for change in changes {
-                    if let Change::Object { place, object, .. } = change {
-                        self.nodes[at].rows.insert(place, object);
+                    if let BatchOp::Object { hashed_key, object, .. } = change {
+                        self.nodes[at].rows.insert(hashed_key, object);
                     }
                 }
                 let committed = Input::Committed { written: sequence, synced: sequence, log: sequence.0 };
                 self.inputs.push_back((at, committed));
             }
             Effect::SetTimer(due) => self.nodes[at].timer = due.0,
-            Effect::Reply { .. } | Effect::Addresses { .. } | Effect::Accounts(_) => {}
-            Effect::Pass { .. } => unreachable!("there is one lane"),
+            Effect::Reply { .. } | Effect::Addresses { .. } | Effect::Users(_) => {}
+            Effect::ForwardToShard { .. } => unreachable!("there is one lane"),
             Effect::Fatal(why) => unreachable!("{why}"),
-            Effect::Damaged(_) | Effect::Removed { .. } | Effect::ForeignLayout => {
+            Effect::Corruption(_) | Effect::Removed { .. } | Effect::SplitBrain => {
                 unreachable!("nobody changes the layout")
             }
         }
@@ -228,61 +232,61 @@ impl Pair {
                 | PeerMessage::RootsReply(_)
                 | PeerMessage::Leaves(_)
                 | PeerMessage::LeavesReply(_)
-                | PeerMessage::Range(_)
-                | PeerMessage::RangeReply(_)
+                | PeerMessage::CompareRange(_)
+                | PeerMessage::CompareRangeReply(_)
                 | PeerMessage::Repair(_)
         );
-        self.counted.bytes += if is_counted { body.len() } else { 0 };
+        self.cost.bytes += if is_counted { body.len() } else { 0 };
         let message = PeerMessage::decode(message.method(), body.into());
         let message = message.unwrap_or_else(|error| unreachable!("what was encoded: {error}"));
         self.inputs.push_back((1 - from, Input::Message { from: NodeId(from as u64 + 1), id, message }));
     }
 
-    fn page(&mut self, at: usize, rows: Rows, limit: usize) -> Page {
-        let Rows::Range { partition, first, last } = rows else { return Page::default() };
-        let from = first_of(partition, first);
+    fn page(&mut self, at: usize, rows: ScanRange, limit: usize) -> ScanPage {
+        let ScanRange::Range { partition, first, last } = rows else { return ScanPage::default() };
+        let from = lower_bound(partition, first);
         let found: Vec<_> = self.nodes[at]
             .rows
             .range(from..)
-            .take_while(|(place, _)| place.hash.0 <= last)
+            .take_while(|(hashed_key, _)| hashed_key.hash.0 <= last)
             .take(limit + 1)
-            .map(|(place, object)| (place.clone(), object.clone()))
+            .map(|(hashed_key, object)| (hashed_key.clone(), object.clone()))
             .collect();
         let has_more = found.len() > limit;
         let rows: Vec<_> = found.into_iter().take(limit).collect();
-        self.counted.rows += rows.len();
-        let next = rows.last().filter(|_| has_more).map(|(place, _)| place.clone());
-        Page { rows, next }
+        self.cost.rows += rows.len();
+        let next = rows.last().filter(|_| has_more).map(|(hashed_key, _)| hashed_key.clone());
+        ScanPage { rows, next }
     }
 }
 
 /// Before every row of this place.
-fn first_of(partition: PartitionId, first: u64) -> Place {
+fn lower_bound(partition: PartitionId, first: u64) -> HashedKey {
     let key = Key::new("a", "\0", "\0").unwrap_or_else(|_| unreachable!("a short name"));
-    Place { space: gramme_api::Space::Data, partition, hash: gramme_ring::KeyHash(first), key }
+    HashedKey { namespace: gramme_api::Namespace::Data, partition, hash: gramme_ring::KeyHash(first), key }
 }
 
 fn sibling() -> Sibling {
     let content = Some(Content::from_body(&[7; 100]));
     Sibling {
-        stamp: Stamp::at_millis(WALL / 1_000),
+        timestamp: Timestamp::from_millis(WALL_CLOCK_US / 1_000),
         write_id: 1,
-        expires: None,
+        expires_at_ms: None,
         content,
-        past: Default::default(),
+        origin: Default::default(),
     }
 }
 
 /// The time that one replica spends on a write, and what of it is the tree's.
-fn upkeep() -> Result<String, Box<dyn Error>> {
-    const TIMES: u32 = 100_000;
+fn tree_overhead() -> Result<String, Box<dyn Error>> {
+    const ITERATIONS: u32 = 100_000;
     let mut pair = Pair::new(1)?;
-    let writes: Vec<_> = (0..TIMES).map(|_| pair.write().1).collect();
-    let began = Instant::now();
+    let writes: Vec<_> = (0..ITERATIONS).map(|_| pair.write().1).collect();
+    let started_at = Instant::now();
     writes.iter().for_each(|write| pair.send(0, write));
-    let write = began.elapsed() / TIMES;
+    let write = started_at.elapsed() / ITERATIONS;
     let mut tree = Tree::new(LEAF_BITS);
-    let objects: Vec<_> = (0..u64::from(TIMES))
+    let objects: Vec<_> = (0..u64::from(ITERATIONS))
         .map(|number| {
             (
                 number.to_le_bytes(),
@@ -290,13 +294,13 @@ fn upkeep() -> Result<String, Box<dyn Error>> {
             )
         })
         .collect();
-    let began = Instant::now();
+    let started_at = Instant::now();
     for (key, object) in &objects {
-        let digest = Digest::of(key, &clock_bytes(object));
+        let digest = Digest::new(key, &clock_bytes(object));
         let number = tree.replace(u64::from_le_bytes(*key) << 40, None, Some(digest));
         black_box(tree.leaf(number));
     }
-    let tree = began.elapsed() / TIMES;
+    let tree = started_at.elapsed() / ITERATIONS;
     let share = tree.as_nanos() as f64 * 100.0 / write.as_nanos() as f64;
     Ok(format!(
         "One replica's part of a put, without network and disk: {write:?}; keeping the hash tree: {tree:?}, {share:.1} \

@@ -1,25 +1,25 @@
 //! What the fuzzer `fuzz/targets/replica.rs` calls. Not part of the crate's API.
 use bytes::Bytes;
-use gramme_api::Secrets;
+use gramme_api::SigningKeys;
 use gramme_cluster::Buckets;
 use gramme_merkle::Tree;
 use gramme_object::Key;
-use gramme_shard::{Fresh, Partition};
-use gramme_step::{Recovered, RecoveredPartition};
+use gramme_shard::{NewEpoch, Partition};
+use gramme_step::{StoredPartition, StoredState};
 use gramme_vclock::{Actor, Context};
 
 /// Decodes stored records of partitions and properties, and contexts as clients send them.
 pub fn records(input: &[u8]) {
     let bytes = Bytes::copy_from_slice(input);
     let id = gramme_ring::PartitionId { prefix: 0, depth: 0 };
-    let fresh = Fresh { actor: Actor(1), life: 1, born: 1 };
-    let stored = |record, notes| RecoveredPartition { record, notes, ..RecoveredPartition::default() };
+    let new_epoch = NewEpoch { actor: Actor(1), disk_id: 1, started_at_us: 1 };
+    let stored = |record, deltas| StoredPartition { record, deltas, ..StoredPartition::default() };
     for stored in [stored(bytes.clone(), Vec::new()), stored(Bytes::new(), vec![bytes.clone()])] {
-        let _ = Partition::begin(id, &stored, Tree::new(0), fresh);
+        let _ = Partition::open(id, &stored, Tree::new(0), new_epoch);
     }
     let name = Bytes::from_static(b"properties/");
-    let _ = Buckets::recovered(&[(name, bytes.clone())].into());
-    let mut recovered = Recovered::default();
+    let _ = Buckets::from_meta(&[(name, bytes.clone())].into());
+    let mut recovered = StoredState::default();
     for name in ["lineage", "heard"] {
         recovered.meta.insert(Bytes::from_static(name.as_bytes()), bytes.clone());
     }
@@ -30,16 +30,16 @@ pub fn records(input: &[u8]) {
         previous: None,
     });
     if let Ok(planned) = layout {
-        let map = gramme_cluster::Map::new(planned.layout, gramme_ring::Keyspace::new([1; 32]));
-        let _ = gramme_cluster::Lineage::begin(&map, &recovered, 1);
+        let map = gramme_cluster::PartitionMap::new(planned.layout, gramme_ring::Partitioner::new([1; 32]));
+        let _ = gramme_cluster::RollbackDetector::new(&map, &recovered, 1);
     }
-    let secrets = Secrets { current: (1, [1; 32]), previous: Some((2, [2; 32])) };
+    let signing_keys = SigningKeys { current: (1, [1; 32]), previous: Some((2, [2; 32])) };
     let Ok(key) = Key::new("default", "b", "k") else { return };
     // Nobody forges a seal by chance.
-    assert!(secrets.open(&key, input).is_err() || input.is_empty());
+    assert!(signing_keys.verify(&key, input).is_err() || input.is_empty());
     let mut rest = input;
     if let Ok(context) = Context::decode(&mut rest) {
-        assert_eq!(secrets.open(&key, &secrets.seal(&key, &context)), Ok(context));
+        assert_eq!(signing_keys.verify(&key, &signing_keys.sign(&key, &context)), Ok(context));
     }
 }
 

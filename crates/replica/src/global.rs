@@ -4,71 +4,74 @@
 
 use std::collections::BTreeSet;
 
-use gramme_api::{ClientRequest, PlanCommand, PropertiesError, Response, Stats, lane_of};
+use gramme_api::{ClientRequest, PlanCommand, PropertiesError, Response, Stats, shard_of};
 use gramme_base::planted;
-use gramme_cluster::{Census, Node};
-use gramme_gossip::{Input as Heard, Record};
-use gramme_ring::change::Step;
+use gramme_cluster::{ClusterState, NodeTotals};
+use gramme_gossip::{Input as Heard, MemberRecord};
+use gramme_ring::change::LayoutDelta;
 use gramme_ring::{NodeId, PartitionId};
-use gramme_shard::{BOOT, BORN_LATER, LOST, Loss};
-use gramme_step::{Change, Done, Effect, Input, Level, Notice, Now, RequestId, Task, Ticket, Timer, Writer};
+use gramme_shard::{BOOT, DATA_LOSS, DataLossState, MAX_EPOCHS_PER_RUN};
+use gramme_step::{
+    BatchOp, ClientRequestId, Completion, DurabilityLevel, Effect, GlobalTask, Input, Now, RequestId,
+    ShardEvent, Timer, WriteWaiter,
+};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::Class;
+use gramme_wire::peer::Priority;
 
-use crate::shard::Lane;
-use crate::rebalance::consensus::Deciding;
-use crate::rebalance::plan::Planning;
+use crate::rebalance::consensus::LayoutConsensus;
+use crate::rebalance::plan::PlanManager;
 use crate::rebalance::transfers::Transfers;
+use crate::shard::Shard;
 
 #[derive(Debug)]
-pub(crate) struct Whole<'a> {
-    pub(crate) node: &'a mut Node,
+pub(crate) struct GlobalStep<'a> {
+    pub(crate) cluster: &'a mut ClusterState,
     pub(crate) transfers: &'a mut Transfers,
-    pub(crate) planning: &'a mut Planning,
-    pub(crate) deciding: &'a mut Deciding,
+    pub(crate) plan_manager: &'a mut PlanManager,
+    pub(crate) consensus: &'a mut LayoutConsensus,
     /// Lane 0.
-    pub(crate) lane: &'a mut Lane,
-    pub(crate) others: Vec<&'a mut Lane>,
+    pub(crate) shard: &'a mut Shard,
+    pub(crate) other_shards: Vec<&'a mut Shard>,
 }
 
-impl Whole<'_> {
+impl GlobalStep<'_> {
     /// Does what the lanes have left, until there is no more of that.
     pub(crate) fn step(&mut self, now: Now, out: &mut Vec<Effect>) {
-        out.append(&mut self.lane.cx.out);
-        std::mem::swap(&mut self.lane.cx.out, out);
+        out.append(&mut self.shard.cx.out);
+        std::mem::swap(&mut self.shard.cx.out, out);
         // Other lanes may have worked since `now` was read, and this step comes after all that they did.
-        let monotonic = self.lanes().map(|lane| lane.cx.now.monotonic).fold(now.monotonic, Ord::max);
+        let monotonic = self.shards().map(|shard| shard.cx.now.monotonic).fold(now.monotonic, Ord::max);
         let now = Now { monotonic, ..now };
-        self.node.census = self.census();
-        self.each(|node, lane| {
-            lane.cx.begin(now);
-            for ((from, start), position) in std::mem::take(&mut lane.cx.heard) {
-                node.lineage.hear_point(from, start, position);
+        self.cluster.totals = self.totals();
+        self.for_each_shard(|cluster, shard| {
+            shard.cx.begin_step(now);
+            for ((from, timeline), sequence) in std::mem::take(&mut shard.cx.peer_positions) {
+                cluster.rollback_detector.record_position(from, timeline, sequence);
             }
         });
         loop {
-            self.each(|node, lane| lane.settle(node));
+            self.for_each_shard(|cluster, shard| shard.run_until_idle(cluster));
             match self.next_task() {
-                Some(Task::Input(input)) => self.on_input(input),
-                Some(Task::Done(done)) => self.on_done(done),
-                Some(Task::Timer(timer)) => self.on_timer(timer),
+                Some(GlobalTask::Input(input)) => self.on_input(input),
+                Some(GlobalTask::Completion(completion)) => self.on_completion(completion),
+                Some(GlobalTask::Timer(timer)) => self.on_timer(timer),
                 None => break,
             }
         }
         self.end_step();
-        std::mem::swap(&mut self.lane.cx.out, out);
+        std::mem::swap(&mut self.shard.cx.out, out);
     }
 
-    fn next_task(&mut self) -> Option<Task> {
-        let Self { lane, others, .. } = self;
-        let next = lane.cx.tasks.pop_front();
-        next.or_else(|| others.iter_mut().find_map(|other| other.cx.tasks.pop_front()))
+    fn next_task(&mut self) -> Option<GlobalTask> {
+        let Self { shard, other_shards, .. } = self;
+        let next = shard.cx.tasks.pop_front();
+        next.or_else(|| other_shards.iter_mut().find_map(|other| other.cx.tasks.pop_front()))
     }
 
     /// Hands the other lanes' batches to the log, before any that are staged later.
     fn gather_commits(&mut self) {
-        for other in &mut self.others {
-            self.lane
+        for other in &mut self.other_shards {
+            self.shard
                 .cx
                 .out
                 .extend(other.cx.out.extract_if(.., |effect| matches!(effect, Effect::Commit { .. })));
@@ -78,110 +81,118 @@ impl Whole<'_> {
     /// Effects of other lanes are left to them, except for commits.
     fn end_step(&mut self) {
         self.gather_commits();
-        let Self { lane, others, .. } = self;
-        lane.end_step();
-        for (number, other) in (1..).zip(others) {
+        let Self { shard, other_shards, .. } = self;
+        shard.end_step();
+        for (number, other) in (1..).zip(other_shards) {
             other.end_step();
             if !other.cx.out.is_empty() {
                 // A timer that comes early does no harm.
-                lane.cx.out.push(Effect::Pass { lane: number, input: Box::new(Input::Timer) });
+                shard.cx.out.push(Effect::ForwardToShard { shard: number, input: Box::new(Input::Timer) });
             }
         }
     }
 
     // All lanes.
 
-    pub(crate) fn each(&mut self, mut act: impl FnMut(&mut Node, &mut Lane)) {
-        let Self { node, lane, others, .. } = self;
-        act(node, lane);
-        others.iter_mut().for_each(|other| act(node, other));
+    pub(crate) fn for_each_shard(&mut self, mut f: impl FnMut(&mut ClusterState, &mut Shard)) {
+        let Self { cluster, shard, other_shards, .. } = self;
+        f(cluster, shard);
+        other_shards.iter_mut().for_each(|other| f(cluster, other));
     }
 
     /// What all lanes have together.
-    pub(crate) fn census(&self) -> Census {
-        let sum = |of: fn(&Stats) -> u64| self.lanes().map(|lane| of(&lane.cx.stats)).sum();
-        Census {
+    pub(crate) fn totals(&self) -> NodeTotals {
+        let sum = |metric: fn(&Stats) -> u64| self.shards().map(|shard| metric(&shard.cx.stats)).sum();
+        NodeTotals {
             keys: sum(|stats| stats.keys),
             bytes: sum(|stats| stats.object_bytes),
-            amnesiac: sum(|stats| stats.amnesiac_partitions),
-            unproven: sum(|stats| stats.unproven_partitions),
-            counts: self.all_count(),
+            recovering: sum(|stats| stats.amnesiac_partitions),
+            unverified: sum(|stats| stats.unproven_partitions),
+            all_eligible: self.all_eligible(),
         }
     }
 
     /// The nodes that any lane keeps hints for.
-    pub(crate) fn targets(&self) -> BTreeSet<NodeId> {
-        self.lanes().flat_map(|lane| lane.shard.backlogs().keys().copied()).collect()
+    pub(crate) fn hint_targets(&self) -> BTreeSet<NodeId> {
+        self.shards().flat_map(|shard| shard.store.hint_backlogs().keys().copied()).collect()
     }
 
-    pub(crate) fn lanes(&self) -> impl Iterator<Item = &Lane> {
-        std::iter::once(&*self.lane).chain(self.others.iter().map(|other| &**other))
+    pub(crate) fn shards(&self) -> impl Iterator<Item = &Shard> {
+        std::iter::once(&*self.shard).chain(self.other_shards.iter().map(|other| &**other))
     }
 
     /// The lane of a partition.
-    pub(crate) fn of(&self, partition: PartitionId) -> &Lane {
-        match lane_of(partition, self.lane.cx.part.depth) {
-            0 => self.lane,
-            other => self.others[other - 1],
+    pub(crate) fn shard_of(&self, partition: PartitionId) -> &Shard {
+        match shard_of(partition, self.shard.cx.shard_range.depth) {
+            0 => self.shard,
+            other => self.other_shards[other - 1],
         }
     }
 
     /// Commits rows of several lanes as one batch. The others add an empty one, which is durable when this is.
-    pub(crate) fn commit(&mut self, rows: Vec<Change>, writer: Writer) {
+    pub(crate) fn commit(&mut self, rows: Vec<BatchOp>, writer: WriteWaiter) {
         self.gather_commits();
-        self.lane.cx.commit_and_tell(rows, Level::Synced, writer);
-        for other in &mut self.others {
-            other.cx.commit(Vec::new(), Level::Synced, Class::Foreground);
+        self.shard.cx.commit_and_notify(rows, DurabilityLevel::Synced, writer);
+        for other in &mut self.other_shards {
+            other.cx.commit(Vec::new(), DurabilityLevel::Synced, Priority::Foreground);
         }
     }
 
     /// Tells the writer when all that any lane has staged survives a loss of power.
-    pub(crate) fn confirm(&mut self, writer: Writer) {
+    pub(crate) fn notify_after_barrier(&mut self, writer: WriteWaiter) {
         self.gather_commits();
-        if self.others.iter().any(|other| !other.cx.journal.last(Level::Synced).1) {
+        if self.other_shards.iter().any(|other| !other.cx.commits.last(DurabilityLevel::Synced).1) {
             // What the others have staged is in the log, so an empty batch comes after it.
-            self.lane.cx.commit(Vec::new(), Level::Synced, Class::Foreground);
+            self.shard.cx.commit(Vec::new(), DurabilityLevel::Synced, Priority::Foreground);
         }
-        self.lane.cx.confirm(writer, Level::Synced);
+        self.shard.cx.notify_after_barrier(writer, DurabilityLevel::Synced);
     }
 
     // Losses.
 
     /// Data was lost: no partition counts any more. `record` concedes the loss. Another node remembers a start of this one that was
     /// born at `born`.
-    pub(crate) fn lose(&mut self, record: Change, born: u64) {
+    pub(crate) fn on_data_loss(&mut self, record: BatchOp, started_at_us: u64) {
         // New tenures must be younger than every acknowledged write, as after a start. A fallback knows only when an owner
         // started, and uses that to discard earlier acknowledgements.
-        let youngest = self.lanes().map(|lane| lane.shard.born().max(lane.cx.boot)).max().unwrap_or_default();
-        let boot = youngest.max(born.saturating_add(BORN_LATER)).saturating_add(1);
-        self.lane.cx.stats.losses += 1;
-        let mut rows = vec![record, BOOT.row(&boot), LOST.row(&Loss::Votes)];
-        self.each(|_, lane| {
-            if lane.cx.lane() == 0 || !planted!(HalfLoss) {
-                rows.extend(lane.shard.lose(&mut lane.cx, boot));
+        let latest = self
+            .shards()
+            .map(|shard| shard.store.latest_epoch_start_us().max(shard.cx.boot))
+            .max()
+            .unwrap_or_default();
+        let boot = latest.max(started_at_us.saturating_add(MAX_EPOCHS_PER_RUN)).saturating_add(1);
+        self.shard.cx.stats.losses += 1;
+        let mut rows = vec![record, BOOT.row(&boot), DATA_LOSS.row(&DataLossState::DataAndVotes)];
+        self.for_each_shard(|_, shard| {
+            if shard.cx.shard_index() == 0 || !planted!(HalfLoss) {
+                rows.extend(shard.store.on_data_loss(&mut shard.cx, boot));
             }
         });
-        self.commit(rows, Writer::Nobody);
-        self.share_uncounted();
+        self.commit(rows, WriteWaiter::None);
+        self.propagate_eligibility();
     }
 
     /// No lost vote was on the next layout, or on a later one.
-    pub(crate) fn regain_votes(&mut self) {
-        self.each(|_, lane| lane.shard.regain_votes());
-        self.lane.cx.commit(vec![LOST.row(&Loss::Data)], Level::Synced, Class::Background);
+    pub(crate) fn resume_voting(&mut self) {
+        self.for_each_shard(|_, shard| shard.store.resume_voting());
+        self.shard.cx.commit(
+            vec![DATA_LOSS.row(&DataLossState::Data)],
+            DurabilityLevel::Synced,
+            Priority::Background,
+        );
     }
 
     /// Whether all partitions count.
-    pub(crate) fn all_count(&self) -> bool {
-        self.lanes().all(|lane| lane.shard.all_count())
+    pub(crate) fn all_eligible(&self) -> bool {
+        self.shards().all(|shard| shard.store.all_eligible())
     }
 
     /// Tells each lane whether the partitions of the others count.
-    pub(crate) fn share_uncounted(&mut self) {
-        let why: Vec<_> = self.lanes().map(|lane| lane.shard.first_uncounted()).collect();
-        self.each(|_, lane| {
-            let of_others = (0..).zip(&why).filter(|(other, _)| *other != lane.cx.lane());
-            lane.shard.note_uncounted_elsewhere(of_others.filter_map(|(_, why)| *why).next());
+    pub(crate) fn propagate_eligibility(&mut self) {
+        let reasons: Vec<_> = self.shards().map(|shard| shard.store.first_ineligible()).collect();
+        self.for_each_shard(|_, shard| {
+            let from_others = (0..).zip(&reasons).filter(|(other, _)| *other != shard.cx.shard_index());
+            shard.store.set_ineligible_elsewhere(from_others.filter_map(|(_, reasons)| *reasons).next());
         });
     }
 
@@ -189,17 +200,17 @@ impl Whole<'_> {
 
     fn on_input(&mut self, input: Input) {
         match input {
-            Input::Client { ticket, request } => self.on_client(ticket, request),
+            Input::Client { request_id, request } => self.on_client(request_id, request),
             Input::Message { from, id, message } => self.on_message(from, id, message),
-            Input::Notice(notice) => self.on_notice(notice),
+            Input::ShardEvent(event) => self.on_shard_event(event),
             Input::PeerUp(peer) => self.on_peer_up(peer),
             Input::PeerSuspect(peer) => {
-                self.node.gossip(&mut self.lane.cx, Heard::Failed(peer));
-                self.each(|node, lane| lane.on_peer_suspect(node, peer));
+                self.cluster.gossip(&mut self.shard.cx, Heard::RequestFailed(peer));
+                self.for_each_shard(|cluster, shard| shard.on_peer_suspect(cluster, peer));
             }
             Input::PeerDown(peer) => self.on_peer_down(peer),
-            Input::Room(room) => self.each(|_, lane| lane.cx.room = room),
-            Input::Machine(machine) => self.lane.cx.machine = machine,
+            Input::DiskPressure(room) => self.for_each_shard(|_, shard| shard.cx.disk_pressure = room),
+            Input::HostStatus(machine) => self.shard.cx.host = machine,
             Input::Undelivered { .. }
             | Input::Loaded { .. }
             | Input::Scanned { .. }
@@ -209,195 +220,203 @@ impl Whole<'_> {
         }
     }
 
-    fn on_notice(&mut self, notice: Notice) {
-        let Self { node, lane, .. } = self;
-        match notice {
-            Notice::AskLayout(from) => node.layouts.ask(&mut lane.cx, node.map.layout(), from),
-            Notice::TellLayout(to) => node.tell_layout(&mut lane.cx, to),
-            Notice::Answered(from) => self.note_answer(from),
-            Notice::Delivered(to) => self.note_delivered(to),
-            Notice::PutsEnded(from, id) => {
-                if let Some(caller) = self.transfers.on_puts_ended(from, id) {
-                    self.report(caller);
+    fn on_shard_event(&mut self, event: ShardEvent) {
+        let Self { cluster, shard, .. } = self;
+        match event {
+            ShardEvent::RequestLayout(from) => {
+                cluster.layouts.request_from(&mut shard.cx, cluster.map.layout(), from)
+            }
+            ShardEvent::SendLayout(to) => cluster.send_layout(&mut shard.cx, to),
+            ShardEvent::PeerResponded(from) => self.on_peer_responded(from),
+            ShardEvent::HintsDelivered(to) => self.record_delivered(to),
+            ShardEvent::PutsEnded(from, id) => {
+                if let Some(reply_to) = self.transfers.on_puts_ended(from, id) {
+                    self.send_progress(reply_to);
                 }
             }
-            Notice::Decided(step) => self.take_steps(vec![step], None),
+            ShardEvent::Decided(delta) => self.apply_deltas(vec![delta], None),
         }
     }
 
     /// All hints for a node have been delivered that any lane kept at one time.
-    fn note_delivered(&mut self, target: NodeId) {
-        let keeps = self.lanes().filter(|lane| lane.shard.backlogs().contains_key(&target));
-        let delivered = keeps.map(|lane| lane.handing_on.delivered(target));
+    fn record_delivered(&mut self, target: NodeId) {
+        let with_hints = self.shards().filter(|shard| shard.store.hint_backlogs().contains_key(&target));
+        let delivered = with_hints.map(|shard| shard.handoff.delivered(target));
         // A lane without hints has delivered all.
-        let now = self.lane.cx.now.monotonic;
+        let now = self.shard.cx.now.monotonic;
         let at = delivered.chain([Some(now)]).min().flatten();
         if let Some(at) = at {
-            self.node.peers.note_delivered(target, at);
+            self.cluster.peers.record_delivered(target, at);
         }
     }
 
-    fn on_done(&mut self, done: Done) {
-        let Self { node, deciding, lane, .. } = self;
-        match done {
-            Done::Written { writer: Writer::Properties(scope, rank), .. } => {
-                node.on_record_stored(&mut lane.cx, &scope, rank);
+    fn on_completion(&mut self, completion: Completion) {
+        let Self { cluster, consensus, shard, .. } = self;
+        match completion {
+            Completion::Written { writer: WriteWaiter::Properties(scope, id), .. } => {
+                cluster.on_record_stored(&mut shard.cx, &scope, id);
             }
-            Done::Written { writer: Writer::Vote, .. } => deciding.on_stored(&mut lane.local(node)),
-            Done::Written { writer: Writer::Layout(rank), .. } => {
-                node.layouts.on_stored(rank);
-                self.each(|node, lane| lane.on_fenced(node));
+            Completion::Written { writer: WriteWaiter::Vote, .. } => {
+                consensus.on_stored(&mut shard.context(cluster))
+            }
+            Completion::Written { writer: WriteWaiter::Layout(id), .. } => {
+                cluster.layouts.on_stored(id);
+                self.for_each_shard(|cluster, shard| shard.on_fenced(cluster));
             }
             _ => debug_assert!(false, "work for one lane"),
         }
     }
 
-    fn on_client(&mut self, ticket: Ticket, request: ClientRequest) {
-        let Self { node, lane, transfers, planning, .. } = self;
-        let cx = &mut lane.cx;
+    fn on_client(&mut self, request_id: ClientRequestId, request: ClientRequest) {
+        let Self { cluster, shard, transfers, plan_manager, .. } = self;
+        let cx = &mut shard.cx;
         match request {
             ClientRequest::Properties(scope) => {
-                let found = node.buckets.of_scope(&scope);
+                let found = cluster.buckets.for_scope(&scope);
                 let result = found.ok_or(PropertiesError::UnknownType(scope.bucket_type));
-                cx.reply(ticket, Response::Properties(result));
+                cx.reply(request_id, Response::Properties(result));
             }
-            ClientRequest::SetProperties { scope, change, timeout } => {
-                node.start_property_change(cx, ticket, scope, &change, timeout);
+            ClientRequest::SetProperties { scope, change, timeout_ms } => {
+                cluster.start_property_change(cx, request_id, scope, &change, timeout_ms);
             }
             ClientRequest::AllProperties => {
-                cx.reply(ticket, Response::AllProperties(node.buckets.all_set()));
+                cx.reply(request_id, Response::AllProperties(cluster.buckets.all_overrides()));
             }
-            ClientRequest::Losses => {
+            ClientRequest::RecoveryStatus => {
                 let mut losses = Vec::new();
-                self.each(|node, lane| losses.extend(lane.losses(node)));
-                self.lane.cx.reply(ticket, Response::Losses(losses));
+                self.for_each_shard(|cluster, shard| losses.extend(shard.recovering_partitions(cluster)));
+                self.shard.cx.reply(request_id, Response::RecoveryStatus(losses));
             }
             ClientRequest::AcceptLoss => {
                 let mut losses = Vec::new();
-                self.each(|node, lane| losses.extend(lane.accept_loss(node)));
-                self.node.accept_lost_users(&mut self.lane.cx);
-                self.share_uncounted();
-                self.lane.cx.reply(ticket, Response::Losses(losses));
+                self.for_each_shard(|cluster, shard| losses.extend(shard.accept_loss(cluster)));
+                self.cluster.accept_lost_users(&mut self.shard.cx);
+                self.propagate_eligibility();
+                self.shard.cx.reply(request_id, Response::RecoveryStatus(losses));
             }
-            ClientRequest::Admit { node: joined, addresses } => {
-                node.gossip(cx, Heard::Admit(Record::joined(joined, 0, addresses)));
-                cx.reply(ticket, Response::Admitted);
+            ClientRequest::AddJoinedNode { node: joined, addresses } => {
+                cluster.gossip(cx, Heard::AddMember(MemberRecord::joined(joined, 0, addresses)));
+                cx.reply(request_id, Response::Accepted);
             }
-            ClientRequest::Describe(details) => {
-                let addresses = cx.config.addresses.get(&cx.me()).cloned().unwrap_or_default();
-                node.gossip(cx, Heard::Publish { addresses, details });
-                cx.reply(ticket, Response::Admitted);
+            ClientRequest::SetMetadata(metadata) => {
+                let addresses = cx.config.addresses.get(&cx.local_id()).cloned().unwrap_or_default();
+                cluster.gossip(cx, Heard::Publish { addresses, metadata });
+                cx.reply(request_id, Response::Accepted);
             }
             ClientRequest::Ring => {
-                let (layout, addresses) = (node.map.layout().clone(), node.members.all_addresses());
-                cx.reply(ticket, Response::Ring { layout: Box::new(layout), addresses });
+                let (layout, addresses) = (cluster.map.layout().clone(), cluster.members.all_addresses());
+                cx.reply(request_id, Response::Ring { layout: Box::new(layout), addresses });
             }
-            ClientRequest::HoldTransfers(is_held) => {
-                self.hold_transfers(is_held);
-                self.on_client(ticket, ClientRequest::Transfers);
+            ClientRequest::PauseTransfers(is_paused) => {
+                self.pause_transfers(is_paused);
+                self.on_client(request_id, ClientRequest::Transfers);
             }
-            ClientRequest::Transfers => transfers.on_question(&mut lane.local(node), ticket),
-            ClientRequest::Forfeits(lost) => self.forfeits(ticket, &lost),
-            ClientRequest::Plan(PlanCommand::Force(lost)) => self.force(ticket, &lost),
+            ClientRequest::Transfers => transfers.on_client_request(&mut shard.context(cluster), request_id),
+            ClientRequest::EstimateDataLoss(lost) => self.estimate_data_loss(request_id, &lost),
+            ClientRequest::Plan(PlanCommand::UnsafeRecover(lost)) => self.unsafe_recover(request_id, &lost),
             ClientRequest::Plan(command) => {
-                let step = planning.on_command(&mut lane.local(node), ticket, command);
-                self.propose(step);
+                let delta = plan_manager.on_command(&mut shard.context(cluster), request_id, command);
+                self.propose(delta);
             }
             ClientRequest::Status => {
                 let status = self.status();
-                self.lane.cx.reply(ticket, Response::Status(status));
+                self.shard.cx.reply(request_id, Response::Status(status));
             }
             ClientRequest::Get(_)
             | ClientRequest::Put(_)
-            | ClientRequest::Keys(_)
-            | ClientRequest::Page(_)
+            | ClientRequest::ListKeys(_)
+            | ClientRequest::Range(_)
             | ClientRequest::Explain { .. }
             | ClientRequest::Leaves { .. }
-            | ClientRequest::Excerpt { .. } => debug_assert!(false, "a request for one lane"),
+            | ClientRequest::ExportRange { .. } => debug_assert!(false, "a request for one lane"),
         }
     }
 
     /// Hands a message to the part that it is for. It may come from this node itself.
     fn on_message(&mut self, from: NodeId, id: RequestId, message: PeerMessage) {
-        let Self { node, transfers, deciding, lane, .. } = self;
+        let Self { cluster, transfers, consensus, shard, .. } = self;
         match message {
-            PeerMessage::Hello(hello) => {
-                self.on_hello(from, *hello);
-                self.each(|node, lane| lane.on_hello(node));
+            PeerMessage::Heartbeat(heartbeat) => {
+                self.on_heartbeat(from, *heartbeat);
+                self.for_each_shard(|cluster, shard| shard.on_heartbeat(cluster));
             }
             PeerMessage::Gossip(gossip) => {
-                node.gossip(&mut lane.cx, Heard::Message { from, message: gossip.said });
+                cluster.gossip(&mut shard.cx, Heard::Message { from, message: gossip.message });
             }
-            PeerMessage::Properties(properties) => node.on_properties(&mut lane.cx, from, id, properties),
-            PeerMessage::PropertiesReply(reply) => node.on_properties_reply(&mut lane.cx, from, reply),
+            PeerMessage::Properties(properties) => cluster.on_properties(&mut shard.cx, from, id, properties),
+            PeerMessage::PropertiesReply(reply) => cluster.on_properties_reply(&mut shard.cx, from, reply),
             PeerMessage::NewLayout(new) => {
-                let is_known = self.compare_histories(from, &new.layout);
-                if !self.node.map.layout().is_removed(from) || planted!(HearRemoved) {
-                    self.take_layout(new.layout);
+                let is_known = self.check_split_brain(from, &new.layout);
+                if !self.cluster.map.layout().is_removed(from) || planted!(HearRemoved) {
+                    self.adopt_layout(new.layout);
                 } else if !is_known {
                     // The removed node may not know that it was removed.
-                    self.node.tell_layout(&mut self.lane.cx, from);
+                    self.cluster.send_layout(&mut self.shard.cx, from);
                 }
             }
-            PeerMessage::NewSteps(new) => self.take_steps(new.steps, Some((from, new.digest))),
-            PeerMessage::AskLayout(asked) => node.on_ask_layout(&mut lane.cx, from, asked.known),
-            PeerMessage::Ballot(ballot) => deciding.on_ballot(&mut lane.local(node), from, ballot),
-            PeerMessage::AskProgress(asked) => self.on_ask_progress(from, id, &asked),
+            PeerMessage::LayoutDeltas(new) => self.apply_deltas(new.deltas, Some((from, new.digest))),
+            PeerMessage::GetLayout(request) => cluster.on_get_layout(&mut shard.cx, from, request.known),
+            PeerMessage::Paxos(paxos_message) => {
+                consensus.on_paxos_message(&mut shard.context(cluster), from, paxos_message)
+            }
+            PeerMessage::GetProgress(request) => self.on_get_progress(from, id, &request),
             PeerMessage::Progress(progress) => {
-                transfers.on_progress(&mut lane.local(node), from, id, &progress);
+                transfers.on_progress(&mut shard.context(cluster), from, id, &progress);
             }
             PeerMessage::Roots(roots) => self.on_roots(from, id, &roots),
             PeerMessage::Leaves(leaves) => self.on_leaves(from, id, &leaves),
             // It has waited for what its sender is taken for.
-            message => lane.handle(node, from, id, message),
+            message => shard.handle(cluster, from, id, message),
         }
     }
 
-    pub(crate) fn propose(&mut self, step: Option<Step>) {
-        let Self { node, deciding, lane, .. } = self;
-        if let Some(step) = step {
-            deciding.propose(&mut lane.local(node), &step);
+    pub(crate) fn propose(&mut self, delta: Option<LayoutDelta>) {
+        let Self { cluster, consensus, shard, .. } = self;
+        if let Some(delta) = delta {
+            consensus.propose(&mut shard.context(cluster), &delta);
         }
     }
 
     fn on_peer_up(&mut self, peer: NodeId) {
-        if self.node.map.layout().is_removed(peer) {
+        if self.cluster.map.layout().is_removed(peer) {
             // The removed node may not know that it was removed.
-            return self.node.tell_layout(&mut self.lane.cx, peer);
+            return self.cluster.send_layout(&mut self.shard.cx, peer);
         }
-        self.meet(peer);
-        self.each(|node, lane| lane.on_peer_up(node, peer));
+        self.on_peer_connected(peer);
+        self.for_each_shard(|cluster, shard| shard.on_peer_up(cluster, peer));
     }
 
     pub(crate) fn on_peer_down(&mut self, peer: NodeId) {
-        let Self { node, lane, .. } = self;
-        node.peers.connect(peer, false, lane.cx.now.monotonic);
-        node.clock.note_down(peer);
-        node.gossip(&mut lane.cx, Heard::Failed(peer));
-        self.each(|node, lane| lane.on_peer_down(node, peer));
+        let Self { cluster, shard, .. } = self;
+        cluster.peers.set_connected(peer, false, shard.cx.now.monotonic);
+        cluster.clock.on_peer_down(peer);
+        cluster.gossip(&mut shard.cx, Heard::RequestFailed(peer));
+        self.for_each_shard(|cluster, shard| shard.on_peer_down(cluster, peer));
     }
 
     fn on_timer(&mut self, timer: Timer) {
-        let Self { node, transfers, planning, deciding, lane, .. } = self;
+        let Self { cluster, transfers, plan_manager, consensus, shard, .. } = self;
         match timer {
-            Timer::Hello => self.on_hello_timer(),
-            Timer::Pace => {
-                let others = self.others.iter_mut().map(|other| other.paced());
-                gramme_step::adapt(&mut std::iter::once(lane.paced()).chain(others).collect::<Vec<_>>());
+            Timer::Heartbeat => self.on_heartbeat_timer(),
+            Timer::Throttle => {
+                let other_shards = self.other_shards.iter_mut().map(|other| other.throttled_tasks());
+                gramme_step::adapt(
+                    &mut std::iter::once(shard.throttled_tasks()).chain(other_shards).collect::<Vec<_>>(),
+                );
             }
-            Timer::Prove => self.on_prove_timer(),
-            Timer::Gossip => node.gossip(&mut lane.cx, Heard::Timer),
-            Timer::Properties(id) => node.on_property_change_deadline(&mut lane.cx, id),
+            Timer::VerifyDeadline => self.on_verify_deadline(),
+            Timer::Gossip => cluster.gossip(&mut shard.cx, Heard::Timer),
+            Timer::Properties(id) => cluster.on_property_change_deadline(&mut shard.cx, id),
             Timer::Plan => {
-                let step = planning.on_timer(&mut lane.local(node), deciding);
-                self.propose(step);
+                let delta = plan_manager.on_timer(&mut shard.context(cluster), consensus);
+                self.propose(delta);
             }
             Timer::Transfer => {
-                let step = self.on_transfer_timer().filter(|_| !self.deciding.is_under_way());
-                self.propose(step);
+                let delta = self.on_transfer_timer().filter(|_| !self.consensus.is_proposing());
+                self.propose(delta);
             }
-            Timer::Deciding => deciding.on_timer(&mut lane.local(node)),
-            Timer::Asked => transfers.on_asked_timer(&mut lane.local(node)),
+            Timer::Paxos => consensus.on_timer(&mut shard.context(cluster)),
+            Timer::ProgressTimeout => transfers.on_progress_timeout(&mut shard.context(cluster)),
             _ => debug_assert!(false, "a timer of one lane"),
         }
     }

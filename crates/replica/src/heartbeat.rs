@@ -4,221 +4,243 @@
 //! sent. If that is not in the recipient's history, the recipient's directory has lost data (`node/lineage.rs`).
 
 use gramme_base::planted;
-use gramme_cluster::{PROVE_WITHIN, STALE, Verdict};
-use gramme_gossip::{Input as Heard, Opinion};
+use gramme_cluster::{HEARTBEAT_TTL_US, RollbackCheck, VERIFY_TIMEOUT_US};
+use gramme_gossip::{Input as Heard, MemberState};
 use gramme_ring::NodeId;
-use gramme_step::{Effect, Level, Notice, Timer, Writer};
-use gramme_wire::peer::{Class, Hello, Standing};
-use gramme_wire::{OLDEST, PeerMessage, VERSION};
+use gramme_step::{DurabilityLevel, Effect, ShardEvent, Timer, WriteWaiter};
+use gramme_wire::peer::{Heartbeat, Priority, SignedPosition};
+use gramme_wire::{MIN_VERSION, PeerMessage, VERSION};
 
-use crate::shard::Lane;
-use crate::global::Whole;
+use crate::global::GlobalStep;
+use crate::shard::Shard;
 
 /// Limit of uncounted partitions that a hello lists.
-const FEW: usize = 256;
-/// How often a node sends hellos, in microseconds. It is less often with more than `FEW_MEMBERS`, so that idle nodes cost little, but
+const MAX_LISTED_INELIGIBLE: usize = 256;
+/// How often a node sends hellos, in microseconds. It is less often with more than `SMALL_CLUSTER_SIZE`, so that idle nodes cost little, but
 /// one may always be lost.
-const HELLO_INTERVAL: u64 = 1_000_000;
-const FEW_MEMBERS: u64 = 20;
-const LONGEST_INTERVAL: u64 = STALE * 2 / 5;
+const HEARTBEAT_INTERVAL_US: u64 = 1_000_000;
+const SMALL_CLUSTER_SIZE: u64 = 20;
+const MAX_HEARTBEAT_INTERVAL_US: u64 = HEARTBEAT_TTL_US * 2 / 5;
 
-impl Whole<'_> {
+impl GlobalStep<'_> {
     /// A node has just answered on a new connection.
-    pub(crate) fn meet(&mut self, node: NodeId) {
-        self.node.peers.connect(node, true, self.lane.cx.now.monotonic);
-        self.note_answer(node);
-        self.node.gossip(&mut self.lane.cx, Heard::Met(node));
-        self.say_hello(node);
+    pub(crate) fn on_peer_connected(&mut self, node: NodeId) {
+        self.cluster.peers.set_connected(node, true, self.shard.cx.now.monotonic);
+        self.on_peer_responded(node);
+        self.cluster.gossip(&mut self.shard.cx, Heard::Connected(node));
+        self.send_heartbeat(node);
     }
 
     /// A node has answered a request, so it is alive, whatever the opinion of it was.
-    pub(crate) fn note_answer(&mut self, from: NodeId) {
-        if self.node.members.opinion(from) != Opinion::Alive {
-            self.node.gossip(&mut self.lane.cx, Heard::Answered(from));
+    pub(crate) fn on_peer_responded(&mut self, from: NodeId) {
+        if self.cluster.members.state(from) != MemberState::Alive {
+            self.cluster.gossip(&mut self.shard.cx, Heard::RequestSucceeded(from));
         }
     }
 
-    pub(crate) fn on_hello_timer(&mut self) {
-        self.store_heard(Level::Written);
-        if self.node.peers.has_rival() {
-            self.lane.cx.out.push(Effect::ForeignLayout);
+    pub(crate) fn on_heartbeat_timer(&mut self) {
+        self.persist_peer_positions(DurabilityLevel::Written);
+        if self.cluster.peers.sees_split_brain() {
+            self.shard.cx.out.push(Effect::SplitBrain);
         }
-        self.try_to_vote();
-        self.make_way();
-        self.count();
-        self.share_uncounted();
-        let (targets, now) = (self.targets(), self.lane.cx.now);
+        self.try_resume_voting();
+        self.finish_pending_decision();
+        self.update_gauges();
+        self.propagate_eligibility();
+        let (targets, now) = (self.hint_targets(), self.shard.cx.now);
         // Data that a former owner has not handed over yet may be of any age.
-        let has_left = self.lanes().any(|lane| lane.shard.left().next().is_some());
-        let until = if has_left { 0 } else { self.node.clock.range(now).0 };
-        self.node.peers.note_backlogs(&targets, now.monotonic, until);
-        self.say_hello_to_connected();
-        let members = self.node.map.members().len() as u64;
-        let interval = (HELLO_INTERVAL * members / FEW_MEMBERS).clamp(HELLO_INTERVAL, LONGEST_INTERVAL);
-        self.lane.cx.timers.set(self.lane.cx.now.monotonic + interval, Timer::Hello);
+        let has_former_partitions =
+            self.shards().any(|shard| shard.store.former_partitions().next().is_some());
+        let delivered_until_ms = if has_former_partitions { 0 } else { self.cluster.clock.range(now).0 };
+        self.cluster.peers.update_watermark(&targets, now.monotonic, delivered_until_ms);
+        self.broadcast_heartbeat();
+        let members = self.cluster.map.members().len() as u64;
+        let interval = (HEARTBEAT_INTERVAL_US * members / SMALL_CLUSTER_SIZE)
+            .clamp(HEARTBEAT_INTERVAL_US, MAX_HEARTBEAT_INTERVAL_US);
+        self.shard.cx.timers.set(self.shard.cx.now.monotonic + interval, Timer::Heartbeat);
     }
 
-    fn count(&mut self) {
-        self.each(|_, Lane { cx, shard, .. }| {
-            cx.stats.hints = shard.backlogs().values().map(|backlog| backlog.copies.count).sum();
-            cx.stats.hint_bytes = shard.backlogs().values().map(|backlog| backlog.bytes).sum();
+    fn update_gauges(&mut self) {
+        self.for_each_shard(|_, Shard { cx, store, .. }| {
+            cx.stats.hints = store.hint_backlogs().values().map(|backlog| backlog.summary.count).sum();
+            cx.stats.hint_bytes = store.hint_backlogs().values().map(|backlog| backlog.bytes).sum();
         });
-        let Self { node, lane: Lane { cx, .. }, .. } = self;
-        let others: Vec<Opinion> = node.map.others(cx.me()).map(|other| node.peers.state(other)).collect();
+        let Self { cluster, shard: Shard { cx, .. }, .. } = self;
+        let others: Vec<MemberState> =
+            cluster.map.others(cx.local_id()).map(|other| cluster.peers.state(other)).collect();
         let count = |state| others.iter().filter(|other| **other == state).count() as u64;
-        (cx.stats.members_suspect, cx.stats.members_down) = (count(Opinion::Suspect), count(Opinion::Down));
-        (cx.stats.gossip_messages, cx.stats.gossip_bytes) = node.members.sent();
-        cx.stats.clock_off_microseconds = node.clock.is_off(cx.now).map_or(0, i64::unsigned_abs);
+        (cx.stats.members_suspect, cx.stats.members_down) =
+            (count(MemberState::Suspect), count(MemberState::Down));
+        (cx.stats.gossip_messages, cx.stats.gossip_bytes) = cluster.members.sent_totals();
+        cx.stats.clock_off_microseconds = cluster.clock.skew(cx.now).map_or(0, i64::unsigned_abs);
     }
 
-    fn say_hello_to_connected(&mut self) {
+    fn broadcast_heartbeat(&mut self) {
         // Also to nodes that have joined and own nothing yet.
-        for node in self.node.peers.connected() {
-            self.say_hello(node);
+        for node in self.cluster.peers.connected() {
+            self.send_heartbeat(node);
         }
     }
 
-    fn say_hello(&mut self, to: NodeId) {
-        let (census, targets) = (self.census(), self.targets());
-        let mut uncounted: Vec<_> =
-            self.lanes().flat_map(|lane| lane.shard.uncounted()).take(FEW + 1).collect();
-        if uncounted.len() > FEW {
-            uncounted.clear();
+    fn send_heartbeat(&mut self, to: NodeId) {
+        let (totals, targets) = (self.totals(), self.hint_targets());
+        let mut ineligible: Vec<_> = self
+            .shards()
+            .flat_map(|shard| shard.store.ineligible_partitions())
+            .take(MAX_LISTED_INELIGIBLE + 1)
+            .collect();
+        if ineligible.len() > MAX_LISTED_INELIGIBLE {
+            ineligible.clear();
         }
-        let Self { node, deciding, lane: Lane { cx, shard, .. }, .. } = self;
+        let Self { cluster, consensus, shard: Shard { cx, store, .. }, .. } = self;
         // While a layout is adopted, nodes that it removes are still connected.
-        if node.map.layout().is_removed(to) {
+        if cluster.map.layout().is_removed(to) {
             return;
         }
-        let theirs = node.peers.hello(to);
-        let remembered = theirs.and_then(|hello| hello.heard.as_ref());
-        let hello = Hello {
-            versions: (OLDEST, VERSION),
+        let theirs = cluster.peers.heartbeat(to);
+        let reported_position = theirs.and_then(|heartbeat| heartbeat.recipient_position.as_ref());
+        let heartbeat = Heartbeat {
+            versions: (MIN_VERSION, VERSION),
             boot: cx.boot,
-            process: cx.process,
-            wall: cx.now.wall,
-            layout: node.map.layout().rank(),
-            layout_digest: node.map.digest(),
-            properties: node.buckets.digest(),
-            keys: census.keys,
-            bytes: census.bytes,
-            room: cx.room,
-            lineage: node.lineage.claim(remembered.map(|standing| standing.point.start)),
-            point: node.lineage.point(),
-            heard: node.lineage.remembered(&node.map, to),
-            answers: theirs.map_or(0, |hello| hello.boot),
-            losses: cx.stats.losses,
-            answers_losses: theirs.map_or(0, |hello| hello.losses),
-            counts: census.counts,
-            uncounted,
-            keeps_for: node.peers.kept_before(to, targets.into_iter()),
-            delivered: node.peers.delivered.clone(),
-            hold: node.peers.hold,
-            has_lost_votes: shard.has_lost_votes(),
-            is_open: !deciding.has_voted(node.map.layout()),
-            pardons: node.peers.is_pardoned(to),
+            first_boot: cx.first_boot,
+            wall_clock_us: cx.now.wall_clock_us,
+            layout: cluster.map.layout().id(),
+            layout_digest: cluster.map.digest(),
+            properties: cluster.buckets.digest(),
+            keys: totals.keys,
+            bytes: totals.bytes,
+            disk_pressure: cx.disk_pressure,
+            timelines: cluster
+                .rollback_detector
+                .timelines_for(reported_position.map(|signed| signed.log_position.timeline)),
+            log_position: cluster.rollback_detector.log_position(),
+            recipient_position: cluster.rollback_detector.signed_position(&cluster.map, to),
+            acked_boot: theirs.map_or(0, |heartbeat| heartbeat.boot),
+            data_loss_count: cx.stats.losses,
+            acked_data_loss_count: theirs.map_or(0, |heartbeat| heartbeat.data_loss_count),
+            is_quorum_eligible: totals.all_eligible,
+            ineligible,
+            hint_targets: cluster.peers.hint_targets_before_restart(to, targets.into_iter()),
+            handoff_watermark: cluster.peers.watermark.clone(),
+            transfer_pause: cluster.peers.transfer_pause,
+            lost_acceptor_state: store.has_lost_acceptor_state(),
+            has_not_voted: !consensus.has_voted(cluster.map.layout()),
+            waives_lost_votes: cluster.peers.is_waived(to),
         };
         // A hello never expires: what it says about the recipient must arrive, however late.
-        let id = cx.next_request();
-        cx.send(to, id, 0, PeerMessage::Hello(Box::new(hello)));
+        let id = cx.next_request_id();
+        cx.send(to, id, 0, PeerMessage::Heartbeat(Box::new(heartbeat)));
     }
 
     /// Another node has sent its hello.
-    pub(crate) fn on_hello(&mut self, from: NodeId, hello: Hello) {
-        if hello.versions.0 > VERSION || hello.versions.1 < OLDEST {
+    pub(crate) fn on_heartbeat(&mut self, from: NodeId, heartbeat: Heartbeat) {
+        if heartbeat.versions.0 > VERSION || heartbeat.versions.1 < MIN_VERSION {
             // The two nodes have no protocol version in common. The other one is sent no requests, and its connection is
             // left alone.
-            return self.node.peers.connect(from, false, self.lane.cx.now.monotonic);
+            return self.cluster.peers.set_connected(from, false, self.shard.cx.now.monotonic);
         }
-        let known = self.node.peers.hello(from);
-        let is_new = known.is_none_or(|known| known.boot != hello.boot);
-        let is_overtaken = known.is_some_and(|known| {
-            known.process == hello.process && (known.boot, known.losses) > (hello.boot, hello.losses)
+        let previous = self.cluster.peers.heartbeat(from);
+        let is_new = previous.is_none_or(|previous| previous.boot != heartbeat.boot);
+        let is_outdated = previous.is_some_and(|previous| {
+            previous.first_boot == heartbeat.first_boot
+                && (previous.boot, previous.data_loss_count) > (heartbeat.boot, heartbeat.data_loss_count)
         });
-        if is_overtaken {
+        if is_outdated {
             return;
         }
-        let is_answer = hello.answers == self.lane.cx.boot;
-        self.compare_with(from, &hello);
-        let has_lost = hello.heard.as_ref().is_some_and(|heard| self.is_lost(from, heard));
-        if self.node.lineage.hear(from, &hello) || has_lost {
+        let acks_this_run = heartbeat.acked_boot == self.shard.cx.boot;
+        self.compare_with(from, &heartbeat);
+        let has_lost = heartbeat
+            .recipient_position
+            .as_ref()
+            .is_some_and(|position| self.detect_rollback(from, position));
+        if self.cluster.rollback_detector.record_heartbeat(from, &heartbeat) || has_lost {
             // Synced, since only this record of the other node's start reveals it if the other loses its disk.
-            self.store_heard(Level::Synced);
+            self.persist_peer_positions(DurabilityLevel::Synced);
         }
-        let life = |hello: &Hello| (hello.process, hello.losses);
-        let known = self.node.peers.hello(from);
-        let has_lost_there = hello.losses > 0 && known.is_some_and(|known| life(known) != life(&hello));
-        self.take_hello(from, hello);
-        if has_lost_there {
-            self.each(|node, lane| lane.on_lost_elsewhere(node));
+        let loss_state = |heartbeat: &Heartbeat| (heartbeat.first_boot, heartbeat.data_loss_count);
+        let previous = self.cluster.peers.heartbeat(from);
+        let peer_lost_data = heartbeat.data_loss_count > 0
+            && previous.is_some_and(|previous| loss_state(previous) != loss_state(&heartbeat));
+        self.record_heartbeat(from, heartbeat);
+        if peer_lost_data {
+            self.for_each_shard(|cluster, shard| shard.on_peer_data_loss(cluster));
         }
         if has_lost {
             // Nothing that this node has said lately counts any more, and nothing is proven.
-            self.node.peers.forget_drained();
-            self.each(|node, lane| lane.on_loss(node));
+            self.cluster.peers.reset_drained();
+            self.for_each_shard(|cluster, shard| shard.on_data_loss(cluster));
         }
         if is_new {
-            self.say_hello(from);
+            self.send_heartbeat(from);
         }
-        if is_answer {
-            if self.node.lineage.note_told(from) {
+        if acks_this_run {
+            if self.cluster.rollback_detector.record_confirmation(from) {
                 // The wait begins with the first answer, since a node that was cut off at first has met nobody.
-                self.lane.cx.timers.set(self.lane.cx.now.monotonic + PROVE_WITHIN, Timer::Prove);
+                self.shard
+                    .cx
+                    .timers
+                    .set(self.shard.cx.now.monotonic + VERIFY_TIMEOUT_US, Timer::VerifyDeadline);
             }
-            self.prove();
+            self.verify_partitions();
         }
     }
 
     /// Compares clocks, properties and layouts with another node, and sends or requests what differs.
-    fn compare_with(&mut self, from: NodeId, hello: &Hello) {
-        let Self { node, lane: Lane { cx, .. }, .. } = self;
-        node.clock.hear(from, hello.wall, cx.now);
-        if hello.properties != node.buckets.digest() {
-            node.send_all_records(cx, from);
+    fn compare_with(&mut self, from: NodeId, heartbeat: &Heartbeat) {
+        let Self { cluster, shard: Shard { cx, .. }, .. } = self;
+        cluster.clock.record_sample(from, heartbeat.wall_clock_us, cx.now);
+        if heartbeat.properties != cluster.buckets.digest() {
+            cluster.send_all_records(cx, from);
         }
-        let ours = node.map.layout().rank();
-        match hello.layout.cmp(&ours) {
+        let ours = cluster.map.layout().id();
+        match heartbeat.layout.cmp(&ours) {
             // Our hello makes it ask for ours.
             std::cmp::Ordering::Less => {}
-            std::cmp::Ordering::Greater => cx.notice(Notice::AskLayout(from)),
+            std::cmp::Ordering::Greater => cx.notify_global(ShardEvent::RequestLayout(from)),
             std::cmp::Ordering::Equal => {
-                if node.map.is_contested_by(hello) {
-                    node.peers.note_rival(from);
-                    cx.out.push(Effect::ForeignLayout);
+                if cluster.map.conflicts_with(heartbeat) {
+                    cluster.peers.mark_split_brain(from);
+                    cx.out.push(Effect::SplitBrain);
                 }
             }
         }
-        node.peers.hold = node.peers.hold.max(hello.hold);
+        cluster.peers.transfer_pause = cluster.peers.transfer_pause.max(heartbeat.transfer_pause);
     }
 
-    fn take_hello(&mut self, from: NodeId, hello: Hello) {
-        let Self { node, lane: Lane { cx, .. }, .. } = self;
+    fn record_heartbeat(&mut self, from: NodeId, heartbeat: Heartbeat) {
+        let Self { cluster, shard: Shard { cx, .. }, .. } = self;
         // A hello that was under way when data was lost says nothing about the time after.
-        let is_heard = hello.answers == cx.boot && hello.answers_losses == cx.stats.losses;
-        let answered: Vec<NodeId> =
-            node.map.known().filter(|_| is_heard && node.census.amnesiac > 0).collect();
-        node.peers.take_hello(from, hello, cx.now.monotonic, &answered);
+        let is_current =
+            heartbeat.acked_boot == cx.boot && heartbeat.acked_data_loss_count == cx.stats.losses;
+        let known_nodes: Vec<NodeId> =
+            cluster.map.all_known_nodes().filter(|_| is_current && cluster.totals.recovering > 0).collect();
+        cluster.peers.record_heartbeat(from, heartbeat, cx.now.monotonic, &known_nodes);
     }
 
     /// Whether the point that another node has returned proves that data was lost here.
-    fn is_lost(&mut self, from: NodeId, heard: &Standing) -> bool {
-        let Self { node, lane: Lane { cx, .. }, .. } = self;
-        match node.lineage.judge(&node.map, cx.me(), from, heard) {
-            Verdict::Consistent => false,
-            Verdict::Forged => {
+    fn detect_rollback(&mut self, from: NodeId, position: &SignedPosition) -> bool {
+        let Self { cluster, shard: Shard { cx, .. }, .. } = self;
+        match cluster.rollback_detector.check(&cluster.map, cx.local_id(), from, position) {
+            RollbackCheck::Consistent => false,
+            RollbackCheck::InvalidMac => {
                 cx.stats.standings_refused += 1;
                 false
             }
             // While amnesia lasts, a copy of this directory may still have acknowledged writes to that node.
-            Verdict::Outdated if node.census.amnesiac == 0 && !planted!(OldWitness) => {
-                node.lineage.write_off(heard);
-                cx.commit(vec![node.lineage.record()], Level::Synced, Class::Background);
+            RollbackCheck::StalePeer if cluster.totals.recovering == 0 && !planted!(OldWitness) => {
+                cluster.rollback_detector.mark_timeline_lost(position);
+                cx.commit(
+                    vec![cluster.rollback_detector.record()],
+                    DurabilityLevel::Synced,
+                    Priority::Background,
+                );
                 false
             }
-            Verdict::Contradicted | Verdict::Outdated => {
-                node.lineage.concede(cx.me(), heard, cx.random());
-                let record = node.lineage.record();
-                self.lose(record, heard.boot);
+            RollbackCheck::RolledBack | RollbackCheck::StalePeer => {
+                cluster.rollback_detector.record_data_loss(cx.local_id(), position, cx.random());
+                let record = cluster.rollback_detector.record();
+                self.on_data_loss(record, position.boot);
                 true
             }
         }
@@ -229,69 +251,90 @@ impl Whole<'_> {
     /// then no member has asked for this node's vote. Members that have lost votes themselves cannot know this. At least one
     /// member of every majority must still have its vote. Alternatively, an operator has forced this layout since the loss
     /// (`ring/force.rs`).
-    fn try_to_vote(&mut self) {
-        let Self { node, lane: Lane { cx, shard, .. }, .. } = self;
-        let rank = node.map.layout().rank();
-        let has_lost = |hello: &Hello| hello.has_lost_votes;
-        let is_open =
-            |hello: &Hello| has_lost(hello) || hello.layout < rank || hello.layout == rank && hello.is_open;
-        let said = |other| node.peers.answers(other, cx);
-        let lost = node.map.others(cx.me()).filter(|other| said(*other).is_some_and(has_lost)).count() + 1;
-        let is_known = lost <= node.map.members().len() / 2
-            && node.map.others(cx.me()).all(|other| said(other).is_some_and(is_open));
-        let pardons = |hello: &Hello| hello.pardons && hello.layout == rank;
-        let is_pardoned = node.map.others(cx.me()).any(|other| said(other).is_some_and(pardons));
-        if shard.has_lost_votes() && (is_known || is_pardoned) {
-            self.regain_votes();
+    fn try_resume_voting(&mut self) {
+        let Self { cluster, shard: Shard { cx, store, .. }, .. } = self;
+        let layout_id = cluster.map.layout().id();
+        let has_lost = |heartbeat: &Heartbeat| heartbeat.lost_acceptor_state;
+        let has_not_voted = |heartbeat: &Heartbeat| {
+            has_lost(heartbeat)
+                || heartbeat.layout < layout_id
+                || heartbeat.layout == layout_id && heartbeat.has_not_voted
+        };
+        let heartbeat_from = |other| cluster.peers.current_heartbeat(other, cx);
+        let lost = cluster
+            .map
+            .others(cx.local_id())
+            .filter(|other| heartbeat_from(*other).is_some_and(has_lost))
+            .count()
+            + 1;
+        let is_safe = lost <= cluster.map.members().len() / 2
+            && cluster
+                .map
+                .others(cx.local_id())
+                .all(|other| heartbeat_from(other).is_some_and(has_not_voted));
+        let waives = |heartbeat: &Heartbeat| heartbeat.waives_lost_votes && heartbeat.layout == layout_id;
+        let is_waived =
+            cluster.map.others(cx.local_id()).any(|other| heartbeat_from(other).is_some_and(waives));
+        if store.has_lost_acceptor_state() && (is_safe || is_waived) {
+            self.resume_voting();
         }
     }
 
     /// Completes a decision that keeps another member from voting again.
-    fn make_way(&mut self) {
-        let Self { node, deciding, lane: Lane { cx, .. }, .. } = self;
-        let layout = node.map.layout();
-        let waits =
-            |other| node.peers.said_lately(other, cx.now.monotonic).is_some_and(|hello| hello.has_lost_votes);
-        if deciding.has_voted(layout) && !deciding.is_under_way() && node.map.others(cx.me()).any(waits) {
-            let step = layout.step();
-            self.propose(Some(step));
+    fn finish_pending_decision(&mut self) {
+        let Self { cluster, consensus, shard: Shard { cx, .. }, .. } = self;
+        let layout = cluster.map.layout();
+        let is_blocked = |other| {
+            cluster
+                .peers
+                .recent_heartbeat(other, cx.now.monotonic)
+                .is_some_and(|heartbeat| heartbeat.lost_acceptor_state)
+        };
+        if consensus.has_voted(layout)
+            && !consensus.is_proposing()
+            && cluster.map.others(cx.local_id()).any(is_blocked)
+        {
+            let delta = layout.empty_delta();
+            self.propose(Some(delta));
         }
     }
 
     /// The wait for other owners is over.
-    pub(crate) fn on_prove_timer(&mut self) {
-        self.node.lineage.end_waiting();
-        self.prove();
+    pub(crate) fn on_verify_deadline(&mut self) {
+        self.cluster.rollback_detector.on_deadline();
+        self.verify_partitions();
     }
 
     /// Lets those partitions count for which enough other owners have answered this start.
-    pub(crate) fn prove(&mut self) {
-        if self.lanes().all(|lane| lane.shard.all_proven()) {
+    pub(crate) fn verify_partitions(&mut self) {
+        if self.shards().all(|shard| shard.store.all_verified()) {
             return;
         }
-        self.each(|node, Lane { cx, shard, .. }| {
-            let (me, layout) = (cx.me(), node.map.layout());
-            shard.prove(cx, |partition| node.lineage.is_proven(layout.holders_but(partition, me)));
+        self.for_each_shard(|cluster, Shard { cx, store, .. }| {
+            let (local_id, layout) = (cx.local_id(), cluster.map.layout());
+            store.mark_verified(cx, |partition| {
+                cluster.rollback_detector.is_verified(layout.other_owners(partition, local_id))
+            });
         });
-        self.share_uncounted();
-        if self.all_count() {
+        self.propagate_eligibility();
+        if self.all_eligible() {
             // Requests that wait for a quorum need not wait for the next hello.
-            self.say_hello_to_connected();
+            self.broadcast_heartbeat();
         }
     }
 
     /// Stores the last points of other nodes, if they have changed.
-    fn store_heard(&mut self, level: Level) {
-        if let Some(row) = self.node.lineage.take_news(&self.node.map) {
-            self.lane.cx.commit_and_tell(vec![row], level, Writer::Nobody);
+    fn persist_peer_positions(&mut self, level: DurabilityLevel) {
+        if let Some(row) = self.cluster.rollback_detector.take_dirty_row(&self.cluster.map) {
+            self.shard.cx.commit_and_notify(vec![row], level, WriteWaiter::None);
         }
     }
 
     /// An operator pauses or resumes copying to new owners. The other nodes hear of it in the next hello.
-    pub(crate) fn hold_transfers(&mut self, is_held: bool) {
+    pub(crate) fn pause_transfers(&mut self, is_paused: bool) {
         // Later than the previous order, whatever this node's clock says.
-        let hold = &mut self.node.peers.hold;
-        *hold = (self.lane.cx.now.wall.max(hold.0 + 1), is_held);
-        self.say_hello_to_connected();
+        let pause = &mut self.cluster.peers.transfer_pause;
+        *pause = (self.shard.cx.now.wall_clock_us.max(pause.0 + 1), is_paused);
+        self.broadcast_heartbeat();
     }
 }

@@ -4,14 +4,14 @@
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
 pub mod fuzz;
+mod global;
 mod heartbeat;
-mod shard;
+mod merkle_roots;
 mod rebalance;
 mod replica;
-mod merkle_roots;
+mod shard;
 mod start;
 mod status;
-mod global;
 
-pub use replica::{Replica, Turn};
+pub use replica::{Replica, ShardGuard};
 pub use start::StartError;

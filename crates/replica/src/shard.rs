@@ -1,116 +1,121 @@
 //! A lane: partitions of this node, and all that works on them: the requests for their keys, and the background work.
 //!
-//! It reads what the whole node has decided ([`Node`]), and never changes it. What it learns for the node, and whatever is not for
+//! It reads what the whole node has decided ([`ClusterState`]), and never changes it. What it learns for the node, and whatever is not for
 //! one lane, it leaves as tasks. So several lanes can work at the same time, each with its own part of the ring.
 
-use gramme_api::{ClientRequest, Loss, Response};
+use gramme_api::{ClientRequest, RecoveringPartition, Response};
 use gramme_base::planted;
-use gramme_cluster::Node;
-use gramme_coordinator::{ClientExcerpt, Coordinator, Memory, PutEvent, Wanted, within};
-use gramme_gossip::Opinion;
-use gramme_quorum::{Failure, GetError};
-use gramme_repair::{Exchanges, HandingOn, Scrub};
+use gramme_cluster::ClusterState;
+use gramme_coordinator::{ClientExport, Coordinator, ExportKind, PutEvent, RequestMemory, hash_range_in};
+use gramme_gossip::MemberState;
+use gramme_quorum::{GetError, ReplicaError};
+use gramme_repair::{AntiEntropy, HintedHandoff, Scrub};
 use gramme_ring::{NodeId, PartitionId};
-use gramme_shard::{Local, Shard, failure};
+use gramme_shard::{ShardContext, ShardStore, to_replica_error};
 use gramme_step::{
-    Cx, Done, Effect, Input, LoadFailed, Notice, Now, Paced, Page, RequestId, Scanner, Task, Ticket, Timer,
-    Writer, lane_for,
+    ClientRequestId, Completion, Effect, GlobalTask, Input, LoadFailed, Now, RequestId, ScanPage, ScanWaiter,
+    ShardEvent, StepContext, ThrottledTasks, Timer, WriteWaiter, shard_for,
 };
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Progress, RequestHeader};
 
-use crate::rebalance::deferred::Early;
-use crate::rebalance::cleanup::{Leaving, progress};
+use crate::rebalance::cleanup::{PartitionCleanup, progress};
+use crate::rebalance::deferred::DeferredRequests;
 
 #[derive(Debug)]
-pub(crate) struct Lane {
-    pub(crate) cx: Cx,
-    pub(crate) shard: Shard,
+pub(crate) struct Shard {
+    pub(crate) cx: StepContext,
+    pub(crate) store: ShardStore,
     pub(crate) coordinator: Coordinator,
-    pub(crate) handing_on: HandingOn,
-    pub(crate) exchanges: Exchanges,
-    pub(crate) leaving: Leaving,
+    pub(crate) handoff: HintedHandoff,
+    pub(crate) anti_entropy: AntiEntropy,
+    pub(crate) cleanup: PartitionCleanup,
     pub(crate) scrub: Scrub,
-    pub(crate) early: Early,
+    pub(crate) deferred: DeferredRequests,
 }
 
-impl Lane {
+impl Shard {
     /// A lane that has nothing to do yet.
-    pub(crate) fn new(cx: Cx, shard: Shard, memory: Memory) -> Self {
+    pub(crate) fn new(cx: StepContext, store: ShardStore, memory: RequestMemory) -> Self {
         Self {
             cx,
-            shard,
+            store,
             coordinator: Coordinator::new(memory),
-            handing_on: HandingOn::new(),
-            exchanges: Exchanges::new(),
-            leaving: Leaving::default(),
+            handoff: HintedHandoff::new(),
+            anti_entropy: AntiEntropy::new(),
+            cleanup: PartitionCleanup::default(),
             scrub: Scrub::new(),
-            early: Early::default(),
+            deferred: DeferredRequests::default(),
         }
     }
 
-    pub(crate) const fn local<'a>(&'a mut self, node: &'a Node) -> Local<'a> {
-        Local { cx: &mut self.cx, node, shard: &mut self.shard }
+    pub(crate) const fn context<'a>(&'a mut self, cluster: &'a ClusterState) -> ShardContext<'a> {
+        ShardContext { cx: &mut self.cx, cluster, store: &mut self.store }
     }
 
-    pub(crate) fn paced(&mut self) -> Paced<'_> {
-        (&mut self.cx, [&mut self.handing_on, &mut self.exchanges, &mut self.scrub])
+    pub(crate) fn throttled_tasks(&mut self) -> ThrottledTasks<'_> {
+        (&mut self.cx, [&mut self.handoff, &mut self.anti_entropy, &mut self.scrub])
     }
 
     // Steps.
 
     /// Handles an input, as far as it is for this lane.
-    pub(crate) fn step(&mut self, node: &Node, now: Now, input: Input, out: &mut Vec<Effect>) {
+    pub(crate) fn step(&mut self, cluster: &ClusterState, now: Now, input: Input, out: &mut Vec<Effect>) {
         // A step of the whole node may have left some here.
         out.append(&mut self.cx.out);
         std::mem::swap(&mut self.cx.out, out);
-        self.cx.begin(now);
-        self.route(node, input);
-        self.settle(node);
+        self.cx.begin_step(now);
+        self.route(cluster, input);
+        self.run_until_idle(cluster);
         self.end_step();
         std::mem::swap(&mut self.cx.out, out);
     }
 
-    fn route(&mut self, node: &Node, input: Input) {
+    fn route(&mut self, cluster: &ClusterState, input: Input) {
         let cx = &mut self.cx;
         match input {
-            Input::Client { ticket, request } => {
-                cx.open_tickets += 1;
-                self.on_client(node, ticket, request);
+            Input::Client { request_id, request } => {
+                cx.open_requests += 1;
+                self.on_client(cluster, request_id, request);
             }
-            Input::Message { from, id, message } => self.on_message(node, from, id, message),
+            Input::Message { from, id, message } => self.on_message(cluster, from, id, message),
             Input::Undelivered { to, id, busy } => {
-                self.on_failed(node, to, id, if busy { Failure::Busy } else { Failure::Down });
+                self.on_failed(
+                    cluster,
+                    to,
+                    id,
+                    if busy { ReplicaError::Overloaded } else { ReplicaError::Down },
+                );
             }
-            Input::Loaded { load, result } => self.shard.on_loaded(cx, load, result),
-            Input::Scanned { scan, result } => self.shard.on_scanned(cx, scan, result),
+            Input::Loaded { load, result } => self.store.on_loaded(cx, load, result),
+            Input::Scanned { scan, result } => self.store.on_scanned(cx, scan, result),
             Input::Committed { written, synced, log } => {
-                node.lineage.synced(log);
-                self.shard.on_committed(cx, written, synced);
+                cluster.rollback_detector.on_synced(log);
+                self.store.on_committed(cx, written, synced);
             }
             Input::CommitFailed => cx.out.push(Effect::Fatal("a commit failed")),
             Input::Timer => {
-                let due = cx.timers.due(cx.now.monotonic);
-                due.into_iter().for_each(|timer| self.on_timer(node, timer));
+                let due = cx.timers.take_due(cx.now.monotonic);
+                due.into_iter().for_each(|timer| self.on_timer(cluster, timer));
             }
             Input::PeerUp(_)
             | Input::PeerSuspect(_)
             | Input::PeerDown(_)
-            | Input::Room(_)
-            | Input::Machine(_)
-            | Input::Notice(_) => cx.leave(input),
+            | Input::DiskPressure(_)
+            | Input::HostStatus(_)
+            | Input::ShardEvent(_) => cx.defer_to_global(input),
         }
     }
 
     /// Hands over finished work, and takes this node's messages to itself, until there is no more of these.
-    pub(crate) fn settle(&mut self, node: &Node) {
+    pub(crate) fn run_until_idle(&mut self, cluster: &ClusterState) {
         loop {
-            if let Some(peer) = self.cx.lacking.pop() {
-                self.on_lacking(node, peer);
-            } else if let Some(done) = self.cx.done.pop_front() {
-                self.hand_over(node, done);
-            } else if let Some((id, message)) = self.cx.own.pop_front() {
-                self.handle(node, self.cx.me(), id, message);
+            if let Some(peer) = self.cx.stale_replicas.pop() {
+                self.on_stale_replica(cluster, peer);
+            } else if let Some(completion) = self.cx.completions.pop_front() {
+                self.dispatch_completion(cluster, completion);
+            } else if let Some((id, message)) = self.cx.loopback.pop_front() {
+                self.handle(cluster, self.cx.local_id(), id, message);
             } else {
                 break;
             }
@@ -118,18 +123,22 @@ impl Lane {
     }
 
     /// Passes what was left for the whole node on to lane 0, which acts for it.
-    pub(crate) fn pass_tasks(&mut self, out: &mut Vec<Effect>) {
+    pub(crate) fn forward_tasks(&mut self, out: &mut Vec<Effect>) {
         for task in self.cx.tasks.drain(..) {
             match task {
-                Task::Input(input) => out.push(Effect::Pass { lane: 0, input: Box::new(input) }),
-                Task::Done(_) | Task::Timer(_) => debug_assert!(false, "only lane 0 works for the node"),
+                GlobalTask::Input(input) => {
+                    out.push(Effect::ForwardToShard { shard: 0, input: Box::new(input) })
+                }
+                GlobalTask::Completion(_) | GlobalTask::Timer(_) => {
+                    debug_assert!(false, "only lane 0 works for the node")
+                }
             }
         }
     }
 
     pub(crate) fn end_step(&mut self) {
-        self.shard.end_step(&self.cx);
-        if let Some(at) = self.cx.timers.take_change() {
+        self.store.end_step(&self.cx);
+        if let Some(at) = self.cx.timers.take_next_wakeup() {
             self.cx.out.push(Effect::SetTimer(at));
         }
     }
@@ -137,350 +146,378 @@ impl Lane {
     // Requests and messages.
 
     /// A client asks for keys or partitions, or something of the whole node.
-    fn on_client(&mut self, node: &Node, ticket: Ticket, request: ClientRequest) {
-        let Self { cx, shard, coordinator, .. } = self;
-        let local = &mut Local { cx, node, shard };
+    fn on_client(&mut self, cluster: &ClusterState, request_id: ClientRequestId, request: ClientRequest) {
+        let Self { cx, store, coordinator, .. } = self;
+        let local = &mut ShardContext { cx, cluster, store };
         match request {
-            ClientRequest::Get(get) => coordinator.start_client_get(local, ticket, get),
-            ClientRequest::Put(put) => coordinator.start_client_put(local, ticket, *put),
-            ClientRequest::Page(page) => coordinator.start_page(local, ticket, *page),
-            ClientRequest::Keys(keys) => coordinator.start_list(local, ticket, keys),
-            ClientRequest::Explain { key, timeout } => {
-                coordinator.start_explain(local, ticket, key, timeout);
+            ClientRequest::Get(get) => coordinator.start_client_get(local, request_id, get),
+            ClientRequest::Put(put) => coordinator.start_client_put(local, request_id, *put),
+            ClientRequest::Range(page) => coordinator.start_range(local, request_id, *page),
+            ClientRequest::ListKeys(keys) => coordinator.start_list(local, request_id, keys),
+            ClientRequest::Explain { key, timeout_ms } => {
+                coordinator.start_explain(local, request_id, key, timeout_ms);
             }
-            ClientRequest::Leaves { partition, is_partial, timeout } => {
-                let asked =
-                    ClientExcerpt { partition, wanted: Wanted::Leaves, after: None, is_partial, timeout };
-                coordinator.start_excerpt(local, ticket, asked);
+            ClientRequest::Leaves { partition, is_partial, timeout_ms } => {
+                let export =
+                    ClientExport { partition, kind: ExportKind::Leaves, after: None, is_partial, timeout_ms };
+                coordinator.start_export(local, request_id, export);
             }
-            ClientRequest::Excerpt { partition, first, last, after, is_partial, timeout } => {
-                match within(partition, first, last) {
+            ClientRequest::ExportRange { partition, first, last, after, is_partial, timeout_ms } => {
+                match hash_range_in(partition, first, last) {
                     Some((first, last)) => {
-                        let wanted = Wanted::Rows(first, last);
-                        let asked = ClientExcerpt { partition, wanted, after, is_partial, timeout };
-                        coordinator.start_excerpt(local, ticket, asked);
+                        let kind = ExportKind::Rows(first, last);
+                        let export = ClientExport { partition, kind, after, is_partial, timeout_ms };
+                        coordinator.start_export(local, request_id, export);
                     }
-                    None => cx.reply(ticket, Response::Excerpt(Err(GetError::Other))),
+                    None => cx.reply(request_id, Response::ExportRange(Err(GetError::Other))),
                 }
             }
             ClientRequest::Properties(_)
             | ClientRequest::SetProperties { .. }
             | ClientRequest::AllProperties
             | ClientRequest::Status
-            | ClientRequest::Losses
+            | ClientRequest::RecoveryStatus
             | ClientRequest::AcceptLoss
-            | ClientRequest::Admit { .. }
-            | ClientRequest::Describe(_)
+            | ClientRequest::AddJoinedNode { .. }
+            | ClientRequest::SetMetadata(_)
             | ClientRequest::Plan(_)
-            | ClientRequest::Forfeits(_)
+            | ClientRequest::EstimateDataLoss(_)
             | ClientRequest::Ring
-            | ClientRequest::HoldTransfers(_)
-            | ClientRequest::Transfers => cx.leave(Input::Client { ticket, request }),
+            | ClientRequest::PauseTransfers(_)
+            | ClientRequest::Transfers => cx.defer_to_global(Input::Client { request_id, request }),
         }
     }
 
-    fn on_message(&mut self, node: &Node, from: NodeId, id: RequestId, message: PeerMessage) {
-        let is_removed = node.map.layout().is_removed(from) && !planted!(HearRemoved);
+    fn on_message(&mut self, cluster: &ClusterState, from: NodeId, id: RequestId, message: PeerMessage) {
+        let is_removed = cluster.map.layout().is_removed(from) && !planted!(HearRemoved);
         if is_removed && !matches!(message, PeerMessage::NewLayout(_)) {
             // The removed node may not know that it was removed.
-            return self.cx.notice(Notice::TellLayout(from));
+            return self.cx.notify_global(ShardEvent::SendLayout(from));
         }
-        self.hear(from, &message);
-        if !is_removed && message.is_reply() && node.members.opinion(from) != Opinion::Alive {
+        self.record_peer_position(from, &message);
+        if !is_removed && message.is_reply() && cluster.members.state(from) != MemberState::Alive {
             // Who answers is alive, and must pass for that before the answer is acted on.
-            self.cx.notice(Notice::Answered(from));
-            return self.cx.leave(Input::Message { from, id, message });
+            self.cx.notify_global(ShardEvent::PeerResponded(from));
+            return self.cx.defer_to_global(Input::Message { from, id, message });
         }
-        if let Some(message) = self.admit(node, from, id, message) {
-            self.handle(node, from, id, message);
+        if let Some(message) = self.defer_if_newer_layout(cluster, from, id, message) {
+            self.handle(cluster, from, id, message);
         }
     }
 
     /// Notes how far a message says that its sender's log is.
-    fn hear(&mut self, from: NodeId, message: &PeerMessage) {
-        let of_request = message.request().map(|header| &header.point);
-        if let Some(point) = of_request.or_else(|| message.reply().map(|header| &header.point)) {
-            let position = self.cx.heard.entry((from, point.start)).or_default();
-            *position = point.position.max(*position);
+    fn record_peer_position(&mut self, from: NodeId, message: &PeerMessage) {
+        let from_request = message.request_header().map(|header| &header.log_position);
+        if let Some(log_position) =
+            from_request.or_else(|| message.reply_header().map(|header| &header.log_position))
+        {
+            let sequence = self.cx.peer_positions.entry((from, log_position.timeline)).or_default();
+            *sequence = log_position.sequence.max(*sequence);
         }
     }
 
     /// Keeps a request of a later layout until this node has that, too. Returns any other message.
-    fn admit(
+    fn defer_if_newer_layout(
         &mut self,
-        node: &Node,
+        cluster: &ClusterState,
         from: NodeId,
         id: RequestId,
         message: PeerMessage,
     ) -> Option<PeerMessage> {
         // If it is of an earlier one, the refusal names our epoch.
-        let is_later = |header: &RequestHeader| header.epoch > node.map.epoch(header.partition);
-        if !message.request().is_some_and(is_later) {
+        let is_newer = |header: &RequestHeader| header.epoch > cluster.map.epoch(header.partition);
+        if !message.request_header().is_some_and(is_newer) {
             return Some(message);
         }
-        node.layouts.need(&mut self.cx, from);
-        self.early.keep(&mut self.cx, from, id, message);
+        cluster.layouts.schedule_request(&mut self.cx, from);
+        self.deferred.push(&mut self.cx, from, id, message);
         None
     }
 
     /// Hands a message to the part that it is for. It may come from this node itself.
-    pub(crate) fn handle(&mut self, node: &Node, from: NodeId, id: RequestId, message: PeerMessage) {
-        let lane = lane_for(self.cx.part.depth, id, &message);
-        if lane != self.cx.lane() {
+    pub(crate) fn handle(
+        &mut self,
+        cluster: &ClusterState,
+        from: NodeId,
+        id: RequestId,
+        message: PeerMessage,
+    ) {
+        let target = shard_for(self.cx.shard_range.depth, id, &message);
+        if target != self.cx.shard_index() {
             let input = Box::new(Input::Message { from, id, message });
-            return self.cx.out.push(Effect::Pass { lane, input });
+            return self.cx.out.push(Effect::ForwardToShard { shard: target, input });
         }
-        let Self { cx, shard, coordinator, handing_on, exchanges, leaving, .. } = self;
-        let local = &mut Local { cx, node, shard };
+        let Self { cx, store, coordinator, handoff, anti_entropy, cleanup, .. } = self;
+        let local = &mut ShardContext { cx, cluster, store };
         match message {
             PeerMessage::Read(read) => local.on_read(from, id, read),
             PeerMessage::ReadReply(reply) => coordinator.on_read_reply(local, from, id, reply),
             PeerMessage::Write(write) => local.on_write(from, id, write),
             PeerMessage::WriteReply(reply) => {
-                if !exchanges.on_write_reply(local, from, id, &reply) {
+                if !anti_entropy.on_write_reply(local, from, id, &reply) {
                     coordinator.on_write_reply(local, from, id, reply);
                 }
             }
             PeerMessage::Repair(repair) => local.on_repair(from, id, repair),
             PeerMessage::Forward(forward) => coordinator.on_forward(local, from, id, *forward),
             PeerMessage::ForwardReply(reply) => coordinator.on_forward_reply(local, from, id, *reply),
-            PeerMessage::Keys(keys) => local.on_keys(from, id, keys),
-            PeerMessage::KeysReply(reply) => coordinator.on_keys_reply(local, from, id, reply),
+            PeerMessage::ListKeys(keys) => local.on_list_keys(from, id, keys),
+            PeerMessage::ListKeysReply(reply) => coordinator.on_list_keys_reply(local, from, id, reply),
             PeerMessage::Hint(hint) => local.on_hint(from, id, hint),
-            PeerMessage::HintReply(reply) => handing_on.on_reply(local, from, id, &reply),
-            PeerMessage::RootsReply(reply) => exchanges.on_roots_reply(local, from, id, &reply),
+            PeerMessage::HintReply(reply) => handoff.on_reply(local, from, id, &reply),
+            PeerMessage::RootsReply(reply) => anti_entropy.on_roots_reply(local, from, id, &reply),
             PeerMessage::LeavesReply(reply) => {
-                if !coordinator.on_excerpt_leaves(local, from, id, &reply) {
-                    exchanges.on_leaves_reply(local, from, id, &reply);
+                if !coordinator.on_export_leaves(local, from, id, &reply) {
+                    anti_entropy.on_leaves_reply(local, from, id, &reply);
                 }
             }
-            PeerMessage::Range(range) => local.on_range(from, id, range),
-            PeerMessage::RangeReply(mut reply) => {
-                if !coordinator.on_excerpt_rows(local, from, id, &mut reply) {
-                    exchanges.on_range_reply(local, from, id, &reply);
+            PeerMessage::CompareRange(range) => local.on_compare_range(from, id, range),
+            PeerMessage::CompareRangeReply(mut reply) => {
+                if !coordinator.on_export_rows(local, from, id, &mut reply) {
+                    anti_entropy.on_compare_range_reply(local, from, id, &reply);
                 }
             }
-            PeerMessage::Close(close) => local.on_close(from, id, &close),
-            PeerMessage::CloseReply(reply) => exchanges.on_close_reply(local, from, id, &reply),
-            PeerMessage::TakeOver(asked) => exchanges.on_take_over(local, from, id, &asked),
-            PeerMessage::TakeOverReply(reply) => leaving.on_take_over_reply(local, from, id, &reply),
-            PeerMessage::Unsupported(_) => self.on_failed(node, from, id, Failure::Unsupported),
-            PeerMessage::Hello(_)
+            PeerMessage::RetireActors(request) => local.on_retire_actors(from, id, &request),
+            PeerMessage::RetireActorsReply(reply) => {
+                anti_entropy.on_retire_actors_reply(local, from, id, &reply)
+            }
+            PeerMessage::Drain(drain) => anti_entropy.on_drain(local, from, id, &drain),
+            PeerMessage::DrainReply(reply) => cleanup.on_drain_reply(local, from, id, &reply),
+            PeerMessage::Unsupported(_) => self.on_failed(cluster, from, id, ReplicaError::Unsupported),
+            PeerMessage::Heartbeat(_)
             | PeerMessage::Gossip(_)
             | PeerMessage::Properties(_)
             | PeerMessage::PropertiesReply(_)
             | PeerMessage::NewLayout(_)
-            | PeerMessage::NewSteps(_)
-            | PeerMessage::AskLayout(_)
-            | PeerMessage::Ballot(_)
-            | PeerMessage::AskProgress(_)
+            | PeerMessage::LayoutDeltas(_)
+            | PeerMessage::GetLayout(_)
+            | PeerMessage::Paxos(_)
+            | PeerMessage::GetProgress(_)
             | PeerMessage::Progress(_)
             | PeerMessage::Roots(_)
-            | PeerMessage::Leaves(_) => cx.leave(Input::Message { from, id, message }),
+            | PeerMessage::Leaves(_) => cx.defer_to_global(Input::Message { from, id, message }),
             // The driver's business, as it holds the connections.
-            PeerMessage::Claimed(_) => {}
+            PeerMessage::DuplicateIdentity(_) => {}
         }
     }
 
     /// A request has certainly not been done by `to`.
-    fn on_failed(&mut self, node: &Node, to: NodeId, id: RequestId, failure: Failure) {
-        let Self { cx, shard, coordinator, handing_on, exchanges, leaving, .. } = self;
-        let local = &mut Local { cx, node, shard };
+    fn on_failed(&mut self, cluster: &ClusterState, to: NodeId, id: RequestId, failure: ReplicaError) {
+        let Self { cx, store, coordinator, handoff, anti_entropy, cleanup, .. } = self;
+        let local = &mut ShardContext { cx, cluster, store };
         coordinator.on_undelivered(local, to, id, failure);
-        handing_on.on_failed(local, id);
-        exchanges.on_failed(local, to, id);
-        leaving.on_failed(local.cx.now.monotonic, id);
+        handoff.on_failed(local, id);
+        anti_entropy.on_failed(local, to, id);
+        cleanup.on_failed(local.cx.now.monotonic, id);
     }
 
     // Finished work.
 
     /// Hands finished work to the request that waits for it.
-    fn hand_over(&mut self, node: &Node, done: Done) {
-        if done.partition().is_some_and(|partition| !node.map.has(partition)) {
+    fn dispatch_completion(&mut self, cluster: &ClusterState, completion: Completion) {
+        if completion.partition().is_some_and(|partition| !cluster.map.contains(partition)) {
             // The partition was split. The requester asks again when it has heard of that.
             return;
         }
-        let Self { cx, shard, coordinator, exchanges, .. } = self;
-        let local = &mut Local { cx, node, shard };
-        match done {
-            Done::Loaded { put, result } => coordinator.on_put(local, put, PutEvent::Loaded(result)),
-            Done::Read { reader, place, result } => local.answer_read(&reader, &place, result),
-            Done::Scanned { scanner, result } => self.hand_over_page(node, scanner, result),
-            Done::Written { writer: Writer::Exchange(leaf, peer), status, .. } => {
-                exchanges.on_merged(local, peer, leaf, failure(status).is_none());
+        let Self { cx, store, coordinator, anti_entropy, .. } = self;
+        let local = &mut ShardContext { cx, cluster, store };
+        match completion {
+            Completion::Loaded { put, result } => coordinator.on_put(local, put, PutEvent::Loaded(result)),
+            Completion::Read { reader, hashed_key, result } => {
+                local.respond_read(&reader, &hashed_key, result)
             }
-            Done::Written { writer: Writer::Progress { caller, progress }, .. } => {
-                local.cx.answer(caller, PeerMessage::Progress(*progress));
+            Completion::Scanned { scanner, result } => self.dispatch_page(cluster, scanner, result),
+            Completion::Written { writer: WriteWaiter::Exchange(leaf, peer), status, .. } => {
+                anti_entropy.on_merged(local, peer, leaf, to_replica_error(status).is_none());
             }
-            Done::Written { writer: Writer::TakeOver { caller, partition }, status, .. } => {
-                local.answer_take_over(caller, partition, status);
+            Completion::Written { writer: WriteWaiter::Progress { reply_to, progress }, .. } => {
+                local.cx.respond(reply_to, PeerMessage::Progress(*progress));
             }
-            Done::Written { writer: Writer::Properties(..) | Writer::Vote | Writer::Layout(_), .. } => {
-                cx.tasks.push_back(Task::Done(done));
+            Completion::Written { writer: WriteWaiter::Drain { reply_to, partition }, status, .. } => {
+                local.respond_drain(reply_to, partition, status);
             }
-            Done::Written { writer, status, covered } => local.answer_write(writer, status, covered),
+            Completion::Written {
+                writer: WriteWaiter::Properties(..) | WriteWaiter::Vote | WriteWaiter::Layout(_),
+                ..
+            } => {
+                cx.tasks.push_back(GlobalTask::Completion(completion));
+            }
+            Completion::Written { writer, status, superseded } => {
+                local.respond_write(writer, status, superseded)
+            }
         }
     }
 
-    fn hand_over_page(&mut self, node: &Node, scanner: Scanner, result: Result<Page, LoadFailed>) {
-        let Self { cx, shard, handing_on, exchanges, leaving, scrub, .. } = self;
-        let local = &mut Local { cx, node, shard };
+    fn dispatch_page(
+        &mut self,
+        cluster: &ClusterState,
+        scanner: ScanWaiter,
+        result: Result<ScanPage, LoadFailed>,
+    ) {
+        let Self { cx, store, handoff, anti_entropy, cleanup, scrub, .. } = self;
+        let local = &mut ShardContext { cx, cluster, store };
         match scanner {
-            Scanner::Keys(scan) => local.answer_keys(&scan, result),
-            Scanner::Span(scan) => local.on_span_page(scan, result),
-            Scanner::Handoff(run, target) => handing_on.on_page(local, run, target, result),
-            Scanner::Scrub(reading) => scrub.on_page(local, reading, result),
-            Scanner::Leaf(leaf, peer) => exchanges.on_leaf_page(local, peer, leaf, result),
-            Scanner::Range(scan) => local.on_range_page(&scan, result),
-            Scanner::Dropping(partition) => leaving.on_page(local, partition, result),
+            ScanWaiter::ListKeys(scan) => local.respond_list_keys(&scan, result),
+            ScanWaiter::RangeRead(scan) => local.on_range_read_page(scan, result),
+            ScanWaiter::Handoff(pass, target) => handoff.on_page(local, pass, target, result),
+            ScanWaiter::Scrub(scan_id) => scrub.on_page(local, scan_id, result),
+            ScanWaiter::Leaf(leaf, peer) => anti_entropy.on_leaf_page(local, peer, leaf, result),
+            ScanWaiter::CompareRange(scan) => local.on_compare_page(&scan, result),
+            ScanWaiter::Dropping(partition) => cleanup.on_page(local, partition, result),
         }
     }
 
     // Events of the node.
 
-    pub(crate) fn on_peer_up(&mut self, node: &Node, peer: NodeId) {
-        let Self { cx, shard, handing_on, exchanges, .. } = self;
-        let local = &mut Local { cx, node, shard };
-        handing_on.on_back(local, peer);
-        exchanges.on_reachable(local, peer);
+    pub(crate) fn on_peer_up(&mut self, cluster: &ClusterState, peer: NodeId) {
+        let Self { cx, store, handoff, anti_entropy, .. } = self;
+        let local = &mut ShardContext { cx, cluster, store };
+        handoff.on_peer_up(local, peer);
+        anti_entropy.on_peer_up(local, peer);
     }
 
-    pub(crate) fn on_peer_suspect(&mut self, node: &Node, peer: NodeId) {
-        let Self { cx, shard, coordinator, .. } = self;
-        coordinator.on_peer_suspect(&mut Local { cx, node, shard }, peer);
+    pub(crate) fn on_peer_suspect(&mut self, cluster: &ClusterState, peer: NodeId) {
+        let Self { cx, store, coordinator, .. } = self;
+        coordinator.on_peer_suspect(&mut ShardContext { cx, cluster, store }, peer);
     }
 
-    pub(crate) fn on_peer_down(&mut self, node: &Node, peer: NodeId) {
-        let Self { cx, shard, coordinator, handing_on, exchanges, .. } = self;
-        let local = &mut Local { cx, node, shard };
+    pub(crate) fn on_peer_down(&mut self, cluster: &ClusterState, peer: NodeId) {
+        let Self { cx, store, coordinator, handoff, anti_entropy, .. } = self;
+        let local = &mut ShardContext { cx, cluster, store };
         coordinator.on_peer_down(local, peer);
-        exchanges.on_gone(local, peer);
-        handing_on.on_gone(local, peer);
+        anti_entropy.on_peer_down(local, peer);
+        handoff.on_peer_down(local, peer);
     }
 
     /// Another node has sent its hello.
-    pub(crate) fn on_hello(&mut self, node: &Node) {
-        let Self { cx, shard, exchanges, .. } = self;
-        exchanges.on_hello(&mut Local { cx, node, shard });
+    pub(crate) fn on_heartbeat(&mut self, cluster: &ClusterState) {
+        let Self { cx, store, anti_entropy, .. } = self;
+        anti_entropy.on_heartbeat(&mut ShardContext { cx, cluster, store });
     }
 
     /// A replica lacks something that is here.
-    fn on_lacking(&mut self, node: &Node, peer: NodeId) {
-        let Self { cx, shard, exchanges, .. } = self;
-        if peer != cx.me() {
-            exchanges.on_lacking(&mut Local { cx, node, shard }, peer);
+    fn on_stale_replica(&mut self, cluster: &ClusterState, peer: NodeId) {
+        let Self { cx, store, anti_entropy, .. } = self;
+        if peer != cx.local_id() {
+            anti_entropy.on_stale_replica(&mut ShardContext { cx, cluster, store }, peer);
         }
     }
 
     /// Another node has lost data, or was removed.
-    pub(crate) fn on_lost_elsewhere(&mut self, node: &Node) {
-        let Self { cx, shard, exchanges, .. } = self;
-        exchanges.on_lost_elsewhere(&mut Local { cx, node, shard });
+    pub(crate) fn on_peer_data_loss(&mut self, cluster: &ClusterState) {
+        let Self { cx, store, anti_entropy, .. } = self;
+        anti_entropy.on_peer_data_loss(&mut ShardContext { cx, cluster, store });
     }
 
     /// Data was lost here.
-    pub(crate) fn on_loss(&mut self, node: &Node) {
-        let Self { cx, shard, coordinator, exchanges, .. } = self;
-        let local = &mut Local { cx, node, shard };
-        coordinator.discount_own(local);
-        exchanges.on_lost(local);
+    pub(crate) fn on_data_loss(&mut self, cluster: &ClusterState) {
+        let Self { cx, store, coordinator, anti_entropy, .. } = self;
+        let local = &mut ShardContext { cx, cluster, store };
+        coordinator.exclude_own_replies(local);
+        anti_entropy.on_data_loss(local);
     }
 
     /// An operator gives up what amnesiac partitions lack. Returns what that may be.
-    pub(crate) fn accept_loss(&mut self, node: &Node) -> Vec<Loss> {
-        let Self { cx, shard, exchanges, .. } = self;
-        let losses = exchanges.losses(&Local { cx, node, shard });
+    pub(crate) fn accept_loss(&mut self, cluster: &ClusterState) -> Vec<RecoveringPartition> {
+        let Self { cx, store, anti_entropy, .. } = self;
+        let losses = anti_entropy.recovering_partitions(&ShardContext { cx, cluster, store });
         let lost: Vec<_> = losses.iter().map(|loss| loss.partition).collect();
         if !lost.is_empty() {
-            shard.remember(cx, &lost);
+            store.finish_recovery(cx, &lost);
         }
         losses
     }
 
     /// A layout is on the disk.
-    pub(crate) fn on_fenced(&mut self, node: &Node) {
-        let Self { cx, shard, leaving, .. } = self;
-        leaving.on_fenced(&mut Local { cx, node, shard });
+    pub(crate) fn on_fenced(&mut self, cluster: &ClusterState) {
+        let Self { cx, store, cleanup, .. } = self;
+        cleanup.on_fenced(&mut ShardContext { cx, cluster, store });
     }
 
     /// What amnesiac partitions may lack.
-    pub(crate) fn losses(&mut self, node: &Node) -> Vec<Loss> {
-        let Self { cx, shard, exchanges, .. } = self;
-        exchanges.losses(&Local { cx, node, shard })
+    pub(crate) fn recovering_partitions(&mut self, cluster: &ClusterState) -> Vec<RecoveringPartition> {
+        let Self { cx, store, anti_entropy, .. } = self;
+        anti_entropy.recovering_partitions(&ShardContext { cx, cluster, store })
     }
 
     /// How far the partitions are that move.
-    pub(crate) fn progress(&mut self, node: &Node) -> Progress {
-        let Self { cx, shard, exchanges, .. } = self;
-        let mut progress = progress(&Local { cx, node, shard }, exchanges);
-        progress.health.large_groups = self.scrub.large_groups(shard);
+    pub(crate) fn progress(&mut self, cluster: &ClusterState) -> Progress {
+        let Self { cx, store, anti_entropy, .. } = self;
+        let mut progress = progress(&ShardContext { cx, cluster, store }, anti_entropy);
+        progress.health.large_groups = self.scrub.large_groups(store);
         progress
     }
 
     /// A layout is in force that changes the owners of the partitions `changed`. `has_forgotten` says whether it removes a node.
-    pub(crate) fn on_layout(&mut self, node: &Node, changed: &[PartitionId], has_forgotten: bool) {
-        let Self { cx, shard, coordinator, exchanges, .. } = self;
-        let local = &mut Local { cx, node, shard };
-        exchanges.on_layout(local, changed);
-        if has_forgotten {
-            exchanges.on_lost_elsewhere(local);
+    pub(crate) fn on_layout(
+        &mut self,
+        cluster: &ClusterState,
+        changed: &[PartitionId],
+        has_removed_node: bool,
+    ) {
+        let Self { cx, store, coordinator, anti_entropy, .. } = self;
+        let local = &mut ShardContext { cx, cluster, store };
+        anti_entropy.on_layout(local, changed);
+        if has_removed_node {
+            anti_entropy.on_peer_data_loss(local);
         }
         coordinator.on_layout(local, changed);
     }
 
     /// Partitions were split: background work restarts with the halves.
-    pub(crate) fn begin_anew(&mut self, node: &Node) {
-        let Self { cx, shard, exchanges, leaving, scrub, .. } = self;
-        exchanges.begin_anew(&mut Local { cx, node, shard });
-        *leaving = Leaving::default();
-        scrub.begin_anew();
+    pub(crate) fn reset_after_split(&mut self, cluster: &ClusterState) {
+        let Self { cx, store, anti_entropy, cleanup, scrub, .. } = self;
+        anti_entropy.reset_after_split(&mut ShardContext { cx, cluster, store });
+        *cleanup = PartitionCleanup::default();
+        scrub.reset_after_split();
     }
 
     /// Handles the requests that have waited for the present layout.
-    pub(crate) fn end_waiting(&mut self, node: &Node) {
-        for (from, id, message) in self.early.take() {
-            self.on_message(node, from, id, message);
+    pub(crate) fn process_deferred(&mut self, cluster: &ClusterState) {
+        for (from, id, message) in self.deferred.take_all() {
+            self.on_message(cluster, from, id, message);
         }
     }
 
     /// Goes on with the partitions that move. Returns whether some are left here, or are being dropped.
-    pub(crate) fn move_partitions(&mut self, node: &Node) -> bool {
-        let Self { cx, shard, exchanges, leaving, .. } = self;
-        let local = &mut Local { cx, node, shard };
-        exchanges.pull_what_moves(local);
-        let has_left = local.shard.next_to_drop().is_some() || local.shard.left().next().is_some();
-        leaving.on_timer(local);
-        has_left
+    pub(crate) fn drive_transfers(&mut self, cluster: &ClusterState) -> bool {
+        let Self { cx, store, anti_entropy, cleanup, .. } = self;
+        let local = &mut ShardContext { cx, cluster, store };
+        anti_entropy.start_transfers(local);
+        let has_former_partitions =
+            local.store.next_to_drop().is_some() || local.store.former_partitions().next().is_some();
+        cleanup.on_timer(local);
+        has_former_partitions
     }
 
-    fn on_timer(&mut self, node: &Node, timer: Timer) {
-        let Self { cx, shard, coordinator, handing_on, exchanges, scrub, .. } = self;
-        let local = &mut Local { cx, node, shard };
+    fn on_timer(&mut self, cluster: &ClusterState, timer: Timer) {
+        let Self { cx, store, coordinator, handoff, anti_entropy, scrub, .. } = self;
+        let local = &mut ShardContext { cx, cluster, store };
         match timer {
-            Timer::HandoffRound => handing_on.on_round(local),
-            Timer::Reclaim => {
-                exchanges.on_closing_timer(local);
-                scrub.on_time(local);
+            Timer::HandoffRound => handoff.on_round(local),
+            Timer::Gc => {
+                anti_entropy.on_retirement_timer(local);
+                scrub.on_timer(local);
             }
-            Timer::AntiEntropy => exchanges.on_timer(local),
-            Timer::Handoff => handing_on.on_timer(local),
-            Timer::GetValue(id) => coordinator.on_get_value(local, id),
-            Timer::GetAgain(id) => coordinator.on_get_again(local, id),
+            Timer::AntiEntropy => anti_entropy.on_timer(local),
+            Timer::Handoff => handoff.on_timer(local),
+            Timer::GetValue(id) => coordinator.on_get_value_timeout(local, id),
+            Timer::GetRetry(id) => coordinator.on_get_retry(local, id),
             Timer::Get(id) => coordinator.on_get_deadline(local, id),
             Timer::Put(id) => coordinator.on_put_deadline(local, id),
             Timer::Forward(id) => coordinator.on_forward_deadline(local.cx, id),
             Timer::Explain(id) => coordinator.on_explain_deadline(local, id),
-            Timer::Excerpt(id) => coordinator.on_excerpt_timer(local, id),
+            Timer::Export(id) => coordinator.on_export_timer(local, id),
             Timer::List(id) => coordinator.on_list_deadline(local.cx, id),
-            Timer::Hello
-            | Timer::Pace
-            | Timer::Prove
+            Timer::Heartbeat
+            | Timer::Throttle
+            | Timer::VerifyDeadline
             | Timer::Gossip
             | Timer::Properties(_)
             | Timer::Plan
             | Timer::Transfer
-            | Timer::Deciding
-            | Timer::Asked => cx.tasks.push_back(Task::Timer(timer)),
+            | Timer::Paxos
+            | Timer::ProgressTimeout => cx.tasks.push_back(GlobalTask::Timer(timer)),
         }
     }
 }

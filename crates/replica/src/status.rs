@@ -3,79 +3,90 @@
 use std::collections::BTreeMap;
 
 use gramme_api::{
-    Backlog, DEFAULT_TYPE, Exchange, Machine, NodeStatus, Properties, Scrubbing, Status, leaf_bits,
+    BucketProperties, ClusterStatus, DEFAULT_TYPE, ExchangeProgress, HintBacklog, HostStatus, NodeStatus,
+    ScrubProgress, leaf_bits,
 };
-use gramme_gossip::Opinion;
-use gramme_quorum::Threshold;
+use gramme_gossip::MemberState;
+use gramme_quorum::Quorum;
 use gramme_ring::{NodeId, PartitionId};
-use gramme_wire::peer::Room;
+use gramme_wire::peer::DiskPressure;
 
-use crate::shard::Lane;
-use crate::global::Whole;
+use crate::global::GlobalStep;
+use crate::shard::Shard;
 
-impl Whole<'_> {
+impl GlobalStep<'_> {
     /// See [`Replica::is_ready`](crate::Replica::is_ready).
     pub(crate) fn is_ready(&self) -> bool {
-        let Self { node, lane: Lane { cx, .. }, .. } = self;
-        let (layout, now) = (node.map.layout(), cx.now.monotonic);
-        let counting = node.map.others(cx.me()).filter_map(|id| Some((id, node.peers.uncounted(id, now)?)));
-        let counting: BTreeMap<NodeId, &[PartitionId]> = counting.collect();
-        let Properties { r, w, .. } = node.buckets.get(DEFAULT_TYPE, b"").unwrap_or_default();
-        let is_usual = [r, w].iter().all(|asked| matches!(asked, Threshold::Default | Threshold::Quorum));
-        let n = layout.replicas();
-        let asked = [r, w].map(|asked| asked.resolve(n, Threshold::Quorum).unwrap_or(u8::MAX));
-        let asked = asked.into_iter().max().map(usize::from).filter(|_| !is_usual);
-        let all_count =
-            self.all_count() && node.map.others(cx.me()).all(|other| node.peers.counts(other, now));
-        all_count && asked.is_none()
+        let Self { cluster, shard: Shard { cx, .. }, .. } = self;
+        let (layout, now) = (cluster.map.layout(), cx.now.monotonic);
+        let ineligible_by_node =
+            cluster.map.others(cx.local_id()).filter_map(|id| Some((id, cluster.peers.ineligible(id, now)?)));
+        let ineligible_by_node: BTreeMap<NodeId, &[PartitionId]> = ineligible_by_node.collect();
+        let BucketProperties { r, w, .. } = cluster.buckets.get(DEFAULT_TYPE, b"").unwrap_or_default();
+        let is_default_quorum =
+            [r, w].iter().all(|required| matches!(required, Quorum::Default | Quorum::Majority));
+        let n = layout.replication_factor();
+        let required = [r, w].map(|required| required.resolve(n, Quorum::Majority).unwrap_or(u8::MAX));
+        let required = required.into_iter().max().map(usize::from).filter(|_| !is_default_quorum);
+        let all_eligible = self.all_eligible()
+            && cluster.map.others(cx.local_id()).all(|other| cluster.peers.is_quorum_eligible(other, now));
+        all_eligible && required.is_none()
             || layout.partitions().all(|partition| {
-                let owners = layout.owners(partition);
-                let counts = |owner: &NodeId| match *owner == cx.me() {
-                    true => self.of(partition).shard.counts(partition).is_ok(),
-                    false => counting.get(owner).is_some_and(|but| !but.contains(&partition)),
+                let owners = layout.read_owners(partition);
+                let is_eligible = |owner: &NodeId| match *owner == cx.local_id() {
+                    true => self.shard_of(partition).store.check_eligible(partition).is_ok(),
+                    false => ineligible_by_node
+                        .get(owner)
+                        .is_some_and(|exceptions| !exceptions.contains(&partition)),
                 };
-                owners.filter(counts).count() >= asked.unwrap_or_else(|| node.map.quorum(partition))
+                owners.filter(is_eligible).count()
+                    >= required.unwrap_or_else(|| cluster.map.quorum(partition))
             })
     }
 
-    pub(crate) fn status(&self) -> Status {
-        let Self { node, lane: Lane { cx, .. }, .. } = self;
-        let (layout, now) = (node.map.layout(), cx.now.monotonic);
-        let amnesiac = self.lanes().flat_map(|lane| lane.shard.amnesiac());
-        let scrubs = self.lanes().filter_map(|lane| lane.scrub.progress(now));
-        let sum = |of: fn(&Lane) -> u64| self.lanes().map(of).sum();
+    pub(crate) fn status(&self) -> ClusterStatus {
+        let Self { cluster, shard: Shard { cx, .. }, .. } = self;
+        let (layout, now) = (cluster.map.layout(), cx.now.monotonic);
+        let recovering = self.shards().flat_map(|shard| shard.store.recovering_partitions());
+        let scrubs = self.shards().filter_map(|shard| shard.scrub.progress(now));
+        let sum = |metric: fn(&Shard) -> u64| self.shards().map(metric).sum();
         // The founding properties always have the default type.
-        let default = node.buckets.get(DEFAULT_TYPE, b"");
-        let joined = node.members.joined().filter(|joined| !layout.is_member(*joined));
-        let partitions = layout.shares();
+        let default = cluster.buckets.get(DEFAULT_TYPE, b"");
+        let joined = cluster.members.joined().filter(|joined| !layout.is_member(*joined));
+        let partitions = layout.partitions_per_node();
         let count = |id| partitions.get(&id).copied().unwrap_or_default();
-        Status {
-            node: cx.me(),
-            replicas: layout.replicas(),
+        ClusterStatus {
+            node: cx.local_id(),
+            replicas: layout.replication_factor(),
             r: default.map(|properties| properties.r).unwrap_or_default(),
             w: default.map(|properties| properties.w).unwrap_or_default(),
             layout: layout.version(),
-            properties: node.buckets.digest(),
-            members: node.members.root(),
+            properties: cluster.buckets.digest(),
+            members: cluster.members.digest(),
             partitions: 1 << layout.depth(),
-            moving: layout.moving().count(),
-            lacks_owners: layout.lacks_owners(),
-            singles: layout.partitions().filter(|id| layout.owners(*id).count() < 2).count(),
+            transferring: layout.transferring().count(),
+            is_under_replicated: layout.is_under_replicated(),
+            single_owner_partitions: layout
+                .partitions()
+                .filter(|id| layout.read_owners(*id).count() < 2)
+                .count(),
             has_quorums: self.is_ready(),
-            is_held: node.peers.hold.1,
+            is_paused: cluster.peers.transfer_pause.1,
             leaves: 1 << leaf_bits(layout),
-            amnesiac: self.census().amnesiac,
+            recovering: self.totals().recovering,
             background: (
-                self.lanes().map(|lane| lane.cx.pace.rate()).min().unwrap_or_default(),
-                self.lane.cx.pace.limits().most,
+                self.shards().map(|shard| shard.cx.throttle.rate()).min().unwrap_or_default(),
+                self.shard.cx.throttle.config().max_rate,
             ),
-            scrubbing: scrubs.reduce(Scrubbing::and),
-            reclaim_waiting: sum(|lane| lane.cx.stats.reclaim_waiting),
-            reclaim_blocked_by: self.blocking_reclaim(),
-            waits_for: node
-                .not_drained(cx.me(), &distinct(amnesiac.flat_map(|partition| node.map.holders(partition)))),
-            joined: joined.map(|joined| (joined, node.peers.state(joined))).collect(),
-            details: node.members.details(),
+            scrub: scrubs.reduce(ScrubProgress::merge),
+            gc_pending: sum(|shard| shard.cx.stats.reclaim_waiting),
+            gc_blocked_by: self.gc_blockers(),
+            recovery_blocked_by: cluster.hint_holders(
+                cx.local_id(),
+                &distinct(recovering.flat_map(|partition| cluster.map.all_owners(partition))),
+            ),
+            joined: joined.map(|joined| (joined, cluster.peers.state(joined))).collect(),
+            metadata: cluster.members.metadata(),
             nodes: layout
                 .members()
                 .iter()
@@ -85,62 +96,64 @@ impl Whole<'_> {
     }
 
     /// The owners that hold up reclaiming because they cannot be reached.
-    fn blocking_reclaim(&self) -> Vec<NodeId> {
-        let owners = self.lanes().flat_map(|lane| lane.shard.reclaiming()).flat_map(|(_, others)| others);
-        distinct(owners.filter(|owner| self.node.peers.state(*owner) != Opinion::Alive))
+    fn gc_blockers(&self) -> Vec<NodeId> {
+        let owners =
+            self.shards().flat_map(|shard| shard.store.gc_partitions()).flat_map(|(_, others)| others);
+        distinct(owners.filter(|owner| self.cluster.peers.state(*owner) != MemberState::Alive))
     }
 
     fn node_status(&self, id: NodeId, partitions: u32) -> NodeStatus {
-        let Self { node, lane: Lane { cx, shard, .. }, .. } = self;
+        let Self { cluster, shard: Shard { cx, store, .. }, .. } = self;
         let now = cx.now.monotonic;
-        let state = if id == cx.me() { Opinion::Alive } else { node.peers.state(id) };
-        let (hello, (since, heard)) = (node.peers.hello(id), node.peers.times(id));
-        let health = self.transfers.survey.health(id, since, now).filter(|_| state == Opinion::Alive);
-        let runs = self.lanes().filter_map(|lane| lane.handing_on.run(id));
-        let run = runs.map(|run| (run.delivered, now.since(run.began)));
-        let exchanges = self.lanes().filter_map(|lane| lane.exchanges.exchange(id, now));
-        let hints = self.lanes().filter_map(|lane| lane.shard.backlogs().get(&id).copied());
-        let census = self.census();
-        let of_others = NodeStatus {
+        let state = if id == cx.local_id() { MemberState::Alive } else { cluster.peers.state(id) };
+        let (heartbeat, (since, heartbeat_at)) = (cluster.peers.heartbeat(id), cluster.peers.times(id));
+        let health =
+            self.transfers.status_poll.health(id, since, now).filter(|_| state == MemberState::Alive);
+        let passes = self.shards().filter_map(|shard| shard.handoff.pass(id));
+        let pass = passes.map(|pass| (pass.delivered, now.since(pass.started_at)));
+        let exchanges = self.shards().filter_map(|shard| shard.anti_entropy.exchange_progress(id, now));
+        let hints = self.shards().filter_map(|shard| shard.store.hint_backlogs().get(&id).copied());
+        let totals = self.totals();
+        let reported = NodeStatus {
             id,
             state,
-            since: now.since(since),
-            heard: heard.map(|at| now.since(at)),
-            keys: hello.map_or(0, |hello| hello.keys),
-            bytes: hello.map_or(0, |hello| hello.bytes),
-            room: hello.map_or(Room::None, |hello| hello.room),
-            answers: health.is_some(),
-            keeps: health.is_some_and(|(keeps, _)| *keeps),
-            is_behind: health.is_some_and(|(_, health)| health.is_behind),
-            has_rival: health.is_some_and(|(_, health)| health.has_rival),
-            machine: health.map_or_else(Machine::default, |(_, health)| Machine {
-                is_mute: health.is_mute,
-                disk_used: health.disk_used,
+            state_age_us: now.since(since),
+            heartbeat_age_us: heartbeat_at.map(|at| now.since(at)),
+            keys: heartbeat.map_or(0, |heartbeat| heartbeat.keys),
+            bytes: heartbeat.map_or(0, |heartbeat| heartbeat.bytes),
+            disk_pressure: heartbeat.map_or(DiskPressure::None, |heartbeat| heartbeat.disk_pressure),
+            has_reported: health.is_some(),
+            has_pending_handoff: health.is_some_and(|(has_pending_handoff, _)| *has_pending_handoff),
+            needs_anti_entropy: health.is_some_and(|(_, health)| health.needs_anti_entropy),
+            sees_split_brain: health.is_some_and(|(_, health)| health.sees_split_brain),
+            host: health.map_or_else(HostStatus::default, |(_, health)| HostStatus {
+                is_unresponsive: health.is_unresponsive,
+                disk_used_percent: health.disk_used_percent,
             }),
             large_groups: health.map(|(_, health)| health.large_groups.clone()).unwrap_or_default(),
-            counts: node.peers.counts(id, now),
-            abstains: hello.is_some_and(|hello| hello.has_lost_votes),
-            clock_off: node.clock.is_off_at(id, cx.now).map(i64::unsigned_abs),
+            is_quorum_eligible: cluster.peers.is_quorum_eligible(id, now),
+            lost_acceptor_state: heartbeat.is_some_and(|heartbeat| heartbeat.lost_acceptor_state),
+            clock_skew_us: cluster.clock.peer_skew(id, cx.now).map(i64::unsigned_abs),
             partitions,
-            hints: hints.fold(Backlog::default(), Backlog::and),
-            handing_on: run.reduce(|one, other| (one.0 + other.0, one.1.max(other.1))),
-            exchange: exchanges.reduce(Exchange::and),
+            hints: hints.fold(HintBacklog::default(), HintBacklog::merge),
+            handoff: pass.reduce(|one, other| (one.0 + other.0, one.1.max(other.1))),
+            exchange: exchanges.reduce(ExchangeProgress::merge),
         };
-        if id != cx.me() {
-            return of_others;
+        if id != cx.local_id() {
+            return reported;
         }
         // What needs no report.
         NodeStatus {
-            since: now.0,
-            heard: Some(0),
-            keys: census.keys,
-            bytes: census.bytes,
-            room: cx.room,
-            has_rival: node.peers.has_rival(),
-            counts: census.counts,
-            abstains: shard.has_lost_votes(),
-            clock_off: node.clock.is_off(cx.now).map(i64::unsigned_abs),
-            ..of_others
+            state_age_us: now.0,
+            heartbeat_age_us: Some(0),
+            keys: totals.keys,
+            bytes: totals.bytes,
+            disk_pressure: cx.disk_pressure,
+            sees_split_brain: cluster.peers.sees_split_brain(),
+            is_quorum_eligible: totals.all_eligible,
+            lost_acceptor_state: store.has_lost_acceptor_state(),
+            clock_skew_us: cluster.clock.skew(cx.now).map(i64::unsigned_abs),
+            ..reported
         }
     }
 }

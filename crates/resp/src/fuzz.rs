@@ -4,33 +4,35 @@ use alloc::vec::Vec;
 
 use crate::{Limits, Parser, Pattern, ProtocolError, Reply, Request, Version};
 
-const LIMITS: Limits = Limits { argument: 40, request: 600, is_stranger: false };
+const LIMITS: Limits = Limits { max_argument_bytes: 40, max_request_bytes: 600, is_unauthenticated: false };
 
 /// Any bytes give the same requests in whatever pieces they arrive, and a command reads back as it is written.
 pub fn requests(input: &[u8]) {
-    let whole = read(input, usize::MAX, LIMITS);
-    assert!([1, 3].iter().all(|piece| read(input, *piece, LIMITS) == whole));
-    for request in whole {
+    let unchunked = read(input, usize::MAX, LIMITS);
+    assert!([1, 3].iter().all(|chunk| read(input, *chunk, LIMITS) == unchunked));
+    for request in unchunked {
         let Ok(Request::Command(arguments)) = &request else { continue };
         let (reply, mut out) =
-            (Reply::Array(arguments.iter().cloned().map(Reply::Bulk).collect()), Vec::new());
-        reply.encode(Version::Two, &mut out);
+            (Reply::Array(arguments.iter().cloned().map(Reply::BulkString).collect()), Vec::new());
+        reply.encode(Version::Resp2, &mut out);
         assert!(out.len() <= reply.size());
         let _ = Pattern::new(arguments[0].clone()).map(|pattern| pattern.matches(input));
-        assert_eq!(read(&out, usize::MAX, Limits { request: usize::MAX, ..LIMITS }), [request]);
+        assert_eq!(read(&out, usize::MAX, Limits { max_request_bytes: usize::MAX, ..LIMITS }), [request]);
     }
 }
 
-fn read(input: &[u8], piece: usize, limits: Limits) -> Vec<Result<Request, ProtocolError>> {
+fn read(input: &[u8], chunk: usize, limits: Limits) -> Vec<Result<Request, ProtocolError>> {
     let (mut parser, mut all) = (Parser::default(), Vec::new());
-    for mut piece in input.chunks(piece) {
-        while let Some(request) = parser.parse(&mut piece, limits).transpose() {
+    for mut chunk in input.chunks(chunk) {
+        while let Some(request) = parser.parse(&mut chunk, limits).transpose() {
             all.push(request);
             if all.last().is_some_and(Result::is_err) {
                 return all;
             }
         }
-        assert!(piece.is_empty() && parser.memory() <= limits.request.saturating_add(2 * input.len()));
+        assert!(
+            chunk.is_empty() && parser.memory() <= limits.max_request_bytes.saturating_add(2 * input.len())
+        );
     }
     all
 }
@@ -39,7 +41,7 @@ fn read(input: &[u8], piece: usize, limits: Limits) -> Vec<Result<Request, Proto
 mod tests {
     proptest::proptest! {
         #[test]
-        fn pieces_make_no_difference(input in r#"(\*[0-3]\r\n(\$1\r\n[a*]\r\n|\$0\r\n\r\n|\$[2-9]\r\na{2,4}\r\n){0,3}|[a "'\\x4\[*]{0,9}\r?\n){0,6}"#) {
+        fn parsing_is_independent_of_chunk_size(input in r#"(\*[0-3]\r\n(\$1\r\n[a*]\r\n|\$0\r\n\r\n|\$[2-9]\r\na{2,4}\r\n){0,3}|[a "'\\x4\[*]{0,9}\r?\n){0,6}"#) {
             super::requests(input.as_bytes());
         }
     }

@@ -11,23 +11,23 @@ use bytes::Bytes;
 use crate::inline;
 
 /// The longest line, in bytes.
-const LINE: usize = 64 << 10;
+const MAX_LINE_BYTES: usize = 64 << 10;
 /// The most arguments, and the bytes of the longest one, that are read at all.
-const MOST: (i64, i64) = (1 << 20, 128 << 20);
+const PROTOCOL_LIMITS: (i64, i64) = (1 << 20, 128 << 20);
 /// The same for a client that has not logged in.
-const MOST_OF_STRANGERS: (i64, i64) = (10, 16 << 10);
+const UNAUTHENTICATED_LIMITS: (i64, i64) = (10, 16 << 10);
 /// The memory of an argument beside its bytes.
-const OVERHEAD: usize = 2 * size_of::<Bytes>();
+const ARGUMENT_OVERHEAD_BYTES: usize = 2 * size_of::<Bytes>();
 
 /// How much of a request is kept.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     /// The longest argument, in bytes.
-    pub argument: usize,
+    pub max_argument_bytes: usize,
     /// The most [memory](Parser::memory) of all arguments together, in bytes.
-    pub request: usize,
+    pub max_request_bytes: usize,
     /// Whether the client has yet to log in. Its requests are limited to 10 arguments of 16 KiB.
-    pub is_stranger: bool,
+    pub is_unauthenticated: bool,
 }
 
 /// A request that has been read to its end. Each needs exactly one reply.
@@ -35,10 +35,10 @@ pub struct Limits {
 pub enum Request {
     /// The command's name and its arguments. Never empty.
     Command(Vec<Bytes>),
-    /// It was over [`Limits::argument`].
-    LongArgument,
-    /// It was over [`Limits::request`].
-    Long,
+    /// It was over [`Limits::max_argument_bytes`].
+    ArgumentTooLarge,
+    /// It was over [`Limits::max_request_bytes`].
+    TooLarge,
     /// It was [discarded](Parser::discard).
     Discarded,
 }
@@ -47,23 +47,23 @@ pub enum Request {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProtocolError {
     #[error("invalid multibulk length")]
-    Count,
+    InvalidMultibulkLength,
     #[error("invalid bulk length")]
-    Length,
+    InvalidBulkLength,
     #[error("expected '$', got '{}'", .0.escape_ascii())]
-    NoBulk(u8),
+    ExpectedBulk(u8),
     #[error("too big mbulk count string")]
-    LongCount,
+    MultibulkCountTooLong,
     #[error("too big bulk count string")]
-    LongLength,
+    BulkCountTooLong,
     #[error("too big inline request")]
-    LongLine,
+    InlineTooLong,
     #[error("unbalanced quotes in request")]
-    Quotes,
+    UnbalancedQuotes,
     #[error("unauthenticated multibulk length")]
-    StrangersCount,
+    UnauthenticatedMultibulkLength,
     #[error("unauthenticated bulk length")]
-    StrangersLength,
+    UnauthenticatedBulkLength,
 }
 
 /// The state of one connection's input. See the crate's documentation for an example.
@@ -75,9 +75,9 @@ pub struct Parser {
     /// The memory of `arguments`, in bytes.
     memory: usize,
     /// Arguments that have yet to end.
-    missing: usize,
+    remaining_arguments: usize,
     /// Bytes that the present argument lacks, its line end included.
-    lacking: usize,
+    remaining_bytes: usize,
     /// Why the present request is not kept.
     dropped: Option<Request>,
 }
@@ -89,9 +89,12 @@ impl Parser {
     /// [`ProtocolError`], after which the parser must not be used.
     pub fn parse(&mut self, input: &mut &[u8], limits: Limits) -> Result<Option<Request>, ProtocolError> {
         while !input.is_empty() {
-            let is_whole =
-                if self.lacking > 0 { self.read_argument(input)? } else { self.read_line(input, limits)? };
-            if is_whole {
+            let is_complete = if self.remaining_bytes > 0 {
+                self.read_argument(input)?
+            } else {
+                self.read_line(input, limits)?
+            };
+            if is_complete {
                 let Self { arguments, dropped, .. } = take(self);
                 return Ok(Some(dropped.unwrap_or(Request::Command(arguments))));
             }
@@ -107,15 +110,15 @@ impl Parser {
 
     /// Frees the arguments of the unfinished request, which will end as [`Request::Discarded`]. At most a line of 64 KiB stays.
     pub fn discard(&mut self) {
-        if self.missing > 0 {
+        if self.remaining_arguments > 0 {
             self.drop_as(Request::Discarded);
         }
     }
 
-    fn drop_as(&mut self, why: Request) {
-        self.dropped.get_or_insert(why);
+    fn drop_as(&mut self, reason: Request) {
+        self.dropped.get_or_insert(reason);
         (self.arguments, self.memory) = (Vec::new(), 0);
-        if self.lacking > 0 {
+        if self.remaining_bytes > 0 {
             self.partial = Vec::new();
         }
     }
@@ -123,19 +126,19 @@ impl Parser {
     /// Returns whether the request is whole.
     fn read_line(&mut self, input: &mut &[u8], limits: Limits) -> Result<bool, ProtocolError> {
         let end = input.iter().position(|byte| *byte == b'\n');
-        let (piece, rest) = input.split_at(end.map_or(input.len(), |end| end + 1));
-        if self.partial.len() + piece.len() > LINE {
-            return Err(match self.partial.first().or(piece.first()) {
-                _ if self.missing > 0 => ProtocolError::LongLength,
-                Some(b'*') => ProtocolError::LongCount,
-                _ => ProtocolError::LongLine,
+        let (chunk, rest) = input.split_at(end.map_or(input.len(), |end| end + 1));
+        if self.partial.len() + chunk.len() > MAX_LINE_BYTES {
+            return Err(match self.partial.first().or(chunk.first()) {
+                _ if self.remaining_arguments > 0 => ProtocolError::BulkCountTooLong,
+                Some(b'*') => ProtocolError::MultibulkCountTooLong,
+                _ => ProtocolError::InlineTooLong,
             });
         }
         *input = rest;
         if end.is_some() && self.partial.is_empty() {
-            return self.on_line(piece, limits);
+            return self.on_line(chunk, limits);
         }
-        self.keep(piece, LINE);
+        self.append_partial(chunk, MAX_LINE_BYTES);
         if end.is_none() {
             return Ok(false);
         }
@@ -144,69 +147,72 @@ impl Parser {
     }
 
     fn on_line(&mut self, line: &[u8], limits: Limits) -> Result<bool, ProtocolError> {
-        match (line[0], self.missing) {
+        match (line[0], self.remaining_arguments) {
             (b'*', 0) => {
-                let count = number(line).filter(|count| *count <= MOST.0).ok_or(ProtocolError::Count)?;
-                if limits.is_stranger && count > MOST_OF_STRANGERS.0 {
-                    return Err(ProtocolError::StrangersCount);
+                let count = number(line)
+                    .filter(|count| *count <= PROTOCOL_LIMITS.0)
+                    .ok_or(ProtocolError::InvalidMultibulkLength)?;
+                if limits.is_unauthenticated && count > UNAUTHENTICATED_LIMITS.0 {
+                    return Err(ProtocolError::UnauthenticatedMultibulkLength);
                 }
-                self.missing = count.max(0) as usize;
+                self.remaining_arguments = count.max(0) as usize;
                 Ok(false)
             }
             (_, 0) => {
-                self.arguments = inline::split(line).ok_or(ProtocolError::Quotes)?;
-                let is_long = self.arguments.iter().any(|argument| argument.len() > limits.argument);
-                self.dropped = is_long.then_some(Request::LongArgument);
+                self.arguments = inline::split(line).ok_or(ProtocolError::UnbalancedQuotes)?;
+                let is_long =
+                    self.arguments.iter().any(|argument| argument.len() > limits.max_argument_bytes);
+                self.dropped = is_long.then_some(Request::ArgumentTooLarge);
                 Ok(!self.arguments.is_empty())
             }
             (b'$', _) => {
                 let length = number(line)
-                    .filter(|length| (0..=MOST.1).contains(length))
-                    .ok_or(ProtocolError::Length)?;
-                if limits.is_stranger && length > MOST_OF_STRANGERS.1 {
-                    return Err(ProtocolError::StrangersLength);
+                    .filter(|length| (0..=PROTOCOL_LIMITS.1).contains(length))
+                    .ok_or(ProtocolError::InvalidBulkLength)?;
+                if limits.is_unauthenticated && length > UNAUTHENTICATED_LIMITS.1 {
+                    return Err(ProtocolError::UnauthenticatedBulkLength);
                 }
                 let length = length as usize;
-                self.lacking = length + 2;
-                if length > limits.argument {
-                    self.drop_as(Request::LongArgument);
-                } else if self.memory + length + OVERHEAD > limits.request {
-                    self.drop_as(Request::Long);
+                self.remaining_bytes = length + 2;
+                if length > limits.max_argument_bytes {
+                    self.drop_as(Request::ArgumentTooLarge);
+                } else if self.memory + length + ARGUMENT_OVERHEAD_BYTES > limits.max_request_bytes {
+                    self.drop_as(Request::TooLarge);
                 }
                 Ok(false)
             }
-            (other, _) => Err(ProtocolError::NoBulk(other)),
+            (other, _) => Err(ProtocolError::ExpectedBulk(other)),
         }
     }
 
     /// Returns whether the request is whole.
     fn read_argument(&mut self, input: &mut &[u8]) -> Result<bool, ProtocolError> {
-        let (piece, rest) = input.split_at(self.lacking.min(input.len()));
-        let own = self.lacking.saturating_sub(2);
-        let (bytes, end) = piece.split_at(own.min(piece.len()));
-        if !b"\r\n"[2 - self.lacking.min(2)..].starts_with(end) {
-            return Err(ProtocolError::Length);
+        let (chunk, rest) = input.split_at(self.remaining_bytes.min(input.len()));
+        let own = self.remaining_bytes.saturating_sub(2);
+        let (bytes, end) = chunk.split_at(own.min(chunk.len()));
+        if !b"\r\n"[2 - self.remaining_bytes.min(2)..].starts_with(end) {
+            return Err(ProtocolError::InvalidBulkLength);
         }
-        (*input, self.lacking) = (rest, self.lacking - piece.len());
+        (*input, self.remaining_bytes) = (rest, self.remaining_bytes - chunk.len());
         if self.dropped.is_none() {
-            self.keep(bytes, self.partial.len() + own);
+            self.append_partial(bytes, self.partial.len() + own);
         }
-        if self.lacking > 0 {
+        if self.remaining_bytes > 0 {
             return Ok(false);
         }
         if self.dropped.is_none() {
-            self.memory += self.partial.len() + OVERHEAD;
+            self.memory += self.partial.len() + ARGUMENT_OVERHEAD_BYTES;
             self.arguments.push(take(&mut self.partial).into());
         }
-        self.missing -= 1;
-        Ok(self.missing == 0)
+        self.remaining_arguments -= 1;
+        Ok(self.remaining_arguments == 0)
     }
 
     /// Appends to `partial`, whose memory doubles up to `most` bytes.
-    fn keep(&mut self, bytes: &[u8], most: usize) {
+    fn append_partial(&mut self, bytes: &[u8], max_capacity: usize) {
         let (had, needed) = (self.partial.len(), self.partial.len() + bytes.len());
         if needed > self.partial.capacity() {
-            self.partial.reserve_exact((2 * needed).min(most) - had);
+            self.partial.reserve_exact((2 * needed).min(max_capacity) - had);
         }
         self.partial.extend_from_slice(bytes);
     }

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 
 /// The most bytes of a pattern, and the most from its first `*` on.
-const LONGEST: (usize, usize) = (4_096, 256);
+const LENGTH_LIMITS: (usize, usize) = (4_096, 256);
 
 /// A pattern with `*`, `?`, `[a-z]`, `[^a]`, and `\` before a byte that means itself.
 ///
@@ -20,7 +20,7 @@ pub struct Pattern(Bytes);
 
 /// A pattern would take too long to match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a pattern has at most {} bytes, and {} from its first * on", LONGEST.0, LONGEST.1)]
+#[error("a pattern has at most {} bytes, and {} from its first * on", LENGTH_LIMITS.0, LENGTH_LIMITS.1)]
 pub struct PatternTooLong;
 
 impl Pattern {
@@ -33,7 +33,7 @@ impl Pattern {
     /// [`PatternTooLong`].
     pub fn new(pattern: Bytes) -> Result<Self, PatternTooLong> {
         let repeated = pattern.iter().skip_while(|byte| **byte != b'*').count();
-        if pattern.len() > LONGEST.0 || repeated > LONGEST.1 {
+        if pattern.len() > LENGTH_LIMITS.0 || repeated > LENGTH_LIMITS.1 {
             Err(PatternTooLong)
         } else {
             Ok(Self(pattern))
@@ -47,7 +47,7 @@ impl Pattern {
         while let Some((&byte, rest)) = name.split_first() {
             if let [b'*', after @ ..] = pattern {
                 (pattern, star) = (after, Some((after, rest)));
-            } else if let Some(after) = one(pattern, byte) {
+            } else if let Some(after) = match_byte(pattern, byte) {
                 (pattern, name) = (after, rest);
             } else if let Some((after, rest)) = star {
                 (pattern, name, star) = (after, rest, rest.get(1..).map(|rest| (after, rest)));
@@ -60,26 +60,26 @@ impl Pattern {
 }
 
 /// The rest of a pattern whose beginning matches one byte.
-fn one(pattern: &[u8], byte: u8) -> Option<&[u8]> {
+fn match_byte(pattern: &[u8], byte: u8) -> Option<&[u8]> {
     match pattern {
         [] => None,
         [b'?', rest @ ..] => Some(rest),
-        [b'[', b'^', rest @ ..] => class(rest, byte, false),
-        [b'[', rest @ ..] => class(rest, byte, true),
+        [b'[', b'^', rest @ ..] => match_class(rest, byte, false),
+        [b'[', rest @ ..] => match_class(rest, byte, true),
         [b'\\', own, rest @ ..] | [own, rest @ ..] => (*own == byte).then_some(rest),
     }
 }
 
-fn class(mut pattern: &[u8], byte: u8, is_wanted: bool) -> Option<&[u8]> {
+fn match_class(mut pattern: &[u8], byte: u8, should_match: bool) -> Option<&[u8]> {
     let mut is_found = false;
     loop {
-        let (one, other, rest) = match pattern {
-            [b']', rest @ ..] | rest @ [] => return (is_found == is_wanted).then_some(rest),
+        let (low, high, rest) = match pattern {
+            [b']', rest @ ..] | rest @ [] => return (is_found == should_match).then_some(rest),
             [b'\\', own, rest @ ..] => (own, own, rest),
             [first, b'-', last, rest @ ..] => (first, last, rest),
             [own, rest @ ..] => (own, own, rest),
         };
-        is_found |= (one.min(other)..=one.max(other)).contains(&&byte);
+        is_found |= (low.min(high)..=low.max(high)).contains(&&byte);
         pattern = rest;
     }
 }

@@ -9,24 +9,24 @@ use bytes::Bytes;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Version {
     #[default]
-    Two = 2,
-    Three = 3,
+    Resp2 = 2,
+    Resp3 = 3,
 }
 
 /// The answer to a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    Status(&'static str),
+    SimpleString(&'static str),
     /// A word in capitals for programs, and a sentence. Line ends become spaces.
     Error(String),
     Integer(i64),
-    Bulk(Bytes),
+    BulkString(Bytes),
     /// Lines for people.
-    Text(String),
+    VerbatimString(String),
     Null,
     Array(Vec<Self>),
     /// The beginning of an array. So many replies must follow.
-    Head(usize),
+    ArrayHeader(usize),
     Map(Vec<(Self, Self)>),
     Set(Vec<Self>),
     Push(Vec<Self>),
@@ -34,21 +34,21 @@ pub enum Reply {
 
 impl Reply {
     /// `+OK`.
-    pub const OK: Self = Self::Status("OK");
+    pub const OK: Self = Self::SimpleString("OK");
 
     /// A bulk string.
     pub fn bulk(bytes: impl Into<Bytes>) -> Self {
-        Self::Bulk(bytes.into())
+        Self::BulkString(bytes.into())
     }
 
     /// The bytes that it takes in memory. Its encoding is no longer.
     #[must_use]
     pub fn size(&self) -> usize {
         let own = match self {
-            Self::Integer(_) | Self::Null | Self::Head(_) => 0,
-            Self::Status(text) => text.len(),
-            Self::Error(text) | Self::Text(text) => text.len(),
-            Self::Bulk(bytes) => bytes.len(),
+            Self::Integer(_) | Self::Null | Self::ArrayHeader(_) => 0,
+            Self::SimpleString(text) => text.len(),
+            Self::Error(text) | Self::VerbatimString(text) => text.len(),
+            Self::BulkString(bytes) => bytes.len(),
             Self::Array(items) | Self::Set(items) | Self::Push(items) => items.iter().map(Self::size).sum(),
             Self::Map(pairs) => pairs.iter().map(|(name, value)| name.size() + value.size()).sum(),
         };
@@ -62,20 +62,20 @@ impl Reply {
             items.iter().for_each(|item| item.encode(version, out));
         };
         match (self, version) {
-            (Self::Set(items), Version::Three) => list(b'~', items),
-            (Self::Push(items), Version::Three) => list(b'>', items),
+            (Self::Set(items), Version::Resp3) => list(b'~', items),
+            (Self::Push(items), Version::Resp3) => list(b'>', items),
             (Self::Array(items) | Self::Set(items) | Self::Push(items), _) => list(b'*', items),
-            (Self::Status(text), _) => line(b'+', text, out),
+            (Self::SimpleString(text), _) => line(b'+', text, out),
             (Self::Error(text), _) => line(b'-', text, out),
             (Self::Integer(integer), _) => number(b':', *integer, out),
-            (Self::Bulk(bytes), _) => bulk(b'$', b"", bytes, out),
-            (Self::Text(text), Version::Two) => bulk(b'$', b"", text.as_bytes(), out),
-            (Self::Text(text), Version::Three) => bulk(b'=', b"txt:", text.as_bytes(), out),
-            (Self::Null, Version::Two) => number(b'$', -1, out),
-            (Self::Null, Version::Three) => line(b'_', "", out),
-            (Self::Head(count), _) => number(b'*', *count, out),
+            (Self::BulkString(bytes), _) => bulk(b'$', b"", bytes, out),
+            (Self::VerbatimString(text), Version::Resp2) => bulk(b'$', b"", text.as_bytes(), out),
+            (Self::VerbatimString(text), Version::Resp3) => bulk(b'=', b"txt:", text.as_bytes(), out),
+            (Self::Null, Version::Resp2) => number(b'$', -1, out),
+            (Self::Null, Version::Resp3) => line(b'_', "", out),
+            (Self::ArrayHeader(count), _) => number(b'*', *count, out),
             (Self::Map(pairs), _) => {
-                let (kind, each) = if version == Version::Two { (b'*', 2) } else { (b'%', 1) };
+                let (kind, each) = if version == Version::Resp2 { (b'*', 2) } else { (b'%', 1) };
                 number(kind, each * pairs.len(), out);
                 pairs
                     .iter()
@@ -88,7 +88,7 @@ impl Reply {
 
 impl From<Option<Bytes>> for Reply {
     fn from(bytes: Option<Bytes>) -> Self {
-        bytes.map_or(Self::Null, Self::Bulk)
+        bytes.map_or(Self::Null, Self::BulkString)
     }
 }
 

@@ -2,7 +2,7 @@
 
 use gramme_resp::{Limits, Parser, Pattern, Reply, Request, Version};
 
-const LIMITS: Limits = Limits { argument: 8, request: 200, is_stranger: false };
+const LIMITS: Limits = Limits { max_argument_bytes: 8, max_request_bytes: 200, is_unauthenticated: false };
 
 fn read(input: &str, limits: Limits) -> Result<Vec<Request>, String> {
     let (mut parser, mut input) = (Parser::default(), input.as_bytes());
@@ -15,7 +15,7 @@ fn command(words: &[&'static str]) -> Request {
 }
 
 #[test]
-fn malformed_requests_have_the_errors_of_redis() {
+fn malformed_requests_return_redis_errors() {
     let long = "1".repeat(70_000);
     for (input, error) in [
         ("*x\r\n", "invalid multibulk length"),
@@ -32,25 +32,29 @@ fn malformed_requests_have_the_errors_of_redis() {
         ("*11\r\n", "unauthenticated multibulk length"),
         ("*1\r\n$16385\r\n", "unauthenticated bulk length"),
     ] {
-        assert_eq!(read(input, Limits { is_stranger: true, ..LIMITS }), Err(error.to_owned()));
+        assert_eq!(read(input, Limits { is_unauthenticated: true, ..LIMITS }), Err(error.to_owned()));
     }
 }
 
 #[test]
-fn typed_lines_are_split_and_empty_requests_skipped() {
+fn inline_commands_are_split_and_empty_requests_skipped() {
     let typed = read("*0\r\n*-1\r\n\r\n set \"a\\x41\\n b\" 'it\\'s' \"\"\n", LIMITS);
     assert_eq!(typed, Ok(vec![command(&["set", "aA\n b", "it's", ""])]));
 }
 
 #[test]
-fn request_after_one_over_the_limits_is_read() {
+fn request_after_oversized_request_is_parsed() {
     let input = format!("*2\r\n$9\r\nflush\r\nal\r\n$1\r\na\r\n*4\r\n{}ping\r\n", "$1\r\na\r\n".repeat(4));
-    assert_eq!(read(&input, LIMITS), Ok(vec![Request::LongArgument, Request::Long, command(&["ping"])]));
+    assert_eq!(
+        read(&input, LIMITS),
+        Ok(vec![Request::ArgumentTooLarge, Request::TooLarge, command(&["ping"])])
+    );
 }
 
 #[test]
-fn claimed_lengths_take_no_memory() {
-    let (mut parser, limits) = (Parser::default(), Limits { argument: 1 << 30, request: 1 << 30, ..LIMITS });
+fn declared_lengths_allocate_no_memory() {
+    let (mut parser, limits) =
+        (Parser::default(), Limits { max_argument_bytes: 1 << 30, max_request_bytes: 1 << 30, ..LIMITS });
     assert_eq!(parser.parse(&mut &b"*1000000\r\n$100000000\r\nabc"[..], limits), Ok(None));
     assert!(parser.memory() < 10);
 }
@@ -67,9 +71,9 @@ fn request_can_be_discarded_at_any_byte() {
 }
 
 #[test]
-fn error_cannot_smuggle_a_second_reply() {
+fn error_text_cannot_inject_second_reply() {
     let mut out = Vec::new();
-    Reply::Error("ERR a\r\n+OK".to_owned()).encode(Version::Two, &mut out);
+    Reply::Error("ERR a\r\n+OK".to_owned()).encode(Version::Resp2, &mut out);
     assert_eq!(out, b"-ERR a  +OK\r\n");
 }
 

@@ -8,7 +8,7 @@ mod paper;
 fn main() {
     for (at, metadata) in paper::METADATA.into_iter().enumerate() {
         let strategy = |number: usize| {
-            format!("{:.3} {:.2}", paper::ours(number, metadata), paper::PAPER[number - 1][at])
+            format!("{:.3} {:.2}", paper::measured_efficiency(number, metadata), paper::PAPER[number - 1][at])
         };
         println!("{metadata} {} {} {}", strategy(1), strategy(2), strategy(3));
     }

@@ -5,7 +5,7 @@ use std::error::Error;
 use std::time::Instant;
 
 use gramme_base::Codec;
-use gramme_ring::{Layout, Member, NodeId, PlanRequest, change::Step, plan};
+use gramme_ring::{Layout, Member, NodeId, PlanRequest, change::LayoutDelta, plan};
 
 const NODES: u64 = 1_000;
 const DEPTH: u8 = 14;
@@ -25,23 +25,24 @@ fn main() -> Result<(), Box<dyn Error>> {
     let (next, millis) = timed(|| plan(&request));
     let next = next?.layout;
     let roster = gramme_ring::change::Roster { members: more, ..layout.roster().clone() };
-    let step = Step { roster: Some(roster), moves: layout.moves_to(&next), ..layout.step() };
-    println!("planning one node more: {millis:.0} ms; {} partitions change owners", step.moves.len());
-    println!("deciding on it: {} bytes in each message that carries it", step.to_bytes().len());
-    let (after, millis) = timed(|| layout.after(&step));
+    let delta =
+        LayoutDelta { roster: Some(roster), changes: layout.changes_to(&next), ..layout.empty_delta() };
+    println!("planning one node more: {millis:.0} ms; {} partitions change owners", delta.changes.len());
+    println!("deciding on it: {} bytes in each message that carries it", delta.to_bytes().len());
+    let (after, millis) = timed(|| layout.apply(&delta));
     let bytes = after?.to_bytes();
     println!(
         "the layout that it makes: {millis:.1} ms; {} bytes to hold, and to tell a node that has missed it",
         bytes.len()
     );
-    let (read, millis) = timed(|| Layout::parse_all(bytes));
+    let (read, millis) = timed(|| Layout::decode_exact(bytes));
     read?;
     println!("reading that: {millis:.1} ms");
     Ok(())
 }
 
 fn timed<T>(work: impl FnOnce() -> T) -> (T, f64) {
-    let began = Instant::now();
-    let done = work();
-    (done, began.elapsed().as_secs_f64() * 1_000.0)
+    let started_at = Instant::now();
+    let result = work();
+    (result, started_at.elapsed().as_secs_f64() * 1_000.0)
 }

@@ -11,12 +11,12 @@ use core::cmp::{Ordering, Reverse};
 
 /// One receiver of slots.
 #[derive(Clone, Copy)]
-pub(crate) struct Share {
+pub(crate) struct Allocation {
     pub(crate) weight: u64,
-    pub(crate) least: u64,
-    pub(crate) most: u64,
+    pub(crate) min: u64,
+    pub(crate) max: u64,
     /// The slots that it has already.
-    pub(crate) has: u64,
+    pub(crate) current: u64,
 }
 
 /// Slots per weight, as a fraction.
@@ -42,51 +42,65 @@ impl PartialOrd for Ratio {
 /// Divides `total` among `shares` so that the largest ratio of slots to weight is as small as the bounds allow, and the
 /// result is as near to what each has as that permits. If the bounds cannot be met, the result adds up to less or more than
 /// `total`. O(total × log n).
-pub(crate) fn apportion(total: u64, shares: &[Share]) -> Vec<u64> {
-    let best = add(shares.iter().map(|share| share.least).collect(), shares, total, |share| share.most);
-    let ratio = |(slots, share): (&u64, &Share)| Ratio { slots: *slots, weight: share.weight };
-    let above_least = best.iter().zip(shares).filter(|(slots, share)| **slots > share.least);
-    let Some(largest) = above_least.map(ratio).max() else { return best };
-    let limit = |share: &Share| {
-        let whole = u128::from(largest.slots) * u128::from(share.weight) / u128::from(largest.weight.max(1));
+pub(crate) fn apportion(total: u64, allocations: &[Allocation]) -> Vec<u64> {
+    let best = assign_until(
+        allocations.iter().map(|allocation| allocation.min).collect(),
+        allocations,
+        total,
+        |allocation| allocation.max,
+    );
+    let ratio = |(slots, allocation): (&u64, &Allocation)| Ratio { slots: *slots, weight: allocation.weight };
+    let above_min = best.iter().zip(allocations).filter(|(slots, allocation)| **slots > allocation.min);
+    let Some(largest) = above_min.map(ratio).max() else { return best };
+    let limit = |allocation: &Allocation| {
+        let scaled =
+            u128::from(largest.slots) * u128::from(allocation.weight) / u128::from(largest.weight.max(1));
         // At most `most`, which fits.
-        (whole.min(u128::from(share.most)) as u64).max(share.least)
+        (scaled.min(u128::from(allocation.max)) as u64).max(allocation.min)
     };
-    let kept = shares.iter().map(|share| share.has.clamp(share.least, limit(share))).collect();
-    let kept = take_away(kept, shares, total);
-    add(kept, shares, total, limit)
+    let kept = allocations
+        .iter()
+        .map(|allocation| allocation.current.clamp(allocation.min, limit(allocation)))
+        .collect();
+    let kept = release_until(kept, allocations, total);
+    assign_until(kept, allocations, total, limit)
 }
 
 /// Gives slots one by one where they weigh least, until there are `total`.
-fn add(mut slots: Vec<u64>, shares: &[Share], total: u64, most: impl Fn(&Share) -> u64) -> Vec<u64> {
-    let next = |at: usize, slots: u64| {
-        let is_free = shares[at].weight > 0 && slots < most(&shares[at]);
-        is_free.then(|| Reverse((Ratio { slots: slots + 1, weight: shares[at].weight }, at)))
+fn assign_until(
+    mut slots: Vec<u64>,
+    allocations: &[Allocation],
+    total: u64,
+    max: impl Fn(&Allocation) -> u64,
+) -> Vec<u64> {
+    let next = |index: usize, slots: u64| {
+        let is_free = allocations[index].weight > 0 && slots < max(&allocations[index]);
+        is_free.then(|| Reverse((Ratio { slots: slots + 1, weight: allocations[index].weight }, index)))
     };
     let mut heap: BinaryHeap<_> =
-        slots.iter().enumerate().filter_map(|(at, slots)| next(at, *slots)).collect();
+        slots.iter().enumerate().filter_map(|(index, slots)| next(index, *slots)).collect();
     let missing = total.saturating_sub(slots.iter().sum());
     for _ in 0..missing {
-        let Some(Reverse((_, at))) = heap.pop() else { break };
-        slots[at] += 1;
-        heap.extend(next(at, slots[at]));
+        let Some(Reverse((_, index))) = heap.pop() else { break };
+        slots[index] += 1;
+        heap.extend(next(index, slots[index]));
     }
     slots
 }
 
 /// Takes slots one by one where they weigh most, until there are no more than `total`.
-fn take_away(mut slots: Vec<u64>, shares: &[Share], total: u64) -> Vec<u64> {
-    let next = |at: usize, slots: u64| {
-        let has_some = slots > shares[at].least && shares[at].weight > 0;
-        has_some.then(|| (Ratio { slots, weight: shares[at].weight }, at))
+fn release_until(mut slots: Vec<u64>, allocations: &[Allocation], total: u64) -> Vec<u64> {
+    let next = |index: usize, slots: u64| {
+        let has_some = slots > allocations[index].min && allocations[index].weight > 0;
+        has_some.then(|| (Ratio { slots, weight: allocations[index].weight }, index))
     };
     let mut heap: BinaryHeap<_> =
-        slots.iter().enumerate().filter_map(|(at, slots)| next(at, *slots)).collect();
+        slots.iter().enumerate().filter_map(|(index, slots)| next(index, *slots)).collect();
     let too_many = slots.iter().sum::<u64>().saturating_sub(total);
     for _ in 0..too_many {
-        let Some((_, at)) = heap.pop() else { break };
-        slots[at] -= 1;
-        heap.extend(next(at, slots[at]));
+        let Some((_, index)) = heap.pop() else { break };
+        slots[index] -= 1;
+        heap.extend(next(index, slots[index]));
     }
     slots
 }
@@ -97,28 +111,31 @@ mod tests {
 
     use super::*;
 
-    const fn share(weight: u64, has: u64) -> Share {
-        Share { weight, least: 0, most: 100, has }
+    const fn allocation(weight: u64, current: u64) -> Allocation {
+        Allocation { weight, min: 0, max: 100, current }
     }
 
     #[test]
-    fn the_fullest_is_as_empty_as_may_be() {
+    fn apportion_minimizes_max_load_per_weight() {
         // The exact shares are 1.43, 1.43, 7.14: rounded to the nearest the first would have two for its one.
-        assert_eq!(apportion(10, &[share(1, 0), share(1, 0), share(5, 0)]), [1, 1, 8]);
-        assert_eq!(apportion(3, &[share(0, 0), share(1, 0), share(2, 0)]), [0, 1, 2]);
+        assert_eq!(apportion(10, &[allocation(1, 0), allocation(1, 0), allocation(5, 0)]), [1, 1, 8]);
+        assert_eq!(apportion(3, &[allocation(0, 0), allocation(1, 0), allocation(2, 0)]), [0, 1, 2]);
     }
 
     #[test]
-    fn who_may_keep_what_it_has_does() {
+    fn apportion_keeps_current_allocation_where_possible() {
         // One of three is two too many, whoever it is.
-        assert_eq!(apportion(7, &[share(1, 2), share(1, 3), share(1, 2)]), [2, 3, 2]);
+        assert_eq!(apportion(7, &[allocation(1, 2), allocation(1, 3), allocation(1, 2)]), [2, 3, 2]);
         // A fourth comes: each gives what is over two.
-        assert_eq!(apportion(8, &[share(1, 3), share(1, 3), share(1, 2), share(1, 0)]), [2, 2, 2, 2]);
+        assert_eq!(
+            apportion(8, &[allocation(1, 3), allocation(1, 3), allocation(1, 2), allocation(1, 0)]),
+            [2, 2, 2, 2]
+        );
     }
 
     #[test]
-    fn bounds_hold() {
-        let bounded = |least, most| Share { weight: 1, least, most, has: 0 };
+    fn apportion_respects_min_and_max() {
+        let bounded = |min, max| Allocation { weight: 1, min, max, current: 0 };
         assert_eq!(apportion(9, &[bounded(0, 2), bounded(5, 9), bounded(0, 9)]), [2, 5, 2]);
         assert_eq!(apportion(9, &[bounded(0, 2), bounded(0, 3)]), vec![2, 3]);
         assert_eq!(apportion(1, &[bounded(2, 2), bounded(1, 3)]), vec![2, 1]);

@@ -20,10 +20,10 @@ use crate::NodeId;
 /// Where a partition stands between two sets of owners.
 ///
 /// ```
-/// use gramme_ring::{change::{Entry, Evidence, Quorums}, NodeId};
+/// use gramme_ring::{change::{Entry, TransferProgress, Quorums}, NodeId};
 /// let [a, b, c, d] = [1, 2, 3, 4].map(NodeId);
-/// let (quorums, mut evidence) = (Quorums::majority, Evidence::default());
-/// let joining = Entry::Settled(vec![a, b, c]).begin(vec![a, b, d]).expect("nothing else changes");
+/// let (quorums, mut evidence) = (Quorums::majority, TransferProgress::default());
+/// let joining = Entry::Stable(vec![a, b, c]).start_transfer(vec![a, b, d]).expect("nothing else changes");
 /// assert_eq!((joining.read_set(), joining.write_sets().len()), (&[a, b, c][..], 2));
 /// assert_eq!(joining.next(quorums, &evidence), None);
 /// evidence.fenced = [a, b].into();
@@ -33,13 +33,13 @@ use crate::NodeId;
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-pub enum Entry {
+pub enum Assignment {
     /// These nodes own it.
-    Settled(Vec<NodeId>),
+    Stable(Vec<NodeId>),
     /// The new owners take writes beside the old ones, and copy the data.
-    Joining { from: Vec<NodeId>, to: Vec<NodeId> },
+    WriteBothReadOld { from: Vec<NodeId>, to: Vec<NodeId> },
     /// Readers ask the new owners. Writes still go to both.
-    Leaving { from: Vec<NodeId>, to: Vec<NodeId> },
+    WriteBothReadNew { from: Vec<NodeId>, to: Vec<NodeId> },
 }
 
 /// The R and W of the smallest strict read and write that any client may use.
@@ -59,28 +59,30 @@ impl Quorums {
 
 /// What is known of the replicas of a partition that moves.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Evidence {
+pub struct TransferProgress {
     /// Replicas that have durably adopted the present decision, and count. An amnesiac replica fences nothing.
     pub fenced: BTreeSet<NodeId>,
-    /// New owners that durably have all that [`Entry::sources`] fenced old owners held.
+    /// New owners that durably have all that [`Entry::required_sources`] fenced old owners held.
     pub complete: BTreeSet<NodeId>,
     /// Owners that are gone for good. Where not enough others are left, all that are left are enough.
-    pub gone: BTreeSet<NodeId>,
+    pub lost: BTreeSet<NodeId>,
 }
 
-impl Evidence {
-    fn left(&self, nodes: &[NodeId]) -> usize {
-        nodes.iter().filter(|node| !self.gone.contains(node)).count()
+impl TransferProgress {
+    fn surviving_count(&self, nodes: &[NodeId]) -> usize {
+        nodes.iter().filter(|node| !self.lost.contains(node)).count()
     }
 }
 
-impl Entry {
+impl Assignment {
     /// The sets of owners. A write needs W of each.
     #[must_use]
     pub fn write_sets(&self) -> Vec<&[NodeId]> {
         match self {
-            Self::Settled(owners) => [&owners[..]].to_vec(),
-            Self::Joining { from, to } | Self::Leaving { from, to } => [&from[..], &to[..]].to_vec(),
+            Self::Stable(owners) => [&owners[..]].to_vec(),
+            Self::WriteBothReadOld { from, to } | Self::WriteBothReadNew { from, to } => {
+                [&from[..], &to[..]].to_vec()
+            }
         }
     }
 
@@ -88,33 +90,33 @@ impl Entry {
     #[must_use]
     pub fn read_set(&self) -> &[NodeId] {
         match self {
-            Self::Settled(owners) | Self::Joining { from: owners, .. } | Self::Leaving { to: owners, .. } => {
-                owners
-            }
+            Self::Stable(owners)
+            | Self::WriteBothReadOld { from: owners, .. }
+            | Self::WriteBothReadNew { to: owners, .. } => owners,
         }
     }
 
     /// Whether its owners do not change.
     #[must_use]
-    pub const fn is_settled(&self) -> bool {
-        matches!(self, Self::Settled(_))
+    pub const fn is_stable(&self) -> bool {
+        matches!(self, Self::Stable(_))
     }
 
     /// All nodes that store it: old owners and new ones, each once.
-    pub fn holders(&self) -> impl Iterator<Item = NodeId> + Clone + '_ {
+    pub fn all_owners(&self) -> impl Iterator<Item = NodeId> + Clone + '_ {
         let (first, second) = match self {
-            Self::Settled(owners) => (owners, &[][..]),
-            Self::Joining { from, to } | Self::Leaving { from, to } => (from, &to[..]),
+            Self::Stable(owners) => (owners, &[][..]),
+            Self::WriteBothReadOld { from, to } | Self::WriteBothReadNew { from, to } => (from, &to[..]),
         };
         first.iter().chain(second.iter().filter(|node| !first.contains(node))).copied()
     }
 
     /// Whether a node is an owner, old or new. Requests to other nodes are refused.
     #[must_use]
-    pub fn is_member(&self, node: NodeId) -> bool {
+    pub fn is_owner(&self, node: NodeId) -> bool {
         match self {
-            Self::Settled(owners) => owners.contains(&node),
-            Self::Joining { from, to } | Self::Leaving { from, to } => {
+            Self::Stable(owners) => owners.contains(&node),
+            Self::WriteBothReadOld { from, to } | Self::WriteBothReadNew { from, to } => {
                 from.contains(&node) || to.contains(&node)
             }
         }
@@ -123,16 +125,16 @@ impl Entry {
     /// From how many old owners a new one must have everything, itself counted if it is one: so many that any W of them
     /// include one.
     #[must_use]
-    pub const fn sources(replicas: usize, quorums: Quorums) -> usize {
+    pub const fn required_sources(replicas: usize, quorums: Quorums) -> usize {
         (replicas + 1).saturating_sub(quorums.w)
     }
 
     /// Begins a change, if none is under way.
     #[must_use]
-    pub fn begin(&self, to: Vec<NodeId>) -> Option<Self> {
+    pub fn start_transfer(&self, to: Vec<NodeId>) -> Option<Self> {
         match self {
-            Self::Settled(from) => Some(Self::Joining { from: from.clone(), to }),
-            Self::Joining { .. } | Self::Leaving { .. } => None,
+            Self::Stable(from) => Some(Self::WriteBothReadOld { from: from.clone(), to }),
+            Self::WriteBothReadOld { .. } | Self::WriteBothReadNew { .. } => None,
         }
     }
 
@@ -143,33 +145,41 @@ impl Entry {
     /// and W new ones are complete, or more if any R of them must include one. Leaving ends once no reader of an earlier
     /// decision reaches R old owners.
     #[must_use]
-    pub fn next(&self, quorums: impl Fn(usize) -> Quorums, evidence: &Evidence) -> Option<Self> {
-        let count =
-            |nodes: &[NodeId], of: &BTreeSet<NodeId>| nodes.iter().filter(|node| of.contains(node)).count();
-        let may = match self {
-            Self::Settled(_) => false,
-            Self::Joining { from, to } => {
+    pub fn next_stage(
+        &self,
+        quorums: impl Fn(usize) -> Quorums,
+        progress: &TransferProgress,
+    ) -> Option<Self> {
+        let count = |nodes: &[NodeId], subset: &BTreeSet<NodeId>| {
+            nodes.iter().filter(|node| subset.contains(node)).count()
+        };
+        let can_advance = match self {
+            Self::Stable(_) => false,
+            Self::WriteBothReadOld { from, to } => {
                 let (old, new) = (quorums(from.len()), quorums(to.len()));
                 let complete = new.w.max((to.len() + 1).saturating_sub(new.r));
-                count(from, &evidence.fenced) >= Self::sources(from.len(), old).min(evidence.left(from))
-                    && count(to, &evidence.complete) >= complete.min(evidence.left(to))
+                count(from, &progress.fenced)
+                    >= Self::required_sources(from.len(), old).min(progress.surviving_count(from))
+                    && count(to, &progress.complete) >= complete.min(progress.surviving_count(to))
             }
-            Self::Leaving { from, .. } => {
+            Self::WriteBothReadNew { from, .. } => {
                 let fences = (from.len() + 1).saturating_sub(quorums(from.len()).r);
-                count(from, &evidence.fenced) >= fences.min(evidence.left(from))
+                count(from, &progress.fenced) >= fences.min(progress.surviving_count(from))
             }
         };
-        if may { self.advanced() } else { None }
+        if can_advance { self.advanced() } else { None }
     }
 
     /// The way back. Joining ends at once, as the old owners have everything. Leaving goes the other way without copying, as
     /// both sets have every write. A settled partition can only be moved again.
     #[must_use]
-    pub fn abort(&self) -> Option<Self> {
+    pub fn cancel(&self) -> Option<Self> {
         match self {
-            Self::Settled(_) => None,
-            Self::Joining { from, .. } => Some(Self::Settled(from.clone())),
-            Self::Leaving { from, to } => Some(Self::Leaving { from: to.clone(), to: from.clone() }),
+            Self::Stable(_) => None,
+            Self::WriteBothReadOld { from, .. } => Some(Self::Stable(from.clone())),
+            Self::WriteBothReadNew { from, to } => {
+                Some(Self::WriteBothReadNew { from: to.clone(), to: from.clone() })
+            }
         }
     }
 }
@@ -182,7 +192,7 @@ mod tests {
 
     const QUORUMS: Quorums = Quorums { r: 2, w: 2 };
 
-    const fn two_of(_: usize) -> Quorums {
+    const fn fixed_quorums(_: usize) -> Quorums {
         QUORUMS
     }
 
@@ -194,16 +204,20 @@ mod tests {
         ids.iter().copied().map(NodeId).collect()
     }
 
-    fn joining() -> Entry {
-        Entry::Joining { from: list(&[1, 2, 3]), to: list(&[4, 5, 6]) }
+    fn read_old_stage() -> Assignment {
+        Assignment::WriteBothReadOld { from: list(&[1, 2, 3]), to: list(&[4, 5, 6]) }
     }
 
     #[test]
-    fn readers_go_over_when_old_writers_are_refused_and_new_owners_are_complete() {
+    fn reads_switch_when_old_owners_are_fenced_and_new_are_complete() {
         let next = |fenced: &[u64], complete: &[u64]| {
-            joining().next(
-                two_of,
-                &Evidence { fenced: set(fenced), complete: set(complete), ..Evidence::default() },
+            read_old_stage().next_stage(
+                fixed_quorums,
+                &TransferProgress {
+                    fenced: set(fenced),
+                    complete: set(complete),
+                    ..TransferProgress::default()
+                },
             )
         };
         // Two old owners and two new ones are needed. Other nodes do not count.
@@ -214,31 +228,43 @@ mod tests {
         }
         assert_eq!(
             next(&[1, 3], &[4, 6]),
-            Some(Entry::Leaving { from: list(&[1, 2, 3]), to: list(&[4, 5, 6]) })
+            Some(Assignment::WriteBothReadNew { from: list(&[1, 2, 3]), to: list(&[4, 5, 6]) })
         );
     }
 
     /// With W = 1 a single replica may have a write: all must be fenced, copied and complete.
     #[test]
-    fn small_quorums_need_more_of_the_others() {
+    fn small_quorums_require_more_fenced_and_complete_owners() {
         let quorums = Quorums { r: 3, w: 1 };
-        assert_eq!((Entry::sources(3, quorums), Entry::sources(3, QUORUMS)), (3, 2));
-        let two = Evidence { fenced: set(&[1, 2]), complete: set(&[4, 5, 6]), ..Evidence::default() };
-        assert_eq!(joining().next(|_| quorums, &two), None);
-        assert!(joining().next(|_| quorums, &Evidence { fenced: set(&[1, 2, 3]), ..two.clone() }).is_some());
+        assert_eq!(
+            (Assignment::required_sources(3, quorums), Assignment::required_sources(3, QUORUMS)),
+            (3, 2)
+        );
+        let two = TransferProgress {
+            fenced: set(&[1, 2]),
+            complete: set(&[4, 5, 6]),
+            ..TransferProgress::default()
+        };
+        assert_eq!(read_old_stage().next_stage(|_| quorums, &two), None);
+        assert!(
+            read_old_stage()
+                .next_stage(|_| quorums, &TransferProgress { fenced: set(&[1, 2, 3]), ..two.clone() })
+                .is_some()
+        );
         // R = 1: any of M may be asked alone.
-        let all = Evidence { fenced: set(&[1]), complete: set(&[4, 5]), ..Evidence::default() };
-        assert_eq!(joining().next(|_| Quorums { r: 1, w: 3 }, &all), None);
-        let all = Evidence { complete: set(&[4, 5, 6]), ..all };
-        assert!(joining().next(|_| Quorums { r: 1, w: 3 }, &all).is_some());
+        let all =
+            TransferProgress { fenced: set(&[1]), complete: set(&[4, 5]), ..TransferProgress::default() };
+        assert_eq!(read_old_stage().next_stage(|_| Quorums { r: 1, w: 3 }, &all), None);
+        let all = TransferProgress { complete: set(&[4, 5, 6]), ..all };
+        assert!(read_old_stage().next_stage(|_| Quorums { r: 1, w: 3 }, &all).is_some());
     }
 
     /// One of three is gone: a write that it acknowledged may be at either of the others, so both count.
     #[test]
-    fn nobody_waits_for_who_is_gone_and_all_others_count() {
-        let next = |fenced: &[u64], complete: &[u64], gone: &[u64]| {
-            let evidence = Evidence { fenced: set(fenced), complete: set(complete), gone: set(gone) };
-            joining().next(two_of, &evidence).is_some()
+    fn transfer_skips_lost_owners_and_requires_all_survivors() {
+        let next = |fenced: &[u64], complete: &[u64], lost: &[u64]| {
+            let progress = TransferProgress { fenced: set(fenced), complete: set(complete), lost: set(lost) };
+            read_old_stage().next_stage(fixed_quorums, &progress).is_some()
         };
         assert!(!next(&[1], &[4, 5], &[3]) && next(&[1, 2], &[4, 5], &[3]));
         assert!(!next(&[], &[4, 5], &[2, 3]) && next(&[1], &[4, 5], &[2, 3]));
@@ -247,45 +273,62 @@ mod tests {
 
     /// From one replica to three, and back.
     #[test]
-    fn sets_of_different_sizes_have_each_its_own_quorum() {
-        let grows = Entry::Joining { from: list(&[1]), to: list(&[1, 2, 3]) };
-        let next = |entry: &Entry, fenced: &[u64], complete: &[u64]| {
-            let evidence = Evidence { fenced: set(fenced), complete: set(complete), ..Evidence::default() };
-            entry.next(Quorums::majority, &evidence).is_some()
+    fn owner_sets_of_different_sizes_use_separate_quorums() {
+        let grows = Assignment::WriteBothReadOld { from: list(&[1]), to: list(&[1, 2, 3]) };
+        let next = |entry: &Assignment, fenced: &[u64], complete: &[u64]| {
+            let progress = TransferProgress {
+                fenced: set(fenced),
+                complete: set(complete),
+                ..TransferProgress::default()
+            };
+            entry.next_stage(Quorums::majority, &progress).is_some()
         };
         assert!(!next(&grows, &[1], &[1]) && next(&grows, &[1], &[1, 3]));
-        let shrinks = Entry::Joining { from: list(&[1, 2, 3]), to: list(&[1]) };
+        let shrinks = Assignment::WriteBothReadOld { from: list(&[1, 2, 3]), to: list(&[1]) };
         assert!(!next(&shrinks, &[1], &[1]) && next(&shrinks, &[1, 2], &[1]));
     }
 
     #[test]
-    fn old_owners_are_let_go_when_old_readers_are_refused() {
-        let leaving = Entry::Leaving { from: list(&[1, 2, 3]), to: list(&[3, 4, 5]) };
-        let next =
-            |fenced: &[u64]| leaving.next(two_of, &Evidence { fenced: set(fenced), ..Evidence::default() });
+    fn transfer_finishes_when_old_readers_are_fenced() {
+        let read_new = Assignment::WriteBothReadNew { from: list(&[1, 2, 3]), to: list(&[3, 4, 5]) };
+        let next = |fenced: &[u64]| {
+            read_new.next_stage(
+                fixed_quorums,
+                &TransferProgress { fenced: set(fenced), ..TransferProgress::default() },
+            )
+        };
         assert_eq!((next(&[3]), next(&[3, 4, 5])), (None, None));
-        assert_eq!(next(&[1, 3]), Some(Entry::Settled(list(&[3, 4, 5]))));
-        assert_eq!(Entry::Settled(list(&[1])).next(two_of, &Evidence::default()), None);
-    }
-
-    #[test]
-    fn the_way_back_keeps_both_sets_where_readers_have_left_the_old_one() {
-        assert_eq!(joining().abort(), Some(Entry::Settled(list(&[1, 2, 3]))));
-        let leaving = Entry::Leaving { from: list(&[1, 2, 3]), to: list(&[4, 5, 6]) };
-        assert_eq!(leaving.abort(), Some(Entry::Leaving { from: list(&[4, 5, 6]), to: list(&[1, 2, 3]) }));
-        assert_eq!(Entry::Settled(vec![]).abort(), None);
-        assert_eq!((joining().begin(list(&[1])), leaving.begin(list(&[1]))), (None, None));
-    }
-
-    #[test]
-    fn both_sets_take_writes_and_one_is_read() {
-        let leaving = Entry::Leaving { from: list(&[1, 2]), to: list(&[2, 3]) };
+        assert_eq!(next(&[1, 3]), Some(Assignment::Stable(list(&[3, 4, 5]))));
         assert_eq!(
-            (leaving.write_sets(), leaving.read_set()),
+            Assignment::Stable(list(&[1])).next_stage(fixed_quorums, &TransferProgress::default()),
+            None
+        );
+    }
+
+    #[test]
+    fn cancel_after_read_switch_keeps_both_owner_sets() {
+        assert_eq!(read_old_stage().cancel(), Some(Assignment::Stable(list(&[1, 2, 3]))));
+        let read_new = Assignment::WriteBothReadNew { from: list(&[1, 2, 3]), to: list(&[4, 5, 6]) };
+        assert_eq!(
+            read_new.cancel(),
+            Some(Assignment::WriteBothReadNew { from: list(&[4, 5, 6]), to: list(&[1, 2, 3]) })
+        );
+        assert_eq!(Assignment::Stable(vec![]).cancel(), None);
+        assert_eq!(
+            (read_old_stage().start_transfer(list(&[1])), read_new.start_transfer(list(&[1]))),
+            (None, None)
+        );
+    }
+
+    #[test]
+    fn transfer_writes_to_both_sets_and_reads_one() {
+        let read_new = Assignment::WriteBothReadNew { from: list(&[1, 2]), to: list(&[2, 3]) };
+        assert_eq!(
+            (read_new.write_sets(), read_new.read_set()),
             (vec![&list(&[1, 2])[..], &list(&[2, 3])], &list(&[2, 3])[..])
         );
         assert!(
-            leaving.is_member(NodeId(1)) && leaving.is_member(NodeId(3)) && !leaving.is_member(NodeId(4))
+            read_new.is_owner(NodeId(1)) && read_new.is_owner(NodeId(3)) && !read_new.is_owner(NodeId(4))
         );
     }
 }

@@ -12,10 +12,10 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 use gramme_base::{Codec, DecodeError};
 
-use crate::assignment::Entry;
-use crate::layout::Held;
-use crate::layout::{Rank, Roster};
-use crate::delta::{Move, Step};
+use crate::assignment::Assignment;
+use crate::delta::{LayoutDelta, PartitionChange};
+use crate::layout::PartitionEntry;
+use crate::layout::{LayoutId, Roster};
 use crate::{Layout, MAX_DEPTH, Member, NodeId, PartitionId};
 
 impl Codec for NodeId {
@@ -25,8 +25,8 @@ impl Codec for NodeId {
         self.0.encode_to(out);
     }
 
-    fn parse(input: &mut Bytes) -> Result<Self, DecodeError> {
-        u64::parse(input).map(Self)
+    fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
+        u64::decode_from(input).map(Self)
     }
 }
 
@@ -38,8 +38,8 @@ impl Codec for PartitionId {
         self.depth.encode_to(out);
     }
 
-    fn parse(input: &mut Bytes) -> Result<Self, DecodeError> {
-        let (prefix, depth) = (u32::parse(input)?, u8::parse(input)?);
+    fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
+        let (prefix, depth) = (u32::decode_from(input)?, u8::decode_from(input)?);
         let fits = depth <= MAX_DEPTH && prefix >> depth == 0;
         if fits { Ok(Self { prefix, depth }) } else { Err(DecodeError::Malformed) }
     }
@@ -48,52 +48,52 @@ impl Codec for PartitionId {
 gramme_base::structs! {
     Member { id: NodeId, weight: u32, zone: String }
     Roster { members: Vec<Member>, leaving: Vec<NodeId>, removed: Vec<NodeId> }
-    Rank { generation: u32, version: u64 }
-    Step { rank: Rank, replicas: u8, roster: Option<Roster>, moves: Vec<(u32, Move)> }
+    LayoutId { generation: u32, version: u64 }
+    LayoutDelta { layout_id: LayoutId, replicas: u8, roster: Option<Roster>, changes: Vec<(u32, PartitionChange)> }
 }
 
-gramme_base::enums! { Move { Begin(to) = 1, Next = 2, Abort = 3, Split = 4 } }
+gramme_base::enums! { PartitionChange { Start(to) = 1, Advance = 2, Cancel = 3, Split = 4 } }
 
 /// The number of splits shares a byte with the depth, which is at most 16.
 const SPLITS_SHIFT: u8 = 5;
 
-const SETTLED: u8 = 1;
-const JOINING: u8 = 2;
-const LEAVING: u8 = 3;
+const STAGE_STABLE: u8 = 1;
+const STAGE_WRITE_BOTH_READ_OLD: u8 = 2;
+const STAGE_WRITE_BOTH_READ_NEW: u8 = 3;
 
 impl Codec for Layout {
     const MIN_SIZE: usize = 34;
 
     fn encode_to(&self, out: &mut Vec<u8>) {
-        self.rank.encode_to(out);
+        self.id.encode_to(out);
         (self.depth | self.splits << SPLITS_SHIFT).encode_to(out);
-        self.replicas.encode_to(out);
+        self.replication_factor.encode_to(out);
         self.roster.encode_to(out);
-        for Held { epoch, entry } in &self.partitions {
+        for PartitionEntry { epoch, entry: assignment } in &self.partitions {
             epoch.encode_to(out);
-            let stage = match entry {
-                Entry::Settled(_) => SETTLED,
-                Entry::Joining { .. } => JOINING,
-                Entry::Leaving { .. } => LEAVING,
+            let stage = match assignment {
+                Assignment::Stable(_) => STAGE_STABLE,
+                Assignment::WriteBothReadOld { .. } => STAGE_WRITE_BOTH_READ_OLD,
+                Assignment::WriteBothReadNew { .. } => STAGE_WRITE_BOTH_READ_NEW,
             };
             out.push(stage);
-            entry.write_sets().into_iter().for_each(|set| self.encode_owners(set, out));
+            assignment.write_sets().into_iter().for_each(|set| self.encode_owners(set, out));
         }
     }
 
-    fn parse(input: &mut Bytes) -> Result<Self, DecodeError> {
-        let rank = Rank::parse(input)?;
-        let (depths, replicas) = (u8::parse(input)?, u8::parse(input)?);
+    fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
+        let layout_id = LayoutId::decode_from(input)?;
+        let (depths, replication_factor) = (u8::decode_from(input)?, u8::decode_from(input)?);
         let (depth, splits) = (depths & ((1 << SPLITS_SHIFT) - 1), depths >> SPLITS_SHIFT);
-        let roster = Roster::parse(input)?;
+        let roster = Roster::decode_from(input)?;
         // Each partition takes at least eleven bytes.
         if depth > MAX_DEPTH || input.len() >> depth < 11 {
             return Err(DecodeError::Malformed);
         }
-        let held = |_| parse_held(&roster, input);
-        let partitions = (0..1_u32 << depth).map(held).collect::<Result<_, _>>()?;
-        let layout = Self { rank, depth, splits, replicas, roster, partitions };
-        layout.checked().map_err(|_| DecodeError::Malformed)
+        let decode_entry = |_| decode_partition_entry(&roster, input);
+        let partitions = (0..1_u32 << depth).map(decode_entry).collect::<Result<_, _>>()?;
+        let layout = Self { id: layout_id, depth, splits, replication_factor, roster, partitions };
+        layout.validate().map_err(|_| DecodeError::Malformed)
     }
 }
 
@@ -110,23 +110,27 @@ impl Layout {
     }
 }
 
-fn parse_held(roster: &Roster, input: &mut Bytes) -> Result<Held, DecodeError> {
-    let epoch = u64::parse(input)?;
+fn decode_partition_entry(roster: &Roster, input: &mut Bytes) -> Result<PartitionEntry, DecodeError> {
+    let epoch = u64::decode_from(input)?;
     let owners = |input: &mut Bytes| {
-        let count = u8::parse(input)?;
+        let count = u8::decode_from(input)?;
         let owner = |_| {
-            let at = usize::from(u16::parse(input)?);
+            let at = usize::from(u16::decode_from(input)?);
             let member = roster.members.get(at).map(|member| member.id);
             let removed = || roster.removed.get(at - roster.members.len()).copied();
             member.or_else(removed).ok_or(DecodeError::Malformed)
         };
         (0..count).map(owner).collect::<Result<Vec<_>, _>>()
     };
-    let entry = match u8::parse(input)? {
-        SETTLED => Entry::Settled(owners(input)?),
-        JOINING => Entry::Joining { from: owners(input)?, to: owners(input)? },
-        LEAVING => Entry::Leaving { from: owners(input)?, to: owners(input)? },
+    let assignment = match u8::decode_from(input)? {
+        STAGE_STABLE => Assignment::Stable(owners(input)?),
+        STAGE_WRITE_BOTH_READ_OLD => {
+            Assignment::WriteBothReadOld { from: owners(input)?, to: owners(input)? }
+        }
+        STAGE_WRITE_BOTH_READ_NEW => {
+            Assignment::WriteBothReadNew { from: owners(input)?, to: owners(input)? }
+        }
         _ => return Err(DecodeError::Malformed),
     };
-    Ok(Held { epoch, entry })
+    Ok(PartitionEntry { epoch, entry: assignment })
 }

@@ -7,47 +7,47 @@
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
-use crate::assignment::Entry;
-use crate::layout::Held;
-use crate::layout::{Rank, Roster};
+use crate::assignment::Assignment;
+use crate::layout::PartitionEntry;
+use crate::layout::{LayoutId, Roster};
 use crate::{Layout, LayoutError, Member, NodeId};
 
 /// What becomes of one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Move {
+pub enum PartitionChange {
     /// It begins to move to these owners.
-    Begin(Vec<NodeId>),
+    Start(Vec<NodeId>),
     /// It goes on to its next stage.
-    Next,
+    Advance,
     /// It goes back.
-    Abort,
+    Cancel,
     /// All partitions are cut in two. This must be the step's only move, of partition 0, and no partition may be moving.
     Split,
 }
 
 /// What makes the next layout.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Step {
+pub struct LayoutDelta {
     /// The rank of the layout that it makes, one version after the layout that it follows.
-    pub rank: Rank,
+    pub layout_id: LayoutId,
     /// N from now on.
     pub replicas: u8,
     /// The members from now on, if they change.
     pub roster: Option<Roster>,
     /// The moves of partitions, by prefix.
-    pub moves: Vec<(u32, Move)>,
+    pub changes: Vec<(u32, PartitionChange)>,
 }
 
 /// Why a step does not follow a layout. Nothing was changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum StepError {
+pub enum DeltaError {
     /// It follows another layout.
     #[error("it follows another layout")]
-    Base,
+    WrongBase,
     /// A partition cannot do that from where it stands.
     #[error("partition {0:x} cannot do that from where it stands")]
-    Move(u32),
+    InvalidTransition(u32),
     /// The result would not be a valid layout.
     #[error("the result is not a valid layout: {0}")]
     Layout(#[from] LayoutError),
@@ -56,67 +56,77 @@ pub enum StepError {
 impl Layout {
     /// A step from this layout that changes nothing yet.
     #[must_use]
-    pub const fn step(&self) -> Step {
-        Step { rank: self.rank.next(), replicas: self.replicas, roster: None, moves: Vec::new() }
+    pub const fn empty_delta(&self) -> LayoutDelta {
+        LayoutDelta {
+            layout_id: self.id.next(),
+            replicas: self.replication_factor,
+            roster: None,
+            changes: Vec::new(),
+        }
     }
 
     /// The layout that a step makes of this one. O(partitions).
     ///
     /// # Errors
-    /// [`StepError`] if it cannot follow.
-    pub fn after(&self, step: &Step) -> Result<Self, StepError> {
-        if step.rank != self.rank.next() {
-            return Err(StepError::Base);
+    /// [`DeltaError`] if it cannot follow.
+    pub fn apply(&self, delta: &LayoutDelta) -> Result<Self, DeltaError> {
+        if delta.layout_id != self.id.next() {
+            return Err(DeltaError::WrongBase);
         }
         let mut next = self.clone();
-        (next.rank, next.replicas) = (step.rank, step.replicas);
-        if let Some(roster) = &step.roster {
+        (next.id, next.replication_factor) = (delta.layout_id, delta.replicas);
+        if let Some(roster) = &delta.roster {
             next.roster = roster.clone();
         }
-        if let [(0, Move::Split)] = step.moves[..] {
+        if let [(0, PartitionChange::Split)] = delta.changes[..] {
             return next.split();
         }
-        for (prefix, change) in &step.moves {
-            let wrong = StepError::Move(*prefix);
-            let held = next.partitions.get_mut(*prefix as usize).ok_or(wrong)?;
-            if held.epoch == step.rank.version {
-                return Err(wrong);
+        for (prefix, change) in &delta.changes {
+            let error = DeltaError::InvalidTransition(*prefix);
+            let partition_entry = next.partitions.get_mut(*prefix as usize).ok_or(error)?;
+            if partition_entry.epoch == delta.layout_id.version {
+                return Err(error);
             }
-            held.entry = match change {
-                Move::Begin(to) => held.entry.begin(to.clone()),
-                Move::Next => held.entry.advanced(),
-                Move::Abort => held.entry.abort(),
-                Move::Split => None,
+            partition_entry.entry = match change {
+                PartitionChange::Start(to) => partition_entry.entry.start_transfer(to.clone()),
+                PartitionChange::Advance => partition_entry.entry.advanced(),
+                PartitionChange::Cancel => partition_entry.entry.cancel(),
+                PartitionChange::Split => None,
             }
-            .ok_or(wrong)?;
-            held.epoch = step.rank.version;
+            .ok_or(error)?;
+            partition_entry.epoch = delta.layout_id.version;
         }
-        next.give_up(&self.roster);
-        Ok(next.checked()?)
+        next.remove_lost(&self.roster);
+        Ok(next.validate()?)
     }
 
     /// Partitions with an owner that was a member before and is removed now get a new epoch: fewer of their owners must
     /// answer from now on.
-    fn give_up(&mut self, before: &Roster) {
+    fn remove_lost(&mut self, before: &Roster) {
         let removed = &self.roster.removed;
-        let gone: Vec<NodeId> =
+        let lost: Vec<NodeId> =
             removed.iter().copied().filter(|id| before.removed.binary_search(id).is_err()).collect();
-        let names_any = |held: &&mut Held| gone.iter().any(|node| held.entry.is_member(*node));
-        self.partitions.iter_mut().filter(names_any).for_each(|held| held.epoch = self.rank.version);
+        let has_lost_owner = |partition_entry: &&mut PartitionEntry| {
+            lost.iter().any(|node| partition_entry.entry.is_owner(*node))
+        };
+        self.partitions
+            .iter_mut()
+            .filter(has_lost_owner)
+            .for_each(|partition_entry| partition_entry.epoch = self.id.version);
     }
 
     /// Twice as many partitions. Both halves belong to the owners of the whole.
-    fn split(mut self) -> Result<Self, StepError> {
-        if let Some((partition, _)) = self.moving().next() {
-            return Err(StepError::Move(partition.prefix));
+    fn split(mut self) -> Result<Self, DeltaError> {
+        if let Some((partition, _)) = self.transferring().next() {
+            return Err(DeltaError::InvalidTransition(partition.prefix));
         }
         (self.depth, self.splits) = (self.depth + 1, self.splits + 1);
-        let halves = |held: Held| {
-            let half = Held { epoch: self.rank.version, ..held };
+        let halves = |partition_entry: PartitionEntry| {
+            let half = PartitionEntry { epoch: self.id.version, ..partition_entry };
             [half.clone(), half]
         };
         self.partitions = self.partitions.into_iter().flat_map(halves).collect();
-        Ok(self.checked()?)
+        Ok(self.validate()?)
     }
 
     /// The step that returns the partitions that are still being copied, and lets members stay that were to leave. `None` if no
@@ -124,55 +134,64 @@ impl Layout {
     /// ask of their new owners go on, so some may have more owners than others. N is never less than the most of these: a
     /// request for all owners of a partition asks for at most N.
     #[must_use]
-    pub fn back(&self) -> Option<Step> {
-        let is_copied = |entry: &Entry| matches!(entry, Entry::Joining { .. });
-        let copied = self.moving().filter(|(_, entry)| is_copied(entry));
-        let moves: Vec<_> = copied.map(|(partition, _)| (partition.prefix, Move::Abort)).collect();
-        if moves.is_empty() {
+    pub fn cancel_transfers(&self) -> Option<LayoutDelta> {
+        let is_copying = |assignment: &Assignment| matches!(assignment, Assignment::WriteBothReadOld { .. });
+        let copying = self.transferring().filter(|(_, assignment)| is_copying(assignment));
+        let changes: Vec<_> =
+            copying.map(|(partition, _)| (partition.prefix, PartitionChange::Cancel)).collect();
+        if changes.is_empty() {
             return None;
         }
         // At most 255 own a partition.
-        let owners = |partition| self.owners(partition).count();
-        let most = self.partitions().map(owners).max().unwrap_or_default() as u8;
-        let stays = || Roster { leaving: Vec::new(), ..self.roster.clone() };
-        let roster = (!self.roster.leaving.is_empty()).then(stays);
-        Some(Step { moves, roster, replicas: most.max(self.replicas), ..self.step() })
+        let owners = |partition| self.read_owners(partition).count();
+        let max_owners = self.partitions().map(owners).max().unwrap_or_default() as u8;
+        let without_leaving = || Roster { leaving: Vec::new(), ..self.roster.clone() };
+        let roster = (!self.roster.leaving.is_empty()).then(without_leaving);
+        Some(LayoutDelta {
+            changes,
+            roster,
+            replicas: max_owners.max(self.replication_factor),
+            ..self.empty_delta()
+        })
     }
 
     /// The moves towards another placement: each partition whose owners differ begins to move.
     #[must_use]
-    pub fn moves_to(&self, target: &Self) -> Vec<(u32, Move)> {
+    pub fn changes_to(&self, target: &Self) -> Vec<(u32, PartitionChange)> {
         let pairs = self.partitions.iter().zip(&target.partitions).enumerate();
         let differing = pairs.filter(|(_, (now, then))| now.entry.read_set() != then.entry.read_set());
         // At most 65,536 of them.
         differing
-            .map(|(prefix, (_, then))| (prefix as u32, Move::Begin(then.entry.read_set().to_vec())))
+            .map(|(prefix, (_, then))| {
+                (prefix as u32, PartitionChange::Start(then.entry.read_set().to_vec()))
+            })
             .collect()
     }
 
     /// This layout with one node in the place of another. A plan that replaces a node starts from it, so that nothing else
     /// moves.
     #[must_use]
-    pub fn renamed(&self, old: NodeId, new: NodeId) -> Self {
+    pub fn with_node_replaced(&self, old: NodeId, new: NodeId) -> Self {
         let mut next = self.clone();
-        for held in &mut next.partitions {
-            let owners = held.entry.read_set().iter().map(|&owner| if owner == old { new } else { owner });
-            held.entry = Entry::Settled(owners.collect());
+        for partition_entry in &mut next.partitions {
+            let owners =
+                partition_entry.entry.read_set().iter().map(|&owner| if owner == old { new } else { owner });
+            partition_entry.entry = Assignment::Stable(owners.collect());
         }
         next
     }
 
     /// Whether a node owns nothing, and is to own nothing.
     #[must_use]
-    pub fn is_bare(&self, node: NodeId) -> bool {
-        !self.partitions.iter().any(|held| held.entry.is_member(node))
+    pub fn owns_nothing(&self, node: NodeId) -> bool {
+        !self.partitions.iter().any(|partition_entry| partition_entry.entry.is_owner(node))
     }
 }
 
 impl Roster {
     /// How many members may own partitions.
     #[must_use]
-    pub fn able(&self) -> usize {
+    pub fn eligible_member_count(&self) -> usize {
         self.members.iter().filter(|member| self.as_planned(member).weight > 0).count()
     }
 
@@ -185,30 +204,32 @@ impl Roster {
 
     /// The same without these members, which are gone for good. If only members that were to leave are left, they stay.
     #[must_use]
-    pub fn without(&self, gone: &BTreeSet<NodeId>) -> Self {
+    pub fn without(&self, lost: &BTreeSet<NodeId>) -> Self {
         let mut roster = self.clone();
-        roster.members.retain(|member| !gone.contains(&member.id));
-        roster.leaving.retain(|node| !gone.contains(node));
-        if roster.able() == 0 {
+        roster.members.retain(|member| !lost.contains(&member.id));
+        roster.leaving.retain(|node| !lost.contains(node));
+        if roster.eligible_member_count() == 0 {
             roster.leaving.clear();
         }
-        if roster.able() == 0 {
-            roster.members.iter_mut().for_each(|member| member.weight = Member::USUAL_WEIGHT);
+        if roster.eligible_member_count() == 0 {
+            roster.members.iter_mut().for_each(|member| member.weight = Member::DEFAULT_WEIGHT);
         }
-        roster.removed.extend(gone);
+        roster.removed.extend(lost);
         roster.removed.sort_unstable();
         roster.removed.dedup();
         roster
     }
 }
 
-impl Entry {
+impl Assignment {
     /// The next stage, whatever the evidence.
     pub(crate) fn advanced(&self) -> Option<Self> {
         match self {
-            Self::Settled(_) => None,
-            Self::Joining { from, to } => Some(Self::Leaving { from: from.clone(), to: to.clone() }),
-            Self::Leaving { to, .. } => Some(Self::Settled(to.clone())),
+            Self::Stable(_) => None,
+            Self::WriteBothReadOld { from, to } => {
+                Some(Self::WriteBothReadNew { from: from.clone(), to: to.clone() })
+            }
+            Self::WriteBothReadNew { to, .. } => Some(Self::Stable(to.clone())),
         }
     }
 }
@@ -231,116 +252,142 @@ mod tests {
         Layout::new(1, 1, 3, members, &[0, 1, 2, 1, 2, 3]).expect("sound")
     }
 
-    fn stepped(layout: &Layout, moves: Vec<(u32, Move)>) -> Result<Layout, StepError> {
-        layout.after(&Step { moves, ..layout.step() })
+    fn apply_changes(layout: &Layout, changes: Vec<(u32, PartitionChange)>) -> Result<Layout, DeltaError> {
+        layout.apply(&LayoutDelta { changes, ..layout.empty_delta() })
     }
 
     #[test]
-    fn a_partition_goes_through_its_stages_and_its_epoch_follows() {
+    fn partition_epoch_advances_with_each_stage() {
         let before = layout();
-        let joining = stepped(&before, vec![(0, Move::Begin(list(&[1, 2, 4])))]).expect("it may begin");
-        assert_eq!((joining.epoch(FIRST).version, joining.version(), joining.moving().count()), (2, 2, 1));
-        assert!(joining.owners(FIRST).eq(list(&[1, 2, 3])) && joining.is_holder(FIRST, NodeId(4)));
-        assert_eq!(joining.preference_list(FIRST), list(&[1, 2, 3, 4]));
+        let read_old = apply_changes(&before, vec![(0, PartitionChange::Start(list(&[1, 2, 4])))])
+            .expect("it may begin");
+        assert_eq!(
+            (read_old.epoch(FIRST).version, read_old.version(), read_old.transferring().count()),
+            (2, 2, 1)
+        );
+        assert!(read_old.read_owners(FIRST).eq(list(&[1, 2, 3])) && read_old.is_any_owner(FIRST, NodeId(4)));
+        assert_eq!(read_old.preference_list(FIRST), list(&[1, 2, 3, 4]));
         let other = PartitionId { prefix: 1, depth: 1 };
-        assert_eq!(joining.epoch(other).version, 1, "another partition's epoch stays");
-        let leaving = stepped(&joining, vec![(0, Move::Next)]).expect("it may go on");
-        assert!(leaving.owners(FIRST).eq(list(&[1, 2, 4])));
-        let settled = stepped(&leaving, vec![(0, Move::Next)]).expect("it may go on");
-        assert_eq!((settled.epoch(FIRST).version, settled.moving().count()), (4, 0));
-        assert!(settled.is_holder(FIRST, NodeId(4)) && !settled.is_holder(FIRST, NodeId(3)));
-        let back = stepped(&joining, vec![(0, Move::Abort)]).expect("it may go back");
-        assert!(back.owners(FIRST).eq(before.owners(FIRST)) && !back.is_holder(FIRST, NodeId(4)));
+        assert_eq!(read_old.epoch(other).version, 1, "another partition's epoch stays");
+        let read_new = apply_changes(&read_old, vec![(0, PartitionChange::Advance)]).expect("it may go on");
+        assert!(read_new.read_owners(FIRST).eq(list(&[1, 2, 4])));
+        let stable = apply_changes(&read_new, vec![(0, PartitionChange::Advance)]).expect("it may go on");
+        assert_eq!((stable.epoch(FIRST).version, stable.transferring().count()), (4, 0));
+        assert!(stable.is_any_owner(FIRST, NodeId(4)) && !stable.is_any_owner(FIRST, NodeId(3)));
+        let cancel = apply_changes(&read_old, vec![(0, PartitionChange::Cancel)]).expect("it may go back");
+        assert!(
+            cancel.read_owners(FIRST).eq(before.read_owners(FIRST)) && !cancel.is_any_owner(FIRST, NodeId(4))
+        );
     }
 
     #[test]
-    fn n_is_never_less_than_the_owners_of_a_partition() {
+    fn replication_factor_is_at_least_owner_count_after_cancel() {
         let before = layout();
-        let all = |to: &[u64], moves: &[u32]| {
-            moves.iter().map(|prefix| (*prefix, Move::Begin(list(to)))).collect::<Vec<_>>()
+        let all = |to: &[u64], changes: &[u32]| {
+            changes.iter().map(|prefix| (*prefix, PartitionChange::Start(list(to)))).collect::<Vec<_>>()
         };
-        let back = |layout: &Layout| layout.after(&layout.back().expect("it moves")).expect("it may go back");
-        assert_eq!(before.back(), None);
+        let cancel = |layout: &Layout| {
+            layout.apply(&layout.cancel_transfers().expect("it moves")).expect("it may go back")
+        };
+        assert_eq!(before.cancel_transfers(), None);
         for (replicas, to) in [(4, &[1, 2, 3, 4][..]), (2, &[2, 3])] {
-            let changed = Step { replicas, moves: all(to, &[0, 1]), ..before.step() };
-            let moving = before.after(&changed).expect("it may begin");
-            assert_eq!((moving.replicas(), back(&moving).replicas()), (replicas, replicas.max(3)));
+            let changed = LayoutDelta { replicas, changes: all(to, &[0, 1]), ..before.empty_delta() };
+            let transferring = before.apply(&changed).expect("it may begin");
+            assert_eq!(
+                (transferring.replication_factor(), cancel(&transferring).replication_factor()),
+                (replicas, replicas.max(3))
+            );
             // One has arrived, and stays. So does one that readers ask of its new owners.
-            let next = |layout: &Layout| stepped(layout, vec![(0, Move::Next)]).expect("it may go on");
-            assert_eq!(back(&next(&next(&moving))).replicas(), replicas.max(3));
-            assert_eq!(back(&next(&moving)).moving().count(), 1);
+            let next = |layout: &Layout| {
+                apply_changes(layout, vec![(0, PartitionChange::Advance)]).expect("it may go on")
+            };
+            assert_eq!(cancel(&next(&next(&transferring))).replication_factor(), replicas.max(3));
+            assert_eq!(cancel(&next(&transferring)).transferring().count(), 1);
         }
     }
 
     #[test]
-    fn a_split_leaves_keys_where_they_are() {
-        let whole = layout();
-        let split = stepped(&whole, vec![(0, Move::Split)]).expect("nothing moves");
-        assert_eq!((split.depth(), split.splits()), (whole.depth() + 1, 1));
+    fn split_keeps_key_ownership() {
+        let unsplit = layout();
+        let split = apply_changes(&unsplit, vec![(0, PartitionChange::Split)]).expect("nothing moves");
+        assert_eq!((split.depth(), split.splits()), (unsplit.depth() + 1, 1));
         for hash in (0..64).map(|part| crate::KeyHash(part << 58)) {
-            let (before, after) = (whole.partition_of(hash), split.partition_of(hash));
-            assert!(whole.owners(before).eq(split.owners(after)) && after.before(1) == before);
-            assert!(before.halves().contains(&after) && after.contains(hash));
-            assert_eq!(split.epoch(after), split.rank(), "whoever has not heard of it is refused");
+            let (before, after) = (unsplit.partition_of(hash), split.partition_of(hash));
+            assert!(unsplit.read_owners(before).eq(split.read_owners(after)) && after.ancestor(1) == before);
+            assert!(before.split().contains(&after) && after.contains(hash));
+            assert_eq!(split.epoch(after), split.id(), "whoever has not heard of it is refused");
         }
-        let moving = stepped(&whole, vec![(0, Move::Begin(list(&[1, 2, 4])))]).expect("it may begin");
-        assert_eq!(stepped(&moving, vec![(0, Move::Split)]), Err(StepError::Move(0)));
-        assert_eq!(stepped(&whole, vec![(1, Move::Split)]), Err(StepError::Move(1)));
-        let mut most = split;
-        while let Ok(next) = stepped(&most, vec![(0, Move::Split)]) {
-            most = next;
+        let transferring = apply_changes(&unsplit, vec![(0, PartitionChange::Start(list(&[1, 2, 4])))])
+            .expect("it may begin");
+        assert_eq!(
+            apply_changes(&transferring, vec![(0, PartitionChange::Split)]),
+            Err(DeltaError::InvalidTransition(0))
+        );
+        assert_eq!(
+            apply_changes(&unsplit, vec![(1, PartitionChange::Split)]),
+            Err(DeltaError::InvalidTransition(1))
+        );
+        let mut deepest = split;
+        while let Ok(next) = apply_changes(&deepest, vec![(0, PartitionChange::Split)]) {
+            deepest = next;
         }
-        assert_eq!(most.splits(), crate::partitioner::MAX_SPLITS);
+        assert_eq!(deepest.splits(), crate::partitioner::MAX_SPLITS);
     }
 
     #[test]
-    fn what_cannot_follow_is_refused() {
+    fn invalid_delta_is_rejected() {
         let layout = layout();
-        let refused = |moves| stepped(&layout, moves).expect_err("it cannot follow");
-        assert_eq!(refused(vec![(0, Move::Next)]), StepError::Move(0));
-        assert_eq!(refused(vec![(2, Move::Next)]), StepError::Move(2));
-        assert_eq!(refused(vec![(0, Move::Begin(list(&[1, 2, 9])))]), LayoutError::Owners.into());
-        assert_eq!(refused(vec![(0, Move::Begin(list(&[1, 1, 2])))]), LayoutError::Owners.into());
-        assert_eq!(refused(vec![(0, Move::Begin(vec![]))]), LayoutError::Owners.into());
-        let twice = vec![(0, Move::Begin(list(&[1, 2, 4]))), (0, Move::Next)];
-        assert_eq!(refused(twice), StepError::Move(0));
-        let late = Step { rank: layout.rank().next().next(), ..layout.step() };
-        assert_eq!(layout.after(&late), Err(StepError::Base));
-        assert_eq!(layout.after(&Step { rank: Rank::new(2, 2), ..layout.step() }), Err(StepError::Base));
+        let rejected = |changes| apply_changes(&layout, changes).expect_err("it cannot follow");
+        assert_eq!(rejected(vec![(0, PartitionChange::Advance)]), DeltaError::InvalidTransition(0));
+        assert_eq!(rejected(vec![(2, PartitionChange::Advance)]), DeltaError::InvalidTransition(2));
+        assert_eq!(rejected(vec![(0, PartitionChange::Start(list(&[1, 2, 9])))]), LayoutError::Owners.into());
+        assert_eq!(rejected(vec![(0, PartitionChange::Start(list(&[1, 1, 2])))]), LayoutError::Owners.into());
+        assert_eq!(rejected(vec![(0, PartitionChange::Start(vec![]))]), LayoutError::Owners.into());
+        let twice = vec![(0, PartitionChange::Start(list(&[1, 2, 4]))), (0, PartitionChange::Advance)];
+        assert_eq!(rejected(twice), DeltaError::InvalidTransition(0));
+        let late = LayoutDelta { layout_id: layout.id().next().next(), ..layout.empty_delta() };
+        assert_eq!(layout.apply(&late), Err(DeltaError::WrongBase));
+        assert_eq!(
+            layout.apply(&LayoutDelta { layout_id: LayoutId::new(2, 2), ..layout.empty_delta() }),
+            Err(DeltaError::WrongBase)
+        );
     }
 
     /// It stays in the sets, so that quorums keep their size, and whoever asks who is there does not see it.
     #[test]
-    fn an_owner_that_is_gone_for_good_is_named_until_others_have_its_place() {
+    fn removed_owner_stays_in_assignment_until_replaced() {
         let before = layout();
         let roster = before.roster().without(&[NodeId(1)].into());
-        let after = before.after(&Step { roster: Some(roster), ..before.step() }).expect("it may go");
+        let after =
+            before.apply(&LayoutDelta { roster: Some(roster), ..before.empty_delta() }).expect("it may go");
         let other = PartitionId { prefix: 1, depth: 1 };
-        assert_eq!(after.entry(FIRST).map(Entry::read_set), Some(&list(&[1, 2, 3])[..]));
-        assert!(after.owners(FIRST).eq(list(&[2, 3])) && !after.is_holder(FIRST, NodeId(1)));
+        assert_eq!(after.assignment(FIRST).map(Assignment::read_set), Some(&list(&[1, 2, 3])[..]));
+        assert!(after.read_owners(FIRST).eq(list(&[2, 3])) && !after.is_any_owner(FIRST, NodeId(1)));
         assert_eq!(after.preference_list(FIRST), list(&[2, 3, 4]));
         assert_eq!((after.epoch(FIRST).version, after.epoch(other).version), (2, 1));
         let bytes = gramme_base::Codec::to_bytes(&after);
-        assert_eq!(gramme_base::Codec::parse_all(bytes), Ok(after.clone()));
-        assert!(after.lacks_owners() && !before.lacks_owners());
-        let moved = stepped(&after, vec![(0, Move::Begin(list(&[4, 2, 3])))]).expect("it may begin");
-        let moved = stepped(&moved, vec![(0, Move::Next)]).expect("it may go on");
-        let moved = stepped(&moved, vec![(0, Move::Next)]).expect("it may go on");
-        assert!(!moved.lacks_owners());
+        assert_eq!(gramme_base::Codec::decode_exact(bytes), Ok(after.clone()));
+        assert!(after.is_under_replicated() && !before.is_under_replicated());
+        let moved =
+            apply_changes(&after, vec![(0, PartitionChange::Start(list(&[4, 2, 3])))]).expect("it may begin");
+        let moved = apply_changes(&moved, vec![(0, PartitionChange::Advance)]).expect("it may go on");
+        let moved = apply_changes(&moved, vec![(0, PartitionChange::Advance)]).expect("it may go on");
+        assert!(!moved.is_under_replicated());
     }
 
     #[test]
-    fn whoever_holds_nothing_may_go() {
-        let settled = Layout::new(1, 1, 1, (1..=2).map(|id| Member::new(NodeId(id))).collect(), &[0, 0])
+    fn member_without_partitions_can_be_removed_permanently() {
+        let stable = Layout::new(1, 1, 1, (1..=2).map(|id| Member::new(NodeId(id))).collect(), &[0, 0])
             .expect("sound");
-        assert!(settled.is_bare(NodeId(2)) && !settled.is_bare(NodeId(1)));
-        let mut roster = settled.roster().clone();
+        assert!(stable.owns_nothing(NodeId(2)) && !stable.owns_nothing(NodeId(1)));
+        let mut roster = stable.roster().clone();
         roster.removed = vec![roster.members.remove(1).id];
-        let gone = settled.after(&Step { roster: Some(roster), ..settled.step() }).expect("it may go");
-        assert!(gone.is_removed(NodeId(2)) && !gone.is_member(NodeId(2)));
-        let mut both = gone.roster().clone();
+        let removed =
+            stable.apply(&LayoutDelta { roster: Some(roster), ..stable.empty_delta() }).expect("it may go");
+        assert!(removed.is_removed(NodeId(2)) && !removed.is_member(NodeId(2)));
+        let mut both = removed.roster().clone();
         both.members.push(Member::new(NodeId(2)));
-        let step = Step { roster: Some(both), ..gone.step() };
-        assert_eq!(gone.after(&step), Err(LayoutError::Members.into()), "gone for good");
+        let delta = LayoutDelta { roster: Some(both), ..removed.empty_delta() };
+        assert_eq!(removed.apply(&delta), Err(LayoutError::Members.into()), "gone for good");
     }
 }

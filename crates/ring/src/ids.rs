@@ -4,7 +4,7 @@ use core::fmt;
 use core::str::FromStr;
 
 /// A node's id, shown as 16 hexadecimal digits. In a Gramme cluster it is the first 64 bits of the hash of the node's public
-/// key; [`named`](Self::named) makes one from a name.
+/// key; [`from_name`](Self::from_name) makes one from a name.
 ///
 /// ```
 /// use gramme_ring::NodeId;
@@ -22,7 +22,7 @@ impl NodeId {
     ///
     /// Among a million names, two have the same id with a chance of one in forty million.
     #[must_use]
-    pub fn named(name: &str) -> Self {
+    pub fn from_name(name: &str) -> Self {
         let hash = blake3::hash(name.as_bytes());
         Self(hash.as_bytes().first_chunk().map_or(0, |first| u64::from_be_bytes(*first)))
     }

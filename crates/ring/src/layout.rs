@@ -1,14 +1,14 @@
 //! Who owns what: the record that nodes agree on.
 //!
 //! A layout is data that is decided once and passed on to everybody, never computed by each node for itself. It says at
-//! which stage each partition is ([`Entry`]), and which version decided that last: the partition's epoch. `step.rs` says how
+//! which stage each partition is ([`Assignment`]), and which version decided that last: the partition's epoch. `step.rs` says how
 //! one layout follows from another.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use crate::assignment::Entry;
+use crate::assignment::Assignment;
 use crate::partitioner::MAX_SPLITS;
 use crate::{KeyHash, MAX_DEPTH, NodeId, PartitionId};
 
@@ -25,29 +25,29 @@ pub struct Member {
 
 impl Member {
     /// The weight of a node if none is set.
-    pub const USUAL_WEIGHT: u32 = 100;
+    pub const DEFAULT_WEIGHT: u32 = 100;
 
     /// A node of the usual weight, in the zone without a name.
     #[must_use]
     pub const fn new(id: NodeId) -> Self {
-        Self { id, weight: Self::USUAL_WEIGHT, zone: String::new() }
+        Self { id, weight: Self::DEFAULT_WEIGHT, zone: String::new() }
     }
 
     /// The same for a machine that is known by its name.
     #[must_use]
-    pub fn named(name: &str) -> Self {
-        Self::new(NodeId::named(name))
+    pub fn from_name(name: &str) -> Self {
+        Self::new(NodeId::from_name(name))
     }
 
     /// In this zone.
     #[must_use]
-    pub fn in_zone(self, zone: impl Into<String>) -> Self {
+    pub fn with_zone(self, zone: impl Into<String>) -> Self {
         Self { zone: zone.into(), ..self }
     }
 
     /// With this weight.
     #[must_use]
-    pub const fn weighing(mut self, weight: u32) -> Self {
+    pub const fn with_weight(mut self, weight: u32) -> Self {
         self.weight = weight;
         self
     }
@@ -68,24 +68,24 @@ pub struct Roster {
 /// A partition in a layout.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-pub(crate) struct Held {
+pub(crate) struct PartitionEntry {
     /// The version that decided on it last.
     pub(crate) epoch: u64,
-    pub(crate) entry: Entry,
+    pub(crate) entry: Assignment,
 }
 
 /// Tells which of two layouts is later: the one of the higher generation, and within one generation that of the higher
 /// version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-pub struct Rank {
+pub struct LayoutId {
     /// Higher after each forced layout.
     pub generation: u32,
     /// One higher with each layout.
     pub version: u64,
 }
 
-impl Rank {
+impl LayoutId {
     /// The rank of a layout.
     #[must_use]
     pub const fn new(generation: u32, version: u64) -> Self {
@@ -103,13 +103,13 @@ impl Rank {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(remote = "Self"))]
 pub struct Layout {
-    pub(crate) rank: Rank,
+    pub(crate) id: LayoutId,
     pub(crate) depth: u8,
     pub(crate) splits: u8,
-    pub(crate) replicas: u8,
+    pub(crate) replication_factor: u8,
     pub(crate) roster: Roster,
     /// By prefix.
-    pub(crate) partitions: Vec<Held>,
+    pub(crate) partitions: Vec<PartitionEntry>,
 }
 
 #[cfg(feature = "serde")]
@@ -123,7 +123,7 @@ impl serde::Serialize for Layout {
 #[cfg(feature = "serde")]
 impl<'de> serde::Deserialize<'de> for Layout {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Self::deserialize(deserializer)?.checked().map_err(serde::de::Error::custom)
+        Self::deserialize(deserializer)?.validate().map_err(serde::de::Error::custom)
     }
 }
 
@@ -156,42 +156,47 @@ impl Layout {
     pub fn new(
         version: u64,
         depth: u8,
-        replicas: u8,
+        replication_factor: u8,
         members: Vec<Member>,
-        slots: &[u16],
+        owner_indices: &[u16],
     ) -> Result<Self, LayoutError> {
         if depth > MAX_DEPTH {
             return Err(LayoutError::Depth);
         }
-        let per_partition = usize::from(replicas);
-        if replicas == 0 || members.len() < per_partition || slots.len() != per_partition << depth {
+        let per_partition = usize::from(replication_factor);
+        if replication_factor == 0
+            || members.len() < per_partition
+            || owner_indices.len() != per_partition << depth
+        {
             return Err(LayoutError::Counts);
         }
-        let id = |&slot: &u16| members.get(usize::from(slot)).map(|member| member.id);
-        let entry = |owners: &[u16]| {
+        let id = |&index: &u16| members.get(usize::from(index)).map(|member| member.id);
+        let make_entry = |owners: &[u16]| {
             let owners = owners.iter().map(id).collect::<Option<Vec<_>>>().ok_or(LayoutError::Owners)?;
-            Ok(Held { epoch: 1, entry: Entry::Settled(owners) })
+            Ok(PartitionEntry { epoch: 1, entry: Assignment::Stable(owners) })
         };
-        let partitions = slots.chunks(per_partition).map(entry).collect::<Result<_, _>>()?;
+        let partitions = owner_indices.chunks(per_partition).map(make_entry).collect::<Result<_, _>>()?;
         let roster = Roster { members, ..Roster::default() };
-        Self { rank: Rank::new(1, version), depth, splits: 0, replicas, roster, partitions }.checked()
+        Self { id: LayoutId::new(1, version), depth, splits: 0, replication_factor, roster, partitions }
+            .validate()
     }
 
     /// The layout, if it is valid.
-    pub(crate) fn checked(self) -> Result<Self, LayoutError> {
+    pub(crate) fn validate(self) -> Result<Self, LayoutError> {
         let Roster { members, leaving, removed } = &self.roster;
         if self.depth > MAX_DEPTH || self.splits > MAX_SPLITS.min(self.depth) {
             return Err(LayoutError::Depth);
         }
-        if self.replicas == 0
+        if self.replication_factor == 0
             || members.is_empty()
             || members.len() + removed.len() > usize::from(u16::MAX)
             || self.partitions.len() != 1 << self.depth
         {
             return Err(LayoutError::Counts);
         }
-        let is_decided = |held: &Held| (1..=self.rank.version).contains(&held.epoch);
-        if self.rank.version == u64::MAX || !self.partitions.iter().all(is_decided) {
+        let is_decided =
+            |partition_entry: &PartitionEntry| (1..=self.id.version).contains(&partition_entry.epoch);
+        if self.id.version == u64::MAX || !self.partitions.iter().all(is_decided) {
             return Err(LayoutError::Version);
         }
         let is_sorted = |ids: &[NodeId]| ids.windows(2).all(|pair| pair[0] < pair[1]);
@@ -201,31 +206,31 @@ impl Layout {
         if !are_sorted || !is_sorted(leaving) || !is_sorted(removed) || !fits {
             return Err(LayoutError::Members);
         }
-        let is_sound = |set: &[NodeId]| {
+        let is_valid_set = |set: &[NodeId]| {
             let known = set.iter().all(|owner| self.is_member(*owner) || self.is_removed(*owner));
             let fits = !set.is_empty() && set.len() <= usize::from(u8::MAX);
             known && fits && set.iter().enumerate().all(|(at, owner)| !set[..at].contains(owner))
         };
-        let mut sets = self.partitions.iter().flat_map(|held| held.entry.write_sets());
-        if sets.all(is_sound) { Ok(self) } else { Err(LayoutError::Owners) }
+        let mut sets = self.partitions.iter().flat_map(|partition_entry| partition_entry.entry.write_sets());
+        if sets.all(is_valid_set) { Ok(self) } else { Err(LayoutError::Owners) }
     }
 
     /// The generation. Higher after a forced layout.
     #[must_use]
     pub const fn generation(&self) -> u32 {
-        self.rank.generation
+        self.id.generation
     }
 
     /// The version. Each layout's is one higher than the last one's.
     #[must_use]
     pub const fn version(&self) -> u64 {
-        self.rank.version
+        self.id.version
     }
 
     /// The rank, which tells which of two layouts is later.
     #[must_use]
-    pub const fn rank(&self) -> Rank {
-        self.rank
+    pub const fn id(&self) -> LayoutId {
+        self.id
     }
 
     /// How many bits of the hash name a partition.
@@ -242,8 +247,8 @@ impl Layout {
 
     /// N: how many owners each partition has, or will have.
     #[must_use]
-    pub const fn replicas(&self) -> u8 {
-        self.replicas
+    pub const fn replication_factor(&self) -> u8 {
+        self.replication_factor
     }
 
     /// The members, by id.
@@ -286,92 +291,102 @@ impl Layout {
     /// The partition that `hash` lies in.
     #[must_use]
     pub const fn partition_of(&self, hash: KeyHash) -> PartitionId {
-        PartitionId::of(hash, self.depth)
+        PartitionId::from_hash(hash, self.depth)
     }
 
     /// The owners of the key with this hash, in the order in which to ask them.
     pub fn owners_of(&self, hash: KeyHash) -> impl Iterator<Item = NodeId> + Clone + '_ {
-        self.owners(self.partition_of(hash))
+        self.read_owners(self.partition_of(hash))
     }
 
-    fn held(&self, partition: PartitionId) -> Option<&Held> {
+    fn partition_entry(&self, partition: PartitionId) -> Option<&PartitionEntry> {
         self.partitions.get(partition.prefix as usize).filter(|_| partition.depth == self.depth)
     }
 
     /// The stage of a partition. `None` for one of another depth.
     #[must_use]
-    pub fn entry(&self, partition: PartitionId) -> Option<&Entry> {
-        self.held(partition).map(|held| &held.entry)
+    pub fn assignment(&self, partition: PartitionId) -> Option<&Assignment> {
+        self.partition_entry(partition).map(|partition_entry| &partition_entry.entry)
     }
 
     /// The decision that a partition's owners are of: the generation, and the version that changed them last. Version 0 for
     /// a partition of another depth.
     #[must_use]
-    pub fn epoch(&self, partition: PartitionId) -> Rank {
-        Rank::new(self.rank.generation, self.held(partition).map_or(0, |held| held.epoch))
+    pub fn epoch(&self, partition: PartitionId) -> LayoutId {
+        LayoutId::new(
+            self.id.generation,
+            self.partition_entry(partition).map_or(0, |partition_entry| partition_entry.epoch),
+        )
     }
 
     /// Partitions whose owners change, with their stages.
-    pub fn moving(&self) -> impl Iterator<Item = (PartitionId, &Entry)> {
-        let moving = self.partitions().zip(&self.partitions).filter(|(_, held)| !held.entry.is_settled());
-        moving.map(|(partition, held)| (partition, &held.entry))
+    pub fn transferring(&self) -> impl Iterator<Item = (PartitionId, &Assignment)> {
+        let transferring = self
+            .partitions()
+            .zip(&self.partitions)
+            .filter(|(_, partition_entry)| !partition_entry.entry.is_stable());
+        transferring.map(|(partition, partition_entry)| (partition, &partition_entry.entry))
     }
 
     /// Those of a set of owners that are not gone for good.
-    fn left<'a>(&'a self, set: &'a [NodeId]) -> impl Iterator<Item = NodeId> + Clone + 'a {
+    fn surviving<'a>(&'a self, set: &'a [NodeId]) -> impl Iterator<Item = NodeId> + Clone + 'a {
         set.iter().copied().filter(|node| !self.is_removed(*node))
     }
 
     /// The owners of `partition` that readers ask, in order. None for a partition of another depth.
-    pub fn owners(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> + Clone + '_ {
-        self.left(self.entry(partition).map_or(&[][..], Entry::read_set))
+    pub fn read_owners(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> + Clone + '_ {
+        self.surviving(self.assignment(partition).map_or(&[][..], Assignment::read_set))
     }
 
     /// All owners of a partition, old and new, each once.
-    pub fn holders(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> + Clone + '_ {
-        let holders = self.entry(partition).into_iter().flat_map(Entry::holders);
-        holders.filter(|node| !self.is_removed(*node))
+    pub fn all_owners(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> + Clone + '_ {
+        let owners = self.assignment(partition).into_iter().flat_map(Assignment::all_owners);
+        owners.filter(|node| !self.is_removed(*node))
     }
 
     /// How many partitions each node holds, which is its share of the keys. Those that hold none are left out.
     #[must_use]
-    pub fn shares(&self) -> BTreeMap<NodeId, u32> {
-        let mut shares = BTreeMap::new();
-        for holder in self.partitions().flat_map(|partition| self.holders(partition)) {
-            *shares.entry(holder).or_default() += 1;
+    pub fn partitions_per_node(&self) -> BTreeMap<NodeId, u32> {
+        let mut counts = BTreeMap::new();
+        for owner in self.partitions().flat_map(|partition| self.all_owners(partition)) {
+            *counts.entry(owner).or_default() += 1;
         }
-        shares
+        counts
     }
 
     /// All owners of a partition, old and new, without `node`.
-    pub fn holders_but(
+    pub fn other_owners(
         &self,
         partition: PartitionId,
         node: NodeId,
     ) -> impl Iterator<Item = NodeId> + Clone + '_ {
-        self.holders(partition).filter(move |&id| id != node)
+        self.all_owners(partition).filter(move |&id| id != node)
     }
 
     /// Whether a partition is still to get owners in place of some that are gone for good. O(partitions) if any node was
     /// ever removed.
     #[must_use]
-    pub fn lacks_owners(&self) -> bool {
-        let is_gone = |node| self.is_removed(node);
+    pub fn is_under_replicated(&self) -> bool {
+        let is_removed = |node| self.is_removed(node);
         !self.roster.removed.is_empty()
-            && self.partitions.iter().any(|held| held.entry.holders().any(is_gone))
+            && self
+                .partitions
+                .iter()
+                .any(|partition_entry| partition_entry.entry.all_owners().any(is_removed))
     }
 
     /// Whether `node` is an owner of a partition, old or new.
     #[must_use]
-    pub fn is_holder(&self, partition: PartitionId, node: NodeId) -> bool {
-        self.entry(partition).is_some_and(|entry| entry.is_member(node)) && !self.is_removed(node)
+    pub fn is_any_owner(&self, partition: PartitionId, node: NodeId) -> bool {
+        self.assignment(partition).is_some_and(|assignment| assignment.is_owner(node))
+            && !self.is_removed(node)
     }
 
     /// The slot that `node` holds in `partition`, if readers ask it.
     #[must_use]
-    pub fn slot_of(&self, partition: PartitionId, node: NodeId) -> Option<u8> {
+    pub fn replica_index(&self, partition: PartitionId, node: NodeId) -> Option<u8> {
         // At most 255 owners, since `replicas` is a u8.
-        self.owners(partition).position(|owner| owner == node).map(|slot| slot as u8)
+        self.read_owners(partition).position(|owner| owner == node).map(|index| index as u8)
     }
 
     /// Every node in the order in which the paper (sections 4.3 and 4.6) walks the ring. First come the owners that readers
@@ -379,23 +394,25 @@ impl Layout {
     /// come first, in an order that each partition has for itself. O(S log S).
     #[must_use]
     pub fn preference_list(&self, partition: PartitionId) -> Vec<NodeId> {
-        let Some(entry) = self.entry(partition) else { return Vec::new() };
-        let owners: Vec<NodeId> = self.owners(partition).collect();
+        let Some(assignment) = self.assignment(partition) else { return Vec::new() };
+        let owners: Vec<NodeId> = self.read_owners(partition).collect();
         let zone = |id: NodeId| self.member(id).map(|member| &member.zone);
         let zones: Vec<_> = owners.iter().map(|&owner| zone(owner)).collect();
-        let others = self.members().iter().filter(|member| !entry.is_member(member.id));
+        let others = self.members().iter().filter(|member| !assignment.is_owner(member.id));
         let mut others: Vec<(bool, u64, NodeId)> = others
-            .map(|member| (zones.contains(&Some(&member.zone)), rank(partition, member.id), member.id))
+            .map(|member| {
+                (zones.contains(&Some(&member.zone)), rendezvous_hash(partition, member.id), member.id)
+            })
             .collect();
         others.sort_unstable();
-        let pending = self.holders(partition).filter(|holder| !owners.contains(holder));
+        let pending = self.all_owners(partition).filter(|owner| !owners.contains(owner));
         owners.iter().copied().chain(pending).chain(others.into_iter().map(|(_, _, id)| id)).collect()
     }
 }
 
 /// A fixed pseudo-random number for a pair, the same on every machine, so that each partition has its own order of nodes
 /// (the finaliser of splitmix64).
-pub(crate) const fn rank(partition: PartitionId, node: NodeId) -> u64 {
+pub(crate) const fn rendezvous_hash(partition: PartitionId, node: NodeId) -> u64 {
     let mut x = node.0
         ^ ((partition.prefix as u64) << 8 | partition.depth as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -5,21 +5,21 @@
 extern crate alloc;
 
 mod apportion;
+mod assignment;
 pub mod change;
 mod codec;
-mod assignment;
+mod delta;
 mod force;
 mod ids;
-mod partitioner;
 mod layout;
 mod moves;
+mod partitioner;
 mod plan;
-mod delta;
 pub mod strategies;
 pub mod transfer;
 
 pub use ids::{NodeId, ParseNodeIdError};
-pub use partitioner::{KeyHash, Keyspace, MAX_DEPTH, PartitionId};
 pub use layout::{Layout, LayoutError, Member};
-pub use moves::Moved;
-pub use plan::{PlanError, PlanRequest, Planned, plan};
+pub use moves::ReplicaMove;
+pub use partitioner::{KeyHash, MAX_DEPTH, PartitionId, Partitioner};
+pub use plan::{PlanError, PlanOutput, PlanRequest, plan};

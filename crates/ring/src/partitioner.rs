@@ -17,11 +17,11 @@ pub struct KeyHash(pub u64);
 /// The hash function of one cluster. Its key is drawn when the cluster is founded and given to nodes and
 /// native clients, so that nobody else can aim keys at one partition.
 #[derive(Clone)]
-pub struct Keyspace {
+pub struct Partitioner {
     placement_key: [u8; 32],
 }
 
-impl Keyspace {
+impl Partitioner {
     /// The keyspace under a cluster's placement key.
     #[must_use]
     pub const fn new(placement_key: [u8; 32]) -> Self {
@@ -42,7 +42,7 @@ impl Keyspace {
     }
 }
 
-impl fmt::Debug for Keyspace {
+impl fmt::Debug for Partitioner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Keyspace { .. }")
     }
@@ -52,7 +52,7 @@ impl fmt::Debug for Keyspace {
 ///
 /// ```
 /// use gramme_ring::{KeyHash, PartitionId};
-/// let partition = PartitionId::of(KeyHash(0xabcd << 48), 8);
+/// let partition = PartitionId::from_hash(KeyHash(0xabcd << 48), 8);
 /// assert_eq!((partition.prefix, partition.depth), (0xab, 8));
 /// assert_eq!(partition.to_string(), "ab/8");
 /// ```
@@ -67,7 +67,7 @@ pub struct PartitionId {
 impl PartitionId {
     /// The partition of depth `depth` that `hash` lies in.
     #[must_use]
-    pub const fn of(hash: KeyHash, depth: u8) -> Self {
+    pub const fn from_hash(hash: KeyHash, depth: u8) -> Self {
         let prefix = if depth == 0 { 0 } else { (hash.0 >> (64 - depth)) as u32 };
         Self { prefix, depth }
     }
@@ -75,7 +75,7 @@ impl PartitionId {
     /// Whether `hash` lies in it.
     #[must_use]
     pub fn contains(self, hash: KeyHash) -> bool {
-        Self::of(hash, self.depth) == self
+        Self::from_hash(hash, self.depth) == self
     }
 
     /// The first and the last hash that lie in it.
@@ -90,14 +90,14 @@ impl PartitionId {
 
     /// The two partitions that a split makes of it.
     #[must_use]
-    pub const fn halves(self) -> [Self; 2] {
+    pub const fn split(self) -> [Self; 2] {
         let depth = self.depth + 1;
         [Self { prefix: self.prefix << 1, depth }, Self { prefix: self.prefix << 1 | 1, depth }]
     }
 
     /// The partition that it was a part of, this many splits ago.
     #[must_use]
-    pub const fn before(self, splits: u8) -> Self {
+    pub const fn ancestor(self, splits: u8) -> Self {
         Self { prefix: self.prefix >> splits, depth: self.depth.saturating_sub(splits) }
     }
 }
@@ -114,9 +114,9 @@ mod tests {
 
     /// All nodes and clients must place keys alike, for ever. The value is from the paper on SipHash (appendix A).
     #[test]
-    fn golden() {
+    fn key_hash_matches_siphash_test_vector() {
         let key: [u8; 15] = core::array::from_fn(|at| at as u8);
         let placement_key = core::array::from_fn(|at| at as u8);
-        assert_eq!(Keyspace::new(placement_key).hash(&key), KeyHash(0xa129_ca61_49be_45e5));
+        assert_eq!(Partitioner::new(placement_key).hash(&key), KeyHash(0xa129_ca61_49be_45e5));
     }
 }

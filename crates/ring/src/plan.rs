@@ -5,7 +5,7 @@
 //! the same layout on every machine.
 //!
 //! Users of Cassandra and Riak were surprised by where random or greedy claims put their data. So the whole plan is made
-//! before anything moves, and [`Planned`] says what it could not satisfy.
+//! before anything moves, and [`PlanOutput`] says what it could not satisfy.
 //!
 //! The method: divide the slots among zones and then nodes, near what each has ([`apportion`](crate::apportion)). Keep of
 //! the previous layout what fits those quotas. Fill the vacancies from the nodes furthest below their quotas. Swap slots
@@ -16,8 +16,8 @@ use alloc::collections::BTreeMap;
 use alloc::vec;
 use alloc::vec::Vec;
 
-use crate::apportion::{Share, apportion};
-use crate::layout::rank;
+use crate::apportion::{Allocation, apportion};
+use crate::layout::rendezvous_hash;
 use crate::{Layout, LayoutError, MAX_DEPTH, Member, NodeId, PartitionId};
 
 /// What to plan for.
@@ -35,13 +35,13 @@ pub struct PlanRequest<'a> {
 
 /// A plan, with what it costs and what it could not satisfy.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Planned {
+pub struct PlanOutput {
     /// The new layout, one version after the previous (the first is version 1).
     pub layout: Layout,
     /// How many of the Q×N slots have another owner than before. 0 without a previous layout.
-    pub moved_slots: usize,
+    pub moved_replicas: usize,
     /// Partitions with more owners in one zone than an even spread over all zones would have.
-    pub crowded: Vec<PartitionId>,
+    pub zone_imbalanced: Vec<PartitionId>,
 }
 
 /// Why there is no plan. Nothing was changed.
@@ -53,10 +53,10 @@ pub enum PlanError {
     TooFewNodes { nodes: usize, replicas: u8 },
     /// The same node twice.
     #[error("node {0} is listed twice")]
-    Duplicate(NodeId),
+    DuplicateNode(NodeId),
     /// The previous layout has another depth.
     #[error("the previous layout has another number of partitions")]
-    Previous,
+    DepthMismatch,
     /// N, the depth or the number of members is out of range.
     #[error("no such layout: {0}")]
     Layout(#[from] LayoutError),
@@ -66,29 +66,29 @@ pub enum PlanError {
 ///
 /// # Errors
 /// [`PlanError`] if no layout can exist or the request contradicts itself.
-pub fn plan(request: &PlanRequest<'_>) -> Result<Planned, PlanError> {
+pub fn plan(request: &PlanRequest<'_>) -> Result<PlanOutput, PlanError> {
     let mut members = request.members.to_vec();
     members.sort_by_key(|member| member.id);
-    check(request, &members)?;
+    validate_request(request, &members)?;
     let mut planner = Planner::new(request, &members);
     if let Some(previous) = request.previous {
-        planner.keep(previous);
+        planner.keep_previous(previous);
         planner.release_excess();
     }
     planner.fill();
-    planner.uncrowd();
-    let crowded = planner.crowded();
+    planner.rebalance_zones();
+    let zone_imbalanced = planner.zone_imbalanced();
     let version = request.previous.map_or(0, Layout::version) + 1;
     let slots: Vec<u16> = planner.slots.into_iter().flatten().collect();
     let mut layout = Layout::new(version, request.depth, request.replicas, members, &slots)?;
     layout.splits = request.previous.map_or(0, Layout::splits);
-    let moved_slots = request.previous.map_or(0, |previous| layout.moved_since(previous).count());
-    Ok(Planned { layout, moved_slots, crowded })
+    let moved_replicas = request.previous.map_or(0, |previous| layout.moves_since(previous).count());
+    Ok(PlanOutput { layout, moved_replicas, zone_imbalanced })
 }
 
-fn check(request: &PlanRequest<'_>, members: &[Member]) -> Result<(), PlanError> {
+fn validate_request(request: &PlanRequest<'_>, members: &[Member]) -> Result<(), PlanError> {
     if let Some(pair) = members.windows(2).find(|pair| pair[0].id == pair[1].id) {
-        return Err(PlanError::Duplicate(pair[0].id));
+        return Err(PlanError::DuplicateNode(pair[0].id));
     }
     if request.depth > MAX_DEPTH {
         return Err(LayoutError::Depth.into());
@@ -101,20 +101,22 @@ fn check(request: &PlanRequest<'_>, members: &[Member]) -> Result<(), PlanError>
         return Err(PlanError::TooFewNodes { nodes, replicas: request.replicas });
     }
     if request.previous.is_some_and(|previous| previous.depth() != request.depth) {
-        return Err(PlanError::Previous);
+        return Err(PlanError::DepthMismatch);
     }
     Ok(())
 }
 
 /// How many slots each member has in the previous layout.
-fn held(previous: Option<&Layout>, members: &[Member]) -> Vec<u64> {
-    let mut held = vec![0; members.len()];
-    for id in previous.into_iter().flat_map(|layout| layout.partitions().flat_map(|id| layout.owners(id))) {
-        if let Ok(at) = members.binary_search_by_key(&id, |member| member.id) {
-            held[at] += 1;
+fn current_replica_counts(previous: Option<&Layout>, members: &[Member]) -> Vec<u64> {
+    let mut current = vec![0; members.len()];
+    for id in
+        previous.into_iter().flat_map(|layout| layout.partitions().flat_map(|id| layout.read_owners(id)))
+    {
+        if let Ok(index) = members.binary_search_by_key(&id, |member| member.id) {
+            current[index] += 1;
         }
     }
-    held
+    current
 }
 
 struct Planner<'a> {
@@ -131,7 +133,7 @@ struct Planner<'a> {
     load: Vec<usize>,
     slots: Vec<Option<u16>>,
     /// Where the last exchange was found. Those before it rarely allow another.
-    exchanged: usize,
+    last_swap: usize,
 }
 
 impl<'a> Planner<'a> {
@@ -152,10 +154,10 @@ impl<'a> Planner<'a> {
             quota: vec![0; members.len()],
             load: vec![0; members.len()],
             slots: vec![None; replicas << request.depth],
-            exchanged: 0,
+            last_swap: 0,
         };
         planner.set_zone_caps();
-        planner.set_quotas(&held(request.previous, members));
+        planner.set_quotas(&current_replica_counts(request.previous, members));
         planner
     }
 
@@ -164,7 +166,9 @@ impl<'a> Planner<'a> {
     }
 
     fn usable_nodes(&self, zone: usize) -> usize {
-        (0..self.members.len()).filter(|&at| self.zones[at] == zone && self.members[at].weight > 0).count()
+        (0..self.members.len())
+            .filter(|&index| self.zones[index] == zone && self.members[index].weight > 0)
+            .count()
     }
 
     /// As even as possible over the zones. If some zones lack nodes, the others take more.
@@ -179,44 +183,49 @@ impl<'a> Planner<'a> {
         self.zone_cap = nodes.iter().map(|&nodes| nodes.min(cap)).collect();
     }
 
-    fn set_quotas(&mut self, held: &[u64]) {
+    fn set_quotas(&mut self, current: &[u64]) {
         let partitions = self.partitions() as u64;
         let usable = self.zone_cap.iter().filter(|&&cap| cap > 0).count();
         let floor = self.replicas / usable;
-        let zone_share = |zone: usize| Share {
-            weight: self.members_of(zone).map(|at| u64::from(self.members[at].weight)).sum(),
-            least: floor.min(self.zone_cap[zone]) as u64 * partitions,
-            most: self.zone_cap[zone] as u64 * partitions,
-            has: self.members_of(zone).map(|at| held[at]).sum(),
+        let zone_allocation = |zone: usize| Allocation {
+            weight: self.members_in_zone(zone).map(|index| u64::from(self.members[index].weight)).sum(),
+            min: floor.min(self.zone_cap[zone]) as u64 * partitions,
+            max: self.zone_cap[zone] as u64 * partitions,
+            current: self.members_in_zone(zone).map(|index| current[index]).sum(),
         };
-        let shares: Vec<_> = (0..self.zone_cap.len()).map(zone_share).collect();
-        let per_zone = apportion(self.slots.len() as u64, &shares);
+        let allocations: Vec<_> = (0..self.zone_cap.len()).map(zone_allocation).collect();
+        let per_zone = apportion(self.slots.len() as u64, &allocations);
         for (zone, slots) in per_zone.into_iter().enumerate() {
-            let members: Vec<_> = self.members_of(zone).collect();
-            let share = |&at: &usize| {
-                let weight = u64::from(self.members[at].weight);
-                Share { weight, least: 0, most: if weight == 0 { 0 } else { partitions }, has: held[at] }
+            let members: Vec<_> = self.members_in_zone(zone).collect();
+            let allocation = |&index: &usize| {
+                let weight = u64::from(self.members[index].weight);
+                Allocation {
+                    weight,
+                    min: 0,
+                    max: if weight == 0 { 0 } else { partitions },
+                    current: current[index],
+                }
             };
-            let shares: Vec<_> = members.iter().map(share).collect();
-            for (at, quota) in members.into_iter().zip(apportion(slots, &shares)) {
-                self.quota[at] = quota as usize;
+            let allocations: Vec<_> = members.iter().map(allocation).collect();
+            for (index, quota) in members.into_iter().zip(apportion(slots, &allocations)) {
+                self.quota[index] = quota as usize;
             }
         }
     }
 
-    fn members_of(&self, zone: usize) -> impl Iterator<Item = usize> + '_ {
-        (0..self.members.len()).filter(move |&at| self.zones[at] == zone)
+    fn members_in_zone(&self, zone: usize) -> impl Iterator<Item = usize> + '_ {
+        (0..self.members.len()).filter(move |&index| self.zones[index] == zone)
     }
 
     /// Takes over the previous owners that still have a quota, slot by slot.
-    fn keep(&mut self, previous: &Layout) {
+    fn keep_previous(&mut self, previous: &Layout) {
         let index: BTreeMap<NodeId, usize> =
-            self.members.iter().enumerate().map(|(at, member)| (member.id, at)).collect();
-        for (partition, held) in previous.partitions.iter().enumerate() {
+            self.members.iter().enumerate().map(|(index, member)| (member.id, index)).collect();
+        for (partition, partition_entry) in previous.partitions.iter().enumerate() {
             // If N is smaller than before, the last owners go.
-            for (slot, owner) in held.entry.read_set().iter().take(self.replicas).enumerate() {
-                if let Some(&at) = index.get(owner).filter(|&&at| self.quota[at] > 0) {
-                    self.put(partition * self.replicas + slot, at);
+            for (slot, owner) in partition_entry.entry.read_set().iter().take(self.replicas).enumerate() {
+                if let Some(&index) = index.get(owner).filter(|&&index| self.quota[index] > 0) {
+                    self.assign(partition * self.replicas + slot, index);
                 }
             }
         }
@@ -225,24 +234,25 @@ impl<'a> Planner<'a> {
     /// Takes slots from nodes over their quota: first in crowded zones, then in partitions with no other vacant slot, so
     /// that one new node can take them all.
     fn release_excess(&mut self) {
-        for at in 0..self.members.len() {
-            let excess = self.load[at].saturating_sub(self.quota[at]);
+        for index in 0..self.members.len() {
+            let excess = self.load[index].saturating_sub(self.quota[index]);
             if excess == 0 {
                 continue;
             }
-            let mut held: Vec<_> = (0..self.slots.len())
-                .filter(|&slot| self.slots[slot] == Some(at as u16))
+            let mut candidates: Vec<_> = (0..self.slots.len())
+                .filter(|&slot| self.slots[slot] == Some(index as u16))
                 .map(|slot| {
                     let partition = slot / self.replicas;
-                    let crowded = self.owners_in(partition, self.zones[at]) > self.zone_cap[self.zones[at]];
+                    let crowded =
+                        self.owners_in(partition, self.zones[index]) > self.zone_cap[self.zones[index]];
                     let vacant =
                         self.owner_slots(partition).filter(|&slot| self.slots[slot].is_none()).count();
-                    (!crowded, vacant, self.rank(partition, at), slot)
+                    (!crowded, vacant, self.tie_breaker(partition, index), slot)
                 })
                 .collect();
-            held.sort_unstable();
-            for &(_, _, _, slot) in &held[..excess] {
-                self.take(slot);
+            candidates.sort_unstable();
+            for &(_, _, _, slot) in &candidates[..excess] {
+                self.unassign(slot);
             }
         }
     }
@@ -254,55 +264,56 @@ impl<'a> Planner<'a> {
             }
             let partition = slot / self.replicas;
             let candidate = (0..self.members.len())
-                .filter(|&at| self.load[at] < self.quota[at] && !self.owns(at, partition))
-                .min_by_key(|&at| {
-                    let crowds = self.owners_in(partition, self.zones[at]) >= self.zone_cap[self.zones[at]];
+                .filter(|&index| self.load[index] < self.quota[index] && !self.owns(index, partition))
+                .min_by_key(|&index| {
+                    let exceeds_cap =
+                        self.owners_in(partition, self.zones[index]) >= self.zone_cap[self.zones[index]];
                     // Furthest below its quota, in thousandths of it.
-                    let missing = (self.quota[at] - self.load[at]) * 1_000 / self.quota[at];
-                    (crowds, core::cmp::Reverse(missing), self.rank(partition, at))
+                    let missing = (self.quota[index] - self.load[index]) * 1_000 / self.quota[index];
+                    (exceeds_cap, core::cmp::Reverse(missing), self.tie_breaker(partition, index))
                 });
             match candidate {
-                Some(at) => self.put(slot, at),
-                None => self.fill_by_exchange(slot),
+                Some(index) => self.assign(slot, index),
+                None => self.fill_by_swap(slot),
             }
         }
     }
 
     /// Every node below its quota already owns the partition. So one of them takes a slot elsewhere, whose owner comes here
     /// instead. If even that fails, any node will do: distinct owners come before weight.
-    fn fill_by_exchange(&mut self, slot: usize) {
+    fn fill_by_swap(&mut self, slot: usize) {
         let partition = slot / self.replicas;
-        let short = (0..self.members.len()).filter(|&at| self.load[at] < self.quota[at]);
-        for at in short.collect::<Vec<_>>() {
-            let (first, all) = (self.exchanged, self.slots.len());
+        let under_quota = (0..self.members.len()).filter(|&index| self.load[index] < self.quota[index]);
+        for index in under_quota.collect::<Vec<_>>() {
+            let (first, all) = (self.last_swap, self.slots.len());
             let found = (first..all).chain(0..first).find(|&other| {
                 self.slots[other].is_some_and(|owner| {
-                    !self.owns(at, other / self.replicas) && !self.owns(usize::from(owner), partition)
+                    !self.owns(index, other / self.replicas) && !self.owns(usize::from(owner), partition)
                 })
             });
             if let Some(other) = found {
-                self.exchanged = other;
-                if let Some(owner) = self.take(other) {
-                    self.put(other, at);
-                    self.put(slot, owner);
+                self.last_swap = other;
+                if let Some(owner) = self.unassign(other) {
+                    self.assign(other, index);
+                    self.assign(slot, owner);
                 }
                 return;
             }
         }
         let spare = (0..self.members.len())
-            .filter(|&at| self.members[at].weight > 0 && !self.owns(at, partition))
-            .min_by_key(|&at| (self.load[at], self.rank(partition, at)));
-        if let Some(at) = spare {
-            self.put(slot, at);
+            .filter(|&index| self.members[index].weight > 0 && !self.owns(index, partition))
+            .min_by_key(|&index| (self.load[index], self.tie_breaker(partition, index)));
+        if let Some(index) = spare {
+            self.assign(slot, index);
         }
     }
 
     /// Swaps owners between partitions while that puts fewer into one zone. Loads stay as they are.
-    fn uncrowd(&mut self) {
+    fn rebalance_zones(&mut self) {
         let (all, mut first) = (self.slots.len(), 0);
         let mut budget = all * 16;
         for slot in 0..all {
-            if !self.is_crowding(slot) {
+            if !self.exceeds_zone_cap(slot) {
                 continue;
             }
             // Those before the last one that helped rarely help again.
@@ -320,7 +331,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Whether there are too many owners of a partition in the zone of this one.
-    fn is_crowding(&self, slot: usize) -> bool {
+    fn exceeds_zone_cap(&self, slot: usize) -> bool {
         let zone = self.slots[slot].map(|owner| self.zones[usize::from(owner)]);
         zone.is_some_and(|zone| self.owners_in(slot / self.replicas, zone) > self.zone_cap[zone])
     }
@@ -336,23 +347,23 @@ impl<'a> Planner<'a> {
         if here == there || !distinct {
             return false;
         }
-        let before = self.crowd(here) + self.crowd(there);
+        let before = self.zone_excess(here) + self.zone_excess(there);
         self.slots.swap(a, b);
-        if self.crowd(here) + self.crowd(there) < before {
+        if self.zone_excess(here) + self.zone_excess(there) < before {
             return true;
         }
         self.slots.swap(a, b);
         false
     }
 
-    fn crowded(&self) -> Vec<PartitionId> {
+    fn zone_imbalanced(&self) -> Vec<PartitionId> {
         let over = |&partition: &usize| {
             (0..self.zone_cap.len()).any(|zone| self.owners_in(partition, zone) > self.ideal_cap)
         };
         (0..self.partitions()).filter(over).map(|partition| self.id(partition)).collect()
     }
 
-    fn crowd(&self, partition: usize) -> usize {
+    fn zone_excess(&self, partition: usize) -> usize {
         let zones = 0..self.zone_cap.len();
         zones.map(|zone| self.owners_in(partition, zone).saturating_sub(self.zone_cap[zone])).sum()
     }
@@ -361,28 +372,28 @@ impl<'a> Planner<'a> {
         partition * self.replicas..(partition + 1) * self.replicas
     }
 
-    fn owns(&self, at: usize, partition: usize) -> bool {
-        self.slots[self.owner_slots(partition)].contains(&Some(at as u16))
+    fn owns(&self, index: usize, partition: usize) -> bool {
+        self.slots[self.owner_slots(partition)].contains(&Some(index as u16))
     }
 
     fn owners_in(&self, partition: usize, zone: usize) -> usize {
         let owners = self.slots[self.owner_slots(partition)].iter().flatten();
-        owners.filter(|&&at| self.zones[usize::from(at)] == zone).count()
+        owners.filter(|&&index| self.zones[usize::from(index)] == zone).count()
     }
 
-    fn put(&mut self, slot: usize, at: usize) {
-        self.slots[slot] = Some(at as u16);
-        self.load[at] += 1;
+    fn assign(&mut self, slot: usize, index: usize) {
+        self.slots[slot] = Some(index as u16);
+        self.load[index] += 1;
     }
 
-    fn take(&mut self, slot: usize) -> Option<usize> {
-        let at = usize::from(self.slots[slot].take()?);
-        self.load[at] -= 1;
-        Some(at)
+    fn unassign(&mut self, slot: usize) -> Option<usize> {
+        let index = usize::from(self.slots[slot].take()?);
+        self.load[index] -= 1;
+        Some(index)
     }
 
-    fn rank(&self, partition: usize, at: usize) -> u64 {
-        rank(self.id(partition), self.members[at].id)
+    fn tie_breaker(&self, partition: usize, index: usize) -> u64 {
+        rendezvous_hash(self.id(partition), self.members[index].id)
     }
 
     fn id(&self, partition: usize) -> PartitionId {

@@ -14,9 +14,9 @@ use alloc::vec::Vec;
 /// ```
 #[must_use]
 pub fn efficiency(loads: &[f64]) -> f64 {
-    let most = loads.iter().copied().fold(0.0, f64::max);
+    let max = loads.iter().copied().fold(0.0, f64::max);
     let mean = loads.iter().sum::<f64>() / loads.len() as f64;
-    if most == 0.0 { 1.0 } else { mean / most }
+    if max == 0.0 { 1.0 } else { mean / max }
 }
 
 /// Strategy 1: random tokens, and the ranges between them are the partitions.

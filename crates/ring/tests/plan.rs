@@ -1,87 +1,94 @@
 //! What a plan must satisfy, whatever the members.
 
 use gramme_ring::strategies::efficiency;
-use gramme_ring::{Layout, Member, NodeId, PlanError, PlanRequest, Planned, plan};
+use gramme_ring::{Layout, Member, NodeId, PlanError, PlanOutput, PlanRequest, plan};
 use proptest::prelude::*;
 
 fn nodes(count: u64) -> Vec<Member> {
     (1..=count).map(|id| Member::new(NodeId(id * 0x9e37_79b9))).collect()
 }
 
-fn planned(members: &[Member], depth: u8, previous: Option<&Layout>) -> Planned {
+fn make_plan(members: &[Member], depth: u8, previous: Option<&Layout>) -> PlanOutput {
     plan(&PlanRequest { members, replicas: 3, depth, previous }).expect("a possible plan")
 }
 
 fn loads(layout: &Layout) -> Vec<f64> {
-    let owned = |id| layout.partitions().filter(|&p| layout.slot_of(p, id).is_some()).count() as f64;
+    let owned = |id| layout.partitions().filter(|&p| layout.replica_index(p, id).is_some()).count() as f64;
     layout.members().iter().map(|member| owned(member.id)).collect()
 }
 
 #[test]
-fn balance_is_near_perfect_where_nodes_divide_the_slots() {
+fn balance_is_near_perfect_when_node_count_divides_replica_count() {
     for (count, depth) in [(3, 4), (4, 6), (6, 8), (8, 10), (12, 10), (24, 10), (96, 10), (192, 12)] {
-        let plan = planned(&nodes(count), depth, None);
+        let plan = make_plan(&nodes(count), depth, None);
         assert!((3_u64 << depth).is_multiple_of(count), "a case that divides");
         assert!(efficiency(&loads(&plan.layout)) >= 0.99, "{count} nodes, depth {depth}");
     }
 }
 
 #[test]
-fn a_join_moves_no_more_than_its_share() {
+fn join_moves_at_most_fair_share() {
     for (count, depth) in [(3, 10), (4, 10), (5, 10), (9, 8), (29, 10), (30, 10), (60, 12)] {
-        let before = planned(&nodes(count), depth, None).layout;
-        let after = planned(&nodes(count + 1), depth, Some(&before));
+        let before = make_plan(&nodes(count), depth, None).layout;
+        let after = make_plan(&nodes(count + 1), depth, Some(&before));
         let slots = (3_u64 << depth) as f64;
         let share = slots / (count + 1) as f64;
-        assert!((after.moved_slots as f64) < share + slots * 0.01, "{count} nodes: {}", after.moved_slots);
+        assert!(
+            (after.moved_replicas as f64) < share + slots * 0.01,
+            "{count} nodes: {}",
+            after.moved_replicas
+        );
         assert!(efficiency(&loads(&after.layout)) > 0.98, "{count} nodes, depth {depth}");
     }
 }
 
 #[test]
-fn a_leave_moves_no_more_than_its_share() {
+fn leave_moves_at_most_fair_share() {
     let all = nodes(30);
-    let before = planned(&all, 10, None).layout;
-    let after = planned(&all[1..], 10, Some(&before));
+    let before = make_plan(&all, 10, None).layout;
+    let after = make_plan(&all[1..], 10, Some(&before));
     let slots = 3.0 * 1024.0;
-    assert!((after.moved_slots as f64) < slots / 30.0 + slots * 0.01, "{}", after.moved_slots);
-    assert!(after.layout.partitions().all(|p| after.layout.slot_of(p, all[0].id).is_none()));
+    assert!((after.moved_replicas as f64) < slots / 30.0 + slots * 0.01, "{}", after.moved_replicas);
+    assert!(after.layout.partitions().all(|p| after.layout.replica_index(p, all[0].id).is_none()));
 }
 
 #[test]
-fn nothing_changes_without_a_reason() {
-    let before = planned(&nodes(7), 8, None).layout;
-    let after = planned(&nodes(7), 8, Some(&before));
-    assert_eq!((after.moved_slots, after.layout.version()), (0, 2));
-    assert_eq!(before.moves_to(&after.layout), []);
+fn unchanged_membership_moves_no_replicas() {
+    let before = make_plan(&nodes(7), 8, None).layout;
+    let after = make_plan(&nodes(7), 8, Some(&before));
+    assert_eq!((after.moved_replicas, after.layout.version()), (0, 2));
+    assert_eq!(before.changes_to(&after.layout), []);
 }
 
 /// A bounded search for swaps once gave up here, and left 14,140 partitions with too many owners in one zone.
 #[test]
-fn a_large_ring_stays_even_when_a_node_is_replaced() {
+fn large_ring_stays_zone_balanced_after_node_replacement() {
     let zone = |at: u64| if at < 20 { "a" } else { "b" };
     let weight = |at: u64| 50 + (at as u32 + 1) * 37 % 200;
-    let node = |at: u64| Member::new(NodeId((at + 1) * 7_919)).in_zone(zone(at)).weighing(weight(at));
+    let node = |at: u64| Member::new(NodeId((at + 1) * 7_919)).with_zone(zone(at)).with_weight(weight(at));
     let mut members: Vec<Member> = (0..40).map(node).collect();
-    let before = planned(&members, 16, None).layout;
-    members[5] = Member::new(NodeId(5)).in_zone("b").weighing(150);
-    let after = planned(&members, 16, Some(&before));
-    assert_eq!((after.crowded.len(), planned(&members, 16, Some(&after.layout)).moved_slots), (0, 0));
+    let before = make_plan(&members, 16, None).layout;
+    members[5] = Member::new(NodeId(5)).with_zone("b").with_weight(150);
+    let after = make_plan(&members, 16, Some(&before));
+    assert_eq!(
+        (after.zone_imbalanced.len(), make_plan(&members, 16, Some(&after.layout)).moved_replicas),
+        (0, 0)
+    );
 }
 
 #[test]
-fn replicas_lie_in_distinct_zones() {
+fn replicas_are_placed_in_distinct_zones() {
     for sizes in [&[2_u64, 2, 2][..], &[1, 5, 3], &[4, 4, 4, 4], &[1, 1, 7], &[3, 2, 1, 1, 1]] {
         let mut members = nodes(sizes.iter().sum());
         let zones = sizes.iter().enumerate().flat_map(|(zone, &size)| vec![zone; size as usize]);
         for (member, zone) in members.iter_mut().zip(zones) {
             member.zone = zone.to_string();
         }
-        let plan = planned(&members, 8, None);
-        assert!(plan.crowded.is_empty(), "{sizes:?}: {} crowded", plan.crowded.len());
+        let plan = make_plan(&members, 8, None);
+        assert!(plan.zone_imbalanced.is_empty(), "{sizes:?}: {} crowded", plan.zone_imbalanced.len());
         let zone = |id| &members.iter().find(|member| member.id == id).expect("a member").zone;
         for partition in plan.layout.partitions() {
-            let mut zones: Vec<_> = plan.layout.owners(partition).map(zone).collect();
+            let mut zones: Vec<_> = plan.layout.read_owners(partition).map(zone).collect();
             zones.sort();
             zones.dedup();
             assert_eq!(zones.len(), 3, "{sizes:?}, {partition}");
@@ -90,23 +97,23 @@ fn replicas_lie_in_distinct_zones() {
 }
 
 #[test]
-fn what_cannot_be_satisfied_is_said() {
+fn unsatisfiable_request_is_reported() {
     let mut members = nodes(4);
     members[0].zone = "b".into();
-    let plan = planned(&members, 6, None);
-    assert!(plan.crowded.is_empty(), "two zones for three replicas: two in one zone is even");
+    let plan = make_plan(&members, 6, None);
+    assert!(plan.zone_imbalanced.is_empty(), "two zones for three replicas: two in one zone is even");
     members.push(Member { zone: "c".into(), ..Member::new(NodeId(1)) });
     members.iter_mut().for_each(|member| member.weight = if member.zone == "c" { 0 } else { 1 });
-    assert!(planned(&members, 6, None).crowded.is_empty(), "a zone of weight zero does not count");
+    assert!(make_plan(&members, 6, None).zone_imbalanced.is_empty(), "a zone of weight zero does not count");
     assert_eq!(
         plan_error(&members[..1], None),
         PlanError::TooFewNodes { nodes: 1, replicas: 3 },
         "distinct nodes are not negotiable"
     );
     let twice = [members[0].clone(), members[0].clone(), members[1].clone()];
-    assert_eq!(plan_error(&twice, None), PlanError::Duplicate(members[0].id));
+    assert_eq!(plan_error(&twice, None), PlanError::DuplicateNode(members[0].id));
     let other = plan_depth(4);
-    assert_eq!(plan_error(&nodes(3), Some(&other)), PlanError::Previous);
+    assert_eq!(plan_error(&nodes(3), Some(&other)), PlanError::DepthMismatch);
 }
 
 fn plan_error(members: &[Member], previous: Option<&Layout>) -> PlanError {
@@ -114,14 +121,14 @@ fn plan_error(members: &[Member], previous: Option<&Layout>) -> PlanError {
 }
 
 fn plan_depth(depth: u8) -> Layout {
-    planned(&nodes(3), depth, None).layout
+    make_plan(&nodes(3), depth, None).layout
 }
 
 #[test]
-fn first_slots_are_spread() {
-    let layout = planned(&nodes(6), 10, None).layout;
+fn first_replicas_are_spread_across_nodes() {
+    let layout = make_plan(&nodes(6), 10, None).layout;
     for member in layout.members() {
-        let first = layout.partitions().filter(|&p| layout.slot_of(p, member.id) == Some(0)).count();
+        let first = layout.partitions().filter(|&p| layout.replica_index(p, member.id) == Some(0)).count();
         assert!((100..=250).contains(&first), "{} comes first in {first} of 1,024", member.id);
     }
 }
@@ -136,7 +143,7 @@ proptest! {
     /// For any sequence of memberships: owners are distinct, preference lists name everybody, loads follow weights, and the
     /// order of members does not change the plan.
     #[test]
-    fn any_membership(generations in prop::collection::vec(prop::collection::vec(member(), 3..12), 1..4)) {
+    fn plan_invariants_hold_for_any_membership(generations in prop::collection::vec(prop::collection::vec(member(), 3..12), 1..4)) {
         let mut previous: Option<Layout> = None;
         for weights in generations {
             let mut members = nodes(weights.len() as u64);
@@ -146,25 +153,25 @@ proptest! {
             }
             let usable = members.iter().filter(|member| member.weight > 0).count();
             let request = PlanRequest { members: &members, replicas: 3, depth: 6, previous: previous.as_ref() };
-            let Ok(planned) = plan(&request) else {
+            let Ok(output) = plan(&request) else {
                 prop_assert!(usable < 3);
                 continue;
             };
-            for partition in planned.layout.partitions() {
-                let mut list = planned.layout.preference_list(partition);
-                prop_assert_eq!(&list[..3], &planned.layout.owners(partition).collect::<Vec<_>>()[..]);
+            for partition in output.layout.partitions() {
+                let mut list = output.layout.preference_list(partition);
+                prop_assert_eq!(&list[..3], &output.layout.read_owners(partition).collect::<Vec<_>>()[..]);
                 list.sort();
                 list.dedup();
                 prop_assert_eq!(list.len(), members.len());
             }
-            for (member, load) in planned.layout.members().iter().zip(loads(&planned.layout)) {
+            for (member, load) in output.layout.members().iter().zip(loads(&output.layout)) {
                 prop_assert!(member.weight > 0 || load == 0.0);
             }
             let mut reversed = members.clone();
             reversed.reverse();
             let again = plan(&PlanRequest { members: &reversed, ..request }).expect("the same plan");
-            prop_assert_eq!(&again, &planned);
-            previous = Some(planned.layout);
+            prop_assert_eq!(&again, &output);
+            previous = Some(output.layout);
         }
     }
 
@@ -176,13 +183,13 @@ proptest! {
             member.weight = *weight;
         }
         let total: u32 = weights.iter().sum();
-        let planned = planned(&members, 8, None);
+        let output = make_plan(&members, 8, None);
         let fair = |weight: u32| f64::from(weight) * 768.0 / f64::from(total);
         // No node may have more slots than there are partitions. Close to that limit the others share the rest.
         prop_assume!(weights.iter().all(|&weight| fair(weight) <= 250.0));
         // As many slots per weight as if each node had one more.
         let fullest = (768 + weights.len()) as f64 / f64::from(total);
-        for (member, load) in planned.layout.members().iter().zip(loads(&planned.layout)) {
+        for (member, load) in output.layout.members().iter().zip(loads(&output.layout)) {
             prop_assert!(load <= fullest * f64::from(member.weight), "{} for {}", load, fair(member.weight));
         }
     }

@@ -2,7 +2,7 @@
 //! little more moves than must.
 
 use gramme_base::Codec;
-use gramme_ring::change::{Move, Roster, Step};
+use gramme_ring::change::{LayoutDelta, PartitionChange, Roster};
 use gramme_ring::{Layout, Member, NodeId, PlanRequest, plan};
 use rand::RngExt;
 use rand::SeedableRng;
@@ -12,7 +12,7 @@ const DEPTH: u8 = 9;
 const REPLICAS: usize = 3;
 
 fn load(layout: &Layout, id: NodeId) -> usize {
-    let owned = |partition: &_| layout.slot_of(*partition, id).is_some();
+    let owned = |partition: &_| layout.replica_index(*partition, id).is_some();
     layout.partitions().filter(owned).count()
 }
 
@@ -25,13 +25,13 @@ fn efficiency(loads: impl Iterator<Item = (usize, u32)>) -> f64 {
 }
 
 /// The most slots that each node may have in the best layout of whole partitions.
-fn best(members: &[Member]) -> Vec<(usize, u32)> {
-    let most = 1 << DEPTH;
+fn optimal_loads(members: &[Member]) -> Vec<(usize, u32)> {
+    let max_load = 1 << DEPTH;
     let mut loads: Vec<(usize, u32)> = members.iter().map(|member| (0, member.weight)).collect();
     for _ in 0..REPLICAS << DEPTH {
         // One more slot, where it hurts least.
         let ratio = |(load, weight): &(usize, u32)| f64::from(*weight) / (load + 1) as f64;
-        let free = loads.iter_mut().filter(|(load, _)| *load < most);
+        let free = loads.iter_mut().filter(|(load, _)| *load < max_load);
         let next = free.max_by(|a, b| ratio(a).total_cmp(&ratio(b))).expect("room");
         next.0 += 1;
     }
@@ -58,13 +58,13 @@ fn change(members: &mut Vec<Member>, next: &mut u64, rng: &mut ChaCha8Rng) {
 }
 
 #[test]
-fn a_thousand_changes() {
+fn placement_stays_near_optimal_over_1000_changes() {
     let mut rng = ChaCha8Rng::seed_from_u64(1);
     let mut members: Vec<Member> = (1..=6).map(|id| Member::new(NodeId(id))).collect();
     let mut next = 6;
     let request = PlanRequest { members: &members, replicas: REPLICAS as u8, depth: DEPTH, previous: None };
     let mut layout = plan(&request).expect("a plan").layout;
-    let (mut moved, mut least) = (0, 0);
+    let (mut moved, mut min_moved) = (0, 0);
     for step in 0..1_000 {
         change(&mut members, &mut next, &mut rng);
         let request = PlanRequest {
@@ -73,45 +73,45 @@ fn a_thousand_changes() {
             depth: DEPTH,
             previous: Some(&layout),
         };
-        let planned = plan(&request).expect("a plan");
-        let loads = members.iter().map(|member| (load(&planned.layout, member.id), member.weight));
-        let (found, bound) = (efficiency(loads), efficiency(best(&members).into_iter()));
-        assert!(found / bound > 0.98, "step {step}: {found} of {bound}");
+        let output = plan(&request).expect("a plan");
+        let loads = members.iter().map(|member| (load(&output.layout, member.id), member.weight));
+        let (actual, bound) = (efficiency(loads), efficiency(optimal_loads(&members).into_iter()));
+        assert!(actual / bound > 0.98, "step {step}: {actual} of {bound}");
         // A node with more than the best layout allows gives away the rest, and a node that is gone gives away everything.
-        let most = |id: NodeId| {
+        let max_load = |id: NodeId| {
             let weight = members.iter().find(|member| member.id == id).map_or(0, |member| member.weight);
             ((f64::from(weight) / bound) + 1e-6) as usize
         };
-        let gives = |member: &Member| load(&layout, member.id).saturating_sub(most(member.id));
-        let must: usize = layout.members().iter().map(gives).sum();
-        moved += planned.moved_slots;
-        least += must;
-        layout = planned.layout;
+        let excess = |member: &Member| load(&layout, member.id).saturating_sub(max_load(member.id));
+        let required: usize = layout.members().iter().map(excess).sum();
+        moved += output.moved_replicas;
+        min_moved += required;
+        layout = output.layout;
     }
-    assert!(moved as f64 <= 1.1 * least as f64, "{moved} slots moved, and {least} had to");
+    assert!(moved as f64 <= 1.1 * min_moved as f64, "{moved} slots moved, and {min_moved} had to");
 }
 
 /// What a change sends to each node follows from what changes, not from the size of the ring.
 #[test]
-fn a_node_more_in_a_large_ring_is_a_small_step() {
+fn adding_node_to_large_ring_produces_small_delta() {
     let members: Vec<_> = (1..=101).map(|id| Member::new(NodeId(id))).collect();
     let request = PlanRequest { members: &members[..100], replicas: 3, depth: 16, previous: None };
     let before = plan(&request).expect("a plan").layout;
     let after =
         plan(&PlanRequest { members: &members, previous: Some(&before), ..request }).expect("a plan").layout;
-    let owners = |layout: &Layout, partition| layout.owners(partition).collect::<Vec<_>>();
+    let owners = |layout: &Layout, partition| layout.read_owners(partition).collect::<Vec<_>>();
     let moved = before.partitions().filter(|id| owners(&before, *id) != owners(&after, *id));
-    let moves: Vec<_> = moved.map(|id| (id.prefix, Move::Begin(owners(&after, id)))).collect();
-    let count = moves.len();
+    let changes: Vec<_> = moved.map(|id| (id.prefix, PartitionChange::Start(owners(&after, id)))).collect();
+    let count = changes.len();
     let roster = Some(Roster { members, ..Roster::default() });
-    let begin = Step { roster, moves, ..before.step() };
-    let moving = before.after(&begin).expect("it follows");
-    let next = Step {
-        moves: begin.moves.iter().map(|(prefix, _)| (*prefix, Move::Next)).collect(),
-        ..moving.step()
+    let start = LayoutDelta { roster, changes, ..before.empty_delta() };
+    let transferring = before.apply(&start).expect("it follows");
+    let next = LayoutDelta {
+        changes: start.changes.iter().map(|(prefix, _)| (*prefix, PartitionChange::Advance)).collect(),
+        ..transferring.empty_delta()
     };
-    let (whole, begin, next) = (moving.to_bytes().len(), begin.to_bytes().len(), next.to_bytes().len());
+    let (full, start, next) = (transferring.to_bytes().len(), start.to_bytes().len(), next.to_bytes().len());
     assert!(count <= 3 * 65_536 / 101, "{count}");
-    assert!(begin < 40 * count && next < 6 * count, "{begin} {next}");
-    assert!(whole > 10 * (begin + 2 * next), "{whole} {begin} {next}");
+    assert!(start < 40 * count && next < 6 * count, "{start} {next}");
+    assert!(full > 10 * (start + 2 * next), "{full} {start} {next}");
 }

@@ -6,158 +6,158 @@
 
 use gramme_ring::NodeId;
 
-use crate::{Operation, Outcome, Router};
+use crate::{AttemptResult, Operation, Router};
 
 /// The maximum number of nodes that are asked for one request.
-pub const ATTEMPTS: usize = 3;
+pub const MAX_ATTEMPTS: usize = 3;
 
 /// The next step of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum Action {
     /// Send the request to this node.
-    Ask(NodeId),
+    Send(NodeId),
     /// Wait for an outcome. If there is none at this time, call [`Call::next`] again.
     Wait {
         /// The time in microseconds, or `None` to wait for an outcome only.
-        until: Option<u64>,
+        deadline: Option<u64>,
     },
     /// The request has ended.
-    Done(Verdict),
+    Done(RequestResult),
 }
 
 /// The result of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum RequestResult {
     /// This node has answered.
-    Answered(NodeId),
+    Success(NodeId),
     /// The request was not executed. This node was the last to refuse it, and has given the reason.
-    Refused(NodeId),
+    Rejected(NodeId),
     /// The request was not executed, because no node could be reached.
     Unreachable,
     /// The request was sent, but there was no answer.
-    Unknown,
+    OutcomeUnknown,
 }
 
 /// A request in progress.
 ///
 /// ```
 /// use gramme_ring::NodeId;
-/// use gramme_router::{Call, Operation, Outcome, Router, Step, Verdict};
+/// use gramme_router::{Call, Operation, AttemptResult, Router, Action, RequestResult};
 /// # use gramme_ring::{plan, Member, PlanRequest};
 /// # let members: Vec<_> = (1..=3).map(|id| Member::new(NodeId(id))).collect();
 /// # let planned = plan(&PlanRequest { members: &members, replicas: 3, depth: 4, previous: None })?;
 /// let mut router = Router::new(planned.layout);
 /// let mut call = Call::new(Operation::Write, vec![NodeId(1), NodeId(2), NodeId(3)]);
-/// assert_eq!(call.next(&mut router, 0), Step::Ask(NodeId(1)));
+/// assert_eq!(call.next(&mut router, 0), Action::Send(NodeId(1)));
 /// // The node was unable to do it and changed nothing, so the next one is asked.
-/// call.on_outcome(&mut router, NodeId(1), Outcome::Unable, 10);
-/// assert_eq!(call.next(&mut router, 10), Step::Ask(NodeId(2)));
+/// call.on_outcome(&mut router, NodeId(1), AttemptResult::Failed, 10);
+/// assert_eq!(call.next(&mut router, 10), Action::Send(NodeId(2)));
 /// // There was no answer, and the write may have been applied, so it is not repeated.
-/// call.on_outcome(&mut router, NodeId(2), Outcome::Unknown, 20);
-/// assert_eq!(call.next(&mut router, 20), Step::Done(Verdict::Unknown));
+/// call.on_outcome(&mut router, NodeId(2), AttemptResult::Unknown, 20);
+/// assert_eq!(call.next(&mut router, 20), Action::Done(RequestResult::OutcomeUnknown));
 /// # Ok::<(), gramme_ring::PlanError>(())
 /// ```
 #[derive(Clone, Debug)]
-pub struct Call {
+pub struct RequestState {
     operation: Operation,
     /// Nodes that have not been asked yet, in reverse order.
-    others: Vec<NodeId>,
+    untried: Vec<NodeId>,
     /// Nodes that were asked and have not answered yet.
-    open: Vec<NodeId>,
+    in_flight: Vec<NodeId>,
     /// When a second node may be asked as well.
     hedge_at: Option<u64>,
     is_hedged: bool,
     is_unknown: bool,
-    refused_by: Option<NodeId>,
-    verdict: Option<Verdict>,
+    rejected_by: Option<NodeId>,
+    result: Option<RequestResult>,
 }
 
-impl Call {
-    /// A request to the first [`ATTEMPTS`] of these nodes, in this order. Each is asked at most once.
+impl RequestState {
+    /// A request to the first [`MAX_ATTEMPTS`] of these nodes, in this order. Each is asked at most once.
     #[must_use]
     pub fn new(operation: Operation, mut candidates: Vec<NodeId>) -> Self {
-        candidates.truncate(ATTEMPTS);
+        candidates.truncate(MAX_ATTEMPTS);
         candidates.reverse();
         Self {
             operation,
-            others: candidates,
-            open: Vec::new(),
+            untried: candidates,
+            in_flight: Vec::new(),
             hedge_at: None,
             is_hedged: false,
             is_unknown: false,
-            refused_by: None,
-            verdict: None,
+            rejected_by: None,
+            result: None,
         }
     }
 
     /// The next step at time `now`.
-    pub fn next(&mut self, router: &mut Router, now: u64) -> Step {
-        if let Some(verdict) = self.verdict {
-            return Step::Done(verdict);
+    pub fn next(&mut self, router: &mut Router, now: u64) -> Action {
+        if let Some(result) = self.result {
+            return Action::Done(result);
         }
-        if self.open.is_empty() {
-            return self.ask_next(router, now);
+        if self.in_flight.is_empty() {
+            return self.send_next(router, now);
         }
         match self.hedge_at {
             Some(at) if at <= now => {
                 self.hedge_at = None;
                 self.is_hedged = true;
-                if router.try_hedge() { self.ask_next(router, now) } else { Step::Wait { until: None } }
+                if router.try_hedge() { self.send_next(router, now) } else { Action::Wait { deadline: None } }
             }
-            until => Step::Wait { until },
+            deadline => Action::Wait { deadline },
         }
     }
 
-    fn ask_next(&mut self, router: &Router, now: u64) -> Step {
-        let Some(node) = self.others.pop() else { return Step::Done(self.conclude()) };
-        self.open.push(node);
+    fn send_next(&mut self, router: &Router, now: u64) -> Action {
+        let Some(node) = self.untried.pop() else { return Action::Done(self.final_result()) };
+        self.in_flight.push(node);
         let has_second = self
-            .others
+            .untried
             .last()
             .is_some_and(|next| !router.is_last_resort(*next) || router.is_last_resort(node));
         let may_hedge = self.operation == Operation::Read && !self.is_hedged && has_second;
         self.hedge_at = router.hedge_after(node).filter(|_| may_hedge).map(|after| now.saturating_add(after));
-        Step::Ask(node)
+        Action::Send(node)
     }
 
     /// Handles the outcome of asking a node, and tells the router.
-    pub fn on_outcome(&mut self, router: &mut Router, node: NodeId, outcome: Outcome, now: u64) {
-        let Some(at) = self.open.iter().position(|open| *open == node) else { return };
-        self.open.remove(at);
+    pub fn on_outcome(&mut self, router: &mut Router, node: NodeId, outcome: AttemptResult, now: u64) {
+        let Some(at) = self.in_flight.iter().position(|pending| *pending == node) else { return };
+        self.in_flight.remove(at);
         router.on_outcome(node, outcome, now);
-        if self.verdict.is_some() {
+        if self.result.is_some() {
             return;
         }
         match outcome {
-            Outcome::Answered(_) => self.verdict = Some(Verdict::Answered(node)),
-            Outcome::Busy | Outcome::Unable => self.refused_by = Some(node),
-            Outcome::NotSent => {}
-            Outcome::Unknown => self.is_unknown = true,
+            AttemptResult::Success(_) => self.result = Some(RequestResult::Success(node)),
+            AttemptResult::Overloaded | AttemptResult::Failed => self.rejected_by = Some(node),
+            AttemptResult::NotSent => {}
+            AttemptResult::Unknown => self.is_unknown = true,
         }
-        if self.verdict.is_none() && !outcome.may_retry(self.operation) {
-            self.verdict = Some(self.conclude());
+        if self.result.is_none() && !outcome.may_retry(self.operation) {
+            self.result = Some(self.final_result());
         }
     }
 
     /// Ends the request without waiting for more answers.
-    pub fn give_up(&mut self, router: &mut Router, now: u64) -> Verdict {
-        while let Some(node) = self.open.first().copied() {
-            self.on_outcome(router, node, Outcome::Unknown, now);
+    pub fn abort(&mut self, router: &mut Router, now: u64) -> RequestResult {
+        while let Some(node) = self.in_flight.first().copied() {
+            self.on_outcome(router, node, AttemptResult::Unknown, now);
         }
-        *self.verdict.get_or_insert(Verdict::Unknown)
+        *self.result.get_or_insert(RequestResult::OutcomeUnknown)
     }
 
     /// Nodes that were asked and have not answered yet.
     #[must_use]
-    pub fn open(&self) -> &[NodeId] {
-        &self.open
+    pub fn in_flight(&self) -> &[NodeId] {
+        &self.in_flight
     }
 
-    fn conclude(&self) -> Verdict {
-        match (self.is_unknown, self.refused_by) {
-            (true, _) => Verdict::Unknown,
-            (false, Some(node)) => Verdict::Refused(node),
-            (false, None) => Verdict::Unreachable,
+    fn final_result(&self) -> RequestResult {
+        match (self.is_unknown, self.rejected_by) {
+            (true, _) => RequestResult::OutcomeUnknown,
+            (false, Some(node)) => RequestResult::Rejected(node),
+            (false, None) => RequestResult::Unreachable,
         }
     }
 }
@@ -177,63 +177,73 @@ mod tests {
         let planned = plan(&PlanRequest { members: &members, replicas: 3, depth: 4, previous: None });
         let mut router = Router::new(planned.expect("a plan").layout);
         // Provide a budget for hedged reads, and known latencies.
-        (0..100).for_each(|_| router.on_outcome(A, Outcome::Answered(2_000), 0));
-        router.on_outcome(B, Outcome::Answered(2_000), 0);
+        (0..100).for_each(|_| router.on_outcome(A, AttemptResult::Success(2_000), 0));
+        router.on_outcome(B, AttemptResult::Success(2_000), 0);
         router
     }
 
-    fn hedged(router: &mut Router) -> (Call, u64) {
-        let mut call = Call::new(Operation::Read, vec![A, B, C, NodeId(4)]);
-        assert_eq!(call.next(router, 0), Step::Ask(A));
-        let Step::Wait { until: Some(at) } = call.next(router, 0) else { panic!("a hedge") };
-        assert_eq!(call.next(router, at - 1), Step::Wait { until: Some(at) });
-        assert_eq!(call.next(router, at), Step::Ask(B));
-        assert_eq!(call.next(router, at), Step::Wait { until: None }, "one hedge a request");
-        (call, at)
+    fn hedged(router: &mut Router) -> (RequestState, u64) {
+        let mut request = RequestState::new(Operation::Read, vec![A, B, C, NodeId(4)]);
+        assert_eq!(request.next(router, 0), Action::Send(A));
+        let Action::Wait { deadline: Some(at) } = request.next(router, 0) else { panic!("a hedge") };
+        assert_eq!(request.next(router, at - 1), Action::Wait { deadline: Some(at) });
+        assert_eq!(request.next(router, at), Action::Send(B));
+        assert_eq!(request.next(router, at), Action::Wait { deadline: None }, "one hedge a request");
+        (request, at)
     }
 
     #[test]
-    fn a_slow_read_is_hedged_once_and_nobody_is_asked_twice() {
+    fn slow_read_is_hedged_once_and_no_node_is_tried_twice() {
         let mut router = router();
-        let (mut call, at) = hedged(&mut router);
-        call.on_outcome(&mut router, B, Outcome::Busy, at);
-        assert_eq!(call.next(&mut router, at), Step::Wait { until: None }, "the first may still answer");
-        call.on_outcome(&mut router, A, Outcome::Unknown, at);
-        assert_eq!(call.next(&mut router, at), Step::Ask(C), "not the one that was hedged to");
-        assert_eq!(call.next(&mut router, at), Step::Wait { until: None });
-        call.on_outcome(&mut router, C, Outcome::Unable, at);
-        assert_eq!(call.next(&mut router, at), Step::Done(Verdict::Unknown));
+        let (mut request, at) = hedged(&mut router);
+        request.on_outcome(&mut router, B, AttemptResult::Overloaded, at);
+        assert_eq!(
+            request.next(&mut router, at),
+            Action::Wait { deadline: None },
+            "the first may still answer"
+        );
+        request.on_outcome(&mut router, A, AttemptResult::Unknown, at);
+        assert_eq!(request.next(&mut router, at), Action::Send(C), "not the one that was hedged to");
+        assert_eq!(request.next(&mut router, at), Action::Wait { deadline: None });
+        request.on_outcome(&mut router, C, AttemptResult::Failed, at);
+        assert_eq!(request.next(&mut router, at), Action::Done(RequestResult::OutcomeUnknown));
     }
 
     #[test]
-    fn the_first_answer_counts() {
+    fn first_response_wins() {
         let mut router = router();
-        let (mut call, at) = hedged(&mut router);
-        call.on_outcome(&mut router, A, Outcome::Answered(5_000), at);
-        assert_eq!(call.next(&mut router, at), Step::Done(Verdict::Answered(A)));
-        call.on_outcome(&mut router, B, Outcome::Answered(9_000), at + 1);
-        assert_eq!(call.next(&mut router, at + 1), Step::Done(Verdict::Answered(A)));
+        let (mut request, at) = hedged(&mut router);
+        request.on_outcome(&mut router, A, AttemptResult::Success(5_000), at);
+        assert_eq!(request.next(&mut router, at), Action::Done(RequestResult::Success(A)));
+        request.on_outcome(&mut router, B, AttemptResult::Success(9_000), at + 1);
+        assert_eq!(request.next(&mut router, at + 1), Action::Done(RequestResult::Success(A)));
     }
 
     #[test]
-    fn a_write_goes_on_only_where_nothing_was_begun() {
+    fn write_is_retried_only_if_not_started() {
         let mut router = router();
-        let mut call = Call::new(Operation::Write, vec![A, B, C]);
-        for (node, outcome) in [(A, Outcome::NotSent), (B, Outcome::Busy), (C, Outcome::Unable)] {
-            assert_eq!(call.next(&mut router, 0), Step::Ask(node));
-            assert_eq!(call.next(&mut router, 0), Step::Wait { until: None }, "writes are not hedged");
-            call.on_outcome(&mut router, node, outcome, 0);
+        let mut request = RequestState::new(Operation::Write, vec![A, B, C]);
+        for (node, outcome) in
+            [(A, AttemptResult::NotSent), (B, AttemptResult::Overloaded), (C, AttemptResult::Failed)]
+        {
+            assert_eq!(request.next(&mut router, 0), Action::Send(node));
+            assert_eq!(
+                request.next(&mut router, 0),
+                Action::Wait { deadline: None },
+                "writes are not hedged"
+            );
+            request.on_outcome(&mut router, node, outcome, 0);
         }
-        assert_eq!(call.next(&mut router, 0), Step::Done(Verdict::Refused(C)));
-        let mut nobody = Call::new(Operation::Write, vec![]);
-        assert_eq!(nobody.next(&mut router, 0), Step::Done(Verdict::Unreachable));
+        assert_eq!(request.next(&mut router, 0), Action::Done(RequestResult::Rejected(C)));
+        let mut no_candidates = RequestState::new(Operation::Write, vec![]);
+        assert_eq!(no_candidates.next(&mut router, 0), Action::Done(RequestResult::Unreachable));
     }
 
     #[test]
-    fn what_is_given_up_is_unknown() {
+    fn aborted_request_has_unknown_outcome() {
         let mut router = router();
-        let (mut call, at) = hedged(&mut router);
-        assert_eq!(call.give_up(&mut router, at), Verdict::Unknown);
-        assert!(call.open().is_empty());
+        let (mut request, at) = hedged(&mut router);
+        assert_eq!(request.abort(&mut router, at), RequestResult::OutcomeUnknown);
+        assert!(request.in_flight().is_empty());
     }
 }

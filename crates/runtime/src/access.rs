@@ -7,15 +7,15 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-use gramme_api::{Account, Accounts, Role};
-use gramme_config::time::since_1970;
+use gramme_api::{Role, User, Users};
+use gramme_config::time::unix_time;
 
 /// How long somebody waits who may not do what he asks for, so that he neither guesses fast nor fills the log.
-pub const PENALTY: Duration = Duration::from_millis(500);
+pub const AUTH_FAILURE_DELAY: Duration = Duration::from_millis(500);
 
 /// What a request needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Need<'a> {
+pub enum Permission<'a> {
     /// Nothing: health checks.
     Nothing,
     /// This role, for this bucket. `None` stands for all buckets together.
@@ -26,12 +26,12 @@ pub enum Need<'a> {
 
 /// Why a request is not allowed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Denied {
+pub enum AuthError {
     #[error(
         "this node has not heard yet who may use the cluster; try again. If all nodes have lost their data, \
          `gramme accept-loss --config FILE` on the machine of each lets them go on without users"
     )]
-    Unknown,
+    UsersUnknown,
     #[error(
         "without users, the cluster only answers requests from its own machines: run `gramme user add NAME --role admin --config FILE` there"
     )]
@@ -45,72 +45,75 @@ pub enum Denied {
     NoSecret,
     #[error("no user has this secret, or it has expired")]
     WrongSecret,
-    #[error("the user {user} may only {may}")]
-    Role { user: String, may: String },
+    #[error("the user {user} may only {allowed}")]
+    Role { user: String, allowed: String },
 }
 
 /// The users of the cluster.
 #[derive(Debug, Default)]
-pub struct Users {
-    by_digest: HashMap<[u8; 32], (String, Account)>,
-    has_begun: bool,
+pub struct Authorizer {
+    by_digest: HashMap<[u8; 32], (String, User)>,
+    is_auth_enabled: bool,
 }
 
-impl Users {
-    pub fn new(Accounts { users, has_begun }: Accounts) -> Self {
-        let by_digest = users.into_iter().map(|(name, account)| (account.digest, (name, account))).collect();
-        Self { by_digest, has_begun }
+impl Authorizer {
+    pub fn new(Users { users, auth_enabled: is_auth_enabled }: Users) -> Self {
+        let by_digest = users.into_iter().map(|(name, entry)| (entry.secret_hash, (name, entry))).collect();
+        Self { by_digest, is_auth_enabled }
     }
 
     /// Whether somebody whose secret has this [hash](gramme_api::hash_secret) may do this. Returns the user's name, if users are known.
-    pub fn allow(
+    pub fn authorize(
         &self,
         digest: Option<[u8; 32]>,
-        need: Need<'_>,
+        permission: Permission<'_>,
         is_local: bool,
-    ) -> Result<Option<&str>, Denied> {
-        if need == Need::Nothing || !self.has_begun && is_local {
+    ) -> Result<Option<&str>, AuthError> {
+        if permission == Permission::Nothing || !self.is_auth_enabled && is_local {
             return Ok(None);
         }
-        if !self.has_begun {
-            return Err(Denied::NoUsers);
+        if !self.is_auth_enabled {
+            return Err(AuthError::NoUsers);
         }
         // The time that the search for a hash takes says nothing about the secret.
-        let digest = digest.ok_or(Denied::NoSecret)?;
-        let is_valid = |account: &Account| account.until == 0 || since_1970().as_secs() < account.until;
-        let (user, account) =
-            self.by_digest.get(&digest).filter(|(_, known)| is_valid(known)).ok_or(Denied::WrongSecret)?;
-        let is_allowed = match need {
-            Need::Nothing => true,
-            Need::Bucket(role, bucket) => account.role >= role && account.covers(bucket),
-            Need::Cluster(role) => account.role >= role,
+        let digest = digest.ok_or(AuthError::NoSecret)?;
+        let is_valid = |entry: &User| entry.expires_at == 0 || unix_time().as_secs() < entry.expires_at;
+        let (user, entry) = self
+            .by_digest
+            .get(&digest)
+            .filter(|(_, candidate)| is_valid(candidate))
+            .ok_or(AuthError::WrongSecret)?;
+        let is_allowed = match permission {
+            Permission::Nothing => true,
+            Permission::Bucket(role, bucket) => entry.role >= role && entry.can_access(bucket),
+            Permission::Cluster(role) => entry.role >= role,
         };
         if is_allowed {
             return Ok(Some(user));
         }
         let buckets =
-            if account.buckets.is_empty() { "all buckets".to_owned() } else { account.buckets.join(" ") };
-        Err(Denied::Role { user: user.clone(), may: format!("{} {buckets}", account.role.name()) })
+            if entry.buckets.is_empty() { "all buckets".to_owned() } else { entry.buckets.join(" ") };
+        Err(AuthError::Role { user: user.clone(), allowed: format!("{} {buckets}", entry.role.name()) })
     }
 
     /// In how many seconds the next secret of a user ends that is still valid.
-    pub fn first_ends_in(&self) -> Option<u64> {
-        let now = since_1970().as_secs();
+    pub fn next_expiry_secs(&self) -> Option<u64> {
+        let now = unix_time().as_secs();
         self.by_digest
             .values()
-            .filter_map(|(_, account)| account.until.checked_sub(now))
-            .filter(|left| *left > 0)
+            .filter_map(|(_, entry)| entry.expires_at.checked_sub(now))
+            .filter(|remaining| *remaining > 0)
             .min()
     }
 
     /// Whether everybody needs a secret.
-    pub const fn is_closed(&self) -> bool {
-        self.has_begun
+    pub const fn requires_auth(&self) -> bool {
+        self.is_auth_enabled
     }
 
     /// Each user's name and account.
-    pub fn all(&self) -> BTreeMap<&str, &Account> {
-        self.by_digest.values().map(|(name, account)| (name.as_str(), account)).collect()
+    pub fn all(&self) -> BTreeMap<&str, &User> {
+        self.by_digest.values().map(|(name, entry)| (name.as_str(), entry)).collect()
     }
 }
 
@@ -120,45 +123,49 @@ mod tests {
 
     use super::*;
 
-    fn account(secret: &str, role: Role, buckets: &[&str], until: u64) -> Account {
+    fn make_user(secret: &str, role: Role, buckets: &[&str], expires_at: u64) -> User {
         let buckets = buckets.iter().map(|&bucket| bucket.to_owned()).collect();
-        Account { role, buckets, digest: hash_secret(secret), until }
+        User { role, buckets, secret_hash: hash_secret(secret), expires_at }
     }
 
     #[test]
-    fn without_users_only_this_machine_is_served() {
-        let users = Users::default();
-        assert_eq!(users.allow(None, Need::Cluster(Role::Admin), true), Ok(None));
+    fn only_local_requests_are_allowed_without_users() {
+        let users = Authorizer::default();
+        assert_eq!(users.authorize(None, Permission::Cluster(Role::Admin), true), Ok(None));
         assert_eq!(
-            users.allow(Some(hash_secret("x")), Need::Bucket(Role::Read, None), false),
-            Err(Denied::NoUsers)
+            users.authorize(Some(hash_secret("x")), Permission::Bucket(Role::Read, None), false),
+            Err(AuthError::NoUsers)
         );
-        assert_eq!(users.allow(None, Need::Nothing, false), Ok(None));
+        assert_eq!(users.authorize(None, Permission::Nothing, false), Ok(None));
     }
 
     #[test]
-    fn a_user_may_do_what_his_role_says_with_his_buckets() {
-        let accounts = [
-            ("root", account("r", Role::Admin, &[], 0)),
-            ("web", account("w", Role::Write, &["session*"], 0)),
-            ("old", account("o", Role::Admin, &[], 1)),
+    fn user_is_limited_to_role_and_buckets() {
+        let entries = [
+            ("root", make_user("r", Role::Admin, &[], 0)),
+            ("web", make_user("w", Role::Write, &["session*"], 0)),
+            ("old", make_user("o", Role::Admin, &[], 1)),
         ];
-        let users = accounts.map(|(name, account)| (name.to_owned(), account)).into();
-        let users = Users::new(Accounts { users, has_begun: true });
-        let allow = |secret: Option<&str>, need| users.allow(secret.map(hash_secret), need, true);
-        assert_eq!(allow(Some("r"), Need::Cluster(Role::Admin)), Ok(Some("root")));
-        assert_eq!(allow(Some("w"), Need::Bucket(Role::Write, Some(b"sessions"))), Ok(Some("web")));
-        assert_eq!(allow(Some("w"), Need::Cluster(Role::Read)), Ok(Some("web")));
-        for need in [
-            Need::Bucket(Role::Read, Some(b"carts")),
-            Need::Bucket(Role::Read, None),
-            Need::Cluster(Role::Admin),
+        let users = entries.map(|(name, entry)| (name.to_owned(), entry)).into();
+        let users = Authorizer::new(Users { users, auth_enabled: true });
+        let authorize =
+            |secret: Option<&str>, permission| users.authorize(secret.map(hash_secret), permission, true);
+        assert_eq!(authorize(Some("r"), Permission::Cluster(Role::Admin)), Ok(Some("root")));
+        assert_eq!(authorize(Some("w"), Permission::Bucket(Role::Write, Some(b"sessions"))), Ok(Some("web")));
+        assert_eq!(authorize(Some("w"), Permission::Cluster(Role::Read)), Ok(Some("web")));
+        for permission in [
+            Permission::Bucket(Role::Read, Some(b"carts")),
+            Permission::Bucket(Role::Read, None),
+            Permission::Cluster(Role::Admin),
         ] {
-            assert!(matches!(allow(Some("w"), need), Err(Denied::Role { .. })), "{need:?}");
+            assert!(
+                matches!(authorize(Some("w"), permission), Err(AuthError::Role { .. })),
+                "{permission:?}"
+            );
         }
-        assert_eq!(allow(None, Need::Cluster(Role::Read)), Err(Denied::NoSecret));
+        assert_eq!(authorize(None, Permission::Cluster(Role::Read)), Err(AuthError::NoSecret));
         for wrong in ["", "R", "o"] {
-            assert_eq!(allow(Some(wrong), Need::Cluster(Role::Read)), Err(Denied::WrongSecret));
+            assert_eq!(authorize(Some(wrong), Permission::Cluster(Role::Read)), Err(AuthError::WrongSecret));
         }
     }
 }

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use gramme_api::Stats;
 
 /// The time between two samples, and how many are kept: an hour.
-pub const EVERY: Duration = Duration::from_secs(10);
-const KEPT: usize = 360;
+pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
+const MAX_SAMPLES: usize = 360;
 
 /// What happened between two samples.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -23,7 +23,7 @@ pub struct Sample {
 }
 
 #[derive(Debug, Default)]
-struct Kept {
+struct SampleBuffer {
     /// The counters at the last sample.
     last: Option<(Instant, [u64; 3])>,
     samples: VecDeque<Sample>,
@@ -31,28 +31,28 @@ struct Kept {
 
 /// The samples of the last hour.
 #[derive(Debug, Default)]
-pub struct History(Mutex<Kept>);
+pub struct History(Mutex<SampleBuffer>);
 
 impl History {
     /// Takes a sample, if one is due.
-    pub fn note(&self, now: Instant, stats: &Stats) {
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+    pub fn record(&self, now: Instant, stats: &Stats) {
+        let mut buffer = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let counts = [stats.gets_coordinated, stats.puts_coordinated, stats.gets_failed + stats.puts_failed];
-        let Some((at, before)) = kept.last else {
-            kept.last = Some((now, counts));
+        let Some((at, before)) = buffer.last else {
+            buffer.last = Some((now, counts));
             return;
         };
-        let passed = now.duration_since(at);
-        if passed < EVERY {
+        let elapsed = now.duration_since(at);
+        if elapsed < SAMPLE_INTERVAL {
             return;
         }
-        let rate = |of: usize| counts[of].saturating_sub(before[of]) as f64 / passed.as_secs_f64();
+        let rate = |index: usize| counts[index].saturating_sub(before[index]) as f64 / elapsed.as_secs_f64();
         let disk_ms = stats.foreground_p99_microseconds as f64 / 1_000.0;
         let sample = Sample { reads: rate(0), writes: rate(1), failures: rate(2), disk_ms };
-        kept.last = Some((now, counts));
-        kept.samples.push_back(sample);
-        if kept.samples.len() > KEPT {
-            kept.samples.pop_front();
+        buffer.last = Some((now, counts));
+        buffer.samples.push_back(sample);
+        if buffer.samples.len() > MAX_SAMPLES {
+            buffer.samples.pop_front();
         }
     }
 
@@ -67,16 +67,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_keeps_an_hour() {
-        let (history, began) = (History::default(), Instant::now());
+    fn history_retains_one_hour_of_samples() {
+        let (history, started_at) = (History::default(), Instant::now());
         let mut stats = Stats::default();
-        for at in 0..=KEPT as u32 + 5 {
+        for at in 0..=MAX_SAMPLES as u32 + 5 {
             stats.gets_coordinated += 50;
-            history.note(began + EVERY * at, &stats);
-            history.note(began + EVERY * at + EVERY / 2, &stats);
+            history.record(started_at + SAMPLE_INTERVAL * at, &stats);
+            history.record(started_at + SAMPLE_INTERVAL * at + SAMPLE_INTERVAL / 2, &stats);
         }
         let samples = history.samples();
-        assert_eq!(samples.len(), KEPT);
+        assert_eq!(samples.len(), MAX_SAMPLES);
         assert!(samples.iter().all(|sample| *sample == Sample { reads: 5.0, ..Sample::default() }));
     }
 }

@@ -7,14 +7,17 @@ use std::fs;
 use std::path::Path;
 
 /// What is planned with if the system does not say how much there is.
-const UNKNOWN: u64 = 4 << 30;
+const DEFAULT_MEMORY_BYTES: u64 = 4 << 30;
 const MIB: u64 = 1 << 20;
 
 /// The memory of the machine, or of this process's control group if that is less, in bytes.
 pub fn available() -> u64 {
-    let machine = fs::read_to_string("/proc/meminfo").ok().and_then(|text| total(&text)).unwrap_or(UNKNOWN);
+    let machine = fs::read_to_string("/proc/meminfo")
+        .ok()
+        .and_then(|text| total(&text))
+        .unwrap_or(DEFAULT_MEMORY_BYTES);
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    limits(&groups).into_iter().fold(machine, u64::min)
+    cgroup_limits(&groups).into_iter().fold(machine, u64::min)
 }
 
 fn total(meminfo: &str) -> Option<u64> {
@@ -23,14 +26,14 @@ fn total(meminfo: &str) -> Option<u64> {
 }
 
 /// The limits of all control groups around this process, of version 1 or 2.
-fn limits(groups: &str) -> Vec<u64> {
+fn cgroup_limits(groups: &str) -> Vec<u64> {
     let mut limits = Vec::new();
     for group in groups.lines() {
         let mut parts = group.splitn(3, ':').skip(1);
         let (Some(controllers), Some(path)) = (parts.next(), parts.next()) else { continue };
         let (root, file) = match controllers {
             "" => ("/sys/fs/cgroup", "memory.max"),
-            of if of.split(',').any(|of| of == "memory") => {
+            names if names.split(',').any(|names| names == "memory") => {
                 ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
             }
             _ => continue,
@@ -47,27 +50,27 @@ fn limits(groups: &str) -> Vec<u64> {
 
 /// The sizes of the large buffers, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Budget {
+pub struct MemoryBudget {
     /// Bodies and answers on their way from and to HTTP clients.
     pub http: u64,
     /// The store's object buffer.
     pub buffer: u64,
     /// Requests of all kinds in the replica.
-    pub under_way: u64,
+    pub in_flight: u64,
     /// Batches on their way to the log.
     pub staged: u64,
     /// Objects that stay in memory after use.
     pub cached: u64,
 }
 
-impl Budget {
-    pub const fn of(available: u64) -> Self {
-        const fn share(all: u64, part: u64, least: u64, most: u64) -> u64 {
+impl MemoryBudget {
+    pub const fn from_available(available: u64) -> Self {
+        const fn share(all: u64, part: u64, min_mib: u64, max_mib: u64) -> u64 {
             let share = all / part;
-            if share < least * MIB {
-                least * MIB
-            } else if share > most * MIB {
-                most * MIB
+            if share < min_mib * MIB {
+                min_mib * MIB
+            } else if share > max_mib * MIB {
+                max_mib * MIB
             } else {
                 share
             }
@@ -76,7 +79,7 @@ impl Budget {
             http: share(available, 8, 16, 256),
             buffer: share(available, 16, 8, 128),
             // Less would refuse the largest objects for ever.
-            under_way: share(available, 8, 64, 256),
+            in_flight: share(available, 8, 64, 256),
             staged: share(available, 32, 8, 64),
             cached: share(available, 64, 1, 16),
         }
@@ -88,17 +91,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_memory_of_this_machine_is_found() {
+    fn available_memory_is_detected() {
         assert_eq!(total("MemTotal:       24582532 kB\nMemFree: 1 kB\n"), Some(24_582_532 << 10));
         assert!((128 * MIB..1 << 50).contains(&available()));
-        assert!(limits("12:cpuset:/\n0::/no/such/group\nnonsense").len() <= 1);
+        assert!(cgroup_limits("12:cpuset:/\n0::/no/such/group\nnonsense").len() <= 1);
     }
 
     #[test]
-    fn small_machines_get_small_buffers() {
-        let large = Budget::of(24 << 30);
+    fn budget_scales_with_available_memory() {
+        let large = MemoryBudget::from_available(24 << 30);
         assert_eq!((large.http, large.buffer, large.staged), (256 * MIB, 128 * MIB, 64 * MIB));
-        let Budget { http, buffer, under_way, staged, cached } = Budget::of(256 * MIB);
-        assert!(http + 2 * buffer + under_way + staged + cached < 160 * MIB);
+        let MemoryBudget { http, buffer, in_flight, staged, cached } =
+            MemoryBudget::from_available(256 * MIB);
+        assert!(http + 2 * buffer + in_flight + staged + cached < 160 * MIB);
     }
 }

@@ -5,5 +5,5 @@ mod render;
 mod requests;
 
 pub use process::resident_bytes;
-pub use render::{CONTENT_TYPE, figures, render};
+pub use render::{CONTENT_TYPE, render, to_json};
 pub use requests::{Metrics, Operation};

@@ -12,22 +12,22 @@ use gramme_config::config::Config;
 use gramme_storage::Store;
 
 /// How long a start waits for another process. A large process takes seconds to free its memory.
-const PATIENCE: Duration = Duration::from_secs(5);
-const POLL: Duration = Duration::from_millis(20);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Waits until no other process uses the node's store and ports.
 ///
 /// # Errors
 /// The store or port that is still in use after the timeout, or that there is no store.
-pub fn wait_until_gone(config: &Config) -> anyhow::Result<()> {
+pub fn wait_for_previous_process(config: &Config) -> anyhow::Result<()> {
     // Check the store first: if the node is already running, "the store is in use" explains more than a taken port.
-    let until = Instant::now() + PATIENCE;
-    patiently(until, || Ok(Store::check_unused(&config.data_dir)?))?;
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
+    retry_while_in_use(deadline, || Ok(Store::check_unused(&config.data_dir)?))?;
     let quic = || UdpSocket::bind(config.quic).map(drop).with_context(|| cannot_listen("quic", config.quic));
-    patiently(until, quic)?;
+    retry_while_in_use(deadline, quic)?;
     let http =
         || TcpListener::bind(config.http).map(drop).with_context(|| cannot_listen("http", config.http));
-    patiently(until, http)
+    retry_while_in_use(deadline, http)
 }
 
 /// The error message for an address that cannot be bound, with the setting that names it.
@@ -36,17 +36,20 @@ pub fn cannot_listen(setting: &str, address: SocketAddr) -> String {
 }
 
 /// Retries while something is in use, until the timeout. Other errors are returned at once.
-fn patiently(until: Instant, mut attempt: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<()> {
-    let mut has_said = false;
+fn retry_while_in_use(
+    deadline: Instant,
+    mut attempt: impl FnMut() -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let mut has_warned = false;
     loop {
         let Err(error) = attempt() else { return Ok(()) };
-        if !is_in_use(&error) || Instant::now() >= until {
+        if !is_in_use(&error) || Instant::now() >= deadline {
             return Err(error);
         }
-        if !std::mem::replace(&mut has_said, true) {
+        if !std::mem::replace(&mut has_warned, true) {
             tracing::warn!("{error:#}; waiting for the other process to exit");
         }
-        std::thread::sleep(POLL);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -65,7 +68,7 @@ mod tests {
 
     use super::*;
 
-    fn long() -> Instant {
+    fn far_deadline() -> Instant {
         Instant::now() + Duration::from_secs(3_600)
     }
 
@@ -76,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_start_waits_for_a_store_that_is_being_closed() {
+    fn startup_waits_for_store_lock() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("data");
         let held = RefCell::new(Some(open(&path)));
@@ -88,12 +91,12 @@ mod tests {
             }
             Ok(Store::check_unused(&path)?)
         };
-        patiently(long(), attempt).unwrap();
+        retry_while_in_use(far_deadline(), attempt).unwrap();
         assert_eq!(attempts.get(), 3);
     }
 
     #[test]
-    fn a_start_waits_for_a_port() {
+    fn startup_waits_for_port() {
         let held = RefCell::new(Some(TcpListener::bind("127.0.0.1:0").unwrap()));
         let address = held.borrow().as_ref().unwrap().local_addr().unwrap();
         let attempts = Cell::new(0);
@@ -104,25 +107,26 @@ mod tests {
             }
             TcpListener::bind(address).map(drop).with_context(|| cannot_listen("http", address))
         };
-        patiently(long(), attempt).unwrap();
+        retry_while_in_use(far_deadline(), attempt).unwrap();
         assert_eq!(attempts.get(), 3);
     }
 
     #[test]
-    fn a_process_that_stays_is_an_error() {
+    fn startup_fails_if_store_stays_locked() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("data");
         let store = open(&path);
-        let error = patiently(Instant::now(), || Ok(Store::check_unused(&path)?)).unwrap_err();
+        let error = retry_while_in_use(Instant::now(), || Ok(Store::check_unused(&path)?)).unwrap_err();
         assert!(error.to_string().contains("in use by another process"), "{error}");
         store.close();
     }
 
     #[test]
-    fn what_does_not_pass_is_not_waited_for() {
+    fn startup_does_not_retry_permanent_errors() {
         let directory = tempfile::tempdir().unwrap();
         let error =
-            patiently(long(), || Ok(Store::check_unused(&directory.path().join("none"))?)).unwrap_err();
+            retry_while_in_use(far_deadline(), || Ok(Store::check_unused(&directory.path().join("none"))?))
+                .unwrap_err();
         assert!(error.to_string().contains("holds no store"), "{error}");
     }
 }

@@ -5,29 +5,29 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use gramme_admin::local_admin::{Operator, operator_key};
+use gramme_admin::local_admin::{LocalAdminAuth, local_admin_key};
 use gramme_api::{ClientRequest, LEAF_BITS};
-use gramme_config::certificates::{self, Keeper};
+use gramme_config::bootstrap::{LOST_DISK_MARKER, has_store, has_unknown_files, wait_for_node_files};
+use gramme_config::certificates::{self, CertRenewer};
 use gramme_config::config::Config;
-use gramme_config::network_partition::{Cut, PARENT};
-use gramme_config::exit::{REFUSED, USAGE, failure};
-use gramme_config::files::{make_private, write_private};
-use gramme_config::bootstrap::{LOST, has_store, holds_something, wait_until_settled};
+use gramme_config::exit::{REJECTED, USAGE, exit_error};
+use gramme_config::files::{create_private_dir, write_private};
 use gramme_config::joining::client as join;
+use gramme_config::network_partition::{DEV_PARENT_ENV, NetworkPartition};
 use gramme_http as http;
 use gramme_redis as redis;
-use gramme_runtime::node_info::About;
-use gramme_runtime::join_server;
-use gramme_runtime::driver::{self, Ended};
-use gramme_runtime::interfaces::connections::{Connections, places, raise_limit};
+use gramme_runtime::driver::{self, ExitReason};
+use gramme_runtime::interfaces::connections::{Connections, max_connections, raise_fd_limit};
 use gramme_runtime::interfaces::sockets;
-use gramme_runtime::interfaces::threads::Threads;
+use gramme_runtime::interfaces::threads::ClientThreads;
+use gramme_runtime::join_server;
+use gramme_runtime::node_info::NodeInfo;
 use gramme_storage::{EngineError, OpenError, Options, Store};
 use gramme_transport::{Endpoint, TlsServer};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
-const PARENT_CHECK: Duration = Duration::from_millis(200);
+const PARENT_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Options of one start that are not settings.
 #[derive(Clone, Copy, Debug, Default)]
@@ -50,9 +50,9 @@ pub enum Control {
 /// A node whose store is open and whose worker threads run.
 pub struct Server {
     config: Config,
-    keeper: Keeper,
+    keeper: CertRenewer,
     driver: driver::Driver,
-    threads: Arc<Threads>,
+    threads: Arc<ClientThreads>,
 }
 
 impl Server {
@@ -62,31 +62,31 @@ impl Server {
     /// Fails if the node belongs to no cluster, its store cannot be opened, or a port is in use.
     pub fn open(mut config: Config, options: StartOptions) -> anyhow::Result<Self> {
         // As the replica does, so that the log and the threads for clients agree with it.
-        config.lanes = 1 << config.lanes.ilog2();
+        config.worker_threads = 1 << config.worker_threads.ilog2();
         if let Some(token) = &config.join {
-            join::when_told(&config, token)?;
+            join::wait_for_cluster(&config, token)?;
         }
         if !config.ring.exists() {
             let ring = config.ring.display();
-            let what = match has_store(&config.data_dir) {
+            let message = match has_store(&config.data_dir) {
                 true => format!("the node has data, but {ring} is missing: restore that file from a copy"),
                 false => format!(
                     "this node belongs to no cluster (there is no {ring}): found one with `gramme init`, or join one with `gramme join`"
                 ),
             };
-            return Err(failure(REFUSED, what));
+            return Err(exit_error(REJECTED, message));
         }
-        wait_until_settled(&config);
+        wait_for_node_files(&config);
         // Nobody is there to say so in a container, and a crash while it joined may have left a node without a store.
         if options.lost_disk || config.join.is_some() && !has_store(&config.data_dir) {
-            begin_empty(&config)?;
+            create_empty_store(&config)?;
         }
-        raise_limit();
-        let keeper = Keeper::new(&config);
-        let threads = Arc::new(Threads::start(config.lanes)?);
-        let driver =
-            driver::start(&config, options.memory_bytes).map_err(|error| say_what_to_do(error, &config))?;
-        Ok(Self { config, keeper, driver, threads })
+        raise_fd_limit();
+        let renewer = CertRenewer::new(&config);
+        let threads = Arc::new(ClientThreads::start(config.worker_threads)?);
+        let driver = driver::start(&config, options.memory_bytes)
+            .map_err(|error| add_recovery_hint(error, &config))?;
+        Ok(Self { config, keeper: renewer, driver, threads })
     }
 
     /// Serves clients until `controls` delivers [`Control::Stop`] or closes. Calls `on_ready` once all ports accept requests.
@@ -98,9 +98,9 @@ impl Server {
         mut controls: mpsc::Receiver<Control>,
         on_ready: impl FnOnce(),
     ) -> anyhow::Result<()> {
-        let Self { ref config, mut keeper, mut driver, threads } = self;
+        let Self { ref config, keeper: mut renewer, mut driver, threads } = self;
         let tls = (config.http_tls || config.redis_tls)
-            .then(|| certificates::https(config))
+            .then(|| certificates::https_server(config))
             .transpose()?
             .map(Arc::new);
         let stop = watch::Sender::new(());
@@ -108,13 +108,13 @@ impl Server {
             Ok(serving) => serving,
             Err(error) => return driver.stop().and(Err(error)),
         };
-        let (newcomer, newcomers) = mpsc::channel(join_server::QUEUE);
-        driver.open_door(newcomer)?;
-        tokio::spawn(join_server::answer(newcomers, driver.handle.clone(), config.clone()));
-        let expires = certificates::until(config).unwrap_or(0);
-        driver.handle.shared.certificate_expires.store(expires, Ordering::Relaxed);
-        let mut look = tokio::time::interval(certificates::LOOK);
-        let orphaned = follow_dev(driver.endpoint.clone(), config.quic);
+        let (join_tx, join_rx) = mpsc::channel(join_server::QUEUE_CAPACITY);
+        driver.accept_joins(join_tx)?;
+        tokio::spawn(join_server::serve(join_rx, driver.handle.clone(), config.clone()));
+        let expires = certificates::not_after(config).unwrap_or(0);
+        driver.handle.shared.cert_expires_at.store(expires, Ordering::Relaxed);
+        let mut poll_timer = tokio::time::interval(certificates::RELOAD_CHECK_INTERVAL);
+        let orphaned = watch_dev_parent(driver.endpoint.clone(), config.quic);
         tokio::pin!(orphaned);
         on_ready();
         loop {
@@ -122,27 +122,27 @@ impl Server {
                 control = controls.recv() => match control.unwrap_or(Control::Stop("the server's owner was dropped")) {
                     Control::Stop(reason) => tracing::info!("{reason}; shutting down"),
                     Control::ReloadCertificates => {
-                        renew(config, &driver, tls.as_deref());
+                        reload_certificates(config, &driver, tls.as_deref());
                         continue;
                     }
                 },
-                _ = look.tick() => {
+                _ = poll_timer.tick() => {
                     let shared = Arc::clone(&driver.handle.shared);
-                    shared.history.note(Instant::now(), &shared.figures().replica);
+                    shared.history.record(Instant::now(), &shared.stats().replica);
                     // This thread accepts connections, the others answer.
                     let threads = Arc::clone(&threads);
                     tokio::spawn(async move {
-                        threads.come_round().await;
-                        shared.note_serving();
+                        threads.ping_all().await;
+                        shared.mark_serving();
                     });
-                    if keeper.look(config) {
-                        renew(config, &driver, tls.as_deref());
+                    if renewer.poll(config) {
+                        reload_certificates(config, &driver, tls.as_deref());
                     }
                     continue;
                 }
                 () = &mut orphaned => tracing::warn!("gramme dev has exited; shutting down"),
                 // `stop` says why.
-                _ = &mut driver.ended => {}
+                _ = &mut driver.exited => {}
             }
             break;
         }
@@ -158,49 +158,49 @@ impl Server {
 /// Returns `true` if [`Server::serve`] failed because the store must be reopened, which takes a new process.
 #[must_use]
 pub fn is_reopen_request(error: &anyhow::Error) -> bool {
-    matches!(error.downcast_ref(), Some(Ended::Ailing(_)))
+    matches!(error.downcast_ref(), Some(ExitReason::ReopenStore(_)))
 }
 
 /// Creates an empty store for `--lost-disk`. The other nodes remember which data this node had, so the node does not count
 /// towards quorums until it has all of it again.
-fn begin_empty(config: &Config) -> anyhow::Result<()> {
+fn create_empty_store(config: &Config) -> anyhow::Result<()> {
     let path = config.data_dir.display();
     // If only the store's identity is damaged, the remaining files may be the last copy of the data.
-    if holds_something(&config.data_dir)? {
-        let what = format!(
+    if has_unknown_files(&config.data_dir)? {
+        let message = format!(
             "{path} is not empty. If you do not need its files, move them away and run this command again"
         );
-        return Err(failure(USAGE, what));
+        return Err(exit_error(USAGE, message));
     }
     if !has_store(&config.data_dir) {
         // Write the marker first: a store without it looks like a new node's, which may serve at once.
-        make_private(&config.data_dir)?;
+        create_private_dir(&config.data_dir)?;
         write_private(
-            &config.data_dir.join(LOST),
+            &config.data_dir.join(LOST_DISK_MARKER),
             b"This directory takes the place of one that was lost.\n",
         )?;
     }
-    let made = Store::create(&config.data_dir, rand::random(), &Options::new(config.engine, LEAF_BITS));
-    match made {
+    let created = Store::create(&config.data_dir, rand::random(), &Options::new(config.engine, LEAF_BITS));
+    match created {
         Err(OpenError::Exists(_)) => {
-            let what =
+            let message =
                 "start the node without --lost-disk, or move the directory away first if it is damaged";
-            Err(failure(USAGE, format!("{path} contains a store; {what}")))
+            Err(exit_error(USAGE, format!("{path} contains a store; {message}")))
         }
-        made => Ok(made?),
+        created => Ok(created?),
     }
 }
 
-fn say_what_to_do(error: anyhow::Error, config: &Config) -> anyhow::Error {
+fn add_recovery_hint(error: anyhow::Error, config: &Config) -> anyhow::Error {
     match error.downcast_ref::<OpenError>() {
         Some(OpenError::Missing(_)) => {
             let hint = "if the disk was lost, --lost-disk starts with an empty store, and the other nodes restore the data";
-            failure(REFUSED, format!("{error}; {hint}"))
+            exit_error(REJECTED, format!("{error}; {hint}"))
         }
-        Some(OpenError::Damaged { .. } | OpenError::Engine(EngineError { is_damage: true, .. })) => {
+        Some(OpenError::Corrupt { .. } | OpenError::Engine(EngineError { is_corruption: true, .. })) => {
             let path = config.data_dir.display();
-            failure(
-                REFUSED,
+            exit_error(
+                REJECTED,
                 format!(
                     "cannot open the store in {path}: {error}. Restore the directory from a copy, or move it away and start the \
                      node with --lost-disk"
@@ -216,12 +216,13 @@ fn listen(
     config: &Config,
     driver: &driver::Driver,
     tls: Option<&Arc<TlsServer>>,
-    threads: &Arc<Threads>,
+    threads: &Arc<ClientThreads>,
     stop: &watch::Sender<()>,
 ) -> anyhow::Result<JoinSet<()>> {
     let (listener, mut serving) = (sockets::bind("http", config.http)?, JoinSet::new());
     let (handle, shared) = (driver.handle.clone(), &driver.handle.shared);
-    let connections = Connections::new(places(shared.room.total()), Arc::clone(&shared.http_connections));
+    let connections =
+        Connections::new(max_connections(shared.memory_pool.total()), Arc::clone(&shared.http_connections));
     let clients = (connections, Arc::clone(threads));
     let stopped = |mut stop: watch::Receiver<()>| async move { stop.changed().await.unwrap_or(()) };
     if let Some(address) = config.redis {
@@ -231,39 +232,39 @@ fn listen(
     }
     let (http, quic, redis) =
         (listener.local_addr()?, driver.address()?, config.redis.map(tracing::field::display));
-    tracing::info!(name = %config.name, %http, %quic, redis, lanes = config.lanes, "serving");
-    let served = http::Served {
+    tracing::info!(name = %config.name, %http, %quic, redis, lanes = config.worker_threads, "serving");
+    let context = http::RequestContext {
         handle,
-        guard: Arc::new(http::Guard::new(config)),
-        is_open: config.insecure_http,
+        origin_check: Arc::new(http::OriginCheck::new(config)),
+        is_insecure: config.insecure_http,
         peer: config.http.ip(),
         is_local: false,
-        operator: Arc::new(Operator::new(operator_key(config)?)),
+        local_admin: Arc::new(LocalAdminAuth::new(local_admin_key(config)?)),
     };
     let tls = tls.filter(|_| config.http_tls).cloned();
-    serving.spawn(http::serve(listener, tls, served, clients, stopped(stop.subscribe())));
+    serving.spawn(http::serve(listener, tls, context, clients, stopped(stop.subscribe())));
     Ok(serving)
 }
 
 /// Reloads all certificates, and tells the other nodes until when they are valid.
-fn renew(config: &Config, driver: &driver::Driver, https: Option<&TlsServer>) {
-    driver.renew(config);
-    let (handle, about) = (driver.handle.clone(), About::this(config));
-    handle.shared.certificate_expires.store(about.until, Ordering::Relaxed);
-    tokio::spawn(async move { handle.ask(ClientRequest::Describe(about.to_details())).await });
+fn reload_certificates(config: &Config, driver: &driver::Driver, https: Option<&TlsServer>) {
+    driver.reload_certificates(config);
+    let (handle, node_info) = (driver.handle.clone(), NodeInfo::from_config(config));
+    handle.shared.cert_expires_at.store(node_info.cert_expires_at, Ordering::Relaxed);
+    tokio::spawn(async move { handle.request(ClientRequest::SetMetadata(node_info.to_metadata())).await });
     if let Some(https) = https
-        && let Err(error) = certificates::renew_https(config, https)
+        && let Err(error) = certificates::reload_https(config, https)
     {
         tracing::error!("cannot reload the certificate for HTTPS; still using the old one: {error:#}");
     }
 }
 
 /// Follows the cuts of the `gramme dev` that started this process, and resolves when it has exited. Never resolves for other nodes.
-async fn follow_dev(endpoint: Endpoint, quic: SocketAddr) {
-    let parent = std::env::var(PARENT).ok().and_then(|parent| parent.parse::<u32>().ok());
+async fn watch_dev_parent(endpoint: Endpoint, quic: SocketAddr) {
+    let parent = std::env::var(DEV_PARENT_ENV).ok().and_then(|parent| parent.parse::<u32>().ok());
     let Some(parent) = parent else { return std::future::pending().await };
     while std::os::unix::process::parent_id() == parent {
-        endpoint.block(Cut::present().beyond(quic));
-        tokio::time::sleep(PARENT_CHECK).await;
+        endpoint.block(NetworkPartition::current().unreachable_from(quic));
+        tokio::time::sleep(PARENT_CHECK_INTERVAL).await;
     }
 }

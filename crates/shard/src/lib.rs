@@ -1,14 +1,16 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
-mod shard_context;
 mod serve;
+mod shard_context;
 mod store;
 
-pub use shard_context::{Local, bare_header, failure, repair_level, reply_header, request_header};
-pub use serve::retire::ACTORS;
-pub use serve::compare::{ANSWER, PARTITIONS, digest, through};
+pub use serve::compare::{MAX_PARTITIONS_PER_REQUEST, MAX_REPLY_BYTES, digest, through};
+pub use serve::retire::MAX_ACTORS_PER_ROUND;
+pub use shard_context::{
+    ShardContext, empty_header, repair_durability, reply_header, request_header, to_replica_error,
+};
 pub use store::{
-    BOOT, BORN_LATER, Changes, Found, Fresh, HINTS, LOST, Loss, Partition, Role, Said, Shard, Sums,
-    Uncounted, recovered_closed, recovered_hints,
+    BOOT, ChangeMarker, DATA_LOSS, DataLossState, HINTS, HintTotals, Ineligible, MAX_EPOCHS_PER_RUN,
+    NewEpoch, OwnerReport, Partition, RecoveredState, Role, ShardStore, recovered_closed, recovered_hints,
 };

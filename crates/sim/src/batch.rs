@@ -6,50 +6,49 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use crate::check::{self, Promise, Staleness, Violation};
+use crate::check::{self, Invariant, Staleness, Violation};
 use crate::cluster::{Outcome, run};
-use crate::fault::Counts;
-use crate::recovery_stats::Healed;
+use crate::fault::FaultCounts;
 use crate::history::History;
+use crate::recovery_stats::RecoveryStats;
 use crate::settings::Settings;
 
 /// The result of a seed's run.
 #[derive(Clone, Debug)]
-pub struct Judged {
+pub struct RunResult {
     pub settings: Settings,
     pub violations: Vec<Violation>,
     /// The history, if the run broke a promise and did not panic.
     pub history: Option<History>,
     /// How often each fault fired.
-    pub counts: Counts,
+    pub counts: FaultCounts,
     /// How stale reads were.
     pub staleness: Staleness,
     pub trace: String,
     /// Operations that succeeded.
     pub succeeded: u64,
     /// Requests that were sent to another node, because the first was slow or unable.
-    pub asked_again: u64,
-    pub batches_destroyed: u64,
-    pub healed: Healed,
+    pub retries: u64,
+    pub batches_lost: u64,
+    pub recovery: RecoveryStats,
     pub cpu: Duration,
 }
 
 /// Runs one seed and judges it. A panic counts as a broken promise.
 #[must_use]
-pub fn judge(settings: Settings) -> Judged {
-    let began = cpu_time();
-    let ran = catch_unwind(AssertUnwindSafe(|| {
+pub fn run_and_check(settings: Settings) -> RunResult {
+    let started_at = cpu_time();
+    let run_result = catch_unwind(AssertUnwindSafe(|| {
         let outcome = run(settings);
         let (violations, staleness) = check::check(&outcome.history);
         (outcome, violations, staleness)
     }));
-    let cpu = cpu_time().saturating_sub(began);
-    match ran {
+    let cpu = cpu_time().saturating_sub(started_at);
+    match run_result {
         Ok((outcome, violations, staleness)) => {
-            let Outcome { history, counts, trace, succeeded, asked_again, batches_destroyed, healed } =
-                outcome;
+            let Outcome { history, counts, trace, succeeded, retries, batches_lost, recovery } = outcome;
             let history = (!violations.is_empty()).then_some(history);
-            Judged {
+            RunResult {
                 settings,
                 violations,
                 history,
@@ -57,27 +56,27 @@ pub fn judge(settings: Settings) -> Judged {
                 staleness,
                 trace,
                 succeeded,
-                asked_again,
-                batches_destroyed,
-                healed,
+                retries,
+                batches_lost,
+                recovery,
                 cpu,
             }
         }
         Err(panic) => {
             let text = panic.downcast_ref::<String>().cloned();
             let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
-            let what = text.unwrap_or_else(|| "without a message".to_owned());
-            Judged {
+            let description = text.unwrap_or_else(|| "without a message".to_owned());
+            RunResult {
                 settings,
-                violations: vec![Violation { promise: Promise::Panic, at: None, what }],
+                violations: vec![Violation { invariant: Invariant::Panic, at: None, description }],
                 history: None,
-                counts: Counts::default(),
+                counts: FaultCounts::default(),
                 staleness: Staleness::default(),
                 trace: String::new(),
                 succeeded: 0,
-                asked_again: 0,
-                batches_destroyed: 0,
-                healed: Healed::default(),
+                retries: 0,
+                batches_lost: 0,
+                recovery: RecoveryStats::default(),
                 cpu,
             }
         }
@@ -85,27 +84,28 @@ pub fn judge(settings: Settings) -> Judged {
 }
 
 /// Runs and judges all `settings` in parallel. Passes the results to `told` in order, until that returns false.
-pub fn judge_all(settings: &[Settings], mut told: impl FnMut(Judged) -> bool + Send) {
+pub fn run_and_check_all(settings: &[Settings], mut on_result: impl FnMut(RunResult) -> bool + Send) {
     let next = AtomicU64::new(0);
-    let waiting: Mutex<(u64, BTreeMap<u64, Judged>)> = Mutex::new((0, BTreeMap::new()));
-    let told: Mutex<&mut (dyn FnMut(Judged) -> bool + Send)> = Mutex::new(&mut told);
+    let waiting: Mutex<(u64, BTreeMap<u64, RunResult>)> = Mutex::new((0, BTreeMap::new()));
+    let on_result: Mutex<&mut (dyn FnMut(RunResult) -> bool + Send)> = Mutex::new(&mut on_result);
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
         for _ in 0..threads.min(settings.len()) {
             scope.spawn(|| {
                 loop {
                     let at = next.fetch_add(1, Ordering::Relaxed);
-                    let Some(settings_of) = settings.get(at as usize) else { return };
-                    let judged = judge(*settings_of);
+                    let Some(run_settings) = settings.get(at as usize) else { return };
+                    let result = run_and_check(*run_settings);
                     let mut waiting = waiting.lock().unwrap_or_else(PoisonError::into_inner);
-                    waiting.1.insert(at, judged);
-                    while let (turn, Some(judged)) = {
+                    waiting.1.insert(at, result);
+                    while let (turn, Some(result)) = {
                         let turn = waiting.0;
                         (turn, waiting.1.remove(&turn))
                     } {
                         waiting.0 = turn + 1;
-                        let goes_on = told.lock().unwrap_or_else(PoisonError::into_inner)(judged);
-                        if !goes_on {
+                        let should_continue =
+                            on_result.lock().unwrap_or_else(PoisonError::into_inner)(result);
+                        if !should_continue {
                             next.store(settings.len() as u64, Ordering::Relaxed);
                             waiting.0 = u64::MAX;
                         }

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use gramme_api::ClientRequest;
-use gramme_step::{Input, Ticket};
+use gramme_step::{ClientRequestId, Input};
 
 use crate::fault::Fault;
 use crate::network::Packet;
@@ -14,26 +14,26 @@ pub(crate) enum Event {
     /// A message reaches its node.
     Arrive(Packet),
     /// An input from the node itself, such as a loaded row or an undelivered message.
-    Own {
+    Local {
         node: usize,
-        life: u64,
-        lane: usize,
+        run_id: u64,
+        shard: usize,
         input: Box<Input>,
     },
     Timer {
         node: usize,
-        life: u64,
-        lane: usize,
+        run_id: u64,
+        shard: usize,
     },
     /// The disk has written all submitted batches.
     Written {
         node: usize,
-        life: u64,
+        run_id: u64,
     },
     /// A sync ends.
     Synced {
         node: usize,
-        life: u64,
+        run_id: u64,
         sync: u64,
     },
     /// A client begins its next operation.
@@ -43,33 +43,33 @@ pub(crate) enum Event {
         client: Option<usize>,
         node: usize,
         /// The process for which it is meant, if not for any.
-        life: Option<u64>,
-        ticket: Ticket,
+        run_id: Option<u64>,
+        request_id: ClientRequestId,
         request: Box<ClientRequest>,
     },
     /// An answer reaches its client.
-    Answer {
+    Response {
         client: usize,
-        ticket: Ticket,
+        request_id: ClientRequestId,
         response: Box<gramme_api::Response>,
     },
     /// A client has waited for a while, and may ask another node as well.
     Hedge {
         client: usize,
-        operation: Ticket,
+        operation: ClientRequestId,
     },
     /// A client gives up.
-    Patience {
+    ClientTimeout {
         client: usize,
-        operation: Ticket,
+        operation: ClientRequestId,
     },
     /// A fault strikes.
-    Strike(Fault),
+    InjectFault(Fault),
     /// A fault ends.
     Heal(Heal),
     Start(usize),
     /// Two nodes notice that they cannot hear each other, unless they can again.
-    Silence {
+    DetectDisconnect {
         between: (usize, usize),
     },
     /// Two nodes connect, if they can.
@@ -82,7 +82,7 @@ pub(crate) enum Event {
 #[derive(Clone, Debug)]
 pub(crate) enum Heal {
     /// These directions are open again.
-    Cut(Vec<(usize, usize)>),
+    NetworkPartition(Vec<(usize, usize)>),
     SlowNode(usize),
     SlowDisk(usize),
     Wake(usize),
@@ -92,7 +92,7 @@ pub(crate) enum Heal {
     /// The directory is replaced by its snapshot.
     RollBack(usize),
     /// The process of a copied directory meets the original.
-    Copy,
+    Clone,
 }
 
 /// Events by time.
@@ -107,19 +107,19 @@ pub(crate) struct Queue {
 
 impl Queue {
     pub(crate) fn push(&mut self, at: u64, event: Event) {
-        let place = self.free.pop().unwrap_or_else(|| {
+        let index = self.free.pop().unwrap_or_else(|| {
             self.events.push(None);
             self.events.len() - 1
         });
-        self.events[place] = Some(event);
+        self.events[index] = Some(event);
         self.pushed += 1;
-        self.order.push(Reverse((at, self.pushed, place)));
+        self.order.push(Reverse((at, self.pushed, index)));
     }
 
     pub(crate) fn pop(&mut self) -> Option<(u64, Event)> {
-        let Reverse((at, _, place)) = self.order.pop()?;
-        self.free.push(place);
-        self.events[place].take().map(|event| (at, event))
+        let Reverse((at, _, index)) = self.order.pop()?;
+        self.free.push(index);
+        self.events[index].take().map(|event| (at, event))
     }
 
     pub(crate) fn next_time(&self) -> Option<u64> {
@@ -129,12 +129,12 @@ impl Queue {
     /// Drops the events that `keep` refuses.
     pub(crate) fn retain(&mut self, keep: impl Fn(&Event) -> bool) {
         let order = std::mem::take(&mut self.order).into_sorted_vec();
-        for Reverse((at, number, place)) in order.into_iter().rev() {
-            if self.events[place].as_ref().is_some_and(&keep) {
-                self.order.push(Reverse((at, number, place)));
+        for Reverse((at, number, index)) in order.into_iter().rev() {
+            if self.events[index].as_ref().is_some_and(&keep) {
+                self.order.push(Reverse((at, number, index)));
             } else {
-                self.events[place] = None;
-                self.free.push(place);
+                self.events[index] = None;
+                self.free.push(index);
             }
         }
     }

@@ -189,22 +189,22 @@ impl FromStr for FaultSet {
 
 /// How often each fault fired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Counts([u64; Fault::ALL.len()]);
+pub struct FaultCounts([u64; Fault::ALL.len()]);
 
-impl Default for Counts {
+impl Default for FaultCounts {
     fn default() -> Self {
         Self([0; Fault::ALL.len()])
     }
 }
 
-impl Counts {
+impl FaultCounts {
     /// How often a fault fired.
     #[must_use]
-    pub const fn of(&self, fault: Fault) -> u64 {
+    pub const fn get(&self, fault: Fault) -> u64 {
         self.0[fault as usize]
     }
 
-    pub(crate) const fn note(&mut self, fault: Fault) {
+    pub(crate) const fn record(&mut self, fault: Fault) {
         self.0[fault as usize] += 1;
     }
 
@@ -215,15 +215,15 @@ impl Counts {
 
     /// The faults of `enabled` that never fired.
     #[must_use]
-    pub fn idle(&self, enabled: FaultSet) -> Vec<Fault> {
-        enabled.iter().filter(|fault| self.of(*fault) == 0).collect()
+    pub fn never_fired(&self, enabled: FaultSet) -> Vec<Fault> {
+        enabled.iter().filter(|fault| self.get(*fault) == 0).collect()
     }
 }
 
-impl fmt::Display for Counts {
+impl fmt::Display for FaultCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let fired = Fault::ALL.into_iter().filter(|fault| self.of(*fault) > 0);
-        let words: Vec<_> = fired.map(|fault| format!("{fault} {}", self.of(fault))).collect();
+        let fired = Fault::ALL.into_iter().filter(|fault| self.get(*fault) > 0);
+        let words: Vec<_> = fired.map(|fault| format!("{fault} {}", self.get(fault))).collect();
         f.write_str(&words.join(", "))
     }
 }

@@ -14,7 +14,7 @@ pub type WriteId = u64;
 /// The kind of a key's bucket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Kind {
+pub enum BucketKind {
     /// Siblings; each acknowledged copy is synced.
     #[default]
     Fsync,
@@ -26,7 +26,7 @@ pub enum Kind {
     Lww,
 }
 
-impl Kind {
+impl BucketKind {
     /// All kinds.
     pub const ALL: [Self; 4] = [Self::Fsync, Self::OneOfN, Self::Buffered, Self::Lww];
 }
@@ -34,7 +34,7 @@ impl Kind {
 /// A key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyRecord {
-    pub kind: Kind,
+    pub kind: BucketKind,
     /// The nodes that hold the key, if they are known.
     #[serde(default)]
     pub owners: Vec<usize>,
@@ -47,7 +47,7 @@ pub struct KeyRecord {
 /// The outcome of a write, as its writer knows it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Fate {
+pub enum WriteOutcome {
     /// The writer got no answer, or does not know whether the write was done.
     #[default]
     Unknown,
@@ -66,7 +66,7 @@ pub enum Fate {
     },
 }
 
-impl Fate {
+impl WriteOutcome {
     /// The least number of owners that acknowledged the write.
     #[must_use]
     pub const fn primaries(self) -> u8 {
@@ -91,7 +91,7 @@ pub struct WriteRecord {
     pub expires: Option<u64>,
     /// When it was sent.
     pub sent: u64,
-    pub fate: Fate,
+    pub fate: WriteOutcome,
 }
 
 impl WriteRecord {
@@ -99,7 +99,7 @@ impl WriteRecord {
     #[must_use]
     pub const fn acked(&self) -> Option<u64> {
         match self.fate {
-            Fate::Acked { at, .. } => Some(at),
+            WriteOutcome::Acked { at, .. } => Some(at),
             _ => None,
         }
     }
@@ -131,18 +131,18 @@ pub struct ReadRecord {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangeRecord {
     /// Identifies the bucket.
-    pub kind: Kind,
+    pub kind: BucketKind,
     /// The value that was set, which no other change sets.
     pub value: u32,
     /// When it was sent.
     pub sent: u64,
     /// When the change was answered, and whether it succeeded.
-    pub ended: Option<(u64, bool)>,
+    pub result: Option<(u64, bool)>,
 }
 
 /// N from some time on. While a change spreads, nodes have different values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CountRecord {
+pub struct ReplicaCountRecord {
     pub at: u64,
     /// The smallest N of any node.
     pub fewest: u8,
@@ -152,7 +152,7 @@ pub struct CountRecord {
 
 /// Data of one node that was destroyed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Damage {
+pub struct DataLoss {
     pub node: usize,
     /// The earliest time from which writes may be lost.
     pub since: u64,
@@ -171,7 +171,7 @@ pub struct Damage {
 /// A broken promise that the simulator noticed itself.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Broken {
+pub enum RuntimeViolation {
     /// Replicas differ after everything was healed and read.
     Unequal(String),
     /// Something grows without limit, or never ends.
@@ -187,15 +187,15 @@ pub enum Broken {
 #[serde(rename_all = "kebab-case")]
 enum Line {
     Cluster { replicas: u8 },
-    Count(CountRecord),
+    Count(ReplicaCountRecord),
     Key(KeyRecord),
     Write(WriteRecord),
     Read(ReadRecord),
     View(ReadRecord),
     Last(ReadRecord),
-    Damage(Damage),
+    Damage(DataLoss),
     Lasting { since: u64 },
-    Broken(Broken),
+    Broken(RuntimeViolation),
 }
 
 /// The history of a whole run.
@@ -204,7 +204,7 @@ pub struct History {
     /// N when the cluster was founded.
     pub replicas: u8,
     /// Changes of N, in order of time.
-    pub counts: Vec<CountRecord>,
+    pub replica_counts: Vec<ReplicaCountRecord>,
     /// The largest difference between two clocks by which values expire.
     pub skew: u64,
     /// All keys, by number.
@@ -216,20 +216,20 @@ pub struct History {
     /// Possible reads while owners changed, which nobody made: the answers of quorums that lack values of other owners.
     pub views: Vec<ReadRecord>,
     /// The last reads after everything was healed, several for each key.
-    pub last: Vec<ReadRecord>,
-    pub damage: Vec<Damage>,
+    pub final_reads: Vec<ReadRecord>,
+    pub data_losses: Vec<DataLoss>,
     /// When the fault began that lasts for ever on one node. If that node is frozen, its requests may end much later.
-    pub lasting_since: Option<u64>,
+    pub permanent_fault_since: Option<u64>,
     /// Changes of bucket properties, in the order in which they were sent.
     pub changes: Vec<ChangeRecord>,
     /// The final value of each bucket's property, if it was set.
-    pub properties: Vec<(Kind, Option<u32>)>,
+    pub properties: Vec<(BucketKind, Option<u32>)>,
     /// The write-ids of each dot of a partition. Only here does a history look at dots, and only as names.
     pub dots: BTreeMap<(u32, String), BTreeSet<u64>>,
     /// The dots of each value.
-    pub names: BTreeMap<WriteId, BTreeSet<String>>,
+    pub dots_by_write: BTreeMap<WriteId, BTreeSet<String>>,
     /// Broken promises that the simulator noticed itself.
-    pub broken: Vec<Broken>,
+    pub violations: Vec<RuntimeViolation>,
 }
 
 /// Why a history cannot be read.
@@ -253,13 +253,13 @@ pub enum ReadError {
 impl History {
     /// The smallest and the largest N of any node between two times.
     #[must_use]
-    pub fn replicas_between(&self, from: u64, until: u64) -> (u8, u8) {
-        let founded = CountRecord { at: 0, fewest: self.replicas, most: self.replicas };
-        let later = self.counts.partition_point(|count| count.at <= from);
-        let before = later.checked_sub(1).map_or(founded, |last| self.counts[last]);
-        let during = self.counts[later..].iter().take_while(|count| count.at <= until);
-        during.fold((before.fewest, before.most), |(fewest, most), count| {
-            (fewest.min(count.fewest), most.max(count.most))
+    pub fn replicas_between(&self, from: u64, end: u64) -> (u8, u8) {
+        let initial = ReplicaCountRecord { at: 0, fewest: self.replicas, most: self.replicas };
+        let later = self.replica_counts.partition_point(|count| count.at <= from);
+        let before = later.checked_sub(1).map_or(initial, |last| self.replica_counts[last]);
+        let during = self.replica_counts[later..].iter().take_while(|count| count.at <= end);
+        during.fold((before.fewest, before.most), |(min, max), count| {
+            (min.min(count.fewest), max.max(count.most))
         })
     }
 
@@ -280,15 +280,15 @@ impl History {
             out.write_all(b"\n")
         };
         line(&Line::Cluster { replicas: self.replicas })?;
-        self.counts.iter().try_for_each(|count| line(&Line::Count(*count)))?;
+        self.replica_counts.iter().try_for_each(|count| line(&Line::Count(*count)))?;
         self.keys.iter().try_for_each(|key| line(&Line::Key(key.clone())))?;
         self.writes.iter().try_for_each(|write| line(&Line::Write(write.clone())))?;
         self.reads.iter().try_for_each(|read| line(&Line::Read(read.clone())))?;
         self.views.iter().try_for_each(|view| line(&Line::View(view.clone())))?;
-        self.last.iter().try_for_each(|read| line(&Line::Last(read.clone())))?;
-        self.damage.iter().try_for_each(|damage| line(&Line::Damage(damage.clone())))?;
-        self.lasting_since.into_iter().try_for_each(|since| line(&Line::Lasting { since }))?;
-        self.broken.iter().try_for_each(|broken| line(&Line::Broken(broken.clone())))?;
+        self.final_reads.iter().try_for_each(|read| line(&Line::Last(read.clone())))?;
+        self.data_losses.iter().try_for_each(|loss| line(&Line::Damage(loss.clone())))?;
+        self.permanent_fault_since.into_iter().try_for_each(|since| line(&Line::Lasting { since }))?;
+        self.violations.iter().try_for_each(|violation| line(&Line::Broken(violation.clone())))?;
         out.flush()
     }
 
@@ -306,15 +306,15 @@ impl History {
             let line = serde_json::from_str(&text);
             match line.map_err(|error| ReadError::Line { number: at + 1, error })? {
                 Line::Cluster { replicas } => history.replicas = replicas,
-                Line::Count(count) => history.counts.push(count),
+                Line::Count(count) => history.replica_counts.push(count),
                 Line::Key(key) => history.keys.push(key),
                 Line::Write(write) => history.writes.push(write),
                 Line::Read(read) => history.reads.push(read),
                 Line::View(view) => history.views.push(view),
-                Line::Last(read) => history.last.push(read),
-                Line::Damage(damage) => history.damage.push(damage),
-                Line::Lasting { since } => history.lasting_since = Some(since),
-                Line::Broken(broken) => history.broken.push(broken),
+                Line::Last(read) => history.final_reads.push(read),
+                Line::Damage(loss) => history.data_losses.push(loss),
+                Line::Lasting { since } => history.permanent_fault_since = Some(since),
+                Line::Broken(violation) => history.violations.push(violation),
             }
         }
         history.check_references()?;
@@ -323,7 +323,8 @@ impl History {
 
     fn check_references(&self) -> Result<(), ReadError> {
         let keys = self.writes.iter().map(|write| write.key);
-        let keys = keys.chain(self.reads.iter().chain(&self.views).chain(&self.last).map(|read| read.key));
+        let keys =
+            keys.chain(self.reads.iter().chain(&self.views).chain(&self.final_reads).map(|read| read.key));
         if let Some(key) = keys.into_iter().find(|key| *key >= self.keys.len()) {
             return Err(ReadError::Dangling(format!("key {key}")));
         }

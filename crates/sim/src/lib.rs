@@ -5,32 +5,32 @@ mod batch;
 pub mod check;
 mod clients;
 mod cluster;
+mod crdt_model;
 mod disk;
 mod event;
 mod fault;
-mod premature_transfer;
-mod recovery_stats;
 mod history;
-mod crdt_model;
 mod network;
+mod premature_transfer;
 mod random;
+mod recovery_stats;
 pub mod report;
 mod scenario;
 mod script;
 mod settings;
 mod shrink;
 
-pub use batch::{Judged, judge, judge_all};
+pub use batch::{RunResult, run_and_check, run_and_check_all};
 pub use cluster::{Outcome, run};
-pub use fault::{Counts, Fault, FaultSet};
-pub use premature_transfer::wrong_move;
-pub use recovery_stats::Healed;
+pub use fault::{Fault, FaultCounts, FaultSet};
 pub use history::{
-    Broken, ChangeRecord, CountRecord, Damage, Fate, History, KeyRecord, Kind, ReadError, ReadRecord,
-    WriteId, WriteRecord,
+    BucketKind, ChangeRecord, DataLoss, History, KeyRecord, ReadError, ReadRecord, ReplicaCountRecord,
+    RuntimeViolation, WriteId, WriteOutcome, WriteRecord,
 };
+pub use premature_transfer::check_premature_transfer;
+pub use recovery_stats::RecoveryStats;
 pub use scenario::Scenario;
-pub use script::wrong_history;
+pub use script::check_scripted_histories;
 pub use settings::Settings;
 pub use shrink::shrink;
 

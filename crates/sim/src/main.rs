@@ -14,10 +14,10 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::Parser;
-use gramme_sim::{FaultSet, History, Settings, check, judge, judge_all, report};
+use gramme_sim::{FaultSet, History, Settings, check, report, run_and_check, run_and_check_all};
 
 use crate::args::Args;
-use crate::summary::Tally;
+use crate::summary::Summary;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -34,30 +34,30 @@ fn main() -> anyhow::Result<ExitCode> {
     }
     let faults = cli.faults.as_deref().map(str::parse).transpose().map_err(anyhow::Error::msg)?;
     if let Some(seed) = cli.seed {
-        return Ok(one(&cli, settings(&cli, faults, seed)));
+        return Ok(run_one(&cli, settings(&cli, faults, seed)));
     }
     let all: Vec<_> = (cli.from..cli.from + cli.seeds).map(|seed| settings(&cli, faults, seed)).collect();
-    let began = std::time::Instant::now();
-    let mut tally = Tally::default();
-    judge_all(&all, |judged| {
-        summary::violations(&judged, !cli.no_shrink && !tally.is_broken());
-        tally.add(&judged);
-        tally.goes_on()
+    let started_at = std::time::Instant::now();
+    let mut summary = Summary::default();
+    run_and_check_all(&all, |result| {
+        summary::print_violations(&result, !cli.no_shrink && !summary.has_failures());
+        summary.add(&result);
+        summary.should_continue()
     });
-    println!("{}", tally.summary(began.elapsed()));
-    println!("trace {}", tally.trace());
-    Ok(ExitCode::from(tally.exit_code()))
+    println!("{}", summary.render(started_at.elapsed()));
+    println!("trace {}", summary.trace());
+    Ok(ExitCode::from(summary.exit_code()))
 }
 
 fn settings(cli: &Args, faults: Option<FaultSet>, seed: u64) -> Settings {
-    let mut settings = Settings::of_seed(seed, cli.operations);
+    let mut settings = Settings::from_seed(seed, cli.operations);
     settings.faults = faults.unwrap_or(settings.faults);
     settings.clients = cli.clients.unwrap_or(settings.clients).max(1);
     settings.keys = cli.keys.unwrap_or(settings.keys).max(1);
     settings
 }
 
-fn one(cli: &Args, settings: Settings) -> ExitCode {
+fn run_one(cli: &Args, settings: Settings) -> ExitCode {
     println!("{settings}");
     if let Some(path) = &cli.history
         && let Err(error) = write_history(settings, path)
@@ -65,18 +65,18 @@ fn one(cli: &Args, settings: Settings) -> ExitCode {
         eprintln!("cannot write {}: {error}", path.display());
         return ExitCode::FAILURE;
     }
-    let judged = judge(settings);
-    println!("fired: {}", judged.counts);
-    println!("{}", judged.staleness);
-    println!("{}", judged.healed);
-    let idle = judged.counts.idle(settings.faults);
+    let result = run_and_check(settings);
+    println!("fired: {}", result.counts);
+    println!("{}", result.staleness);
+    println!("{}", result.recovery);
+    let idle = result.counts.never_fired(settings.faults);
     if !idle.is_empty() {
         println!("enabled, but never fired: {}", idle.into_iter().collect::<FaultSet>());
     }
-    summary::violations(&judged, !cli.no_shrink);
-    println!("{} of {} operations succeeded", judged.succeeded, settings.operations);
-    println!("trace {}", judged.trace);
-    ExitCode::from(judged.violations.first().map_or(0, |violation| violation.promise.exit_code()))
+    summary::print_violations(&result, !cli.no_shrink);
+    println!("{} of {} operations succeeded", result.succeeded, settings.operations);
+    println!("trace {}", result.trace);
+    ExitCode::from(result.violations.first().map_or(0, |violation| violation.invariant.exit_code()))
 }
 
 fn write_history(settings: Settings, path: &Path) -> std::io::Result<()> {
@@ -88,14 +88,14 @@ fn check_history(path: &Path) -> anyhow::Result<ExitCode> {
     let history = History::read_from(BufReader::new(file))?;
     let (violations, staleness) = check::check(&history);
     println!("{} writes, {} reads; {staleness}", history.writes.len(), history.reads.len());
-    for violation in violations.iter().take(summary::MOST) {
+    for violation in violations.iter().take(summary::MAX_PRINTED_VIOLATIONS) {
         println!("{violation}");
     }
     if let Some((key, at)) = violations.iter().find_map(|violation| violation.at) {
-        println!("{}", report::story_of(&history, key, at));
+        println!("{}", report::key_timeline(&history, key, at));
     }
     println!("{} promises broken", violations.len());
-    Ok(ExitCode::from(violations.first().map_or(0, |violation| violation.promise.exit_code())))
+    Ok(ExitCode::from(violations.first().map_or(0, |violation| violation.invariant.exit_code())))
 }
 
 #[cfg(gramme_planted)]

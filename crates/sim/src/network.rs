@@ -9,7 +9,7 @@ use gramme_step::RequestId;
 use gramme_wire::PeerMessage;
 use rand::RngExt;
 
-use crate::fault::{Counts, Fault, FaultSet};
+use crate::fault::{Fault, FaultCounts, FaultSet};
 use crate::random::Rng;
 
 /// An encoded message on its way.
@@ -18,23 +18,23 @@ pub(crate) struct Packet {
     pub(crate) from: usize,
     pub(crate) to: usize,
     /// The receiving process. Messages on a connection never reach a later process.
-    pub(crate) life: u64,
+    pub(crate) run_id: u64,
     pub(crate) id: RequestId,
     pub(crate) method: u16,
     pub(crate) body: Bytes,
 }
 
 impl Packet {
-    pub(crate) fn new(from: usize, to: usize, life: u64, id: RequestId, message: &PeerMessage) -> Self {
+    pub(crate) fn new(from: usize, to: usize, run_id: u64, id: RequestId, message: &PeerMessage) -> Self {
         let mut body = Vec::with_capacity(256);
         message.encode(&mut body);
-        Self { from, to, life, id, method: message.method(), body: body.into() }
+        Self { from, to, run_id, id, method: message.method(), body: body.into() }
     }
 }
 
 /// The rates of network faults, per thousand messages.
 #[derive(Clone, Copy, Debug, Default)]
-struct Weather {
+struct FaultRates {
     loss: u32,
     duplication: u32,
     delay: u32,
@@ -42,10 +42,10 @@ struct Weather {
     reorders: bool,
 }
 
-impl Weather {
-    fn of(faults: FaultSet, rng: &mut Rng) -> Self {
-        let mut up_to = |fault, most| {
-            let rate = rng.random_range(1..=most);
+impl FaultRates {
+    fn random(faults: FaultSet, rng: &mut Rng) -> Self {
+        let mut up_to = |fault, max| {
+            let rate = rng.random_range(1..=max);
             if faults.has(fault) { rate } else { 0 }
         };
         Self {
@@ -60,7 +60,7 @@ impl Weather {
 
 /// What happens to a message.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Fate {
+pub(crate) enum Delivery {
     /// It is not sent, and the sender is told.
     Undelivered { busy: bool },
     /// It is lost, and nobody is told.
@@ -72,27 +72,27 @@ pub(crate) enum Fate {
 #[derive(Debug)]
 pub(crate) struct Network {
     nodes: usize,
-    weather: Weather,
+    rates: FaultRates,
     rng: Rng,
     /// The number of cuts in each direction, since faults overlap.
-    cuts: Vec<u32>,
+    blocks: Vec<u32>,
     connected: Vec<bool>,
     /// The arrival time of the last message in each direction.
     last_arrival: Vec<u64>,
     /// The delay of messages to each node, in microseconds.
-    slowness: Vec<u64>,
+    delays_us: Vec<u64>,
 }
 
 impl Network {
     pub(crate) fn new(nodes: usize, faults: FaultSet, mut rng: Rng) -> Self {
         Self {
             nodes,
-            weather: Weather::of(faults, &mut rng),
+            rates: FaultRates::random(faults, &mut rng),
             rng,
-            cuts: vec![0; nodes * nodes],
+            blocks: vec![0; nodes * nodes],
             connected: vec![false; nodes * nodes],
             last_arrival: vec![0; nodes * nodes],
-            slowness: vec![0; nodes],
+            delays_us: vec![0; nodes],
         }
     }
 
@@ -112,89 +112,89 @@ impl Network {
 
     /// Whether neither direction is cut.
     pub(crate) fn is_open(&self, a: usize, b: usize) -> bool {
-        self.cuts[self.at(a, b)] == 0 && self.cuts[self.at(b, a)] == 0
+        self.blocks[self.at(a, b)] == 0 && self.blocks[self.at(b, a)] == 0
     }
 
-    pub(crate) fn cut(&mut self, from: usize, to: usize) {
+    pub(crate) fn block(&mut self, from: usize, to: usize) {
         let at = self.at(from, to);
-        self.cuts[at] += 1;
+        self.blocks[at] += 1;
     }
 
     pub(crate) fn heal(&mut self, from: usize, to: usize) {
         let at = self.at(from, to);
-        self.cuts[at] = self.cuts[at].saturating_sub(1);
+        self.blocks[at] = self.blocks[at].saturating_sub(1);
     }
 
     /// Ends all cuts between two nodes.
-    pub(crate) fn open(&mut self, a: usize, b: usize) {
+    pub(crate) fn unblock_all(&mut self, a: usize, b: usize) {
         let directions = [self.at(a, b), self.at(b, a)];
-        directions.into_iter().for_each(|at| self.cuts[at] = 0);
+        directions.into_iter().for_each(|at| self.blocks[at] = 0);
     }
 
     /// Ends all network faults, except for cuts to and from `but`, and its slowness.
-    pub(crate) fn heal_all(&mut self, but: Option<usize>) {
-        self.weather = Weather::default();
+    pub(crate) fn heal_all(&mut self, except: Option<usize>) {
+        self.rates = FaultRates::default();
         for from in 0..self.nodes {
-            for to in (0..self.nodes).filter(|to| but != Some(from) && but != Some(*to)) {
+            for to in (0..self.nodes).filter(|to| except != Some(from) && except != Some(*to)) {
                 let at = self.at(from, to);
-                self.cuts[at] = 0;
+                self.blocks[at] = 0;
             }
         }
-        for node in (0..self.nodes).filter(|node| but != Some(*node)) {
-            self.slowness[node] = 0;
+        for node in (0..self.nodes).filter(|node| except != Some(*node)) {
+            self.delays_us[node] = 0;
         }
     }
 
-    pub(crate) fn slow(&mut self, node: usize, micros: u64) {
-        self.slowness[node] = micros;
+    pub(crate) fn set_delay(&mut self, node: usize, micros: u64) {
+        self.delays_us[node] = micros;
     }
 
-    fn chance(&mut self, thousandths: u32) -> bool {
-        thousandths > 0 && self.rng.random_range(0..1_000) < thousandths
+    fn chance(&mut self, per_mille: u32) -> bool {
+        per_mille > 0 && self.rng.random_range(0..1_000) < per_mille
     }
 
     /// Decides what happens to one message.
-    pub(crate) fn send(&mut self, from: usize, to: usize, now: u64, counts: &mut Counts) -> Fate {
+    pub(crate) fn send(&mut self, from: usize, to: usize, now: u64, counts: &mut FaultCounts) -> Delivery {
         if !self.is_connected(from, to) {
-            return Fate::Undelivered { busy: false };
+            return Delivery::Undelivered { busy: false };
         }
-        if self.chance(self.weather.busy) {
-            counts.note(Fault::Busy);
-            return Fate::Undelivered { busy: true };
+        if self.chance(self.rates.busy) {
+            counts.record(Fault::Busy);
+            return Delivery::Undelivered { busy: true };
         }
-        if self.cuts[self.at(from, to)] > 0 {
-            return Fate::Lost;
+        if self.blocks[self.at(from, to)] > 0 {
+            return Delivery::Lost;
         }
-        if self.chance(self.weather.loss) {
-            counts.note(Fault::Drop);
-            return Fate::Lost;
+        if self.chance(self.rates.loss) {
+            counts.record(Fault::Drop);
+            return Delivery::Lost;
         }
         let first = self.arrival(from, to, now, counts);
-        let again = self.chance(self.weather.duplication).then(|| {
-            counts.note(Fault::Duplicate);
+        let duplicate_at = self.chance(self.rates.duplication).then(|| {
+            counts.record(Fault::Duplicate);
             // A duplicate may arrive long after its request has ended.
             let late = if self.chance(100) { self.rng.random_range(0..1_000_000) } else { 0 };
             self.arrival(from, to, now, counts) + late
         });
-        Fate::Arrives(first, again)
+        Delivery::Arrives(first, duplicate_at)
     }
 
-    fn arrival(&mut self, from: usize, to: usize, now: u64, counts: &mut Counts) -> u64 {
-        let mut after = self.rng.random_range(50..500) + self.slowness[to];
-        if self.chance(self.weather.delay) {
-            counts.note(Fault::Delay);
+    fn arrival(&mut self, from: usize, to: usize, now: u64, counts: &mut FaultCounts) -> u64 {
+        let mut after = self.rng.random_range(50..500) + self.delays_us[to];
+        if self.chance(self.rates.delay) {
+            counts.record(Fault::Delay);
             after += self.rng.random_range(1_000..400_000);
         }
-        let link = self.at(from, to);
+        let direction = self.at(from, to);
         let at = now + after;
-        if at >= self.last_arrival[link] {
-            self.last_arrival[link] = at;
+        if at >= self.last_arrival[direction] {
+            self.last_arrival[direction] = at;
             at
-        } else if self.weather.reorders {
-            counts.note(Fault::Reorder);
+        } else if self.rates.reorders {
+            counts.record(Fault::Reorder);
             at
         } else {
-            self.last_arrival[link]
+            self.last_arrival[direction]
         }
     }
 }

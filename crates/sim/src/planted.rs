@@ -3,40 +3,41 @@
 use std::process::ExitCode;
 
 use gramme_base::plant::{Bug, plant};
-use gramme_sim::check::Promise;
-use gramme_sim::{Settings, judge_all, wrong_history, wrong_move};
+use gramme_sim::check::Invariant;
+use gramme_sim::{Settings, check_premature_transfer, check_scripted_histories, run_and_check_all};
 
 /// Prints the table of `docs/testing.md` for the bugs with `only` in their name. Fails if `seeds` seeds do not find one.
 pub(crate) fn run(seeds: u64, operations: u64, only: &str) -> ExitCode {
     println!("| planted | seeds until caught | by |\n|---|---|---|");
-    let settings: Vec<_> = (1..=seeds).map(|seed| Settings::of_seed(seed, operations)).collect();
+    let settings: Vec<_> = (1..=seeds).map(|seed| Settings::from_seed(seed, operations)).collect();
     let mut missed = 0;
-    for &bug in Bug::ALL.iter().filter(|bug| bug.what().contains(only)) {
+    for &bug in Bug::ALL.iter().filter(|bug| bug.description().contains(only)) {
         plant(bug);
-        let is_written = match bug {
-            Bug::OneSource => wrong_move().is_some(),
+        let is_caught_by_script = match bug {
+            Bug::OneSource => check_premature_transfer().is_some(),
             _ => {
-                bug.what().contains("data types")
-                    && std::panic::catch_unwind(wrong_history).map_or(true, |wrong| wrong.is_some())
+                bug.description().contains("data types")
+                    && std::panic::catch_unwind(check_scripted_histories)
+                        .map_or(true, |wrong| wrong.is_some())
             }
         };
-        if is_written {
-            println!("|{} | none | a written history |", bug.what());
+        if is_caught_by_script {
+            println!("|{} | none | a written history |", bug.description());
             continue;
         }
         let can_matter =
-            |settings: &&Settings| !bug.is_of_ring() || settings.faults.has(gramme_sim::Fault::RingChange);
+            |settings: &&Settings| !bug.affects_ring() || settings.faults.has(gramme_sim::Fault::RingChange);
         let settings: Vec<_> = settings.iter().filter(can_matter).copied().collect();
-        let mut caught: Option<(u64, Promise)> = None;
-        judge_all(&settings, |judged| {
-            caught = judged.violations.first().map(|violation| (judged.settings.seed, violation.promise));
+        let mut caught: Option<(u64, Invariant)> = None;
+        run_and_check_all(&settings, |result| {
+            caught = result.violations.first().map(|violation| (result.settings.seed, violation.invariant));
             caught.is_none()
         });
         match caught {
-            Some((seed, promise)) => println!("|{} | {seed} | {} |", bug.what(), promise.name()),
+            Some((seed, invariant)) => println!("|{} | {seed} | {} |", bug.description(), invariant.name()),
             None => {
                 missed += 1;
-                println!("|{} | not in {seeds} | |", bug.what());
+                println!("|{} | not in {seeds} | |", bug.description());
             }
         }
     }

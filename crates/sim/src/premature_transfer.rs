@@ -12,7 +12,7 @@ const SECOND: u64 = 1_000_000;
 
 /// Moves a partition to three other nodes, and says what goes wrong.
 #[must_use]
-pub fn wrong_move() -> Option<&'static str> {
+pub fn check_premature_transfer() -> Option<&'static str> {
     let mut nodes = Scenario::new(6);
     let (old, new) = nodes.owners_and_others();
     // Only the second and third owner get the write, and nobody can compare with them.
@@ -24,24 +24,24 @@ pub fn wrong_move() -> Option<&'static str> {
         nodes.hold("Roots", lacks, has);
     }
     let put = nodes.put(old[1], "key", b"", 1);
-    if nodes.stored(put).is_none() {
+    if nodes.wait_for_put(put).is_none() {
         return Some("two owners do not take a write");
     }
-    let away = old.iter().map(|node| PlanChange::Weight(id_of(*node), 0)).collect();
-    for command in [PlanCommand::Stage(away), PlanCommand::Commit] {
-        let asked = nodes.cluster.ask_directly(old[0], ClientRequest::Plan(command));
-        nodes.answer(asked);
+    let changes = old.iter().map(|node| PlanChange::Weight(id_of(*node), 0)).collect();
+    for command in [PlanCommand::Stage(changes), PlanCommand::Commit] {
+        let request_id = nodes.cluster.send_request(old[0], ClientRequest::Plan(command));
+        nodes.wait_for_response(request_id);
     }
-    let is_shown = |nodes: &mut Scenario| {
+    let is_visible = |nodes: &mut Scenario| {
         nodes.wait(20 * SECOND);
         let read = nodes.get(new[0], "key", 2);
-        nodes.found(read).is_some_and(|(values, _)| values == [1])
+        nodes.wait_for_get(read).is_some_and(|(values, _)| values == [1])
     };
-    if !is_shown(&mut nodes) {
+    if !is_visible(&mut nodes) {
         return Some("a read misses the write while the partition moves");
     }
     nodes.release();
-    if !is_shown(&mut nodes) {
+    if !is_visible(&mut nodes) {
         return Some("a read misses the write after the partition has moved");
     }
     let mut owners = nodes.owners_and_others().0;

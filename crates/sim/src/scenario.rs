@@ -10,9 +10,9 @@
 //! // Node 1 does not get the first write. A client that has read it replaces it there all the same.
 //! cluster.hold("Write", 0, 1);
 //! let first = cluster.put(0, "key", b"", 7);
-//! let context = cluster.stored(first).expect("two of three nodes are enough");
+//! let context = cluster.wait_for_put(first).expect("two of three nodes are enough");
 //! let second = cluster.put(1, "key", &context, 8);
-//! cluster.stored(second).expect("all are up");
+//! cluster.wait_for_put(second).expect("all are up");
 //! assert_eq!(cluster.release(), 1, "the message that was held back");
 //! let read = cluster.get(1, "key", 3);
 //! assert_eq!(cluster.found(read).map(|(values, _)| values), Some(vec![8]));
@@ -20,17 +20,17 @@
 
 use bytes::Bytes;
 use gramme_api::{ClientGet, ClientPut, ClientRequest, Response, Stats};
-use gramme_object::{Change, Content, Expiry, Key};
-use gramme_quorum::{GetOptions, PutOptions, Threshold};
-use gramme_step::Ticket;
+use gramme_object::{Content, Expiry, Key, WriteOp};
+use gramme_quorum::{GetOptions, PutOptions, Quorum};
+use gramme_step::ClientRequestId;
 
-use crate::clients::{self, TIMEOUT};
-use crate::cluster::{Cluster, Hold};
+use crate::clients::{self, TIMEOUT_MS};
+use crate::cluster::{Cluster, HoldRule};
 use crate::fault::FaultSet;
 use crate::settings::Settings;
 
 /// The maximum duration of an operation, in microseconds of simulated time.
-const PATIENCE: u64 = 3_000_000;
+const OPERATION_TIMEOUT_US: u64 = 3_000_000;
 
 /// A cluster without random faults.
 pub struct Scenario {
@@ -73,16 +73,16 @@ impl Scenario {
             depth: 0,
             clients: 0,
             keys: 0,
-            largest: 100,
+            max_value_bytes: 100,
             staged: 1_000,
             cached: 0,
             hints: 1 << 30,
-            large: 1,
-            calm: 1,
+            large_value_bytes: 1,
+            fault_interval_factor: 1,
             faults: FaultSet::default(),
         };
         let mut cluster = Cluster::new(settings);
-        cluster.found();
+        cluster.bootstrap();
         Self { cluster, bucket_type }
     }
 
@@ -91,66 +91,66 @@ impl Scenario {
         Key::new(self.bucket_type, "scenario", name).unwrap_or_else(|_| unreachable!("a key's name"))
     }
 
-    /// Writes `value` through `node` with a context, at W = quorum. [`Self::stored`] returns the answer.
-    pub fn put(&mut self, node: usize, key: &str, context: &[u8], value: u64) -> Ticket {
+    /// Writes `value` through `node` with a context, at W = quorum. [`Self::wait_for_put`] returns the answer.
+    pub fn put(&mut self, node: usize, key: &str, context: &[u8], value: u64) -> ClientRequestId {
         self.write(node, key, context, Some(Content::from_body(&value.to_le_bytes())))
     }
 
     /// Deletes a key through `node` with a context, like [`Self::put`].
-    pub fn delete(&mut self, node: usize, key: &str, context: &[u8]) -> Ticket {
+    pub fn delete(&mut self, node: usize, key: &str, context: &[u8]) -> ClientRequestId {
         self.write(node, key, context, None)
     }
 
     /// Gives the present value another expiry, a minute from now, like [`Self::put`].
-    pub fn touch(&mut self, node: usize, key: &str) -> Ticket {
-        let (change, expiry) = (Change::Touch, Expiry::After(60_000));
+    pub fn touch(&mut self, node: usize, key: &str) -> ClientRequestId {
+        let (change, expiry) = (WriteOp::Touch, Expiry::After(60_000));
         self.send(node, ClientPut { change, expiry, ..ClientPut::new(self.key(key), None) })
     }
 
-    fn write(&mut self, node: usize, key: &str, context: &[u8], content: Option<Content>) -> Ticket {
+    fn write(&mut self, node: usize, key: &str, context: &[u8], content: Option<Content>) -> ClientRequestId {
         let context = (!context.is_empty()).then(|| Bytes::copy_from_slice(context));
         self.send(node, ClientPut { context, ..ClientPut::new(self.key(key), content) })
     }
 
-    fn send(&mut self, node: usize, put: ClientPut) -> Ticket {
-        let options = PutOptions { w: Threshold::Quorum, timeout: TIMEOUT, ..PutOptions::default() };
-        self.cluster.ask_directly(node, ClientRequest::Put(Box::new(ClientPut { options, ..put })))
+    fn send(&mut self, node: usize, put: ClientPut) -> ClientRequestId {
+        let options = PutOptions { w: Quorum::Majority, timeout_ms: TIMEOUT_MS, ..PutOptions::default() };
+        self.cluster.send_request(node, ClientRequest::Put(Box::new(ClientPut { options, ..put })))
     }
 
     /// Reads through `node` at R = `r`. [`Self::found`] returns the answer.
-    pub fn get(&mut self, node: usize, key: &str, r: u8) -> Ticket {
-        let options = GetOptions { r: Threshold::Count(r), timeout: TIMEOUT, ..GetOptions::default() };
-        self.cluster.ask_directly(node, ClientRequest::Get(ClientGet::new(self.key(key), options)))
+    pub fn get(&mut self, node: usize, key: &str, r: u8) -> ClientRequestId {
+        let options = GetOptions { r: Quorum::Count(r), timeout_ms: TIMEOUT_MS, ..GetOptions::default() };
+        self.cluster.send_request(node, ClientRequest::Get(ClientGet::new(self.key(key), options)))
     }
 
     /// Waits for a put's answer. Returns its context, or nothing if the put was not acknowledged.
-    pub fn stored(&mut self, ticket: Ticket) -> Option<Bytes> {
-        match self.answer(ticket)? {
+    pub fn wait_for_put(&mut self, request_id: ClientRequestId) -> Option<Bytes> {
+        match self.wait_for_response(request_id)? {
             Response::Put(Ok(stored)) => Some(stored.context),
             _ => None,
         }
     }
 
     /// Waits for a get's answer. Returns its values, sorted, and its context.
-    pub fn found(&mut self, ticket: Ticket) -> Option<(Vec<u64>, Bytes)> {
-        match self.answer(ticket)? {
+    pub fn wait_for_get(&mut self, request_id: ClientRequestId) -> Option<(Vec<u64>, Bytes)> {
+        match self.wait_for_response(request_id)? {
             Response::Get(Ok(found)) => Some((clients::values(&found.object), found.context)),
             _ => None,
         }
     }
 
-    pub(crate) fn answer(&mut self, ticket: Ticket) -> Option<Response> {
-        let until = self.cluster.now() + PATIENCE;
-        while !self.cluster.has_answer(ticket) && self.cluster.now() < until {
-            self.cluster.turn();
+    pub(crate) fn wait_for_response(&mut self, request_id: ClientRequestId) -> Option<Response> {
+        let deadline = self.cluster.now() + OPERATION_TIMEOUT_US;
+        while !self.cluster.has_response(request_id) && self.cluster.now() < deadline {
+            self.cluster.step();
         }
-        self.cluster.take_answer(ticket)
+        self.cluster.take_response(request_id)
     }
 
     /// Runs the cluster for `micros` microseconds of simulated time.
     pub fn wait(&mut self, micros: u64) {
-        let until = self.cluster.now() + micros;
-        self.cluster.turn_until(until);
+        let deadline = self.cluster.now() + micros;
+        self.cluster.run_until(deadline);
     }
 
     /// The nodes that own the keys, and the others.
@@ -160,7 +160,7 @@ impl Scenario {
 
     /// From now on, holds back messages of this name from one node to another. Names are such as `Write` or `ReadReply`.
     pub fn hold(&mut self, name: &'static str, from: usize, to: usize) {
-        self.cluster.hold(Hold { name, from, to });
+        self.cluster.hold(HoldRule { name, from, to });
     }
 
     /// Sends all held messages, and holds back no more. Returns their number.
@@ -174,8 +174,8 @@ impl Scenario {
     }
 
     /// Cuts a node's power. Only synced data stays for certain.
-    pub fn cut_power(&mut self, node: usize) {
-        self.cluster.cut_power_now(node);
+    pub fn lose_power(&mut self, node: usize) {
+        self.cluster.lose_power_now(node);
     }
 
     /// Ends a node's process, and replaces its disk by an empty one.

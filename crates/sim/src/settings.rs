@@ -2,16 +2,16 @@
 
 use std::fmt;
 
-use gramme_ring::Keyspace;
+use gramme_ring::Partitioner;
 use rand::RngExt;
 
 use crate::fault::{Fault, FaultSet};
 use crate::random::{Rng, fork};
 
 /// The most lanes of a simulated node.
-pub(crate) const LANES: usize = 4;
+pub(crate) const MAX_SHARDS: usize = 4;
 /// The wall-clock time at the beginning of a run, in microseconds.
-pub(crate) const EPOCH: u64 = 1_700_000_000_000_000;
+pub(crate) const START_TIME_US: u64 = 1_700_000_000_000_000;
 
 /// The settings of a run. The same settings always give exactly the same run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub struct Settings {
 
     pub keys: usize,
     /// Size of the longest values in bytes.
-    pub largest: usize,
+    pub max_value_bytes: usize,
     /// Batches that a node may have staged.
     pub staged: usize,
     /// Bytes of objects that a node keeps in memory after use.
@@ -39,9 +39,9 @@ pub struct Settings {
     /// Bytes of hints that a node keeps for each other node.
     pub hints: u64,
     /// Size in bytes from which a value is read from one owner only.
-    pub large: u32,
+    pub large_value_bytes: u32,
     /// The factor by which faults are rarer than at the maximum.
-    pub calm: u64,
+    pub fault_interval_factor: u64,
     /// The enabled faults.
     pub faults: FaultSet,
 }
@@ -49,7 +49,7 @@ pub struct Settings {
 impl Settings {
     /// The settings of a seed.
     #[must_use]
-    pub fn of_seed(seed: u64, operations: u64) -> Self {
+    pub fn from_seed(seed: u64, operations: u64) -> Self {
         let mut rng = fork(seed, "settings");
         let replicas: u8 = match rng.random_range(0..16) {
             0 => 5,
@@ -68,40 +68,40 @@ impl Settings {
             clients: rng.random_range(2..13),
             keys: rng.random_range(1..25),
             // Some objects are too large to be sent whole, and some values are so by themselves. But with hundreds of larger ones
-            // under a key, no replica could store all that others have (`limits::STORED`), and they would never become equal.
-            largest: match rng.random_range(0..16) {
+            // under a key, no replica could store all that others have (`limits::MAX_STORED_OBJECT_BYTES`), and they would never become equal.
+            max_value_bytes: match rng.random_range(0..16) {
                 0 => 50_000,
                 1 => 70_000,
                 _ => 2_000,
             },
             staged: [20, 60, 1_000][rng.random_range(0..3)],
             cached: [0, 20_000, 1 << 20][rng.random_range(0..3)],
-            calm: rng.random_range(1..12),
-            faults: some_faults(&mut rng, nodes),
+            fault_interval_factor: rng.random_range(1..12),
+            faults: random_faults(&mut rng, nodes),
             hints: [1_000, 20_000, 1 << 30, 1 << 30][rng.random_range(0..4)],
-            large: [1, 1, 1_000, 8_192][rng.random_range(0..4)],
+            large_value_bytes: [1, 1, 1_000, 8_192][rng.random_range(0..4)],
         }
     }
 
     /// The command that repeats the run.
     #[must_use]
     pub fn command(&self) -> String {
-        let usual = Self::of_seed(self.seed, self.operations);
+        let default = Self::from_seed(self.seed, self.operations);
         let mut command = format!("cargo xtask sim --seed {} --operations {}", self.seed, self.operations);
-        let mut differs = |name: &str, value: String, is_usual: bool| {
-            if !is_usual {
+        let mut differs = |name: &str, value: String, is_default: bool| {
+            if !is_default {
                 command += &format!(" --{name} {value}");
             }
         };
-        differs("clients", self.clients.to_string(), self.clients == usual.clients);
-        differs("keys", self.keys.to_string(), self.keys == usual.keys);
-        differs("faults", self.faults.to_string(), self.faults == usual.faults);
+        differs("clients", self.clients.to_string(), self.clients == default.clients);
+        differs("keys", self.keys.to_string(), self.keys == default.keys);
+        differs("faults", self.faults.to_string(), self.faults == default.faults);
         command
     }
 }
 
 /// A random subset, small or large, since some bugs only show with few faults, and others only with many.
-fn some_faults(rng: &mut Rng, nodes: usize) -> FaultSet {
+fn random_faults(rng: &mut Rng, nodes: usize) -> FaultSet {
     let share = rng.random_range(1..9);
     let mut faults: FaultSet = Fault::ALL.into_iter().filter(|_| rng.random_range(0..10) < share).collect();
     // Enable at most one fault that destroys synced data, and not always.
@@ -126,19 +126,19 @@ impl fmt::Display for Settings {
             depth,
             clients,
             keys,
-            largest,
+            max_value_bytes,
             staged,
             cached,
             hints,
-            large,
-            calm,
+            large_value_bytes,
+            fault_interval_factor,
             faults,
         } = self;
         write!(
             f,
             "seed {seed}: {operations} operations, {nodes} nodes, N={replicas}, Q={}, {clients} clients, \
-             {keys} keys, values to {largest} bytes, {staged} batches staged, {cached} bytes cached, {hints} kept for each, \
-             values from {large} bytes on of one owner, calm {calm}; \
+             {keys} keys, values to {max_value_bytes} bytes, {staged} batches staged, {cached} bytes cached, {hints} kept for each, \
+             values from {large_value_bytes} bytes on of one owner, calm {fault_interval_factor}; \
              faults {faults}",
             1_u32 << depth
         )
@@ -146,6 +146,6 @@ impl fmt::Display for Settings {
 }
 
 /// Where keys are placed, in every run.
-pub(crate) const fn keyspace() -> Keyspace {
-    Keyspace::new([3; 32])
+pub(crate) const fn partitioner() -> Partitioner {
+    Partitioner::new([3; 32])
 }

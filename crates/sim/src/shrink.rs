@@ -1,20 +1,23 @@
 //! Finds a shorter run that breaks the same promise, with fewer operations, faults, clients and keys. Each change also
 //! changes the random draws, so the result need not be the minimum.
 
-use crate::check::Promise;
+use crate::check::Invariant;
 use crate::settings::Settings;
 
 /// The maximum number of runs in a search.
-const ATTEMPTS: usize = 300;
+const MAX_ATTEMPTS: usize = 300;
 
 /// The smallest settings found for which `breaks` still returns `promise`.
 pub fn shrink(
     settings: Settings,
-    promise: Promise,
-    breaks: impl Fn(Settings) -> Option<Promise>,
+    invariant: Invariant,
+    violates: impl Fn(Settings) -> Option<Invariant>,
 ) -> Settings {
-    let mut search =
-        Search { best: settings, left: ATTEMPTS, breaks: |settings| breaks(settings) == Some(promise) };
+    let mut search = Search {
+        best: settings,
+        left: MAX_ATTEMPTS,
+        violates: |settings| violates(settings) == Some(invariant),
+    };
     loop {
         let before = search.best;
         search.fewer_operations();
@@ -30,7 +33,7 @@ pub fn shrink(
 struct Search<F> {
     best: Settings,
     left: usize,
-    breaks: F,
+    violates: F,
 }
 
 impl<F: Fn(Settings) -> bool> Search<F> {
@@ -39,11 +42,11 @@ impl<F: Fn(Settings) -> bool> Search<F> {
             return false;
         }
         self.left -= 1;
-        let breaks = (self.breaks)(settings);
-        if breaks {
+        let violates = (self.violates)(settings);
+        if violates {
             self.best = settings;
         }
-        breaks
+        violates
     }
 
     fn fewer_operations(&mut self) {
@@ -83,13 +86,13 @@ mod tests {
     use crate::fault::Fault;
 
     #[test]
-    fn what_is_not_needed_goes() {
-        let settings = Settings { faults: crate::FaultSet::all(), ..Settings::of_seed(1, 5_000) };
-        let breaks = |settings: Settings| {
+    fn shrink_removes_irrelevant_settings() {
+        let settings = Settings { faults: crate::FaultSet::all(), ..Settings::from_seed(1, 5_000) };
+        let violates = |settings: Settings| {
             let needed = settings.operations >= 37 && settings.faults.has(Fault::Crash);
-            needed.then_some(Promise::Durability)
+            needed.then_some(Invariant::Durability)
         };
-        let short = shrink(settings, Promise::Durability, breaks);
+        let short = shrink(settings, Invariant::Durability, violates);
         let faults = [Fault::Crash].into_iter().collect();
         assert_eq!((short.operations, short.faults, short.clients, short.keys), (37, faults, 1, 1));
     }

@@ -3,116 +3,117 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use gramme_sim::check::{Promise, Staleness};
-use gramme_sim::{Counts, Fault, FaultSet, Healed, Judged, judge, report, shrink};
+use gramme_sim::check::{Invariant, Staleness};
+use gramme_sim::{Fault, FaultCounts, FaultSet, RecoveryStats, RunResult, report, run_and_check, shrink};
 
 /// The most violations of one run that are printed.
-pub(crate) const MOST: usize = 5;
+pub(crate) const MAX_PRINTED_VIOLATIONS: usize = 5;
 /// The number of broken runs after which the simulator stops.
-const BROKEN: u64 = 20;
+const MAX_FAILED_RUNS: u64 = 20;
 
 /// Prints the promises that a run broke, and the command that replays it. With `shorten`, also searches for a shorter run,
 /// and prints the history of its key.
-pub(crate) fn violations(judged: &Judged, shorten: bool) {
-    let Some(first) = judged.violations.first() else { return };
-    println!("seed {} broke {} promises", judged.settings.seed, judged.violations.len());
-    for violation in judged.violations.iter().take(MOST) {
+pub(crate) fn print_violations(result: &RunResult, shorten: bool) {
+    let Some(first) = result.violations.first() else { return };
+    println!("seed {} broke {} promises", result.settings.seed, result.violations.len());
+    for violation in result.violations.iter().take(MAX_PRINTED_VIOLATIONS) {
         println!("  {violation}");
     }
-    println!("  replay: {}", judged.settings.command());
+    println!("  replay: {}", result.settings.command());
     if !shorten {
         return;
     }
-    let broken = |settings| judge(settings).violations.first().map(|violation| violation.promise);
-    let short = judge(shrink(judged.settings, first.promise, broken));
+    let first_violation =
+        |settings| run_and_check(settings).violations.first().map(|violation| violation.invariant);
+    let short = run_and_check(shrink(result.settings, first.invariant, first_violation));
     println!("  shorter: {}", short.settings.command());
     println!("  {}", short.settings);
-    for violation in short.violations.iter().take(MOST) {
+    for violation in short.violations.iter().take(MAX_PRINTED_VIOLATIONS) {
         println!("  {violation}");
     }
     let at = short.violations.iter().find_map(|violation| violation.at);
     if let (Some((key, at)), Some(history)) = (at, &short.history) {
-        println!("{}", report::story_of(history, key, at));
+        println!("{}", report::key_timeline(history, key, at));
     }
 }
 
 /// Sums over all runs.
 #[derive(Debug, Default)]
-pub(crate) struct Tally {
+pub(crate) struct Summary {
     runs: u64,
     operations: u64,
     succeeded: u64,
-    asked_again: u64,
-    batches_destroyed: u64,
-    healed: Healed,
+    retries: u64,
+    batches_lost: u64,
+    recovery: RecoveryStats,
     cpu: Duration,
-    counts: Counts,
+    counts: FaultCounts,
     enabled: BTreeMap<Fault, (u64, u64)>,
     staleness: Staleness,
     traces: blake3::Hasher,
-    broken: u64,
-    first: Option<Promise>,
+    failed_runs: u64,
+    first: Option<Invariant>,
 }
 
-impl Tally {
-    pub(crate) fn add(&mut self, judged: &Judged) {
+impl Summary {
+    pub(crate) fn add(&mut self, result: &RunResult) {
         self.runs += 1;
-        self.operations += judged.settings.operations;
-        self.succeeded += judged.succeeded;
-        self.asked_again += judged.asked_again;
-        self.batches_destroyed += judged.batches_destroyed;
-        self.healed.add(&judged.healed);
-        self.cpu += judged.cpu;
-        self.counts.add(&judged.counts);
-        for fault in judged.settings.faults.iter() {
+        self.operations += result.settings.operations;
+        self.succeeded += result.succeeded;
+        self.retries += result.retries;
+        self.batches_lost += result.batches_lost;
+        self.recovery.add(&result.recovery);
+        self.cpu += result.cpu;
+        self.counts.add(&result.counts);
+        for fault in result.settings.faults.iter() {
             let (on, idle) = self.enabled.entry(fault).or_default();
             *on += 1;
-            *idle += u64::from(judged.counts.of(fault) == 0);
+            *idle += u64::from(result.counts.get(fault) == 0);
         }
-        self.staleness.add(&judged.staleness);
-        self.traces.update(judged.trace.as_bytes());
-        self.broken += u64::from(!judged.violations.is_empty());
-        self.first = self.first.or(judged.violations.first().map(|violation| violation.promise));
+        self.staleness.add(&result.staleness);
+        self.traces.update(result.trace.as_bytes());
+        self.failed_runs += u64::from(!result.violations.is_empty());
+        self.first = self.first.or(result.violations.first().map(|violation| violation.invariant));
     }
 
-    pub(crate) const fn is_broken(&self) -> bool {
-        self.broken > 0
+    pub(crate) const fn has_failures(&self) -> bool {
+        self.failed_runs > 0
     }
 
-    pub(crate) const fn goes_on(&self) -> bool {
-        self.broken < BROKEN
+    pub(crate) const fn should_continue(&self) -> bool {
+        self.failed_runs < MAX_FAILED_RUNS
     }
 
     pub(crate) fn exit_code(&self) -> u8 {
-        self.first.map_or(0, Promise::exit_code)
+        self.first.map_or(0, Invariant::exit_code)
     }
 
     pub(crate) fn trace(&self) -> String {
         self.traces.finalize().to_hex().to_string()
     }
 
-    pub(crate) fn summary(&self, elapsed: Duration) -> String {
+    pub(crate) fn render(&self, elapsed: Duration) -> String {
         let idle = self.enabled.iter().filter(|(_, (_, idle))| *idle > 0);
         let idle: Vec<_> = idle.map(|(fault, (on, idle))| format!("{fault} in {idle} of {on}")).collect();
-        let never: FaultSet = Fault::ALL.into_iter().filter(|fault| self.counts.of(*fault) == 0).collect();
+        let never: FaultSet = Fault::ALL.into_iter().filter(|fault| self.counts.get(*fault) == 0).collect();
         let per_second = self.operations as f64 / self.cpu.as_secs_f64().max(f64::MIN_POSITIVE);
         [
-            format!("fired: {}; batches destroyed {}", self.counts, self.batches_destroyed),
+            format!("fired: {}; batches destroyed {}", self.counts, self.batches_lost),
             format!(
                 "enabled, but never fired: {}",
                 if idle.is_empty() { "none".to_owned() } else { idle.join(", ") }
             ),
             format!("never fired in any run: {never}"),
             self.staleness.to_string(),
-            self.healed.to_string(),
+            self.recovery.to_string(),
             format!(
                 "{} runs, {} broken; {} of {} operations succeeded, {} requests sent to another node; \
                  {per_second:.0} operations a second of CPU time, {:.0} s",
                 self.runs,
-                self.broken,
+                self.failed_runs,
                 self.succeeded,
                 self.operations,
-                self.asked_again,
+                self.retries,
                 elapsed.as_secs_f64()
             ),
         ]

@@ -5,34 +5,34 @@ use gramme_sim::Scenario;
 /// A put's message that was held back over its coordinator's end arrives all the same, and changes nothing
 /// for whoever reads and writes meanwhile.
 #[test]
-fn a_late_write_of_an_ended_process_is_a_sibling_and_no_more() {
+fn late_write_from_crashed_coordinator_becomes_sibling() {
     let mut cluster = Scenario::new(3);
     cluster.hold("Write", 0, 1);
     cluster.hold("Write", 0, 2);
     let lost = cluster.put(0, "key", b"", 1);
     cluster.wait(10_000);
     cluster.crash(0);
-    assert_eq!(cluster.stored(lost), None);
+    assert_eq!(cluster.wait_for_put(lost), None);
     let second = cluster.put(1, "key", b"", 2);
-    let context = cluster.stored(second).expect("two nodes are up");
+    let context = cluster.wait_for_put(second).expect("two nodes are up");
     assert_eq!(cluster.release(), 2);
     cluster.wait(10_000);
     // Whoever wrote second had not read the first: both are there, and one that has read both replaces both.
     let read = cluster.get(2, "key", 2);
-    let (values, both) = cluster.found(read).expect("two nodes are up");
+    let (values, both) = cluster.wait_for_get(read).expect("two nodes are up");
     assert_eq!(values, [1, 2]);
     let stale = cluster.put(1, "key", &context, 3);
-    cluster.stored(stale).expect("two nodes are up");
+    cluster.wait_for_put(stale).expect("two nodes are up");
     let merged = cluster.put(2, "key", &both, 4);
-    cluster.stored(merged).expect("two nodes are up");
+    cluster.wait_for_put(merged).expect("two nodes are up");
     cluster.start(0);
     let read = cluster.get(0, "key", 3);
-    assert_eq!(cluster.found(read).expect("all are up").0, [3, 4]);
+    assert_eq!(cluster.wait_for_get(read).expect("all are up").0, [3, 4]);
 }
 
 /// The reply to a put of an earlier process must not count for one of the present process.
 #[test]
-fn a_reply_to_an_earlier_process_counts_for_nothing() {
+fn reply_to_previous_run_is_ignored() {
     let mut cluster = Scenario::new(3);
     cluster.hold("WriteReply", 1, 0);
     cluster.hold("WriteReply", 2, 0);
@@ -40,7 +40,7 @@ fn a_reply_to_an_earlier_process_counts_for_nothing() {
     cluster.wait(50_000);
     cluster.crash(0);
     cluster.start(0);
-    assert_eq!(cluster.stored(first), None);
+    assert_eq!(cluster.wait_for_put(first), None);
     cluster.hold("Write", 0, 1);
     cluster.hold("Write", 0, 2);
     let second = cluster.put(0, "other", b"", 2);
@@ -49,29 +49,29 @@ fn a_reply_to_an_earlier_process_counts_for_nothing() {
     cluster.crash(1);
     cluster.crash(2);
     cluster.release();
-    assert_eq!(cluster.stored(second), None);
+    assert_eq!(cluster.wait_for_put(second), None);
 }
 
 /// All power goes at once after an acknowledgement, and the value is there.
 #[test]
-fn an_acknowledged_value_survives_the_power_of_all() {
+fn acknowledged_value_survives_cluster_power_loss() {
     let mut cluster = Scenario::new(3);
     for value in 1..=20 {
         let put = cluster.put(value as usize % 3, "key", b"", value);
-        cluster.stored(put).expect("all are up");
-        (0..3).for_each(|node| cluster.cut_power(node));
+        cluster.wait_for_put(put).expect("all are up");
+        (0..3).for_each(|node| cluster.lose_power(node));
         (0..3).for_each(|node| cluster.start(node));
     }
     let read = cluster.get(0, "key", 2);
-    assert_eq!(cluster.found(read).expect("all are up").0, (1..=20).collect::<Vec<_>>());
+    assert_eq!(cluster.wait_for_get(read).expect("all are up").0, (1..=20).collect::<Vec<_>>());
 }
 
 /// A node with an empty disk in place of its own counts for nothing, and says so.
 #[test]
-fn a_lost_disk_is_noticed() {
+fn lost_disk_is_detected() {
     let mut cluster = Scenario::new(3);
     let put = cluster.put(0, "key", b"", 1);
-    cluster.stored(put).expect("all are up");
+    cluster.wait_for_put(put).expect("all are up");
     cluster.wait(3_000_000);
     cluster.lose_disk(1);
     cluster.start(1);
@@ -79,16 +79,16 @@ fn a_lost_disk_is_noticed() {
     cluster.crash(2);
     // One of the two that are left cannot prove anything: a quorum is not there, rather than wrong.
     let read = cluster.get(0, "key", 2);
-    assert_eq!(cluster.found(read), None);
+    assert_eq!(cluster.wait_for_get(read), None);
     let read = cluster.get(0, "key", 1);
-    assert_eq!(cluster.found(read).expect("one is well").0, [1]);
+    assert_eq!(cluster.wait_for_get(read).expect("one is well").0, [1]);
 }
 
 /// The snapshot remembers a start of node 2 from before the one that node 2 has already made up for.
 #[test]
-fn an_old_snapshot_does_not_make_a_healed_node_amnesiac() {
+fn old_peer_snapshot_does_not_restart_recovery() {
     let mut cluster = Scenario::new(3);
-    let amnesiac = |cluster: &Scenario, node| cluster.stats(node).expect("it runs").amnesiac_partitions > 0;
+    let recovering = |cluster: &Scenario, node| cluster.stats(node).expect("it runs").amnesiac_partitions > 0;
     cluster.wait(3_000_000);
     cluster.take_snapshot(1);
     for (node, end) in
@@ -97,34 +97,34 @@ fn an_old_snapshot_does_not_make_a_healed_node_amnesiac() {
         end(&mut cluster, node);
         cluster.start(node);
         cluster.wait(60_000_000);
-        assert!((0..3).all(|node| !amnesiac(&cluster, node)), "after a start of node {node}");
+        assert!((0..3).all(|node| !recovering(&cluster, node)), "after a start of node {node}");
     }
     // The snapshot's node has learnt node 2's new history, and notices the next loss by itself.
     cluster.crash(0);
     cluster.lose_disk(2);
     cluster.start(2);
-    assert!(amnesiac(&cluster, 2));
+    assert!(recovering(&cluster, 2));
 }
 
 /// A write that only fallbacks hold does not come back when a later delete has been forgotten. Nor does it once some owners
 /// have it, and others forget the delete before they have compared.
 #[test]
-fn in_a_last_write_wins_bucket_a_delete_outlives_what_fallbacks_keep() {
-    for are_apart in [false, true] {
+fn lww_delete_outlives_hints_on_fallbacks() {
+    for is_exchange_blocked in [false, true] {
         let mut cluster = Scenario::last_write_wins(5);
         let (owners, fallbacks) = cluster.owners_and_others();
         owners.iter().for_each(|owner| cluster.crash(*owner));
         cluster.wait(10_000_000);
         let put = cluster.put(fallbacks[0], "key", b"", 1);
-        cluster.stored(put).expect("two fallbacks stand in");
+        cluster.wait_for_put(put).expect("two fallbacks stand in");
         fallbacks.iter().for_each(|fallback| cluster.crash(*fallback));
         owners.iter().for_each(|owner| cluster.start(*owner));
         cluster.wait(10_000_000);
         let delete = cluster.delete(owners[0], "key", b"");
-        cluster.stored(delete).expect("all owners are up");
+        cluster.wait_for_put(delete).expect("all owners are up");
         cluster.wait(120_000_000);
         for (from, to) in owners.iter().flat_map(|from| owners.iter().map(move |to| (*from, *to))) {
-            if are_apart {
+            if is_exchange_blocked {
                 cluster.hold("Roots", from, to);
             }
         }
@@ -133,77 +133,77 @@ fn in_a_last_write_wins_bucket_a_delete_outlives_what_fallbacks_keep() {
         cluster.release();
         cluster.wait(90_000_000);
         let read = cluster.get(owners[1], "key", 3);
-        assert_eq!(cluster.found(read).expect("all are up").0, [0_u64; 0], "it was deleted later");
-        let reclaimed = |node: &usize| cluster.stats(*node).expect("it runs").reclaimed;
-        assert!(owners.iter().map(reclaimed).sum::<u64>() > 0, "then it is forgotten");
+        assert_eq!(cluster.wait_for_get(read).expect("all are up").0, [0_u64; 0], "it was deleted later");
+        let collected = |node: &usize| cluster.stats(*node).expect("it runs").reclaimed;
+        assert!(owners.iter().map(collected).sum::<u64>() > 0, "then it is forgotten");
     }
 }
 
 /// Somebody logs out at one node while another request renews the session at a second one. Neither has heard of the other.
 #[test]
-fn a_log_out_holds_against_a_concurrent_touch() {
+fn delete_wins_over_concurrent_touch() {
     for new in [Scenario::new, Scenario::last_write_wins] {
         let mut cluster = new(3);
         let put = cluster.put(0, "session", b"", 1);
-        cluster.stored(put).expect("all are up");
+        cluster.wait_for_put(put).expect("all are up");
         for (from, to) in [(0, 1), (0, 2), (1, 0), (1, 2)] {
             cluster.hold("Write", from, to);
         }
         let (touch, delete) = (cluster.touch(0, "session"), cluster.delete(1, "session", b""));
         cluster.wait(100_000);
         cluster.release();
-        assert!(cluster.stored(touch).is_some() && cluster.stored(delete).is_some());
+        assert!(cluster.wait_for_put(touch).is_some() && cluster.wait_for_put(delete).is_some());
         for r in 1..=3 {
             let read = cluster.get(2, "session", r);
-            assert_eq!(cluster.found(read).expect("all are up").0, [0_u64; 0], "r={r}");
+            assert_eq!(cluster.wait_for_get(read).expect("all are up").0, [0_u64; 0], "r={r}");
         }
         // Whoever logs in again is logged in.
         let put = cluster.put(2, "session", b"", 2);
-        cluster.stored(put).expect("all are up");
+        cluster.wait_for_put(put).expect("all are up");
         let read = cluster.get(0, "session", 2);
-        assert_eq!(cluster.found(read).expect("all are up").0, [2]);
+        assert_eq!(cluster.wait_for_get(read).expect("all are up").0, [2]);
     }
 }
 
 /// A value that was written beside a delete, which did not know it, stays when it is touched.
 #[test]
-fn a_touch_gives_way_only_to_a_delete_that_knew_its_value() {
+fn touch_loses_only_to_delete_covering_touched_value() {
     let mut cluster = Scenario::new(3);
     let put = cluster.put(0, "key", b"", 1);
-    let context = cluster.stored(put).expect("all are up");
+    let context = cluster.wait_for_put(put).expect("all are up");
     cluster.hold("Write", 1, 0);
     cluster.hold("Write", 1, 2);
     let delete = cluster.delete(1, "key", &context);
     let put = cluster.put(0, "key", &context, 2);
-    cluster.stored(put).expect("two are enough");
+    cluster.wait_for_put(put).expect("two are enough");
     let touch = cluster.touch(0, "key");
-    cluster.stored(touch).expect("two are enough");
+    cluster.wait_for_put(touch).expect("two are enough");
     cluster.release();
-    cluster.stored(delete).expect("all are up");
+    cluster.wait_for_put(delete).expect("all are up");
     let read = cluster.get(2, "key", 3);
-    assert_eq!(cluster.found(read).expect("all are up").0, [2]);
+    assert_eq!(cluster.wait_for_get(read).expect("all are up").0, [2]);
 }
 
 /// Two requests renew a session at two nodes, and neither knows of the other.
 #[test]
-fn session_renewed_twice_at_once_can_be_renewed_again() {
+fn touch_succeeds_after_concurrent_touches() {
     let mut cluster = Scenario::new(3);
     let put = cluster.put(0, "session", b"", 1);
-    cluster.stored(put).expect("all are up");
+    cluster.wait_for_put(put).expect("all are up");
     for (from, to) in [(0, 1), (0, 2), (1, 0), (1, 2)] {
         cluster.hold("Write", from, to);
     }
     let touches = [cluster.touch(0, "session"), cluster.touch(1, "session")];
     cluster.wait(100_000);
     cluster.release();
-    touches.into_iter().for_each(|touch| drop(cluster.stored(touch).expect("all are up")));
+    touches.into_iter().for_each(|touch| drop(cluster.wait_for_put(touch).expect("all are up")));
     let read = cluster.get(2, "session", 3);
-    assert_eq!(cluster.found(read).expect("all are up").0, [1]);
+    assert_eq!(cluster.wait_for_get(read).expect("all are up").0, [1]);
     let touch = cluster.touch(2, "session");
-    assert!(cluster.stored(touch).is_some());
+    assert!(cluster.wait_for_put(touch).is_some());
 }
 
 #[test]
-fn a_partition_does_not_move_on_the_word_of_one_old_owner() {
-    assert_eq!(gramme_sim::wrong_move(), None);
+fn transfer_does_not_complete_from_single_old_owner() {
+    assert_eq!(gramme_sim::check_premature_transfer(), None);
 }

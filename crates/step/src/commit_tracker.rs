@@ -5,74 +5,74 @@
 
 use std::collections::VecDeque;
 
-use gramme_wire::peer::Class;
+use gramme_wire::peer::Priority;
 
-use crate::config::Bounds;
-use crate::io::Change;
-use crate::ids::{Instant, Sequence};
-use crate::ops::{Level, Waiter};
+use crate::config::Limits;
+use crate::ids::{BatchSeq, Instant};
+use crate::io::BatchOp;
+use crate::ops::{CommitWaiter, DurabilityLevel};
 
 #[derive(Debug)]
 struct Batch {
-    sequence: Sequence,
-    level: Level,
+    sequence: BatchSeq,
+    level: DurabilityLevel,
     bytes: u64,
     /// Staging time, if a foreground request waits for it.
-    began: Option<Instant>,
+    staged_at: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
-pub struct Journal {
+pub struct CommitTracker {
     /// The last batch handed to the disk.
-    last: Sequence,
-    written: Sequence,
-    synced: Sequence,
+    last: BatchSeq,
+    written: BatchSeq,
+    synced: BatchSeq,
     /// By sequence.
-    for_written: VecDeque<(Sequence, Waiter)>,
-    for_synced: VecDeque<(Sequence, Waiter)>,
+    written_waiters: VecDeque<(BatchSeq, CommitWaiter)>,
+    synced_waiters: VecDeque<(BatchSeq, CommitWaiter)>,
     /// Batches that are not yet as durable as requested.
     in_flight: VecDeque<Batch>,
     /// Staging times of the foreground batches in flight.
-    owed: VecDeque<Instant>,
+    foreground_staged_at: VecDeque<Instant>,
     bytes: u64,
 }
 
-impl Journal {
+impl CommitTracker {
     /// Whether batch `sequence` is durable to `level`.
-    pub fn is_durable(&self, sequence: Sequence, level: Level) -> bool {
+    pub fn is_durable(&self, sequence: BatchSeq, level: DurabilityLevel) -> bool {
         match level {
-            Level::Written => sequence <= self.written,
-            Level::Synced => sequence <= self.synced,
+            DurabilityLevel::Written => sequence <= self.written,
+            DurabilityLevel::Synced => sequence <= self.synced,
         }
     }
 
     /// The last batch, and whether it is durable to `level`, with all before it.
-    pub fn last(&self, level: Level) -> (Sequence, bool) {
+    pub fn last(&self, level: DurabilityLevel) -> (BatchSeq, bool) {
         (self.last, self.is_durable(self.last, level))
     }
 
     /// Whether too much is in flight to accept another write. `writes` and `bytes` are queued, but not staged yet.
     /// Background work may use half of the bound.
-    pub fn is_full(&self, bounds: &Bounds, class: Class, writes: usize, bytes: u64) -> bool {
-        let share = if class == Class::Background { 2 } else { 1 };
-        self.bytes + bytes >= bounds.bytes / share
-            || self.in_flight.len() + writes >= bounds.batches / share as usize
+    pub fn is_full(&self, limits: &Limits, priority: Priority, writes: usize, bytes: u64) -> bool {
+        let divisor = if priority == Priority::Background { 2 } else { 1 };
+        self.bytes + bytes >= limits.staged_bytes / divisor
+            || self.in_flight.len() + writes >= limits.staged_batches / divisor as usize
     }
 
     /// Whether the staged bytes have reached twice the bound. A small write to a key with large siblings is admitted as
     /// small, but stages them all.
-    pub const fn is_flooded(&self, bounds: &Bounds) -> bool {
-        self.bytes >= 2 * bounds.bytes
+    pub const fn is_over_hard_limit(&self, limits: &Limits) -> bool {
+        self.bytes >= 2 * limits.staged_bytes
     }
 
     /// Staging time of the oldest foreground batch in flight.
-    pub fn oldest(&self) -> Option<Instant> {
-        self.owed.front().copied()
+    pub fn oldest_foreground(&self) -> Option<Instant> {
+        self.foreground_staged_at.front().copied()
     }
 
     /// Number of waiters.
-    pub fn waiting(&self) -> usize {
-        self.for_written.len() + self.for_synced.len()
+    pub fn waiter_count(&self) -> usize {
+        self.written_waiters.len() + self.synced_waiters.len()
     }
 
     /// Bytes and batches that are staged and not durable.
@@ -80,10 +80,10 @@ impl Journal {
         (self.bytes, self.in_flight.len() as u64)
     }
 
-    pub fn wait(&mut self, sequence: Sequence, level: Level, waiter: Waiter) {
+    pub fn wait(&mut self, sequence: BatchSeq, level: DurabilityLevel, waiter: CommitWaiter) {
         let waiters = match level {
-            Level::Written => &mut self.for_written,
-            Level::Synced => &mut self.for_synced,
+            DurabilityLevel::Written => &mut self.written_waiters,
+            DurabilityLevel::Synced => &mut self.synced_waiters,
         };
         if waiters.back().is_none_or(|(last, _)| *last <= sequence) {
             return waiters.push_back((sequence, waiter));
@@ -93,45 +93,56 @@ impl Journal {
     }
 
     /// Adds a batch, and returns its number. `began` is the time now if it is foreground.
-    pub fn add(&mut self, changes: &[Change], level: Level, began: Option<Instant>) -> Sequence {
+    pub fn add(
+        &mut self,
+        changes: &[BatchOp],
+        level: DurabilityLevel,
+        staged_at: Option<Instant>,
+    ) -> BatchSeq {
         self.last.0 += 1;
-        let (sequence, bytes) = (self.last, changes.iter().map(Change::size).sum());
-        self.owed.extend(began);
-        self.in_flight.push_back(Batch { sequence, level, bytes, began });
+        let (sequence, bytes) = (self.last, changes.iter().map(BatchOp::size).sum());
+        self.foreground_staged_at.extend(staged_at);
+        self.in_flight.push_back(Batch { sequence, level, bytes, staged_at });
         self.bytes += bytes;
         sequence
     }
 
     /// Records which batches are durable. Reports may come out of order. Calls `ended` with the staging time of each
     /// foreground batch that has become durable.
-    pub fn on_committed(&mut self, written: Sequence, synced: Sequence, mut ended: impl FnMut(Instant)) {
+    pub fn on_committed(&mut self, written: BatchSeq, synced: BatchSeq, mut on_durable: impl FnMut(Instant)) {
         self.written = self.written.max(written).max(synced);
         self.synced = self.synced.max(synced);
-        while let Some(&Batch { sequence, level, bytes, began }) = self.in_flight.front()
+        while let Some(&Batch { sequence, level, bytes, staged_at }) = self.in_flight.front()
             && self.is_durable(sequence, level)
         {
             self.in_flight.pop_front();
             self.bytes -= bytes;
-            began.and_then(|_| self.owed.pop_front()).into_iter().for_each(&mut ended);
+            staged_at
+                .and_then(|_| self.foreground_staged_at.pop_front())
+                .into_iter()
+                .for_each(&mut on_durable);
         }
-        self.check();
+        self.check_invariants();
     }
 
-    fn check(&self) {
+    fn check_invariants(&self) {
         let Self { last, written, synced, .. } = self;
         debug_assert!(
             synced <= written && written <= last,
             "{synced:?} synced, {written:?} written, {last:?} staged"
         );
-        debug_assert!(self.owed.len() <= self.in_flight.len(), "somebody waits for a batch that has ended");
+        debug_assert!(
+            self.foreground_staged_at.len() <= self.in_flight.len(),
+            "somebody waits for a batch that has ended"
+        );
         debug_assert!(!self.in_flight.is_empty() || self.bytes == 0, "{} bytes of no batch", self.bytes);
     }
 
     /// The next waiter whose batch is durable.
-    pub fn next_ready(&mut self) -> Option<Waiter> {
+    pub fn next_ready(&mut self) -> Option<CommitWaiter> {
         let (written, synced) = (self.written, self.synced);
-        let ready = self.for_written.pop_front_if(|(sequence, _)| *sequence <= written);
-        let ready = ready.or_else(|| self.for_synced.pop_front_if(|(sequence, _)| *sequence <= synced));
+        let ready = self.written_waiters.pop_front_if(|(sequence, _)| *sequence <= written);
+        let ready = ready.or_else(|| self.synced_waiters.pop_front_if(|(sequence, _)| *sequence <= synced));
         ready.map(|(_, waiter)| waiter)
     }
 }

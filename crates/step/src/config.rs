@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use gramme_admission::Limits;
-use gramme_api::Secrets;
-use gramme_ring::{Keyspace, Layout, NodeId};
+use gramme_admission::ThrottleConfig;
+use gramme_api::SigningKeys;
+use gramme_ring::{Layout, NodeId, Partitioner};
 
 /// A replica's configuration.
 #[derive(Clone, Debug)]
@@ -15,22 +15,22 @@ pub struct Config {
     pub addresses: BTreeMap<NodeId, Vec<String>>,
     /// The layout that the cluster was founded with, or a later one. A later layout in the store takes precedence.
     pub layout: Layout,
-    pub keyspace: Keyspace,
-    /// How many lanes share the work. Rounded down to a power of two, at most [`MOST_LANES`](crate::MOST_LANES) and the number of
+    pub partitioner: Partitioner,
+    /// How many lanes share the work. Rounded down to a power of two, at most [`MAX_SHARDS`](crate::MAX_SHARDS) and the number of
     /// partitions that the cluster was founded with.
-    pub lanes: u8,
+    pub shard_count: u8,
     /// Keys to seal contexts.
-    pub secrets: Secrets,
+    pub signing_keys: SigningKeys,
     /// Limit of concurrent client requests. Further requests are refused.
     pub max_requests: usize,
     /// Limit of data on its way to the disk. Requests beyond it are refused as busy.
-    pub bounds: Bounds,
+    pub limits: Limits,
     /// How fast background work may go, and what it must leave to clients.
-    pub background: Limits,
+    pub background: ThrottleConfig,
     /// Microseconds from the start of one scrub pass to the start of the next.
-    pub scrub_every: u64,
+    pub scrub_interval_us: u64,
     /// Details that this node publishes to all nodes. The embedding program defines their format.
-    pub details: Bytes,
+    pub metadata: Bytes,
     /// Whether the store replaces one that was lost. The node's copies then do not count until it has received the layout and
     /// all its data from other members. A node that knows no other member waits for an operator.
     pub is_lost: bool,
@@ -38,49 +38,49 @@ pub struct Config {
 
 /// How much data a replica accepts ahead of its disk, and keeps in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Bounds {
+pub struct Limits {
     /// Bytes of objects that are staged and not durable.
-    pub bytes: u64,
+    pub staged_bytes: u64,
     /// Batches that are staged and not durable.
-    pub batches: usize,
+    pub staged_batches: usize,
     /// Bytes of values in requests that are not answered yet.
-    pub under_way: u64,
+    pub in_flight_bytes: u64,
     /// Rows that are being read, and requests that wait for a batch.
-    pub reads: usize,
+    pub pending_reads: usize,
     /// Bytes of decoded objects that stay in memory after use.
-    pub cached: u64,
+    pub cache_bytes: u64,
     /// Bytes of hints for each node.
-    pub hints: u64,
+    pub hint_bytes: u64,
     /// From this size in bytes on, a value is requested from one owner only. The others say whether they hold it.
-    pub large: u32,
+    pub large_value_bytes: u32,
     /// Bytes of a hash or a set, beyond which nothing is added to it.
-    pub collection: usize,
+    pub collection_bytes: usize,
 }
 
-impl Bounds {
+impl Limits {
     /// The bounds of one of 2^`bits` lanes. Keys and requests may be spread unevenly, so it is twice the lane's part, if there are
     /// several.
-    pub const fn share(self, bits: u8) -> Self {
+    pub const fn per_shard(self, bits: u8) -> Self {
         let bits = bits.saturating_sub(1);
         Self {
-            bytes: self.bytes >> bits,
-            batches: self.batches >> bits,
-            reads: self.reads >> bits,
-            cached: self.cached >> bits,
-            hints: self.hints >> bits,
+            staged_bytes: self.staged_bytes >> bits,
+            staged_batches: self.staged_batches >> bits,
+            pending_reads: self.pending_reads >> bits,
+            cache_bytes: self.cache_bytes >> bits,
+            hint_bytes: self.hint_bytes >> bits,
             ..self
         }
     }
 
     /// Bounds for a node with a few gigabytes of memory.
-    pub const USUAL: Self = Self {
-        bytes: 64 << 20,
-        under_way: 256 << 20,
-        batches: 16_384,
-        reads: 65_536,
-        cached: 16 << 20,
-        hints: 1 << 30,
-        large: 8_192,
-        collection: gramme_object::limits::VALUE,
+    pub const DEFAULT: Self = Self {
+        staged_bytes: 64 << 20,
+        in_flight_bytes: 256 << 20,
+        staged_batches: 16_384,
+        pending_reads: 65_536,
+        cache_bytes: 16 << 20,
+        hint_bytes: 1 << 30,
+        large_value_bytes: 8_192,
+        collection_bytes: gramme_object::limits::DEFAULT_MAX_VALUE_BYTES,
     };
 }

@@ -29,4 +29,4 @@ pub struct RequestId(pub u64);
 
 /// The number of a batch of changes. The first one of a start has 1, and there is no gap.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Sequence(pub u64);
+pub struct BatchSeq(pub u64);

@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 use std::hash::Hash;
 
 use bytes::Bytes;
-use gramme_api::Accounts;
+use gramme_api::Users;
 use gramme_merkle::{Digest, Leaf};
-use gramme_ring::change::Step;
+use gramme_ring::change::LayoutDelta;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{Class, Room};
+use gramme_wire::peer::{DiskPressure, Priority};
 
-use crate::ids::{Instant, RequestId, Sequence};
+use crate::ids::{BatchSeq, Instant, RequestId};
 #[cfg(doc)]
 use crate::place::sixteenth;
-use gramme_api::{ClientRequest, Machine, Place, Response, made_in};
+use gramme_api::{ClientRequest, HashedKey, HostStatus, Response, origin_partition};
 
 /// The time of an input, in microseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -22,12 +22,12 @@ pub struct Now {
     /// Never goes back. Deadlines are counted on it.
     pub monotonic: Instant,
     /// Since 1970. May jump either way, so no deadline is counted on it.
-    pub wall: u64,
+    pub wall_clock_us: u64,
 }
 
 /// Names a client's request until it is answered; chosen by the driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Ticket(pub u64);
+pub struct ClientRequestId(pub u64);
 
 /// An event: the input of a step.
 #[derive(Clone, Debug)]
@@ -35,7 +35,7 @@ pub enum Input {
     /// A client's request.
     Client {
         /// Names the request in its one reply.
-        ticket: Ticket,
+        request_id: ClientRequestId,
         request: ClientRequest,
     },
     /// A message from another node.
@@ -69,44 +69,44 @@ pub enum Input {
     Scanned {
         scan: u64,
         /// A failure never reads as an empty page.
-        result: Result<Page, LoadFailed>,
+        result: Result<ScanPage, LoadFailed>,
     },
     /// All batches up to these have become durable.
     Committed {
         /// The last batch that survives the end of the process.
-        written: Sequence,
+        written: BatchSeq,
         /// The last batch that survives a loss of power.
-        synced: Sequence,
+        synced: BatchSeq,
         /// How many batches of all lanes survive it, since this start.
         log: u64,
     },
     /// A batch was not committed, or its fate is unknown.
     CommitFailed,
     /// What the disk has room for.
-    Room(Room),
+    DiskPressure(DiskPressure),
     /// A change of the machine that only matters to its operator.
-    Machine(Machine),
+    HostStatus(HostStatus),
     /// The time asked for by [`Effect::SetTimer`] has come.
     Timer,
     /// What another lane has learned, for the whole node.
-    Notice(Notice),
+    ShardEvent(ShardEvent),
 }
 
 /// What a lane learns for the whole node.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Notice {
+pub enum ShardEvent {
     /// A node has a later layout.
-    AskLayout(NodeId),
+    RequestLayout(NodeId),
     /// A node has an earlier layout.
-    TellLayout(NodeId),
+    SendLayout(NodeId),
     /// A node has answered that did not pass for alive.
-    Answered(NodeId),
+    PeerResponded(NodeId),
     /// All hints that a lane kept for a node at one time have been delivered.
-    Delivered(NodeId),
+    HintsDelivered(NodeId),
     /// The puts that a node's question for progress waits for have ended in one lane.
     PutsEnded(NodeId, RequestId),
     /// The next layout was decided: the step to it.
-    Decided(Step),
+    Decided(LayoutDelta),
 }
 
 /// A row could not be read.
@@ -115,9 +115,9 @@ pub struct LoadFailed;
 
 /// Which rows to go through.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Rows {
+pub enum ScanRange {
     /// The rows of a hash whose keys begin with that of `prefix`.
-    Group { prefix: Box<Place>, is_reversed: bool },
+    Group { prefix: Box<HashedKey>, is_reversed: bool },
     /// The data of a partition between two hashes.
     Range {
         partition: PartitionId,
@@ -132,10 +132,10 @@ pub enum Rows {
 
 /// Rows in the order of their places.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Page {
-    pub rows: Vec<(Place, Bytes)>,
+pub struct ScanPage {
+    pub rows: Vec<(HashedKey, Bytes)>,
     /// The last row that was looked at, whether it still exists or not, if there are more after it.
-    pub next: Option<Place>,
+    pub next: Option<HashedKey>,
 }
 
 /// An action for the driver.
@@ -147,39 +147,39 @@ pub enum Effect {
         /// The number of the request that this message is, or answers.
         id: RequestId,
         /// Time to live of the message, in microseconds. 0 for no limit.
-        ttl: u64,
+        ttl_us: u64,
         message: PeerMessage,
     },
     /// Answer a client.
-    Reply { ticket: Ticket, response: Response },
+    Reply { request_id: ClientRequestId, response: Response },
     /// Read a row, as of the last committed batch.
     Load {
         /// Comes back in [`Input::Loaded`].
         load: u64,
-        place: Place,
+        hashed_key: HashedKey,
     },
     /// Read rows in the order of their places, as of the last committed batch.
     Scan {
         /// Comes back in [`Input::Scanned`].
         scan: u64,
-        rows: Rows,
+        rows: ScanRange,
         /// Only rows after this one.
-        after: Option<Place>,
+        after: Option<HashedKey>,
         limit: usize,
     },
     /// Commit changes together. Each lane's numbers count up from 1 without a gap.
     Commit {
         /// The lane that counts the batch, and is told when it is durable.
-        lane: usize,
-        sequence: Sequence,
-        changes: Vec<Change>,
+        shard: usize,
+        sequence: BatchSeq,
+        changes: Vec<BatchOp>,
         /// Whether the batch must survive a loss of power.
         sync: bool,
         /// Foreground if a request waits for the batch.
-        class: Class,
+        priority: Priority,
     },
     /// Hand this to another lane. It may take a while.
-    Pass { lane: usize, input: Box<Input> },
+    ForwardToShard { shard: usize, input: Box<Input> },
     /// The addresses of a node, perhaps this one, as it has published them last.
     Addresses {
         node: NodeId,
@@ -187,36 +187,36 @@ pub enum Effect {
         addresses: Vec<String>,
     },
     /// All users of the cluster, at the start and whenever they change.
-    Accounts(Accounts),
+    Users(Users),
     /// Rows of this partition are missing, and the store has not noticed. Check the whole store for damage, and restart.
-    Damaged(PartitionId),
+    Corruption(PartitionId),
     /// Call with [`Input::Timer`] at this monotonic time. Replaces the time asked for before.
     SetTimer(Instant),
     /// This node was removed from the cluster, which refuses it from now on. The process ends.
     Removed {
         /// Whether the node was given up. It has then handed nothing over, and may hold data that no other node has.
-        is_given_up: bool,
+        is_force_removed: bool,
     },
     /// Another node has a layout that cannot follow from ours, nor ours from that one. It was not adopted. Two clusters with the
     /// same identity have met: an operator must look.
-    ForeignLayout,
+    SplitBrain,
     /// The replica cannot go on, and the process must end. Unanswered requests have an unknown outcome.
     Fatal(&'static str),
 }
 
 /// One change of a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum BatchOp {
     /// The new object of a key.
     Object {
-        place: Place,
+        hashed_key: HashedKey,
         /// What the object adds to its leaf.
         digest: Digest,
         /// The object in its stored form.
         object: Bytes,
     },
     /// A key's row is deleted.
-    Removed { place: Place },
+    Removed { hashed_key: HashedKey },
     /// The new content of a leaf of a partition's hash tree.
     Leaf {
         /// The partition that the leaf was made in: this one, or one that was split since.
@@ -233,11 +233,11 @@ pub enum Change {
         record: Bytes,
     },
     /// An addition to a partition's record.
-    Note {
+    Delta {
         partition: PartitionId,
         /// The sum over all its keys.
         total: Leaf,
-        note: Bytes,
+        delta: Bytes,
     },
     /// One of the node's small records.
     Meta { name: Bytes, value: Bytes },
@@ -245,15 +245,15 @@ pub enum Change {
     Split { partition: PartitionId },
 }
 
-impl Change {
+impl BatchOp {
     /// About how many bytes it keeps in memory.
     #[must_use]
     pub fn size(&self) -> u64 {
         let bytes = match self {
-            Self::Object { place, object, .. } => place.key.as_bytes().len() + object.len(),
-            Self::Removed { place } => place.key.as_bytes().len(),
+            Self::Object { hashed_key, object, .. } => hashed_key.key.as_bytes().len() + object.len(),
+            Self::Removed { hashed_key } => hashed_key.key.as_bytes().len(),
             Self::Partition { record, .. } => record.len(),
-            Self::Note { note, .. } => note.len(),
+            Self::Delta { delta, .. } => delta.len(),
             Self::Meta { name, value } => name.len() + value.len(),
             Self::Leaf { .. } | Self::Split { .. } => 0,
         };
@@ -263,13 +263,13 @@ impl Change {
 
 /// What a replica had committed before it started.
 #[derive(Clone, Debug, Default)]
-pub struct Recovered {
+pub struct StoredState {
     /// The number of the last batch found in the log, counted from the log's very first.
     pub position: u64,
-    pub partitions: BTreeMap<PartitionId, RecoveredPartition>,
+    pub partitions: BTreeMap<PartitionId, StoredPartition>,
     /// The node's small records.
     pub meta: BTreeMap<Bytes, Bytes>,
-    /// The sum over the hints that were found for each node in each sixteenth of the ring ([`sixteenth`]). `None` if they were not counted, as
+    /// The sum over the hints that were found for each node in each sixteenth of the ring ([`ring_slice`]). `None` if they were not counted, as
     /// none is missing.
     pub hints: Option<BTreeMap<(NodeId, u8), Leaf>>,
     /// Whether the last batches or records may be missing.
@@ -278,26 +278,26 @@ pub struct Recovered {
 
 /// One partition's record, with its additions.
 #[derive(Clone, Debug, Default)]
-pub struct RecoveredPartition {
+pub struct StoredPartition {
     /// The sum over all its keys.
     pub total: Leaf,
     /// The last whole record.
     pub record: Bytes,
     /// What was added since. Some notes may be older than the record.
-    pub notes: Vec<Bytes>,
+    pub deltas: Vec<Bytes>,
     /// The leaves that were made in this partition and are not empty, by number, even if it was split since.
     pub leaves: BTreeMap<u32, Leaf>,
     /// Whether objects or the record are missing. The total and the leaves are those of what is left.
-    pub is_damaged: bool,
+    pub is_corrupt: bool,
 }
 
-impl Recovered {
+impl StoredState {
     /// The leaves of a partition, numbered as in its tree of 2^`bits` leaves.
     pub fn leaves(&self, partition: PartitionId, bits: u8) -> impl Iterator<Item = (u32, Leaf)> {
-        let (whole, first) = made_in(partition, bits);
+        let (origin, first) = origin_partition(partition, bits);
         let leaves = self
             .partitions
-            .get(&whole)
+            .get(&origin)
             .into_iter()
             .flat_map(move |row| row.leaves.range(first..first + (1 << bits)));
         leaves.map(move |(number, leaf)| (number - first, *leaf))

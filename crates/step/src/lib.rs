@@ -1,26 +1,28 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
-mod config;
-mod step_context;
-mod io;
 mod commit_tracker;
-mod meta;
+mod config;
 mod ids;
+mod io;
+mod meta;
+mod ops;
+mod step_context;
 mod throttle;
 mod timers;
-mod ops;
 
-pub use config::{Bounds, Config};
-pub use step_context::{Cx, Task, lane_for};
+pub use config::{Config, Limits};
+pub use ids::{BatchSeq, Instant, RequestId};
 pub use io::{
-    Change, Effect, Input, LoadFailed, Notice, Now, Page, Recovered, RecoveredPartition, Rows, Ticket,
+    BatchOp, ClientRequestId, Effect, Input, LoadFailed, Now, ScanPage, ScanRange, ShardEvent,
+    StoredPartition, StoredState,
 };
-pub use meta::{Kind, Meta, check_golden};
-pub use ids::{Instant, RequestId, Sequence};
-pub use throttle::{Background, Paced, adapt};
-pub use timers::Timer;
+pub use meta::{MetaRecords, RecordKind, check_golden};
 pub use ops::{
-    Brought, Caller, Covered, Demand, Done, Entry, KeyScan, Level, News, Next, Operation, PAGE_ROWS,
-    RangeScan, Reader, Ready, Scanner, SpanScan, View, Waiter, Writer, done,
+    CachedObject, CommitWaiter, CompareScan, Completion, DurabilityLevel, IncomingObject, KeyOp, KeyScan,
+    NewDots, ObjectSnapshot, PAGE_ROWS, RangeReadScan, ReadWaiter, ReplyTo, RowSummary, ScanWaiter,
+    StagedUpdate, Superseded, WriteOptions, WriteWaiter, done_status,
 };
+pub use step_context::{GlobalTask, StepContext, shard_for};
+pub use throttle::{Throttled, ThrottledTasks, adapt};
+pub use timers::Timer;

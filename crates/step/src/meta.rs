@@ -14,33 +14,33 @@ use std::marker::PhantomData;
 use bytes::Bytes;
 use gramme_base::{Codec, DecodeError};
 
-use crate::io::Change;
+use crate::io::BatchOp;
 
 /// All small records, by their names.
-pub type Meta = BTreeMap<Bytes, Bytes>;
+pub type MetaRecords = BTreeMap<Bytes, Bytes>;
 
 /// A kind of record.
-pub struct Kind<T> {
+pub struct RecordKind<T> {
     name: &'static str,
     format: u8,
     value: PhantomData<fn(T)>,
 }
 
-impl<T: Codec> Kind<T> {
+impl<T: Codec> RecordKind<T> {
     pub const fn new(name: &'static str, format: u8) -> Self {
         Self { name, format, value: PhantomData }
     }
 
     /// The row of the only record of this kind.
-    pub fn row(&self, value: &T) -> Change {
-        Change::Meta { name: Bytes::from_static(self.name.as_bytes()), value: self.encode(value) }
+    pub fn row(&self, value: &T) -> BatchOp {
+        BatchOp::Meta { name: Bytes::from_static(self.name.as_bytes()), value: self.encode(value) }
     }
 
     /// The row of the record that is about `of`.
-    pub fn row_of(&self, of: &impl Codec, value: &T) -> Change {
+    pub fn keyed_row(&self, subject: &impl Codec, value: &T) -> BatchOp {
         let mut name = self.name.as_bytes().to_vec();
-        of.encode_to(&mut name);
-        Change::Meta { name: name.into(), value: self.encode(value) }
+        subject.encode_to(&mut name);
+        BatchOp::Meta { name: name.into(), value: self.encode(value) }
     }
 
     pub fn encode(&self, value: &T) -> Bytes {
@@ -50,25 +50,25 @@ impl<T: Codec> Kind<T> {
     }
 
     /// The only record of this kind, if it was stored.
-    pub fn find(&self, meta: &Meta) -> Result<Option<T>, DecodeError> {
+    pub fn find(&self, meta: &MetaRecords) -> Result<Option<T>, DecodeError> {
         meta.get(self.name.as_bytes()).map(|value| self.decode(value.clone())).transpose()
     }
 
     /// All records of this kind, with what each is about.
-    pub fn all<Of: Codec>(&self, meta: &Meta) -> Result<Vec<(Of, T)>, DecodeError> {
+    pub fn all<Of: Codec>(&self, meta: &MetaRecords) -> Result<Vec<(Of, T)>, DecodeError> {
         let rows = meta.iter().filter(|(name, _)| name.starts_with(self.name.as_bytes()));
         rows.map(|(name, value)| {
-            Ok((Of::parse_all(name.slice(self.name.len()..))?, self.decode(value.clone())?))
+            Ok((Of::decode_exact(name.slice(self.name.len()..))?, self.decode(value.clone())?))
         })
         .collect()
     }
 
     pub fn decode(&self, mut value: Bytes) -> Result<T, DecodeError> {
         match self.format {
-            0 => T::parse_all(value),
-            format => match u8::parse(&mut value)? {
-                found if found == format => T::parse_all(value),
-                found => Err(DecodeError::Version(found)),
+            0 => T::decode_exact(value),
+            format => match u8::decode_from(&mut value)? {
+                found if found == format => T::decode_exact(value),
+                found => Err(DecodeError::UnsupportedVersion(found)),
             },
         }
     }
@@ -78,12 +78,12 @@ impl<T: Codec> Kind<T> {
 ///
 /// The unit tests of the crates that define records call this function.
 pub fn check_golden<T: Codec + PartialEq + std::fmt::Debug>(
-    kind: &Kind<T>,
-    row: Change,
+    kind: &RecordKind<T>,
+    row: BatchOp,
     value: &T,
     golden: &str,
 ) {
-    let Change::Meta { name, value: bytes } = row else { panic!("a small record") };
+    let BatchOp::Meta { name, value: bytes } = row else { panic!("a small record") };
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let line = format!("{} {}\n", hex(&name), hex(&bytes));
     assert!(

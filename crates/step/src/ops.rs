@@ -4,22 +4,25 @@ use gramme_api::digest_of;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use gramme_api::{Mark, Place, Scope, Space};
+use gramme_api::{HashedKey, Namespace, ScanBound, Scope};
 use gramme_merkle::Digest;
 use gramme_object::{Key, Object};
-use gramme_quorum::Seat;
-use gramme_ring::change::Rank;
+use gramme_quorum::ReplicaPosition;
+use gramme_ring::change::LayoutId;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_vclock::{Context, Dot};
-use gramme_wire::peer::{Asked, Class, Progress, RequestHeader, RootsReply, Slice, Span, Status, Told};
+use gramme_wire::peer::{
+    KeyRange, Priority, Progress, RangeRows, ReadExtras, ReadReplyExtras, ReplicaStatus, RequestHeader,
+    RootsReply,
+};
 use smallvec::SmallVec;
 
-use crate::io::{LoadFailed, Page, Rows};
-use crate::ids::{RequestId, Sequence};
+use crate::ids::{BatchSeq, RequestId};
+use crate::io::{LoadFailed, ScanPage, ScanRange};
 
 /// How durable a batch must be before it is acknowledged or shown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Level {
+pub enum DurabilityLevel {
     /// It survives the end of the process.
     #[default]
     Written,
@@ -29,32 +32,32 @@ pub enum Level {
 
 /// A key's newest state. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Ready {
+pub struct CachedObject {
     pub object: Arc<Object>,
     /// The stored form of `object`; empty if nothing is stored.
     pub stored: Bytes,
     /// The object's digest in its leaf, if computed.
     pub digest: Option<Digest>,
     /// The last batch that changed the key, and how durable that must be before the state may be shown.
-    pub staged: Option<(Sequence, Level)>,
+    pub staged: Option<(BatchSeq, DurabilityLevel)>,
 }
 
-impl Ready {
+impl CachedObject {
     /// The key's digest in its leaf, or in the sum of its target's hints.
     pub fn digest(&self, key: &Key) -> Digest {
         self.digest.unwrap_or_else(|| digest_of(key, &self.object))
     }
 
     /// Digest and size of the state's row, if there is one.
-    pub fn entry(&self, key: &Key) -> Entry {
+    pub fn row_summary(&self, key: &Key) -> RowSummary {
         match self.stored.is_empty() {
-            true => Entry::default(),
-            false => Entry { digest: Some(self.digest(key)), bytes: self.stored.len() as u64 },
+            true => RowSummary::default(),
+            false => RowSummary { digest: Some(self.digest(key)), bytes: self.stored.len() as u64 },
         }
     }
 
     /// A state for readers that is not stored in this form.
-    pub fn of(object: Object) -> Self {
+    pub fn from_object(object: Object) -> Self {
         let stored = if object.is_empty() { Bytes::new() } else { object.encode().into() };
         Self { object: Arc::new(object), stored, digest: None, staged: None }
     }
@@ -62,120 +65,120 @@ impl Ready {
 
 /// The node that waits for an answer, perhaps this one, and the number of its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Caller {
+pub struct ReplyTo {
     pub node: NodeId,
     pub id: RequestId,
 }
 
 /// A coordinator that waits for a read.
 #[derive(Clone, Debug)]
-pub struct Reader {
-    pub caller: Caller,
+pub struct ReadWaiter {
+    pub reply_to: ReplyTo,
     /// Size in bytes above which values may be left out. 0 if none may.
-    pub withhold: u32,
+    pub omit_above_bytes: u32,
     /// What it asks for beyond the object.
-    pub asked: Option<Box<Asked>>,
+    pub extras: Option<Box<ReadExtras>>,
 }
 
 /// A key's state at one moment. Versions seen later are not in it.
 #[derive(Clone, Debug)]
-pub struct View {
+pub struct ObjectSnapshot {
     pub object: Arc<Object>,
     /// The stored form of `object`; empty if nothing is stored.
     pub stored: Bytes,
     /// The answer to what was asked beyond the object.
-    pub told: Option<Box<Told>>,
+    pub extras: Option<Box<ReadReplyExtras>>,
 }
 
-impl View {
-    pub fn of(ready: Ready) -> Self {
-        let Ready { object, stored, .. } = ready;
-        Self { object, stored, told: None }
+impl ObjectSnapshot {
+    pub fn from_cached(cached: CachedObject) -> Self {
+        let CachedObject { object, stored, .. } = cached;
+        Self { object, stored, extras: None }
     }
 
     /// Leaves out values of more than `limit` bytes, and notes that. Returns how many.
-    pub fn withhold(&mut self, limit: usize) -> u64 {
+    pub fn omit_large_values(&mut self, limit: usize) -> u64 {
         if self.stored.len() <= limit {
             return 0;
         }
-        let (hollow, withheld) = self.object.withhold(limit);
-        let count = withheld.len() as u64;
+        let (stripped, omitted) = self.object.omit_large_values(limit);
+        let count = omitted.len() as u64;
         if count == 0 {
             return 0;
         }
-        self.stored = hollow.encode().into();
-        self.object = Arc::new(hollow);
-        let nothing = || {
-            Box::new(Told {
-                slice: Default::default(),
-                covered: Vec::new(),
+        self.stored = stripped.encode().into();
+        self.object = Arc::new(stripped);
+        let empty = || {
+            Box::new(ReadReplyExtras {
+                range_rows: Default::default(),
+                superseded: Vec::new(),
                 seen: Context::new(),
-                withheld: Vec::new(),
+                omitted: Vec::new(),
             })
         };
-        self.told.get_or_insert_with(nothing).withheld = withheld;
+        self.extras.get_or_insert_with(empty).omitted = omitted;
         count
     }
 }
 
 /// Who waits for a write.
 #[derive(Clone, Debug)]
-pub enum Writer {
+pub enum WriteWaiter {
     /// A coordinator. `dot` is its new version, if it brings one.
     Peer {
-        caller: Caller,
+        reply_to: ReplyTo,
         partition: PartitionId,
-        seat: Seat,
+        position: ReplicaPosition,
         dot: Option<Dot>,
     },
     /// Another node, which delivers a hint.
     Hint {
-        caller: Caller,
+        reply_to: ReplyTo,
         partition: PartitionId,
     },
     /// A task of an exchange, and its peer.
     Exchange(u64, NodeId),
     /// A replica that compares the shared partitions. `reply` is as of its request.
     Roots {
-        caller: Caller,
+        reply_to: ReplyTo,
         reply: Box<RootsReply>,
     },
     /// A replica that wants tenures closed.
-    Close {
-        caller: Caller,
+    RetireActors {
+        reply_to: ReplyTo,
         partition: PartitionId,
     },
     /// A record of bucket properties.
     Properties(Scope, (u64, u64)),
     /// A layout.
-    Layout(Rank),
+    Layout(LayoutId),
     /// This node's vote on the next layout.
     Vote,
     /// A node that asks for this node's progress with moving partitions.
     Progress {
-        caller: Caller,
+        reply_to: ReplyTo,
         progress: Box<Progress>,
     },
     /// A node whose copy of a partition this one takes over.
-    TakeOver {
-        caller: Caller,
+    Drain {
+        reply_to: ReplyTo,
         partition: PartitionId,
     },
-    Nobody,
+    None,
 }
 
 /// Rows in one page of a listing.
 pub const PAGE_ROWS: usize = 1_000;
 /// Rows that are read at once for anything else.
-pub const ROWS: usize = 128;
+pub const SCAN_BATCH_ROWS: usize = 128;
 
 /// Who waits for a scan.
 #[derive(Clone, Debug)]
-pub enum Scanner {
+pub enum ScanWaiter {
     /// A coordinator.
-    Keys(Box<KeyScan>),
+    ListKeys(Box<KeyScan>),
     /// A coordinator that reads a page of a group.
-    Span(Box<SpanScan>),
+    RangeRead(Box<RangeReadScan>),
     /// A run of handoff, which delivers the hints for this node.
     Handoff(u64, NodeId),
     /// A leaf that an exchange compares, and its peer.
@@ -185,13 +188,13 @@ pub enum Scanner {
     /// A partition that is being dropped.
     Dropping(PartitionId),
     /// A node that compares.
-    Range(Box<RangeScan>),
+    CompareRange(Box<CompareScan>),
 }
 
 /// A page of keys that a coordinator asks for.
 #[derive(Clone, Debug)]
 pub struct KeyScan {
-    pub caller: Caller,
+    pub reply_to: ReplyTo,
     pub partition: PartitionId,
     pub bucket_type: String,
     /// `None` for all buckets of the type.
@@ -200,61 +203,61 @@ pub struct KeyScan {
 
 /// Rows of a group that a coordinator asks for.
 #[derive(Clone, Debug)]
-pub struct SpanScan {
-    pub caller: Caller,
+pub struct RangeReadScan {
+    pub reply_to: ReplyTo,
     pub header: RequestHeader,
-    pub prefix: Place,
-    pub span: Span,
+    pub prefix: HashedKey,
+    pub key_range: KeyRange,
     /// The spaces that are still to be read: an owner's data, or a fallback's hints for each node.
-    pub spaces: Vec<Space>,
-    pub found: Slice,
+    pub namespaces: Vec<Namespace>,
+    pub rows: RangeRows,
 }
 
 /// A comparison that another node asks for.
 #[derive(Clone, Debug)]
-pub struct RangeScan {
-    pub caller: Caller,
+pub struct CompareScan {
+    pub reply_to: ReplyTo,
     pub partition: PartitionId,
-    pub last: Mark,
+    pub last: ScanBound,
     /// The caller's keys, with their clocks' digests.
     pub keys: Vec<(Key, u128)>,
 }
 
 /// A write's recipient, its required durability, and whether it is foreground work.
 #[derive(Clone, Debug)]
-pub struct Demand {
-    pub writer: Writer,
-    pub level: Level,
-    pub class: Class,
+pub struct WriteOptions {
+    pub writer: WriteWaiter,
+    pub level: DurabilityLevel,
+    pub priority: Priority,
 }
 
 /// A row's digest and size in the sums of its partition or hints. Empty if there is no row.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Entry {
+pub struct RowSummary {
     /// Its part of the leaf.
     pub digest: Option<Digest>,
     pub bytes: u64,
 }
 
 /// Dots that are new to a partition: usually one.
-pub type News = SmallVec<[Dot; 1]>;
+pub type NewDots = SmallVec<[Dot; 1]>;
 
 /// A key's new state, to be staged in place of an old one.
 #[derive(Debug)]
-pub struct Next<'a> {
-    pub old: &'a Ready,
+pub struct StagedUpdate<'a> {
+    pub old: &'a CachedObject,
     pub object: Arc<Object>,
     /// Its stored form.
     pub stored: Bytes,
     /// Dots that are new to the partition.
-    pub news: News,
-    pub level: Level,
-    pub class: Class,
+    pub new_dots: NewDots,
+    pub level: DurabilityLevel,
+    pub priority: Priority,
 }
 
 /// A state to merge.
 #[derive(Clone, Debug)]
-pub struct Brought {
+pub struct IncomingObject {
     pub object: Object,
     /// Its stored form.
     pub stored: Bytes,
@@ -262,76 +265,80 @@ pub struct Brought {
 
 /// An operation on a key's object, done once the object is loaded.
 #[derive(Debug)]
-pub enum Operation {
+pub enum KeyOp {
     /// Tell the reader the state.
-    Read(Reader),
+    Read(ReadWaiter),
     /// Add the state to a read of several hints.
     ReadHint(u64),
     /// Merge another state, and tell the writer when it is durable to the level.
-    Merge { brought: Box<Brought>, demand: Demand },
+    Merge { incoming: Box<IncomingObject>, write_options: WriteOptions },
     /// Report the key as loaded, for a put that this node coordinates.
     Coordinate(RequestId),
     /// Drop a hint that was delivered, if it has not changed since.
-    Forget(Bytes),
+    DeleteHint(Bytes),
     /// Drop these versions, which another replica has seen replaced, and tell the writer.
-    Bury(Vec<Dot>, Writer),
+    DropSuperseded(Vec<Dot>, WriteWaiter),
     /// Forget what every owner has seen replaced. Given in a last-write-wins bucket: the time up to which all writes reached
     /// an owner, in milliseconds since 1970.
-    Reclaim(Option<u64>),
-    /// Drop values that have expired by this time, in milliseconds since 1970. `is_by_clock` says whether the bucket shows the
+    Gc(Option<u64>),
+    /// Drop values that have expired by this time, in milliseconds since 1970. `is_lww` says whether the bucket shows the
     /// last writer.
-    Purge { millis: u64, is_by_clock: bool },
+    Purge { millis: u64, is_lww: bool },
     /// Delete a row of a partition that is being dropped.
     Drop,
 }
 
-impl Operation {
+impl KeyOp {
     /// Whether a request waits for it.
-    pub const fn is_waited_for(&self) -> bool {
+    pub const fn is_foreground(&self) -> bool {
         match self {
             Self::Read(_) | Self::ReadHint(_) | Self::Coordinate(_) => true,
-            Self::Merge { demand, .. } => matches!(demand.class, Class::Foreground),
-            Self::Forget(_) | Self::Bury(..) | Self::Reclaim(_) | Self::Purge { .. } | Self::Drop => false,
+            Self::Merge { write_options, .. } => matches!(write_options.priority, Priority::Foreground),
+            Self::DeleteHint(_)
+            | Self::DropSuperseded(..)
+            | Self::Gc(_)
+            | Self::Purge { .. }
+            | Self::Drop => false,
         }
     }
 
     /// The bytes that the operation keeps in memory while it waits. With at least one, it counts as a batch to come.
     pub fn bytes(&self) -> u64 {
         match self {
-            Self::Merge { brought, .. } => brought.stored.len() as u64,
-            Self::Forget(stored) => stored.len() as u64,
-            Self::Bury(..) | Self::Reclaim(_) | Self::Purge { .. } | Self::Drop => 1,
+            Self::Merge { incoming, .. } => incoming.stored.len() as u64,
+            Self::DeleteHint(stored) => stored.len() as u64,
+            Self::DropSuperseded(..) | Self::Gc(_) | Self::Purge { .. } | Self::Drop => 1,
             Self::Read(_) | Self::ReadHint(_) | Self::Coordinate(_) => 0,
         }
     }
 }
 
-impl Scanner {
+impl ScanWaiter {
     /// How many rows it wants at once.
-    pub const fn rows(&self) -> usize {
+    pub const fn row_limit(&self) -> usize {
         match self {
-            Self::Keys(_) => PAGE_ROWS,
-            Self::Span(scan) => scan.span.limit as usize,
-            _ => ROWS,
+            Self::ListKeys(_) => PAGE_ROWS,
+            Self::RangeRead(scan) => scan.key_range.limit as usize,
+            _ => SCAN_BATCH_ROWS,
         }
     }
 }
 
 /// Who waits for a batch to be durable.
 #[derive(Debug)]
-pub enum Waiter {
-    Read(Reader, Place, View),
-    ReadHint(u64, Ready),
-    Write(Writer, Status, Covered),
+pub enum CommitWaiter {
+    Read(ReadWaiter, HashedKey, ObjectSnapshot),
+    ReadHint(u64, CachedObject),
+    Write(WriteWaiter, ReplicaStatus, Superseded),
     /// A key that may leave the overlay then, if nothing was staged since.
-    Slot(Place, Sequence),
+    CacheEntry(HashedKey, BatchSeq),
     /// A scan whose rows include staged ones.
-    Scan(u64, Rows, Option<Place>, usize),
+    Scan(u64, ScanRange, Option<HashedKey>, usize),
 }
 
 /// The refused versions of a write.
 #[derive(Clone, Debug, Default)]
-pub struct Covered {
+pub struct Superseded {
     /// Versions that were seen here and replaced.
     pub dots: Vec<Dot>,
     /// The state that replaced them, in its stored form. A replica that ends those versions must have it.
@@ -340,28 +347,28 @@ pub struct Covered {
 
 /// What the shard reports as done.
 #[derive(Debug)]
-pub enum Done {
+pub enum Completion {
     /// The key of a put is loaded, or cannot be read.
     Loaded { put: RequestId, result: Result<(), LoadFailed> },
     /// The result of a read. A crash cannot undo it.
-    Read { reader: Reader, place: Place, result: Result<View, LoadFailed> },
+    Read { reader: ReadWaiter, hashed_key: HashedKey, result: Result<ObjectSnapshot, LoadFailed> },
     /// A write is as durable as requested, or was not done. `covered` names its versions that were replaced already.
-    Written { writer: Writer, status: Status, covered: Covered },
+    Written { writer: WriteWaiter, status: ReplicaStatus, superseded: Superseded },
     /// A page has been read.
-    Scanned { scanner: Scanner, result: Result<Page, LoadFailed> },
+    Scanned { scanner: ScanWaiter, result: Result<ScanPage, LoadFailed> },
 }
 
-impl Done {
+impl Completion {
     /// The partition, if the report goes to a node.
     pub const fn partition(&self) -> Option<PartitionId> {
         match self {
-            Self::Read { place, .. } => Some(place.partition),
+            Self::Read { hashed_key, .. } => Some(hashed_key.partition),
             Self::Written {
                 writer:
-                    Writer::Peer { partition, .. }
-                    | Writer::Hint { partition, .. }
-                    | Writer::Close { partition, .. }
-                    | Writer::TakeOver { partition, .. },
+                    WriteWaiter::Peer { partition, .. }
+                    | WriteWaiter::Hint { partition, .. }
+                    | WriteWaiter::RetireActors { partition, .. }
+                    | WriteWaiter::Drain { partition, .. },
                 ..
             } => Some(*partition),
             _ => None,
@@ -370,9 +377,9 @@ impl Done {
 }
 
 /// The reply to a write that is durable to this level.
-pub const fn done(level: Level) -> Status {
+pub const fn done_status(level: DurabilityLevel) -> ReplicaStatus {
     match level {
-        Level::Written => Status::DoneBuffered,
-        Level::Synced => Status::DoneSynced,
+        DurabilityLevel::Written => ReplicaStatus::DoneBuffered,
+        DurabilityLevel::Synced => ReplicaStatus::DoneSynced,
     }
 }

@@ -7,46 +7,46 @@ use std::collections::BTreeSet;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Timer {
     /// Say hello to everybody.
-    Hello,
+    Heartbeat,
     /// Gossip.
     Gossip,
     /// Compare with other replicas.
     AntiEntropy,
     /// Adapt the rate of background work.
-    Pace,
+    Throttle,
     /// Look for keys to reclaim.
-    Reclaim,
+    Gc,
     /// Check on the partitions that move.
     Transfer,
     /// The decision on the next layout.
-    Deciding,
+    Paxos,
     /// A plan that is being decided.
     Plan,
     /// Timeout of a progress request.
-    Asked,
+    ProgressTimeout,
     /// Look for hints that can be delivered.
     HandoffRound,
     /// Go on delivering hints.
     Handoff,
     /// Deadline for reports that could reveal a data loss.
-    Prove,
+    VerifyDeadline,
     Get(RequestId),
     /// Ask again for what a session needs.
-    GetAgain(RequestId),
+    GetRetry(RequestId),
     /// Request a delayed large value from another owner.
     GetValue(RequestId),
     Put(RequestId),
     Forward(RequestId),
     List(RequestId),
     Explain(RequestId),
-    Excerpt(RequestId),
+    Export(RequestId),
     Properties(RequestId),
 }
 
 /// Timers by their time. A timer that is no longer needed is harmless: its handler finds nothing to do.
 #[derive(Debug, Default)]
 pub struct Timers {
-    waiting: BTreeSet<(Instant, Timer)>,
+    pending: BTreeSet<(Instant, Timer)>,
     armed: Option<Instant>,
     /// The timers that were due last.
     last: Vec<Timer>,
@@ -54,27 +54,27 @@ pub struct Timers {
 
 impl Timers {
     pub fn set(&mut self, at: Instant, timer: Timer) {
-        self.waiting.insert((at, timer));
+        self.pending.insert((at, timer));
     }
 
     pub fn cancel(&mut self, at: Instant, timer: Timer) {
-        self.waiting.remove(&(at, timer));
+        self.pending.remove(&(at, timer));
     }
 
     /// Sets a timer to `due` if that is earlier. A timer that fires too early is set again.
-    pub fn hurry(&mut self, set: &mut Option<Instant>, due: Option<Instant>, timer: Timer) {
-        let Some(due) = due.filter(|due| set.is_none_or(|set| *due < set)) else { return };
-        if let Some(later) = set.replace(due) {
+    pub fn set_if_earlier(&mut self, scheduled: &mut Option<Instant>, due: Option<Instant>, timer: Timer) {
+        let Some(due) = due.filter(|due| scheduled.is_none_or(|scheduled| *due < scheduled)) else { return };
+        if let Some(later) = scheduled.replace(due) {
             self.cancel(later, timer);
         }
         self.set(due, timer);
     }
 
     /// Takes the timers that are due.
-    pub fn due(&mut self, now: Instant) -> Vec<Timer> {
+    pub fn take_due(&mut self, now: Instant) -> Vec<Timer> {
         let mut due = Vec::new();
-        while let Some(&(at, timer)) = self.waiting.first().filter(|(at, _)| *at <= now) {
-            self.waiting.remove(&(at, timer));
+        while let Some(&(at, timer)) = self.pending.first().filter(|(at, _)| *at <= now) {
+            self.pending.remove(&(at, timer));
             due.push(timer);
         }
         self.armed = None;
@@ -96,8 +96,8 @@ impl Timers {
     }
 
     /// The time to wake up at, if it is earlier than the one last asked for.
-    pub fn take_change(&mut self) -> Option<Instant> {
-        let next = self.waiting.first().map(|(at, _)| *at)?;
+    pub fn take_next_wakeup(&mut self) -> Option<Instant> {
+        let next = self.pending.first().map(|(at, _)| *at)?;
         // A timer that fires early finds nothing due and is armed again, so only an earlier time must be told.
         if self.armed.is_some_and(|armed| armed <= next) {
             return None;

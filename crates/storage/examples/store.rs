@@ -7,7 +7,9 @@ use std::sync::mpsc;
 use bytes::Bytes;
 use gramme_merkle::{Digest, Leaf, leaf_of};
 use gramme_ring::{KeyHash, PartitionId};
-use gramme_storage::{Batch, Commit, EngineKind, Hooks, Name, Options, Row, Space, Store};
+use gramme_storage::{
+    BatchOp, CommitEvent, EngineKind, Hooks, Namespace, Options, RowKey, Store, WriteBatch,
+};
 
 /// The first four bits of a hash select the partition, the next four the leaf of its tree.
 const DEPTH: u8 = 4;
@@ -19,9 +21,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     let options = Options::new(EngineKind::Sled, LEAF_BITS);
     Store::create(&path, [7; 16], &options)?;
 
-    let name = Name { space: Space::Data, hash: 0x1234 << 48, key: Bytes::from_static(b"cart") };
+    let name = RowKey { namespace: Namespace::Data, hash: 0x1234 << 48, key: Bytes::from_static(b"cart") };
     let opened = Store::open(&path, options, Hooks::on_commit(|_| ()))?;
-    println!("a new store is at batch {}", opened.position);
+    println!("a new store is at batch {}", opened.last_sequence);
     opened.store.close();
 
     let (sender, commits) = mpsc::channel();
@@ -35,29 +37,29 @@ fn main() -> Result<(), Box<dyn Error>> {
     )?;
     let sequence = opened.store.submit(batch(&name, "book, pen"), true);
     // A write may be acknowledged only when it is durable.
-    while !matches!(commits.recv()?, Commit::Synced { through } if through >= sequence) {}
+    while !matches!(commits.recv()?, CommitEvent::Synced { through } if through >= sequence) {}
     println!("batch {sequence} survives a loss of power");
     opened.store.close();
 
     let opened = Store::open(&path, options, Hooks::on_commit(|_| ()))?;
-    println!("undamaged: {}, at batch {}", opened.damaged.is_empty(), opened.position);
+    println!("undamaged: {}, at batch {}", opened.corrupt_partitions.is_empty(), opened.last_sequence);
     println!("{:?}", opened.store.get(&name)?);
     opened.store.close();
     Ok(())
 }
 
 /// An object with its leaf and the total of its partition, which together let the store verify the data.
-fn batch(name: &Name, value: &'static str) -> Batch {
-    let partition = PartitionId::of(KeyHash(name.hash), DEPTH);
+fn batch(name: &RowKey, value: &'static str) -> WriteBatch {
+    let partition = PartitionId::from_hash(KeyHash(name.hash), DEPTH);
     let number = leaf_of(name.hash << DEPTH, LEAF_BITS);
-    let digest = Digest::of(&name.key, value.as_bytes());
+    let digest = Digest::new(&name.key, value.as_bytes());
     let mut leaf = Leaf::default();
     leaf.replace(None, Some(digest));
-    Batch {
-        rows: vec![
-            Row::Data { name: name.clone(), digest, value: Bytes::from_static(value.as_bytes()) },
-            Row::Leaf { partition, number, leaf },
-            Row::Partition { partition, total: leaf, record: Bytes::from_static(b"ours") },
+    WriteBatch {
+        ops: vec![
+            BatchOp::PutObject { name: name.clone(), digest, value: Bytes::from_static(value.as_bytes()) },
+            BatchOp::Leaf { partition, number, leaf },
+            BatchOp::Partition { partition, total: leaf, record: Bytes::from_static(b"ours") },
         ],
     }
 }

@@ -22,7 +22,7 @@ const VERSION: u8 = 2;
 
 /// The reason for storing an object.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Space {
+pub enum Namespace {
     /// This node owns the key.
     #[default]
     Data,
@@ -30,45 +30,45 @@ pub enum Space {
     Hint(u64),
 }
 
-gramme_base::enums! { Space { Data = 1, Hint(target) = 2 } }
+gramme_base::enums! { Namespace { Data = 1, Hint(target) = 2 } }
 
 /// The name of an object's row. Names are ordered by space, then by the hash of the key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Name {
-    pub space: Space,
+pub struct RowKey {
+    pub namespace: Namespace,
     /// The hash of the key.
     pub hash: u64,
     /// The encoded key.
     pub key: Bytes,
 }
 
-gramme_base::structs! { Name { space: Space, hash: u64, key: Bytes } }
+gramme_base::structs! { RowKey { namespace: Namespace, hash: u64, key: Bytes } }
 
-impl Name {
+impl RowKey {
     /// The hash that identifies this name in a filter.
     pub(crate) fn filter_hash(&self) -> u64 {
         // Many keys may have one hash.
         let hash = self.hash ^ xxhash_rust::xxh3::xxh3_64(&self.key);
-        match self.space {
-            Space::Data => hash,
-            Space::Hint(target) => hash ^ target.rotate_left(32) ^ 0x68696e74,
+        match self.namespace {
+            Namespace::Data => hash,
+            Namespace::Hint(target) => hash ^ target.rotate_left(32) ^ 0x68696e74,
         }
     }
 }
 
 /// One change of a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Row {
+pub enum BatchOp {
     /// Stores an object.
-    Data {
-        name: Name,
+    PutObject {
+        name: RowKey,
         /// The object's contribution to its leaf of the hash tree.
         digest: Digest,
         /// The encoded object.
         value: Bytes,
     },
     /// Removes an object.
-    Removed { name: Name },
+    DeleteObject { name: RowKey },
     /// The new content of a leaf of the hash tree.
     Leaf {
         /// The partition. Leaves keep their names when it is split.
@@ -86,12 +86,12 @@ pub enum Row {
         record: Bytes,
     },
     /// Appends a note to a partition's record.
-    Note {
+    PartitionDelta {
         partition: PartitionId,
         /// The sum over all keys of the partition, after this batch.
         total: Leaf,
         /// The note, whose content the store does not interpret.
-        note: Bytes,
+        delta: Bytes,
     },
     /// Stores a record of the node itself, such as its bucket properties.
     Meta { name: Bytes, value: Bytes },
@@ -101,54 +101,54 @@ pub enum Row {
 
 /// Changes that are committed atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Batch {
+pub struct WriteBatch {
     /// The changes. If two affect the same row, the later one wins.
-    pub rows: Vec<Row>,
+    pub ops: Vec<BatchOp>,
 }
 
 /// The bytes are not a valid batch.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Malformed;
+pub(crate) struct BatchDecodeError;
 
-impl From<TryGetError> for Malformed {
+impl From<TryGetError> for BatchDecodeError {
     fn from(_: TryGetError) -> Self {
         Self
     }
 }
 
-impl Batch {
+impl WriteBatch {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         out.put_u8(VERSION);
-        out.put_u32_le(self.rows.len() as u32);
-        for row in &self.rows {
-            row.encode(out);
+        out.put_u32_le(self.ops.len() as u32);
+        for op in &self.ops {
+            op.encode(out);
         }
     }
 
-    pub(crate) fn decode(bytes: &Bytes) -> Result<Self, Malformed> {
+    pub(crate) fn decode(bytes: &Bytes) -> Result<Self, BatchDecodeError> {
         let mut rest = bytes.clone();
         if rest.try_get_u8()? != VERSION {
-            return Err(Malformed);
+            return Err(BatchDecodeError);
         }
         let count = rest.try_get_u32_le()? as usize;
         if count > rest.len() {
-            return Err(Malformed);
+            return Err(BatchDecodeError);
         }
-        let rows = (0..count).map(|_| Row::decode(&mut rest)).collect::<Result<_, _>>()?;
-        if rest.is_empty() { Ok(Self { rows }) } else { Err(Malformed) }
+        let ops = (0..count).map(|_| BatchOp::decode(&mut rest)).collect::<Result<_, _>>()?;
+        if rest.is_empty() { Ok(Self { ops }) } else { Err(BatchDecodeError) }
     }
 }
 
-impl Row {
+impl BatchOp {
     fn encode(&self, out: &mut Vec<u8>) {
         match self {
-            Self::Data { name, digest, value } => {
+            Self::PutObject { name, digest, value } => {
                 out.put_u8(1);
                 name.encode_to(out);
                 out.put_u128_le(digest.0);
                 put_bytes(out, value);
             }
-            Self::Removed { name } => {
+            Self::DeleteObject { name } => {
                 out.put_u8(2);
                 name.encode_to(out);
             }
@@ -159,7 +159,9 @@ impl Row {
                 out.extend_from_slice(&leaf.to_bytes());
             }
             Self::Partition { partition, total, record } => put_partition(out, 4, *partition, total, record),
-            Self::Note { partition, total, note } => put_partition(out, 5, *partition, total, note),
+            Self::PartitionDelta { partition, total, delta } => {
+                put_partition(out, 5, *partition, total, delta)
+            }
             Self::Meta { name, value } => {
                 out.put_u8(6);
                 put_bytes(out, name);
@@ -172,26 +174,30 @@ impl Row {
         }
     }
 
-    fn decode(rest: &mut Bytes) -> Result<Self, Malformed> {
+    fn decode(rest: &mut Bytes) -> Result<Self, BatchDecodeError> {
         Ok(match rest.try_get_u8()? {
-            1 => Self::Data {
+            1 => Self::PutObject {
                 name: get(rest)?,
                 digest: Digest(rest.try_get_u128_le()?),
                 value: get_bytes(rest)?,
             },
-            2 => Self::Removed { name: get(rest)? },
+            2 => Self::DeleteObject { name: get(rest)? },
             3 => Self::Leaf { partition: get(rest)?, number: rest.try_get_u32_le()?, leaf: get_leaf(rest)? },
             4 => Self::Partition { partition: get(rest)?, total: get_leaf(rest)?, record: get_bytes(rest)? },
-            5 => Self::Note { partition: get(rest)?, total: get_leaf(rest)?, note: get_bytes(rest)? },
+            5 => Self::PartitionDelta {
+                partition: get(rest)?,
+                total: get_leaf(rest)?,
+                delta: get_bytes(rest)?,
+            },
             6 => Self::Meta { name: get_bytes(rest)?, value: get_bytes(rest)? },
             7 => Self::Split { partition: get(rest)? },
-            _ => return Err(Malformed),
+            _ => return Err(BatchDecodeError),
         })
     }
 }
 
-fn get<T: Codec>(rest: &mut Bytes) -> Result<T, Malformed> {
-    T::parse(rest).map_err(|_| Malformed)
+fn get<T: Codec>(rest: &mut Bytes) -> Result<T, BatchDecodeError> {
+    T::decode_from(rest).map_err(|_| BatchDecodeError)
 }
 
 fn put_partition(out: &mut Vec<u8>, kind: u8, partition: PartitionId, total: &Leaf, bytes: &[u8]) {
@@ -207,65 +213,69 @@ pub(crate) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-pub(crate) fn get_bytes(rest: &mut Bytes) -> Result<Bytes, Malformed> {
+pub(crate) fn get_bytes(rest: &mut Bytes) -> Result<Bytes, BatchDecodeError> {
     let length = rest.try_get_u32_le()? as usize;
     if length > rest.len() {
-        return Err(Malformed);
+        return Err(BatchDecodeError);
     }
     Ok(rest.split_to(length))
 }
 
-pub(crate) fn get_leaf(rest: &mut Bytes) -> Result<Leaf, Malformed> {
+pub(crate) fn get_leaf(rest: &mut Bytes) -> Result<Leaf, BatchDecodeError> {
     if rest.len() < 24 {
-        return Err(Malformed);
+        return Err(BatchDecodeError);
     }
-    Leaf::from_bytes(&rest.split_to(24)).ok_or(Malformed)
+    Leaf::from_bytes(&rest.split_to(24)).ok_or(BatchDecodeError)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn batch() -> Batch {
+    fn batch() -> WriteBatch {
         let leaf = Leaf { count: 2, sum: 3 };
         let partition = PartitionId { prefix: 6, depth: 4 };
-        let name = |space, key: &'static str| Name { space, hash: 1, key: key.into() };
-        Batch {
-            rows: vec![
-                Row::Data { name: name(Space::Data, "k"), digest: Digest(4), value: "v".into() },
-                Row::Data { name: name(Space::Hint(9), "k"), digest: Digest(4), value: "h".into() },
-                Row::Removed { name: name(Space::Data, "gone") },
-                Row::Leaf { partition, number: 5, leaf },
-                Row::Partition { partition, total: leaf, record: "r".into() },
-                Row::Note { partition, total: leaf, note: "n".into() },
-                Row::Meta { name: "props".into(), value: "p".into() },
+        let name = |namespace, key: &'static str| RowKey { namespace, hash: 1, key: key.into() };
+        WriteBatch {
+            ops: vec![
+                BatchOp::PutObject { name: name(Namespace::Data, "k"), digest: Digest(4), value: "v".into() },
+                BatchOp::PutObject {
+                    name: name(Namespace::Hint(9), "k"),
+                    digest: Digest(4),
+                    value: "h".into(),
+                },
+                BatchOp::DeleteObject { name: name(Namespace::Data, "gone") },
+                BatchOp::Leaf { partition, number: 5, leaf },
+                BatchOp::Partition { partition, total: leaf, record: "r".into() },
+                BatchOp::PartitionDelta { partition, total: leaf, delta: "n".into() },
+                BatchOp::Meta { name: "props".into(), value: "p".into() },
             ],
         }
     }
 
     /// The format of all logs. To change it, add a new version.
     #[test]
-    fn golden() {
-        let hex = |batch: Batch| {
+    fn batch_format_matches_golden_file() {
+        let hex = |batch: WriteBatch| {
             let mut bytes = Vec::new();
             batch.encode(&mut bytes);
-            assert_eq!(Batch::decode(&bytes.clone().into()), Ok(batch));
+            assert_eq!(WriteBatch::decode(&bytes.clone().into()), Ok(batch));
             bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()
         };
         assert_eq!(hex(batch()), include_str!("../tests/golden/batch-2.hex").trim());
         // This row was added later. Logs contain it only after a split.
-        let split = Row::Split { partition: PartitionId { prefix: 6, depth: 4 } };
-        assert_eq!(hex(Batch { rows: vec![split] }), "0201000000070600000004");
+        let split = BatchOp::Split { partition: PartitionId { prefix: 6, depth: 4 } };
+        assert_eq!(hex(WriteBatch { ops: vec![split] }), "0201000000070600000004");
     }
 
     #[test]
-    fn cut_anywhere_it_is_refused() {
+    fn truncated_batch_is_rejected() {
         let mut bytes = Vec::new();
         batch().encode(&mut bytes);
         let bytes = Bytes::from(bytes);
-        assert_eq!(Batch::decode(&bytes), Ok(batch()));
+        assert_eq!(WriteBatch::decode(&bytes), Ok(batch()));
         for end in 0..bytes.len() {
-            assert_eq!(Batch::decode(&bytes.slice(..end)), Err(Malformed), "cut at {end}");
+            assert_eq!(WriteBatch::decode(&bytes.slice(..end)), Err(BatchDecodeError), "cut at {end}");
         }
     }
 }

@@ -12,16 +12,16 @@ use foldhash::{HashMap, HashSet};
 use gramme_merkle::Leaf;
 use gramme_ring::PartitionId;
 
-use crate::batch::{Batch, Name, Row};
+use crate::batch::{BatchOp, RowKey, WriteBatch};
 use crate::filter::Filters;
-use crate::object_map::{Objects, Pending};
+use crate::object_map::{BufferedRow, ObjectMap};
 
 /// What the buffer knows about a row.
 #[derive(Clone, Debug)]
-pub(crate) enum Known {
-    Value(Bytes),
+pub(crate) enum BufferLookup {
+    Hit(Bytes),
     Absent,
-    AskEngine,
+    Miss,
 }
 
 /// The current record of a partition, which is always completely in memory.
@@ -29,13 +29,13 @@ pub(crate) enum Known {
 pub(crate) struct PartitionState {
     pub(crate) total: Leaf,
     pub(crate) record: Bytes,
-    pub(crate) notes: Vec<Bytes>,
+    pub(crate) deltas: Vec<Bytes>,
 }
 
 /// Changed rows, with their approximate size in memory.
 #[derive(Debug, Default)]
-pub(crate) struct Half {
-    pub(crate) objects: Objects,
+pub(crate) struct Memtable {
+    pub(crate) objects: ObjectMap,
     pub(crate) leaves: HashMap<(PartitionId, u32), Leaf>,
     pub(crate) meta: BTreeMap<Bytes, Bytes>,
     /// Partitions whose record was changed or removed.
@@ -45,10 +45,10 @@ pub(crate) struct Half {
 
 #[derive(Debug, Default)]
 pub(crate) struct Buffer {
-    active: Half,
-    frozen: Option<Arc<Half>>,
+    active: Memtable,
+    frozen: Option<Arc<Memtable>>,
     /// Which part of the frozen half is in the engine.
-    progress: f64,
+    checkpoint_progress: f64,
     pub(crate) partitions: HashMap<PartitionId, PartitionState>,
     /// The last batch that was applied.
     pub(crate) sequence: u64,
@@ -57,51 +57,51 @@ pub(crate) struct Buffer {
 
 impl Buffer {
     /// Applies a committed batch.
-    pub(crate) fn apply(&mut self, sequence: u64, batch: Batch) {
+    pub(crate) fn apply(&mut self, sequence: u64, batch: WriteBatch) {
         debug_assert!(sequence >= self.sequence, "batches are applied in order");
         self.sequence = sequence;
-        for row in batch.rows {
-            self.apply_row(row);
+        for op in batch.ops {
+            self.apply_op(op);
         }
     }
 
-    fn apply_row(&mut self, row: Row) {
-        match row {
-            Row::Data { name, digest, value } => {
+    fn apply_op(&mut self, op: BatchOp) {
+        match op {
+            BatchOp::PutObject { name, digest, value } => {
                 let hash = name.filter_hash();
                 // If there was a value, the filters have its name.
                 if !matches!(
-                    self.active.insert(name, Pending::Data { digest, value }),
-                    Some(Pending::Data { .. })
+                    self.active.insert(name, BufferedRow::Data { digest, value }),
+                    Some(BufferedRow::Data { .. })
                 ) {
                     self.filters.insert(hash);
                 }
             }
-            Row::Removed { name } => drop(self.active.insert(name, Pending::Removed)),
-            Row::Leaf { partition, number, leaf } => {
-                self.active.bytes += LEAF_COST;
+            BatchOp::DeleteObject { name } => drop(self.active.insert(name, BufferedRow::Removed)),
+            BatchOp::Leaf { partition, number, leaf } => {
+                self.active.bytes += LEAF_OVERHEAD_BYTES;
                 if self.active.leaves.insert((partition, number), leaf).is_some() {
-                    self.active.bytes -= LEAF_COST;
+                    self.active.bytes -= LEAF_OVERHEAD_BYTES;
                 }
             }
-            Row::Meta { name, value } => {
-                let cost = |value: &Bytes| ROW_COST + value.len() as u64;
+            BatchOp::Meta { name, value } => {
+                let cost = |value: &Bytes| ROW_OVERHEAD_BYTES + value.len() as u64;
                 self.active.bytes += cost(&value);
                 if let Some(old) = self.active.meta.insert(name, value) {
                     self.active.bytes -= cost(&old);
                 }
             }
-            Row::Partition { partition, total, record } => {
-                self.partitions.insert(partition, PartitionState { total, record, notes: Vec::new() });
+            BatchOp::Partition { partition, total, record } => {
+                self.partitions.insert(partition, PartitionState { total, record, deltas: Vec::new() });
                 self.active.partitions.insert(partition);
             }
-            Row::Note { partition, total, note } => {
+            BatchOp::PartitionDelta { partition, total, delta } => {
                 let state = self.partitions.entry(partition).or_default();
                 state.total = total;
-                state.notes.push(note);
+                state.deltas.push(delta);
                 self.active.partitions.insert(partition);
             }
-            Row::Split { partition } => {
+            BatchOp::Split { partition } => {
                 self.partitions.remove(&partition);
                 self.active.partitions.insert(partition);
             }
@@ -109,82 +109,84 @@ impl Buffer {
     }
 
     /// Looks up an object's row without asking the engine.
-    pub(crate) fn get(&self, name: &Name) -> Known {
+    pub(crate) fn get(&self, name: &RowKey) -> BufferLookup {
         let frozen = || self.frozen.as_ref().and_then(|frozen| frozen.objects.get(name));
         match self.active.objects.get(name).or_else(frozen) {
-            Some(Pending::Data { value, .. }) => Known::Value(value.clone()),
-            Some(Pending::Removed) => Known::Absent,
-            None if self.filters.may_contain(name.filter_hash()) => Known::AskEngine,
-            None => Known::Absent,
+            Some(BufferedRow::Data { value, .. }) => BufferLookup::Hit(value.clone()),
+            Some(BufferedRow::Removed) => BufferLookup::Absent,
+            None if self.filters.may_contain(name.filter_hash()) => BufferLookup::Miss,
+            None => BufferLookup::Absent,
         }
     }
 
     /// The first `limit` rows of each half between two names, or the last ones. Of two rows of one name, the newer comes first.
-    pub(crate) fn objects_within(
+    pub(crate) fn objects_in_range(
         &self,
-        names: (Bound<&Name>, Bound<&Name>),
+        names: (Bound<&RowKey>, Bound<&RowKey>),
         is_reversed: bool,
         limit: usize,
-    ) -> Vec<(Name, Pending)> {
+    ) -> Vec<(RowKey, BufferedRow)> {
         let mut rows = Vec::new();
-        for half in std::iter::once(&self.active).chain(self.frozen.as_deref()) {
-            let all = half.objects.range(names).map(|(name, pending)| (name.clone(), pending.clone()));
+        for memtable in std::iter::once(&self.active).chain(self.frozen.as_deref()) {
+            let all = memtable.objects.range(names).map(|(name, row)| (name.clone(), row.clone()));
             if is_reversed { rows.extend(all.rev().take(limit)) } else { rows.extend(all.take(limit)) }
         }
         rows
     }
 
     /// The node's own records in the log are of no use without the others.
-    pub(crate) fn forget_meta(&mut self) {
+    pub(crate) fn clear_meta(&mut self) {
         self.active.meta.clear();
     }
 
     /// The next checkpoint writes this partition's record anew.
-    pub(crate) fn rewrite(&mut self, partition: PartitionId) {
+    pub(crate) fn mark_dirty(&mut self, partition: PartitionId) {
         if self.partitions.contains_key(&partition) {
             self.active.partitions.insert(partition);
         }
     }
 
     /// The engine's keys will be read from now on.
-    pub(crate) fn begin_filters(&mut self) {
+    pub(crate) fn start_filter_rebuild(&mut self) {
         let Self { active, frozen, filters, .. } = self;
-        let halves = frozen.iter().map(Arc::as_ref).chain([&*active]);
-        filters.begin(halves.flat_map(|half| half.objects.iter().map(|(name, _)| name.filter_hash())));
+        let memtables = frozen.iter().map(Arc::as_ref).chain([&*active]);
+        filters.start_rebuild(
+            memtables.flat_map(|memtable| memtable.objects.iter().map(|(name, _)| name.filter_hash())),
+        );
     }
 
     /// Both halves, the older one first.
-    pub(crate) fn halves(&self) -> impl Iterator<Item = &Half> {
+    pub(crate) fn memtables(&self) -> impl Iterator<Item = &Memtable> {
         self.frozen.iter().map(Arc::as_ref).chain([&self.active])
     }
 
     /// Freezes the active half for a checkpoint.
-    pub(crate) fn freeze(&mut self) -> Arc<Half> {
+    pub(crate) fn freeze(&mut self) -> Arc<Memtable> {
         debug_assert!(self.frozen.is_none(), "one checkpoint at a time");
         let frozen = Arc::new(std::mem::take(&mut self.active));
-        (self.frozen, self.progress) = (Some(Arc::clone(&frozen)), 0.0);
+        (self.frozen, self.checkpoint_progress) = (Some(Arc::clone(&frozen)), 0.0);
         frozen
     }
 
     /// Drops the frozen half after the engine has synced it.
-    pub(crate) fn thaw(&mut self) {
+    pub(crate) fn drop_frozen(&mut self) {
         self.frozen = None;
     }
 
     /// The size of both halves in bytes.
     pub(crate) fn bytes(&self) -> u64 {
-        self.halves().map(|half| half.bytes).sum()
+        self.memtables().map(|memtable| memtable.bytes).sum()
     }
 
-    pub(crate) const fn note_progress(&mut self, part: f64) {
-        self.progress = part;
+    pub(crate) const fn set_checkpoint_progress(&mut self, fraction: f64) {
+        self.checkpoint_progress = fraction;
     }
 
     /// How far writes are ahead of the checkpoint, in parts of `half` bytes: the active half fills while the frozen one goes
     /// to the engine. At 1 there is no more room before that is done.
-    pub(crate) fn lead(&self, half: u64) -> f64 {
-        let done = if self.frozen.is_some() { self.progress } else { 1.0 };
-        self.active.bytes as f64 / half as f64 - done
+    pub(crate) fn checkpoint_lag(&self, memtable_bytes: u64) -> f64 {
+        let done = if self.frozen.is_some() { self.checkpoint_progress } else { 1.0 };
+        self.active.bytes as f64 / memtable_bytes as f64 - done
     }
 
     /// The size of the active half in bytes.
@@ -194,7 +196,7 @@ impl Buffer {
 
     /// Whether a checkpoint has anything to write.
     pub(crate) fn is_dirty(&self) -> bool {
-        let Half { objects, leaves, meta, partitions, .. } = &self.active;
+        let Memtable { objects, leaves, meta, partitions, .. } = &self.active;
         !(objects.len() == 0 && leaves.is_empty() && meta.is_empty() && partitions.is_empty())
     }
 
@@ -204,18 +206,18 @@ impl Buffer {
 }
 
 /// The approximate overhead of a map per row, in bytes.
-const ROW_COST: u64 = 128;
-const LEAF_COST: u64 = 64;
+const ROW_OVERHEAD_BYTES: u64 = 128;
+const LEAF_OVERHEAD_BYTES: u64 = 64;
 
-impl Half {
+impl Memtable {
     /// Returns the row that is replaced.
-    fn insert(&mut self, name: Name, pending: Pending) -> Option<Pending> {
-        let cost = |pending: &Pending| match pending {
-            Pending::Data { value, .. } => value.len() as u64,
-            Pending::Removed => 0,
+    fn insert(&mut self, name: RowKey, row: BufferedRow) -> Option<BufferedRow> {
+        let cost = |row: &BufferedRow| match row {
+            BufferedRow::Data { value, .. } => value.len() as u64,
+            BufferedRow::Removed => 0,
         };
-        let added = ROW_COST + name.key.len() as u64;
-        self.bytes += added + cost(&pending);
-        self.objects.insert(name, pending).inspect(|old| self.bytes -= added + cost(old))
+        let added = ROW_OVERHEAD_BYTES + name.key.len() as u64;
+        self.bytes += added + cost(&row);
+        self.objects.insert(name, row).inspect(|old| self.bytes -= added + cost(old))
     }
 }

@@ -2,14 +2,14 @@
 
 use std::sync::mpsc::Sender;
 
-use crate::batch::Batch;
+use crate::batch::WriteBatch;
 
 /// Requests to the committer.
 #[derive(Debug)]
-pub(crate) enum Command {
+pub(crate) enum CommitterCommand {
     Submit {
         sequence: u64,
-        batch: Batch,
+        batch: WriteBatch,
         sync: bool,
     },
     /// Replies when everything that was submitted before is committed and synced.
@@ -17,12 +17,12 @@ pub(crate) enum Command {
     /// Syncs everything that is written, then replies. Urgent.
     Sync(Sender<()>),
     /// Replies with the first segment that contains a batch after this sequence. Urgent.
-    FirstNeeded {
+    FirstNeededSegment {
         sequence: u64,
         reply: Sender<u64>,
     },
     /// Deletes the segments before this one, then replies. Urgent.
-    DropBefore {
+    DeleteSegmentsBefore {
         segment: u64,
         reply: Sender<()>,
     },
@@ -31,9 +31,9 @@ pub(crate) enum Command {
 
 /// Requests to the checkpointer.
 #[derive(Debug)]
-pub(crate) enum Request {
+pub(crate) enum CheckpointRequest {
     /// Begin a checkpoint if the buffer is still large.
-    Soon,
+    IfNeeded,
     /// Begin a checkpoint now, and reply when it is done.
     Now(Sender<()>),
     Stop,

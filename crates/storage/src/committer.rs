@@ -16,42 +16,42 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
 use gramme_log::AppendError;
-use gramme_log::raw::{LogWriter, put_frame};
+use gramme_log::raw::{LogWriter, encode_frame};
 
-use crate::batch::Batch;
-use crate::commands::{Command, Request};
+use crate::batch::WriteBatch;
+use crate::commands::{CheckpointRequest, CommitterCommand};
 use crate::directory::RESERVE_BYTES;
 use crate::error::CommitError;
-use crate::events::Commit;
+use crate::events::CommitEvent;
 use crate::shared::Shared;
 use crate::stats::add;
 
 /// A batch that did not ask for a sync is synced after this time at the latest.
-const SYNC_WITHIN: Duration = Duration::from_secs(1);
+const MAX_SYNC_DELAY: Duration = Duration::from_secs(1);
 /// How many bytes of frames are collected for one write.
-const GATHER_BYTES: usize = 4 << 20;
+const MAX_GROUP_BYTES: usize = 4 << 20;
 /// How often to check whether a full buffer has room again.
-const ROOM_POLL: Duration = Duration::from_millis(50);
+const STALL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The free disk space is checked after this many bytes or this much time.
-const LOOK_BYTES: u64 = 1 << 20;
-const LOOK_WITHIN: Duration = Duration::from_millis(100);
+const DISK_CHECK_INTERVAL_BYTES: u64 = 1 << 20;
+const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How far writes may be ahead of the checkpoint before they are slowed down, see [`crate::buffer::Buffer::lead`].
-const FREE_LEAD: f64 = 0.25;
+/// How far writes may be ahead of the checkpoint before they are slowed down, see [`crate::buffer::Buffer::checkpoint_lag`].
+const THROTTLE_LAG_THRESHOLD: f64 = 0.25;
 
 /// How long a write of so many bytes waits. The slope allows some 10 MB a second shortly above the free lead and 0.2 MB at the
 /// end, as engines and disks differ that much.
-fn pause(lead: f64, bytes: usize) -> Duration {
-    let over = (lead - FREE_LEAD).clamp(0.0, 1.0);
+fn throttle_delay(lag: f64, bytes: usize) -> Duration {
+    let over = (lag - THROTTLE_LAG_THRESHOLD).clamp(0.0, 1.0);
     Duration::from_secs_f64(0.067 * ((6.2 * over).exp() - 1.0) * bytes as f64 / 1e6)
 }
 
 pub(crate) struct Committer {
     shared: Arc<Shared>,
     log: LogWriter,
-    checkpoints: Sender<Request>,
+    checkpoints: Sender<CheckpointRequest>,
     /// Commands that arrived while the committer was waiting, in order.
-    backlog: VecDeque<Command>,
+    backlog: VecDeque<CommitterCommand>,
     written: u64,
     synced: u64,
     /// When the oldest unsynced batch was written.
@@ -60,20 +60,20 @@ pub(crate) struct Committer {
     stopped: Option<CommitError>,
     frames: Vec<u8>,
     /// When the free disk space was last checked, how many bytes were appended since, and whether the disk was full.
-    looked: Option<Instant>,
-    appended: u64,
+    disk_checked_at: Option<Instant>,
+    bytes_since_disk_check: u64,
     is_full: bool,
 }
 
 /// Batches that are committed together.
 #[derive(Default)]
-struct Group {
-    batches: Vec<(u64, Batch)>,
+struct CommitGroup {
+    batches: Vec<(u64, WriteBatch)>,
     sync: bool,
 }
 
 impl Committer {
-    pub(crate) fn new(shared: Arc<Shared>, log: LogWriter, checkpoints: Sender<Request>) -> Self {
+    pub(crate) fn new(shared: Arc<Shared>, log: LogWriter, checkpoints: Sender<CheckpointRequest>) -> Self {
         let written = shared.buffer().sequence;
         Self {
             shared,
@@ -86,42 +86,42 @@ impl Committer {
             unsynced_since: None,
             stopped: None,
             frames: Vec::new(),
-            looked: None,
-            appended: 0,
+            disk_checked_at: None,
+            bytes_since_disk_check: 0,
             is_full: false,
         }
     }
 
-    pub(crate) fn run(mut self, commands: &Receiver<Command>) {
-        while let Some(command) = self.next(commands) {
+    pub(crate) fn run(mut self, commands: &Receiver<CommitterCommand>) {
+        while let Some(command) = self.next_command(commands) {
             match command {
-                Command::Submit { .. } => {
+                CommitterCommand::Submit { .. } => {
                     self.backlog.push_front(command);
-                    let group = self.gather(commands);
+                    let group = self.collect_group(commands);
                     self.commit(group, commands);
                 }
-                Command::Barrier(reply) => {
+                CommitterCommand::Barrier(reply) => {
                     self.sync();
                     // The requester may be gone.
                     let _ = reply.send(());
                 }
-                Command::Stop => return self.sync(),
-                urgent => self.answer(urgent),
+                CommitterCommand::Stop => return self.sync(),
+                urgent => self.handle_urgent(urgent),
             }
-            if self.unsynced_since.is_some_and(|since| since.elapsed() >= SYNC_WITHIN) {
+            if self.unsynced_since.is_some_and(|since| since.elapsed() >= MAX_SYNC_DELAY) {
                 self.sync();
             }
         }
     }
 
     /// Waits for the next command, and syncs in the meantime if a sync is due.
-    fn next(&mut self, commands: &Receiver<Command>) -> Option<Command> {
+    fn next_command(&mut self, commands: &Receiver<CommitterCommand>) -> Option<CommitterCommand> {
         loop {
             if let Some(command) = self.backlog.pop_front() {
                 return Some(command);
             }
             let Some(since) = self.unsynced_since else { return commands.recv().ok() };
-            match commands.recv_timeout(SYNC_WITHIN.saturating_sub(since.elapsed())) {
+            match commands.recv_timeout(MAX_SYNC_DELAY.saturating_sub(since.elapsed())) {
                 Ok(command) => return Some(command),
                 Err(RecvTimeoutError::Timeout) => self.sync(),
                 Err(RecvTimeoutError::Disconnected) => return None,
@@ -132,99 +132,103 @@ impl Committer {
     /// Waits until writes may go on: as long as these frames must, so that writes do not get far ahead of the checkpoint, and
     /// until the object buffer and the disk have room. Does not wait if a barrier is pending, because then the checkpointer waits
     /// for the committer.
-    fn wait_for_room(&mut self, commands: &Receiver<Command>) {
-        let began = Instant::now();
-        while !self.shared.has_failed() && !self.is_waited_for() {
-            let lead = self.shared.buffer().lead(self.shared.options.buffer_bytes / 2);
-            let mut left = pause(lead, self.frames.len()).saturating_sub(began.elapsed());
+    fn wait_for_capacity(&mut self, commands: &Receiver<CommitterCommand>) {
+        let started_at = Instant::now();
+        while !self.shared.has_failed() && !self.has_pending_barrier() {
+            let lag = self.shared.buffer().checkpoint_lag(self.shared.options.buffer_bytes / 2);
+            let mut delay = throttle_delay(lag, self.frames.len()).saturating_sub(started_at.elapsed());
             if self.is_disk_full() {
-                left = ROOM_POLL;
+                delay = STALL_POLL_INTERVAL;
             } else if self.is_buffer_full() {
-                let _ = self.checkpoints.send(Request::Soon);
-                left = ROOM_POLL;
+                let _ = self.checkpoints.send(CheckpointRequest::IfNeeded);
+                delay = STALL_POLL_INTERVAL;
             }
-            if left.is_zero() {
+            if delay.is_zero() {
                 return;
             }
-            if self.unsynced_since.is_some_and(|since| since.elapsed() >= SYNC_WITHIN) {
+            if self.unsynced_since.is_some_and(|since| since.elapsed() >= MAX_SYNC_DELAY) {
                 self.sync();
             }
-            if let Ok(command) = commands.recv_timeout(left.min(ROOM_POLL)) {
-                self.answer_or_keep(command);
+            if let Ok(command) = commands.recv_timeout(delay.min(STALL_POLL_INTERVAL)) {
+                self.handle_or_defer(command);
             }
         }
     }
 
     /// Whether somebody waits until everything that came before is committed.
-    fn is_waited_for(&self) -> bool {
-        self.backlog.iter().any(|command| matches!(command, Command::Barrier(_) | Command::Stop))
+    fn has_pending_barrier(&self) -> bool {
+        self.backlog
+            .iter()
+            .any(|command| matches!(command, CommitterCommand::Barrier(_) | CommitterCommand::Stop))
     }
 
     /// While checkpoints lack disk space, the buffer may grow a little more, for deletes and for what a starting node must
     /// write.
     fn is_buffer_full(&self) -> bool {
-        let most = self.shared.options.buffer_bytes;
-        let more = if self.shared.cramped.load(Ordering::Acquire) { most / 4 } else { 0 };
-        self.shared.buffer().bytes() > most + more
+        let limit = self.shared.options.buffer_bytes;
+        let extra = if self.shared.checkpoints_suspended.load(Ordering::Acquire) { limit / 4 } else { 0 };
+        self.shared.buffer().bytes() > limit + extra
     }
 
     /// Collects the waiting submissions, up to the first barrier.
-    fn gather(&mut self, commands: &Receiver<Command>) -> Group {
+    fn collect_group(&mut self, commands: &Receiver<CommitterCommand>) -> CommitGroup {
         self.frames.clear();
-        let mut group = Group::default();
-        while self.frames.len() < GATHER_BYTES {
+        let mut group = CommitGroup::default();
+        while self.frames.len() < MAX_GROUP_BYTES {
             let Some(command) = self.backlog.pop_front().or_else(|| commands.try_recv().ok()) else { break };
             match command {
-                Command::Submit { sequence, batch, sync } => {
-                    let store = &self.shared.store_id;
-                    put_frame(&mut self.frames, store, sequence, self.synced, |out| batch.encode(out));
+                CommitterCommand::Submit { sequence, batch, sync } => {
+                    let store_id = &self.shared.store_id;
+                    encode_frame(&mut self.frames, store_id, sequence, self.synced, |out| batch.encode(out));
                     group.batches.push((sequence, batch));
                     group.sync |= sync;
                 }
-                Command::Barrier(_) | Command::Stop => {
+                CommitterCommand::Barrier(_) | CommitterCommand::Stop => {
                     self.backlog.push_front(command);
                     break;
                 }
-                urgent => self.answer(urgent),
+                urgent => self.handle_urgent(urgent),
             }
         }
         group
     }
 
-    fn answer_or_keep(&mut self, command: Command) {
+    fn handle_or_defer(&mut self, command: CommitterCommand) {
         match command {
-            Command::Submit { .. } | Command::Barrier(_) | Command::Stop => self.backlog.push_back(command),
-            urgent => self.answer(urgent),
+            CommitterCommand::Submit { .. } | CommitterCommand::Barrier(_) | CommitterCommand::Stop => {
+                self.backlog.push_back(command)
+            }
+            urgent => self.handle_urgent(urgent),
         }
     }
 
     /// Handles a request from a checkpoint. The requester may be gone.
-    fn answer(&mut self, command: Command) {
+    fn handle_urgent(&mut self, command: CommitterCommand) {
         match command {
-            Command::Sync(reply) => {
+            CommitterCommand::Sync(reply) => {
                 self.sync();
                 let _ = reply.send(());
             }
-            Command::FirstNeeded { sequence, reply } => {
-                let _ = reply.send(self.log.first_needed(sequence));
+            CommitterCommand::FirstNeededSegment { sequence, reply } => {
+                let _ = reply.send(self.log.first_needed_segment(sequence));
             }
-            Command::DropBefore { segment, reply } => {
-                if let Err(error) = self.log.drop_before(segment) {
+            CommitterCommand::DeleteSegmentsBefore { segment, reply } => {
+                if let Err(error) = self.log.delete_segments_before(segment) {
                     // The segment stays until the next checkpoint. That costs space, but no data.
                     tracing::warn!(%error, "cannot delete an old log segment");
                 }
                 self.shared.replay_bytes.store(self.log.total_bytes(), Ordering::Relaxed);
                 let _ = reply.send(());
             }
-            Command::Submit { .. } | Command::Barrier(_) | Command::Stop => {}
+            CommitterCommand::Submit { .. } | CommitterCommand::Barrier(_) | CommitterCommand::Stop => {}
         }
     }
 
-    fn commit(&mut self, group: Group, commands: &Receiver<Command>) {
+    fn commit(&mut self, group: CommitGroup, commands: &Receiver<CommitterCommand>) {
         let Some(&(last, _)) = group.batches.last() else { return };
         let first = group.batches[0].0;
         loop {
-            self.wait_for_room(commands);
+            self.wait_for_capacity(commands);
             if self.shared.has_failed() {
                 self.stopped = Some(CommitError::Fatal);
             }
@@ -237,21 +241,23 @@ impl Committer {
             }
             match self.log.append(&self.frames, last) {
                 Ok(()) => break,
-                Err(AppendError::Full) => (self.is_full, self.looked) = (true, Some(Instant::now())),
+                Err(AppendError::DiskFull) => {
+                    (self.is_full, self.disk_checked_at) = (true, Some(Instant::now()))
+                }
                 Err(_) => return self.fail(first, last),
             }
         }
         debug_assert_eq!(first, self.written + 1, "batches are written in order, without a gap");
         self.written = last;
-        self.appended += self.frames.len() as u64;
+        self.bytes_since_disk_check += self.frames.len() as u64;
         self.unsynced_since.get_or_insert_with(Instant::now);
-        self.count(group.batches.len());
+        self.record_stats(group.batches.len());
         self.apply(group.batches);
         // Report once per group. Synced batches are also written.
         if group.sync {
             self.sync();
         } else {
-            (self.shared.hooks.on_commit)(Commit::Written { through: last });
+            (self.shared.hooks.on_commit)(CommitEvent::Written { through: last });
         }
         let is_long = self.log.open_bytes() > self.shared.options.segment_bytes;
         if let Some(error) = is_long.then(|| self.log.rotate()).and_then(Result::err)
@@ -261,7 +267,7 @@ impl Committer {
         }
     }
 
-    fn count(&self, batches: usize) {
+    fn record_stats(&self, batches: usize) {
         let counters = &self.shared.counters;
         add(&counters.batches, batches as u64);
         add(&counters.log_writes, 1);
@@ -269,14 +275,14 @@ impl Committer {
         self.shared.replay_bytes.store(self.log.total_bytes(), Ordering::Relaxed);
     }
 
-    fn apply(&self, batches: Vec<(u64, Batch)>) {
+    fn apply(&self, batches: Vec<(u64, WriteBatch)>) {
         let mut buffer = self.shared.buffer();
         for (sequence, batch) in batches {
             buffer.apply(sequence, batch);
         }
         drop(buffer);
         if self.shared.is_checkpoint_due() {
-            let _ = self.checkpoints.send(Request::Soon);
+            let _ = self.checkpoints.send(CheckpointRequest::IfNeeded);
         }
     }
 
@@ -293,17 +299,21 @@ impl Committer {
         add(&self.shared.counters.syncs, 1);
         debug_assert!(self.synced < self.written, "a sync confirms batches that were written");
         self.synced = self.written;
-        (self.shared.hooks.on_commit)(Commit::Synced { through: self.synced });
+        (self.shared.hooks.on_commit)(CommitEvent::Synced { through: self.synced });
     }
 
     fn is_disk_full(&mut self) -> bool {
-        if self.appended < LOOK_BYTES && self.looked.is_some_and(|looked| looked.elapsed() < LOOK_WITHIN) {
+        if self.bytes_since_disk_check < DISK_CHECK_INTERVAL_BYTES
+            && self
+                .disk_checked_at
+                .is_some_and(|disk_checked_at| disk_checked_at.elapsed() < DISK_CHECK_INTERVAL)
+        {
             return self.is_full;
         }
-        (self.looked, self.appended) = (Some(Instant::now()), 0);
+        (self.disk_checked_at, self.bytes_since_disk_check) = (Some(Instant::now()), 0);
         // What ends this must leave room for the reserve, or making that would begin it again.
         let reserve = if self.is_full { 2 * RESERVE_BYTES } else { 0 };
-        let is_full = self.shared.directory.is_nearly_full(self.shared.options.refuse_below() + reserve);
+        let is_full = self.shared.directory.is_nearly_full(self.shared.options.write_stop_bytes() + reserve);
         match (std::mem::replace(&mut self.is_full, is_full), is_full) {
             (false, true) => {
                 tracing::error!("the disk is full; writes wait until it has room");
@@ -311,7 +321,7 @@ impl Committer {
             }
             (true, false) => {
                 tracing::info!("the disk has room again");
-                self.shared.directory.make_reserve();
+                self.shared.directory.create_reserve();
             }
             _ => {}
         }
@@ -329,7 +339,7 @@ impl Committer {
     }
 
     fn report_failure(&self, from: u64, through: u64, error: CommitError) {
-        (self.shared.hooks.on_commit)(Commit::Failed { from, through, error });
+        (self.shared.hooks.on_commit)(CommitEvent::Failed { from, through, error });
     }
 }
 
@@ -339,25 +349,25 @@ mod tests {
 
     /// Whatever an engine can take, there is a lead at which writes come at that pace.
     #[test]
-    fn writes_settle_at_the_pace_of_the_checkpoint() {
-        const HALF: f64 = 64e6;
-        for pace in [1e6, 5e6, 20e6] {
-            let (mut lead, mut by_second) = (0.0, Vec::new());
+    fn write_rate_converges_to_checkpoint_rate() {
+        const MEMTABLE_BYTES: f64 = 64e6;
+        for rate in [1e6, 5e6, 20e6] {
+            let (mut lag, mut by_second) = (0.0, Vec::new());
             for _ in 0..60 {
                 let mut written = 0.0;
                 let mut millis = 0.0;
                 while millis < 1_000.0 {
                     // Without waiting, a megabyte takes 30 ms.
-                    let took = 30.0 + pause(lead, 1_000_000).as_secs_f64() * 1_000.0;
-                    millis += took;
+                    let elapsed_ms = 30.0 + throttle_delay(lag, 1_000_000).as_secs_f64() * 1_000.0;
+                    millis += elapsed_ms;
                     written += 1e6;
-                    lead += (1e6 - pace * took / 1_000.0) / HALF;
-                    lead = lead.max(0.0);
+                    lag += (1e6 - rate * elapsed_ms / 1_000.0) / MEMTABLE_BYTES;
+                    lag = lag.max(0.0);
                 }
                 by_second.push(written * 1_000.0 / millis);
             }
-            let settled = by_second[30..].iter().copied().fold(f64::MAX, f64::min);
-            assert!(lead < 1.0 && settled > 0.8 * pace, "{pace}: lead {lead}, {by_second:?}");
+            let steady_rate = by_second[30..].iter().copied().fold(f64::MAX, f64::min);
+            assert!(lag < 1.0 && steady_rate > 0.8 * rate, "{rate}: lead {lag}, {by_second:?}");
         }
     }
 }

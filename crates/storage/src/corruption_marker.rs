@@ -2,7 +2,7 @@
 //!
 //! Mending destroys the evidence: a copy without the bad rows reads perfectly, and corrected sums fit. If the process ended
 //! then, the next opening would find a healthy store that lacks acknowledged writes. So before anything is mended, this file
-//! says what is lost, and every opening reports it until [`Store::settle`](crate::Store::settle) deletes the file.
+//! says what is lost, and every opening reports it until [`Store::clear_corruption_marker`](crate::Store::clear_corruption_marker) deletes the file.
 //!
 //! ```text
 //! why the store is in doubt
@@ -16,43 +16,43 @@ use std::collections::BTreeSet;
 use gramme_ring::PartitionId;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Verdict {
-    pub(crate) why: String,
+pub(crate) struct CorruptionMarker {
+    pub(crate) reason: String,
     /// The engine must be replaced, even if all rows can be read: a damaged index or filter shows only in single lookups.
-    pub(crate) copies: bool,
-    pub(crate) is_lost: bool,
+    pub(crate) needs_rebuild: bool,
+    pub(crate) lost_metadata: bool,
     pub(crate) partitions: BTreeSet<PartitionId>,
 }
 
-impl Verdict {
-    pub(crate) fn of(why: &str) -> Self {
-        Self { why: why.replace('\n', " "), ..Self::default() }
+impl CorruptionMarker {
+    pub(crate) fn new(reason: &str) -> Self {
+        Self { reason: reason.replace('\n', " "), ..Self::default() }
     }
 
     pub(crate) fn encode(&self) -> String {
-        let copies = if self.copies { "copy\n" } else { "" };
-        let lost = if self.is_lost { "lost\n" } else { "" };
+        let copies = if self.needs_rebuild { "copy\n" } else { "" };
+        let lost = if self.lost_metadata { "lost\n" } else { "" };
         let partitions = self.partitions.iter();
         let partitions = partitions.map(|id| format!("partition {} {}\n", id.prefix, id.depth));
-        format!("{}\n{copies}{lost}{}", self.why, partitions.collect::<String>())
+        format!("{}\n{copies}{lost}{}", self.reason, partitions.collect::<String>())
     }
 
     /// A line that is not understood may have said anything, so all is lost. The same holds if the file cannot be read.
     pub(crate) fn parse(text: &str) -> Self {
-        let (why, rest) = text.split_once('\n').unwrap_or((text, "lost"));
-        let mut verdict = Self::of(why);
+        let (reason, rest) = text.split_once('\n').unwrap_or((text, "lost"));
+        let mut marker = Self::new(reason);
         for line in rest.lines() {
             let mut words = line.strip_prefix("partition ").into_iter().flat_map(|rest| rest.split(' '));
             let (prefix, depth) = (words.next().map(str::parse), words.next().map(str::parse));
             match (prefix, depth, words.next()) {
                 (Some(Ok(prefix)), Some(Ok(depth)), None) => {
-                    verdict.partitions.insert(PartitionId { prefix, depth });
+                    marker.partitions.insert(PartitionId { prefix, depth });
                 }
-                _ if line == "copy" => verdict.copies = true,
-                _ => verdict.is_lost = true,
+                _ if line == "copy" => marker.needs_rebuild = true,
+                _ => marker.lost_metadata = true,
             }
         }
-        verdict
+        marker
     }
 }
 
@@ -61,18 +61,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read_again_and_nonsense_is_the_worst() {
+    fn marker_round_trips_and_invalid_text_means_lost_metadata() {
         let partitions = [(0, 0), (5, 10)].map(|(prefix, depth)| PartitionId { prefix, depth }).into();
-        for is_lost in [false, true] {
-            let verdict = Verdict {
-                is_lost,
-                copies: !is_lost,
+        for lost_metadata in [false, true] {
+            let marker = CorruptionMarker {
+                lost_metadata,
+                needs_rebuild: !lost_metadata,
                 partitions: Clone::clone(&partitions),
-                ..Verdict::of("a\nb")
+                ..CorruptionMarker::new("a\nb")
             };
-            assert_eq!(Verdict::parse(&verdict.encode()), verdict);
+            assert_eq!(CorruptionMarker::parse(&marker.encode()), marker);
         }
-        assert!(!Verdict::parse("only why\n").is_lost);
-        assert!(["", "cut off", "why\npartition 5"].into_iter().all(|text| Verdict::parse(text).is_lost));
+        assert!(!CorruptionMarker::parse("only why\n").lost_metadata);
+        assert!(
+            ["", "cut off", "why\npartition 5"]
+                .into_iter()
+                .all(|text| CorruptionMarker::parse(text).lost_metadata)
+        );
     }
 }

@@ -11,66 +11,70 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use gramme_log::raw::{make_private, remove_directory, sync_directory};
+use gramme_log::raw::{create_private_dir, remove_directory, sync_directory};
 
 use crate::directory::Directory;
 use crate::engine::{Engine, EngineError, EngineKind, EngineOp};
 
-/// The engine may use this many times the size of the data, plus [`Options::spare_bytes`](crate::Options::spare_bytes).
-const MOST: u64 = 3;
+/// The engine may use this many times the size of the data, plus [`Options::defrag_slack_bytes`](crate::Options::defrag_slack_bytes).
+const MAX_SPACE_AMPLIFICATION: u64 = 3;
 /// Limits for copying rows in one step. They are small, because engines block readers during a write.
-const ROWS: usize = 64;
-const BYTES: usize = 256 << 10;
+const MAX_COPY_ROWS: usize = 64;
+const MAX_COPY_BYTES: usize = 256 << 10;
 /// The bytes of a step for an engine that takes sorted runs.
-const RUN: usize = 16 << 20;
+const MAX_RUN_BYTES: usize = 16 << 20;
 /// The highest byte of an engine's number names its kind. It is 0 for the kind with which the store was created.
-const KIND: u32 = 56;
+const ENGINE_KIND_SHIFT: u32 = 56;
 /// The minimum space for a checkpoint, however little is in the buffer, because engines write more than they are given.
-const LEAST_FREE: u64 = 8 << 20;
+const MIN_FREE_BYTES: u64 = 8 << 20;
 /// The pause after a failed compaction.
-const PAUSE: Duration = Duration::from_secs(600);
+const RETRY_BACKOFF: Duration = Duration::from_secs(600);
 
 /// A compaction in progress.
 #[derive(Debug)]
-pub(crate) struct Compaction {
+pub(crate) struct Defrag {
     pub(crate) number: u64,
     pub(crate) engine: Arc<dyn Engine>,
-    /// Where the next step begins, or `None` when the copy is complete.
+    /// Where the next step begins, or `Full` when the copy is complete.
     next: Option<Vec<u8>>,
     /// The compaction is cancelled if less than this is free on the disk, so that it does not stop the writes that it should
     /// make room for.
-    pub(crate) floor: u64,
+    pub(crate) min_free_bytes: u64,
     path: PathBuf,
 }
 
-impl Compaction {
+impl Defrag {
     /// Creates an empty engine to copy to.
-    pub(crate) fn begin(
+    pub(crate) fn start(
         directory: &Directory,
         number: u64,
         kind: EngineKind,
-        floor: u64,
+        headroom: u64,
     ) -> Result<Self, EngineError> {
         let path = directory.engine(number);
         // The manifest must never name a directory that a loss of power could remove.
-        let made = remove_directory(&path).and_then(|()| make_private(&path));
+        let made = remove_directory(&path).and_then(|()| create_private_dir(&path));
         made.and_then(|()| sync_directory(directory.path())).map_err(|error| EngineError {
             engine: kind.name(),
             action: "make a directory",
             message: error.to_string(),
-            is_damage: false,
+            is_corruption: false,
         })?;
         let engine = kind.open(&path)?;
-        Ok(Self { number, engine, next: Some(Vec::new()), floor, path })
+        Ok(Self { number, engine, next: Some(Vec::new()), min_free_bytes: headroom, path })
     }
 
     /// Copies the next rows, up to the first one that cannot be read. Returns the error of that one.
-    pub(crate) fn copy_some(&mut self, from: &dyn Engine) -> Result<Option<EngineError>, EngineError> {
+    pub(crate) fn copy_batch(&mut self, from: &dyn Engine) -> Result<Option<EngineError>, EngineError> {
         let Some(first) = self.next.take() else { return Ok(None) };
         let (mut ops, mut bytes) = (Vec::new(), 0);
-        let (rows, most) = if self.engine.proves_itself() { (usize::MAX, RUN) } else { (ROWS, BYTES) };
+        let (rows, max_bytes) = if self.engine.verifies_checksums() {
+            (usize::MAX, MAX_RUN_BYTES)
+        } else {
+            (MAX_COPY_ROWS, MAX_COPY_BYTES)
+        };
         let read = from.range(&first, None, &mut |key, value| {
-            if ops.len() >= rows || bytes >= most {
+            if ops.len() >= rows || bytes >= max_bytes {
                 self.next = Some(key.to_vec());
                 return false;
             }
@@ -87,15 +91,15 @@ impl Compaction {
     }
 
     /// Leaves out rows that cannot be read, and returns the keys between which they are.
-    pub(crate) fn skip(&mut self, from: &dyn Engine) -> Result<[Vec<u8>; 2], EngineError> {
+    pub(crate) fn skip_unreadable(&mut self, from: &dyn Engine) -> Result<[Vec<u8>; 2], EngineError> {
         let first = self.next.take().unwrap_or_default();
         let reads_at = |key: &[u8]| match from.range(key, None, &mut |_, _| false) {
-            Err(error) if !error.is_damage => Err(error),
+            Err(error) if !error.is_corruption => Err(error),
             result => Ok(result.is_ok()),
         };
         // Keys of one hash differ only near their ends. The damage lies within the keys that have this beginning.
         let mut shared = &first[..];
-        while let Some(end) = crate::engine::end_of(shared)
+        while let Some(end) = crate::engine::prefix_end(shared)
             && !reads_at(&end)?
         {
             shared = &shared[..end.len() - 1];
@@ -121,7 +125,8 @@ impl Compaction {
             if reads(middle)? { good = middle } else { bad = middle }
         }
         let next = key_at(good);
-        self.next = if good < u128::MAX - start { Some(next.clone()) } else { crate::engine::end_of(shared) };
+        self.next =
+            if good < u128::MAX - start { Some(next.clone()) } else { crate::engine::prefix_end(shared) };
         Ok([first, next])
     }
 
@@ -130,72 +135,77 @@ impl Compaction {
     }
 
     /// Cancels the compaction. The new engine must be deleted.
-    pub(crate) fn abandon(self) -> Retired {
-        Retired { engine: self.engine, path: self.path }
+    pub(crate) fn cancel(self) -> ObsoleteEngine {
+        ObsoleteEngine { engine: self.engine, path: self.path }
     }
 }
 
-/// The kind of the engine with this number; `first` is that with which the store was created. `None` if this build does not
+/// The kind of the engine with this number; `first` is that with which the store was created. `Full` if this build does not
 /// have it.
-pub(crate) fn kind_of(number: u64, first: EngineKind) -> Option<EngineKind> {
-    match (number >> KIND) as u8 {
+pub(crate) fn engine_kind(number: u64, first: EngineKind) -> Option<EngineKind> {
+    match (number >> ENGINE_KIND_SHIFT) as u8 {
         0 => Some(first),
         code => EngineKind::from_code(code),
     }
 }
 
-/// The number of the engine after `number`, if it is of this kind; `None` is the kind of the present engine.
-pub(crate) fn next_number(number: u64, kind: Option<EngineKind>) -> u64 {
-    let present = number >> KIND;
-    let kind = kind.map_or(present, |kind| kind.code().into());
-    kind << KIND | ((number & ((1 << KIND) - 1)) + 1)
+/// The number of the engine after `number`, if it is of this kind; `Full` is the kind of the present engine.
+pub(crate) fn next_engine_number(number: u64, kind: Option<EngineKind>) -> u64 {
+    let current = number >> ENGINE_KIND_SHIFT;
+    let kind = kind.map_or(current, |kind| kind.code().into());
+    kind << ENGINE_KIND_SHIFT | ((number & ((1 << ENGINE_KIND_SHIFT) - 1)) + 1)
 }
 
-/// How many bytes a compaction must leave free, or `None` if there is too little space to begin. With enough space, it stays
+/// How many bytes a compaction must leave free, or `Full` if there is too little space to begin. With enough space, it stays
 /// far from the limit. With little space, when a compaction is needed most, it only leaves what a last checkpoint needs.
-pub(crate) fn floor(directory: &Directory, stored: u64, pending: u64, min_free: u64) -> Option<u64> {
+pub(crate) fn required_free_bytes(
+    directory: &Directory,
+    stored: u64,
+    pending: u64,
+    min_free: u64,
+) -> Option<u64> {
     let needed = stored.saturating_mul(2).saturating_add(pending);
-    let fits = |floor: &u64| !directory.is_nearly_full(needed.saturating_add(*floor));
-    [min_free, min_free / 4].map(|floor| floor.max(LEAST_FREE)).into_iter().find(fits)
+    let fits = |headroom: &u64| !directory.is_nearly_full(needed.saturating_add(*headroom));
+    [min_free, min_free / 4].map(|headroom| headroom.max(MIN_FREE_BYTES)).into_iter().find(fits)
 }
 
 /// Decides when to compact.
 #[derive(Debug, Default)]
-pub(crate) struct Due {
+pub(crate) struct DefragPolicy {
     /// The engine's size right after the last compaction, which it cannot get below.
-    after: u64,
-    failed: Option<Instant>,
+    bytes_after_last: u64,
+    failed_at: Option<Instant>,
 }
 
-impl Due {
+impl DefragPolicy {
     /// Whether to compact an engine that uses `taken` bytes for `stored` bytes of data.
-    pub(crate) fn is_due(&self, taken: u64, stored: u64, spare: u64) -> bool {
-        let most = stored.saturating_mul(MOST).saturating_add(spare);
-        !self.is_paused() && taken > most && taken / 2 > self.after
+    pub(crate) fn is_due(&self, engine_bytes: u64, stored: u64, spare: u64) -> bool {
+        let max_bytes = stored.saturating_mul(MAX_SPACE_AMPLIFICATION).saturating_add(spare);
+        !self.is_paused() && engine_bytes > max_bytes && engine_bytes / 2 > self.bytes_after_last
     }
 
     /// Whether a compaction has failed a short time ago.
     pub(crate) fn is_paused(&self) -> bool {
-        self.failed.is_some_and(|failed| failed.elapsed() < PAUSE)
+        self.failed_at.is_some_and(|failed| failed.elapsed() < RETRY_BACKOFF)
     }
 
-    pub(crate) fn note_done(&mut self, taken: u64) {
-        *self = Self { after: taken, failed: None };
+    pub(crate) fn record_success(&mut self, engine_bytes: u64) {
+        *self = Self { bytes_after_last: engine_bytes, failed_at: None };
     }
 
-    pub(crate) fn note_failed(&mut self) {
-        self.failed = Some(Instant::now());
+    pub(crate) fn record_failure(&mut self) {
+        self.failed_at = Some(Instant::now());
     }
 }
 
 /// An engine that was replaced or abandoned. It is deleted when its last reader has finished.
 #[derive(Debug)]
-pub(crate) struct Retired {
+pub(crate) struct ObsoleteEngine {
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) path: PathBuf,
 }
 
-impl Retired {
+impl ObsoleteEngine {
     /// Deletes the engine's files. Returns the engine if it still has readers.
     pub(crate) fn remove(self) -> Option<Self> {
         let Self { engine, path } = self;
@@ -215,14 +225,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_due_when_most_of_the_space_is_for_nothing_and_a_compaction_would_help() {
-        let mut due = Due::default();
-        assert!(due.is_due(1_000, 100, 500) && !due.is_due(800, 100, 500));
-        assert!(!due.is_due(u64::MAX, u64::MAX, 0), "the size of the data is unknown");
-        due.note_done(600);
-        assert!(!due.is_due(1_000, 100, 500), "the engine cannot get smaller");
-        assert!(due.is_due(1_300, 100, 500));
-        due.note_failed();
-        assert!(!due.is_due(1_300, 100, 500));
+    fn defrag_is_due_when_most_space_is_reclaimable() {
+        let mut policy = DefragPolicy::default();
+        assert!(policy.is_due(1_000, 100, 500) && !policy.is_due(800, 100, 500));
+        assert!(!policy.is_due(u64::MAX, u64::MAX, 0), "the size of the data is unknown");
+        policy.record_success(600);
+        assert!(!policy.is_due(1_000, 100, 500), "the engine cannot get smaller");
+        assert!(policy.is_due(1_300, 100, 500));
+        policy.record_failure();
+        assert!(!policy.is_due(1_300, 100, 500));
     }
 }

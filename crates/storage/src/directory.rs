@@ -5,18 +5,18 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use bytes::{Buf, BufMut, Bytes};
-use gramme_log::raw::{is_nearly_full, private_options, space, sync_directory, write_atomically};
+use gramme_log::raw::{disk_space, is_nearly_full, private_options, sync_directory, write_atomically};
 use gramme_merkle::MAX_BITS;
 use rustix::fs::{FallocateFlags, fallocate};
 
+use crate::corruption_marker::CorruptionMarker;
 use crate::engine::EngineKind;
 use crate::error::OpenError;
-use crate::corruption_marker::Verdict;
 
 const MAGIC: &[u8; 8] = b"GRMSTORE";
 const VERSION: u32 = 2;
-const ENGINE: &str = "engine";
-const DAMAGED: &str = "DAMAGED";
+const ENGINE_DIR: &str = "engine";
+const CORRUPTION_MARKER_FILE: &str = "DAMAGED";
 /// Released when the disk is nearly full, so that a last checkpoint can be written.
 pub(crate) const RESERVE_BYTES: u64 = 16 << 20;
 
@@ -53,14 +53,14 @@ impl Directory {
     /// The directory of an engine. Number 0 is the original engine, higher numbers come from compactions.
     pub(crate) fn engine(&self, number: u64) -> PathBuf {
         match number {
-            0 => self.path.join(ENGINE),
-            number => self.path.join(format!("{ENGINE}-{number}")),
+            0 => self.path.join(ENGINE_DIR),
+            number => self.path.join(format!("{ENGINE_DIR}-{number}")),
         }
     }
 
     /// Deletes the engines that compactions have left behind. Leaves all other files alone.
     pub(crate) fn remove_other_engines(&self, number: u64) {
-        let number_of = |name: &str| match name.strip_prefix(ENGINE)? {
+        let number_of = |name: &str| match name.strip_prefix(ENGINE_DIR)? {
             "" => Some(0),
             rest => rest.strip_prefix('-')?.parse::<u64>().ok(),
         };
@@ -74,44 +74,45 @@ impl Directory {
     }
 
     /// Keeps a damaged engine, if it is there, and returns where.
-    pub(crate) fn set_aside(&self, engine: &Path) -> io::Result<PathBuf> {
-        let mut kept = (1..).map(|number| self.path.join(format!("damaged-engine-{number}")));
-        let kept = kept.find(|kept| !kept.exists()).unwrap_or_else(|| self.path.join("damaged-engine"));
+    pub(crate) fn quarantine(&self, engine: &Path) -> io::Result<PathBuf> {
+        let mut target = (1..).map(|number| self.path.join(format!("damaged-engine-{number}")));
+        let target =
+            target.find(|target| !target.exists()).unwrap_or_else(|| self.path.join("damaged-engine"));
         if engine.is_dir() {
-            fs::rename(engine, &kept)?;
+            fs::rename(engine, &target)?;
         }
-        Ok(kept)
+        Ok(target)
     }
 
     /// Keeps a copy of the files of a damaged log.
-    pub(crate) fn keep_copy(&self, log: &Path) -> io::Result<()> {
-        let mut kept = (1..).map(|number| self.path.join(format!("damaged-log-{number}")));
-        let kept = kept.find(|kept| !kept.exists()).unwrap_or_else(|| self.path.join("damaged-log"));
-        gramme_log::raw::make_private(&kept)?;
+    pub(crate) fn quarantine_log(&self, log: &Path) -> io::Result<()> {
+        let mut target = (1..).map(|number| self.path.join(format!("damaged-log-{number}")));
+        let target = target.find(|target| !target.exists()).unwrap_or_else(|| self.path.join("damaged-log"));
+        gramme_log::raw::create_private_dir(&target)?;
         for file in fs::read_dir(log)? {
             let file = file?;
-            fs::copy(file.path(), kept.join(file.file_name()))?;
+            fs::copy(file.path(), target.join(file.file_name()))?;
         }
         Ok(())
     }
 
     /// What is missing in the store, if it is in doubt.
-    pub(crate) fn verdict(&self) -> Option<Verdict> {
-        match fs::read(self.path.join(DAMAGED)) {
+    pub(crate) fn read_corruption_marker(&self) -> Option<CorruptionMarker> {
+        match fs::read(self.path.join(CORRUPTION_MARKER_FILE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            text => Some(Verdict::parse(&String::from_utf8_lossy(&text.unwrap_or_default()))),
+            text => Some(CorruptionMarker::parse(&String::from_utf8_lossy(&text.unwrap_or_default()))),
         }
     }
 
-    /// Writes down what is missing, or only that the store is in doubt. Each opening reads all of it until [`Self::trust`].
-    pub(crate) fn judge(&self, verdict: &Verdict) -> io::Result<()> {
+    /// Writes down what is missing, or only that the store is in doubt. Each opening reads all of it until [`Self::clear_corruption_marker`].
+    pub(crate) fn write_corruption_marker(&self, marker: &CorruptionMarker) -> io::Result<()> {
         self.release_reserve();
-        write_atomically(&self.path.join(DAMAGED), verdict.encode().as_bytes())
+        write_atomically(&self.path.join(CORRUPTION_MARKER_FILE), marker.encode().as_bytes())
     }
 
     /// The owner has recorded what is missing.
-    pub(crate) fn trust(&self) -> io::Result<()> {
-        fs::remove_file(self.path.join(DAMAGED))?;
+    pub(crate) fn clear_corruption_marker(&self) -> io::Result<()> {
+        fs::remove_file(self.path.join(CORRUPTION_MARKER_FILE))?;
         sync_directory(&self.path)
     }
 
@@ -144,12 +145,12 @@ impl Directory {
             Err(error) => return Err(OpenError::Io { path, error }),
         };
         decode_identity(&bytes)
-            .ok_or_else(|| OpenError::damaged(path, "it is not a valid identity of a store"))
+            .ok_or_else(|| OpenError::corrupt(path, "it is not a valid identity of a store"))
     }
 
     /// How many bytes are free, and how many there are.
-    pub(crate) fn space(&self) -> Option<(u64, u64)> {
-        space(&self.path)
+    pub(crate) fn disk_space(&self) -> Option<(u64, u64)> {
+        disk_space(&self.path)
     }
 
     /// Whether less than `minimum` bytes are free.
@@ -158,7 +159,7 @@ impl Directory {
     }
 
     /// Reserves disk space, unless it is already reserved. Does nothing if the file system does not support that.
-    pub(crate) fn make_reserve(&self) {
+    pub(crate) fn create_reserve(&self) {
         let file = private_options().create(true).truncate(false).open(self.path.join("RESERVE"));
         if let Ok(file) = file {
             let _ = fallocate(&file, FallocateFlags::empty(), 0, RESERVE_BYTES);

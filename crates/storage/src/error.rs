@@ -19,11 +19,11 @@ pub enum OpenError {
     #[error("{0} already holds a store, which is never overwritten")]
     Exists(PathBuf),
     /// A part of the store is missing or unreadable.
-    #[error("{path}: {what}; the store may lack acknowledged writes")]
-    Damaged { path: PathBuf, what: String },
+    #[error("{path}: {reason}; the store may lack acknowledged writes")]
+    Corrupt { path: PathBuf, reason: String },
     /// The store was created with other options.
-    #[error("the store in {path} was created with {found}, not {wanted}")]
-    Mismatch { path: PathBuf, found: String, wanted: String },
+    #[error("the store in {path} was created with {found}, not {expected}")]
+    Mismatch { path: PathBuf, found: String, expected: String },
     /// The engine failed.
     #[error(transparent)]
     Engine(#[from] EngineError),
@@ -44,12 +44,12 @@ impl OpenError {
     }
 
     /// Whether a part of the store is damaged, so that the rest may still be of use.
-    pub(crate) const fn is_damage(&self) -> bool {
-        matches!(self, Self::Damaged { .. } | Self::Engine(EngineError { is_damage: true, .. }))
+    pub(crate) const fn is_corruption(&self) -> bool {
+        matches!(self, Self::Corrupt { .. } | Self::Engine(EngineError { is_corruption: true, .. }))
     }
 
-    pub(crate) fn damaged(path: impl Into<PathBuf>, what: impl Into<String>) -> Self {
-        Self::Damaged { path: path.into(), what: what.into() }
+    pub(crate) fn corrupt(path: impl Into<PathBuf>, reason: impl Into<String>) -> Self {
+        Self::Corrupt { path: path.into(), reason: reason.into() }
     }
 }
 
@@ -57,15 +57,15 @@ impl From<gramme_log::OpenError> for OpenError {
     fn from(error: gramme_log::OpenError) -> Self {
         match error {
             gramme_log::OpenError::Locked(path) => Self::Locked(path),
-            gramme_log::OpenError::Damaged { path, what } => Self::Damaged { path, what },
+            gramme_log::OpenError::Corrupt { path, reason } => Self::Corrupt { path, reason },
             gramme_log::OpenError::Io { path, error } => Self::Io { path, error },
         }
     }
 }
 
 impl ReadError {
-    pub(crate) const fn is_damage(&self) -> bool {
-        matches!(self, Self::Damaged(_) | Self::Engine(EngineError { is_damage: true, .. }))
+    pub(crate) const fn is_corruption(&self) -> bool {
+        matches!(self, Self::Corrupt(_) | Self::Engine(EngineError { is_corruption: true, .. }))
     }
 }
 
@@ -78,7 +78,7 @@ pub enum ReadError {
     Engine(#[from] EngineError),
     /// The row exists but is damaged.
     #[error("a stored row is damaged: {0}")]
-    Damaged(&'static str),
+    Corrupt(&'static str),
 }
 
 /// Why a batch was not committed.

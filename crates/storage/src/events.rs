@@ -7,7 +7,7 @@ use crate::error::CommitError;
 /// A report of the committer. Reports arrive in order, and their sequences are those that
 /// [`Store::submit`](crate::Store::submit) returned. Batches that are synced at once are only reported as synced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Commit {
+pub enum CommitEvent {
     /// All batches up to `through` survive the end of the process.
     Written { through: u64 },
     /// All batches up to `through` survive a loss of power.
@@ -30,24 +30,24 @@ pub enum Event {
     /// The checkpoint is complete.
     CheckpointDone,
     /// A compaction has begun, because the engine uses too much disk space.
-    CompactionStarted,
+    DefragStarted,
     /// All rows are copied. The next checkpoint replaces the old engine with the new one.
-    CompactionCopied,
+    DefragCopied,
     /// The new engine has replaced the old one.
-    CompactionDone,
+    DefragDone,
 }
 
 /// Callbacks for the store's reports. The store's threads call them, so they must be fast, and must not call the store.
 pub struct Hooks {
     /// Receives the results of submitted batches.
-    pub on_commit: Box<dyn Fn(Commit) + Send + Sync>,
+    pub on_commit: Box<dyn Fn(CommitEvent) + Send + Sync>,
     /// Receives the stages of the background work.
     pub on_event: Box<dyn Fn(Event) + Send + Sync>,
 }
 
 impl Hooks {
     /// Only reports commits.
-    pub fn on_commit(on_commit: impl Fn(Commit) + Send + Sync + 'static) -> Self {
+    pub fn on_commit(on_commit: impl Fn(CommitEvent) + Send + Sync + 'static) -> Self {
         Self { on_commit: Box::new(on_commit), on_event: Box::new(|_| ()) }
     }
 }
@@ -60,11 +60,11 @@ impl fmt::Debug for Hooks {
 
 /// What the free disk space allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Room {
+pub enum DiskPressure {
     /// All writes.
-    Enough,
+    Normal,
     /// Only deletes, which free space.
     Low,
     /// No writes.
-    None,
+    Full,
 }

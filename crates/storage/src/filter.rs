@@ -11,43 +11,43 @@
 //! All bits of a key are in one block of 64 bytes, so a lookup costs one cache miss (Putze, Sanders and Singler, 2007). When
 //! the filter is full, a larger layer is added.
 
-const BLOCK: usize = 8;
+const WORDS_PER_BLOCK: usize = 8;
 const BITS_PER_KEY: u64 = 12;
-const HASHES: u32 = 6;
+const HASHES_PER_KEY: u32 = 6;
 /// A filter with fewer keys than this is not built anew.
-const SPARE: u64 = 1 << 20;
+const MIN_REBUILD_KEYS: u64 = 1 << 20;
 /// The number of keys in the first layer. Each further layer has room for four times as many.
-const FIRST: u64 = 4_096;
+const FIRST_LAYER_KEYS: u64 = 4_096;
 
 #[derive(Debug)]
 struct Layer {
-    blocks: Vec<[u64; BLOCK]>,
+    blocks: Vec<[u64; WORDS_PER_BLOCK]>,
     /// How many more keys fit.
-    left: u64,
+    remaining: u64,
 }
 
 /// What is known of the keys in the engine.
 #[derive(Debug, Default)]
 pub(crate) struct Filters {
-    /// `None` until the keys were read for the first time.
-    known: Option<Keys>,
+    /// `Full` until the keys were read for the first time.
+    current: Option<KeyFilters>,
     /// The next filters, which the keys that are committed now enter as well.
-    next: Option<Keys>,
+    next: Option<KeyFilters>,
     /// How many keys `known` had when it was built.
-    built: u64,
+    keys_at_build: u64,
 }
 
 /// Keys in the buffer or the engine, and some that were removed.
 #[derive(Debug, Default)]
-pub(crate) struct Keys {
+pub(crate) struct KeyFilters {
     pub(crate) keys: Filter,
     /// Those that the engine stores in chunks.
     pub(crate) chunked: Filter,
 }
 
-impl Keys {
-    pub(crate) fn for_keys(keys: u64) -> Self {
-        Self { keys: Filter::for_keys(keys), chunked: Filter::default() }
+impl KeyFilters {
+    pub(crate) fn with_capacity(keys: u64) -> Self {
+        Self { keys: Filter::with_capacity(keys), chunked: Filter::default() }
     }
 
     pub(crate) fn add(&mut self, hash: u64, is_chunked: bool) {
@@ -60,40 +60,42 @@ impl Keys {
 
 impl Filters {
     pub(crate) fn may_contain(&self, hash: u64) -> bool {
-        self.known.as_ref().is_none_or(|known| known.keys.may_contain(hash))
+        self.current.as_ref().is_none_or(|filters| filters.keys.may_contain(hash))
     }
 
     pub(crate) fn may_be_chunked(&self, hash: u64) -> bool {
-        self.known.as_ref().is_none_or(|known| known.chunked.may_contain(hash))
+        self.current.as_ref().is_none_or(|filters| filters.chunked.may_contain(hash))
     }
 
     pub(crate) fn insert(&mut self, hash: u64) {
-        self.known.iter_mut().chain(&mut self.next).for_each(|known| known.keys.insert(hash));
+        self.current.iter_mut().chain(&mut self.next).for_each(|filters| filters.keys.insert(hash));
     }
 
     pub(crate) fn insert_chunked(&mut self, hash: u64) {
-        self.known.iter_mut().chain(&mut self.next).for_each(|known| known.chunked.insert(hash));
+        self.current.iter_mut().chain(&mut self.next).for_each(|filters| filters.chunked.insert(hash));
     }
 
     /// Whether the engine's keys must be read: there is no filter, or half of it may be keys that are gone.
-    pub(crate) fn are_due(&self) -> bool {
-        self.known.as_ref().is_none_or(|known| known.keys.len() > 2 * self.built + SPARE)
+    pub(crate) fn needs_rebuild(&self) -> bool {
+        self.current
+            .as_ref()
+            .is_none_or(|filters| filters.keys.len() > 2 * self.keys_at_build + MIN_REBUILD_KEYS)
     }
 
     /// The engine's keys will be read from now on. `buffered` may not be there yet.
-    pub(crate) fn begin(&mut self, buffered: impl Iterator<Item = u64>) {
-        let next = self.next.insert(Keys::default());
+    pub(crate) fn start_rebuild(&mut self, buffered: impl Iterator<Item = u64>) {
+        let next = self.next.insert(KeyFilters::default());
         buffered.for_each(|hash| next.keys.insert(hash));
     }
 
-    /// All keys of the engine were read, since [`Self::begin`] if other threads use the store already.
-    pub(crate) fn complete(&mut self, mut found: Keys) {
+    /// All keys of the engine were read, since [`Self::start_rebuild`] if other threads use the store already.
+    pub(crate) fn finish_rebuild(&mut self, mut rebuilt: KeyFilters) {
         if let Some(next) = self.next.take() {
-            found.keys.layers.extend(next.keys.layers);
-            found.chunked.layers.extend(next.chunked.layers);
+            rebuilt.keys.layers.extend(next.keys.layers);
+            rebuilt.chunked.layers.extend(next.chunked.layers);
         }
-        self.built = found.keys.len();
-        self.known = Some(found);
+        self.keys_at_build = rebuilt.keys.len();
+        self.current = Some(rebuilt);
     }
 }
 
@@ -105,8 +107,8 @@ pub(crate) struct Filter {
 
 impl Filter {
     /// A filter with room for `keys` keys and some more.
-    pub(crate) fn for_keys(keys: u64) -> Self {
-        Self { layers: vec![Layer::new((keys + keys / 2).max(FIRST))] }
+    pub(crate) fn with_capacity(keys: u64) -> Self {
+        Self { layers: vec![Layer::new((keys + keys / 2).max(FIRST_LAYER_KEYS))] }
     }
 
     /// Whether `hash` may have been inserted.
@@ -116,7 +118,7 @@ impl Filter {
 
     /// About how many hashes it has.
     fn len(&self) -> u64 {
-        self.layers.iter().map(|layer| layer.keys().saturating_sub(layer.left)).sum()
+        self.layers.iter().map(|layer| layer.capacity().saturating_sub(layer.remaining)).sum()
     }
 
     pub(crate) fn insert(&mut self, hash: u64) {
@@ -124,9 +126,9 @@ impl Filter {
             return;
         }
         match self.layers.last_mut() {
-            Some(layer) if layer.left > 0 => layer.insert(hash),
+            Some(layer) if layer.remaining > 0 => layer.insert(hash),
             last => {
-                let keys = last.map_or(FIRST, |layer| 4 * layer.keys());
+                let keys = last.map_or(FIRST_LAYER_KEYS, |layer| 4 * layer.capacity());
                 let mut layer = Layer::new(keys);
                 layer.insert(hash);
                 self.layers.push(layer);
@@ -137,12 +139,12 @@ impl Filter {
 
 impl Layer {
     fn new(keys: u64) -> Self {
-        let blocks = (keys * BITS_PER_KEY).div_ceil(64 * BLOCK as u64);
-        Self { blocks: vec![[0; BLOCK]; blocks as usize], left: keys }
+        let blocks = (keys * BITS_PER_KEY).div_ceil(64 * WORDS_PER_BLOCK as u64);
+        Self { blocks: vec![[0; WORDS_PER_BLOCK]; blocks as usize], remaining: keys }
     }
 
-    const fn keys(&self) -> u64 {
-        self.blocks.len() as u64 * 64 * BLOCK as u64 / BITS_PER_KEY
+    const fn capacity(&self) -> u64 {
+        self.blocks.len() as u64 * 64 * WORDS_PER_BLOCK as u64 / BITS_PER_KEY
     }
 
     fn block_of(&self, mixed: u64) -> usize {
@@ -160,15 +162,15 @@ impl Layer {
         let at = self.block_of(mixed);
         let block = &mut self.blocks[at];
         bits(mixed).for_each(|(word, bit)| block[word] |= bit);
-        self.left -= 1;
+        self.remaining -= 1;
     }
 }
 
 /// The bits of a block that represent a hash. Each is selected by nine bits of a second hash.
 fn bits(mixed: u64) -> impl Iterator<Item = (usize, u64)> {
-    let again = mix(mixed ^ 0x9e37_79b9_7f4a_7c15);
-    (0..HASHES).map(move |number| {
-        let at = again >> (9 * number) & 511;
+    let second_hash = mix(mixed ^ 0x9e37_79b9_7f4a_7c15);
+    (0..HASHES_PER_KEY).map(move |number| {
+        let at = second_hash >> (9 * number) & 511;
         ((at >> 6) as usize, 1 << (at & 63))
     })
 }
@@ -185,14 +187,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_inserted_is_there_and_little_else() {
-        for filter in [Filter::for_keys(50_000), Filter::default()] {
+    fn filter_has_no_false_negatives_and_few_false_positives() {
+        for filter in [Filter::with_capacity(50_000), Filter::default()] {
             let mut filter = filter;
             assert!(!filter.may_contain(7));
             (0..50_000).for_each(|key| filter.insert(mix(key)));
             assert!((0..50_000).all(|key| filter.may_contain(mix(key))));
-            let alarms = (50_000..150_000).filter(|key| filter.may_contain(mix(*key))).count();
-            assert!(alarms < 2_000, "{alarms} false alarms in 100,000");
+            let false_positives = (50_000..150_000).filter(|key| filter.may_contain(mix(*key))).count();
+            assert!(false_positives < 2_000, "{false_positives} false alarms in 100,000");
         }
     }
 }

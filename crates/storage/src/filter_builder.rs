@@ -3,41 +3,41 @@
 //! A start that read all rows first would take half a minute for ten million of them. So a store whose engine proves itself
 //! opens at once, and the checkpointer reads the keys while it has nothing else to do.
 
-use crate::batch::{Name, Space};
+use crate::batch::{Namespace, RowKey};
 use crate::buffer::Buffer;
 use crate::engine::{Engine, EngineError};
-use crate::filter::Keys;
+use crate::filter::KeyFilters;
 use crate::rows;
 
 /// How many rows are read at once.
-const ROWS: usize = 4_096;
+const ROWS_PER_BATCH: usize = 4_096;
 
 #[derive(Debug)]
-pub(crate) struct KeyScan {
-    found: Keys,
+pub(crate) struct FilterBuilder {
+    filters: KeyFilters,
     next: Vec<u8>,
 }
 
-impl KeyScan {
-    pub(crate) fn begin(buffer: &mut Buffer) -> Self {
-        buffer.begin_filters();
+impl FilterBuilder {
+    pub(crate) fn start(buffer: &mut Buffer) -> Self {
+        buffer.start_filter_rebuild();
         let keys = buffer.partitions.values().map(|state| state.total.count).sum();
-        Self { found: Keys::for_keys(keys), next: rows::space_prefix(Space::Data) }
+        Self { filters: KeyFilters::with_capacity(keys), next: rows::namespace_prefix(Namespace::Data) }
     }
 
     /// Reads the next keys. Returns whether there are more.
-    pub(crate) fn read_some(&mut self, engine: &dyn Engine) -> Result<bool, EngineError> {
-        let (mut left, mut next) = (ROWS, None);
-        engine.range(&self.next, None, &mut |key, head| {
-            if left == 0 {
+    pub(crate) fn read_batch(&mut self, engine: &dyn Engine) -> Result<bool, EngineError> {
+        let (mut remaining, mut next) = (ROWS_PER_BATCH, None);
+        engine.range(&self.next, None, &mut |key, header| {
+            if remaining == 0 {
                 next = Some(key.to_vec());
                 return false;
             }
-            left -= 1;
-            match Name::of_key(key) {
+            remaining -= 1;
+            match RowKey::from_engine_key(key) {
                 Some(name) => {
-                    let is_chunked = rows::read_head(key, &head).is_ok_and(|(_, is_chunked)| is_chunked);
-                    self.found.add(name.filter_hash(), is_chunked);
+                    let is_chunked = rows::read_header(key, &header).is_ok_and(|(_, is_chunked)| is_chunked);
+                    self.filters.add(name.filter_hash(), is_chunked);
                 }
                 // Neither data nor hints: skip what is between them.
                 None => {
@@ -52,7 +52,7 @@ impl KeyScan {
         Ok(has_more)
     }
 
-    pub(crate) fn end(self, buffer: &mut Buffer) {
-        buffer.filters.complete(self.found);
+    pub(crate) fn finish(self, buffer: &mut Buffer) {
+        buffer.filters.finish_rebuild(self.filters);
     }
 }

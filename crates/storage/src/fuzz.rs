@@ -1,13 +1,13 @@
 //! Entry point for the fuzzer `fuzz/targets/storage.rs`. Not used by the crate itself.
 use bytes::Bytes;
 
-use crate::batch::Batch;
+use crate::batch::WriteBatch;
 use crate::{directory, manifest, rows};
 
 /// Decodes batches, log frames, manifests, identities and sealed rows.
 pub fn files(input: &[u8]) {
     let bytes = Bytes::copy_from_slice(input);
-    if let Ok(batch) = Batch::decode(&bytes) {
+    if let Ok(batch) = WriteBatch::decode(&bytes) {
         let mut out = Vec::new();
         batch.encode(&mut out);
         assert_eq!(out, input);
@@ -15,7 +15,7 @@ pub fn files(input: &[u8]) {
     gramme_log::raw::fuzz(&bytes);
     manifest::fuzz(&bytes);
     directory::fuzz(&bytes);
-    let _ = rows::unseal(b"name", &bytes);
+    let _ = rows::verify_checksum(b"name", &bytes);
     let _ = rows::decode_partition(bytes);
 }
 
@@ -25,7 +25,7 @@ mod tests {
 
     /// Replays the fuzzer's corpus as an ordinary test.
     #[test]
-    fn the_corpus_breaks_nothing() {
+    fn fuzz_corpus_does_not_panic() {
         let corpus = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/corpus/storage");
         for entry in std::fs::read_dir(corpus).expect("a corpus") {
             super::files(&std::fs::read(entry.expect("an entry").path()).expect("an input"));

@@ -6,40 +6,40 @@ mod buffer;
 mod checkpoint;
 mod commands;
 mod committer;
+mod corruption_marker;
 mod defrag;
 mod directory;
 mod engine;
 mod error;
+mod events;
 mod filter;
-mod recovery;
+mod filter_builder;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
 pub mod fuzz;
-mod filter_builder;
 mod manifest;
 mod object_map;
 mod open;
 mod options;
-mod events;
+mod recovery;
 mod rows;
 mod salvage;
 mod scan;
 mod shared;
 mod stats;
 mod store;
-mod corruption_marker;
 mod verify;
 
-pub use batch::{Batch, Name, Row, Space};
+pub use batch::{BatchOp, Namespace, RowKey, WriteBatch};
 pub use engine::{Engine, EngineError, EngineKind, EngineOp};
 pub use error::{CommitError, OpenError, ReadError};
-pub use open::{Opened, PartitionRow};
+pub use events::{CommitEvent, DiskPressure, Event, Hooks};
+pub use open::{OpenedStore, PartitionRow};
 pub use options::Options;
-pub use events::{Commit, Event, Hooks, Room};
 pub use scan::{Page, Range};
 pub use stats::Stats;
-pub use store::{Ailment, Store};
-pub use verify::Damage;
+pub use store::{ReopenReason, Store};
+pub use verify::Corruption;
 
 // Public signatures have types of these.
 pub use bytes;

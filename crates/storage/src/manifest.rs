@@ -23,7 +23,7 @@ const VERSION: u32 = 3;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Manifest {
-    pub(crate) store: [u8; 16],
+    pub(crate) store_id: [u8; 16],
     /// The engine contains all batches up to this one.
     pub(crate) sequence: u64,
     pub(crate) first_segment: u64,
@@ -38,7 +38,7 @@ impl Manifest {
         let mut out = Vec::with_capacity(56 + 29 * self.totals.len());
         out.extend_from_slice(MAGIC);
         out.put_u32_le(VERSION);
-        out.extend_from_slice(&self.store);
+        out.extend_from_slice(&self.store_id);
         out.put_u64_le(self.sequence);
         out.put_u64_le(self.first_segment);
         out.put_u64_le(self.engine);
@@ -61,7 +61,7 @@ impl Manifest {
             Ok(bytes) => Bytes::from(bytes),
             Err(error) => return Err(OpenError::unreadable(path)(error)),
         };
-        Self::decode(&bytes).ok_or_else(|| OpenError::damaged(path, "not a manifest"))
+        Self::decode(&bytes).ok_or_else(|| OpenError::corrupt(path, "not a manifest"))
     }
 
     fn decode(bytes: &Bytes) -> Option<Self> {
@@ -76,12 +76,12 @@ impl Manifest {
             return None;
         }
         let mut manifest = Self::default();
-        rest.try_copy_to_slice(&mut manifest.store).ok()?;
+        rest.try_copy_to_slice(&mut manifest.store_id).ok()?;
         manifest.sequence = rest.try_get_u64_le().ok()?;
         manifest.first_segment = rest.try_get_u64_le().ok()?;
         manifest.engine = rest.try_get_u64_le().ok()?;
         for _ in 0..rest.try_get_u32_le().ok()? {
-            let partition = PartitionId::parse(&mut rest).ok()?;
+            let partition = PartitionId::decode_from(&mut rest).ok()?;
             // Partitions must be in order and without duplicates.
             if manifest.totals.last_key_value().is_some_and(|(last, _)| *last >= partition) {
                 return None;
@@ -94,8 +94,8 @@ impl Manifest {
 
 #[cfg(any(test, fuzzing))]
 pub(crate) fn fuzz(bytes: &Bytes) {
-    let sealed = [&bytes[..], &crc32fast::hash(bytes).to_le_bytes()].concat();
-    for bytes in [bytes.clone(), sealed.into()] {
+    let checksummed = [&bytes[..], &crc32fast::hash(bytes).to_le_bytes()].concat();
+    for bytes in [bytes.clone(), checksummed.into()] {
         if let Some(manifest) = Manifest::decode(&bytes) {
             assert_eq!(manifest.encode(), bytes);
         }
@@ -107,9 +107,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn golden() {
+    fn manifest_format_matches_golden_file() {
         let totals = [(PartitionId { prefix: 1, depth: 4 }, Leaf { count: 2, sum: 3 })].into();
-        let manifest = Manifest { store: [9; 16], sequence: 7, first_segment: 2, engine: 1, totals };
+        let manifest = Manifest { store_id: [9; 16], sequence: 7, first_segment: 2, engine: 1, totals };
         let hex: String = manifest.encode().iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(hex, include_str!("../tests/golden/manifest-3.hex").trim());
         let bytes = Bytes::from(manifest.encode());

@@ -9,68 +9,68 @@ use std::ops::Bound;
 use bytes::Bytes;
 use gramme_merkle::Digest;
 
-use crate::batch::{Name, Space};
+use crate::batch::{Namespace, RowKey};
 
 /// How many bits of the hash choose the map.
-const BITS: u32 = 10;
+const MAP_INDEX_BITS: u32 = 10;
 /// The map of all hints, whose names come after those of data.
-const HINTS: usize = 1 << BITS;
+const HINTS_MAP_INDEX: usize = 1 << MAP_INDEX_BITS;
 
 /// The future state of an object's row in the engine.
 #[derive(Clone, Debug)]
-pub(crate) enum Pending {
+pub(crate) enum BufferedRow {
     Data { digest: Digest, value: Bytes },
     Removed,
 }
 
 #[derive(Debug)]
-pub(crate) struct Objects {
-    maps: Vec<BTreeMap<Name, Pending>>,
+pub(crate) struct ObjectMap {
+    maps: Vec<BTreeMap<RowKey, BufferedRow>>,
     len: usize,
 }
 
-impl Objects {
+impl ObjectMap {
     pub(crate) const fn len(&self) -> usize {
         self.len
     }
 
-    pub(crate) fn get(&self, name: &Name) -> Option<&Pending> {
-        self.maps[map_of(name)].get(name)
+    pub(crate) fn get(&self, name: &RowKey) -> Option<&BufferedRow> {
+        self.maps[map_index(name)].get(name)
     }
 
     /// Returns the row that is replaced.
-    pub(crate) fn insert(&mut self, name: Name, pending: Pending) -> Option<Pending> {
-        let old = self.maps[map_of(&name)].insert(name, pending);
+    pub(crate) fn insert(&mut self, name: RowKey, row: BufferedRow) -> Option<BufferedRow> {
+        let old = self.maps[map_index(&name)].insert(name, row);
         self.len += usize::from(old.is_none());
         old
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Name, &Pending)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&RowKey, &BufferedRow)> {
         self.maps.iter().flatten()
     }
 
     /// The rows between two names.
     pub(crate) fn range<'a>(
         &'a self,
-        names: (Bound<&'a Name>, Bound<&'a Name>),
-    ) -> impl DoubleEndedIterator<Item = (&'a Name, &'a Pending)> {
+        names: (Bound<&'a RowKey>, Bound<&'a RowKey>),
+    ) -> impl DoubleEndedIterator<Item = (&'a RowKey, &'a BufferedRow)> {
         let at = |bound, otherwise| match bound {
-            Bound::Included(name) | Bound::Excluded(name) => map_of(name),
+            Bound::Included(name) | Bound::Excluded(name) => map_index(name),
             Bound::Unbounded => otherwise,
         };
-        (at(names.0, 0)..=at(names.1, HINTS)).flat_map(move |at| self.maps[at].range(names))
+        (at(names.0, 0)..=at(names.1, HINTS_MAP_INDEX)).flat_map(move |at| self.maps[at].range(names))
     }
 }
 
-impl Default for Objects {
+impl Default for ObjectMap {
     fn default() -> Self {
-        Self { maps: vec![BTreeMap::new(); HINTS + 1], len: 0 }
+        Self { maps: vec![BTreeMap::new(); HINTS_MAP_INDEX + 1], len: 0 }
     }
 }
 
-const fn map_of(name: &Name) -> usize {
-    match name.space {
-        Space::Data => (name.hash >> (64 - BITS)) as usize,
-        Space::Hint(_) => HINTS,
+const fn map_index(name: &RowKey) -> usize {
+    match name.namespace {
+        Namespace::Data => (name.hash >> (64 - MAP_INDEX_BITS)) as usize,
+        Namespace::Hint(_) => HINTS_MAP_INDEX,
     }
 }

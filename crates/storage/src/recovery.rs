@@ -11,100 +11,112 @@ use bytes::Bytes;
 use gramme_log::raw::{self as log, LogWriter};
 use gramme_ring::PartitionId;
 
-use crate::batch::{Batch, Row};
+use crate::batch::{BatchOp, WriteBatch};
 use crate::buffer::Buffer;
+use crate::corruption_marker::CorruptionMarker;
 use crate::defrag;
 use crate::directory::{Directory, Identity};
-use crate::engine::{Engine, EngineError, EngineKind, EngineOp, scan};
+use crate::engine::{Engine, EngineError, EngineKind, EngineOp, scan_prefix};
 use crate::error::OpenError;
 use crate::manifest::Manifest;
 use crate::options::Options;
 use crate::rows;
 use crate::salvage::{open_engine, salvage};
-use crate::corruption_marker::Verdict;
-use crate::verify::{Damage, Proof, add_up, verify};
+use crate::verify::{Corruption, VerifyReport, sum_leaves, verify};
 
-pub(crate) struct Found {
+pub(crate) struct RecoveredStore {
     pub(crate) identity: Identity,
     /// The engine and its number.
     pub(crate) engine: (u64, Arc<dyn Engine>),
     pub(crate) buffer: Buffer,
     pub(crate) log: LogWriter,
-    pub(crate) proof: Proof,
+    pub(crate) verification: VerifyReport,
     /// The node's own records. Empty if they are lost.
     pub(crate) meta: BTreeMap<Bytes, Bytes>,
-    pub(crate) is_lost: bool,
+    pub(crate) lost_metadata: bool,
 }
 
-impl Found {
+impl RecoveredStore {
     pub(crate) fn read(directory: &Directory, options: &Options) -> Result<Self, OpenError> {
         let identity = directory.read_identity()?;
-        let mut verdict = directory.verdict().filter(|_| identity.engine != EngineKind::Memory);
+        let mut marker = directory.read_corruption_marker().filter(|_| identity.engine != EngineKind::Memory);
         let mut manifest = Manifest::read(&directory.manifest())?;
-        let engine = open(directory, options, &identity, &mut manifest, &mut verdict)?;
+        let engine = open(directory, options, &identity, &mut manifest, &mut marker)?;
         let mut buffer = Buffer::default();
-        let damaged = load_partitions(engine.as_ref(), &manifest, &mut buffer)?;
+        let corrupt = load_partitions(engine.as_ref(), &manifest, &mut buffer)?;
         buffer.sequence = manifest.sequence;
-        let (log, rewritten) = replay(directory, options, &manifest, &mut buffer, &mut verdict)?;
-        let mut proof = match engine.proves_itself() && verdict.is_none() {
-            true => add_up(engine.as_ref(), &buffer, options.leaf_bits)?,
-            false => verify(engine.as_ref(), &mut buffer, options, verdict.is_some())?,
+        let (log, rewritten) = replay(directory, options, &manifest, &mut buffer, &mut marker)?;
+        let mut verification = match engine.verifies_checksums() && marker.is_none() {
+            true => sum_leaves(engine.as_ref(), &buffer, options.leaf_bits)?,
+            false => verify(engine.as_ref(), &mut buffer, options, marker.is_some())?,
         };
-        for partition in damaged.difference(&rewritten) {
-            proof.damaged.entry(*partition).or_insert(Damage::Record);
+        for partition in corrupt.difference(&rewritten) {
+            verification.corrupt_partitions.entry(*partition).or_insert(Corruption::Record);
         }
         let meta = load_meta(engine.as_ref(), &buffer)?;
-        let (engine, is_lost) = ((manifest.engine, engine), meta.is_none());
-        let found = Self { identity, engine, buffer, log, proof, meta: meta.unwrap_or_default(), is_lost };
-        match verdict {
-            None => found.check(directory.path()),
-            Some(verdict) => found.judge(directory, verdict),
+        let (engine, lost_metadata) = ((manifest.engine, engine), meta.is_none());
+        let recovered = Self {
+            identity,
+            engine,
+            buffer,
+            log,
+            verification,
+            meta: meta.unwrap_or_default(),
+            lost_metadata,
+        };
+        match marker {
+            None => recovered.reject_corruption(directory.path()),
+            Some(marker) => recovered.record_corruption(directory, marker),
         }
     }
 
     /// Refuses any damage.
-    fn check(self, path: &Path) -> Result<Self, OpenError> {
-        if self.proof.has_strays {
-            return Err(OpenError::damaged(path, "it has rows of no partition"));
+    fn reject_corruption(self, path: &Path) -> Result<Self, OpenError> {
+        if self.verification.has_orphan_rows {
+            return Err(OpenError::corrupt(path, "it has rows of no partition"));
         }
-        if let Some((partition, damage)) = self.proof.damaged.first_key_value() {
-            return Err(OpenError::damaged(path, format!("partition {partition}: {damage:?}")));
+        if let Some((partition, corruption)) = self.verification.corrupt_partitions.first_key_value() {
+            return Err(OpenError::corrupt(path, format!("partition {partition}: {corruption:?}")));
         }
-        if self.is_lost {
-            return Err(OpenError::damaged(path, "one of the node's own records is damaged"));
+        if self.lost_metadata {
+            return Err(OpenError::corrupt(path, "one of the node's own records is damaged"));
         }
         Ok(self)
     }
 
     /// Adds what is missing to the verdict, and stores that before anything is mended.
-    fn judge(mut self, directory: &Directory, mut verdict: Verdict) -> Result<Self, OpenError> {
+    fn record_corruption(
+        mut self,
+        directory: &Directory,
+        mut marker: CorruptionMarker,
+    ) -> Result<Self, OpenError> {
         let path = directory.path();
         // Some may have been split since they were noted.
         let overlaps = |id: &&PartitionId| {
             let (first, last) = id.range();
-            verdict.partitions.iter().any(|noted| noted.range().0 <= last && first <= noted.range().1)
+            marker.partitions.iter().any(|marked| marked.range().0 <= last && first <= marked.range().1)
         };
         for partition in self.buffer.partitions.keys().filter(overlaps) {
-            self.proof.damaged.entry(*partition).or_insert(Damage::Record);
+            self.verification.corrupt_partitions.entry(*partition).or_insert(Corruption::Record);
         }
-        verdict.partitions.extend(self.proof.damaged.keys());
-        verdict.is_lost |= self.is_lost;
-        directory.judge(&verdict).map_err(OpenError::io(path))?;
-        self.is_lost = verdict.is_lost;
-        if self.is_lost {
-            self.forget_meta()?;
+        marker.partitions.extend(self.verification.corrupt_partitions.keys());
+        marker.lost_metadata |= self.lost_metadata;
+        directory.write_corruption_marker(&marker).map_err(OpenError::io(path))?;
+        self.lost_metadata = marker.lost_metadata;
+        if self.lost_metadata {
+            self.clear_meta()?;
         }
-        self.proof.damaged.keys().for_each(|partition| self.buffer.rewrite(*partition));
+        self.verification.corrupt_partitions.keys().for_each(|partition| self.buffer.mark_dirty(*partition));
         Ok(self)
     }
 
     /// Removes the node's own records. Some of them would tell of a state that never was.
-    fn forget_meta(&mut self) -> Result<(), EngineError> {
+    fn clear_meta(&mut self) -> Result<(), EngineError> {
         let engine = self.engine.1.as_ref();
         let mut rows = Vec::new();
-        scan(engine, &rows::meta_prefix(), &mut |key, _| rows.push(EngineOp::Remove(key.to_vec())))?;
+        scan_prefix(engine, &rows::meta_prefix(), &mut |key, _| rows.push(EngineOp::Remove(key.to_vec())))?;
         engine.apply(rows)?;
-        self.buffer.forget_meta();
+        self.buffer.clear_meta();
         self.meta.clear();
         Ok(())
     }
@@ -116,25 +128,25 @@ fn open(
     options: &Options,
     identity: &Identity,
     manifest: &mut Manifest,
-    verdict: &mut Option<Verdict>,
+    marker: &mut Option<CorruptionMarker>,
 ) -> Result<Arc<dyn Engine>, OpenError> {
     let path = directory.path();
     let unknown = || OpenError::Mismatch {
         path: path.to_owned(),
         found: "an engine that this build does not have".to_owned(),
-        wanted: "one of its own".to_owned(),
+        expected: "one of its own".to_owned(),
     };
-    let kind = defrag::kind_of(manifest.engine, identity.engine).ok_or_else(unknown)?;
+    let kind = defrag::engine_kind(manifest.engine, identity.engine).ok_or_else(unknown)?;
     check_options(path, kind, identity.leaf_bits, options)?;
-    if manifest.store != identity.id {
-        return Err(OpenError::damaged(directory.manifest(), "it belongs to another store"));
+    if manifest.store_id != identity.id {
+        return Err(OpenError::corrupt(directory.manifest(), "it belongs to another store"));
     }
     if directory.is_nearly_full(options.min_free_bytes) {
         // Opening the engine may need some space.
         directory.release_reserve();
     }
-    let engine = match verdict {
-        Some(verdict) => salvage(directory, manifest, kind, options.has_copies, verdict)?,
+    let engine = match marker {
+        Some(marker) => salvage(directory, manifest, kind, options.is_replicated, marker)?,
         None => open_engine(directory, manifest, kind)?,
     };
     // Delete these only after the check above, so that nothing is deleted from a directory that was assembled by hand.
@@ -148,45 +160,46 @@ fn replay(
     options: &Options,
     manifest: &Manifest,
     buffer: &mut Buffer,
-    verdict: &mut Option<Verdict>,
+    marker: &mut Option<CorruptionMarker>,
 ) -> Result<(LogWriter, BTreeSet<PartitionId>), OpenError> {
     let path = directory.log();
     let mut rewritten = BTreeSet::new();
     let replay = |frame: log::Frame| {
-        let batch = Batch::decode(&frame.batch)
-            .map_err(|_| gramme_log::OpenError::damaged(directory.log(), "a batch is not well formed"))?;
-        rewritten.extend(batch.rows.iter().filter_map(whole_record));
+        let batch = WriteBatch::decode(&frame.batch)
+            .map_err(|_| gramme_log::OpenError::corrupt(directory.log(), "a batch is not well formed"))?;
+        rewritten.extend(batch.ops.iter().filter_map(replaced_partition_record));
         buffer.apply(frame.sequence, batch);
         Ok(())
     };
-    let recovered = log::recover(&path, manifest.store, manifest.first_segment, manifest.sequence, replay);
-    let writer = match (recovered.map_err(OpenError::from), verdict) {
-        (Err(error), Some(verdict)) if error.is_damage() => {
+    let recovered_log =
+        log::recover(&path, manifest.store_id, manifest.first_segment, manifest.sequence, replay);
+    let writer = match (recovered_log.map_err(OpenError::from), marker) {
+        (Err(error), Some(marker)) if error.is_corruption() => {
             tracing::error!(%error, "the end of the commit log is lost");
-            if !options.has_copies {
-                directory.keep_copy(&path).map_err(OpenError::io(&path))?;
+            if !options.is_replicated {
+                directory.quarantine_log(&path).map_err(OpenError::io(&path))?;
             }
-            verdict.is_lost = true;
-            directory.judge(verdict).map_err(OpenError::io(directory.path()))?;
-            log::continue_after_damage(&path, manifest.store, buffer.sequence)?
+            marker.lost_metadata = true;
+            directory.write_corruption_marker(marker).map_err(OpenError::io(directory.path()))?;
+            log::resume_after_corruption(&path, manifest.store_id, buffer.sequence)?
         }
-        (recovered, _) => recovered?.writer,
+        (recovered_log, _) => recovered_log?.writer,
     };
     Ok((writer, rewritten))
 }
 
 /// A store can change its engine, but not to or from memory, where the log contains all data.
 fn check_options(path: &Path, kind: EngineKind, leaf_bits: u8, options: &Options) -> Result<(), OpenError> {
-    let wanted = options.engine.unwrap_or(kind);
+    let expected = options.engine.unwrap_or(kind);
     let is_memory = |kind| kind == EngineKind::Memory;
-    if leaf_bits == options.leaf_bits && is_memory(kind) == is_memory(wanted) {
+    if leaf_bits == options.leaf_bits && is_memory(kind) == is_memory(expected) {
         return Ok(());
     }
     let describe = |engine: &str, bits| format!("engine {engine}, 2^{bits} leaves a partition");
     Err(OpenError::Mismatch {
         path: path.to_owned(),
         found: describe(kind.name(), leaf_bits),
-        wanted: describe(wanted.name(), options.leaf_bits),
+        expected: describe(expected.name(), options.leaf_bits),
     })
 }
 
@@ -198,9 +211,9 @@ fn load_partitions(
     buffer: &mut Buffer,
 ) -> Result<BTreeSet<PartitionId>, EngineError> {
     let mut unreadable: BTreeSet<PartitionId> = manifest.totals.keys().copied().collect();
-    scan(engine, &rows::partition_prefix(), &mut |name, sealed| {
-        let state = rows::unseal(name, &sealed).ok().and_then(rows::decode_partition);
-        let Some((partition, None)) = rows::split_partition_key(name) else { return };
+    scan_prefix(engine, &rows::partition_prefix(), &mut |name, checksummed| {
+        let state = rows::verify_checksum(name, &checksummed).ok().and_then(rows::decode_partition);
+        let Some((partition, None)) = rows::parse_partition_key(name) else { return };
         match state {
             Some(state) => {
                 unreadable.remove(&partition);
@@ -218,24 +231,24 @@ fn load_partitions(
 }
 
 /// The partition whose record this row replaces or removes.
-fn whole_record(row: &Row) -> Option<PartitionId> {
-    match row {
-        Row::Partition { partition, .. } | Row::Split { partition } => Some(*partition),
+fn replaced_partition_record(op: &BatchOp) -> Option<PartitionId> {
+    match op {
+        BatchOp::Partition { partition, .. } | BatchOp::Split { partition } => Some(*partition),
         _ => None,
     }
 }
 
-/// The node's own records. `None` if one of them is damaged.
+/// The node's own records. `Full` if one of them is damaged.
 fn load_meta(engine: &dyn Engine, buffer: &Buffer) -> Result<Option<BTreeMap<Bytes, Bytes>>, EngineError> {
     let prefix = rows::meta_prefix();
     let mut meta = BTreeMap::new();
-    let mut is_damaged = false;
-    scan(engine, &prefix, &mut |name, sealed| match rows::unseal(name, &sealed) {
+    let mut is_corrupt = false;
+    scan_prefix(engine, &prefix, &mut |name, checksummed| match rows::verify_checksum(name, &checksummed) {
         Ok(value) => drop(meta.insert(Bytes::copy_from_slice(&name[1..]), value)),
-        Err(_) => is_damaged = true,
+        Err(_) => is_corrupt = true,
     })?;
-    for half in buffer.halves() {
-        meta.extend(half.meta.iter().map(|(name, value)| (name.clone(), value.clone())));
+    for memtable in buffer.memtables() {
+        meta.extend(memtable.meta.iter().map(|(name, value)| (name.clone(), value.clone())));
     }
-    Ok(Some(meta).filter(|_| !is_damaged))
+    Ok(Some(meta).filter(|_| !is_corrupt))
 }

@@ -14,22 +14,22 @@ use bytes::{Buf, BufMut, Bytes};
 use gramme_merkle::{Digest, Leaf};
 use gramme_ring::PartitionId;
 
-use crate::batch::{Name, Space, get_bytes, get_leaf, put_bytes};
+use crate::batch::{Namespace, RowKey, get_bytes, get_leaf, put_bytes};
 use crate::buffer::PartitionState;
 use crate::engine::{Engine, EngineOp};
 use crate::error::ReadError;
 
 /// The size of a chunk. An engine's page contains a few dozen rows. It must stay far below the size from which sled writes
 /// pages to separate files, which it does not sync.
-pub(crate) const CHUNK: usize = 16 << 10;
+pub(crate) const CHUNK_BYTES: usize = 16 << 10;
 
-const DATA: u8 = 1;
-const LEAF: u8 = 2;
-const PARTITION: u8 = 3;
-const META: u8 = 4;
-const CHUNKS: u8 = 5;
-const CHECKPOINT: u8 = 6;
-const HINT: u8 = 7;
+const TAG_DATA: u8 = 1;
+const TAG_LEAF: u8 = 2;
+const TAG_PARTITION: u8 = 3;
+const TAG_META: u8 = 4;
+const TAG_CHUNK: u8 = 5;
+const TAG_CHECKPOINT: u8 = 6;
+const TAG_HINT: u8 = 7;
 
 /// The largest object that is stored in its own row instead of in chunks.
 const INLINE_BYTES: usize = 4 << 10;
@@ -38,86 +38,86 @@ const INLINE: u8 = 0;
 const CHUNKED: u8 = 1;
 
 pub(crate) fn leaf_prefix() -> [u8; 1] {
-    [LEAF]
+    [TAG_LEAF]
 }
 
 pub(crate) fn partition_prefix() -> [u8; 1] {
-    [PARTITION]
+    [TAG_PARTITION]
 }
 
 pub(crate) fn meta_prefix() -> [u8; 1] {
-    [META]
+    [TAG_META]
 }
 
 /// The prefix of all object keys in a space.
-pub(crate) fn space_prefix(space: Space) -> Vec<u8> {
-    match space {
-        Space::Data => vec![DATA],
-        Space::Hint(target) => [&[HINT], &target.to_be_bytes()[..]].concat(),
+pub(crate) fn namespace_prefix(namespace: Namespace) -> Vec<u8> {
+    match namespace {
+        Namespace::Data => vec![TAG_DATA],
+        Namespace::Hint(target) => [&[TAG_HINT], &target.to_be_bytes()[..]].concat(),
     }
 }
 
 /// The first possible key for `hash` in a space.
-pub(crate) fn place_key(space: Space, hash: u64) -> Vec<u8> {
-    let mut out = space_prefix(space);
+pub(crate) fn hash_start_key(namespace: Namespace, hash: u64) -> Vec<u8> {
+    let mut out = namespace_prefix(namespace);
     out.put_u64(hash);
     out
 }
 
-impl Name {
+impl RowKey {
     pub(crate) fn engine_key(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(17 + self.key.len());
-        out.extend_from_slice(&space_prefix(self.space));
+        out.extend_from_slice(&namespace_prefix(self.namespace));
         out.put_u64(self.hash);
         out.extend_from_slice(&self.key);
         out
     }
 
     /// The name of the object with this engine key.
-    pub(crate) fn of_engine_key(space: Space, key: &[u8]) -> Option<Self> {
-        let (hash, rest) = key.get(space_prefix(space).len()..)?.split_first_chunk::<8>()?;
-        Some(Self { space, hash: u64::from_be_bytes(*hash), key: Bytes::copy_from_slice(rest) })
+    pub(crate) fn from_engine_key_in(namespace: Namespace, key: &[u8]) -> Option<Self> {
+        let (hash, rest) = key.get(namespace_prefix(namespace).len()..)?.split_first_chunk::<8>()?;
+        Some(Self { namespace, hash: u64::from_be_bytes(*hash), key: Bytes::copy_from_slice(rest) })
     }
 }
 
-impl Name {
-    /// The name of the object with this engine key. `None` if it is no object's.
-    pub(crate) fn of_key(key: &[u8]) -> Option<Self> {
-        let space = match *key.first()? {
-            DATA => Space::Data,
-            HINT => Space::Hint(u64::from_be_bytes(*key.get(1..)?.first_chunk()?)),
+impl RowKey {
+    /// The name of the object with this engine key. `Full` if it is no object's.
+    pub(crate) fn from_engine_key(key: &[u8]) -> Option<Self> {
+        let namespace = match *key.first()? {
+            TAG_DATA => Namespace::Data,
+            TAG_HINT => Namespace::Hint(u64::from_be_bytes(*key.get(1..)?.first_chunk()?)),
             _ => return None,
         };
-        Self::of_engine_key(space, key)
+        Self::from_engine_key_in(namespace, key)
     }
 }
 
 /// The prefix of all hints' keys, for any target.
 pub(crate) fn hint_prefix() -> [u8; 1] {
-    [HINT]
+    [TAG_HINT]
 }
 
 /// The hash in the key of a data row, or `behind` if the key comes after them.
-pub(crate) fn data_place(key: &[u8], behind: u64) -> u64 {
-    let is_data = key.first().is_none_or(|first| *first <= DATA);
-    if is_data { hash_of(key).unwrap_or(0) } else { behind }
+pub(crate) fn data_hash(key: &[u8], fallback: u64) -> u64 {
+    let is_data = key.first().is_none_or(|first| *first <= TAG_DATA);
+    if is_data { hash_of(key).unwrap_or(0) } else { fallback }
 }
 
 /// The hash in the key of an object. Its chunks have the same hash.
 fn hash_of(key: &[u8]) -> Option<u64> {
-    let skip = if key.first() == Some(&HINT) { 9 } else { 1 };
+    let skip = if key.first() == Some(&TAG_HINT) { 9 } else { 1 };
     key.get(skip..)?.first_chunk().map(|hash| u64::from_be_bytes(*hash))
 }
 
 pub(crate) fn partition_key(partition: PartitionId) -> Vec<u8> {
-    let mut out = vec![PARTITION];
+    let mut out = vec![TAG_PARTITION];
     out.put_u32(partition.prefix);
     out.put_u8(partition.depth);
     out
 }
 
 pub(crate) fn leaf_key(partition: PartitionId, number: u32) -> Vec<u8> {
-    let mut out = vec![LEAF];
+    let mut out = vec![TAG_LEAF];
     out.put_u32(partition.prefix);
     out.put_u8(partition.depth);
     out.put_u32(number);
@@ -125,46 +125,46 @@ pub(crate) fn leaf_key(partition: PartitionId, number: u32) -> Vec<u8> {
 }
 
 /// Parses the key of a partition's or leaf's row: the partition, and the leaf's number.
-pub(crate) fn split_partition_key(mut key: &[u8]) -> Option<(PartitionId, Option<u32>)> {
+pub(crate) fn parse_partition_key(mut key: &[u8]) -> Option<(PartitionId, Option<u32>)> {
     key = key.get(1..)?;
     let partition = PartitionId { prefix: key.try_get_u32().ok()?, depth: key.try_get_u8().ok()? };
-    let is_one = partition.depth <= gramme_ring::MAX_DEPTH && partition.prefix >> partition.depth == 0;
+    let is_valid = partition.depth <= gramme_ring::MAX_DEPTH && partition.prefix >> partition.depth == 0;
     let number = if key.is_empty() { None } else { Some(key.try_get_u32().ok()?) };
-    (is_one && key.is_empty()).then_some((partition, number))
+    (is_valid && key.is_empty()).then_some((partition, number))
 }
 
 /// The key of the row with the last checkpoint's sequence (u64 LE).
 pub(crate) fn checkpoint_key() -> Vec<u8> {
-    vec![CHECKPOINT]
+    vec![TAG_CHECKPOINT]
 }
 
 pub(crate) fn meta_key(name: &[u8]) -> Vec<u8> {
-    [&[META], name].concat()
+    [&[TAG_META], name].concat()
 }
 
 fn chunk_key(hash: u64, id: u64, number: u32) -> Vec<u8> {
     let mut out = Vec::with_capacity(21);
-    out.put_u8(CHUNKS);
+    out.put_u8(TAG_CHUNK);
     out.put_u64(hash);
     out.put_u64(id);
     out.put_u32(number);
     out
 }
 
-pub(crate) fn seal(key: &[u8], value: &[u8]) -> Vec<u8> {
+pub(crate) fn append_checksum(key: &[u8], value: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(4 + value.len());
     out.put_u32_le(checksum(key, value));
     out.extend_from_slice(value);
     out
 }
 
-pub(crate) fn unseal(key: &[u8], sealed: &Bytes) -> Result<Bytes, ReadError> {
+pub(crate) fn verify_checksum(key: &[u8], checksummed: &Bytes) -> Result<Bytes, ReadError> {
     let (expected, value) =
-        sealed.split_first_chunk::<4>().ok_or(ReadError::Damaged("it is shorter than its checksum"))?;
+        checksummed.split_first_chunk::<4>().ok_or(ReadError::Corrupt("it is shorter than its checksum"))?;
     if checksum(key, value) != u32::from_le_bytes(*expected) {
-        return Err(ReadError::Damaged("its checksum does not fit"));
+        return Err(ReadError::Corrupt("its checksum does not fit"));
     }
-    Ok(sealed.slice(4..))
+    Ok(checksummed.slice(4..))
 }
 
 fn checksum(key: &[u8], value: &[u8]) -> u32 {
@@ -176,33 +176,35 @@ fn checksum(key: &[u8], value: &[u8]) -> u32 {
 
 /// Adds the operations that store an object, in chunks if it is large. `id` must not have been used for this row before.
 pub(crate) fn put_data(name: &[u8], digest: Digest, value: &[u8], id: u64, ops: &mut Vec<EngineOp>) {
-    let mut head = Vec::with_capacity(17 + value.len().min(INLINE_BYTES));
-    head.put_u128_le(digest.0);
+    let mut header = Vec::with_capacity(17 + value.len().min(INLINE_BYTES));
+    header.put_u128_le(digest.0);
     if value.len() <= INLINE_BYTES {
-        head.put_u8(INLINE);
-        head.extend_from_slice(value);
+        header.put_u8(INLINE);
+        header.extend_from_slice(value);
     } else {
         let hash = hash_of(name).unwrap_or(0);
-        head.put_u8(CHUNKED);
-        head.put_u32_le(value.len() as u32);
-        head.put_u64_le(id);
-        for (number, chunk) in value.chunks(CHUNK).enumerate() {
+        header.put_u8(CHUNKED);
+        header.put_u32_le(value.len() as u32);
+        header.put_u64_le(id);
+        for (number, chunk) in value.chunks(CHUNK_BYTES).enumerate() {
             let key = chunk_key(hash, id, number as u32);
-            let sealed = seal(&key, chunk);
-            ops.push(EngineOp::Put(key, sealed));
+            let checksummed = append_checksum(&key, chunk);
+            ops.push(EngineOp::Put(key, checksummed));
         }
     }
-    let sealed = seal(name, &head);
-    ops.push(EngineOp::Put(name.to_vec(), sealed));
+    let checksummed = append_checksum(name, &header);
+    ops.push(EngineOp::Put(name.to_vec(), checksummed));
 }
 
 /// Adds the operations that remove the chunks of a stored object, if it has any.
-pub(crate) fn remove_chunks(name: &[u8], sealed_head: &Bytes, ops: &mut Vec<EngineOp>) {
+pub(crate) fn remove_chunks(name: &[u8], checksummed_header: &Bytes, ops: &mut Vec<EngineOp>) {
     // If the head is unreadable, its chunks stay. That costs space, but no data.
-    let Ok(head) = unseal(name, sealed_head) else { return };
-    let Ok(Head { place: Place::Chunked { length, id }, .. }) = split_head(head) else { return };
+    let Ok(header) = verify_checksum(name, checksummed_header) else { return };
+    let Ok(RowHeader { location: ValueLocation::Chunked { length, id }, .. }) = decode_header(header) else {
+        return;
+    };
     let Some(hash) = hash_of(name) else { return };
-    let keys = (0..length.div_ceil(CHUNK)).map(|number| chunk_key(hash, id, number as u32));
+    let keys = (0..length.div_ceil(CHUNK_BYTES)).map(|number| chunk_key(hash, id, number as u32));
     ops.extend(keys.map(EngineOp::Remove));
 }
 
@@ -212,22 +214,22 @@ pub(crate) const fn is_chunked(bytes: usize) -> bool {
 }
 
 /// Reads an object's digest, and whether the object is stored in chunks, without reading the object.
-pub(crate) fn read_head(name: &[u8], sealed_head: &Bytes) -> Result<(Digest, bool), ReadError> {
-    let Head { digest, place } = split_head(unseal(name, sealed_head)?)?;
-    Ok((digest, matches!(place, Place::Chunked { .. })))
+pub(crate) fn read_header(name: &[u8], checksummed_header: &Bytes) -> Result<(Digest, bool), ReadError> {
+    let RowHeader { digest, location } = decode_header(verify_checksum(name, checksummed_header)?)?;
+    Ok((digest, matches!(location, ValueLocation::Chunked { .. })))
 }
 
 /// Reads an object and its digest, including its chunks.
 pub(crate) fn get_data(
     engine: &dyn Engine,
     name: &[u8],
-    sealed_head: &Bytes,
+    checksummed_header: &Bytes,
 ) -> Result<(Digest, Bytes), ReadError> {
-    let Head { digest, place } = split_head(unseal(name, sealed_head)?)?;
-    match place {
-        Place::Inline(value) => Ok((digest, value)),
-        Place::Chunked { length, id } => {
-            let hash = hash_of(name).ok_or(ReadError::Damaged("its name is too short"))?;
+    let RowHeader { digest, location } = decode_header(verify_checksum(name, checksummed_header)?)?;
+    match location {
+        ValueLocation::Inline(value) => Ok((digest, value)),
+        ValueLocation::Chunked { length, id } => {
+            let hash = hash_of(name).ok_or(ReadError::Corrupt("its name is too short"))?;
             Ok((digest, collect_chunks(engine, hash, id, length)?))
         }
     }
@@ -235,36 +237,36 @@ pub(crate) fn get_data(
 
 fn collect_chunks(engine: &dyn Engine, hash: u64, id: u64, length: usize) -> Result<Bytes, ReadError> {
     let mut value = Vec::new();
-    for number in 0..length.div_ceil(CHUNK) {
+    for number in 0..length.div_ceil(CHUNK_BYTES) {
         let key = chunk_key(hash, id, number as u32);
-        let sealed = engine.get(&key)?.ok_or(ReadError::Damaged("a chunk of it is missing"))?;
-        value.extend_from_slice(&unseal(&key, &sealed)?);
+        let checksummed = engine.get(&key)?.ok_or(ReadError::Corrupt("a chunk of it is missing"))?;
+        value.extend_from_slice(&verify_checksum(&key, &checksummed)?);
     }
-    if value.len() == length { Ok(value.into()) } else { Err(ReadError::Damaged("its chunks do not add up")) }
+    if value.len() == length { Ok(value.into()) } else { Err(ReadError::Corrupt("its chunks do not add up")) }
 }
 
-struct Head {
+struct RowHeader {
     digest: Digest,
-    place: Place,
+    location: ValueLocation,
 }
 
-enum Place {
+enum ValueLocation {
     Inline(Bytes),
     Chunked { length: usize, id: u64 },
 }
 
-fn split_head(mut head: Bytes) -> Result<Head, ReadError> {
-    let damaged = |_| ReadError::Damaged("its head is too short");
-    let digest = Digest(head.try_get_u128_le().map_err(damaged)?);
-    let place = match head.try_get_u8().map_err(damaged)? {
-        INLINE => Place::Inline(head),
-        CHUNKED => Place::Chunked {
-            length: head.try_get_u32_le().map_err(damaged)? as usize,
-            id: head.try_get_u64_le().map_err(damaged)?,
+fn decode_header(mut header: Bytes) -> Result<RowHeader, ReadError> {
+    let corrupt = |_| ReadError::Corrupt("its head is too short");
+    let digest = Digest(header.try_get_u128_le().map_err(corrupt)?);
+    let location = match header.try_get_u8().map_err(corrupt)? {
+        INLINE => ValueLocation::Inline(header),
+        CHUNKED => ValueLocation::Chunked {
+            length: header.try_get_u32_le().map_err(corrupt)? as usize,
+            id: header.try_get_u64_le().map_err(corrupt)?,
         },
-        _ => return Err(ReadError::Damaged("its head is of an unknown kind")),
+        _ => return Err(ReadError::Corrupt("its head is of an unknown kind")),
     };
-    Ok(Head { digest, place })
+    Ok(RowHeader { digest, location })
 }
 
 /// The content of a partition's row: its total, its record and the notes after that.
@@ -272,9 +274,9 @@ pub(crate) fn encode_partition(state: &PartitionState) -> Vec<u8> {
     let mut out = Vec::new();
     out.extend_from_slice(&state.total.to_bytes());
     put_bytes(&mut out, &state.record);
-    out.put_u32_le(state.notes.len() as u32);
-    for note in &state.notes {
-        put_bytes(&mut out, note);
+    out.put_u32_le(state.deltas.len() as u32);
+    for delta in &state.deltas {
+        put_bytes(&mut out, delta);
     }
     out
 }
@@ -286,8 +288,8 @@ pub(crate) fn decode_partition(mut bytes: Bytes) -> Option<PartitionState> {
     if count > bytes.len() {
         return None;
     }
-    let notes = (0..count).map(|_| get_bytes(&mut bytes).ok()).collect::<Option<_>>()?;
-    Some(PartitionState { total, record, notes })
+    let deltas = (0..count).map(|_| get_bytes(&mut bytes).ok()).collect::<Option<_>>()?;
+    Some(PartitionState { total, record, deltas })
 }
 
 /// Decodes the content of a leaf's row.

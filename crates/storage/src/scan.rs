@@ -7,10 +7,10 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use crate::batch::{Name, Space};
-use crate::engine::end_of;
+use crate::batch::{Namespace, RowKey};
+use crate::engine::prefix_end;
 use crate::error::ReadError;
-use crate::object_map::Pending;
+use crate::object_map::BufferedRow;
 use crate::rows;
 use crate::shared::Shared;
 
@@ -20,7 +20,7 @@ const PAGE_BYTES: usize = 4 << 20;
 /// The rows of a space whose hashes are between `first` and `last`, both included.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Range {
-    pub space: Space,
+    pub namespace: Namespace,
     pub first: u64,
     pub last: u64,
     /// Only rows of the hash `first` whose keys begin like this, unless it is empty.
@@ -28,24 +28,24 @@ pub struct Range {
     /// Whether the last row comes first.
     pub is_reversed: bool,
     /// Only rows that come after this one.
-    pub after: Option<Name>,
+    pub after: Option<RowKey>,
 }
 
 impl Range {
     /// All rows between two hashes, in ascending order.
     #[must_use]
-    pub const fn new(space: Space, first: u64, last: u64) -> Self {
-        Self { space, first, last, prefix: Bytes::new(), is_reversed: false, after: None }
+    pub const fn new(namespace: Namespace, first: u64, last: u64) -> Self {
+        Self { namespace, first, last, prefix: Bytes::new(), is_reversed: false, after: None }
     }
 
     /// The least name within it, and the least name of its space beyond it, if there is one.
-    fn bounds(&self) -> (Name, Option<Name>) {
-        let name = |hash, key| Name { space: self.space, hash, key };
+    fn bounds(&self) -> (RowKey, Option<RowKey>) {
+        let name = |hash, key| RowKey { namespace: self.namespace, hash, key };
         let (from, last) = (
             name(self.first, self.prefix.clone()),
             if self.prefix.is_empty() { self.last } else { self.first },
         );
-        let to = end_of(&self.prefix).map(|end| name(last, end.into()));
+        let to = prefix_end(&self.prefix).map(|end| name(last, end.into()));
         let to = to.or_else(|| Some(name(last.checked_add(1)?, Bytes::new())));
         match &self.after {
             None => (from, to),
@@ -58,14 +58,14 @@ impl Range {
 /// A page of rows, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page {
-    pub rows: Vec<(Name, Bytes)>,
+    pub rows: Vec<(RowKey, Bytes)>,
     /// The last row that was read, if there may be more. The next page begins after it.
-    pub next: Option<Name>,
+    pub next: Option<RowKey>,
 }
 
-enum Found {
-    Pending(Pending),
-    Head(Vec<u8>, Bytes),
+enum ScanEntry {
+    Buffered(BufferedRow),
+    Header(Vec<u8>, Bytes),
 }
 
 /// Looks at `limit` rows at most, removed ones included. Each source gives one more, which shows whether the page is the last.
@@ -74,43 +74,47 @@ pub(crate) fn page(shared: &Shared, range: &Range, limit: usize) -> Result<Page,
     if to.as_ref().is_some_and(|to| *to <= from) {
         return Ok(Page::default());
     }
-    let next_space = match range.space {
-        Space::Data => Some(0),
-        Space::Hint(target) => target.checked_add(1),
+    let next_namespace = match range.namespace {
+        Namespace::Data => Some(0),
+        Namespace::Hint(target) => target.checked_add(1),
     };
-    let beyond =
-        to.clone().or_else(|| Some(Name { space: Space::Hint(next_space?), hash: 0, key: Bytes::new() }));
+    let beyond = to
+        .clone()
+        .or_else(|| Some(RowKey { namespace: Namespace::Hint(next_namespace?), hash: 0, key: Bytes::new() }));
     let names = (Bound::Included(&from), beyond.as_ref().map_or(Bound::Unbounded, Bound::Excluded));
-    let pending = shared.buffer().objects_within(names, range.is_reversed, limit + 1);
+    let pending = shared.buffer().objects_in_range(names, range.is_reversed, limit + 1);
     let mut rows: Vec<_> =
-        pending.into_iter().map(|(name, pending)| (name, Found::Pending(pending))).collect();
+        pending.into_iter().map(|(name, pending)| (name, ScanEntry::Buffered(pending))).collect();
     let buffered = rows.len();
-    let mut visit = |key: &[u8], head| {
+    let mut visit = |key: &[u8], header| {
         rows.extend(
-            Name::of_engine_key(range.space, key).map(|name| (name, Found::Head(key.to_vec(), head))),
+            RowKey::from_engine_key_in(range.namespace, key)
+                .map(|name| (name, ScanEntry::Header(key.to_vec(), header))),
         );
         rows.len() - buffered <= limit
     };
-    let end =
-        to.map(|to| to.engine_key()).or_else(|| end_of(&rows::space_prefix(range.space))).unwrap_or_default();
+    let end = to
+        .map(|to| to.engine_key())
+        .or_else(|| prefix_end(&rows::namespace_prefix(range.namespace)))
+        .unwrap_or_default();
     match range.is_reversed {
-        true => shared.engine().range_back(&from.engine_key(), &end, &mut visit)?,
+        true => shared.engine().range_rev(&from.engine_key(), &end, &mut visit)?,
         false => shared.engine().range(&from.engine_key(), Some(&end), &mut visit)?,
     }
     // The sort is stable, so the newest row of each name stays.
     rows.sort_by(|(one, _), (other, _)| if range.is_reversed { other.cmp(one) } else { one.cmp(other) });
     rows.dedup_by(|(one, _), (other, _)| one == other);
     let (mut page, mut bytes, mut last) = (Page::default(), 0, None);
-    for (looked_at, (name, found)) in rows.into_iter().enumerate() {
-        if looked_at == limit || bytes >= if range.prefix.is_empty() { PAGE_BYTES } else { PAGE_BYTES / 4 } {
+    for (index, (name, entry)) in rows.into_iter().enumerate() {
+        if index == limit || bytes >= if range.prefix.is_empty() { PAGE_BYTES } else { PAGE_BYTES / 4 } {
             page.next = last;
             break;
         }
         last = Some(name.clone());
-        let object = match found {
-            Found::Pending(Pending::Data { value, .. }) => value,
-            Found::Pending(Pending::Removed) => continue,
-            Found::Head(key, head) => match read_row(shared, &name, &key, &head)? {
+        let object = match entry {
+            ScanEntry::Buffered(BufferedRow::Data { value, .. }) => value,
+            ScanEntry::Buffered(BufferedRow::Removed) => continue,
+            ScanEntry::Header(key, header) => match read_row(shared, &name, &key, &header)? {
                 Some(object) => object,
                 None => continue,
             },
@@ -121,24 +125,24 @@ pub(crate) fn page(shared: &Shared, range: &Range, limit: usize) -> Result<Page,
     Ok(page)
 }
 
-/// Reads the object of a row from its head. Returns `None` if the row was removed in the meantime.
-fn read_row(shared: &Shared, name: &Name, key: &[u8], head: &Bytes) -> Result<Option<Bytes>, ReadError> {
+/// Reads the object of a row from its head. Returns `Full` if the row was removed in the meantime.
+fn read_row(shared: &Shared, name: &RowKey, key: &[u8], header: &Bytes) -> Result<Option<Bytes>, ReadError> {
     let engine = shared.engine();
-    match rows::get_data(engine.as_ref(), key, head) {
+    match rows::get_data(engine.as_ref(), key, header) {
         Ok((_, object)) => Ok(Some(object)),
         // A checkpoint has replaced the row in the meantime, so read it again.
-        Err(_) if engine.get(key)?.as_ref() != Some(head) => reread(shared, name, key),
+        Err(_) if engine.get(key)?.as_ref() != Some(header) => reread(shared, name, key),
         Err(error) => Err(error),
     }
 }
 
-fn reread(shared: &Shared, name: &Name, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
-    if let crate::buffer::Known::Value(value) = shared.buffer().get(name) {
+fn reread(shared: &Shared, name: &RowKey, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
+    if let crate::buffer::BufferLookup::Hit(value) = shared.buffer().get(name) {
         return Ok(Some(value));
     }
     let engine = shared.engine();
     match engine.get(key)? {
-        Some(head) => Ok(Some(rows::get_data(engine.as_ref(), key, &head)?.1)),
+        Some(header) => Ok(Some(rows::get_data(engine.as_ref(), key, &header)?.1)),
         None => Ok(None),
     }
 }

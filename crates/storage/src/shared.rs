@@ -6,13 +6,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use crate::buffer::Buffer;
+use crate::corruption_marker::CorruptionMarker;
 use crate::directory::Directory;
 use crate::engine::{Engine, EngineError};
 use crate::error::CommitError;
+use crate::events::{CommitEvent, Hooks};
 use crate::options::Options;
-use crate::events::{Commit, Hooks};
 use crate::stats::Counters;
-use crate::corruption_marker::Verdict;
 
 #[derive(Debug)]
 pub(crate) struct Shared {
@@ -31,14 +31,14 @@ pub(crate) struct Shared {
     /// Set when the disk has failed. The store then refuses all batches.
     failed: AtomicBool,
     /// When this opening has read everything, because something was damaged.
-    pub(crate) searched: Option<Instant>,
+    pub(crate) verified_at: Option<Instant>,
     /// Set when something in the store was found damaged.
-    is_damaged: AtomicBool,
+    is_corrupt: AtomicBool,
     has_engine_failed: AtomicBool,
     /// Since when the checkpointer waits for the engine.
-    waiting: Mutex<Option<Instant>>,
+    engine_call_started_at: Mutex<Option<Instant>>,
     /// Set while checkpoints are suspended for lack of disk space.
-    pub(crate) cramped: AtomicBool,
+    pub(crate) checkpoints_suspended: AtomicBool,
     /// The disk space that the engine's next own work may need.
     pub(crate) merge_bytes: AtomicU64,
     /// This must be the last field: the lock must outlive the engine, which writes when it is dropped.
@@ -55,7 +55,7 @@ impl Shared {
         hooks: Hooks,
     ) -> Self {
         Self {
-            searched: directory.verdict().map(|_| Instant::now()),
+            verified_at: directory.read_corruption_marker().map(|_| Instant::now()),
             options,
             store_id,
             engine: RwLock::new(engine),
@@ -66,10 +66,10 @@ impl Shared {
             replay_bytes_left: AtomicU64::new(0),
             stored_bytes: AtomicU64::new(u64::MAX),
             failed: AtomicBool::new(false),
-            is_damaged: AtomicBool::new(false),
+            is_corrupt: AtomicBool::new(false),
             has_engine_failed: AtomicBool::new(false),
-            waiting: Mutex::new(None),
-            cramped: AtomicBool::new(false),
+            engine_call_started_at: Mutex::new(None),
+            checkpoints_suspended: AtomicBool::new(false),
             merge_bytes: AtomicU64::new(0),
             directory,
         }
@@ -96,11 +96,11 @@ impl Shared {
 
     /// Whether enough has changed for a checkpoint. Overwritten keys fill the log, and not the buffer.
     pub(crate) fn is_checkpoint_due(&self) -> bool {
-        const LOG: u64 = 4;
-        let (most, buffer) = (self.options.checkpoint_bytes, self.buffer());
-        let is_large = buffer.active_bytes() > most || buffer.bytes() > self.options.buffer_bytes;
+        const LOG_GROWTH_FACTOR: u64 = 4;
+        let (threshold, buffer) = (self.options.checkpoint_bytes, self.buffer());
+        let is_large = buffer.active_bytes() > threshold || buffer.bytes() > self.options.buffer_bytes;
         let left = self.replay_bytes_left.load(Ordering::Relaxed);
-        is_large || self.replay_bytes.load(Ordering::Relaxed) > left + LOG * most
+        is_large || self.replay_bytes.load(Ordering::Relaxed) > left + LOG_GROWTH_FACTOR * threshold
     }
 
     pub(crate) fn has_failed(&self) -> bool {
@@ -109,29 +109,32 @@ impl Shared {
 
     /// Something in the store cannot be read. The next opening looks for all that is damaged. If that cannot be written down,
     /// the next opening would find nothing, so it is noted when the damage is met again.
-    pub(crate) fn note_damage(&self, error: &dyn fmt::Display, copies: bool) {
-        if self.is_damaged() {
+    pub(crate) fn mark_corrupt(&self, error: &dyn fmt::Display, needs_rebuild: bool) {
+        if self.is_corrupt() {
             return;
         }
         tracing::error!(%error, "the store is damaged");
-        let mut verdict = self.directory.verdict().unwrap_or_else(|| Verdict::of(&error.to_string()));
-        verdict.copies |= copies;
-        match self.directory.judge(&verdict) {
-            Ok(()) => self.is_damaged.store(true, Ordering::Release),
+        let mut marker = self
+            .directory
+            .read_corruption_marker()
+            .unwrap_or_else(|| CorruptionMarker::new(&error.to_string()));
+        marker.needs_rebuild |= needs_rebuild;
+        match self.directory.write_corruption_marker(&marker) {
+            Ok(()) => self.is_corrupt.store(true, Ordering::Release),
             Err(error) => tracing::error!(%error, "cannot write down that the store is damaged"),
         }
     }
 
-    pub(crate) fn is_damaged(&self) -> bool {
-        self.is_damaged.load(Ordering::Acquire)
+    pub(crate) fn is_corrupt(&self) -> bool {
+        self.is_corrupt.load(Ordering::Acquire)
     }
 
     /// Calls an engine from the checkpointer's thread, so that an endless call is noticed.
-    pub(crate) fn wait_for<T>(
+    pub(crate) fn call_engine<T>(
         &self,
         call: impl FnOnce() -> Result<T, EngineError>,
     ) -> Result<T, EngineError> {
-        let set = |since| *self.waiting.lock().unwrap_or_else(PoisonError::into_inner) = since;
+        let set = |since| *self.engine_call_started_at.lock().unwrap_or_else(PoisonError::into_inner) = since;
         set(Some(Instant::now()));
         let result = call();
         set(None);
@@ -139,13 +142,13 @@ impl Shared {
     }
 
     /// How long the checkpointer has waited for the engine's present call.
-    pub(crate) fn waited(&self) -> Duration {
-        let since = *self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(crate) fn engine_call_elapsed(&self) -> Duration {
+        let since = *self.engine_call_started_at.lock().unwrap_or_else(PoisonError::into_inner);
         since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// The engine has failed, perhaps for good. The log has everything, so opening the store again cures it.
-    pub(crate) fn note_engine_failed(&self) {
+    pub(crate) fn mark_engine_failed(&self) {
         self.has_engine_failed.store(true, Ordering::Release);
     }
 
@@ -161,14 +164,14 @@ impl Shared {
 
 /// Reports a failure of the store if its thread panics. Otherwise, waiting for a commit would never end, and the node would
 /// look healthy.
-pub(crate) struct Watch(pub(crate) Arc<Shared>);
+pub(crate) struct PanicGuard(pub(crate) Arc<Shared>);
 
-impl Drop for Watch {
+impl Drop for PanicGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.0.set_failed();
             let through = self.0.buffer().sequence;
-            let failed = Commit::Failed { from: through + 1, through, error: CommitError::Panicked };
+            let failed = CommitEvent::Failed { from: through + 1, through, error: CommitError::Panicked };
             (self.0.hooks.on_commit)(failed);
         }
     }

@@ -47,7 +47,7 @@ pub(crate) struct Counters {
     pub(crate) checkpoints: AtomicU64,
     pub(crate) engine_rows: AtomicU64,
     pub(crate) engine_bytes: AtomicU64,
-    pub(crate) compactions: AtomicU64,
+    pub(crate) defrags: AtomicU64,
 }
 
 pub(crate) fn add(counter: &AtomicU64, amount: u64) {

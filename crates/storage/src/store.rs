@@ -9,31 +9,31 @@ use std::time::Duration;
 use bytes::Bytes;
 use gramme_log::raw::LogWriter;
 
-use crate::batch::{Batch, Name};
-use crate::buffer::Known;
+use crate::batch::{RowKey, WriteBatch};
+use crate::buffer::BufferLookup;
 use crate::checkpoint::Checkpointer;
-use crate::commands::{Command, Request};
+use crate::commands::{CheckpointRequest, CommitterCommand};
 use crate::committer::Committer;
 use crate::error::{OpenError, ReadError};
-use crate::events::Room;
+use crate::events::DiskPressure;
 use crate::rows;
 use crate::scan::{self, Page};
-use crate::shared::{Shared, Watch};
+use crate::shared::{PanicGuard, Shared};
 use crate::stats::{Stats, read};
 
 /// How long the engine may take for one call.
-const PATIENCE: Duration = Duration::from_secs(300);
+const ENGINE_CALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// Another search finds nothing more for this long.
-const AGAIN: Duration = Duration::from_secs(3_600);
+const MIN_VERIFY_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// Why a store must be opened again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Ailment {
+pub enum ReopenReason {
     /// The next opening finds out what is missing.
     #[error("a part of its store is damaged")]
-    Damaged,
+    Corrupt,
     #[error("its storage engine has failed, or has hung for five minutes")]
-    Stuck,
+    EngineFailed,
 }
 
 /// An open store, which can be used from any thread. [`Store::close`] writes a checkpoint first; dropping the store does
@@ -42,14 +42,14 @@ pub enum Ailment {
 pub struct Store {
     shared: Arc<Shared>,
     submissions: Mutex<Submissions>,
-    checkpoints: Sender<Request>,
+    checkpoints: Sender<CheckpointRequest>,
     threads: Vec<JoinHandle<()>>,
 }
 
 #[derive(Debug)]
 struct Submissions {
     next: u64,
-    commands: Sender<Command>,
+    commands: Sender<CommitterCommand>,
 }
 
 impl Store {
@@ -65,13 +65,14 @@ impl Store {
         let spawn = |name: &str, run: Box<dyn FnOnce() + Send>| {
             std::thread::Builder::new().name(name.to_owned()).spawn(run).map_err(OpenError::io(&path))
         };
-        let (commit_watch, checkpoint_watch) = (Watch(Arc::clone(&shared)), Watch(Arc::clone(&shared)));
+        let (commit_guard, checkpoint_guard) =
+            (PanicGuard(Arc::clone(&shared)), PanicGuard(Arc::clone(&shared)));
         let commit = move || {
-            let _watch = commit_watch;
+            let _guard = commit_guard;
             committer.run(&command_queue);
         };
         let checkpoint = move || {
-            let _watch = checkpoint_watch;
+            let _guard = checkpoint_guard;
             checkpointer.run(&checkpoint_queue);
         };
         let threads = vec![spawn("commit", Box::new(commit))?, spawn("checkpoint", Box::new(checkpoint))?];
@@ -81,23 +82,23 @@ impl Store {
 
     /// Submits a batch and returns its sequence. Batches are committed in this order, and [`Hooks::on_commit`](crate::Hooks::on_commit) receives the
     /// results. With `sync`, the log is synced immediately, otherwise within a second.
-    pub fn submit(&self, batch: Batch, sync: bool) -> u64 {
+    pub fn submit(&self, batch: WriteBatch, sync: bool) -> u64 {
         let mut submissions = self.submissions.lock().unwrap_or_else(PoisonError::into_inner);
         let sequence = submissions.next;
         submissions.next += 1;
         // The committer ends only after it has reported a failure.
-        let _ = submissions.commands.send(Command::Submit { sequence, batch, sync });
+        let _ = submissions.commands.send(CommitterCommand::Submit { sequence, batch, sync });
         sequence
     }
 
     /// The object of a key as of the last committed batch, if this is known without asking the engine: if it is in the
     /// object buffer, or certainly does not exist. Never waits for the disk.
     #[must_use]
-    pub fn get_buffered(&self, name: &Name) -> Option<Option<Bytes>> {
+    pub fn get_buffered(&self, name: &RowKey) -> Option<Option<Bytes>> {
         match self.shared.buffer().get(name) {
-            Known::Value(value) => Some(Some(value)),
-            Known::Absent => Some(None),
-            Known::AskEngine => None,
+            BufferLookup::Hit(value) => Some(Some(value)),
+            BufferLookup::Absent => Some(None),
+            BufferLookup::Miss => None,
         }
     }
 
@@ -105,25 +106,25 @@ impl Store {
     ///
     /// # Errors
     /// [`ReadError`], which does not mean that the object does not exist.
-    pub fn get(&self, name: &Name) -> Result<Option<Bytes>, ReadError> {
-        self.read(|| self.look_up(name))
+    pub fn get(&self, name: &RowKey) -> Result<Option<Bytes>, ReadError> {
+        self.read_with_retry(|| self.lookup(name))
     }
 
-    fn look_up(&self, name: &Name) -> Result<Option<Bytes>, ReadError> {
-        if let Some(known) = self.get_buffered(name) {
-            return Ok(known);
+    fn lookup(&self, name: &RowKey) -> Result<Option<Bytes>, ReadError> {
+        if let Some(buffered) = self.get_buffered(name) {
+            return Ok(buffered);
         }
         let (engine, key) = (self.shared.engine(), name.engine_key());
         let engine = engine.as_ref();
-        let Some(head) = engine.get(&key)? else {
+        let Some(header) = engine.get(&key)? else {
             // A checkpoint may just have removed it, or the filter had a false positive.
             return Ok(self.get_buffered(name).flatten());
         };
-        match rows::get_data(engine, &key, &head) {
+        match rows::get_data(engine, &key, &header) {
             Ok((_, value)) => Ok(Some(value)),
             // A checkpoint may have replaced the object after its head was read. Then the new object is complete, because a
             // checkpoint writes a row and its chunks together.
-            Err(_) if engine.get(&key)?.as_ref() != Some(&head) => self.look_up(name),
+            Err(_) if engine.get(&key)?.as_ref() != Some(&header) => self.lookup(name),
             Err(error) => Err(error),
         }
     }
@@ -134,39 +135,39 @@ impl Store {
     /// # Errors
     /// [`ReadError`]. Then no rows are returned.
     pub fn scan(&self, range: &scan::Range, limit: usize) -> Result<Page, ReadError> {
-        self.read(|| scan::page(&self.shared, range, limit))
+        self.read_with_retry(|| scan::page(&self.shared, range, limit))
     }
 
     /// Reads twice before it believes that something is damaged.
-    fn read<T>(&self, read: impl Fn() -> Result<T, ReadError>) -> Result<T, ReadError> {
-        let result = read().or_else(|error| if error.is_damage() { read() } else { Err(error) });
+    fn read_with_retry<T>(&self, read: impl Fn() -> Result<T, ReadError>) -> Result<T, ReadError> {
+        let result = read().or_else(|error| if error.is_corruption() { read() } else { Err(error) });
         if let Err(error) = result.as_ref()
-            && error.is_damage()
+            && error.is_corruption()
         {
-            self.shared.note_damage(error, matches!(error, ReadError::Engine(_)));
+            self.shared.mark_corrupt(error, matches!(error, ReadError::Engine(_)));
         }
         result
     }
 
     /// The owner has found that something is wrong with its rows. The next opening looks for what is damaged. If this one has
     /// done so, another would find no more.
-    pub fn note_damage(&self, what: &str) {
-        if self.shared.searched.is_some_and(|searched| searched.elapsed() < AGAIN) {
-            tracing::error!(what, "but nothing is damaged in the store; please report this");
+    pub fn report_corruption(&self, reason: &str) {
+        if self.shared.verified_at.is_some_and(|verified_at| verified_at.elapsed() < MIN_VERIFY_INTERVAL) {
+            tracing::error!(reason, "but nothing is damaged in the store; please report this");
         } else {
-            self.shared.note_damage(&what, false);
+            self.shared.mark_corrupt(&reason, false);
         }
     }
 
     /// Why the store must be opened again, if it must.
     #[must_use]
-    pub fn ailment(&self) -> Option<Ailment> {
+    pub fn reopen_reason(&self) -> Option<ReopenReason> {
         // The rows may have to be copied.
         let needed = self.shared.counters.engine_bytes.load(Ordering::Relaxed);
-        if self.shared.waited() > PATIENCE || self.shared.has_engine_failed() {
-            Some(Ailment::Stuck)
-        } else if self.shared.is_damaged() && !self.shared.directory.is_nearly_full(needed) {
-            Some(Ailment::Damaged)
+        if self.shared.engine_call_elapsed() > ENGINE_CALL_TIMEOUT || self.shared.has_engine_failed() {
+            Some(ReopenReason::EngineFailed)
+        } else if self.shared.is_corrupt() && !self.shared.directory.is_nearly_full(needed) {
+            Some(ReopenReason::Corrupt)
         } else {
             None
         }
@@ -174,16 +175,16 @@ impl Store {
 
     /// What was damaged at the opening is recorded in the batches that were submitted since. If one of them was refused, the next
     /// opening reports the damage again.
-    pub fn settle(&self) {
-        if self.shared.searched.is_none() {
+    pub fn clear_corruption_marker(&self) {
+        if self.shared.verified_at.is_none() {
             return;
         }
         self.checkpoint();
         let submitted = self.submissions.lock().unwrap_or_else(PoisonError::into_inner).next - 1;
         let is_recorded = self.shared.buffer().sequence >= submitted && !self.shared.has_failed();
         if is_recorded
-            && !self.shared.is_damaged()
-            && let Err(error) = self.shared.directory.trust()
+            && !self.shared.is_corrupt()
+            && let Err(error) = self.shared.directory.clear_corruption_marker()
         {
             tracing::warn!(%error, "the next start will look for damage once more");
         }
@@ -192,7 +193,7 @@ impl Store {
     /// Writes a checkpoint now. Returns when it is complete or the store has failed.
     pub fn checkpoint(&self) {
         let (done, wait) = mpsc::channel();
-        if self.checkpoints.send(Request::Now(done)).is_ok() {
+        if self.checkpoints.send(CheckpointRequest::Now(done)).is_ok() {
             let _ = wait.recv();
         }
     }
@@ -205,11 +206,16 @@ impl Store {
 
     fn stop(&mut self) {
         // Stop the checkpointer first, because it sends requests to the committer.
-        let _ = self.checkpoints.send(Request::Stop);
+        let _ = self.checkpoints.send(CheckpointRequest::Stop);
         if let Some(checkpointer) = self.threads.pop() {
             let _ = checkpointer.join();
         }
-        let _ = self.submissions.lock().unwrap_or_else(PoisonError::into_inner).commands.send(Command::Stop);
+        let _ = self
+            .submissions
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .commands
+            .send(CommitterCommand::Stop);
         for thread in self.threads.drain(..) {
             let _ = thread.join();
         }
@@ -217,25 +223,25 @@ impl Store {
 
     /// What the free disk space allows, with enough left for a checkpoint of the buffer.
     #[must_use]
-    pub fn room(&self) -> Room {
+    pub fn disk_pressure(&self) -> DiskPressure {
         let buffered = self.shared.buffer().bytes();
         let needed = 2 * buffered;
         let minimum = self.shared.options.min_free_bytes;
         let is_short_of = |bytes: u64| self.shared.directory.is_nearly_full(bytes.saturating_add(needed));
         // Without checkpoints, the buffer is all that is left.
-        let is_cramped = self.shared.cramped.load(Ordering::Acquire);
-        if is_short_of(minimum / 2) || is_cramped && buffered > self.shared.options.buffer_bytes {
-            Room::None
-        } else if is_short_of(minimum) || is_cramped && 2 * buffered > self.shared.options.buffer_bytes {
-            Room::Low
+        let is_suspended = self.shared.checkpoints_suspended.load(Ordering::Acquire);
+        if is_short_of(minimum / 2) || is_suspended && buffered > self.shared.options.buffer_bytes {
+            DiskPressure::Full
+        } else if is_short_of(minimum) || is_suspended && 2 * buffered > self.shared.options.buffer_bytes {
+            DiskPressure::Low
         } else {
-            Room::Enough
+            DiskPressure::Normal
         }
     }
 
     /// Tells the store the total size of its objects, as their owner counts it. The store compacts its engine if that uses
     /// far more disk space. Without this call, it never does.
-    pub fn note_stored(&self, bytes: u64) {
+    pub fn set_stored_bytes(&self, bytes: u64) {
         self.shared.stored_bytes.store(bytes, Ordering::Relaxed);
     }
 
@@ -248,8 +254,9 @@ impl Store {
     /// The store's current metrics.
     #[must_use]
     pub fn stats(&self) -> Stats {
-        let disk_full = u64::from(self.room() != Room::Enough);
-        let (counters, space) = (&self.shared.counters, self.shared.directory.space().unwrap_or_default());
+        let disk_full = u64::from(self.disk_pressure() != DiskPressure::Normal);
+        let (counters, disk_space) =
+            (&self.shared.counters, self.shared.directory.disk_space().unwrap_or_default());
         Stats {
             log_batches: read(&counters.batches),
             log_writes: read(&counters.log_writes),
@@ -260,10 +267,10 @@ impl Store {
             buffer_bytes: self.shared.buffer().bytes(),
             replay_bytes: read(&self.shared.replay_bytes),
             disk_full,
-            disk_free_bytes: space.0,
-            disk_bytes: space.1,
+            disk_free_bytes: disk_space.0,
+            disk_bytes: disk_space.1,
             engine_bytes: read(&counters.engine_bytes),
-            compactions: read(&counters.compactions),
+            compactions: read(&counters.defrags),
         }
     }
 }

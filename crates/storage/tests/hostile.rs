@@ -15,63 +15,67 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use common::{Bench, Watch, copy, files_below, frames_end, name};
+use common::{CommitWatcher, TestStore, copy_dir, files_below, frames_end, name};
 use gramme_storage::{EngineKind, Options, Store};
 
-type Expected = BTreeMap<Bytes, (u64, Bytes)>;
+type ExpectedContents = BTreeMap<Bytes, (u64, Bytes)>;
 
 /// A store with data in every file: chunks, replaced and removed rows, a checkpoint, and a log after it.
-fn filled(engine: EngineKind) -> Bench {
-    let mut bench = Bench::new(engine);
+fn populated_store(engine: EngineKind) -> TestStore {
+    let mut fixture = TestStore::new(engine);
     for round in 0..3 {
         for key in 0..20 {
-            bench.put(&format!("key-{key}"), 300 + round * 40, true);
+            fixture.put(&format!("key-{key}"), 300 + round * 40, true);
         }
-        bench.put("large", 150_000, true);
-        bench.put(&format!("gone-{round}"), 50, true);
-        bench.remove(&format!("gone-{round}"));
+        fixture.put("large", 150_000, true);
+        fixture.put(&format!("gone-{round}"), 50, true);
+        fixture.remove(&format!("gone-{round}"));
         if round < 2 {
-            bench.close_and_open();
+            fixture.close_and_open();
         }
     }
     // The newest segment must contain data too.
-    (0..10).for_each(|key| bench.put(&format!("key-{key}"), 600, true));
-    bench
+    (0..10).for_each(|key| fixture.put(&format!("key-{key}"), 600, true));
+    fixture
 }
 
 /// The result of opening `directory`.
 #[derive(Debug, PartialEq, Eq)]
 enum Outcome {
-    Refused,
-    Damaged,
-    Whole,
+    Rejected,
+    Corrupt,
+    Intact,
     /// The store reports no damage, but lacks some of the last writes.
-    Shorter,
+    TailLost,
     /// The store reports no damage, but its data is wrong.
-    Silent(String),
+    SilentCorruption(String),
 }
 
-fn open(directory: &Path, options: Options, expected: &Expected) -> Outcome {
-    let watch = Watch::default();
-    let opened = catch_unwind(AssertUnwindSafe(|| Store::open(directory, options, watch.hooks(|_| ()))));
+fn open(directory: &Path, options: Options, expected: &ExpectedContents) -> Outcome {
+    let watcher = CommitWatcher::default();
+    let opened = catch_unwind(AssertUnwindSafe(|| Store::open(directory, options, watcher.hooks(|_| ()))));
     match opened {
-        Err(_) => Outcome::Silent("it panicked".to_owned()),
-        Ok(Err(_)) => Outcome::Refused,
-        Ok(Ok(opened)) if !opened.damaged.is_empty() || opened.is_lost => {
-            opened.store.settle();
+        Err(_) => Outcome::SilentCorruption("it panicked".to_owned()),
+        Ok(Err(_)) => Outcome::Rejected,
+        Ok(Ok(opened)) if !opened.corrupt_partitions.is_empty() || opened.lost_metadata => {
+            opened.store.clear_corruption_marker();
             // Each row that is left is a right one, if not always the newest.
             for (key, (hash, value)) in expected {
                 match opened.store.get(&name(*hash, key)) {
                     Ok(stored) if stored.as_ref().is_none_or(|stored| stored.len() <= value.len()) => {}
-                    result => return Outcome::Silent(format!("after damage, {key:?} is {result:?}")),
+                    result => {
+                        return Outcome::SilentCorruption(format!("after damage, {key:?} is {result:?}"));
+                    }
                 }
             }
             opened.store.close();
-            match Store::open(directory, options, Watch::default().hooks(|_| ())) {
-                Ok(again) if again.damaged.is_empty() && !again.is_lost => Outcome::Damaged,
-                again => Outcome::Silent(format!(
+            match Store::open(directory, options, CommitWatcher::default().hooks(|_| ())) {
+                Ok(reopened) if reopened.corrupt_partitions.is_empty() && !reopened.lost_metadata => {
+                    Outcome::Corrupt
+                }
+                reopened => Outcome::SilentCorruption(format!(
                     "it is damaged for ever: {:?}",
-                    again.map(|again| (again.is_lost, again.damaged))
+                    reopened.map(|reopened| (reopened.lost_metadata, reopened.corrupt_partitions))
                 )),
             }
         }
@@ -79,16 +83,19 @@ fn open(directory: &Path, options: Options, expected: &Expected) -> Outcome {
     }
 }
 
-fn compare(store: &Store, expected: &Expected) -> Outcome {
-    let mut outcome = Outcome::Whole;
+fn compare(store: &Store, expected: &ExpectedContents) -> Outcome {
+    let mut outcome = Outcome::Intact;
     for (key, (hash, value)) in expected {
         match store.get(&name(*hash, key)) {
-            Err(_) if store.ailment().is_some() => return Outcome::Damaged,
+            Err(_) if store.reopen_reason().is_some() => return Outcome::Corrupt,
             Ok(Some(stored)) if stored == *value => {}
             stored => {
                 let older = matches!(&stored, Ok(stored) if stored.as_ref().is_none_or(|stored| stored.len() < value.len()));
-                outcome =
-                    if older { Outcome::Shorter } else { Outcome::Silent(format!("{key:?} is {stored:?}")) };
+                outcome = if older {
+                    Outcome::TailLost
+                } else {
+                    Outcome::SilentCorruption(format!("{key:?} is {stored:?}"))
+                };
             }
         }
     }
@@ -96,28 +103,34 @@ fn compare(store: &Store, expected: &Expected) -> Outcome {
 }
 
 /// Different ways to damage a file, each with the remaining bytes, if the file is left.
-fn damages(whole: &[u8]) -> Vec<(String, Option<Vec<u8>>)> {
-    let mut damages = vec![("removed".to_owned(), None)];
+fn corruptions(original_bytes: &[u8]) -> Vec<(String, Option<Vec<u8>>)> {
+    let mut variants = vec![("removed".to_owned(), None)];
     // Zeros at the end of the log contain no data that could be damaged.
-    let length = if whole.starts_with(b"GRMLOG") { frames_end(whole) } else { whole.len() };
-    for cut in [0, 1, length / 4, length / 2, length.saturating_sub(4_096), length.saturating_sub(1)] {
-        if cut < length {
-            damages.push((format!("cut to {cut} of {length} bytes"), Some(whole[..cut].to_vec())));
+    let length =
+        if original_bytes.starts_with(b"GRMLOG") { frames_end(original_bytes) } else { original_bytes.len() };
+    for truncated_len in
+        [0, 1, length / 4, length / 2, length.saturating_sub(4_096), length.saturating_sub(1)]
+    {
+        if truncated_len < length {
+            variants.push((
+                format!("cut to {truncated_len} of {length} bytes"),
+                Some(original_bytes[..truncated_len].to_vec()),
+            ));
         }
     }
     // Flip bits all over the file, mostly at the beginning, and not at round offsets.
     for step in 0..12_usize {
         let at = if step < 4 { step * 7 } else { (step - 3) * length / 10 + step };
         if at < length {
-            let mut flipped = whole.to_vec();
+            let mut flipped = original_bytes.to_vec();
             flipped[at] ^= 1 << (step % 8);
-            damages.push((format!("bit {} of byte {at} flipped", step % 8), Some(flipped)));
+            variants.push((format!("bit {} of byte {at} flipped", step % 8), Some(flipped)));
         }
     }
-    damages
+    variants
 }
 
-fn damage_everything(original: &Path, options: Options, expected: &Expected, closed: bool) {
+fn corrupt_each_file(original: &Path, options: Options, expected: &ExpectedContents, closed: bool) {
     let parent = tempfile::tempdir().expect("a temporary directory");
     let victim = parent.path().join("victim");
     let log = original.join("log");
@@ -127,10 +140,10 @@ fn damage_everything(original: &Path, options: Options, expected: &Expected, clo
     let mut outcomes: BTreeMap<String, u32> = BTreeMap::new();
     for file in files_below(original) {
         let name = file.strip_prefix(original).expect("below it");
-        let whole = fs::read(&file).expect("a file");
-        for (how, bytes) in damages(&whole) {
+        let original_bytes = fs::read(&file).expect("a file");
+        for (how, bytes) in corruptions(&original_bytes) {
             let _ = fs::remove_dir_all(&victim);
-            copy(original, &victim);
+            copy_dir(original, &victim);
             match bytes {
                 Some(bytes) => fs::write(victim.join(name), bytes).expect("a damaged file"),
                 None => fs::remove_file(victim.join(name)).expect("a file"),
@@ -138,8 +151,8 @@ fn damage_everything(original: &Path, options: Options, expected: &Expected, clo
             let outcome = open(&victim, options, expected);
             let may_be_shorter = has_tail && Some(&file) == newest.as_ref();
             let is_right = match outcome {
-                Outcome::Shorter => may_be_shorter,
-                Outcome::Silent(_) => false,
+                Outcome::TailLost => may_be_shorter,
+                Outcome::SilentCorruption(_) => false,
                 _ => true,
             };
             assert!(
@@ -156,42 +169,42 @@ fn damage_everything(original: &Path, options: Options, expected: &Expected, clo
     assert_eq!(outcomes.contains_key("Shorter"), has_tail, "{outcomes:?}");
 }
 
-fn hostile(engine: EngineKind) {
+fn check_corruption_detection(engine: EngineKind) {
     // Engines' panics are caught. Do not print a hundred messages.
     if std::env::var("LOUD").is_err() {
         std::panic::set_hook(Box::new(|_| {}));
     }
-    let mut bench = filled(engine);
-    bench.options.has_copies = true;
-    let expected = bench.expected().clone();
+    let mut fixture = populated_store(engine);
+    fixture.options.is_replicated = true;
+    let expected = fixture.expected().clone();
     let parent = tempfile::tempdir().expect("a temporary directory");
     let killed = parent.path().join("killed");
-    copy(&bench.path(), &killed);
-    assert_eq!(open(&killed, bench.options, &expected), Outcome::Whole);
+    copy_dir(&fixture.path(), &killed);
+    assert_eq!(open(&killed, fixture.options, &expected), Outcome::Intact);
     fs::remove_dir_all(&killed).expect("the copy");
-    copy(&bench.path(), &killed);
-    damage_everything(&killed, bench.options, &expected, false);
-    bench.close();
-    damage_everything(&bench.path(), bench.options, &expected, true);
+    copy_dir(&fixture.path(), &killed);
+    corrupt_each_file(&killed, fixture.options, &expected, false);
+    fixture.close();
+    corrupt_each_file(&fixture.path(), fixture.options, &expected, true);
 }
 
 #[test]
-fn damage_to_any_file_of_sled_is_noticed() {
-    hostile(EngineKind::Sled);
+fn corruption_of_any_sled_file_is_detected() {
+    check_corruption_detection(EngineKind::Sled);
 }
 
 #[test]
-fn damage_to_any_file_of_memory_is_noticed() {
-    hostile(EngineKind::Memory);
+fn corruption_of_any_memory_engine_file_is_detected() {
+    check_corruption_detection(EngineKind::Memory);
 }
 
 /// Damage that a running store meets is found, and mended at the next opening. The other engines have all of this in memory.
 /// fjall takes a tree without one of its small files for the remains of an interrupted creation, and would delete it.
 #[test]
-fn no_missing_file_deletes_rows_that_nobody_else_has() {
-    let mut bench = filled(EngineKind::Fjall);
-    let original = bench.path();
-    bench.close();
+fn missing_file_never_deletes_unreplicated_rows() {
+    let mut fixture = populated_store(EngineKind::Fjall);
+    let original = fixture.path();
+    fixture.close();
     let parent = tempfile::tempdir().expect("a temporary directory");
     let victim = parent.path().join("victim");
     let rows = |directory: &Path| -> u64 {
@@ -203,27 +216,27 @@ fn no_missing_file_deletes_rows_that_nobody_else_has() {
     for file in files_below(&original.join("engine")) {
         let name = file.strip_prefix(&original).expect("below it");
         let is_table = file.to_string_lossy().contains("/tables/");
-        let gone = if is_table { fs::metadata(&file).map_or(0, |table| table.len()) } else { 0 };
+        let removed_bytes = if is_table { fs::metadata(&file).map_or(0, |table| table.len()) } else { 0 };
         let _ = fs::remove_dir_all(&victim);
-        copy(&original, &victim);
+        copy_dir(&original, &victim);
         fs::remove_file(victim.join(name)).expect("a file");
         drop(Store::open(
             &victim,
-            Options { has_copies: false, ..bench.options },
-            Watch::default().hooks(|_| ()),
+            Options { is_replicated: false, ..fixture.options },
+            CommitWatcher::default().hooks(|_| ()),
         ));
-        assert!(rows(&victim) + gone >= before, "without {}, rows were deleted", name.display());
+        assert!(rows(&victim) + removed_bytes >= before, "without {}, rows were deleted", name.display());
     }
 }
 
 #[test]
-fn damage_in_a_running_store_is_mended_by_opening_it_again() {
-    let mut bench = Bench::new(EngineKind::Fjall);
-    bench.options.has_copies = true;
-    (0..2_000).for_each(|key| bench.put(&format!("key-{key}"), 400, false));
+fn corruption_in_running_store_is_repaired_on_reopen() {
+    let mut fixture = TestStore::new(EngineKind::Fjall);
+    fixture.options.is_replicated = true;
+    (0..2_000).for_each(|key| fixture.put(&format!("key-{key}"), 400, false));
     // An open store soon has these few blocks in its cache, and would not meet the damage. Opening does not read them.
-    bench.close();
-    let files = files_below(&bench.path().join("engine"));
+    fixture.close();
+    let files = files_below(&fixture.path().join("engine"));
     let size = |file: &PathBuf| fs::metadata(file).map_or(0, |file| file.len());
     let largest = files.into_iter().max_by_key(size).expect("a file");
     let length = size(&largest);
@@ -233,50 +246,54 @@ fn damage_in_a_running_store_is_mended_by_opening_it_again() {
         file.read_exact_at(&mut byte, length * part / 9).expect("a byte");
         file.write_all_at(&[byte[0] ^ 1], length * part / 9).expect("a byte");
     }
-    bench.reopen();
+    fixture.reopen();
 
-    let expected = bench.expected().clone();
-    let read = |bench: &Bench| {
+    let expected = fixture.expected().clone();
+    let read = |fixture: &TestStore| {
         let right = |(key, (hash, value)): &(&Bytes, &(u64, Bytes))| {
-            let stored = bench.store().get(&name(*hash, key)).ok().flatten();
+            let stored = fixture.store().get(&name(*hash, key)).ok().flatten();
             stored.inspect(|stored| assert_eq!(stored, value)).is_some()
         };
         expected.iter().filter(right).count()
     };
-    let readable = read(&bench);
-    assert!(readable < expected.len() && bench.store().ailment().is_some());
-    let opened = bench.reopen_and_look();
-    assert!(!opened.damaged.is_empty());
-    bench.adopt(opened);
-    bench.store().settle();
+    let readable = read(&fixture);
+    assert!(readable < expected.len() && fixture.store().reopen_reason().is_some());
+    let opened = fixture.reopen_unchecked();
+    assert!(!opened.corrupt_partitions.is_empty());
+    fixture.adopt(opened);
+    fixture.store().clear_corruption_marker();
     // A block has ten rows, and reading in order fails one or two rows before a damaged one.
-    let (all, left) = (expected.len(), read(&bench));
+    let (all, left) = (expected.len(), read(&fixture));
     assert!(
         (all - 12 * 7..=readable).contains(&left),
         "of {all} rows, {readable} could be read, and {left} are left"
     );
-    let opened = bench.reopen_and_look();
-    assert!(opened.damaged.is_empty() && opened.store.ailment().is_none(), "{:?}", opened.damaged);
+    let opened = fixture.reopen_unchecked();
+    assert!(
+        opened.corrupt_partitions.is_empty() && opened.store.reopen_reason().is_none(),
+        "{:?}",
+        opened.corrupt_partitions
+    );
 }
 
 /// A copied directory can be opened, and contains everything that was acknowledged before the copy. The other nodes notice
 /// that there are two, because they remember the position of the original.
 #[test]
-fn a_copy_opens_beside_its_original() {
+fn copied_directory_opens_alongside_original() {
     for &engine in EngineKind::ALL {
-        let mut bench = filled(engine);
-        let then = bench.expected().clone();
+        let mut fixture = populated_store(engine);
+        let then = fixture.expected().clone();
         let parent = tempfile::tempdir().expect("a temporary directory");
         let copied = parent.path().join("copied");
-        copy(&bench.path(), &copied);
-        bench.put("key-1", 5, true);
-        assert_eq!(open(&copied, bench.options, &then), Outcome::Whole);
-        bench.check();
-        assert!(bench.try_open().is_err(), "the original is open, and opens once");
+        copy_dir(&fixture.path(), &copied);
+        fixture.put("key-1", 5, true);
+        assert_eq!(open(&copied, fixture.options, &then), Outcome::Intact);
+        fixture.check();
+        assert!(fixture.try_open().is_err(), "the original is open, and opens once");
     }
 }
 
 #[test]
-fn damage_to_any_file_of_fjall_is_noticed() {
-    hostile(EngineKind::Fjall);
+fn corruption_of_any_fjall_file_is_detected() {
+    check_corruption_detection(EngineKind::Fjall);
 }

@@ -13,10 +13,10 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use bytes::Bytes;
-use common::{Watch, digest, leaf_at, name, object, options, value};
+use common::{CommitWatcher, digest, leaf_at, name, object, options, value};
 use gramme_merkle::Leaf;
 use gramme_ring::PartitionId;
-use gramme_storage::{Batch, EngineKind, Row, Store};
+use gramme_storage::{BatchOp, EngineKind, Store, WriteBatch};
 
 const DIRECTORY: &str = "GRAMME_TEST_WRITER_DIRECTORY";
 const KEYS: u64 = 50;
@@ -26,7 +26,7 @@ fn engine_of(directory: &Path) -> EngineKind {
     name.parse().expect("an engine")
 }
 
-fn say(line: &str) {
+fn print_line(line: &str) {
     let mut out = std::io::stdout().lock();
     writeln!(out, "{line}").and_then(|()| out.flush()).expect("a reader");
 }
@@ -39,12 +39,12 @@ fn writer() {
     let mut options = options(engine_of(directory));
     options.checkpoint_bytes = 300_000;
     // Compact the engine as often as possible.
-    options.spare_bytes = 0;
-    let watch = Watch::default();
-    let hooks = watch.hooks(|event| say(&format!("event {event:?}")));
+    options.defrag_slack_bytes = 0;
+    let watcher = CommitWatcher::default();
+    let hooks = watcher.hooks(|event| print_line(&format!("event {event:?}")));
     let opened = Store::open(directory, options, hooks).expect("the store that was left");
-    assert!(opened.damaged.is_empty(), "{:?}", opened.damaged);
-    opened.store.note_stored(0);
+    assert!(opened.corrupt_partitions.is_empty(), "{:?}", opened.corrupt_partitions);
+    opened.store.set_stored_bytes(0);
     let rows = opened.partitions.iter();
     let mut leaves: BTreeMap<_, _> =
         rows.flat_map(|(id, row)| row.leaves.iter().map(|(number, leaf)| ((*id, *number), *leaf))).collect();
@@ -61,11 +61,11 @@ fn writer() {
         let size = if generation % 11 == 0 { 150_000 } else { 3_000 };
         let new = value(hash, size, generation);
         let old = versions.insert(number, new.clone());
-        let rows = change(&mut leaves, hash, key, old.as_ref(), new);
+        let ops = change(&mut leaves, hash, key, old.as_ref(), new);
         let sync = generation % 3 != 0;
-        let sequence = opened.store.submit(Batch { rows }, sync);
-        watch.wait(sequence, sync).expect("a commit");
-        say(&format!("ack {number} {generation}"));
+        let sequence = opened.store.submit(WriteBatch { ops }, sync);
+        watcher.wait(sequence, sync).expect("a commit");
+        print_line(&format!("ack {number} {generation}"));
     }
 }
 
@@ -79,24 +79,24 @@ fn change(
     key: Bytes,
     old: Option<&Bytes>,
     new: Bytes,
-) -> Vec<Row> {
+) -> Vec<BatchOp> {
     let (partition, number) = leaf_at(hash);
     let leaf = leaves.entry((partition, number)).or_default();
     leaf.replace(old.map(|old| digest(&key, old)), Some(digest(&key, &new)));
     let leaf = *leaf;
     let mut total = Leaf::default();
-    let below = leaves.iter().filter(|((of, _), _)| *of == partition);
+    let below = leaves.iter().filter(|((id, _), _)| *id == partition);
     below.for_each(|(_, leaf)| total.add(*leaf));
     let digest = digest(&key, &new);
     vec![
-        Row::Data { name: name(hash, &key), digest, value: new },
-        Row::Leaf { partition, number, leaf },
-        Row::Note { partition, total, note: Bytes::new() },
+        BatchOp::PutObject { name: name(hash, &key), digest, value: new },
+        BatchOp::Leaf { partition, number, leaf },
+        BatchOp::PartitionDelta { partition, total, delta: Bytes::new() },
     ]
 }
 
 /// Runs the writer until `count` lines have begun with `until`, kills it, and collects the acknowledged writes.
-fn write_until(directory: &Path, until: &str, count: usize, acked: &mut BTreeMap<u64, u64>) {
+fn write_until(directory: &Path, trigger: &str, count: usize, acked: &mut BTreeMap<u64, u64>) {
     let mut child = Command::new(env::current_exe().expect("this test"))
         .args(["--exact", "writer", "--nocapture", "--test-threads=1"])
         .env(DIRECTORY, directory)
@@ -106,7 +106,7 @@ fn write_until(directory: &Path, until: &str, count: usize, acked: &mut BTreeMap
         .expect("the writer");
     let mut lines = BufReader::new(child.stdout.take().expect("a pipe")).lines();
     let mut seen = 0;
-    let mut take = |line: &str| {
+    let mut record_ack = |line: &str| {
         if let Some(ack) = line.strip_prefix("ack ") {
             let (number, generation) = ack.split_once(' ').expect("two numbers");
             acked.insert(number.parse().expect("a key"), generation.parse().expect("a generation"));
@@ -114,19 +114,23 @@ fn write_until(directory: &Path, until: &str, count: usize, acked: &mut BTreeMap
     };
     while seen < count {
         let line = lines.next().expect("the writer is alive").expect("text");
-        seen += usize::from(line.starts_with(until));
-        take(&line);
+        seen += usize::from(line.starts_with(trigger));
+        record_ack(&line);
     }
     child.kill().expect("a living writer");
     // Lines that are still in the pipe are acknowledged writes too.
-    lines.map_while(Result::ok).filter(|line| line.matches(' ').count() == 2).for_each(|line| take(&line));
+    lines
+        .map_while(Result::ok)
+        .filter(|line| line.matches(' ').count() == 2)
+        .for_each(|line| record_ack(&line));
     child.wait().expect("a dead writer");
 }
 
 fn check(directory: &Path, acked: &BTreeMap<u64, u64>, at: &str) {
-    let opened = Store::open(directory, options(engine_of(directory)), Watch::default().hooks(|_| ()));
+    let opened =
+        Store::open(directory, options(engine_of(directory)), CommitWatcher::default().hooks(|_| ()));
     let opened = opened.unwrap_or_else(|error| panic!("after a kill at {at}: {error}"));
-    assert!(opened.damaged.is_empty(), "after a kill at {at}: {:?}", opened.damaged);
+    assert!(opened.corrupt_partitions.is_empty(), "after a kill at {at}: {:?}", opened.corrupt_partitions);
     for (number, acked) in acked {
         let (hash, key) = object(&format!("key-{number}"));
         let stored = opened
@@ -158,30 +162,32 @@ fn kill_everywhere(engine: &str) {
         ("ack", 333),
         ("event CheckpointStarted", 1),
     ];
-    for (until, count) in points {
+    for (trigger, count) in points {
         // The memory engine has no manifest and no compactions.
-        let until = match engine {
-            "memory" => until.replace("ManifestWritten", "EngineSynced").replace("Compaction", "Checkpoint"),
-            _ => until.to_owned(),
+        let trigger = match engine {
+            "memory" => {
+                trigger.replace("ManifestWritten", "EngineSynced").replace("Compaction", "Checkpoint")
+            }
+            _ => trigger.to_owned(),
         };
-        let until = until.replace("CheckpointCopied", "EngineFilled");
-        write_until(&directory, &until, count, &mut acked);
-        check(&directory, &acked, &until);
+        let trigger = trigger.replace("CheckpointCopied", "EngineFilled");
+        write_until(&directory, &trigger, count, &mut acked);
+        check(&directory, &acked, &trigger);
     }
     assert!(acked.len() as u64 == KEYS, "only {} keys were written", acked.len());
 }
 
 #[test]
-fn killed_anywhere_sled_has_what_was_acknowledged() {
+fn sled_keeps_acknowledged_writes_after_kill_at_any_stage() {
     kill_everywhere("sled");
 }
 
 #[test]
-fn killed_anywhere_fjall_has_what_was_acknowledged() {
+fn fjall_keeps_acknowledged_writes_after_kill_at_any_stage() {
     kill_everywhere("fjall");
 }
 
 #[test]
-fn killed_anywhere_memory_has_what_was_acknowledged() {
+fn memory_engine_keeps_acknowledged_writes_after_kill_at_any_stage() {
     kill_everywhere("memory");
 }

@@ -8,27 +8,27 @@ use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::settings::{MAX_CLIENTS, RECEIVED_OF_CLIENTS, SENT_TO_CLIENTS};
+use crate::settings::{CLIENT_RECV_MEMORY_BYTES, CLIENT_SEND_MEMORY_BYTES, MAX_CLIENTS};
 
 /// A place in a [`Room`], which is free again when this is dropped.
-pub(crate) type Share = OwnedSemaphorePermit;
+pub(crate) type BytePermit = OwnedSemaphorePermit;
 
 /// Room for a number of bytes, counted in kibibytes.
 #[derive(Clone, Debug)]
-pub(crate) struct Room(Arc<Semaphore>);
+pub(crate) struct ByteSemaphore(Arc<Semaphore>);
 
-impl Room {
+impl ByteSemaphore {
     pub(crate) fn new(bytes: usize) -> Self {
         Self(Arc::new(Semaphore::new(bytes / 1024)))
     }
 
     /// Takes a share for `bytes`, if there is one.
-    pub(crate) fn take(&self, bytes: usize) -> Option<Share> {
+    pub(crate) fn try_acquire(&self, bytes: usize) -> Option<BytePermit> {
         Arc::clone(&self.0).try_acquire_many_owned(kibibytes(bytes)).ok()
     }
 
     /// Waits for a share.
-    pub(crate) async fn wait(&self, bytes: usize) -> Option<Share> {
+    pub(crate) async fn acquire(&self, bytes: usize) -> Option<BytePermit> {
         Arc::clone(&self.0).acquire_many_owned(kibibytes(bytes)).await.ok()
     }
 }
@@ -40,22 +40,26 @@ fn kibibytes(bytes: usize) -> u32 {
 
 /// What the links of all clients share.
 #[derive(Clone, Debug)]
-pub(crate) struct Clients {
-    places: Arc<Semaphore>,
+pub(crate) struct ClientLimits {
+    connections: Arc<Semaphore>,
     /// For what waits to be sent.
-    pub(crate) sent: Room,
+    pub(crate) send_memory: ByteSemaphore,
     /// For large frames that arrive.
-    pub(crate) received: Room,
+    pub(crate) recv_memory: ByteSemaphore,
 }
 
-impl Clients {
+impl ClientLimits {
     pub(crate) fn new() -> Self {
-        let places = Arc::new(Semaphore::new(MAX_CLIENTS));
-        Self { places, sent: Room::new(SENT_TO_CLIENTS), received: Room::new(RECEIVED_OF_CLIENTS) }
+        let connections = Arc::new(Semaphore::new(MAX_CLIENTS));
+        Self {
+            connections,
+            send_memory: ByteSemaphore::new(CLIENT_SEND_MEMORY_BYTES),
+            recv_memory: ByteSemaphore::new(CLIENT_RECV_MEMORY_BYTES),
+        }
     }
 
     /// A place for one more client, if there is one.
-    pub(crate) fn enter(&self) -> Option<Share> {
-        Arc::clone(&self.places).try_acquire_owned().ok()
+    pub(crate) fn try_acquire_connection(&self) -> Option<BytePermit> {
+        Arc::clone(&self.connections).try_acquire_owned().ok()
     }
 }

@@ -9,27 +9,28 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gramme_ring::NodeId;
-use quinn::{Connection, ConnectionError, ReadError, RecvStream, SendStream, VarInt};
+use quinn::{ConnectionError, ReadError, RecvStream, SendStream, VarInt};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 
-use crate::client_limits::{Clients, Room, Share};
+use crate::client_limits::{BytePermit, ByteSemaphore, ClientLimits};
 use crate::error::{ConnectError, SendError};
-use crate::frame::{Decoder, Frame, Head, Kind, MAX_FRAME};
-use crate::send_buffer::Outbox;
+use crate::frame::{Decoder, Frame, FrameHeader, Kind, MAX_FRAME_BYTES};
 use crate::role::Role;
+use crate::send_buffer::SendBuffer;
 use crate::settings::{
-    HANDSHAKE, LARGE, LARGE_AT_ONCE, LARGE_BYTES, LARGE_WITHIN, LOST, OUTBOX_BYTES, OUTBOX_FRAMES, Protocol,
-    QUIET, RECEIVED_BYTES, SUSPECT, TICK, VIOLATION,
+    HANDSHAKE_TIMEOUT, IDLE_TICKS, LARGE_FRAME_THRESHOLD_BYTES, LARGE_FRAME_TIMEOUT, LIVENESS_CHECK_INTERVAL,
+    MAX_CONCURRENT_LARGE_FRAMES, MAX_QUEUED_LARGE_BYTES, PROTOCOL_VIOLATION, Protocol, RECV_BUFFER_BYTES,
+    SEND_BUFFER_BYTES, SEND_BUFFER_FRAMES, SUSPECT_TIMEOUT, UNRESPONSIVE_TIMEOUT,
 };
 
 /// Who hears of a link.
 #[derive(Clone, Debug)]
-pub(crate) struct Observer {
-    pub(crate) events: mpsc::Sender<LinkEvent>,
-    pub(crate) began: Instant,
+pub(crate) struct EventSink {
+    pub(crate) events: mpsc::Sender<ConnectionEvent>,
+    pub(crate) started_at: Instant,
     /// Counts the link once for its thread, until it has ended.
-    pub(crate) _place: Arc<dyn std::any::Any + Send + Sync>,
+    pub(crate) _slot: Arc<dyn std::any::Any + Send + Sync>,
 }
 
 /// The first bytes of each stream, in both directions: a magic number, followed by the stream's.
@@ -38,14 +39,14 @@ const FOREGROUND: u8 = 1;
 const BACKGROUND: u8 = 2;
 pub(crate) const CLOSED: VarInt = VarInt::from_u32(0);
 /// Why a client is disconnected.
-const NOT_READ: &str = "the client does not read what it is sent";
+const SLOW_READER_REASON: &str = "the client does not read what it is sent";
 
 /// A large frame that waits to be sent, with its shares of the link's memory, and of that for all clients.
-type Waiting = (Frame, (Share, Option<Share>));
+type QueuedLargeFrame = (Frame, (BytePermit, Option<BytePermit>));
 
 /// Whether somebody waits for a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Urgency {
+pub enum Priority {
     Foreground,
     /// It is sent after what others wait for.
     Background,
@@ -53,83 +54,83 @@ pub enum Urgency {
 
 /// Identifies a link within this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct LinkId(u64);
+pub struct ConnectionId(u64);
 
 /// An event on a link.
 #[derive(Debug)]
-pub enum LinkEvent {
+pub enum ConnectionEvent {
     /// A link is ready, in both directions.
-    Up(Link),
+    Established(Connection),
     /// Frames were received, in order.
     Frames {
-        link: Link,
+        connection: Connection,
         /// The frames. Pings and pongs are not included.
         frames: Vec<Frame>,
         /// When they were received.
         received: Instant,
         /// Their share of the link's receive buffer, which is released when the event is dropped.
-        held: Held,
+        permit: RecvPermit,
     },
     /// The other side has been silent for a while.
-    Suspect(Link),
+    Suspect(Connection),
     /// It is still silent, and nobody should wait for it. The link stays open for some seconds, and may recover.
-    Lost(Link),
+    Unresponsive(Connection),
     /// The other side answers again.
-    Recovered(Link),
+    Recovered(Connection),
     /// The link has closed. Frames that were sent on it may or may not have arrived.
-    Down { link: Link, reason: String, by_us: bool },
+    Closed { connection: Connection, reason: String, closed_locally: bool },
 }
 
 /// A share of a link's receive buffer. Dropping it releases the space.
 #[derive(Debug)]
-pub struct Held {
-    _share: Share,
+pub struct RecvPermit {
+    _permit: BytePermit,
 }
 
 /// A connection to another node or client. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Link {
+pub struct Connection {
     inner: Arc<Inner>,
 }
 
 #[derive(Debug)]
 struct Inner {
-    id: LinkId,
-    connection: Connection,
+    id: ConnectionId,
+    quic: quinn::Connection,
     protocol: Protocol,
     role: Role,
     /// The role's id, which is a hash for a client.
     role_id: NodeId,
-    foreground: Outbox,
-    background: Outbox,
-    large: mpsc::UnboundedSender<Waiting>,
+    foreground: SendBuffer,
+    background: SendBuffer,
+    large: mpsc::UnboundedSender<QueuedLargeFrame>,
     /// For large frames that wait to be sent.
-    large_room: Room,
+    large_send_memory: ByteSemaphore,
     /// What the links of all clients share.
-    clients: Option<Clients>,
+    client_limits: Option<ClientLimits>,
     /// For received frames that are not handled yet: those of the foreground, and others.
-    received: [Room; 2],
+    recv_memory: [ByteSemaphore; 2],
     /// The size of the largest frame that the other side may send.
     max_frame: usize,
-    began: Instant,
+    started_at: Instant,
     /// Until when the other side has answered everything, in milliseconds since the link began.
-    heard: AtomicU64,
+    acked_until: AtomicU64,
     /// When the last answered ping was sent, in milliseconds since the link began.
-    answered: AtomicU64,
+    last_pong_ms: AtomicU64,
     /// Whether to send a ping.
-    is_asked: AtomicBool,
+    ping_requested: AtomicBool,
     /// Whether anything was handed over for sending since the last tick.
     is_used: AtomicBool,
     /// Whether somebody waits for a reply.
-    is_awaited: AtomicBool,
+    is_awaiting_reply: AtomicBool,
     /// The reason why we closed the link. QUIC only reports that we did.
-    ended: OnceLock<String>,
+    close_reason: OnceLock<String>,
 }
 
-impl Link {
+impl Connection {
     /// The link's id.
     #[must_use]
-    pub fn id(&self) -> LinkId {
+    pub fn id(&self) -> ConnectionId {
         self.inner.id
     }
 
@@ -147,8 +148,8 @@ impl Link {
 
     /// Whether this side dialled.
     #[must_use]
-    pub fn is_dialled(&self) -> bool {
-        self.inner.connection.side().is_client()
+    pub fn is_outbound(&self) -> bool {
+        self.inner.quic.side().is_client()
     }
 
     /// The protocol of the link.
@@ -159,8 +160,8 @@ impl Link {
 
     /// The address of the other side. Two links to the same process have the same address.
     #[must_use]
-    pub fn remote(&self) -> SocketAddr {
-        self.inner.connection.remote_address()
+    pub fn remote_address(&self) -> SocketAddr {
+        self.inner.quic.remote_address()
     }
 
     /// Queues a frame for sending.
@@ -169,10 +170,10 @@ impl Link {
     /// [`SendError`]. Then no part of the frame is sent.
     pub fn send(&self, frame: Frame) -> Result<(), SendError> {
         self.inner.is_used.store(true, Ordering::Relaxed);
-        if frame.body.len() <= LARGE {
+        if frame.body.len() <= LARGE_FRAME_THRESHOLD_BYTES {
             return self.inner.foreground.push(&frame);
         }
-        self.send_alone(frame)
+        self.send_on_own_stream(frame)
     }
 
     /// Queues a frame whose body `encode` writes directly into the send buffer. Otherwise the same as [`Self::send`].
@@ -181,98 +182,101 @@ impl Link {
     /// [`SendError`]. Then no part of the frame is sent.
     pub fn send_with(
         &self,
-        urgency: Urgency,
-        head: Head,
+        priority: Priority,
+        header: FrameHeader,
         encode: impl FnOnce(&mut Vec<u8>),
     ) -> Result<(), SendError> {
         self.inner.is_used.store(true, Ordering::Relaxed);
-        let outbox = match urgency {
-            Urgency::Foreground => &self.inner.foreground,
-            Urgency::Background => &self.inner.background,
+        let buffer = match priority {
+            Priority::Foreground => &self.inner.foreground,
+            Priority::Background => &self.inner.background,
         };
-        match outbox.push_with(head, encode)? {
-            Some(large) => self.send_alone(large),
+        match buffer.push_with(header, encode)? {
+            Some(large) => self.send_on_own_stream(large),
             None => Ok(()),
         }
     }
 
     /// Sends a large frame on its own stream.
-    fn send_alone(&self, frame: Frame) -> Result<(), SendError> {
-        if frame.size() > MAX_FRAME {
+    fn send_on_own_stream(&self, frame: Frame) -> Result<(), SendError> {
+        if frame.size() > MAX_FRAME_BYTES {
             return Err(SendError::TooLarge);
         }
         let size = frame.size();
-        let own = self.inner.large_room.take(size).ok_or(SendError::Busy)?;
-        let shared =
-            self.inner.clients.as_ref().map(|clients| clients.sent.take(size).ok_or(SendError::Busy));
-        let shares = (own, shared.transpose()?);
-        self.inner.large.send((frame, shares)).map_err(|_| SendError::Closed)
+        let own = self.inner.large_send_memory.try_acquire(size).ok_or(SendError::Busy)?;
+        let shared = self
+            .inner
+            .client_limits
+            .as_ref()
+            .map(|client_limits| client_limits.send_memory.try_acquire(size).ok_or(SendError::Busy));
+        let permits = (own, shared.transpose()?);
+        self.inner.large.send((frame, permits)).map_err(|_| SendError::Closed)
     }
 
     /// How long the other side has not acknowledged what was sent to it.
     #[must_use]
-    pub fn silent_for(&self) -> Duration {
-        let heard = Duration::from_millis(self.inner.heard.load(Ordering::Relaxed));
-        self.inner.began.elapsed().saturating_sub(heard)
+    pub fn unacked_for(&self) -> Duration {
+        let acked_until = Duration::from_millis(self.inner.acked_until.load(Ordering::Relaxed));
+        self.inner.started_at.elapsed().saturating_sub(acked_until)
     }
 
     /// Whether the other side has answered a ping that was sent after `since`. This proves that it was alive then. Received
     /// data does not, because it may have been sent earlier. Has the link send another ping.
     #[must_use]
-    pub fn has_answered_since(&self, since: Instant) -> bool {
-        self.inner.is_asked.store(true, Ordering::Relaxed);
+    pub fn has_responded_since(&self, since: Instant) -> bool {
+        self.inner.ping_requested.store(true, Ordering::Relaxed);
         self.inner.is_used.store(true, Ordering::Relaxed);
-        let asked = Duration::from_millis(self.inner.answered.load(Ordering::Relaxed));
-        self.inner.began + asked > since
+        let ping_sent_at = Duration::from_millis(self.inner.last_pong_ms.load(Ordering::Relaxed));
+        self.inner.started_at + ping_sent_at > since
     }
 
     /// Says whether a reply is awaited. The other side may acknowledge a request and then go, so it is asked at each tick.
-    pub(crate) fn note_awaited(&self, is_awaited: bool) {
-        self.inner.is_awaited.store(is_awaited, Ordering::Relaxed);
+    pub(crate) fn set_awaiting_reply(&self, is_awaiting_reply: bool) {
+        self.inner.is_awaiting_reply.store(is_awaiting_reply, Ordering::Relaxed);
     }
 
     /// Whether the connection is closed.
     #[must_use]
     pub fn is_closed(&self) -> bool {
-        self.inner.connection.close_reason().is_some()
+        self.inner.quic.close_reason().is_some()
     }
 
     /// Waits until the connection is closed.
     pub async fn closed(&self) {
-        self.inner.connection.closed().await;
+        self.inner.quic.closed().await;
     }
 
     /// Closes the connection.
     pub fn close(&self, reason: &str) {
-        let _ = self.inner.ended.set(reason.to_owned());
-        self.inner.connection.close(CLOSED, reason.as_bytes());
+        let _ = self.inner.close_reason.set(reason.to_owned());
+        self.inner.quic.close(CLOSED, reason.as_bytes());
     }
 
     /// Closes the connection because of an error, unless it is already closed.
-    fn end(&self, code: VarInt, reason: &str) {
+    fn abort(&self, code: VarInt, reason: &str) {
         if self.is_closed() {
             return;
         }
-        if code == VIOLATION {
-            let (role, address) = (&self.inner.role, self.inner.connection.remote_address());
+        if code == PROTOCOL_VIOLATION {
+            let (role, address) = (&self.inner.role, self.inner.quic.remote_address());
             tracing::warn!(%address, ?role, reason, "closed a link because of a protocol violation");
         }
-        let _ = self.inner.ended.set(reason.to_owned());
-        self.inner.connection.close(code, reason.as_bytes());
+        let _ = self.inner.close_reason.set(reason.to_owned());
+        self.inner.quic.close(code, reason.as_bytes());
     }
 
-    fn note_heard(&self) {
-        self.inner.heard.store(self.millis(), Ordering::Relaxed);
+    fn record_ack(&self) {
+        self.inner.acked_until.store(self.elapsed_ms(), Ordering::Relaxed);
     }
 
     /// Notes that the other side has answered the ping that was sent at this time.
-    fn note_answered(&self, sent: u64) {
-        self.inner.answered.fetch_max(sent.min(self.millis()), Ordering::Relaxed);
+    fn record_pong(&self, sent: u64) {
+        self.inner.last_pong_ms.fetch_max(sent.min(self.elapsed_ms()), Ordering::Relaxed);
     }
 
     /// Milliseconds since the link began.
-    fn millis(&self) -> u64 {
-        self.inner.began.elapsed().as_millis() as u64
+    fn elapsed_ms(&self) -> u64 {
+        self.inner.started_at.elapsed().as_millis() as u64
     }
 }
 
@@ -288,71 +292,75 @@ pub(crate) enum Side {
 /// Opens the streams of a new connection and starts its tasks. Returns when the other side has answered on both streams,
 /// which proves that it has accepted our certificate.
 pub(crate) async fn establish(
-    connection: Connection,
+    quic: quinn::Connection,
     side: Side,
     peer: (Protocol, Role),
     max_frame: usize,
-    clients: Option<&Clients>,
-    observer: Observer,
-) -> Result<Link, ConnectError> {
-    let opened = tokio::time::timeout(HANDSHAKE, open_streams(&connection, side)).await;
+    client_limits: Option<&ClientLimits>,
+    sink: EventSink,
+) -> Result<Connection, ConnectError> {
+    let opened = tokio::time::timeout(HANDSHAKE_TIMEOUT, open_streams(&quic, side)).await;
     let streams = match opened {
         Ok(Ok(streams)) => streams,
         Ok(Err(reason)) => {
             // The other side's reason says more than that a stream was lost.
-            let closed = connection.close_reason().map(|reason| reason.to_string());
+            let closed = quic.close_reason().map(|reason| reason.to_string());
             return Err(ConnectError::Failed(closed.unwrap_or(reason)));
         }
         Err(_) => return Err(ConnectError::TimedOut),
     };
     let (large, large_frames) = mpsc::unbounded_channel();
     let inner = Inner {
-        id: LinkId(NEXT_ID.fetch_add(1, Ordering::Relaxed)),
-        connection,
+        id: ConnectionId(NEXT_ID.fetch_add(1, Ordering::Relaxed)),
+        quic,
         protocol: peer.0,
         role_id: peer.1.id(),
         role: peer.1,
-        foreground: Outbox::new(OUTBOX_BYTES, OUTBOX_FRAMES, clients.map(|clients| clients.sent.clone())),
-        background: Outbox::new(OUTBOX_BYTES, OUTBOX_FRAMES, None),
+        foreground: SendBuffer::new(
+            SEND_BUFFER_BYTES,
+            SEND_BUFFER_FRAMES,
+            client_limits.map(|client_limits| client_limits.send_memory.clone()),
+        ),
+        background: SendBuffer::new(SEND_BUFFER_BYTES, SEND_BUFFER_FRAMES, None),
         large,
-        large_room: Room::new(LARGE_BYTES),
-        clients: clients.cloned(),
-        received: [Room::new(RECEIVED_BYTES), Room::new(RECEIVED_BYTES)],
+        large_send_memory: ByteSemaphore::new(MAX_QUEUED_LARGE_BYTES),
+        client_limits: client_limits.cloned(),
+        recv_memory: [ByteSemaphore::new(RECV_BUFFER_BYTES), ByteSemaphore::new(RECV_BUFFER_BYTES)],
         max_frame,
-        began: Instant::now(),
-        heard: AtomicU64::new(0),
-        answered: AtomicU64::new(0),
-        is_asked: AtomicBool::new(false),
+        started_at: Instant::now(),
+        acked_until: AtomicU64::new(0),
+        last_pong_ms: AtomicU64::new(0),
+        ping_requested: AtomicBool::new(false),
         is_used: AtomicBool::new(true),
-        is_awaited: AtomicBool::new(false),
-        ended: OnceLock::new(),
+        is_awaiting_reply: AtomicBool::new(false),
+        close_reason: OnceLock::new(),
     };
-    let link = Link { inner: Arc::new(inner) };
+    let connection = Connection { inner: Arc::new(inner) };
     // Report the link before any of its frames.
-    if observer.events.send(LinkEvent::Up(link.clone())).await.is_err() {
-        link.close("going away");
+    if sink.events.send(ConnectionEvent::Established(connection.clone())).await.is_err() {
+        connection.close("going away");
     }
-    start_tasks(&link, streams, large_frames, observer);
-    Ok(link)
+    start_tasks(&connection, streams, large_frames, sink);
+    Ok(connection)
 }
 
 type Streams = (SendStream, RecvStream);
 
-async fn open_streams(connection: &Connection, side: Side) -> Result<[Streams; 2], String> {
+async fn open_streams(quic: &quinn::Connection, side: Side) -> Result<[Streams; 2], String> {
     let mut streams = [None, None];
     for stream in [FOREGROUND, BACKGROUND] {
         let (mut send, mut receive) = match side {
-            Side::Dialer => connection.open_bi().await,
-            Side::Acceptor => connection.accept_bi().await,
+            Side::Dialer => quic.open_bi().await,
+            Side::Acceptor => quic.accept_bi().await,
         }
         .map_err(|error| error.to_string())?;
         let _ = send.set_priority(if stream == FOREGROUND { 1 } else { -1 });
         let mut preface = PREFACE.to_vec();
         preface.push(stream);
         send.write_all(&preface).await.map_err(|error| error.to_string())?;
-        let mut answer = [0; 5];
-        receive.read_exact(&mut answer).await.map_err(|error| error.to_string())?;
-        if answer != preface[..] {
+        let mut response = [0; 5];
+        receive.read_exact(&mut response).await.map_err(|error| error.to_string())?;
+        if response != preface[..] {
             return Err("the other side speaks another protocol".to_owned());
         }
         streams[usize::from(stream == BACKGROUND)] = Some((send, receive));
@@ -364,129 +372,136 @@ async fn open_streams(connection: &Connection, side: Side) -> Result<[Streams; 2
 }
 
 fn start_tasks(
-    link: &Link,
+    connection: &Connection,
     [foreground, background]: [Streams; 2],
-    large: mpsc::UnboundedReceiver<Waiting>,
-    observer: Observer,
+    large: mpsc::UnboundedReceiver<QueuedLargeFrame>,
+    sink: EventSink,
 ) {
-    let events = &observer.events;
-    let [received, received_later] = &link.inner.received;
-    link.inner.connection.set_max_concurrent_bi_streams(VarInt::from_u32(2));
-    tokio::spawn(write_stream(link.clone(), foreground.0, |inner| &inner.foreground));
-    tokio::spawn(write_stream(link.clone(), background.0, |inner| &inner.background));
-    tokio::spawn(read_stream(link.clone(), foreground.1, received.clone(), events.clone()));
-    tokio::spawn(read_stream(link.clone(), background.1, received_later.clone(), events.clone()));
-    tokio::spawn(send_large(link.clone(), large));
-    tokio::spawn(receive_large(link.clone(), events.clone()));
-    tokio::spawn(watch(link.clone(), observer));
+    let events = &sink.events;
+    let [received, received_background] = &connection.inner.recv_memory;
+    connection.inner.quic.set_max_concurrent_bi_streams(VarInt::from_u32(2));
+    tokio::spawn(write_stream(connection.clone(), foreground.0, |inner| &inner.foreground));
+    tokio::spawn(write_stream(connection.clone(), background.0, |inner| &inner.background));
+    tokio::spawn(read_stream(connection.clone(), foreground.1, received.clone(), events.clone()));
+    tokio::spawn(read_stream(connection.clone(), background.1, received_background.clone(), events.clone()));
+    tokio::spawn(send_large(connection.clone(), large));
+    tokio::spawn(receive_large(connection.clone(), events.clone()));
+    tokio::spawn(monitor_liveness(connection.clone(), sink));
 }
 
-async fn write_stream(link: Link, mut stream: SendStream, outbox: fn(&Inner) -> &Outbox) {
+async fn write_stream(connection: Connection, mut stream: SendStream, buffer: fn(&Inner) -> &SendBuffer) {
     let mut spare = Vec::new();
-    while let Some((bytes, _share)) = outbox(&link.inner).take(spare).await {
+    while let Some((bytes, _permit)) = buffer(&connection.inner).take(spare).await {
         // A node that does not read is noticed by its silence. A client may answer pings, and read nothing else for ever.
-        let within = if link.inner.clients.is_some() { LARGE_WITHIN } else { Duration::MAX };
-        match tokio::time::timeout(within, stream.write_all(&bytes)).await {
+        let timeout =
+            if connection.inner.client_limits.is_some() { LARGE_FRAME_TIMEOUT } else { Duration::MAX };
+        match tokio::time::timeout(timeout, stream.write_all(&bytes)).await {
             Ok(Ok(())) => {}
             // The other side has stopped the stream or is gone. A link needs both streams.
-            Ok(Err(_)) => return link.end(CLOSED, "a stream ended"),
-            Err(_) => return link.end(CLOSED, NOT_READ),
+            Ok(Err(_)) => return connection.abort(CLOSED, "a stream ended"),
+            Err(_) => return connection.abort(CLOSED, SLOW_READER_REASON),
         }
         spare = bytes;
     }
 }
 
 /// How many chunks are read at once.
-const CHUNKS: usize = 32;
+const READ_BATCH_CHUNKS: usize = 32;
 
-async fn read_stream(link: Link, mut stream: RecvStream, room: Room, events: mpsc::Sender<LinkEvent>) {
-    let mut decoder = Decoder::new(link.inner.max_frame.min(LARGE * 2));
-    let mut chunks: [Bytes; CHUNKS] = std::array::from_fn(|_| Bytes::new());
+async fn read_stream(
+    connection: Connection,
+    mut stream: RecvStream,
+    semaphore: ByteSemaphore,
+    events: mpsc::Sender<ConnectionEvent>,
+) {
+    let mut decoder = Decoder::new(connection.inner.max_frame.min(LARGE_FRAME_THRESHOLD_BYTES * 2));
+    let mut chunks: [Bytes; READ_BATCH_CHUNKS] = std::array::from_fn(|_| Bytes::new());
     loop {
         let count = match stream.read_chunks(&mut chunks).await {
             Ok(Some(count)) => count,
             // `watch` reports the end of the connection.
             Err(ReadError::ConnectionLost(_)) => return,
-            Ok(None) | Err(_) => return link.end(CLOSED, "a stream ended"),
+            Ok(None) | Err(_) => return connection.abort(CLOSED, "a stream ended"),
         };
-        link.note_heard();
+        connection.record_ack();
         let mut frames = Vec::new();
         for chunk in &mut chunks[..count] {
             if let Err(error) = decoder.feed(&std::mem::take(chunk), &mut frames) {
-                return link.end(VIOLATION, &error.to_string());
+                return connection.abort(PROTOCOL_VIOLATION, &error.to_string());
             }
         }
-        frames.retain(|frame| answer_signal(&link, frame));
+        frames.retain(|frame| handle_control_frame(&connection, frame));
         if frames.is_empty() {
             continue;
         }
         // While this waits, nothing is read, so the sender has to wait too, and memory stays bounded.
-        if deliver(&link, frames, &room, &events).await.is_err() {
+        if deliver(&connection, frames, &semaphore, &events).await.is_err() {
             return;
         }
     }
 }
 
 /// The receiver of the events is gone.
-struct Gone;
+struct ReceiverClosed;
 
 /// Hands frames over once `room` has enough for them.
 async fn deliver(
-    link: &Link,
+    connection: &Connection,
     frames: Vec<Frame>,
-    room: &Room,
-    events: &mpsc::Sender<LinkEvent>,
-) -> Result<(), Gone> {
+    semaphore: &ByteSemaphore,
+    events: &mpsc::Sender<ConnectionEvent>,
+) -> Result<(), ReceiverClosed> {
     let bytes = frames.iter().map(Frame::size).sum::<usize>();
-    let share = room.wait(bytes.min(RECEIVED_BYTES)).await.ok_or(Gone)?;
-    let held = Held { _share: share };
-    let event = LinkEvent::Frames { link: link.clone(), frames, received: Instant::now(), held };
-    events.send(event).await.map_err(|_| Gone)
+    let permit = semaphore.acquire(bytes.min(RECV_BUFFER_BYTES)).await.ok_or(ReceiverClosed)?;
+    let permit = RecvPermit { _permit: permit };
+    let event =
+        ConnectionEvent::Frames { connection: connection.clone(), frames, received: Instant::now(), permit };
+    events.send(event).await.map_err(|_| ReceiverClosed)
 }
 
 /// Handles pings and pongs. Returns whether the frame is for the link's owner.
-fn answer_signal(link: &Link, frame: &Frame) -> bool {
+fn handle_control_frame(connection: &Connection, frame: &Frame) -> bool {
     match frame.kind {
         Kind::Ping => {
             // A full outbox contains other frames, which also show that we are alive.
-            let _ = link.inner.foreground.push(&Frame::signal(Kind::Pong, frame.id));
+            let _ = connection.inner.foreground.push(&Frame::control(Kind::Pong, frame.id));
             false
         }
         Kind::Pong => {
-            link.note_answered(frame.id);
+            connection.record_pong(frame.id);
             false
         }
         Kind::Request | Kind::Reply | Kind::Cancel => true,
     }
 }
 
-async fn send_large(link: Link, mut frames: mpsc::UnboundedReceiver<Waiting>) {
+async fn send_large(connection: Connection, mut frames: mpsc::UnboundedReceiver<QueuedLargeFrame>) {
     loop {
         // This task holds the link, which holds the channel's other end. So the channel never closes by itself.
         let frame = tokio::select! {
-            _ = link.inner.connection.closed() => return,
+            _ = connection.inner.quic.closed() => return,
             frame = frames.recv() => frame,
         };
-        let Some((frame, _shares)) = frame else { return };
+        let Some((frame, _permits)) = frame else { return };
         let mut bytes = Vec::new();
         frame.encode(&mut bytes);
         // If another node does not accept the frame in time, its stream is reset. The link stays open, and the requester has
         // its own timeout. A client learns of it by the end of its link.
-        let sent = tokio::time::timeout(LARGE_WITHIN, send_one(&link, &bytes)).await;
+        let sent = tokio::time::timeout(LARGE_FRAME_TIMEOUT, send_one(&connection, &bytes)).await;
         if !matches!(sent, Ok(Ok(()))) {
-            if link.is_closed() {
+            if connection.is_closed() {
                 return;
             }
-            if link.inner.clients.is_some() {
-                return link.end(CLOSED, NOT_READ);
+            if connection.inner.client_limits.is_some() {
+                return connection.abort(CLOSED, SLOW_READER_REASON);
             }
-            tracing::warn!(role = ?link.inner.role, bytes = bytes.len(), "timed out while sending a large message");
+            tracing::warn!(role = ?connection.inner.role, bytes = bytes.len(), "timed out while sending a large message");
         }
     }
 }
 
-async fn send_one(link: &Link, bytes: &[u8]) -> Result<(), ()> {
-    let mut stream = link.inner.connection.open_uni().await.map_err(drop)?;
+async fn send_one(connection: &Connection, bytes: &[u8]) -> Result<(), ()> {
+    let mut stream = connection.inner.quic.open_uni().await.map_err(drop)?;
     let sent = stream.write_all(bytes);
     sent.await.map_err(drop)?;
     stream.finish().map_err(drop)
@@ -494,24 +509,24 @@ async fn send_one(link: &Link, bytes: &[u8]) -> Result<(), ()> {
 
 /// Receives large frames. Each has its own task, so that a slow one does not delay the others. If a frame does not arrive in
 /// time, only its stream is reset.
-async fn receive_large(link: Link, events: mpsc::Sender<LinkEvent>) {
+async fn receive_large(connection: Connection, events: mpsc::Sender<ConnectionEvent>) {
     // QUIC's limit on streams is not enough, because a finished stream makes room for the next before its frame is handled.
-    let room = Arc::new(Semaphore::new(LARGE_AT_ONCE));
+    let semaphore = Arc::new(Semaphore::new(MAX_CONCURRENT_LARGE_FRAMES));
     loop {
-        let Ok(place) = Arc::clone(&room).acquire_owned().await else { return };
-        let Ok(stream) = link.inner.connection.accept_uni().await else { return };
-        let (link, events) = (link.clone(), events.clone());
+        let Ok(permit) = Arc::clone(&semaphore).acquire_owned().await else { return };
+        let Ok(stream) = connection.inner.quic.accept_uni().await else { return };
+        let (connection, events) = (connection.clone(), events.clone());
         tokio::spawn(async move {
-            let _place = place;
-            match tokio::time::timeout(LARGE_WITHIN, read_large(&link, stream)).await {
-                Ok(Ok((frame, _share))) => {
-                    drop(deliver(&link, vec![frame], &link.inner.received[1], &events).await);
+            let _slot = permit;
+            match tokio::time::timeout(LARGE_FRAME_TIMEOUT, read_large(&connection, stream)).await {
+                Ok(Ok((frame, _permit))) => {
+                    drop(deliver(&connection, vec![frame], &connection.inner.recv_memory[1], &events).await);
                 }
-                Ok(Err(LargeError::Violation(reason))) => link.end(VIOLATION, &reason),
+                Ok(Err(LargeError::Violation(reason))) => connection.abort(PROTOCOL_VIOLATION, &reason),
                 Ok(Err(LargeError::Broken)) => {}
                 // Dropping the stream tells the other side to stop.
                 Err(_) => {
-                    tracing::warn!(role = ?link.inner.role, "timed out while receiving a large message");
+                    tracing::warn!(role = ?connection.inner.role, "timed out while receiving a large message");
                 }
             }
         });
@@ -526,26 +541,31 @@ enum LargeError {
     Broken,
 }
 
-async fn read_large(link: &Link, mut stream: RecvStream) -> Result<(Frame, Option<Share>), LargeError> {
+async fn read_large(
+    connection: &Connection,
+    mut stream: RecvStream,
+) -> Result<(Frame, Option<BytePermit>), LargeError> {
     let violation = |reason: &str| LargeError::Violation(reason.to_owned());
-    let mut decoder = Decoder::new(link.inner.max_frame);
-    let (mut frames, mut share) = (Vec::new(), None::<Share>);
-    while let Some(chunk) = stream.read_chunk(LARGE, true).await.map_err(|_| LargeError::Broken)? {
-        link.note_heard();
+    let mut decoder = Decoder::new(connection.inner.max_frame);
+    let (mut frames, mut permit) = (Vec::new(), None::<BytePermit>);
+    while let Some(chunk) =
+        stream.read_chunk(LARGE_FRAME_THRESHOLD_BYTES, true).await.map_err(|_| LargeError::Broken)?
+    {
+        connection.record_ack();
         decoder.feed(&chunk.bytes, &mut frames).map_err(|error| violation(&error.to_string()))?;
         if frames.len() > 1 || (frames.len() == 1 && !decoder.is_empty()) {
             return Err(violation("more than one frame on a stream of its own"));
         }
-        if let Some(clients) = &link.inner.clients {
-            let more = clients.received.take(chunk.bytes.len()).ok_or(LargeError::Broken)?;
-            match &mut share {
-                Some(share) => share.merge(more),
-                share => *share = Some(more),
+        if let Some(client_limits) = &connection.inner.client_limits {
+            let more = client_limits.recv_memory.try_acquire(chunk.bytes.len()).ok_or(LargeError::Broken)?;
+            match &mut permit {
+                Some(permit) => permit.merge(more),
+                permit => *permit = Some(more),
             }
         }
     }
     match frames.pop() {
-        Some(frame) if frames.is_empty() && decoder.is_empty() => Ok((frame, share)),
+        Some(frame) if frames.is_empty() && decoder.is_empty() => Ok((frame, permit)),
         _ => Err(violation("not one whole frame on a stream of its own")),
     }
 }
@@ -554,71 +574,73 @@ async fn read_large(link: &Link, mut stream: RecvStream) -> Result<(Frame, Optio
 ///
 /// QUIC acknowledges all that is sent, from the thread that also does the other side's work. So there are no pings to sides that
 /// answer, or have nothing to answer. Between many idle nodes, they would cost more than everything else.
-async fn watch(link: Link, observer: Observer) {
-    let Observer { events, began, .. } = &observer;
-    let (mut counted, mut waits, mut silence, mut quiet) = ((0, 0), false, 0, 0);
+async fn monitor_liveness(connection: Connection, sink: EventSink) {
+    let EventSink { events, started_at, .. } = &sink;
+    let (mut counted, mut awaiting_ack, mut silence, mut idle_ticks) = ((0, 0), false, 0, 0);
     let mut last_tick = Instant::now();
-    let past = began.elapsed().as_millis() / TICK.as_millis() + 1;
-    let next = *began + TICK * u32::try_from(past).unwrap_or(u32::MAX);
-    let mut ticks = tokio::time::interval_at(next, TICK);
+    let past = started_at.elapsed().as_millis() / LIVENESS_CHECK_INTERVAL.as_millis() + 1;
+    let next = *started_at + LIVENESS_CHECK_INTERVAL * u32::try_from(past).unwrap_or(u32::MAX);
+    let mut ticks = tokio::time::interval_at(next, LIVENESS_CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         let reason = tokio::select! {
-            reason = link.inner.connection.closed() => reason,
+            reason = connection.inner.quic.closed() => reason,
             _ = ticks.tick() => {
-                let is_late = last_tick.elapsed() > 2 * TICK;
+                let is_late = last_tick.elapsed() > 2 * LIVENESS_CHECK_INTERVAL;
                 last_tick = Instant::now();
-                let is_awaited = link.inner.is_awaited.load(Ordering::Relaxed);
-                let is_used = link.inner.is_used.swap(false, Ordering::Relaxed) || is_awaited;
-                quiet = if is_used || waits || silence > 0 { 0 } else { quiet + 1 };
-                if quiet > QUIET {
+                let is_awaiting_reply = connection.inner.is_awaiting_reply.load(Ordering::Relaxed);
+                let is_used = connection.inner.is_used.swap(false, Ordering::Relaxed) || is_awaiting_reply;
+                idle_ticks = if is_used || awaiting_ack || silence > 0 { 0 } else { idle_ticks + 1 };
+                if idle_ticks > IDLE_TICKS {
                     // Most links of a large cluster are idle at most times.
-                    link.note_heard();
+                    connection.record_ack();
                     continue;
                 }
-                let stats = link.inner.connection.stats();
+                let stats = connection.inner.quic.stats();
                 let count = (stats.frame_rx.acks, stats.frame_tx.stream + stats.frame_tx.ping);
                 let (acks, sent) = std::mem::replace(&mut counted, count);
-                waits = acks == count.0 && (waits || sent != count.1);
+                awaiting_ack = acks == count.0 && (awaiting_ack || sent != count.1);
                 // If this task was late, the silence may be our own fault.
-                if !waits || is_late && silence == 0 {
-                    link.note_heard();
+                if !awaiting_ack || is_late && silence == 0 {
+                    connection.record_ack();
                 }
-                let silent_for = link.silent_for();
-                let now = usize::from(silent_for > SUSPECT) + usize::from(silent_for > LOST);
+                let unacked_for = connection.unacked_for();
+                let now = usize::from(unacked_for > SUSPECT_TIMEOUT) + usize::from(unacked_for > UNRESPONSIVE_TIMEOUT);
                 // A lost side that is silent for a shorter time has answered.
                 if now > silence || now == 0 && silence > 0 {
                     silence = now;
-                    let event = [LinkEvent::Recovered, LinkEvent::Suspect, LinkEvent::Lost][now];
-                    let _ = events.send(event(link.clone())).await;
+                    let event = [ConnectionEvent::Recovered, ConnectionEvent::Suspect, ConnectionEvent::Unresponsive][now];
+                    let _ = events.send(event(connection.clone())).await;
                 }
                 // Whether a silent side is back must not depend on when QUIC tries again.
-                if link.inner.is_asked.swap(false, Ordering::Relaxed) || is_awaited || silence > 0 {
-                    let _ = link.inner.foreground.push(&Frame::signal(Kind::Ping, link.millis()));
+                if connection.inner.ping_requested.swap(false, Ordering::Relaxed) || is_awaiting_reply || silence > 0 {
+                    let _ = connection.inner.foreground.push(&Frame::control(Kind::Ping, connection.elapsed_ms()));
                 }
                 continue;
             }
         };
-        link.inner.foreground.close();
-        link.inner.background.close();
-        let by_us = matches!(reason, ConnectionError::LocallyClosed);
-        let ours = link.inner.ended.get().filter(|_| by_us).cloned();
+        connection.inner.foreground.close();
+        connection.inner.background.close();
+        let closed_locally = matches!(reason, ConnectionError::LocallyClosed);
+        let ours = connection.inner.close_reason.get().filter(|_| closed_locally).cloned();
         let reason = ours.unwrap_or_else(|| reason.to_string());
-        let _ = events.send(LinkEvent::Down { link: link.clone(), reason, by_us }).await;
+        let _ = events
+            .send(ConnectionEvent::Closed { connection: connection.clone(), reason, closed_locally })
+            .await;
         return;
     }
 }
 
-impl Link {
+impl Connection {
     /// Keeps `place` until the connection closes, which it does when the client's certificate ends. Nodes that trust each other
     /// stay connected: if nobody has renewed their certificates, that must not stop the cluster.
-    pub(crate) fn hold(&self, place: Share, valid: Duration) {
-        let link = self.clone();
+    pub(crate) fn hold_permit(&self, permit: BytePermit, valid_for: Duration) {
+        let connection = self.clone();
         tokio::spawn(async move {
-            if tokio::time::timeout(valid, link.closed()).await.is_err() {
-                link.close("the client's certificate has expired");
+            if tokio::time::timeout(valid_for, connection.closed()).await.is_err() {
+                connection.close("the client's certificate has expired");
             }
-            drop(place);
+            drop(permit);
         });
     }
 }

@@ -7,60 +7,60 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use gramme_ring::NodeId;
 use tokio::sync::mpsc;
 
-use crate::rpc::Caller;
+use crate::connection::{ConnectionEvent, ConnectionId};
 use crate::endpoint::Endpoint;
 use crate::error::{BindError, ConnectError};
 use crate::identity::Credentials;
-use crate::connection::{LinkEvent, LinkId};
+use crate::rpc::RpcClient;
 use crate::settings::Protocol;
 
-type Callers = Arc<Mutex<BTreeMap<LinkId, Caller>>>;
+type RpcClients = Arc<Mutex<BTreeMap<ConnectionId, RpcClient>>>;
 
 /// The sockets from which [`Client`](crate::Client)s dial. Dropping it closes their links.
 #[derive(Debug)]
-pub struct Dialler {
+pub struct Connector {
     credentials: Arc<Credentials>,
     /// For IPv4 and IPv6, each bound when it is first needed.
     endpoints: Mutex<[Option<Endpoint>; 2]>,
-    callers: Callers,
+    rpc_clients: RpcClients,
 }
 
-impl Dialler {
+impl Connector {
     /// A dialler for clients that have these credentials.
     #[must_use]
     pub fn new(credentials: Arc<Credentials>) -> Arc<Self> {
-        Arc::new(Self { credentials, endpoints: Mutex::default(), callers: Callers::default() })
+        Arc::new(Self { credentials, endpoints: Mutex::default(), rpc_clients: RpcClients::default() })
     }
 
     /// Connects to a node as a client. Any node of the cluster may answer, unless `node` is given.
-    pub(crate) async fn dial(
+    pub(crate) async fn connect(
         &self,
         address: SocketAddr,
         node: Option<NodeId>,
-    ) -> Result<Caller, ConnectError> {
+    ) -> Result<RpcClient, ConnectError> {
         let endpoint = self.endpoint(address).map_err(|error| ConnectError::Failed(error.to_string()))?;
-        let link = endpoint.connect(address, Protocol::Client, node).await?;
-        let caller = Caller::new(link.clone());
-        lock(&self.callers).insert(link.id(), caller.clone());
-        Ok(caller)
+        let connection = endpoint.connect(address, Protocol::Client, node).await?;
+        let rpc = RpcClient::new(connection.clone());
+        lock(&self.rpc_clients).insert(connection.id(), rpc.clone());
+        Ok(rpc)
     }
 
     /// The endpoint for addresses like `to`.
     fn endpoint(&self, to: SocketAddr) -> Result<Endpoint, BindError> {
-        let known = &mut lock(&self.endpoints)[usize::from(to.is_ipv6())];
-        if let Some(endpoint) = known {
+        let cached = &mut lock(&self.endpoints)[usize::from(to.is_ipv6())];
+        if let Some(endpoint) = cached {
             return Ok(endpoint.clone());
         }
         let local = SocketAddr::new(if to.is_ipv4() { [0; 4].into() } else { [0; 16].into() }, 0);
         let (sender, events) = mpsc::channel(256);
         let endpoint = Endpoint::bind(local, Arc::clone(&self.credentials), None, sender)?;
-        tokio::spawn(pump(events, Arc::clone(&self.callers)));
-        Ok(known.insert(endpoint).clone())
+        tokio::spawn(dispatch_replies(events, Arc::clone(&self.rpc_clients)));
+        Ok(cached.insert(endpoint).clone())
     }
 
     /// Whether calls can still be made with this caller.
-    pub(crate) fn is_open(&self, caller: &Caller) -> bool {
-        !caller.link().is_closed() && lock(&self.callers).contains_key(&caller.link().id())
+    pub(crate) fn is_open(&self, rpc: &RpcClient) -> bool {
+        !rpc.connection().is_closed() && lock(&self.rpc_clients).contains_key(&rpc.connection().id())
     }
 
     /// Closes all links. Returns when the other sides have been notified.
@@ -72,7 +72,7 @@ impl Dialler {
     }
 }
 
-impl Drop for Dialler {
+impl Drop for Connector {
     fn drop(&mut self) {
         lock(&self.endpoints).iter().flatten().for_each(Endpoint::close_now);
     }
@@ -83,25 +83,26 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-async fn pump(mut events: mpsc::Receiver<LinkEvent>, callers: Callers) {
+async fn dispatch_replies(mut events: mpsc::Receiver<ConnectionEvent>, rpc_clients: RpcClients) {
     while let Some(event) = events.recv().await {
         match event {
-            LinkEvent::Frames { link, frames, .. } => {
-                let caller = lock(&callers).get(&link.id()).cloned();
-                if let Some(caller) = caller {
-                    caller.take(frames);
+            ConnectionEvent::Frames { connection, frames, .. } => {
+                let rpc = lock(&rpc_clients).get(&connection.id()).cloned();
+                if let Some(rpc) = rpc {
+                    rpc.handle_frames(frames);
                 }
             }
-            LinkEvent::Down { link, reason, .. } => {
+            ConnectionEvent::Closed { connection, reason, .. } => {
                 tracing::debug!(%reason, "a link was closed");
-                let gone = lock(&callers).remove(&link.id());
-                if let Some(caller) = gone {
-                    caller.close();
+                let removed = lock(&rpc_clients).remove(&connection.id());
+                if let Some(rpc) = removed {
+                    rpc.close();
                 }
             }
             // Another node may answer.
-            LinkEvent::Lost(link) => link.close("no answer"),
-            LinkEvent::Up(_) | LinkEvent::Suspect(_) | LinkEvent::Recovered(_) => {}
+            ConnectionEvent::Unresponsive(connection) => connection.close("no answer"),
+            ConnectionEvent::Established(_) | ConnectionEvent::Suspect(_) | ConnectionEvent::Recovered(_) => {
+            }
         }
     }
 }

@@ -12,19 +12,20 @@ use quinn_proto::{ConnectionIdGenerator, HashedConnectionIdGenerator};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 
-use crate::client_limits::Clients;
-use crate::join::{self, Newcomer};
+use crate::client_limits::ClientLimits;
+use crate::connection::{CLOSED, Connection, EventSink, Side, establish};
 use crate::error::{BindError, ConnectError};
-use crate::fault_socket::Firewall;
-use crate::frame::MAX_FRAME;
-use crate::runtime_pool::Homes;
-use crate::identity::{CredentialError, Credentials, peer_of, protocol_of};
-use crate::connection::{CLOSED, Link, Observer, Side, establish};
-use crate::ip_limit::PerAddress;
-use crate::pki::since_1970;
+use crate::fault_socket::FaultSocket;
+use crate::frame::MAX_FRAME_BYTES;
+use crate::identity::{CredentialError, Credentials, negotiated_protocol, peer_identity};
+use crate::ip_limit::PerIpLimiter;
+use crate::join::{self, JoinRequest};
+use crate::pki::unix_time;
 use crate::role::{Role, SERVER_NAME};
+use crate::runtime_pool::RuntimePool;
 use crate::settings::{
-    self, DIALS, HANDSHAKE, MAX_INCOMING, MAX_OF_ADDRESS, Protocol, RETRY_FROM, UNANSWERED, VIOLATION,
+    self, ADDRESS_VALIDATION_THRESHOLD, HANDSHAKE_PERMIT_TIMEOUT, HANDSHAKE_TIMEOUT,
+    MAX_CONCURRENT_HANDSHAKES, MAX_HANDSHAKES_PER_IP, MAX_INCOMING, PROTOCOL_VIOLATION, Protocol,
     bind_socket,
 };
 
@@ -32,21 +33,21 @@ use crate::settings::{
 #[derive(Clone, Debug)]
 pub struct Endpoint {
     endpoint: quinn::Endpoint,
-    firewall: Arc<Firewall>,
+    fault_socket: Arc<FaultSocket>,
     credentials: Arc<RwLock<Arc<Credentials>>>,
     listens: bool,
     max_client_frame: usize,
-    homes: Homes,
+    runtimes: RuntimePool,
     /// The key of this endpoint's connection ids.
-    ids_key: u64,
+    cid_key: u64,
     /// Limits the handshakes that are begun at the same time.
-    dials: Arc<Semaphore>,
+    handshake_permits: Arc<Semaphore>,
     /// Where questions of machines without a certificate go.
-    door: Arc<OnceLock<mpsc::Sender<Newcomer>>>,
+    join_requests: Arc<OnceLock<mpsc::Sender<JoinRequest>>>,
     /// Limits how many of them are served at the same time.
-    newcomers: Arc<Semaphore>,
-    newcomers_of: Arc<PerAddress>,
-    clients: Clients,
+    join_permits: Arc<Semaphore>,
+    joins_per_ip: Arc<PerIpLimiter>,
+    client_limits: ClientLimits,
 }
 
 impl Endpoint {
@@ -60,12 +61,12 @@ impl Endpoint {
         address: SocketAddr,
         credentials: Arc<Credentials>,
         listen: Option<usize>,
-        homes: impl Into<Homes>,
+        runtimes: impl Into<RuntimePool>,
     ) -> Result<Self, BindError> {
-        let homes = homes.into();
+        let runtimes = runtimes.into();
         let socket = bind_socket(address).and_then(|socket| TokioRuntime.wrap_udp_socket(socket));
         let socket = socket.map_err(|error| BindError::Socket { address, error })?;
-        Self::over(address, socket, credentials, listen, homes, None)
+        Self::with_socket(address, socket, credentials, listen, runtimes, None)
     }
 
     /// The same on a simulated network.
@@ -74,54 +75,55 @@ impl Endpoint {
     /// [`BindError`] if the credentials are invalid.
     #[cfg(feature = "memory")]
     pub fn in_memory(
-        net: &crate::sim::Net,
+        net: &crate::sim::SimNetwork,
         address: SocketAddr,
         credentials: Arc<Credentials>,
         listen: Option<usize>,
-        homes: impl Into<Homes>,
+        runtimes: impl Into<RuntimePool>,
         seed: [u8; 32],
     ) -> Result<Self, BindError> {
-        Self::over(address, net.bind(address), credentials, listen, homes.into(), Some(seed))
+        Self::with_socket(address, net.bind(address), credentials, listen, runtimes.into(), Some(seed))
     }
 
-    fn over(
+    fn with_socket(
         address: SocketAddr,
         socket: Arc<dyn AsyncUdpSocket>,
         credentials: Arc<Credentials>,
         listen: Option<usize>,
-        homes: Homes,
+        runtimes: RuntimePool,
         seed: Option<[u8; 32]>,
     ) -> Result<Self, BindError> {
         let server = listen.map(|_| server_config(&credentials, false)).transpose()?;
         let mut config = settings::endpoint(credentials.secret());
         config.rng_seed(seed);
-        let firewall = Firewall::new(socket);
-        let socket = Arc::<Firewall>::clone(&firewall);
+        let fault_socket = FaultSocket::new(socket);
+        let socket = Arc::<FaultSocket>::clone(&fault_socket);
         let endpoint =
             quinn::Endpoint::new_with_abstract_socket(config, server, socket, Arc::new(TokioRuntime))
                 .map_err(|error| BindError::Socket { address, error })?;
-        let ids_key = settings::ids_key(credentials.secret());
+        let cid_key = settings::cid_key(credentials.secret());
         let credentials = Arc::new(RwLock::new(credentials));
-        let max_client_frame = listen.unwrap_or(0).min(MAX_FRAME);
+        let max_client_frame = listen.unwrap_or(0).min(MAX_FRAME_BYTES);
         let listens = listen.is_some();
-        let (door, newcomers) = (Arc::default(), Arc::new(Semaphore::new(join::AT_ONCE)));
-        let (newcomers_of, clients) = (Arc::default(), Clients::new());
+        let (join_requests, join_permits) =
+            (Arc::default(), Arc::new(Semaphore::new(join::MAX_CONCURRENT_JOINS)));
+        let (joins_per_ip, client_limits) = (Arc::default(), ClientLimits::new());
         let bound = Self {
             endpoint,
-            firewall,
+            fault_socket,
             credentials,
             listens,
             max_client_frame,
-            homes,
-            ids_key,
-            dials: Arc::new(Semaphore::new(DIALS)),
-            door,
-            newcomers,
-            newcomers_of,
-            clients,
+            runtimes,
+            cid_key,
+            handshake_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_HANDSHAKES)),
+            join_requests,
+            join_permits,
+            joins_per_ip,
+            client_limits,
         };
         if bound.listens {
-            tokio::spawn(accept_all(bound.clone()));
+            tokio::spawn(accept_loop(bound.clone()));
         }
         Ok(bound)
     }
@@ -135,13 +137,14 @@ impl Endpoint {
     ///
     /// # Errors
     /// [`CredentialError`] if the credentials are invalid, or have another cluster or role. Then nothing is changed.
-    pub fn renew(&self, credentials: Arc<Credentials>) -> Result<(), CredentialError> {
-        let now = self.credentials();
-        if (credentials.cluster(), credentials.role()) != (now.cluster(), now.role()) {
+    pub fn set_credentials(&self, credentials: Arc<Credentials>) -> Result<(), CredentialError> {
+        let current = self.credentials();
+        if (credentials.cluster(), credentials.role()) != (current.cluster(), current.role()) {
             return Err(CredentialError::Certificate("is for another cluster or role than the current one"));
         }
         if self.listens {
-            self.endpoint.set_server_config(Some(server_config(&credentials, self.door.get().is_some())?));
+            self.endpoint
+                .set_server_config(Some(server_config(&credentials, self.join_requests.get().is_some())?));
         }
         *self.credentials.write().unwrap_or_else(PoisonError::into_inner) = credentials;
         Ok(())
@@ -152,9 +155,9 @@ impl Endpoint {
     ///
     /// # Errors
     /// [`CredentialError`] if the credentials are invalid, which `bind` has already checked.
-    pub fn answer_at_door(&self, newcomers: mpsc::Sender<Newcomer>) -> Result<(), CredentialError> {
+    pub fn accept_joins(&self, join_requests: mpsc::Sender<JoinRequest>) -> Result<(), CredentialError> {
         let config = server_config(&self.credentials(), true)?;
-        if self.door.set(newcomers).is_ok() {
+        if self.join_requests.set(join_requests).is_ok() {
             self.endpoint.set_server_config(Some(config));
         }
         Ok(())
@@ -162,7 +165,7 @@ impl Endpoint {
 
     /// Drops all datagrams to these addresses from now on, and to no others: to see what a cut in the network does.
     pub fn block(&self, addresses: Vec<SocketAddr>) {
-        self.firewall.block(addresses);
+        self.fault_socket.block(addresses);
     }
 
     /// The local address of the socket.
@@ -183,64 +186,70 @@ impl Endpoint {
         address: SocketAddr,
         protocol: Protocol,
         node: Option<NodeId>,
-    ) -> Result<Link, ConnectError> {
-        let (runtime, observer) = self.homes.take();
+    ) -> Result<Connection, ConnectError> {
+        let (runtime, sink) = self.runtimes.acquire();
         // It ends if this does.
         let mut task = JoinSet::new();
         let endpoint = self.clone();
-        let connect = async move { endpoint.connect_here(address, protocol, node, observer).await };
+        let connect = async move { endpoint.connect_on_current_thread(address, protocol, node, sink).await };
         task.spawn_on(connect, &runtime);
         let ended = || ConnectError::Failed("the thread has ended".to_owned());
         task.join_next().await.and_then(Result::ok).unwrap_or_else(|| Err(ended()))
     }
 
     /// Connects on this thread, where the link will live.
-    async fn connect_here(
+    async fn connect_on_current_thread(
         &self,
         address: SocketAddr,
         protocol: Protocol,
         node: Option<NodeId>,
-        observer: Observer,
-    ) -> Result<Link, ConnectError> {
+        sink: EventSink,
+    ) -> Result<Connection, ConnectError> {
         let failed = |error: &dyn std::fmt::Display| ConnectError::Failed(error.to_string());
         let credentials = self.credentials();
         let tls = credentials.client(protocol).map_err(|error| failed(&error))?;
         let mut config = quinn::ClientConfig::new(Arc::new(tls));
         config.transport_config(settings::transport());
-        let mut turn = self.dials.acquire().await.ok();
+        let mut permit = self.handshake_permits.acquire().await.ok();
         let mut connecting =
             self.endpoint.connect_with(config, address, SERVER_NAME).map_err(|error| failed(&error))?;
-        if tokio::time::timeout(UNANSWERED, connecting.handshake_data()).await.is_err() {
+        if tokio::time::timeout(HANDSHAKE_PERMIT_TIMEOUT, connecting.handshake_data()).await.is_err() {
             // Perhaps nobody is there. That costs little, and must not keep the others waiting.
-            turn = None;
+            permit = None;
         }
-        let connected = tokio::time::timeout(HANDSHAKE, connecting).await;
-        let connection = connected.map_err(|_| ConnectError::TimedOut)?.map_err(|error| failed(&error))?;
-        let peer = peer_of(&connection).map_err(|error| failed(&error))?;
-        let right = peer.cluster == credentials.cluster()
+        let connected = tokio::time::timeout(HANDSHAKE_TIMEOUT, connecting).await;
+        let quic = connected.map_err(|_| ConnectError::TimedOut)?.map_err(|error| failed(&error))?;
+        let peer = peer_identity(&quic).map_err(|error| failed(&error))?;
+        let is_expected_peer = peer.cluster == credentials.cluster()
             && match (&peer.role, node) {
-                (Role::Node(found), Some(wanted)) => *found == wanted,
+                (Role::Node(found), Some(expected)) => *found == expected,
                 (Role::Node(_), None) => true,
                 (Role::Client(_), _) => false,
             };
-        if !right {
-            connection.close(VIOLATION, b"not who was wanted");
-            let wanted =
+        if !is_expected_peer {
+            quic.close(PROTOCOL_VIOLATION, b"not who was wanted");
+            let expected =
                 node.map_or_else(|| "a node".to_owned(), |node| Role::Node(node).uri(credentials.cluster()));
-            return Err(ConnectError::WrongPeer { wanted, found: peer.role.uri(&peer.cluster) });
+            return Err(ConnectError::WrongPeer { expected, found: peer.role.uri(&peer.cluster) });
         }
         let peer = (protocol, peer.role);
-        let link = establish(connection, Side::Dialer, peer, MAX_FRAME, None, observer).await;
-        drop(turn);
-        link
+        let connection = establish(quic, Side::Dialer, peer, MAX_FRAME_BYTES, None, sink).await;
+        drop(permit);
+        connection
     }
 
-    async fn hear_newcomer(&self, connection: quinn::Connection) -> Result<(), ConnectError> {
-        let (most, from) = (join::PER_ADDRESS, connection.remote_address().ip());
-        match (self.door.get(), self.newcomers.try_acquire(), self.newcomers_of.enter(from, most)) {
-            (Some(door), Ok(_place), Some(_of_address)) => join::hear(connection, door.clone()).await,
+    async fn accept_join(&self, quic: quinn::Connection) -> Result<(), ConnectError> {
+        let (max_per_ip, from) = (join::MAX_JOINS_PER_IP, quic.remote_address().ip());
+        match (
+            self.join_requests.get(),
+            self.join_permits.try_acquire(),
+            self.joins_per_ip.try_acquire(from, max_per_ip),
+        ) {
+            (Some(join_requests), Ok(_permit), Some(_ip_permit)) => {
+                join::serve_join(quic, join_requests.clone()).await
+            }
             _ => {
-                connection.close(VIOLATION, b"busy");
+                quic.close(PROTOCOL_VIOLATION, b"busy");
                 Err(ConnectError::Failed("too many machines want to join".to_owned()))
             }
         }
@@ -258,8 +267,11 @@ impl Endpoint {
     }
 }
 
-fn server_config(credentials: &Credentials, has_door: bool) -> Result<quinn::ServerConfig, CredentialError> {
-    let mut config = quinn::ServerConfig::with_crypto(Arc::new(credentials.server(has_door)?));
+fn server_config(
+    credentials: &Credentials,
+    accepts_joins: bool,
+) -> Result<quinn::ServerConfig, CredentialError> {
+    let mut config = quinn::ServerConfig::with_crypto(Arc::new(credentials.server(accepts_joins)?));
     config
         .transport_config(settings::transport())
         .migration(false)
@@ -269,10 +281,10 @@ fn server_config(credentials: &Credentials, has_door: bool) -> Result<quinn::Ser
     Ok(config)
 }
 
-async fn accept_all(endpoint: Endpoint) {
-    let under_way = Arc::new(AtomicUsize::new(0));
-    let per_address = Arc::new(PerAddress::default());
-    let ids = HashedConnectionIdGenerator::from_key(endpoint.ids_key);
+async fn accept_loop(endpoint: Endpoint) {
+    let in_flight = Arc::new(AtomicUsize::new(0));
+    let per_ip = Arc::new(PerIpLimiter::default());
+    let ids = HashedConnectionIdGenerator::from_key(endpoint.cid_key);
     while let Some(incoming) = endpoint.endpoint.accept().await {
         let address = incoming.remote_address();
         if ids.validate(&incoming.orig_dst_cid()).is_ok() {
@@ -280,27 +292,29 @@ async fn accept_all(endpoint: Endpoint) {
             incoming.ignore();
             continue;
         }
-        if under_way.load(Ordering::Relaxed) >= RETRY_FROM && !incoming.remote_address_validated() {
+        if in_flight.load(Ordering::Relaxed) >= ADDRESS_VALIDATION_THRESHOLD
+            && !incoming.remote_address_validated()
+        {
             // Under load, the other side must first prove that its address is not forged.
             if let Err(error) = incoming.retry() {
                 error.into_incoming().refuse();
             }
             continue;
         }
-        let Some(place) = per_address.enter(address.ip(), MAX_OF_ADDRESS) else {
+        let Some(permit) = per_ip.try_acquire(address.ip(), MAX_HANDSHAKES_PER_IP) else {
             tracing::warn!(%address, "refused a connection: too many handshakes with this address");
             incoming.refuse();
             continue;
         };
-        let (endpoint, under_way) = (endpoint.clone(), Arc::clone(&under_way));
-        under_way.fetch_add(1, Ordering::Relaxed);
-        let (runtime, observer) = endpoint.homes.take();
+        let (endpoint, in_flight) = (endpoint.clone(), Arc::clone(&in_flight));
+        in_flight.fetch_add(1, Ordering::Relaxed);
+        let (runtime, sink) = endpoint.runtimes.acquire();
         runtime.spawn(async move {
-            if let Err(error) = accept_one(&endpoint, incoming, observer).await {
+            if let Err(error) = accept_one(&endpoint, incoming, sink).await {
                 tracing::warn!(%address, %error, "refused a connection");
             }
-            drop(place);
-            under_way.fetch_sub(1, Ordering::Relaxed);
+            drop(permit);
+            in_flight.fetch_sub(1, Ordering::Relaxed);
         });
     }
 }
@@ -308,25 +322,25 @@ async fn accept_all(endpoint: Endpoint) {
 async fn accept_one(
     endpoint: &Endpoint,
     incoming: quinn::Incoming,
-    observer: Observer,
+    sink: EventSink,
 ) -> Result<(), ConnectError> {
     let failed = |error: &dyn std::fmt::Display| ConnectError::Failed(error.to_string());
-    let accepted = tokio::time::timeout(HANDSHAKE, incoming).await;
-    let connection = accepted.map_err(|_| ConnectError::TimedOut)?.map_err(|error| failed(&error))?;
-    match protocol_of(&connection) {
-        Some(Protocol::Join) => endpoint.hear_newcomer(connection).await,
-        _ => begin_link(endpoint, connection, observer).await,
+    let accepted = tokio::time::timeout(HANDSHAKE_TIMEOUT, incoming).await;
+    let quic = accepted.map_err(|_| ConnectError::TimedOut)?.map_err(|error| failed(&error))?;
+    match negotiated_protocol(&quic) {
+        Some(Protocol::Join) => endpoint.accept_join(quic).await,
+        _ => accept_connection(endpoint, quic, sink).await,
     }
 }
 
-async fn begin_link(
+async fn accept_connection(
     endpoint: &Endpoint,
-    connection: quinn::Connection,
-    observer: Observer,
+    quic: quinn::Connection,
+    sink: EventSink,
 ) -> Result<(), ConnectError> {
     let failed = |error: &dyn std::fmt::Display| ConnectError::Failed(error.to_string());
-    let peer = peer_of(&connection).map_err(|error| {
-        connection.close(VIOLATION, b"bad certificate");
+    let peer = peer_identity(&quic).map_err(|error| {
+        quic.close(PROTOCOL_VIOLATION, b"bad certificate");
         failed(&error)
     })?;
     let allowed = match (peer.protocol, &peer.role) {
@@ -336,23 +350,23 @@ async fn begin_link(
     };
     let credentials = endpoint.credentials();
     if peer.cluster != credentials.cluster() || !allowed {
-        connection.close(VIOLATION, b"this certificate does not open this protocol");
-        let wanted = format!("{:?} of {}", peer.protocol, credentials.cluster());
-        return Err(ConnectError::WrongPeer { wanted, found: peer.role.uri(&peer.cluster) });
+        quic.close(PROTOCOL_VIOLATION, b"this certificate does not open this protocol");
+        let expected = format!("{:?} of {}", peer.protocol, credentials.cluster());
+        return Err(ConnectError::WrongPeer { expected, found: peer.role.uri(&peer.cluster) });
     }
-    let left = Duration::from_secs(peer.until).saturating_sub(since_1970());
+    let valid_for = Duration::from_secs(peer.not_after).saturating_sub(unix_time());
     let peer = (peer.protocol, peer.role);
     if peer.0 != Protocol::Client {
-        return establish(connection, Side::Acceptor, peer, MAX_FRAME, None, observer).await.map(drop);
+        return establish(quic, Side::Acceptor, peer, MAX_FRAME_BYTES, None, sink).await.map(drop);
     }
-    let clients = &endpoint.clients;
-    let Some(place) = clients.enter() else {
+    let client_limits = &endpoint.client_limits;
+    let Some(permit) = client_limits.try_acquire_connection() else {
         const FULL: &str = "too many clients are connected to this node";
-        connection.close(CLOSED, FULL.as_bytes());
+        quic.close(CLOSED, FULL.as_bytes());
         return Err(ConnectError::Failed(FULL.to_owned()));
     };
     let max_frame = endpoint.max_client_frame;
-    let link = establish(connection, Side::Acceptor, peer, max_frame, Some(clients), observer).await?;
-    link.hold(place, left);
+    let connection = establish(quic, Side::Acceptor, peer, max_frame, Some(client_limits), sink).await?;
+    connection.hold_permit(permit, valid_for);
     Ok(())
 }

@@ -25,8 +25,8 @@ pub enum ConnectError {
     #[error("no answer in time: it is off, or the network lets no UDP datagrams of 1,228 bytes through")]
     TimedOut,
     /// Another node or client answered.
-    #[error("the other side is {found}, not {wanted}")]
-    WrongPeer { wanted: String, found: String },
+    #[error("the other side is {found}, not {expected}")]
+    WrongPeer { expected: String, found: String },
     /// Any other error of the connection.
     #[error("{0}")]
     Failed(String),
@@ -41,7 +41,7 @@ pub enum SendError {
     /// The connection is closed.
     #[error("the connection is closed")]
     Closed,
-    /// The frame is larger than [`MAX_FRAME`](crate::MAX_FRAME).
+    /// The frame is larger than [`MAX_FRAME_BYTES`](crate::MAX_FRAME_BYTES).
     #[error("the message is too large for a frame")]
     TooLarge,
 }

@@ -11,12 +11,12 @@ use quinn::{AsyncUdpSocket, UdpPoller};
 
 /// Drops the datagrams to some addresses without a word, as a broken line does. All else is the inner socket's.
 #[derive(Debug)]
-pub(crate) struct Firewall {
+pub(crate) struct FaultSocket {
     socket: Arc<dyn AsyncUdpSocket>,
     blocked: RwLock<Vec<SocketAddr>>,
 }
 
-impl Firewall {
+impl FaultSocket {
     pub(crate) fn new(socket: Arc<dyn AsyncUdpSocket>) -> Arc<Self> {
         Arc::new(Self { socket, blocked: RwLock::default() })
     }
@@ -26,7 +26,7 @@ impl Firewall {
     }
 }
 
-impl AsyncUdpSocket for Firewall {
+impl AsyncUdpSocket for FaultSocket {
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         // A socket for both families names IPv4 peers as IPv6 addresses.
         let to = SocketAddr::new(transmit.destination.ip().to_canonical(), transmit.destination.port());

@@ -10,9 +10,9 @@
 use bytes::{Buf, BufMut, Bytes};
 
 /// The largest length of a frame, in bytes.
-pub const MAX_FRAME: usize = 64 << 20;
+pub const MAX_FRAME_BYTES: usize = 64 << 20;
 
-const HEADER: usize = 1 + 1 + 2 + 8 + 4;
+const HEADER_BYTES: usize = 1 + 1 + 2 + 8 + 4;
 
 /// The type of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,23 +58,23 @@ pub struct Frame {
 
 /// A frame without its body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Head {
+pub struct FrameHeader {
     pub kind: Kind,
     pub method: u16,
     pub id: u64,
     pub ttl: u32,
 }
 
-impl Head {
+impl FrameHeader {
     /// Adds a body.
     #[must_use]
-    pub const fn with(self, body: Bytes) -> Frame {
+    pub const fn with_body(self, body: Bytes) -> Frame {
         let Self { kind, method, id, ttl } = self;
         Frame { kind, method, id, ttl, body }
     }
 
     /// Appends the header to `out`, with room for the length. Returns where the body begins.
-    pub(crate) fn begin(&self, out: &mut Vec<u8>) -> usize {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) -> usize {
         out.put_u32_le(0);
         out.put_u8(self.kind.code());
         out.put_u8(0);
@@ -85,7 +85,7 @@ impl Head {
     }
 
     /// Sets the length of the frame at `start`, after its body was written.
-    pub(crate) fn end(&self, out: &mut [u8], start: usize) {
+    pub(crate) fn patch_length(&self, out: &mut [u8], start: usize) {
         // Links refuse larger bodies, so the length fits.
         let length = (out.len() - start - 4) as u32;
         out[start..start + 4].copy_from_slice(&length.to_le_bytes());
@@ -106,29 +106,29 @@ pub enum FrameError {
 impl Frame {
     /// A frame without a body.
     #[must_use]
-    pub const fn signal(kind: Kind, id: u64) -> Self {
+    pub const fn control(kind: Kind, id: u64) -> Self {
         Self { kind, method: 0, id, ttl: 0, body: Bytes::new() }
     }
 
     /// The size of the encoded frame in bytes.
     #[must_use]
     pub const fn size(&self) -> usize {
-        4 + HEADER + self.body.len()
+        4 + HEADER_BYTES + self.body.len()
     }
 
     /// The frame without its body.
     #[must_use]
-    pub const fn head(&self) -> Head {
-        Head { kind: self.kind, method: self.method, id: self.id, ttl: self.ttl }
+    pub const fn header(&self) -> FrameHeader {
+        FrameHeader { kind: self.kind, method: self.method, id: self.id, ttl: self.ttl }
     }
 
     /// Appends the encoded frame to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let start = out.len();
         out.reserve(self.size());
-        self.head().begin(out);
+        self.header().encode(out);
         out.extend_from_slice(&self.body);
-        self.head().end(out, start);
+        self.header().patch_length(out, start);
     }
 }
 
@@ -136,13 +136,13 @@ impl Frame {
 #[derive(Debug)]
 pub(crate) struct Decoder {
     buffer: Vec<u8>,
-    max: usize,
+    max_frame_bytes: usize,
 }
 
 impl Decoder {
     /// A decoder for frames of at most `max` bytes.
-    pub(crate) const fn new(max: usize) -> Self {
-        Self { buffer: Vec::new(), max }
+    pub(crate) const fn new(max_frame_bytes: usize) -> Self {
+        Self { buffer: Vec::new(), max_frame_bytes }
     }
 
     /// Adds received bytes, and appends all frames that are now complete to `frames`. Each body is copied, so that a body
@@ -150,7 +150,7 @@ impl Decoder {
     pub(crate) fn feed(&mut self, bytes: &[u8], frames: &mut Vec<Frame>) -> Result<(), FrameError> {
         self.buffer.extend_from_slice(bytes);
         let mut rest = &self.buffer[..];
-        while let Some(frame) = take_frame(&mut rest, self.max)? {
+        while let Some(frame) = decode_frame(&mut rest, self.max_frame_bytes)? {
             frames.push(frame);
         }
         let used = self.buffer.len() - rest.len();
@@ -164,10 +164,10 @@ impl Decoder {
     }
 }
 
-fn take_frame(rest: &mut &[u8], max: usize) -> Result<Option<Frame>, FrameError> {
+fn decode_frame(rest: &mut &[u8], max_frame_bytes: usize) -> Result<Option<Frame>, FrameError> {
     let Some((length, after)) = rest.split_first_chunk::<4>() else { return Ok(None) };
     let length = u32::from_le_bytes(*length);
-    if !(HEADER..=max).contains(&(length as usize)) {
+    if !(HEADER_BYTES..=max_frame_bytes).contains(&(length as usize)) {
         return Err(FrameError::Length(length));
     }
     let Some((mut frame, after)) = after.split_at_checked(length as usize) else { return Ok(None) };
@@ -189,17 +189,17 @@ mod tests {
 
     /// The format of frames on every connection.
     #[test]
-    fn golden() {
+    fn frame_format_matches_golden_bytes() {
         let mut bytes = Vec::new();
         frame(b"hi").encode(&mut bytes);
-        let golden = b"\x12\0\0\0\x01\0\x03\0\x04\0\0\0\0\0\0\0\x05\0\0\0hi";
-        assert_eq!(bytes, golden);
+        let frame_format_matches_golden_bytes = b"\x12\0\0\0\x01\0\x03\0\x04\0\0\0\0\0\0\0\x05\0\0\0hi";
+        assert_eq!(bytes, frame_format_matches_golden_bytes);
     }
 
     #[test]
-    fn frames_arrive_in_any_pieces() {
+    fn decoder_reassembles_frames_from_any_chunk_size() {
         let mut bytes = Vec::new();
-        let sent = [frame(b""), frame(b"hello"), Frame::signal(Kind::Ping, 9)];
+        let sent = [frame(b""), frame(b"hello"), Frame::control(Kind::Ping, 9)];
         sent.iter().for_each(|frame| frame.encode(&mut bytes));
         for size in 1..bytes.len() {
             let (mut decoder, mut frames) = (Decoder::new(100), Vec::new());
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_over_the_limit_is_refused_at_once() {
+    fn decoder_rejects_invalid_length_or_kind_immediately() {
         let mut decoder = Decoder::new(100);
         assert_eq!(decoder.feed(&101_u32.to_le_bytes(), &mut Vec::new()), Err(FrameError::Length(101)));
         let mut decoder = Decoder::new(100);

@@ -6,9 +6,9 @@ pub fn frames(input: &[u8]) {
     let mut decoder = Decoder::new(1 << 16);
     let (mut frames, mut out) = (Vec::new(), Vec::new());
     let piece = usize::from(input.first().copied().unwrap_or(0)) + 1;
-    let is_whole = input.chunks(piece).all(|piece| decoder.feed(piece, &mut frames).is_ok());
+    let is_valid = input.chunks(piece).all(|piece| decoder.feed(piece, &mut frames).is_ok());
     frames.iter().for_each(|frame| frame.encode(&mut out));
-    assert!(!is_whole || input.starts_with(&out));
+    assert!(!is_valid || input.starts_with(&out));
 }
 
 #[cfg(test)]
@@ -17,7 +17,7 @@ mod tests {
 
     /// Replays the fuzzer's corpus as an ordinary test.
     #[test]
-    fn the_corpus_breaks_nothing() {
+    fn fuzz_corpus_does_not_panic() {
         let corpus = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/corpus/transport");
         for entry in std::fs::read_dir(corpus).expect("a corpus") {
             super::frames(&std::fs::read(entry.expect("an entry").path()).expect("an input"));

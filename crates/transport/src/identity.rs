@@ -14,7 +14,7 @@ use webpki::EndEntityCert;
 use yasna::tags::TAG_UTCTIME;
 use yasna::{ASN1Error, ASN1ErrorKind, ASN1Result, parse_der};
 
-use crate::pki::{Anchor, Authority, node_id_of};
+use crate::pki::{CertificateAuthority, TrustAnchor, node_id_of};
 use crate::role::Role;
 use crate::settings::Protocol;
 
@@ -43,7 +43,7 @@ pub struct Credentials {
     key: PrivateKeyDer<'static>,
     /// The TLS configuration for connecting to nodes, but for the protocol. It is expensive to create.
     client: rustls::ClientConfig,
-    until: u64,
+    not_after: u64,
 }
 
 impl Credentials {
@@ -52,18 +52,18 @@ impl Credentials {
     ///
     /// # Errors
     /// [`CredentialError`], which says what is invalid.
-    pub fn from_pem(authority: &[u8], certificate: &[u8], key: &[u8]) -> Result<Self, CredentialError> {
+    pub fn from_pem(ca: &[u8], certificate: &[u8], key: &[u8]) -> Result<Self, CredentialError> {
         let pem = |what| move |error| CredentialError::Pem { what, error };
         let mut roots = RootCertStore::empty();
         // There must be one.
-        CertificateDer::from_pem_slice(authority).map_err(pem("authority's certificate"))?;
-        for root in CertificateDer::pem_slice_iter(authority) {
+        CertificateDer::from_pem_slice(ca).map_err(pem("authority's certificate"))?;
+        for root in CertificateDer::pem_slice_iter(ca) {
             let root = root.map_err(pem("authority's certificate"))?;
             roots.add(root).map_err(|error| CredentialError::Tls(error.to_string()))?;
         }
         let own = CertificateDer::from_pem_slice(certificate).map_err(pem("certificate"))?;
         let key = PrivateKeyDer::from_pem_slice(key).map_err(pem("key"))?;
-        let Named { cluster, role, until } = read_certificate(&own)?;
+        let CertIdentity { cluster, role, not_after } = read_certificate(&own)?;
         let roots = Arc::new(roots);
         let mut client = rustls::ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
@@ -72,7 +72,7 @@ impl Credentials {
             .with_client_auth_cert(vec![own.clone()], key.clone_key())
             .map_err(tls)?;
         client.resumption = rustls::client::Resumption::disabled();
-        Ok(Self { cluster, role, roots, chain: vec![own], key, client, until })
+        Ok(Self { cluster, role, roots, chain: vec![own], key, client, not_after })
     }
 
     /// Credentials for programs that all trust each other, to serve and to call with: whoever knows the secret is their authority.
@@ -82,15 +82,15 @@ impl Credentials {
     /// # Errors
     /// [`CredentialError`] if there is no source of randomness.
     pub fn from_secret(secret: [u8; 32]) -> Result<Arc<Self>, CredentialError> {
-        let made = Authority::issue_by_secret(&secret);
-        let (authority, own) = made.map_err(|error| CredentialError::Tls(error.to_string()))?;
-        Self::from_pem(authority.as_bytes(), own.certificate.as_bytes(), own.key.as_bytes()).map(Arc::new)
+        let issued = CertificateAuthority::issue_from_secret(&secret);
+        let (ca, own) = issued.map_err(|error| CredentialError::Tls(error.to_string()))?;
+        Self::from_pem(ca.as_bytes(), own.certificate.as_bytes(), own.key.as_bytes()).map(Arc::new)
     }
 
     /// When the certificate expires, in seconds since 1970.
     #[must_use]
-    pub const fn until(&self) -> u64 {
-        self.until
+    pub const fn not_after(&self) -> u64 {
+        self.not_after
     }
 
     /// The cluster in the certificate.
@@ -107,7 +107,7 @@ impl Credentials {
 
     /// Whether our certificate names this host, so that clients of TLS find it at this address.
     #[must_use]
-    pub fn names(&self, host: &str) -> bool {
+    pub fn is_valid_for_host(&self, host: &str) -> bool {
         let own = self.chain.first().and_then(|own| EndEntityCert::try_from(own).ok());
         let host = ServerName::try_from(host).ok();
         own.zip(host).is_some_and(|(own, host)| own.verify_is_valid_for_subject_name(&host).is_ok())
@@ -117,7 +117,7 @@ impl Credentials {
     ///
     /// # Errors
     /// [`CredentialError`] if none has, or the certificate has expired.
-    pub fn check(&self) -> Result<(), CredentialError> {
+    pub fn verify(&self) -> Result<(), CredentialError> {
         let verifier = self.verifier(false)?;
         let own = self.chain.first().ok_or(CredentialError::Certificate("is missing"))?;
         verifier.verify_client_cert(own, &[], UnixTime::now()).map(drop).map_err(tls)
@@ -137,14 +137,14 @@ impl Credentials {
 
     /// The TLS configuration for accepting connections. With `has_door`, peers without a certificate may use
     /// [`Protocol::Join`], but no other protocol.
-    pub(crate) fn server(&self, has_door: bool) -> Result<QuicServerConfig, CredentialError> {
+    pub(crate) fn server(&self, accepts_joins: bool) -> Result<QuicServerConfig, CredentialError> {
         let mut config = rustls::ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(tls)?
-            .with_client_cert_verifier(self.verifier(has_door)?)
+            .with_client_cert_verifier(self.verifier(accepts_joins)?)
             .with_single_cert(self.chain.clone(), self.key.clone_key())
             .map_err(tls)?;
-        config.alpn_protocols = Protocol::served(has_door);
+        config.alpn_protocols = Protocol::accepted_alpns(accepts_joins);
         // Sessions are never resumed, so that a removed node cannot come back with an old ticket.
         config.send_tls13_tickets = 0;
         config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
@@ -158,12 +158,13 @@ impl Credentials {
     }
 }
 
-impl Anchor {
+impl TrustAnchor {
     /// The TLS configuration for connecting to a node of this authority without a certificate.
     pub(crate) fn client(&self) -> Result<QuicClientConfig, CredentialError> {
-        let look_alike = self.look_alike().map_err(|error| CredentialError::Tls(error.to_string()))?;
+        let synthetic =
+            self.synthetic_certificate().map_err(|error| CredentialError::Tls(error.to_string()))?;
         let mut roots = RootCertStore::empty();
-        roots.add(look_alike.der().clone()).map_err(tls)?;
+        roots.add(synthetic.der().clone()).map_err(tls)?;
         for root in &mut roots.roots {
             // An Ed25519 key is at the end of its description.
             let mut key = root.subject_public_key_info.as_ref().to_vec();
@@ -198,15 +199,15 @@ pub(crate) fn ring_provider() -> CryptoProvider {
 }
 
 /// The identity in a certificate.
-struct Named {
+struct CertIdentity {
     cluster: String,
     role: Role,
     /// When the certificate expires, in seconds since 1970.
-    until: u64,
+    not_after: u64,
 }
 
 /// Reads the identity from a certificate. There must be exactly one, and a node's id must be the hash of its key.
-fn read_certificate(certificate: &CertificateDer<'_>) -> Result<Named, CredentialError> {
+fn read_certificate(certificate: &CertificateDer<'_>) -> Result<CertIdentity, CredentialError> {
     let parsed =
         EndEntityCert::try_from(certificate).map_err(|_| CredentialError::Certificate("is not X.509"))?;
     let mut uris = parsed.valid_uri_names();
@@ -219,8 +220,8 @@ fn read_certificate(certificate: &CertificateDer<'_>) -> Result<Named, Credentia
     {
         return Err(CredentialError::Certificate("names a node that has another key"));
     }
-    let until = expiry(certificate).map_err(|_| CredentialError::Certificate("has no validity"))?;
-    Ok(Named { cluster: cluster.to_owned(), role, until })
+    let not_after = expiry(certificate).map_err(|_| CredentialError::Certificate("has no validity"))?;
+    Ok(CertIdentity { cluster: cluster.to_owned(), role, not_after })
 }
 
 /// When a certificate expires, in seconds since 1970 (RFC 5280, section 4.1).
@@ -230,8 +231,8 @@ fn expiry(certificate: &[u8]) -> ASN1Result<u64> {
     let fields = elements(signed.first().ok_or_else(missing)?)?;
     // Behind the version, the serial number, the signature's algorithm and the issuer.
     let validity = elements(fields.get(4).ok_or_else(missing)?)?;
-    let until = validity.get(1).ok_or_else(missing)?;
-    let seconds = parse_der(until, |reader| match reader.lookahead_tag()? {
+    let not_after = validity.get(1).ok_or_else(missing)?;
+    let seconds = parse_der(not_after, |reader| match reader.lookahead_tag()? {
         TAG_UTCTIME => Ok(reader.read_utctime()?.datetime().unix_timestamp()),
         _ => Ok(reader.read_generalized_time()?.datetime().unix_timestamp()),
     })?;
@@ -250,29 +251,29 @@ fn elements(sequence: &[u8]) -> ASN1Result<Vec<Vec<u8>>> {
 }
 
 /// The other side of a connection, according to its certificate.
-pub(crate) struct Peer {
+pub(crate) struct PeerIdentity {
     pub(crate) protocol: Protocol,
     pub(crate) cluster: String,
     pub(crate) role: Role,
     /// When the certificate expires, in seconds since 1970.
-    pub(crate) until: u64,
+    pub(crate) not_after: u64,
 }
 
 /// The protocol of a connection, or `None` if it is unknown.
-pub(crate) fn protocol_of(connection: &quinn::Connection) -> Option<Protocol> {
+pub(crate) fn negotiated_protocol(connection: &quinn::Connection) -> Option<Protocol> {
     let handshake = connection.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
     let alpn = handshake.and_then(|handshake| handshake.protocol.clone());
     alpn.as_deref().and_then(Protocol::from_alpn)
 }
 
-pub(crate) fn peer_of(connection: &quinn::Connection) -> Result<Peer, CredentialError> {
-    let protocol = protocol_of(connection);
+pub(crate) fn peer_identity(connection: &quinn::Connection) -> Result<PeerIdentity, CredentialError> {
+    let protocol = negotiated_protocol(connection);
     let protocol = protocol.ok_or(CredentialError::Certificate("came with an unknown protocol"))?;
     let certificates = connection
         .peer_identity()
         .and_then(|identity| identity.downcast::<Vec<CertificateDer<'static>>>().ok());
     let certificates = certificates.ok_or(CredentialError::Certificate("is missing"))?;
     let first = certificates.first().ok_or(CredentialError::Certificate("is missing"))?;
-    let Named { cluster, role, until } = read_certificate(first)?;
-    Ok(Peer { protocol, cluster, role, until })
+    let CertIdentity { cluster, role, not_after } = read_certificate(first)?;
+    Ok(PeerIdentity { protocol, cluster, role, not_after })
 }

@@ -1,11 +1,10 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
-mod rpc;
 mod client;
 mod client_limits;
+mod connection;
 mod connector;
-mod join;
 mod endpoint;
 mod error;
 mod fault_socket;
@@ -13,33 +12,34 @@ mod frame;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
 pub mod fuzz;
-mod runtime_pool;
 mod identity;
-mod connection;
-#[cfg(feature = "memory")]
-pub mod sim;
-mod send_buffer;
 mod ip_limit;
+mod join;
 mod pki;
 mod pool;
 mod role;
+mod rpc;
+mod runtime_pool;
+mod send_buffer;
 mod server;
 mod settings;
+#[cfg(feature = "memory")]
+pub mod sim;
 mod tls;
 
-pub use rpc::{CallError, Caller, ServerMessage};
 pub use client::Client;
-pub use connector::Dialler;
-pub use join::{Newcomer, ask_at_door};
+pub use connection::{Connection, ConnectionEvent, ConnectionId, Priority, RecvPermit};
+pub use connector::Connector;
 pub use endpoint::Endpoint;
 pub use error::{BindError, ConnectError, SendError};
-pub use frame::{Frame, FrameError, Head, Kind, MAX_FRAME};
-pub use runtime_pool::Homes;
+pub use frame::{Frame, FrameError, FrameHeader, Kind, MAX_FRAME_BYTES};
 pub use identity::{CredentialError, Credentials};
-pub use connection::{Held, Link, LinkEvent, LinkId, Urgency};
-pub use pki::{Anchor, Authority, Issued, NodeKey, PkiError, node_id_of};
+pub use join::{JoinRequest, send_join_request};
+pub use pki::{CertificateAuthority, IssuedCertificate, NodeKey, PkiError, TrustAnchor, node_id_of};
 pub use pool::{Pool, RequestError};
 pub use role::Role;
+pub use rpc::{CallError, RpcClient, ServerMessage};
+pub use runtime_pool::RuntimePool;
 pub use server::{Request, Server};
 pub use settings::Protocol;
 pub use tls::TlsServer;

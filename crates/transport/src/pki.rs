@@ -13,7 +13,7 @@ use rcgen::{
 use crate::role::{Role, SERVER_NAME};
 
 /// How long the certificate of a node or a client is valid. Nodes renew theirs before they expire.
-const LIFETIME: Duration = Duration::from_secs(365 * 86_400);
+const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(365 * 86_400);
 
 /// A key or certificate could not be created.
 #[derive(Debug, thiserror::Error)]
@@ -22,15 +22,15 @@ pub struct PkiError(#[from] rcgen::Error);
 
 /// Identifies an authority by its cluster's name and its public key. Short enough for a person to copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Anchor {
+pub struct TrustAnchor {
     pub cluster: String,
     /// The authority's public key (Ed25519).
     pub key: [u8; 32],
 }
 
-impl Anchor {
+impl TrustAnchor {
     /// A certificate that differs from the authority's only in its key.
-    pub(crate) fn look_alike(&self) -> Result<CertifiedIssuer<'static, KeyPair>, PkiError> {
+    pub(crate) fn synthetic_certificate(&self) -> Result<CertifiedIssuer<'static, KeyPair>, PkiError> {
         Ok(CertifiedIssuer::self_signed(parameters(&self.cluster), KeyPair::generate_for(&PKCS_ED25519)?)?)
     }
 }
@@ -88,7 +88,7 @@ impl PublicKeyData for PublicKey {
 }
 
 /// The authority of a cluster, which issues the certificates of all nodes and clients.
-pub struct Authority {
+pub struct CertificateAuthority {
     cluster: String,
     issuer: Issuer<'static, KeyPair>,
     certificate: String,
@@ -97,33 +97,33 @@ pub struct Authority {
 
 /// A certificate with its key, as PEM.
 #[derive(Clone)]
-pub struct Issued {
+pub struct IssuedCertificate {
     pub certificate: String,
     pub key: String,
     /// The node's id, or `None` for a client.
     pub node: Option<NodeId>,
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Creates the authority of a new cluster.
     ///
     /// # Errors
     /// [`PkiError`] if the cluster's name is not ASCII, or there is no source of randomness.
-    pub fn found(cluster: &str) -> Result<Self, PkiError> {
+    pub fn create(cluster: &str) -> Result<Self, PkiError> {
         Self::with_key(cluster, KeyPair::generate_for(&PKCS_ED25519)?)
     }
 
     /// The certificate of the authority whose key follows from a secret, and one that it has issued to a new node for a century.
-    pub(crate) fn issue_by_secret(secret: &[u8; 32]) -> Result<(String, Issued), PkiError> {
+    pub(crate) fn issue_from_secret(secret: &[u8; 32]) -> Result<(String, IssuedCertificate), PkiError> {
         // How PKCS #8 wraps the seed of an Ed25519 key (RFC 8410, section 7).
-        const WRAPPING: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+        const PKCS8_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
         let seed = blake3::derive_key("gramme-transport: the key of an authority, version 1", secret);
-        let authority = Self::with_key("secret", KeyPair::try_from([WRAPPING, &seed].concat())?)?;
+        let ca = Self::with_key("secret", KeyPair::try_from([PKCS8_PREFIX, &seed].concat())?)?;
         let key = NodeKey::generate()?;
         let node = node_id_of(&key.0.subject_public_key_info());
         let names = vec![SanType::DnsName(SERVER_NAME.try_into()?)];
-        let certificate = authority.issue(&key.0, &Role::Node(node), names, 100 * LIFETIME)?;
-        Ok((authority.certificate, Issued { certificate, key: key.to_pem(), node: Some(node) }))
+        let certificate = ca.issue(&key.0, &Role::Node(node), names, 100 * CERTIFICATE_LIFETIME)?;
+        Ok((ca.certificate, IssuedCertificate { certificate, key: key.to_pem(), node: Some(node) }))
     }
 
     fn with_key(cluster: &str, key: KeyPair) -> Result<Self, PkiError> {
@@ -161,15 +161,15 @@ impl Authority {
 
     /// Identifies this authority for machines without a certificate.
     #[must_use]
-    pub fn anchor(&self) -> Anchor {
-        Anchor { cluster: self.cluster.clone(), key: raw(self.issuer.key()) }
+    pub fn trust_anchor(&self) -> TrustAnchor {
+        TrustAnchor { cluster: self.cluster.clone(), key: raw(self.issuer.key()) }
     }
 
     /// Issues a certificate for a new node, with a new key.
     ///
     /// # Errors
     /// [`PkiError`] if there is no source of randomness.
-    pub fn issue_node(&self, hosts: &[String]) -> Result<Issued, PkiError> {
+    pub fn issue_node(&self, hosts: &[String]) -> Result<IssuedCertificate, PkiError> {
         self.renew_node(&NodeKey::generate()?.to_pem(), hosts)
     }
 
@@ -178,16 +178,16 @@ impl Authority {
     ///
     /// # Errors
     /// [`PkiError`] if the text is not an Ed25519 key, or a host is not ASCII.
-    pub fn renew_node(&self, key: &str, hosts: &[String]) -> Result<Issued, PkiError> {
-        let (node, certificate) = self.certify(NodeKey::from_pem(key)?.public(), hosts)?;
-        Ok(Issued { certificate, key: key.to_owned(), node: Some(node) })
+    pub fn renew_node(&self, key: &str, hosts: &[String]) -> Result<IssuedCertificate, PkiError> {
+        let (node, certificate) = self.sign_node_key(NodeKey::from_pem(key)?.public(), hosts)?;
+        Ok(IssuedCertificate { certificate, key: key.to_owned(), node: Some(node) })
     }
 
     /// Issues a node's certificate, as PEM, for this public key and these hosts.
     ///
     /// # Errors
     /// [`PkiError`] if the cluster's name or a host is not ASCII.
-    pub fn certify(&self, key: [u8; 32], hosts: &[String]) -> Result<(NodeId, String), PkiError> {
+    pub fn sign_node_key(&self, key: [u8; 32], hosts: &[String]) -> Result<(NodeId, String), PkiError> {
         let key = PublicKey(key);
         let node = node_id_of(&key.subject_public_key_info());
         let name = |host: &str| match host.parse() {
@@ -196,7 +196,7 @@ impl Authority {
         };
         let hosts = hosts.iter().map(String::as_str);
         let names = [SERVER_NAME].into_iter().chain(hosts).map(name).collect::<Result<_, _>>()?;
-        let certificate = self.issue(&key, &Role::Node(node), names, LIFETIME)?;
+        let certificate = self.issue(&key, &Role::Node(node), names, CERTIFICATE_LIFETIME)?;
         Ok((node, certificate))
     }
 
@@ -205,18 +205,18 @@ impl Authority {
     ///
     /// # Errors
     /// [`PkiError`] if the name is not ASCII, or there is no source of randomness.
-    pub fn issue_client(&self, name: &str) -> Result<Issued, PkiError> {
-        self.issue_client_for(name, LIFETIME)
+    pub fn issue_client(&self, name: &str) -> Result<IssuedCertificate, PkiError> {
+        self.issue_client_for(name, CERTIFICATE_LIFETIME)
     }
 
     /// Issues a client's certificate that is valid for this time from now on.
     ///
     /// # Errors
     /// [`PkiError`] if the name is not ASCII, or there is no source of randomness.
-    pub fn issue_client_for(&self, name: &str, lifetime: Duration) -> Result<Issued, PkiError> {
+    pub fn issue_client_for(&self, name: &str, lifetime: Duration) -> Result<IssuedCertificate, PkiError> {
         let key = KeyPair::generate_for(&PKCS_ED25519)?;
         let certificate = self.issue(&key, &Role::Client(name.to_owned()), Vec::new(), lifetime)?;
-        Ok(Issued { certificate, key: key.serialize_pem(), node: None })
+        Ok(IssuedCertificate { certificate, key: key.serialize_pem(), node: None })
     }
 
     /// Signs a certificate.
@@ -246,7 +246,7 @@ impl Authority {
         number[0] = number[0] & 0x7f | 0x40;
         parameters.serial_number = Some(SerialNumber::from_slice(&number));
         set_validity(&mut parameters);
-        let now = since_1970();
+        let now = unix_time();
         parameters.not_after = date_time_ymd(1970, 1, 1) + now + lifetime;
         Ok(parameters.signed_by(key, &self.issuer)?.pem())
     }
@@ -276,6 +276,6 @@ fn set_validity(parameters: &mut CertificateParams) {
 }
 
 /// The time in certificates.
-pub(crate) fn since_1970() -> Duration {
+pub(crate) fn unix_time() -> Duration {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
 }

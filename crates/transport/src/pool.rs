@@ -7,15 +7,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use crate::rpc::CallError;
 use crate::client::Client;
-use crate::connector::{Dialler, lock};
+use crate::connector::{Connector, lock};
 use crate::error::ConnectError;
 use crate::identity::Credentials;
-use crate::server::{BUSY, FAILED};
+use crate::rpc::CallError;
+use crate::server::{METHOD_BUSY, METHOD_FAILED};
 
 /// A server that was not called for this long is forgotten when a new one is called.
-const IDLE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Why a request has no answer.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -38,7 +38,7 @@ pub enum RequestError {
 /// connections. It lives in the runtime of its first call, and is of no use after that has ended.
 #[derive(Clone, Debug)]
 pub struct Pool {
-    dialler: Arc<Dialler>,
+    connector: Arc<Connector>,
     /// With the time of the last call.
     clients: Arc<Mutex<BTreeMap<String, (Client, Instant)>>>,
 }
@@ -47,7 +47,7 @@ impl Pool {
     /// A pool without connections yet.
     #[must_use]
     pub fn new(credentials: Arc<Credentials>) -> Self {
-        Self { dialler: Dialler::new(credentials), clients: Arc::default() }
+        Self { connector: Connector::new(credentials), clients: Arc::default() }
     }
 
     /// Sends a request once, and waits for the answer. `server` is an address, or a name with a port, which is looked up again for
@@ -59,23 +59,24 @@ impl Pool {
         &self,
         server: impl ToString,
         body: impl Into<Bytes>,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<Bytes, RequestError> {
-        let (began, client) = (Instant::now(), self.client(server.to_string()));
-        let caller =
-            tokio::time::timeout(within, client.caller()).await.map_err(|_| ConnectError::TimedOut)??;
-        match caller.call(0, body.into(), within.saturating_sub(began.elapsed())).await? {
-            (BUSY, _) => Err(RequestError::Busy),
-            (FAILED, why) => Err(RequestError::Failed(String::from_utf8_lossy(&why).into_owned())),
-            (_, answer) => Ok(answer),
+        let (started_at, client) = (Instant::now(), self.client(server.to_string()));
+        let rpc = tokio::time::timeout(timeout, client.rpc()).await.map_err(|_| ConnectError::TimedOut)??;
+        match rpc.call(0, body.into(), timeout.saturating_sub(started_at.elapsed())).await? {
+            (METHOD_BUSY, _) => Err(RequestError::Busy),
+            (METHOD_FAILED, reason) => {
+                Err(RequestError::Failed(String::from_utf8_lossy(&reason).into_owned()))
+            }
+            (_, response) => Ok(response),
         }
     }
 
     fn client(&self, server: String) -> Client {
         let mut clients = lock(&self.clients);
         let client = clients.remove(&server).map(|(client, _)| client).unwrap_or_else(|| {
-            clients.retain(|_, (_, called)| called.elapsed() < IDLE);
-            Client::new(&self.dialler, None, vec![server.clone()])
+            clients.retain(|_, (_, called)| called.elapsed() < IDLE_TIMEOUT);
+            Client::new(&self.connector, None, vec![server.clone()])
         });
         clients.insert(server, (client.clone(), Instant::now()));
         client
@@ -87,10 +88,10 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_servers_that_are_not_called_any_more_are_forgotten() {
+    async fn pool_evicts_only_idle_servers() {
         let pool = Pool::new(Credentials::from_secret([7; 32]).expect("credentials"));
         for server in ["gone:1", "busy:1", "busy:1", "new:1"] {
-            tokio::time::advance(IDLE / 2).await;
+            tokio::time::advance(IDLE_TIMEOUT / 2).await;
             pool.client(server.to_owned());
         }
         assert_eq!(lock(&pool.clients).keys().collect::<Vec<_>>(), ["busy:1", "new:1"]);

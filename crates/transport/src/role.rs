@@ -20,7 +20,7 @@ impl Role {
     pub fn id(&self) -> NodeId {
         match self {
             Self::Node(id) => *id,
-            Self::Client(name) => NodeId::named(&format!("client/{name}")),
+            Self::Client(name) => NodeId::from_name(&format!("client/{name}")),
         }
     }
 

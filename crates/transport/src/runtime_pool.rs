@@ -9,47 +9,47 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::connection::{LinkEvent, Observer};
+use crate::connection::{ConnectionEvent, EventSink};
 
 /// Where an endpoint's links live, and who hears of them.
 ///
 /// Made of a single sender, all links live in the present tokio runtime, in which this must be called.
 #[derive(Clone, Debug)]
-pub struct Homes {
-    all: Arc<[Home]>,
+pub struct RuntimePool {
+    slots: Arc<[RuntimeSlot]>,
     /// The beginning of all links' ticks. They come together, so a thread wakes up once for all.
-    began: Instant,
+    started_at: Instant,
 }
 
 #[derive(Debug)]
-struct Home {
+struct RuntimeSlot {
     runtime: Handle,
-    events: mpsc::Sender<LinkEvent>,
+    events: mpsc::Sender<ConnectionEvent>,
     /// Each link here holds a reference.
-    links: Arc<()>,
+    connections: Arc<()>,
 }
 
-impl From<mpsc::Sender<LinkEvent>> for Homes {
-    fn from(events: mpsc::Sender<LinkEvent>) -> Self {
+impl From<mpsc::Sender<ConnectionEvent>> for RuntimePool {
+    fn from(events: mpsc::Sender<ConnectionEvent>) -> Self {
         [(Handle::current(), events)].into_iter().collect()
     }
 }
 
 /// One thread each, with a current-thread runtime.
-impl FromIterator<(Handle, mpsc::Sender<LinkEvent>)> for Homes {
-    fn from_iter<I: IntoIterator<Item = (Handle, mpsc::Sender<LinkEvent>)>>(homes: I) -> Self {
-        let home = |(runtime, events)| Home { runtime, events, links: Arc::default() };
-        Self { all: homes.into_iter().map(home).collect(), began: Instant::now() }
+impl FromIterator<(Handle, mpsc::Sender<ConnectionEvent>)> for RuntimePool {
+    fn from_iter<I: IntoIterator<Item = (Handle, mpsc::Sender<ConnectionEvent>)>>(runtimes: I) -> Self {
+        let slot = |(runtime, events)| RuntimeSlot { runtime, events, connections: Arc::default() };
+        Self { slots: runtimes.into_iter().map(slot).collect(), started_at: Instant::now() }
     }
 }
 
-impl Homes {
+impl RuntimePool {
     /// A place on the thread with the fewest links.
-    pub(crate) fn take(&self) -> (Handle, Observer) {
-        let emptiest = self.all.iter().min_by_key(|home| Arc::strong_count(&home.links));
-        let Home { runtime, events, links } =
-            emptiest.unwrap_or_else(|| unreachable!("links live somewhere"));
-        let place = Arc::new(Arc::clone(links));
-        (runtime.clone(), Observer { events: events.clone(), began: self.began, _place: place })
+    pub(crate) fn acquire(&self) -> (Handle, EventSink) {
+        let least_loaded = self.slots.iter().min_by_key(|slot| Arc::strong_count(&slot.connections));
+        let RuntimeSlot { runtime, events, connections } =
+            least_loaded.unwrap_or_else(|| unreachable!("links live somewhere"));
+        let slot_ref = Arc::new(Arc::clone(connections));
+        (runtime.clone(), EventSink { events: events.clone(), started_at: self.started_at, _slot: slot_ref })
     }
 }

@@ -6,39 +6,39 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use tokio::sync::Notify;
 
-use crate::client_limits::{Room, Share};
+use crate::client_limits::{BytePermit, ByteSemaphore};
 use crate::error::SendError;
-use crate::frame::{Frame, Head, Kind};
-use crate::settings::LARGE;
+use crate::frame::{Frame, FrameHeader, Kind};
+use crate::settings::LARGE_FRAME_THRESHOLD_BYTES;
 
 #[derive(Debug, Default)]
 struct Buffer {
     bytes: Vec<u8>,
     frames: usize,
     /// Its share of what all clients together may be sent.
-    held: Option<Share>,
+    permit: Option<BytePermit>,
     closed: bool,
 }
 
 /// A bounded buffer that one task writes to a stream.
 #[derive(Debug)]
-pub(crate) struct Outbox {
+pub(crate) struct SendBuffer {
     buffer: Mutex<Buffer>,
     filled: Notify,
     max_bytes: usize,
     max_frames: usize,
     /// The room that it shares with others.
-    shared: Option<Room>,
+    shared: Option<ByteSemaphore>,
 }
 
 /// Replies of up to this many bytes fit into a buffer that is full for others, up to twice its size. So there is always room to
 /// say that a write was stored, or that a large reply does not fit.
-const SMALL: usize = 1 << 10;
+const MAX_SMALL_REPLY_BYTES: usize = 1 << 10;
 /// How much memory an empty buffer may keep, in bytes.
-const SPARE: usize = 1 << 20;
+const MAX_IDLE_CAPACITY_BYTES: usize = 1 << 20;
 
-impl Outbox {
-    pub(crate) fn new(max_bytes: usize, max_frames: usize, shared: Option<Room>) -> Self {
+impl SendBuffer {
+    pub(crate) fn new(max_bytes: usize, max_frames: usize, shared: Option<ByteSemaphore>) -> Self {
         Self { buffer: Mutex::default(), filled: Notify::new(), max_bytes, max_frames, shared }
     }
 
@@ -49,14 +49,14 @@ impl Outbox {
 
     /// Appends a frame. If this fails, no part of the frame is sent.
     pub(crate) fn push(&self, frame: &Frame) -> Result<(), SendError> {
-        self.push_with(frame.head(), |out| out.extend_from_slice(&frame.body)).map(drop)
+        self.push_with(frame.header(), |out| out.extend_from_slice(&frame.body)).map(drop)
     }
 
-    /// Appends a frame whose body `encode` writes directly into the buffer. If the body is larger than `LARGE`, the frame is
+    /// Appends a frame whose body `encode` writes directly into the buffer. If the body is larger than `LARGE_FRAME_THRESHOLD_BYTES`, the frame is
     /// removed from the buffer and returned, because it needs its own stream.
     pub(crate) fn push_with(
         &self,
-        head: Head,
+        header: FrameHeader,
         encode: impl FnOnce(&mut Vec<u8>),
     ) -> Result<Option<Frame>, SendError> {
         let mut buffer = self.buffer();
@@ -64,32 +64,36 @@ impl Outbox {
             return Err(SendError::Closed);
         }
         let (start, frames) = (buffer.bytes.len(), buffer.frames);
-        let body_at = head.begin(&mut buffer.bytes);
+        let body_at = header.encode(&mut buffer.bytes);
         encode(&mut buffer.bytes);
         let length = buffer.bytes.len() - body_at;
-        if length > LARGE {
+        if length > LARGE_FRAME_THRESHOLD_BYTES {
             let body = Bytes::from(buffer.bytes.split_off(body_at));
             buffer.bytes.truncate(start);
             // Do not keep the memory of one large message for as long as the link lives.
-            buffer.bytes.shrink_to(4 * LARGE);
-            return Ok(Some(head.with(body)));
+            buffer.bytes.shrink_to(4 * LARGE_FRAME_THRESHOLD_BYTES);
+            return Ok(Some(header.with_body(body)));
         }
-        let is_small = head.kind == Kind::Reply && length <= SMALL;
+        let is_small = header.kind == Kind::Reply && length <= MAX_SMALL_REPLY_BYTES;
         let times = if is_small { 2 } else { 1 };
         let is_full = buffer.bytes.len() > times * self.max_bytes || frames >= times * self.max_frames;
         // An empty buffer accepts a frame of any size.
-        let share = self.shared.as_ref().filter(|_| length > SMALL).map(|room| room.take(length));
-        if is_full && frames > 0 || matches!(share, Some(None)) {
+        let acquired = self
+            .shared
+            .as_ref()
+            .filter(|_| length > MAX_SMALL_REPLY_BYTES)
+            .map(|semaphore| semaphore.try_acquire(length));
+        if is_full && frames > 0 || matches!(acquired, Some(None)) {
             buffer.bytes.truncate(start);
             return Err(SendError::Busy);
         }
-        if let Some(share) = share.flatten() {
-            match &mut buffer.held {
-                Some(held) => held.merge(share),
-                held => *held = Some(share),
+        if let Some(acquired) = acquired.flatten() {
+            match &mut buffer.permit {
+                Some(permit) => permit.merge(acquired),
+                permit => *permit = Some(acquired),
             }
         }
-        head.end(&mut buffer.bytes, start);
+        header.patch_length(&mut buffer.bytes, start);
         buffer.frames += 1;
         drop(buffer);
         self.filled.notify_one();
@@ -98,16 +102,16 @@ impl Outbox {
 
     /// Waits for frames and takes them all, with their share of memory. The buffer continues with the memory of `spare`. Returns
     /// `None` if it is closed.
-    pub(crate) async fn take(&self, mut spare: Vec<u8>) -> Option<(Vec<u8>, Option<Share>)> {
+    pub(crate) async fn take(&self, mut spare: Vec<u8>) -> Option<(Vec<u8>, Option<BytePermit>)> {
         loop {
             {
                 let mut buffer = self.buffer();
                 if !buffer.bytes.is_empty() {
                     buffer.frames = 0;
                     spare.clear();
-                    spare.shrink_to(SPARE);
+                    spare.shrink_to(MAX_IDLE_CAPACITY_BYTES);
                     mem::swap(&mut buffer.bytes, &mut spare);
-                    return Some((spare, buffer.held.take()));
+                    return Some((spare, buffer.permit.take()));
                 }
                 if buffer.closed {
                     return None;
@@ -121,7 +125,7 @@ impl Outbox {
     pub(crate) fn close(&self) {
         let mut buffer = self.buffer();
         buffer.closed = true;
-        (buffer.bytes, buffer.held) = (Vec::new(), None);
+        (buffer.bytes, buffer.permit) = (Vec::new(), None);
         drop(buffer);
         self.filled.notify_one();
     }
@@ -132,18 +136,18 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn outboxes_of_clients_share_their_room_and_a_small_reply_always_fits() {
-        let room = Room::new(100 << 10);
-        let outboxes = [(); 2].map(|()| Outbox::new(1 << 20, 100, Some(room.clone())));
-        let reply = |bytes: usize| Frame { body: vec![7; bytes].into(), ..Frame::signal(Kind::Reply, 1) };
-        outboxes[0].push(&reply(60 << 10)).expect("there is room for one");
-        assert_eq!(outboxes[1].push(&reply(60 << 10)), Err(SendError::Busy));
-        outboxes[1].push(&reply(SMALL)).expect("small ones always fit");
-        let sent = outboxes[0].take(Vec::new()).await.expect("a frame");
-        assert_eq!(outboxes[1].push(&reply(60 << 10)), Err(SendError::Busy), "it is being written");
+    async fn client_buffers_share_memory_limit_and_accept_small_replies() {
+        let semaphore = ByteSemaphore::new(100 << 10);
+        let buffers = [(); 2].map(|()| SendBuffer::new(1 << 20, 100, Some(semaphore.clone())));
+        let reply = |bytes: usize| Frame { body: vec![7; bytes].into(), ..Frame::control(Kind::Reply, 1) };
+        buffers[0].push(&reply(60 << 10)).expect("there is room for one");
+        assert_eq!(buffers[1].push(&reply(60 << 10)), Err(SendError::Busy));
+        buffers[1].push(&reply(MAX_SMALL_REPLY_BYTES)).expect("small ones always fit");
+        let sent = buffers[0].take(Vec::new()).await.expect("a frame");
+        assert_eq!(buffers[1].push(&reply(60 << 10)), Err(SendError::Busy), "it is being written");
         drop(sent);
-        outboxes[1].push(&reply(60 << 10)).expect("there is room again");
-        outboxes[1].close();
-        outboxes[0].push(&reply(60 << 10)).expect("what was not sent takes no room");
+        buffers[1].push(&reply(60 << 10)).expect("there is room again");
+        buffers[1].close();
+        buffers[0].push(&reply(60 << 10)).expect("what was not sent takes no room");
     }
 }

@@ -15,22 +15,22 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 
+use crate::connection::{Connection, ConnectionEvent, ConnectionId};
 use crate::endpoint::Endpoint;
 use crate::error::{BindError, SendError};
-use crate::frame::{Frame, Kind, MAX_FRAME};
+use crate::frame::{Frame, Kind, MAX_FRAME_BYTES};
 use crate::identity::{CredentialError, Credentials};
-use crate::connection::{Link, LinkEvent, LinkId};
 use crate::role::Role;
 
 /// The most requests under way at a server, and their most bytes.
-const AT_ONCE: usize = 4_096;
-const BYTES_AT_ONCE: usize = 256 << 20;
+const MAX_CONCURRENT_REQUESTS: usize = 4_096;
+const MAX_IN_FLIGHT_BYTES: usize = 256 << 20;
 /// How long a reply waits for room before it is tried again.
-const AGAIN: Duration = Duration::from_millis(2);
+const SEND_RETRY_INTERVAL: Duration = Duration::from_millis(2);
 /// The method of a reply that is the text of an error. That of an answer is 0.
-pub(crate) const FAILED: u16 = 1;
+pub(crate) const METHOD_FAILED: u16 = 1;
 /// The method of a reply that refuses a request.
-pub(crate) const BUSY: u16 = 2;
+pub(crate) const METHOD_BUSY: u16 = 2;
 
 /// A request that arrived at a [`Server`].
 #[derive(Debug)]
@@ -44,7 +44,7 @@ pub struct Request {
 #[derive(Debug)]
 pub struct Server {
     endpoint: Endpoint,
-    events: mpsc::Receiver<LinkEvent>,
+    events: mpsc::Receiver<ConnectionEvent>,
 }
 
 impl Server {
@@ -57,7 +57,7 @@ impl Server {
             return Err(CredentialError::Certificate("is a client's, and a server needs a node's").into());
         }
         let (sender, events) = mpsc::channel(256);
-        let endpoint = Endpoint::bind(address, credentials, Some(MAX_FRAME), sender)?;
+        let endpoint = Endpoint::bind(address, credentials, Some(MAX_FRAME_BYTES), sender)?;
         Ok(Self { endpoint, events })
     }
 
@@ -80,75 +80,82 @@ impl Server {
     {
         let handler = Arc::new(handler);
         let mut tasks = JoinSet::new();
-        let mut running: BTreeMap<(LinkId, u64), Running> = BTreeMap::new();
+        let mut in_flight: BTreeMap<(ConnectionId, u64), InFlightRequest> = BTreeMap::new();
         while let Some(event) = self.events.recv().await {
             while tasks.try_join_next().is_some() {}
-            running.retain(|_, running| !running.task.is_finished());
-            let (link, frames) = match event {
-                LinkEvent::Frames { link, frames, .. } => (link, frames),
-                LinkEvent::Down { link, .. } => {
-                    running.retain(|(of, _), _| *of != link.id());
+            in_flight.retain(|_, in_flight| !in_flight.task.is_finished());
+            let (connection, frames) = match event {
+                ConnectionEvent::Frames { connection, frames, .. } => (connection, frames),
+                ConnectionEvent::Closed { connection, .. } => {
+                    in_flight.retain(|(connection_id, _), _| *connection_id != connection.id());
                     continue;
                 }
                 _ => continue,
             };
-            let mut taken: usize = running.values().map(|running| running.bytes).sum();
+            let mut in_flight_bytes: usize = in_flight.values().map(|in_flight| in_flight.bytes).sum();
             for frame in frames {
-                let (id, bytes) = ((link.id(), frame.id), frame.body.len());
+                let (id, bytes) = ((connection.id(), frame.id), frame.body.len());
                 if frame.kind == Kind::Cancel {
-                    taken -= running.remove(&id).map_or(0, |running| running.bytes);
+                    in_flight_bytes -= in_flight.remove(&id).map_or(0, |in_flight| in_flight.bytes);
                 }
                 if frame.kind != Kind::Request {
                     continue;
                 }
                 // To wait for a place would also keep back the events that free one. A caller that does not read gets no
                 // refusal, as it would get no answer.
-                if running.len() >= AT_ONCE || taken + bytes > BYTES_AT_ONCE {
-                    let _ = link.send(Frame { kind: Kind::Reply, method: BUSY, body: Bytes::new(), ..frame });
+                if in_flight.len() >= MAX_CONCURRENT_REQUESTS || in_flight_bytes + bytes > MAX_IN_FLIGHT_BYTES
+                {
+                    let _ = connection.send(Frame {
+                        kind: Kind::Reply,
+                        method: METHOD_BUSY,
+                        body: Bytes::new(),
+                        ..frame
+                    });
                     continue;
                 }
-                taken += bytes;
+                in_flight_bytes += bytes;
                 let (handler, request) =
-                    (Arc::clone(&handler), Request { from: link.role().clone(), body: frame.body });
+                    (Arc::clone(&handler), Request { from: connection.role().clone(), body: frame.body });
                 let work =
                     async move { handler(request).await.map(Into::into).map_err(|error| error.to_string()) };
-                let within = Duration::from_micros(if frame.ttl == 0 { u64::MAX } else { frame.ttl.into() });
-                let link = link.clone();
+                let timeout = Duration::from_micros(if frame.ttl == 0 { u64::MAX } else { frame.ttl.into() });
+                let connection = connection.clone();
                 let task = tasks.spawn(async move {
-                    let answer = async {
+                    let response = async {
                         // In a task of its own, which may panic.
                         let done = JoinSet::from_iter([work]).join_next().await.and_then(Result::ok);
-                        let answer = done.unwrap_or_else(|| Err("its handler has panicked".to_owned()));
-                        reply(&link, frame.id, answer).await;
+                        let response = done.unwrap_or_else(|| Err("its handler has panicked".to_owned()));
+                        reply(&connection, frame.id, response).await;
                     };
                     // A reply that is too late is of no use to anybody.
-                    let _ = tokio::time::timeout(within, answer).await;
+                    let _ = tokio::time::timeout(timeout, response).await;
                 });
-                running.insert(id, Running { task, bytes });
+                in_flight.insert(id, InFlightRequest { task, bytes });
             }
         }
     }
 }
 
 /// A request under way, which ends when this is dropped.
-struct Running {
+struct InFlightRequest {
     task: AbortHandle,
     bytes: usize,
 }
 
-impl Drop for Running {
+impl Drop for InFlightRequest {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
 /// Sends a reply as soon as there is room in the link's buffer.
-async fn reply(link: &Link, id: u64, mut answer: Result<Bytes, String>) {
+async fn reply(connection: &Connection, id: u64, mut response: Result<Bytes, String>) {
     loop {
-        let (method, body) = answer.clone().map_or_else(|why| (FAILED, why.into()), |body| (0, body));
-        match link.send(Frame { kind: Kind::Reply, method, id, ttl: 0, body }) {
-            Err(SendError::Busy) => tokio::time::sleep(AGAIN).await,
-            Err(SendError::TooLarge) => answer = Err("its answer is too large".to_owned()),
+        let (method, body) =
+            response.clone().map_or_else(|reason| (METHOD_FAILED, reason.into()), |body| (0, body));
+        match connection.send(Frame { kind: Kind::Reply, method, id, ttl: 0, body }) {
+            Err(SendError::Busy) => tokio::time::sleep(SEND_RETRY_INTERVAL).await,
+            Err(SendError::TooLarge) => response = Err("its answer is too large".to_owned()),
             Ok(()) | Err(SendError::Closed) => return,
         }
     }

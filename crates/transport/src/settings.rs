@@ -11,7 +11,7 @@ use quinn_proto::HashedConnectionIdGenerator;
 use socket2::{Domain, Protocol as SocketProtocol, Socket, Type};
 
 /// The close code for peers that violate the protocol.
-pub(crate) const VIOLATION: VarInt = VarInt::from_u32(1);
+pub(crate) const PROTOCOL_VIOLATION: VarInt = VarInt::from_u32(1);
 
 /// The protocol of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,8 +36,8 @@ impl Protocol {
     }
 
     /// The protocols that a node accepts. `has_door` adds [`Self::Join`].
-    pub(crate) fn served(has_door: bool) -> Vec<Vec<u8>> {
-        let served = Self::ALL.into_iter().filter(|protocol| has_door || *protocol != Self::Join);
+    pub(crate) fn accepted_alpns(accepts_joins: bool) -> Vec<Vec<u8>> {
+        let served = Self::ALL.into_iter().filter(|protocol| accepts_joins || *protocol != Self::Join);
         served.map(|protocol| protocol.alpn().to_vec()).collect()
     }
 
@@ -47,53 +47,53 @@ impl Protocol {
 }
 
 /// Timeout for a handshake. One that is given up too early was for nothing, and is begun again.
-pub(crate) const HANDSHAKE: Duration = Duration::from_secs(6);
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(6);
 /// How many handshakes an endpoint begins at the same time, and after which time one without any answer does not count.
-pub(crate) const DIALS: usize = 4;
-pub(crate) const UNANSWERED: Duration = Duration::from_millis(250);
+pub(crate) const MAX_CONCURRENT_HANDSHAKES: usize = 4;
+pub(crate) const HANDSHAKE_PERMIT_TIMEOUT: Duration = Duration::from_millis(250);
 /// How often the links look whether the other sides have answered.
-pub(crate) const TICK: Duration = Duration::from_millis(200);
+pub(crate) const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// A peer is suspected if it has not answered for this long, and lost some time later.
-pub(crate) const SUSPECT: Duration = Duration::from_millis(600);
-pub(crate) const LOST: Duration = Duration::from_secs(1);
+pub(crate) const SUSPECT_TIMEOUT: Duration = Duration::from_millis(600);
+pub(crate) const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// After how many ticks without sending a link is idle. QUIC has sent again by then what was not acknowledged.
-pub(crate) const QUIET: usize = 3;
+pub(crate) const IDLE_TICKS: usize = 3;
 /// The largest body on a shared stream. Larger ones get their own stream.
-pub(crate) const LARGE: usize = 64 << 10;
+pub(crate) const LARGE_FRAME_THRESHOLD_BYTES: usize = 64 << 10;
 /// How many large frames per link are received or waiting to be handled at the same time.
-pub(crate) const LARGE_AT_ONCE: usize = 4;
+pub(crate) const MAX_CONCURRENT_LARGE_FRAMES: usize = 4;
 /// Timeout for sending or receiving a large frame.
-pub(crate) const LARGE_WITHIN: Duration = Duration::from_secs(30);
+pub(crate) const LARGE_FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 /// The limits of an outbox, in bytes and frames.
-pub(crate) const OUTBOX_BYTES: usize = 8 << 20;
-pub(crate) const OUTBOX_FRAMES: usize = 8_192;
+pub(crate) const SEND_BUFFER_BYTES: usize = 8 << 20;
+pub(crate) const SEND_BUFFER_FRAMES: usize = 8_192;
 /// The limit of large frames that wait to be sent, in bytes.
-pub(crate) const LARGE_BYTES: usize = 64 << 20;
+pub(crate) const MAX_QUEUED_LARGE_BYTES: usize = 64 << 20;
 /// The limit of received frames that are not handled yet, in bytes per link: room for one frame of the maximum size and some
 /// small ones.
-pub(crate) const RECEIVED_BYTES: usize = crate::frame::MAX_FRAME + (4 << 20);
+pub(crate) const RECV_BUFFER_BYTES: usize = crate::frame::MAX_FRAME_BYTES + (4 << 20);
 /// What waits to be sent to all clients of a node together, and what arrives from them in large frames, in bytes.
-pub(crate) const SENT_TO_CLIENTS: usize = 256 << 20;
-pub(crate) const RECEIVED_OF_CLIENTS: usize = 256 << 20;
+pub(crate) const CLIENT_SEND_MEMORY_BYTES: usize = 256 << 20;
+pub(crate) const CLIENT_RECV_MEMORY_BYTES: usize = 256 << 20;
 /// The maximum number of clients that are connected to a node.
 pub(crate) const MAX_CLIENTS: usize = 4_096;
 /// The maximum number of connections that wait to be accepted, and of concurrent handshakes with one address.
 pub(crate) const MAX_INCOMING: usize = 256;
-pub(crate) const MAX_OF_ADDRESS: usize = 1_024;
+pub(crate) const MAX_HANDSHAKES_PER_IP: usize = 1_024;
 /// From this number of concurrent handshakes on, clients must first prove their address.
-pub(crate) const RETRY_FROM: usize = 64;
-pub(crate) const SOCKET_BUFFER: usize = 4 << 20;
+pub(crate) const ADDRESS_VALIDATION_THRESHOLD: usize = 64;
+pub(crate) const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 
 /// QUIC's idle timeout. A silent peer is suspected long before. On a busy machine a short timeout ends healthy links, and the new
 /// handshakes make it busier.
-const IDLE_MILLIS: u32 = 5_000;
-const KEEP_ALIVE: Duration = Duration::from_secs(2);
+const IDLE_TIMEOUT_MS: u32 = 5_000;
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// The largest datagram that MTU discovery tries, and when it stops. It halves the range each time, and so needs five steps where all
 /// sizes pass. Where only those of Ethernet do, it ends with 1,452 bytes.
 const MTU_BOUND: u16 = 5_246;
 const MTU_STEP: u16 = 200;
-const STREAM_WINDOW: u32 = 1 << 20;
-const CONNECTION_WINDOW: u32 = 8 << 20;
+const STREAM_WINDOW_BYTES: u32 = 1 << 20;
+const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 
 pub(crate) fn transport() -> Arc<TransportConfig> {
     let mut acks = AckFrequencyConfig::default();
@@ -102,18 +102,18 @@ pub(crate) fn transport() -> Arc<TransportConfig> {
     mtu.upper_bound(MTU_BOUND).minimum_change(MTU_STEP);
     let mut transport = TransportConfig::default();
     transport
-        .max_idle_timeout(Some(IdleTimeout::from(VarInt::from_u32(IDLE_MILLIS))))
-        .keep_alive_interval(Some(KEEP_ALIVE))
+        .max_idle_timeout(Some(IdleTimeout::from(VarInt::from_u32(IDLE_TIMEOUT_MS))))
+        .keep_alive_interval(Some(KEEP_ALIVE_INTERVAL))
         // With the default of 333 ms, a connection attempt would take three seconds to time out.
         .initial_rtt(Duration::from_millis(50))
         .ack_frequency_config(Some(acks))
         .mtu_discovery_config(Some(mtu))
         .enable_segmentation_offload(true)
-        .stream_receive_window(VarInt::from_u32(STREAM_WINDOW))
-        .receive_window(VarInt::from_u32(CONNECTION_WINDOW))
-        .send_window(u64::from(CONNECTION_WINDOW))
+        .stream_receive_window(VarInt::from_u32(STREAM_WINDOW_BYTES))
+        .receive_window(VarInt::from_u32(CONNECTION_WINDOW_BYTES))
+        .send_window(u64::from(CONNECTION_WINDOW_BYTES))
         .max_concurrent_bidi_streams(VarInt::from_u32(16))
-        .max_concurrent_uni_streams(VarInt::from_u32(LARGE_AT_ONCE as u32))
+        .max_concurrent_uni_streams(VarInt::from_u32(MAX_CONCURRENT_LARGE_FRAMES as u32))
         .datagram_receive_buffer_size(None)
         .datagram_send_buffer_size(0)
         .congestion_controller_factory(Arc::new(CubicConfig::default()));
@@ -123,7 +123,7 @@ pub(crate) fn transport() -> Arc<TransportConfig> {
 /// Uses the same reset key and connection ids after a restart. Peers need both to notice a restart immediately.
 pub(crate) fn endpoint(secret: &[u8]) -> EndpointConfig {
     let reset = blake3::derive_key("gramme 2026 quic stateless reset", secret);
-    let ids = ids_key(secret);
+    let ids = cid_key(secret);
     let mut config = EndpointConfig::new(Arc::new(ResetKey(reset)));
     config.cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(ids)));
     // Allows the peer's MTU discovery to reach the same size. The value is a valid payload size, so this cannot fail.
@@ -134,7 +134,7 @@ pub(crate) fn endpoint(secret: &[u8]) -> EndpointConfig {
 }
 
 /// The key of the connection ids that an endpoint gives out.
-pub(crate) fn ids_key(secret: &[u8]) -> u64 {
+pub(crate) fn cid_key(secret: &[u8]) -> u64 {
     let ids = blake3::derive_key("gramme 2026 quic connection ids", secret);
     ids.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))
 }
@@ -158,8 +158,8 @@ impl quinn::crypto::HmacKey for ResetKey {
 pub(crate) fn bind_socket(address: SocketAddr) -> io::Result<std::net::UdpSocket> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(SocketProtocol::UDP))?;
     // The kernel may grant smaller buffers. That is not an error.
-    socket.set_recv_buffer_size(SOCKET_BUFFER)?;
-    socket.set_send_buffer_size(SOCKET_BUFFER)?;
+    socket.set_recv_buffer_size(SOCKET_BUFFER_BYTES)?;
+    socket.set_send_buffer_size(SOCKET_BUFFER_BYTES)?;
     socket.bind(&address.into())?;
     Ok(socket.into())
 }

@@ -26,7 +26,7 @@ pub struct Conditions {
     /// How many of 10,000 datagrams are lost.
     pub loss: u64,
     /// How many of 10,000 datagrams arrive twice.
-    pub twice: u64,
+    pub duplication: u64,
     /// The minimum delay.
     pub delay: Duration,
     /// The maximum additional delay. With it, datagrams can overtake each other.
@@ -38,20 +38,20 @@ pub struct Conditions {
 impl Default for Conditions {
     fn default() -> Self {
         let delay = Duration::from_millis(1);
-        Self { loss: 0, twice: 0, delay, jitter: Duration::ZERO, mtu: 1_472 }
+        Self { loss: 0, duplication: 0, delay, jitter: Duration::ZERO, mtu: 1_472 }
     }
 }
 
 /// A sent datagram: time, sender, recipient and size.
-pub type Traced = (Duration, SocketAddr, SocketAddr, usize);
+pub type TraceEntry = (Duration, SocketAddr, SocketAddr, usize);
 
 /// A simulated network. Clones share the same state.
 #[derive(Clone)]
-pub struct Net {
+pub struct SimNetwork {
     inner: Arc<Mutex<Inner>>,
 }
 
-impl fmt::Debug for Net {
+impl fmt::Debug for SimNetwork {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Net").finish_non_exhaustive()
     }
@@ -59,55 +59,63 @@ impl fmt::Debug for Net {
 
 struct Inner {
     seed: u64,
-    usual: Conditions,
-    began: Instant,
+    default_conditions: Conditions,
+    started_at: Instant,
     /// Weak, so that a socket disappears with its endpoint.
-    ports: BTreeMap<SocketAddr, Weak<Port>>,
-    ways: BTreeMap<(SocketAddr, SocketAddr), Way>,
+    sockets: BTreeMap<SocketAddr, Weak<SimSocket>>,
+    paths: BTreeMap<(SocketAddr, SocketAddr), SimPath>,
     /// The number of the next datagram. It keeps the order of datagrams that are due at the same time.
     next: u64,
-    trace: Vec<Traced>,
+    trace: Vec<TraceEntry>,
 }
 
-struct Way {
+struct SimPath {
     rng: ChaCha8Rng,
     conditions: Conditions,
-    cut: bool,
+    is_partitioned: bool,
 }
 
 impl Inner {
     /// Each direction has its own random numbers, so its datagrams do not depend on the traffic in other directions.
-    fn way(&mut self, from: SocketAddr, to: SocketAddr) -> &mut Way {
-        let (seed, conditions) = (self.seed, self.usual);
-        self.ways.entry((from, to)).or_insert_with(|| {
+    fn path(&mut self, from: SocketAddr, to: SocketAddr) -> &mut SimPath {
+        let (seed, conditions) = (self.seed, self.default_conditions);
+        self.paths.entry((from, to)).or_insert_with(|| {
             let key = blake3::hash(format!("{seed} {from} {to}").as_bytes());
             let rng = ChaCha8Rng::from_seed(*key.as_bytes());
-            Way { rng, conditions, cut: false }
+            SimPath { rng, conditions, is_partitioned: false }
         })
     }
 }
 
-impl Way {
+impl SimPath {
     /// The delay of each copy of a datagram, or nothing if it is lost.
-    fn fate(&mut self, bytes: usize) -> Vec<Duration> {
+    fn delivery_delays(&mut self, bytes: usize) -> Vec<Duration> {
         // Always draw the same number of random values, so that other conditions do not change the fate of later datagrams.
-        let [loss, twice, first, second] = std::array::from_fn(|_| self.rng.next_u64());
+        let [loss, duplication, first, second] = std::array::from_fn(|_| self.rng.next_u64());
         let Conditions { delay, jitter, mtu, .. } = self.conditions;
-        if self.cut || bytes > mtu || loss % 10_000 < self.conditions.loss {
+        if self.is_partitioned || bytes > mtu || loss % 10_000 < self.conditions.loss {
             return Vec::new();
         }
-        let copies = if twice % 10_000 < self.conditions.twice { 2 } else { 1 };
+        let copies = if duplication % 10_000 < self.conditions.duplication { 2 } else { 1 };
         let take = |draw: u64| delay + Duration::from_micros(draw % (jitter.as_micros() as u64 + 1));
         [first, second].into_iter().take(copies).map(take).collect()
     }
 }
 
-impl Net {
+impl SimNetwork {
     /// A network without sockets. Must be called in the runtime whose clock it should use.
     #[must_use]
-    pub fn new(seed: u64, usual: Conditions) -> Self {
-        let (ports, ways) = (BTreeMap::new(), BTreeMap::new());
-        let inner = Inner { seed, usual, began: Instant::now(), ports, ways, next: 0, trace: Vec::new() };
+    pub fn new(seed: u64, default_conditions: Conditions) -> Self {
+        let (sockets, paths) = (BTreeMap::new(), BTreeMap::new());
+        let inner = Inner {
+            seed,
+            default_conditions,
+            started_at: Instant::now(),
+            sockets,
+            paths,
+            next: 0,
+            trace: Vec::new(),
+        };
         Self { inner: Arc::new(Mutex::new(inner)) }
     }
 
@@ -118,54 +126,54 @@ impl Net {
     /// Creates a socket at `address`. It replaces an existing one, which is disconnected.
     #[must_use]
     pub fn bind(&self, address: SocketAddr) -> Arc<dyn AsyncUdpSocket> {
-        let port = Arc::new(Port { address, net: self.clone(), inbox: Mutex::default() });
-        self.inner().ports.insert(address, Arc::downgrade(&port));
-        port
+        let socket = Arc::new(SimSocket { address, net: self.clone(), inbox: Mutex::default() });
+        self.inner().sockets.insert(address, Arc::downgrade(&socket));
+        socket
     }
 
     /// Disconnects the socket at `address`, as if its machine had lost power.
-    pub fn unplug(&self, address: SocketAddr) {
-        self.inner().ports.remove(&address);
+    pub fn disconnect(&self, address: SocketAddr) {
+        self.inner().sockets.remove(&address);
     }
 
     /// Sets the conditions of one direction.
-    pub fn set(&self, from: SocketAddr, to: SocketAddr, conditions: Conditions) {
-        self.inner().way(from, to).conditions = conditions;
+    pub fn set_conditions(&self, from: SocketAddr, to: SocketAddr, conditions: Conditions) {
+        self.inner().path(from, to).conditions = conditions;
     }
 
     /// Interrupts one direction, or restores it. Datagrams that were already sent still arrive.
-    pub fn cut(&self, from: SocketAddr, to: SocketAddr, cut: bool) {
-        self.inner().way(from, to).cut = cut;
+    pub fn partition_one_way(&self, from: SocketAddr, to: SocketAddr, is_partitioned: bool) {
+        self.inner().path(from, to).is_partitioned = is_partitioned;
     }
 
     /// Interrupts both directions, or restores them.
-    pub fn part(&self, a: SocketAddr, b: SocketAddr, cut: bool) {
-        self.cut(a, b, cut);
-        self.cut(b, a, cut);
+    pub fn partition(&self, a: SocketAddr, b: SocketAddr, is_partitioned: bool) {
+        self.partition_one_way(a, b, is_partitioned);
+        self.partition_one_way(b, a, is_partitioned);
     }
 
     /// All datagrams that were ever sent.
     #[must_use]
-    pub fn trace(&self) -> Vec<Traced> {
+    pub fn trace(&self) -> Vec<TraceEntry> {
         self.inner().trace.clone()
     }
 
-    fn send(&self, from: &Port, to: SocketAddr, ecn: Option<EcnCodepoint>, bytes: &[u8]) {
+    fn send(&self, from: &SimSocket, to: SocketAddr, ecn: Option<EcnCodepoint>, bytes: &[u8]) {
         let mut inner = self.inner();
         let now = Instant::now();
-        let is_plugged = inner.ports.get(&from.address).is_some_and(|port| port.as_ptr() == from);
-        if !is_plugged {
+        let is_connected = inner.sockets.get(&from.address).is_some_and(|socket| socket.as_ptr() == from);
+        if !is_connected {
             return;
         }
-        let at = now - inner.began;
+        let at = now - inner.started_at;
         inner.trace.push((at, from.address, to, bytes.len()));
-        let delays = inner.way(from.address, to).fate(bytes.len());
-        let Some(port) = inner.ports.get(&to).and_then(Weak::upgrade) else { return };
+        let delays = inner.path(from.address, to).delivery_delays(bytes.len());
+        let Some(socket) = inner.sockets.get(&to).and_then(Weak::upgrade) else { return };
         let first = inner.next;
         inner.next += delays.len() as u64;
         drop(inner);
         for (number, delay) in (first..).zip(delays) {
-            port.put((now + delay, number), Datagram { from: from.address, ecn, bytes: bytes.to_vec() });
+            socket.put((now + delay, number), Datagram { from: from.address, ecn, bytes: bytes.to_vec() });
         }
     }
 }
@@ -185,19 +193,19 @@ struct Inbox {
 }
 
 /// A simulated socket.
-struct Port {
+struct SimSocket {
     address: SocketAddr,
-    net: Net,
+    net: SimNetwork,
     inbox: Mutex<Inbox>,
 }
 
-impl fmt::Debug for Port {
+impl fmt::Debug for SimSocket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Port").field("address", &self.address).finish_non_exhaustive()
     }
 }
 
-impl Port {
+impl SimSocket {
     fn put(&self, key: (Instant, u64), datagram: Datagram) {
         let mut inbox = self.inbox.lock().unwrap_or_else(PoisonError::into_inner);
         inbox.datagrams.insert(key, datagram);
@@ -211,7 +219,7 @@ impl Port {
     }
 }
 
-impl AsyncUdpSocket for Port {
+impl AsyncUdpSocket for SimSocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
         Box::pin(AlwaysWritable)
     }

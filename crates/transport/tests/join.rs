@@ -4,17 +4,19 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use gramme_transport::{Anchor, Authority, Credentials, Endpoint, NodeKey, ask_at_door};
+use gramme_transport::{
+    CertificateAuthority, Credentials, Endpoint, NodeKey, TrustAnchor, send_join_request,
+};
 use quinn::crypto::rustls::QuicClientConfig;
 use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use tokio::sync::mpsc;
 
-fn node(authority: &Authority) -> (Endpoint, SocketAddr) {
-    let issued = authority.issue_node(&[]).expect("a node");
+fn node(ca: &CertificateAuthority) -> (Endpoint, SocketAddr) {
+    let issued = ca.issue_node(&[]).expect("a node");
     let credentials = Credentials::from_pem(
-        authority.certificate().as_bytes(),
+        ca.certificate().as_bytes(),
         issued.certificate.as_bytes(),
         issued.key.as_bytes(),
     );
@@ -28,48 +30,51 @@ fn node(authority: &Authority) -> (Endpoint, SocketAddr) {
 }
 
 /// Answers each question with the question and an exclamation mark.
-fn open(endpoint: &Endpoint) {
-    let (door, mut newcomers) = mpsc::channel(4);
-    endpoint.answer_at_door(door).expect("credentials that fit");
+fn serve_joins(endpoint: &Endpoint) {
+    let (sender, mut requests) = mpsc::channel(4);
+    endpoint.accept_joins(sender).expect("credentials that fit");
     tokio::spawn(async move {
-        while let Some(newcomer) = newcomers.recv().await {
-            if newcomer.question != "hush" {
-                let answer = [&newcomer.question[..], b"!"].concat();
-                newcomer.answer.send(answer.into()).expect("somebody waits");
+        while let Some(request) = requests.recv().await {
+            if request.body != "hush" {
+                let response = [&request.body[..], b"!"].concat();
+                request.reply.send(response.into()).expect("somebody waits");
             }
         }
     });
 }
 
 #[tokio::test]
-async fn a_newcomer_asks_whom_it_can_recognize_and_nobody_else() {
-    let authority = Authority::found("test").expect("an authority");
-    let (endpoint, address) = node(&authority);
-    let anchor = authority.anchor();
-    assert!(ask_at_door(address, &anchor, b"hello").await.is_err(), "the endpoint does not answer yet");
-    open(&endpoint);
+async fn join_request_succeeds_only_with_matching_trust_anchor() {
+    let ca = CertificateAuthority::create("test").expect("an authority");
+    let (endpoint, address) = node(&ca);
+    let trust_anchor = ca.trust_anchor();
+    assert!(
+        send_join_request(address, &trust_anchor, b"hello").await.is_err(),
+        "the endpoint does not answer yet"
+    );
+    serve_joins(&endpoint);
     assert_eq!(
-        ask_at_door(address, &anchor, b"hello").await.expect("an answer"),
+        send_join_request(address, &trust_anchor, b"hello").await.expect("an answer"),
         Bytes::from_static(b"hello!")
     );
-    let refused = ask_at_door(address, &anchor, b"hush").await.expect_err("no answer");
-    assert!(refused.to_string().contains("no answer"), "{refused}");
-    assert!(ask_at_door(address, &anchor, &[0; 20_000]).await.is_err(), "too long a question");
+    let rejected = send_join_request(address, &trust_anchor, b"hush").await.expect_err("no answer");
+    assert!(rejected.to_string().contains("no answer"), "{rejected}");
+    assert!(send_join_request(address, &trust_anchor, &[0; 20_000]).await.is_err(), "too long a question");
     // Another authority with the same name, and this authority with another name.
-    let other = Authority::found("test").expect("an authority").anchor();
-    assert!(ask_at_door(address, &other, b"hello").await.is_err());
-    let renamed = Anchor { cluster: "other".to_owned(), ..anchor };
-    assert!(ask_at_door(address, &renamed, b"hello").await.is_err());
+    let other = CertificateAuthority::create("test").expect("an authority").trust_anchor();
+    assert!(send_join_request(address, &other, b"hello").await.is_err());
+    let renamed = TrustAnchor { cluster: "other".to_owned(), ..trust_anchor };
+    assert!(send_join_request(address, &renamed, b"hello").await.is_err());
 }
 
 /// Even if the endpoint answers machines without a certificate, they cannot use any other protocol.
 #[tokio::test]
-async fn nobody_without_a_certificate_gets_a_link() {
-    let authority = Authority::found("test").expect("an authority");
-    let (endpoint, address) = node(&authority);
-    open(&endpoint);
+async fn connection_without_certificate_is_rejected() {
+    let ca = CertificateAuthority::create("test").expect("an authority");
+    let (endpoint, address) = node(&ca);
+    serve_joins(&endpoint);
     let mut roots = RootCertStore::empty();
-    let root = CertificateDer::from_pem_slice(authority.certificate().as_bytes()).expect("PEM");
+    let root = CertificateDer::from_pem_slice(ca.certificate().as_bytes()).expect("PEM");
     roots.add(root).expect("a root");
     for protocol in ["gramme-node/1", "gramme-client/1"] {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -87,18 +92,18 @@ async fn nobody_without_a_certificate_gets_a_link() {
 }
 
 #[test]
-fn a_certificate_for_a_public_key_is_of_the_node_with_that_key() {
-    let authority = Authority::found("test").expect("an authority");
+fn signed_node_key_yields_certificate_with_matching_node_id() {
+    let ca = CertificateAuthority::create("test").expect("an authority");
     let key = NodeKey::generate().expect("a key");
-    let (node, certificate) = authority.certify(key.public(), &[]).expect("a certificate");
+    let (node, certificate) = ca.sign_node_key(key.public(), &[]).expect("a certificate");
     let pem = key.to_pem();
     let credentials =
-        Credentials::from_pem(authority.certificate().as_bytes(), certificate.as_bytes(), pem.as_bytes());
+        Credentials::from_pem(ca.certificate().as_bytes(), certificate.as_bytes(), pem.as_bytes());
     let credentials = credentials.expect("they fit together");
     assert_eq!(*credentials.role(), gramme_transport::Role::Node(node));
     let year = 365 * 86_400;
     let now =
         std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("after 1970").as_secs();
-    assert!((now + year - 60..=now + year).contains(&credentials.until()), "{}", credentials.until());
-    assert_eq!(authority.renew_node(&pem, &[]).expect("another").node, Some(node));
+    assert!((now + year - 60..=now + year).contains(&credentials.not_after()), "{}", credentials.not_after());
+    assert_eq!(ca.renew_node(&pem, &[]).expect("another").node, Some(node));
 }

@@ -13,30 +13,30 @@
 use alloc::vec::Vec;
 
 use bytes::{Buf, BufMut, Bytes};
-use gramme_base::{Codec, DecodeError, put_length};
+use gramme_base::{Codec, DecodeError, encode_length};
 
-use crate::context::Outside;
-use crate::seen::Seen;
+use crate::context::ExtraDots;
+use crate::seen::ActorRanges;
 use crate::version_vector::Entries;
 use crate::{Actor, Context, Dot, SeenSet, VersionVector};
 
-const FINISHED: u8 = 1;
+const FLAG_RETIRED: u8 = 1;
 
 impl Context {
     /// The size of the encoded form in bytes.
     #[must_use]
     pub fn encoded_len(&self) -> usize {
-        8 + 16 * (self.vector().len() + self.outside().len())
+        8 + 16 * (self.vector().len() + self.extra_dots().len())
     }
 
     /// Appends the encoded form to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        put_length(self.vector().len(), out);
+        encode_length(self.vector().len(), out);
         for (actor, counter) in self.vector().iter() {
             put_dot(out, Dot::new(actor, counter));
         }
-        put_length(self.outside().len(), out);
-        for &dot in self.outside() {
+        encode_length(self.extra_dots().len(), out);
+        for &dot in self.extra_dots() {
             put_dot(out, dot);
         }
     }
@@ -55,24 +55,24 @@ impl Context {
             entries.push((actor, counter));
         }
         let vector = VersionVector::from_sorted(entries);
-        let outside = get_dots(input)?;
-        let unsorted = outside.windows(2).any(|pair| pair[0] >= pair[1]);
-        if unsorted || outside.iter().any(|&dot| vector.covers(dot)) {
+        let extra_dots = get_dots(input)?;
+        let unsorted = extra_dots.windows(2).any(|pair| pair[0] >= pair[1]);
+        if unsorted || extra_dots.iter().any(|&dot| vector.covers(dot)) {
             return Err(DecodeError::Malformed);
         }
-        Ok(Self::from_parts(vector, outside))
+        Ok(Self::from_parts(vector, extra_dots))
     }
 }
 
 impl SeenSet {
     /// Appends the encoded form to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        put_length(self.len(), out);
+        encode_length(self.len(), out);
         for (actor, seen) in self.actors() {
             out.put_u64_le(actor.0);
-            out.put_u8(if seen.finished { FINISHED } else { 0 });
+            out.put_u8(if seen.is_retired { FLAG_RETIRED } else { 0 });
             out.put_u64_le(seen.base);
-            put_length(seen.ranges.len(), out);
+            encode_length(seen.ranges.len(), out);
             for &(first, last) in &seen.ranges {
                 out.put_u64_le(first);
                 out.put_u64_le(last);
@@ -92,11 +92,11 @@ impl SeenSet {
             let flags = input.try_get_u8()?;
             let base = input.try_get_u64_le()?;
             let ranges = get_ranges(input, base)?;
-            if flags > FINISHED || previous.is_some_and(|previous| previous >= actor) {
+            if flags > FLAG_RETIRED || previous.is_some_and(|previous| previous >= actor) {
                 return Err(DecodeError::Malformed);
             }
             previous = Some(actor);
-            set.restore(actor, Seen { base, ranges, finished: flags == FINISHED });
+            set.restore(actor, ActorRanges { base, ranges, is_retired: flags == FLAG_RETIRED });
         }
         Ok(set)
     }
@@ -117,9 +117,9 @@ fn get_ranges(input: &mut &[u8], base: u64) -> Result<Vec<(u64, u64)>, DecodeErr
     Ok(ranges)
 }
 
-fn get_dots(input: &mut &[u8]) -> Result<Outside, DecodeError> {
+fn get_dots(input: &mut &[u8]) -> Result<ExtraDots, DecodeError> {
     let count = get_len(input, 16)?;
-    let mut dots = Outside::with_capacity(count);
+    let mut dots = ExtraDots::with_capacity(count);
     for _ in 0..count {
         let dot = Dot::new(Actor(input.try_get_u64_le()?), input.try_get_u64_le()?);
         if dot.counter == 0 {
@@ -151,15 +151,15 @@ impl Codec for Actor {
         self.0.encode_to(out);
     }
 
-    fn parse(input: &mut Bytes) -> Result<Self, DecodeError> {
-        u64::parse(input).map(Self)
+    fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
+        u64::decode_from(input).map(Self)
     }
 }
 
 gramme_base::structs! { Dot { actor: Actor, counter: u64 } }
 
 /// Reads with a function that moves a slice, from bytes that are shared.
-fn parse_with<T>(
+fn decode_with<T>(
     input: &mut Bytes,
     decode: impl FnOnce(&mut &[u8]) -> Result<T, DecodeError>,
 ) -> Result<T, DecodeError> {
@@ -177,8 +177,8 @@ impl Codec for Context {
         self.encode(out);
     }
 
-    fn parse(input: &mut Bytes) -> Result<Self, DecodeError> {
-        parse_with(input, Self::decode)
+    fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
+        decode_with(input, Self::decode)
     }
 }
 
@@ -189,7 +189,7 @@ impl Codec for SeenSet {
         self.encode(out);
     }
 
-    fn parse(input: &mut Bytes) -> Result<Self, DecodeError> {
-        parse_with(input, Self::decode)
+    fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
+        decode_with(input, Self::decode)
     }
 }

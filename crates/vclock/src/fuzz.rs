@@ -25,7 +25,7 @@ mod tests {
 
     /// Inputs that the fuzzers found interesting run as an ordinary test.
     #[test]
-    fn the_corpus_breaks_nothing() {
+    fn fuzz_corpus_does_not_panic() {
         let corpus = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/corpus/vclock");
         for entry in std::fs::read_dir(corpus).expect("a corpus") {
             super::clocks(&std::fs::read(entry.expect("an entry").path()).expect("an input"));

@@ -27,16 +27,16 @@ use crate::{Actor, Context, Dot, VersionSet};
 ///     title.write(&mut writer, &read, draft)?;
 /// }
 /// assert_eq!((title.len(), title.context().len()), (1, 1));
-/// # Ok::<(), gramme_vclock::Reused>(())
+/// # Ok::<(), gramme_vclock::DotReusedError>(())
 /// ```
 #[derive(Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-pub struct Writer {
+pub struct DotGenerator {
     actor: Actor,
     last: u64,
 }
 
-impl Writer {
+impl DotGenerator {
     /// A writer that has not written yet. No other writer may ever have had this actor, so draw it at random.
     #[must_use]
     pub const fn new(actor: Actor) -> Self {
@@ -54,7 +54,7 @@ impl Writer {
 /// with a new writer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the writer was set back: {0} was used before; use a new writer")]
-pub struct Reused(pub Dot);
+pub struct DotReusedError(pub Dot);
 
 impl<V> VersionSet<V> {
     /// Writes a value, which replaces the versions that `read` covers and nothing else. Returns the name of the write.
@@ -63,15 +63,20 @@ impl<V> VersionSet<V> {
     /// with all of its values. O(siblings + entries).
     ///
     /// # Errors
-    /// [`Reused`] if the writer was set back to an older state.
-    pub fn write(&mut self, writer: &mut Writer, read: &Context, value: V) -> Result<Dot, Reused> {
-        let dot = Dot::new(writer.actor, writer.last + 1);
-        if self.context().reaches(dot) || read.reaches(dot) {
-            return Err(Reused(dot));
+    /// [`DotReusedError`] if the writer was set back to an older state.
+    pub fn write(
+        &mut self,
+        generator: &mut DotGenerator,
+        read: &Context,
+        value: V,
+    ) -> Result<Dot, DotReusedError> {
+        let dot = Dot::new(generator.actor, generator.last + 1);
+        if self.context().covers_or_exceeds(dot) || read.covers_or_exceeds(dot) {
+            return Err(DotReusedError(dot));
         }
-        writer.last = dot.counter;
+        generator.last = dot.counter;
         self.put(read, dot, value);
-        self.raise_own_entry(dot);
+        self.advance_own_entry(dot);
         Ok(dot)
     }
 
@@ -79,8 +84,8 @@ impl<V> VersionSet<V> {
     ///
     /// # Errors
     /// As for [`write`](Self::write).
-    pub fn write_over(&mut self, writer: &mut Writer, value: V) -> Result<Dot, Reused> {
-        self.write(writer, &self.context().clone(), value)
+    pub fn overwrite(&mut self, generator: &mut DotGenerator, value: V) -> Result<Dot, DotReusedError> {
+        self.write(generator, &self.context().clone(), value)
     }
 
     /// Removes the versions that `read` covers. Versions that the author had not seen stay, here and in other copies.
@@ -89,16 +94,16 @@ impl<V> VersionSet<V> {
     /// use gramme_vclock::{Actor, VersionSet, Writer};
     /// let (mut ann, mut bob) = (Writer::new(Actor(1)), Writer::new(Actor(2)));
     /// let mut note = VersionSet::new();
-    /// note.write_over(&mut ann, "buy milk")?;
+    /// note.overwrite(&mut ann, "buy milk")?;
     /// let mut copy = note.clone();
-    /// copy.write_over(&mut bob, "buy milk and eggs")?;
+    /// copy.overwrite(&mut bob, "buy milk and eggs")?;
     /// note.remove(&note.context().clone());
     /// note.merge(&copy);
     /// assert_eq!(note.values().collect::<Vec<_>>(), [&"buy milk and eggs"]);
-    /// # Ok::<(), gramme_vclock::Reused>(())
+    /// # Ok::<(), gramme_vclock::DotReusedError>(())
     /// ```
     pub fn remove(&mut self, read: &Context) {
-        self.replace_read(read);
+        self.discard(read);
     }
 
     /// Removes all that this copy has. Versions that it has not seen stay in other copies, and come with the next merge.
@@ -117,22 +122,22 @@ mod tests {
 
     use super::*;
 
-    const COPIES: usize = 3;
+    const REPLICAS: usize = 3;
     const SETS: usize = 2;
 
     #[derive(Clone, Copy, Debug)]
     enum Step {
         Read {
-            copy: usize,
+            replica: usize,
             set: usize,
         },
         /// With the context that was read last, at whichever copy.
         Write {
-            copy: usize,
+            replica: usize,
             set: usize,
         },
         Remove {
-            copy: usize,
+            replica: usize,
             set: usize,
         },
         Merge {
@@ -140,116 +145,116 @@ mod tests {
             to: usize,
         },
         Save {
-            copy: usize,
+            replica: usize,
         },
         /// The copy goes back to what it saved last.
         Crash {
-            copy: usize,
+            replica: usize,
         },
     }
 
     fn step() -> impl Strategy<Value = Step> {
-        let (copy, set) = (0..COPIES, 0..SETS);
-        let both = (copy.clone(), set);
+        let (replica, set) = (0..REPLICAS, 0..SETS);
+        let both = (replica.clone(), set);
         prop_oneof![
-            3 => both.clone().prop_map(|(copy, set)| Step::Read { copy, set }),
-            6 => both.clone().prop_map(|(copy, set)| Step::Write { copy, set }),
-            1 => both.prop_map(|(copy, set)| Step::Remove { copy, set }),
-            4 => (copy.clone(), copy.clone()).prop_map(|(from, to)| Step::Merge { from, to }),
-            1 => copy.clone().prop_map(|copy| Step::Save { copy }),
-            1 => copy.prop_map(|copy| Step::Crash { copy }),
+            3 => both.clone().prop_map(|(replica, set)| Step::Read { replica, set }),
+            6 => both.clone().prop_map(|(replica, set)| Step::Write { replica, set }),
+            1 => both.prop_map(|(replica, set)| Step::Remove { replica, set }),
+            4 => (replica.clone(), replica.clone()).prop_map(|(from, to)| Step::Merge { from, to }),
+            1 => replica.clone().prop_map(|replica| Step::Save { replica }),
+            1 => replica.prop_map(|replica| Step::Crash { replica }),
         ]
     }
 
     /// The same sets twice: written with a [`Writer`], and with exact dots that are never raised.
     #[derive(Clone, Default)]
-    struct Copy {
+    struct Replica {
         actor: u64,
         last: u64,
-        raised: [VersionSet<u32>; SETS],
+        compact: [VersionSet<u32>; SETS],
         exact: [VersionSet<u32>; SETS],
     }
 
-    struct World {
+    struct Model {
         /// Whether writers are stored with their sets, before another copy sees these. Otherwise each start has a new one.
-        stores_writers: bool,
+        persists_generators: bool,
         actors: u64,
         values: u32,
-        copies: [Copy; COPIES],
-        saved: [Copy; COPIES],
+        replicas: [Replica; REPLICAS],
+        saved: [Replica; REPLICAS],
         read: [(Context, Context); SETS],
     }
 
-    impl World {
-        fn new(stores_writers: bool) -> Self {
-            let copies: [Copy; COPIES] =
-                core::array::from_fn(|copy| Copy { actor: copy as u64 + 1, ..Copy::default() });
-            let (saved, read) = (copies.clone(), Default::default());
-            Self { stores_writers, actors: COPIES as u64, values: 0, copies, saved, read }
+    impl Model {
+        fn new(persists_generators: bool) -> Self {
+            let replicas: [Replica; REPLICAS] =
+                core::array::from_fn(|replica| Replica { actor: replica as u64 + 1, ..Replica::default() });
+            let (saved, read) = (replicas.clone(), Default::default());
+            Self { persists_generators, actors: REPLICAS as u64, values: 0, replicas, saved, read }
         }
 
         fn step(&mut self, step: Step) {
             match step {
-                Step::Read { copy, set } => {
-                    self.show(copy);
-                    let Copy { raised, exact, .. } = &self.copies[copy];
-                    self.read[set] = (raised[set].context().clone(), exact[set].context().clone());
+                Step::Read { replica, set } => {
+                    self.persist_before_sharing(replica);
+                    let Replica { compact, exact, .. } = &self.replicas[replica];
+                    self.read[set] = (compact[set].context().clone(), exact[set].context().clone());
                 }
-                Step::Write { copy, set } => self.write(copy, set),
-                Step::Remove { copy, set } => {
-                    self.copies[copy].raised[set].remove(&self.read[set].0);
-                    self.copies[copy].exact[set].remove(&self.read[set].1);
+                Step::Write { replica, set } => self.write(replica, set),
+                Step::Remove { replica, set } => {
+                    self.replicas[replica].compact[set].remove(&self.read[set].0);
+                    self.replicas[replica].exact[set].remove(&self.read[set].1);
                 }
                 Step::Merge { from, to } => {
-                    self.show(from);
-                    let other = self.copies[from].clone();
+                    self.persist_before_sharing(from);
+                    let other = self.replicas[from].clone();
                     for set in 0..SETS {
-                        self.copies[to].raised[set].merge(&other.raised[set]);
-                        self.copies[to].exact[set].merge(&other.exact[set]);
+                        self.replicas[to].compact[set].merge(&other.compact[set]);
+                        self.replicas[to].exact[set].merge(&other.exact[set]);
                     }
                 }
-                Step::Save { copy } => self.saved[copy] = self.copies[copy].clone(),
-                Step::Crash { copy } => {
-                    self.copies[copy] = self.saved[copy].clone();
-                    if !self.stores_writers {
+                Step::Save { replica } => self.saved[replica] = self.replicas[replica].clone(),
+                Step::Crash { replica } => {
+                    self.replicas[replica] = self.saved[replica].clone();
+                    if !self.persists_generators {
                         self.actors += 1;
-                        (self.copies[copy].actor, self.copies[copy].last) = (self.actors, 0);
+                        (self.replicas[replica].actor, self.replicas[replica].last) = (self.actors, 0);
                     }
                 }
             }
         }
 
         /// Somebody is about to see the copy's sets.
-        fn show(&mut self, copy: usize) {
-            if self.stores_writers {
-                self.saved[copy] = self.copies[copy].clone();
+        fn persist_before_sharing(&mut self, replica: usize) {
+            if self.persists_generators {
+                self.saved[replica] = self.replicas[replica].clone();
             }
         }
 
-        fn write(&mut self, copy: usize, set: usize) {
+        fn write(&mut self, replica: usize, set: usize) {
             self.values += 1;
-            let Copy { actor, last, raised, exact } = &mut self.copies[copy];
-            let mut writer = Writer { actor: Actor(*actor), last: *last };
+            let Replica { actor, last, compact, exact } = &mut self.replicas[replica];
+            let mut generator = DotGenerator { actor: Actor(*actor), last: *last };
             let (read, exact_read) = &self.read[set];
-            let dot = raised[set].write(&mut writer, read, self.values).expect("a new dot");
+            let dot = compact[set].write(&mut generator, read, self.values).expect("a new dot");
             exact[set].put(exact_read, dot, self.values);
-            *last = writer.last;
+            *last = generator.last;
         }
     }
 
     proptest! {
         #[test]
-        fn a_short_context_covers_what_an_exact_one_does(
-            stores_writers: bool,
+        fn compact_context_is_equivalent_to_exact_context(
+            persists_generators: bool,
             steps in prop::collection::vec(step(), 1..80),
         ) {
-            let mut world = World::new(stores_writers);
+            let mut model = Model::new(persists_generators);
             for step in steps {
-                world.step(step);
-                for Copy { raised, exact, .. } in &world.copies {
-                    for (raised, exact) in raised.iter().zip(exact) {
-                        prop_assert_eq!(raised.versions(), exact.versions(), "after {:?}", step);
-                        prop_assert!(raised.context().len() <= world.actors as usize);
+                model.step(step);
+                for Replica { compact, exact, .. } in &model.replicas {
+                    for (compact, exact) in compact.iter().zip(exact) {
+                        prop_assert_eq!(compact.versions(), exact.versions(), "after {:?}", step);
+                        prop_assert!(compact.context().len() <= model.actors as usize);
                     }
                 }
             }
@@ -257,16 +262,16 @@ mod tests {
     }
 
     #[test]
-    fn a_writer_that_was_set_back_is_refused() {
+    fn rolled_back_generator_is_rejected() {
         let mut set = VersionSet::new();
-        let mut writer = Writer::new(Actor(1));
+        let mut generator = DotGenerator::new(Actor(1));
         for value in 1..=3 {
-            set.write(&mut writer, &Context::new(), value).expect("a new dot");
+            set.write(&mut generator, &Context::new(), value).expect("a new dot");
         }
         let before = set.clone();
         for last in 0..3 {
-            let mut old = Writer { actor: Actor(1), last };
-            let reused = Reused(Dot::new(Actor(1), last + 1));
+            let mut old = DotGenerator { actor: Actor(1), last };
+            let reused = DotReusedError(Dot::new(Actor(1), last + 1));
             assert_eq!(set.write(&mut old, &Context::new(), 9), Err(reused));
             assert_eq!((&set, old.last), (&before, last));
             // The author's context shows it, too.

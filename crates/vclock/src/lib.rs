@@ -10,19 +10,19 @@ mod dot;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
 pub mod fuzz;
+mod generator;
 mod seen;
 pub mod truncation;
 mod version_set;
 mod version_vector;
-mod generator;
 
 pub use context::Context;
 pub use dot::{Actor, Dot};
+pub use generator::{DotGenerator, DotReusedError};
 pub use gramme_base::DecodeError;
 pub use seen::SeenSet;
 pub use version_set::VersionSet;
 pub use version_vector::VersionVector;
-pub use generator::{Reused, Writer};
 
 // Public signatures have types of these.
 pub use gramme_base;

@@ -16,17 +16,17 @@ use crate::{Actor, Context, Dot};
 /// actor.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SeenSet {
-    actors: BTreeMap<Actor, Seen>,
+    actors: BTreeMap<Actor, ActorRanges>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Seen {
+pub(crate) struct ActorRanges {
     /// Every dot up to here.
     pub(crate) base: u64,
     /// Inclusive ranges beyond the base: sorted, disjoint, not touching each other or the base.
     pub(crate) ranges: Vec<(u64, u64)>,
     /// The actor is over, and all of its dots count as seen. It takes no more.
-    pub(crate) finished: bool,
+    pub(crate) is_retired: bool,
 }
 
 impl SeenSet {
@@ -39,7 +39,7 @@ impl SeenSet {
     /// Whether `dot` has been seen.
     #[must_use]
     pub fn contains(&self, dot: Dot) -> bool {
-        self.actors.get(&dot.actor).is_some_and(|seen| seen.finished || seen.contains(dot.counter))
+        self.actors.get(&dot.actor).is_some_and(|seen| seen.is_retired || seen.contains(dot.counter))
     }
 
     /// Adds one dot. Says whether it is new.
@@ -56,9 +56,9 @@ impl SeenSet {
     }
 
     /// Marks `actor` as over: all its dots count as seen from now on.
-    pub fn finish(&mut self, actor: Actor) {
+    pub fn retire(&mut self, actor: Actor) {
         let seen = self.actors.entry(actor).or_default();
-        seen.finished = true;
+        seen.is_retired = true;
         seen.ranges.clear();
     }
 
@@ -69,8 +69,8 @@ impl SeenSet {
             for &(first, last) in &seen.ranges {
                 self.insert_range(actor, first, last);
             }
-            if seen.finished {
-                self.finish(actor);
+            if seen.is_retired {
+                self.retire(actor);
             }
         }
     }
@@ -79,9 +79,9 @@ impl SeenSet {
     #[must_use]
     pub fn includes(&self, other: &Self) -> bool {
         other.actors.iter().all(|(actor, theirs)| {
-            let has = |first, last| self.has_range(*actor, first, last);
+            let has = |first, last| self.contains_range(*actor, first, last);
             let has_all = has(1, theirs.base) && theirs.ranges.iter().all(|&(first, last)| has(first, last));
-            has_all && (!theirs.finished || self.actors.get(actor).is_some_and(|ours| ours.finished))
+            has_all && (!theirs.is_retired || self.actors.get(actor).is_some_and(|ours| ours.is_retired))
         })
     }
 
@@ -91,7 +91,7 @@ impl SeenSet {
     /// ```
     /// use gramme_vclock::{Actor, Context, SeenSet};
     /// let mut context = Context::new();
-    /// context.raise(Actor(1), 3);
+    /// context.advance(Actor(1), 3);
     /// let mut seen = SeenSet::new();
     /// seen.insert_range(Actor(1), 2, 3);
     /// assert!(!seen.includes_context(&context), "dot 1 may be one of this key's");
@@ -100,28 +100,30 @@ impl SeenSet {
     /// ```
     #[must_use]
     pub fn includes_context(&self, context: &Context) -> bool {
-        context.vector().iter().all(|(actor, counter)| self.has_range(actor, 1, counter))
-            && context.outside().iter().all(|&dot| self.contains(dot))
+        context.vector().iter().all(|(actor, counter)| self.contains_range(actor, 1, counter))
+            && context.extra_dots().iter().all(|&dot| self.contains(dot))
     }
 
     /// The part of a context that has been seen: entries up to which every dot was, and exact dots.
     #[must_use]
-    pub fn part_of(&self, context: &Context) -> Context {
-        let dots = context.outside().iter().copied().filter(|&dot| self.contains(dot));
+    pub fn intersection(&self, context: &Context) -> Context {
+        let dots = context.extra_dots().iter().copied().filter(|&dot| self.contains(dot));
         let mut part: Context = dots.collect();
-        let entries = context.vector().iter().filter(|&(actor, counter)| self.has_range(actor, 1, counter));
-        entries.for_each(|(actor, counter)| part.raise(actor, counter));
+        let entries =
+            context.vector().iter().filter(|&(actor, counter)| self.contains_range(actor, 1, counter));
+        entries.for_each(|(actor, counter)| part.advance(actor, counter));
         part
     }
 
     /// Whether an actor is over, and all of its dots count as seen.
     #[must_use]
-    pub fn is_finished(&self, actor: Actor) -> bool {
-        self.actors.get(&actor).is_some_and(|seen| seen.finished)
+    pub fn is_retired(&self, actor: Actor) -> bool {
+        self.actors.get(&actor).is_some_and(|seen| seen.is_retired)
     }
 
-    fn has_range(&self, actor: Actor, first: u64, last: u64) -> bool {
-        first > last || self.actors.get(&actor).is_some_and(|seen| seen.finished || seen.has(first, last))
+    fn contains_range(&self, actor: Actor, first: u64, last: u64) -> bool {
+        first > last
+            || self.actors.get(&actor).is_some_and(|seen| seen.is_retired || seen.contains_range(first, last))
     }
 
     /// How many actors it knows.
@@ -138,27 +140,27 @@ impl SeenSet {
 
     /// How many ranges lie beyond the bases: the gaps that lost messages have left.
     #[must_use]
-    pub fn gaps(&self) -> usize {
+    pub fn gap_count(&self) -> usize {
         self.actors.values().map(|seen| seen.ranges.len()).sum()
     }
 
-    pub(crate) fn actors(&self) -> impl ExactSizeIterator<Item = (&Actor, &Seen)> {
+    pub(crate) fn actors(&self) -> impl ExactSizeIterator<Item = (&Actor, &ActorRanges)> {
         self.actors.iter()
     }
 
-    pub(crate) fn restore(&mut self, actor: Actor, seen: Seen) {
+    pub(crate) fn restore(&mut self, actor: Actor, seen: ActorRanges) {
         self.actors.insert(actor, seen);
     }
 }
 
-impl Seen {
+impl ActorRanges {
     fn contains(&self, counter: u64) -> bool {
         let at = || self.ranges.partition_point(|&(_, last)| last < counter);
         counter <= self.base || self.ranges.get(at()).is_some_and(|&(first, _)| first <= counter)
     }
 
     /// Whether all of `first..=last` is in.
-    fn has(&self, first: u64, last: u64) -> bool {
+    fn contains_range(&self, first: u64, last: u64) -> bool {
         let first = first.max(self.base.saturating_add(1));
         let at = self.ranges.partition_point(|&(_, end)| end < first);
         first > last || self.ranges.get(at).is_some_and(|range| range.0 <= first && last <= range.1)
@@ -166,7 +168,7 @@ impl Seen {
 
     fn insert(&mut self, first: u64, last: u64) -> bool {
         let first = first.max(self.base.saturating_add(1));
-        if self.finished || first > last {
+        if self.is_retired || first > last {
             return false;
         }
         if self.ranges.is_empty() && first - 1 == self.base {

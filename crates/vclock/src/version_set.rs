@@ -104,7 +104,7 @@ impl<V> VersionSet<V> {
     }
 
     /// Drops what `read` covers, and remembers that.
-    pub(crate) fn replace_read(&mut self, read: &Context) {
+    pub(crate) fn discard(&mut self, read: &Context) {
         self.live.retain(|(live, _)| !read.covers(*live));
         self.context.join(read);
     }
@@ -112,7 +112,7 @@ impl<V> VersionSet<V> {
     /// Writes `value` as `dot`, replacing what `read` covers and nothing else. For those who number the writes of many sets
     /// themselves, and know which entries may be raised; [`write`](Self::write) does both.
     pub fn put(&mut self, read: &Context, dot: Dot, value: V) {
-        self.replace_read(read);
+        self.discard(read);
         if let Err(at) = self.live.binary_search_by_key(&dot, |(dot, _)| *dot) {
             self.live.insert(at, (dot, value));
         }
@@ -133,8 +133,8 @@ impl<V> VersionSet<V> {
     /// drops those of them that are not live in it. So each must have been replaced by something that is live in this state
     /// or covered by its context, in every state that the actor could fall back to. A write that the actor alone has heard
     /// of does not suffice.
-    pub fn raise_own_entry(&mut self, dot: Dot) {
-        self.context.raise(dot.actor, dot.counter);
+    pub fn advance_own_entry(&mut self, dot: Dot) {
+        self.context.advance(dot.actor, dot.counter);
     }
 
     /// Drops the live versions that `keep` refuses. The context still covers them.
@@ -149,8 +149,8 @@ impl<V> VersionSet<V> {
     {
         let kept = |live: &(Dot, V)| other.is_live(live.0) || !other.context.covers(live.0);
         let mut merged: Vec<_> = self.live.iter().filter(|live| kept(live)).cloned().collect();
-        let news = |live: &&(Dot, V)| !self.context.covers(live.0);
-        merged.extend(other.live.iter().filter(news).cloned());
+        let is_new = |live: &&(Dot, V)| !self.context.covers(live.0);
+        merged.extend(other.live.iter().filter(is_new).cloned());
         merged.sort_by_key(|(dot, _)| *dot);
         self.live = merged;
         self.context.join(&other.context);

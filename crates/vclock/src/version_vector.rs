@@ -44,7 +44,7 @@ impl VersionVector {
     }
 
     /// Raises the entry of `actor` to `counter`, if it is lower.
-    pub fn raise(&mut self, actor: Actor, counter: u64) {
+    pub fn advance(&mut self, actor: Actor, counter: u64) {
         if counter == 0 {
             return;
         }
@@ -58,7 +58,7 @@ impl VersionVector {
     pub fn join(&mut self, other: &Self) {
         if other.entries.iter().all(|&(actor, _)| self.position(actor).is_ok()) {
             // Nothing to insert, as almost always.
-            return other.entries.iter().for_each(|&(actor, counter)| self.raise(actor, counter));
+            return other.entries.iter().for_each(|&(actor, counter)| self.advance(actor, counter));
         }
         let mut joined = Entries::with_capacity(self.entries.len() + other.entries.len());
         let (mut ours, mut theirs) = (self.entries.as_slice(), other.entries.as_slice());
@@ -132,7 +132,7 @@ impl FromIterator<(Actor, u64)> for VersionVector {
     fn from_iter<I: IntoIterator<Item = (Actor, u64)>>(entries: I) -> Self {
         let mut vector = Self::new();
         for (actor, counter) in entries {
-            vector.raise(actor, counter);
+            vector.advance(actor, counter);
         }
         vector
     }

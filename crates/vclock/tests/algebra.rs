@@ -22,12 +22,12 @@ struct Oracle {
 impl Oracle {
     fn live(&self, replica: usize) -> BTreeSet<WriteId> {
         let known = &self.known[replica];
-        let replaced = |id: &WriteId| known.iter().any(|other| self.read[other].contains(id));
-        known.iter().copied().filter(|id| !replaced(id)).collect()
+        let is_superseded = |id: &WriteId| known.iter().any(|other| self.read[other].contains(id));
+        known.iter().copied().filter(|id| !is_superseded(id)).collect()
     }
 
     /// All that a reader of this replica has read: the live writes and all that they replaced.
-    fn reading(&self, replica: usize) -> BTreeSet<WriteId> {
+    fn read_set(&self, replica: usize) -> BTreeSet<WriteId> {
         let known = &self.known[replica];
         known.iter().flat_map(|id| self.read[id].iter().copied().chain([*id])).collect()
     }
@@ -40,9 +40,9 @@ enum Step {
     /// Client writes through a replica, with the context of its last get or put.
     Put { client: usize, at: usize },
     /// A write without a context.
-    Blind { client: usize, at: usize },
+    BlindPut { client: usize, at: usize },
     /// The coordinator writes another key: its counter moves on.
-    Elsewhere { at: usize },
+    PutOtherKey { at: usize },
     /// One replica takes all that another holds.
     Merge { from: usize, to: usize },
 }
@@ -52,8 +52,8 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         2 => (client.clone(), at.clone()).prop_map(|(client, at)| Step::Get { client, at }),
         3 => (client.clone(), at.clone()).prop_map(|(client, at)| Step::Put { client, at }),
-        1 => (client, at.clone()).prop_map(|(client, at)| Step::Blind { client, at }),
-        1 => at.clone().prop_map(|at| Step::Elsewhere { at }),
+        1 => (client, at.clone()).prop_map(|(client, at)| Step::BlindPut { client, at }),
+        1 => at.clone().prop_map(|at| Step::PutOtherKey { at }),
         3 => (at.clone(), at).prop_map(|(from, to)| Step::Merge { from, to }),
     ]
 }
@@ -71,14 +71,14 @@ impl World {
     fn step(&mut self, step: &Step) {
         match *step {
             Step::Get { client, at } => {
-                self.clients[client] = (self.replicas[at].context().clone(), self.oracle.reading(at));
+                self.clients[client] = (self.replicas[at].context().clone(), self.oracle.read_set(at));
             }
             Step::Put { client, at } => self.put(client, at),
-            Step::Blind { client, at } => {
+            Step::BlindPut { client, at } => {
                 self.clients[client] = Default::default();
                 self.put(client, at);
             }
-            Step::Elsewhere { at } => self.counters[at] += 1,
+            Step::PutOtherKey { at } => self.counters[at] += 1,
             Step::Merge { from, to } => {
                 let other = self.replicas[from].clone();
                 self.replicas[to].merge(&other);
@@ -100,7 +100,7 @@ impl World {
         // The whole state goes along: a replica that merges it drops what the raised entry covers and the state does not
         // hold.
         delta.merge(&self.replicas[at]);
-        delta.raise_own_entry(dot);
+        delta.advance_own_entry(dot);
         self.replicas[at].merge(&delta);
         self.oracle.read.insert(id, ids);
         self.oracle.known[at].insert(id);
@@ -114,7 +114,7 @@ proptest! {
     /// No value is erased that its eraser had not read, none stays that a writer replaced, and no sibling
     /// appears without a concurrent write: after every step the live values are those of the model.
     #[test]
-    fn live_versions_are_those_of_the_histories(steps in prop::collection::vec(step(), 1..60)) {
+    fn live_versions_match_causal_history_model(steps in prop::collection::vec(step(), 1..60)) {
         let mut world = World::default();
         for step in &steps {
             world.step(step);
@@ -127,7 +127,7 @@ proptest! {
 
     /// A context covers every version it was returned with.
     #[test]
-    fn a_context_covers_what_was_read(steps in prop::collection::vec(step(), 1..60)) {
+    fn context_covers_all_live_dots(steps in prop::collection::vec(step(), 1..60)) {
         let mut world = World::default();
         for step in &steps {
             world.step(step);
@@ -156,7 +156,7 @@ proptest! {
     }
 
     #[test]
-    fn contexts_survive_their_encoding(steps in prop::collection::vec(step(), 1..60), cut in 0..64_usize) {
+    fn context_encoding_round_trips(steps in prop::collection::vec(step(), 1..60), truncated_len in 0..64_usize) {
         let mut world = World::default();
         for step in &steps {
             world.step(step);
@@ -165,29 +165,29 @@ proptest! {
             let mut bytes = Vec::new();
             set.context().encode(&mut bytes);
             prop_assert_eq!(&Context::decode(&mut bytes.as_slice()).expect("own bytes"), set.context());
-            if cut < bytes.len() {
-                prop_assert!(Context::decode(&mut &bytes[..cut]).is_err());
+            if truncated_len < bytes.len() {
+                prop_assert!(Context::decode(&mut &bytes[..truncated_len]).is_err());
             }
         }
     }
 
     #[test]
-    fn decoders_take_any_bytes(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn decoders_do_not_panic_on_arbitrary_bytes(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         for decoded in Context::decode(&mut bytes.as_slice()).iter() {
-            let mut again = Vec::new();
-            decoded.encode(&mut again);
-            prop_assert_eq!(&again[..], &bytes[..again.len()]);
+            let mut reencoded = Vec::new();
+            decoded.encode(&mut reencoded);
+            prop_assert_eq!(&reencoded[..], &bytes[..reencoded.len()]);
         }
         for decoded in SeenSet::decode(&mut bytes.as_slice()).iter() {
-            let mut again = Vec::new();
-            decoded.encode(&mut again);
-            prop_assert_eq!(&again[..], &bytes[..again.len()]);
+            let mut reencoded = Vec::new();
+            decoded.encode(&mut reencoded);
+            prop_assert_eq!(&reencoded[..], &bytes[..reencoded.len()]);
         }
     }
 
     /// The seen-set is a set of numbers, and nothing more.
     #[test]
-    fn a_seen_set_is_the_set_of_what_was_added(ranges in prop::collection::vec((1..80_u64, 0..9_u64), 0..40)) {
+    fn seen_set_contains_exactly_inserted_dots(ranges in prop::collection::vec((1..80_u64, 0..9_u64), 0..40)) {
         let (mut seen, mut model) = (SeenSet::new(), BTreeSet::new());
         for (first, more) in ranges {
             let fresh = (first..=first + more).filter(|counter| model.insert(*counter)).count() > 0;
@@ -204,7 +204,7 @@ proptest! {
 
 /// Blind puts that go on with the context of their own put: each replaces the one before, whoever else wrote.
 #[test]
-fn chained_puts_replace_only_themselves() {
+fn chained_puts_supersede_only_own_versions() {
     let mut world = World::default();
     world.put(0, 0);
     for _ in 0..20 {
@@ -215,7 +215,7 @@ fn chained_puts_replace_only_themselves() {
 
 /// Two blind writers through one node: the second one's raised entry covers the first, so the first must go along.
 #[test]
-fn what_a_raised_entry_names_goes_along() {
+fn advanced_entry_is_sent_with_covered_live_versions() {
     let mut world = World::default();
     world.put(0, 0);
     world.put(1, 0);
@@ -223,35 +223,35 @@ fn what_a_raised_entry_names_goes_along() {
     assert_eq!(world.replicas[0].len(), 2);
     assert!(world.replicas[0].context().vector().covers(first));
     // If it had stayed behind, a replica that holds it would drop it. That is the reason for the rule.
-    let (mut holder, mut raised) = (VersionSet::new(), VersionSet::new());
+    let (mut holder, mut advanced) = (VersionSet::new(), VersionSet::new());
     holder.put(&Context::new(), first, 1);
-    raised.put(&Context::new(), Dot::new(Actor(1), 2), 2);
-    raised.raise_own_entry(Dot::new(Actor(1), 2));
-    holder.merge(&raised);
+    advanced.put(&Context::new(), Dot::new(Actor(1), 2), 2);
+    advanced.advance_own_entry(Dot::new(Actor(1), 2));
+    holder.merge(&advanced);
     assert!(!holder.is_live(first));
 }
 
 #[test]
-fn a_finished_actor_takes_no_more() {
+fn retired_actor_accepts_no_new_dots() {
     let mut seen = SeenSet::new();
     seen.insert_range(Actor(7), 1, 3);
     seen.insert(Dot::new(Actor(7), 9));
-    assert_eq!(seen.gaps(), 1);
-    seen.finish(Actor(7));
+    assert_eq!(seen.gap_count(), 1);
+    seen.retire(Actor(7));
     assert!(seen.contains(Dot::new(Actor(7), 1_000)));
     assert!(!seen.insert(Dot::new(Actor(7), 1_001)));
 }
 
 /// Counters begin at 1. An empty range adds nothing, not even its actor.
 #[test]
-fn a_range_that_is_none_adds_nothing() {
+fn empty_or_invalid_range_adds_nothing() {
     let mut seen = SeenSet::new();
     assert!(!seen.insert_range(Actor(1), 0, 3) && !seen.insert_range(Actor(1), 5, 4));
     assert!(seen.is_empty());
 }
 
 #[test]
-fn a_version_set_counts_what_is_live() {
+fn version_set_len_counts_live_versions() {
     let mut set = VersionSet::new();
     assert_eq!((set.len(), set.is_empty()), (0, true));
     set.put(&Context::new(), Dot::new(Actor(1), 1), "one");
@@ -263,7 +263,7 @@ fn a_version_set_counts_what_is_live() {
 
 /// The length of a context is what it costs to keep: vector entries and outside dots.
 #[test]
-fn a_context_counts_entries_and_dots() {
+fn context_len_counts_entries_and_extra_dots() {
     let sizes = |context: &Context| {
         (context.len(), context.is_empty(), context.vector().len(), context.vector().is_empty())
     };
@@ -271,6 +271,6 @@ fn a_context_counts_entries_and_dots() {
     assert_eq!(sizes(&context), (0, true, 0, true));
     context.insert(Dot::new(Actor(1), 2));
     assert_eq!(sizes(&context), (1, false, 0, true));
-    context.raise(Actor(2), 7);
+    context.advance(Actor(2), 7);
     assert_eq!(sizes(&context), (2, false, 1, false));
 }

@@ -16,9 +16,9 @@ fn bytes(hex: &str) -> Vec<u8> {
 }
 
 #[test]
-fn context() {
+fn context_encoding_matches_golden_bytes() {
     let mut context: Context = [Dot::new(Actor(10), 19), Dot::new(Actor(11), 1)].into_iter().collect();
-    context.raise(Actor(10), 17);
+    context.advance(Actor(10), 17);
     let mut encoded = Vec::new();
     context.encode(&mut encoded);
     assert_eq!(encoded, bytes(CONTEXT));
@@ -26,11 +26,11 @@ fn context() {
 }
 
 #[test]
-fn seen_set() {
+fn seen_set_encoding_matches_golden_bytes() {
     let mut seen = SeenSet::new();
     seen.insert_range(Actor(10), 1, 3);
     seen.insert_range(Actor(10), 6, 8);
-    seen.finish(Actor(11));
+    seen.retire(Actor(11));
     let mut encoded = Vec::new();
     seen.encode(&mut encoded);
     assert_eq!(encoded, bytes(SEEN));
@@ -38,14 +38,14 @@ fn seen_set() {
 }
 
 #[test]
-fn a_length_beyond_the_input_allocates_nothing() {
+fn length_beyond_input_is_rejected_without_allocation() {
     let huge = [0xff; 4];
     assert_eq!(Context::decode(&mut huge.as_slice()), Err(DecodeError::Truncated));
     assert_eq!(SeenSet::decode(&mut huge.as_slice()), Err(DecodeError::Truncated));
 }
 
 #[test]
-fn an_outside_dot_under_the_vector_is_refused() {
+fn extra_dot_covered_by_vector_is_rejected() {
     let mut under = bytes(CONTEXT);
     under[32] = 0x10;
     assert_eq!(Context::decode(&mut under.as_slice()), Err(DecodeError::Malformed));

@@ -10,7 +10,7 @@ const SZ: Actor = Actor(3);
 fn put(read: &VersionSet<&'static str>, dot: Dot, value: &'static str) -> VersionSet<&'static str> {
     let mut next = read.clone();
     next.put(read.context(), dot, value);
-    next.raise_own_entry(dot);
+    next.advance_own_entry(dot);
     next
 }
 
@@ -19,7 +19,7 @@ fn vector(entries: &[(Actor, u64)]) -> VersionVector {
 }
 
 #[test]
-fn figure_3() {
+fn version_evolution_matches_figure_3() {
     let d1 = put(&VersionSet::new(), Dot::new(SX, 1), "D1");
     assert_eq!(d1.context().vector(), &vector(&[(SX, 1)]));
     let d2 = put(&d1, Dot::new(SX, 2), "D2");

@@ -1,21 +1,21 @@
 //! Messages between native clients and nodes.
 
 use bytes::Bytes;
-use gramme_object::{Change, Expiry, Key, Replies};
+use gramme_object::{Expiry, Key, Replies, WriteOp};
 use gramme_quorum::{GetError, GetOptions, PutError, PutOptions, Receipt};
 use gramme_ring::{Layout, NodeId};
 
-use crate::message::{messages, numbered};
-use crate::peer::Span;
+use crate::message::{message_enum, messages};
+use crate::peer::KeyRange;
 
 messages! {
     /// Asks for the ring.
-    pub struct Ring {
+    pub struct GetRing {
         /// The version of the layout that the client has. 0 for none.
         pub version: u64,
     }
 
-    /// Answers [`Ring`].
+    /// Answers [`GetRing`].
     pub struct RingReply {
         pub cluster: String,
         /// The key of the hash that places keys.
@@ -32,7 +32,7 @@ messages! {
     }
 
     /// What a get found.
-    pub struct Found {
+    pub struct GetResult {
         /// The reader's context. Opaque, for a later put of this key.
         pub context: Bytes,
         /// The versions, as a stored object.
@@ -44,30 +44,30 @@ messages! {
         /// The version of the node's layout.
         pub ring: u64,
         /// The result. The object of a key that was never written has no versions.
-        pub outcome: Result<Found, GetError>,
+        pub outcome: Result<GetResult, GetError>,
     }
 
     /// Reads keys of a group with their values, in order.
-    pub struct Page {
+    pub struct RangeQuery {
         /// What all keys begin with: at least the group's name and a `/`.
         pub prefix: Key,
-        pub span: Span,
+        pub key_range: KeyRange,
         pub options: GetOptions,
     }
 
     /// What a page found.
-    pub struct Items {
+    pub struct RangeResult {
         /// Keys that have a value.
-        pub items: Vec<(Key, Found)>,
+        pub items: Vec<(Key, GetResult)>,
         /// The key after which the next page begins. `None` after the last.
         pub next: Option<Key>,
     }
 
-    /// Answers [`Page`].
-    pub struct PageReply {
+    /// Answers [`RangeQuery`].
+    pub struct RangeQueryReply {
         /// The version of the node's layout.
         pub ring: u64,
-        pub outcome: Result<Items, GetError>,
+        pub outcome: Result<RangeResult, GetError>,
     }
 
     /// Writes or deletes a key.
@@ -79,13 +79,13 @@ messages! {
         pub key: Key,
         /// The context from an earlier answer. Empty for none.
         pub context: Bytes,
-        pub change: Change,
+        pub change: WriteOp,
         pub expiry: Expiry,
         pub options: PutOptions,
     }
 
     /// A put that was acknowledged.
-    pub struct Stored {
+    pub struct PutResult {
         /// The writer's context: its reads and its own write. Opaque, for a later put of this key.
         pub context: Bytes,
         /// The acknowledgements known by then.
@@ -99,7 +99,7 @@ messages! {
     pub struct PutReply {
         /// The version of the node's layout.
         pub ring: u64,
-        pub outcome: Result<Stored, PutError>,
+        pub outcome: Result<PutResult, PutError>,
     }
 
     /// Answers a message that the node does not know, because it runs an earlier version.
@@ -109,17 +109,17 @@ messages! {
     }
 }
 
-numbered! {
+message_enum! {
     /// Any message between a native client and a node.
     pub enum ClientMessage {
-        Ring(Ring) = 1,
+        GetRing(GetRing) = 1,
         RingReply(RingReply) = 2,
         Get(Get) = 3,
         GetReply(GetReply) = 4,
         Put(Put) = 5,
         PutReply(PutReply) = 6,
         Unsupported(Unsupported) = 7,
-        Page(Page) = 8,
-        PageReply(PageReply) = 9,
+        RangeQuery(RangeQuery) = 8,
+        RangeQueryReply(RangeQueryReply) = 9,
     }
 }

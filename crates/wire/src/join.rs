@@ -6,7 +6,7 @@ use bytes::{Buf, BufMut, Bytes};
 
 use crate::WireError;
 use crate::client::RingReply;
-use crate::message::{messages, numbered};
+use crate::message::{message_enum, messages};
 
 messages! {
     /// Asks to join the cluster.
@@ -20,13 +20,13 @@ messages! {
     }
 
     /// Answers [`Join`]: all that a node needs.
-    pub struct Joined {
+    pub struct JoinReply {
         /// The node's certificate, as PEM.
         pub certificate: String,
         /// The authority's certificate, as PEM.
-        pub authority: String,
+        pub ca_cert: String,
         /// The authority's private key, as PEM, for a node that may let others join. Otherwise empty.
-        pub authority_key: String,
+        pub ca_key: String,
         pub ring: RingReply,
         /// Id and value of the secret that seals contexts.
         pub secret: (u8, [u8; 32]),
@@ -35,10 +35,10 @@ messages! {
 
 /// Why a node may not join. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum JoinError {
     /// The asked node has not made this token.
     #[error("the node does not know this token; make another with `gramme token create`")]
-    Unknown,
+    UnknownToken,
     /// The token has expired.
     #[error("the token has expired; make another with `gramme token create`")]
     Expired,
@@ -53,30 +53,30 @@ pub enum Refusal {
     Removed,
     /// The asked node cannot let anybody join.
     #[error("the node cannot let anybody join: {0}")]
-    Unable(String),
+    Unavailable(String),
     /// A reason that this version does not know.
     #[error("the node refuses, for a reason that this version does not know")]
     Other,
 }
 
 gramme_base::enums! {
-    Refusal {
-        Unknown = 1,
+    JoinError {
+        UnknownToken = 1,
         Expired = 2,
         Used = 3,
-        Addresses(why) = 4,
+        Addresses(reason) = 4,
         Removed = 5,
-        Unable(why) = 6,
+        Unavailable(reason) = 6,
         Other = 255,
     } | Other
 }
 
-numbered! {
+message_enum! {
     /// Any message between a node and a process that wants to join.
     pub enum JoinMessage {
         Join(Join) = 1,
-        Joined(Box<Joined>) = 2,
-        Refused(Refusal) = 3,
+        JoinReply(Box<JoinReply>) = 2,
+        Rejected(JoinError) = 3,
     }
 }
 

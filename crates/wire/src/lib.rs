@@ -11,7 +11,7 @@ pub mod peer;
 
 pub use client::ClientMessage;
 pub use join::JoinMessage;
-pub use message::{OLDEST, VERSION, WireError};
+pub use message::{MIN_VERSION, VERSION, WireError};
 pub use peer::PeerMessage;
 
 // Public signatures have types of these.

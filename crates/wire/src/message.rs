@@ -9,7 +9,7 @@ use gramme_base::DecodeError;
 /// The version that this software writes.
 pub const VERSION: u8 = 1;
 /// The oldest version whose messages this software understands.
-pub const OLDEST: u8 = 1;
+pub const MIN_VERSION: u8 = 1;
 
 /// Why bytes are not a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -36,7 +36,7 @@ macro_rules! messages {
 }
 
 /// Defines an enum of messages, each with its number.
-macro_rules! numbered {
+macro_rules! message_enum {
     ($(#[$meta:meta])* pub enum $name:ident { $($(#[$variant_meta:meta])* $variant:ident($type:ty) = $code:literal,)* }) => {
         $(#[$meta])*
         #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,12 +68,12 @@ macro_rules! numbered {
             /// # Errors
             /// [`WireError`](crate::WireError) if the number is unknown, or the bytes are not a message.
             pub fn decode(method: u16, mut body: bytes::Bytes) -> Result<Self, $crate::WireError> {
-                let version = <u8 as gramme_base::Codec>::parse(&mut body)?;
-                if version < $crate::OLDEST {
-                    return Err(gramme_base::DecodeError::Version(version).into());
+                let version = <u8 as gramme_base::Codec>::decode_from(&mut body)?;
+                if version < $crate::MIN_VERSION {
+                    return Err(gramme_base::DecodeError::UnsupportedVersion(version).into());
                 }
                 let message = match method {
-                    $($code => Self::$variant(<$type as gramme_base::Codec>::parse(&mut body)?),)*
+                    $($code => Self::$variant(<$type as gramme_base::Codec>::decode_from(&mut body)?),)*
                     _ => return Err($crate::WireError::Method(method)),
                 };
                 let is_exact = body.is_empty() || version > $crate::VERSION;
@@ -83,4 +83,4 @@ macro_rules! numbered {
     };
 }
 
-pub(crate) use {messages, numbered};
+pub(crate) use {message_enum, messages};

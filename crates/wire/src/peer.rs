@@ -6,19 +6,23 @@ mod header;
 
 use bytes::Bytes;
 use gramme_object::{Key, Mutation, Replies, StoredObject};
-use gramme_quorum::{GetOptions, PutError, PutOptions, Receipt, Seat};
-use gramme_ring::{NodeId, PartitionId, change::Rank};
+use gramme_quorum::{GetOptions, PutError, PutOptions, Receipt, ReplicaPosition};
+use gramme_ring::{NodeId, PartitionId, change::LayoutId};
 use gramme_vclock::{Context, Dot};
 
 pub use change::{
-    AskLayout, AskProgress, Ballot, Group, Health, NewLayout, NewSteps, Progress, TakeOver, TakeOverReply,
+    Drain, DrainReply, GetLayout, GetProgress, GroupSize, Health, LayoutDeltas, NewLayout, PaxosMessage,
+    Progress,
 };
 pub use exchange::{
-    Close, CloseReply, Leaves, LeavesReply, PartitionLeaves, Range, RangeReply, Roots, RootsReply, Seen,
+    CompareRange, CompareRangeReply, Leaves, LeavesReply, PartitionLeaves, PartitionSeenSet, RetireActors,
+    RetireActorsReply, Roots, RootsReply,
 };
-pub use header::{Class, Durability, Point, ReplyHeader, RequestHeader, Room, Status, Sum};
+pub use header::{
+    DiskPressure, Durability, LogPosition, Priority, RangeDigest, ReplicaStatus, ReplyHeader, RequestHeader,
+};
 
-use crate::message::{messages, numbered};
+use crate::message::{message_enum, messages};
 
 messages! {
     /// Asks a replica for its versions of a key.
@@ -26,23 +30,23 @@ messages! {
         pub header: RequestHeader,
         pub key: Key,
         /// Size in bytes above which a value may be left out. 0 for never.
-        pub withhold: u32,
+        pub omit_above_bytes: u32,
         /// Additional questions of the reader. Usually none.
-        pub asked: Option<Box<Asked>>,
+        pub extras: Option<Box<ReadExtras>>,
     }
 
     /// A reader's questions beyond the object that a replica holds.
-    pub struct Asked {
+    pub struct ReadExtras {
         /// Dots whose fate the reader needs to know.
         pub dots: Vec<Dot>,
         /// The context of the client's session. The reply says which part of it the replica has seen.
         pub session: Context,
         /// If set, the key is a prefix within a group, and the reader wants the rows that begin with it.
-        pub span: Option<Span>,
+        pub key_range: Option<KeyRange>,
     }
 
     /// Keys of a group that follow each other.
-    pub struct Span {
+    pub struct KeyRange {
         /// Only keys that come after this one.
         pub after: Option<Key>,
         /// Whether the greatest key comes first.
@@ -51,9 +55,9 @@ messages! {
         pub limit: u32,
     }
 
-    /// A replica's rows of a [`Span`], tombstones included.
+    /// A replica's rows of a [`KeyRange`], tombstones included.
     #[derive(Default)]
-    pub struct Slice {
+    pub struct RangeRows {
         /// Keys and stored objects. An object is empty if it is not durable yet, or very large. A fallback may have a key twice.
         pub rows: Vec<(Key, Bytes)>,
         /// The key up to which these are all. `None` if there are no more.
@@ -66,19 +70,19 @@ messages! {
         /// The replica's versions.
         pub object: StoredObject,
         /// The answer to `asked`.
-        pub told: Option<Box<Told>>,
+        pub extras: Option<Box<ReadReplyExtras>>,
     }
 
     /// A replica's answers beyond its object.
     #[derive(Default)]
-    pub struct Told {
+    pub struct ReadReplyExtras {
         /// The dots in question that it has seen, and does not hold live.
-        pub covered: Vec<Dot>,
+        pub superseded: Vec<Dot>,
         /// The part of the session that it has merged or overwritten.
         pub seen: Context,
         /// Versions that it sent without their values.
-        pub withheld: Vec<Dot>,
-        pub slice: Slice,
+        pub omitted: Vec<Dot>,
+        pub range_rows: RangeRows,
     }
 
     /// A new version for a replica, with what it replaces.
@@ -86,7 +90,7 @@ messages! {
         pub header: RequestHeader,
         pub key: Key,
         /// The seat that the recipient takes.
-        pub seat: Seat,
+        pub position: ReplicaPosition,
         /// When to acknowledge.
         pub durability: Durability,
         /// The new version's dot.
@@ -100,7 +104,7 @@ messages! {
         pub header: RequestHeader,
         pub key: Key,
         /// The seat that the recipient takes.
-        pub seat: Seat,
+        pub position: ReplicaPosition,
         /// The state to merge, as a stored object.
         pub object: Bytes,
     }
@@ -109,9 +113,9 @@ messages! {
     pub struct WriteReply {
         pub header: ReplyHeader,
         /// The seat that the write was for.
-        pub seat: Seat,
+        pub position: ReplicaPosition,
         /// Versions in the message that the replica has seen and does not hold: they were replaced.
-        pub covered: Vec<Dot>,
+        pub superseded: Vec<Dot>,
         /// Their replacements, as a stored object. Empty if those were forgotten.
         pub object: Bytes,
     }
@@ -122,7 +126,7 @@ messages! {
         pub mutation: Mutation,
         pub options: PutOptions,
         /// How the present value is read, if the mutation depends on it.
-        pub reading: GetOptions,
+        pub read_options: GetOptions,
     }
 
     /// Forwards a put to an owner, which coordinates it.
@@ -140,7 +144,7 @@ messages! {
 
     /// A put that was acknowledged.
     #[derive(Default)]
-    pub struct PutDone {
+    pub struct ForwardResult {
         /// The writer's context with its own write. With `return_body`, the context of the returned object.
         pub context: Context,
         /// The acknowledgements known by then.
@@ -156,20 +160,20 @@ messages! {
     pub struct ForwardReply {
         /// What the owner knows of the partition.
         pub header: ReplyHeader,
-        pub outcome: Result<PutDone, PutError>,
+        pub outcome: Result<ForwardResult, PutError>,
     }
 
     /// A node's state, sent regularly, and at once on a new connection.
-    pub struct Hello {
+    pub struct Heartbeat {
         /// The oldest version that the sender understands, and the one that it writes.
         pub versions: (u8, u8),
         /// The present start of the node: a time, later than that of any earlier start.
         pub boot: u64,
         /// The `boot` that the process started with. Of two processes of one node, the older has the smaller one.
-        pub process: u64,
+        pub first_boot: u64,
         /// Its clock: microseconds since 1970.
-        pub wall: u64,
-        pub layout: Rank,
+        pub wall_clock_us: u64,
+        pub layout: LayoutId,
         /// A digest of the layout, which differs for two layouts of one rank.
         pub layout_digest: u64,
         /// A digest of its bucket properties.
@@ -178,64 +182,64 @@ messages! {
         /// Bytes of its stored objects.
         pub bytes: u64,
         /// What its disk has room for.
-        pub room: Room,
+        pub disk_pressure: DiskPressure,
         /// The starts of its directory, the present one last. Empty until that one is stored.
-        pub lineage: Vec<Start>,
+        pub timelines: Vec<Timeline>,
         /// How far its directory has come.
-        pub point: Point,
+        pub log_position: LogPosition,
         /// Its record of the recipient.
-        pub heard: Option<Standing>,
+        pub recipient_position: Option<SignedPosition>,
         /// The last start of the recipient that the sender knows. 0 for none. If that is the present one, this hello answers
         /// the hellos of that start.
-        pub answers: u64,
+        pub acked_boot: u64,
         /// How often this start has lost data.
-        pub losses: u64,
+        pub data_loss_count: u64,
         /// The recipient's last `losses` that the sender knows. Only a hello with the present number is valid for the time
         /// after the loss.
-        pub answers_losses: u64,
+        pub acked_data_loss_count: u64,
         /// Whether all of its partitions count: none is amnesiac or unproven.
-        pub counts: bool,
+        pub is_quorum_eligible: bool,
         /// The partitions that do not count. Empty if there are many.
-        pub uncounted: Vec<PartitionId>,
+        pub ineligible: Vec<PartitionId>,
         /// Targets of its hints that may predate the recipient's present start.
-        pub keeps_for: Vec<NodeId>,
+        pub hint_targets: Vec<NodeId>,
         /// How far its hints have been delivered.
-        pub delivered: Delivered,
+        pub handoff_watermark: HandoffWatermark,
         /// When an operator last paused or resumed copying to new owners, and whether it is paused. The later order counts.
-        pub hold: (u64, bool),
+        pub transfer_pause: (u64, bool),
         /// Whether it may have lost a vote with its data, and takes no part in the decision on the next layout.
-        pub has_lost_votes: bool,
+        pub lost_acceptor_state: bool,
         /// Whether it has not voted on the next layout yet.
-        pub is_open: bool,
+        pub has_not_voted: bool,
         /// Whether the recipient had lost its votes already when the sender forced its layout.
-        pub pardons: bool,
+        pub waives_lost_votes: bool,
     }
 
     /// How far a node has delivered its hints. Times are milliseconds since 1970.
     #[derive(Default)]
-    pub struct Delivered {
+    pub struct HandoffWatermark {
         /// All hints from before this time have been delivered, except for the nodes in `but`.
-        pub until: u64,
+        pub until_ms: u64,
         /// Nodes with undelivered hints, each with the time up to which its hints are delivered.
-        pub but: Vec<(NodeId, u64)>,
+        pub exceptions: Vec<(NodeId, u64)>,
     }
 
     /// One start of a directory: a random name, and the position in the log where the next one began. The last start has no
     /// end yet.
-    pub struct Start {
+    pub struct Timeline {
         pub id: u64,
         /// The last position that belongs to it. `u64::MAX` while it runs.
         pub end: u64,
     }
 
     /// A node's record of how far another one's directory had come.
-    pub struct Standing {
+    pub struct SignedPosition {
         /// The last point that the node has sent.
-        pub point: Point,
+        pub log_position: LogPosition,
         /// The start's number, which is a time. Tenures of later starts must begin later.
         pub boot: u64,
         /// A keyed digest that tells a damaged standing from a valid one.
-        pub seal: u64,
+        pub mac: u64,
     }
 
     /// Records of bucket properties.
@@ -246,20 +250,20 @@ messages! {
 
     /// Answers [`Properties`]: the versions of those records that the node now has on its disk.
     pub struct PropertiesReply {
-        pub held: Vec<PropertiesHeld>,
+        pub versions: Vec<PropertiesVersion>,
     }
 
     /// A version of a bucket's or a type's properties.
-    pub struct PropertiesHeld {
+    pub struct PropertiesVersion {
         /// The bucket or type, encoded.
-        pub of: Bytes,
+        pub scope: Bytes,
         pub version: u64,
         /// A random number, drawn by the author. Of two records of one version the one with the greater number counts.
-        pub lot: u64,
+        pub tiebreaker: u64,
     }
 
     /// Asks an owner for a page of a partition's keys.
-    pub struct Keys {
+    pub struct ListKeys {
         /// Also names the partition.
         pub header: RequestHeader,
         /// Only keys of this bucket type.
@@ -272,8 +276,8 @@ messages! {
         pub after: Option<Key>,
     }
 
-    /// Answers [`Keys`].
-    pub struct KeysReply {
+    /// Answers [`ListKeys`].
+    pub struct ListKeysReply {
         pub header: ReplyHeader,
         /// Keys that have a value.
         pub keys: Vec<Key>,
@@ -282,7 +286,7 @@ messages! {
     }
 
     /// Tells a node that another process used its identity, perhaps from a copied directory, and was turned away.
-    pub struct Claimed {
+    pub struct DuplicateIdentity {
         /// The `boot` of the other process, if it sent one.
         pub boot: Option<u64>,
     }
@@ -302,7 +306,7 @@ messages! {
 
     /// Gossip between members, about the cluster and each other. It is no request: an answer is another gossip message.
     pub struct Gossip {
-        pub said: gramme_gossip::Message,
+        pub message: gramme_gossip::Message,
     }
 
     /// Answers a request that the node does not know, because it runs an earlier version.
@@ -312,7 +316,7 @@ messages! {
     }
 }
 
-impl Span {
+impl KeyRange {
     /// The order in which keys come.
     #[must_use]
     pub fn order(&self, one: &Key, other: &Key) -> std::cmp::Ordering {
@@ -320,10 +324,10 @@ impl Span {
     }
 }
 
-numbered! {
+message_enum! {
     /// Any message between nodes.
     pub enum PeerMessage {
-        Hello(Box<Hello>) = 1,
+        Heartbeat(Box<Heartbeat>) = 1,
         Read(Read) = 2,
         ReadReply(ReadReply) = 3,
         Write(Write) = 4,
@@ -334,9 +338,9 @@ numbered! {
         Properties(Properties) = 9,
         PropertiesReply(PropertiesReply) = 10,
         Unsupported(Unsupported) = 11,
-        Keys(Keys) = 12,
-        KeysReply(KeysReply) = 13,
-        Claimed(Claimed) = 14,
+        ListKeys(ListKeys) = 12,
+        ListKeysReply(ListKeysReply) = 13,
+        DuplicateIdentity(DuplicateIdentity) = 14,
         Gossip(Gossip) = 15,
         Hint(Hint) = 16,
         HintReply(HintReply) = 17,
@@ -344,58 +348,58 @@ numbered! {
         RootsReply(RootsReply) = 19,
         Leaves(Leaves) = 20,
         LeavesReply(LeavesReply) = 21,
-        Range(Range) = 22,
-        RangeReply(RangeReply) = 23,
-        Close(Close) = 24,
-        CloseReply(CloseReply) = 25,
-        AskLayout(AskLayout) = 26,
+        CompareRange(CompareRange) = 22,
+        CompareRangeReply(CompareRangeReply) = 23,
+        RetireActors(RetireActors) = 24,
+        RetireActorsReply(RetireActorsReply) = 25,
+        GetLayout(GetLayout) = 26,
         NewLayout(Box<NewLayout>) = 27,
-        Ballot(Ballot) = 28,
-        AskProgress(AskProgress) = 29,
+        Paxos(PaxosMessage) = 28,
+        GetProgress(GetProgress) = 29,
         Progress(Progress) = 30,
-        TakeOver(TakeOver) = 31,
-        TakeOverReply(TakeOverReply) = 32,
-        NewSteps(NewSteps) = 33,
+        Drain(Drain) = 31,
+        DrainReply(DrainReply) = 32,
+        LayoutDeltas(LayoutDeltas) = 33,
     }
 }
 
 impl PeerMessage {
     /// The header, if this is a request to a replica.
     #[must_use]
-    pub const fn request(&self) -> Option<&RequestHeader> {
+    pub const fn request_header(&self) -> Option<&RequestHeader> {
         match self {
             Self::Forward(forward) => Some(&forward.header),
             Self::Read(Read { header, .. })
             | Self::Write(Write { header, .. })
             | Self::Repair(Repair { header, .. })
-            | Self::Keys(Keys { header, .. })
+            | Self::ListKeys(ListKeys { header, .. })
             | Self::Hint(Hint { header, .. })
-            | Self::Range(Range { header, .. })
-            | Self::Close(Close { header, .. })
-            | Self::TakeOver(TakeOver { header, .. }) => Some(header),
+            | Self::CompareRange(CompareRange { header, .. })
+            | Self::RetireActors(RetireActors { header, .. })
+            | Self::Drain(Drain { header, .. }) => Some(header),
             _ => None,
         }
     }
 
     /// The header, if this is a replica's reply.
     #[must_use]
-    pub const fn reply(&self) -> Option<&ReplyHeader> {
+    pub const fn reply_header(&self) -> Option<&ReplyHeader> {
         match self {
-            Self::ForwardReply(reply) => Some(&reply.header),
+            Self::ForwardReply(reply_header) => Some(&reply_header.header),
             Self::ReadReply(ReadReply { header, .. })
             | Self::WriteReply(WriteReply { header, .. })
-            | Self::KeysReply(KeysReply { header, .. })
+            | Self::ListKeysReply(ListKeysReply { header, .. })
             | Self::HintReply(HintReply { header, .. })
-            | Self::RangeReply(RangeReply { header, .. })
-            | Self::CloseReply(CloseReply { header, .. })
-            | Self::TakeOverReply(TakeOverReply { header, .. }) => Some(header),
+            | Self::CompareRangeReply(CompareRangeReply { header, .. })
+            | Self::RetireActorsReply(RetireActorsReply { header, .. })
+            | Self::DrainReply(DrainReply { header, .. }) => Some(header),
             _ => None,
         }
     }
 
     /// The message's priority. Background messages are sent over a connection of their own.
     #[must_use]
-    pub const fn class(&self) -> Class {
+    pub const fn priority(&self) -> Priority {
         match self {
             Self::Repair(_)
             | Self::Hint(_)
@@ -403,15 +407,15 @@ impl PeerMessage {
             | Self::RootsReply(_)
             | Self::Leaves(_)
             | Self::LeavesReply(_)
-            | Self::Range(_)
-            | Self::RangeReply(_)
-            | Self::Close(_)
-            | Self::CloseReply(_)
-            | Self::AskProgress(_)
+            | Self::CompareRange(_)
+            | Self::CompareRangeReply(_)
+            | Self::RetireActors(_)
+            | Self::RetireActorsReply(_)
+            | Self::GetProgress(_)
             | Self::Progress(_)
-            | Self::TakeOver(_)
-            | Self::TakeOverReply(_) => Class::Background,
-            _ => Class::Foreground,
+            | Self::Drain(_)
+            | Self::DrainReply(_) => Priority::Background,
+            _ => Priority::Foreground,
         }
     }
 
@@ -425,14 +429,14 @@ impl PeerMessage {
                 | Self::ForwardReply(_)
                 | Self::PropertiesReply(_)
                 | Self::Unsupported(_)
-                | Self::KeysReply(_)
+                | Self::ListKeysReply(_)
                 | Self::HintReply(_)
                 | Self::RootsReply(_)
                 | Self::LeavesReply(_)
-                | Self::RangeReply(_)
-                | Self::CloseReply(_)
+                | Self::CompareRangeReply(_)
+                | Self::RetireActorsReply(_)
                 | Self::Progress(_)
-                | Self::TakeOverReply(_)
+                | Self::DrainReply(_)
         )
     }
 }

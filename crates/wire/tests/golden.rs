@@ -3,29 +3,31 @@
 use bytes::Bytes;
 use gramme_base::{Codec, DecodeError};
 use gramme_object::{
-    Change, Command, CommandError, Condition, Content, Expiry, Key, Mutation, Replies, Reply, Tag,
+    Command, CommandError, Content, ETag, Expiry, Key, Mutation, Precondition, Replies, Reply, WriteOp,
 };
 use gramme_quorum::{
-    ContextError, Failure, GetError, GetOptions, PutError, PutOptions, Receipt, Seat, Shortfall, Tenure,
-    Threshold, ThresholdError,
+    ActorEpoch, ContextError, GetError, GetOptions, PutError, PutOptions, Quorum, QuorumError, QuorumNotMet,
+    Receipt, ReplicaError, ReplicaPosition,
 };
 use gramme_ring::{
     Layout, Member, NodeId, PartitionId, PlanRequest,
-    change::{Move, Rank, Step},
+    change::{LayoutDelta, LayoutId, PartitionChange},
     plan,
 };
 use gramme_vclock::{Actor, Context, Dot, SeenSet};
 use gramme_wire::client::{
-    Found, Get, GetReply, Items, Page, PageReply, Put as ClientPut, PutReply, Ring, RingReply, Stored,
-    Unsupported as ClientUnsupported,
+    Get, GetReply, GetResult, GetRing, Put as ClientPut, PutReply, PutResult, RangeQuery, RangeQueryReply,
+    RangeResult, RingReply, Unsupported as ClientUnsupported,
 };
-use gramme_wire::join::{Join, Joined, Refusal};
+use gramme_wire::join::{Join, JoinError, JoinReply};
 use gramme_wire::peer::{
-    AskLayout, AskProgress, Asked, Ballot, Claimed, Close, CloseReply, Delivered, Durability, Forward,
-    ForwardReply, Gossip, Health, Hello, Hint, HintReply, Keys, KeysReply, Leaves, LeavesReply, NewLayout,
-    NewSteps, PartitionLeaves, Point, Progress, Properties, PropertiesHeld, PropertiesReply, Put, PutDone,
-    Range, RangeReply, Read, ReadReply, Repair, ReplyHeader, RequestHeader, Room, Roots, RootsReply, Seen,
-    Standing, Start, Status, Sum, TakeOver, TakeOverReply, Told, Unsupported, Write, WriteReply,
+    CompareRange, CompareRangeReply, DiskPressure, Drain, DrainReply, DuplicateIdentity, Durability, Forward,
+    ForwardReply, ForwardResult, GetLayout, GetProgress, Gossip, HandoffWatermark, Health, Heartbeat, Hint,
+    HintReply, LayoutDeltas, Leaves, LeavesReply, ListKeys, ListKeysReply, LogPosition, NewLayout,
+    PartitionLeaves, PartitionSeenSet, PaxosMessage, Progress, Properties, PropertiesReply,
+    PropertiesVersion, Put, RangeDigest, Read, ReadExtras, ReadReply, ReadReplyExtras, Repair, ReplicaStatus,
+    ReplyHeader, RequestHeader, RetireActors, RetireActorsReply, Roots, RootsReply, SignedPosition, Timeline,
+    Unsupported, Write, WriteReply,
 };
 use gramme_wire::{ClientMessage, JoinMessage, PeerMessage, VERSION, WireError};
 use proptest::prelude::*;
@@ -36,7 +38,7 @@ fn key() -> Key {
 
 fn context() -> Context {
     let mut context: Context = [Dot::new(Actor(2), 9)].into_iter().collect();
-    context.raise(Actor(1), 5);
+    context.advance(Actor(1), 5);
     context
 }
 
@@ -44,53 +46,57 @@ fn seen() -> SeenSet {
     let mut seen = SeenSet::new();
     seen.insert_range(Actor(4), 1, 5);
     seen.insert_range(Actor(4), 8, 9);
-    seen.finish(Actor(5));
+    seen.retire(Actor(5));
     seen
 }
 
 fn header() -> RequestHeader {
     let partition = PartitionId { prefix: 0x2a, depth: 10 };
-    RequestHeader { epoch: Rank::new(1, 2), partition, point: Point { start: 16, position: 15 } }
-}
-
-fn reply(status: Status) -> ReplyHeader {
-    let tenure = Tenure { actor: Some(Actor(7)), born: 8 };
-    ReplyHeader {
-        status,
-        epoch: Rank::new(1, 2),
-        tenure,
-        life: 9,
-        known: vec![(NodeId(11), Tenure { actor: None, born: 12 })],
-        point: Point { start: 17, position: 14 },
+    RequestHeader {
+        epoch: LayoutId::new(1, 2),
+        partition,
+        log_position: LogPosition { timeline: 16, sequence: 15 },
     }
 }
 
-const fn sum() -> Sum {
-    Sum { count: 2, sum: 1 << 90 }
+fn reply(status: ReplicaStatus) -> ReplyHeader {
+    let actor_epoch = ActorEpoch { actor: Some(Actor(7)), started_at_us: 8 };
+    ReplyHeader {
+        status,
+        epoch: LayoutId::new(1, 2),
+        actor_epoch,
+        disk_id: 9,
+        known_epochs: vec![(NodeId(11), ActorEpoch { actor: None, started_at_us: 12 })],
+        log_position: LogPosition { timeline: 17, sequence: 14 },
+    }
 }
 
-fn said() -> gramme_gossip::Message {
-    let record = gramme_gossip::Record::joined(NodeId(1), 2, vec!["127.0.0.1:3".into()]);
+const fn sum() -> RangeDigest {
+    RangeDigest { count: 2, sum: 1 << 90 }
+}
+
+fn gossip_message() -> gramme_gossip::Message {
+    let record = gramme_gossip::MemberRecord::joined(NodeId(1), 2, vec!["127.0.0.1:3".into()]);
     gramme_gossip::Message::Records { records: vec![record], wants: vec![NodeId(4)] }
 }
 
-fn seat(slot: u8) -> Seat {
-    Seat { set: 0, slot }
+fn position(index: u8) -> ReplicaPosition {
+    ReplicaPosition { set: 0, index }
 }
 
 fn content() -> Content {
     Content::new(&[(b"content-type", b"text/plain")], b"c").expect("short headers")
 }
 
-fn shortfall() -> Shortfall {
-    Shortfall { needed: 2, answered: vec![NodeId(1)], failed: vec![(NodeId(2), Failure::Down)] }
+fn quorum_not_met() -> QuorumNotMet {
+    QuorumNotMet { required: 2, responded: vec![NodeId(1)], failed: vec![(NodeId(2), ReplicaError::Down)] }
 }
 
 fn get_options() -> GetOptions {
     GetOptions {
-        r: Threshold::One,
-        pr: Threshold::Quorum,
-        timeout: 1,
+        r: Quorum::One,
+        pr: Quorum::Majority,
+        timeout_ms: 1,
         sloppy: Some(true),
         session: vec!["s".into()],
         zones: 2,
@@ -98,27 +104,27 @@ fn get_options() -> GetOptions {
 }
 
 const fn put_options() -> PutOptions {
-    let (w, pw, dw) = (Threshold::Count(2), Threshold::Default, Threshold::All);
-    PutOptions { w, pw, dw, timeout: 5_000, return_body: true, sloppy: None, zones: 2 }
+    let (w, pw, dw) = (Quorum::Count(2), Quorum::Default, Quorum::All);
+    PutOptions { w, pw, dw, timeout_ms: 5_000, return_body: true, sloppy: None, zones: 2 }
 }
 
 fn put() -> Put {
     Put {
         key: key(),
         mutation: Mutation {
-            change: Change::Put(content()),
+            op: WriteOp::Put(content()),
             expiry: Expiry::After(60_000),
-            read: Some(context()),
-            condition: Condition {
-                matches: Some(vec![Tag::Strong("t".into())]),
-                none_match: Some(vec![Tag::Any, Tag::Weak("w".into())]),
+            context: Some(context()),
+            condition: Precondition {
+                if_match: Some(vec![ETag::Strong("t".into())]),
+                if_none_match: Some(vec![ETag::Any, ETag::Weak("w".into())]),
                 unmodified_since: Some(1),
                 modified_since: Some(2),
                 covered_by: Some(context()),
             },
         },
         options: put_options(),
-        reading: get_options(),
+        read_options: get_options(),
     }
 }
 
@@ -126,20 +132,20 @@ fn commands() -> Vec<Command> {
     vec![
         Command::set(content(), Expiry::Never),
         Command::Delete,
-        Command::Take,
+        Command::GetDel,
         Command::expire(Expiry::At(1)),
-        Command::Renew(Expiry::After(2)),
+        Command::GetEx(Expiry::After(2)),
         Command::Increment { field: Some("f".into()), by: -3 },
         Command::SetFields(vec![("f".into(), "v".into())]),
-        Command::SetNewField("f".into(), "v".into()),
+        Command::SetFieldIfAbsent("f".into(), "v".into()),
         Command::RemoveFields(vec!["f".into()]),
-        Command::Add(vec!["m".into()]),
-        Command::Remove(vec!["m".into()]),
+        Command::AddMembers(vec!["m".into()]),
+        Command::RemoveMembers(vec!["m".into()]),
     ]
 }
 
-fn span() -> gramme_wire::peer::Span {
-    gramme_wire::peer::Span { after: Some(key()), is_reversed: true, limit: 50 }
+fn key_range() -> gramme_wire::peer::KeyRange {
+    gramme_wire::peer::KeyRange { after: Some(key()), is_reversed: true, limit: 50 }
 }
 
 fn replies() -> Replies {
@@ -148,7 +154,7 @@ fn replies() -> Replies {
 
 fn peer_messages() -> Vec<PeerMessage> {
     let receipt = Receipt { acks: 3, primaries: 3, fallbacks: 0, zones: 1, synced: 2 };
-    let done = PutDone {
+    let done = ForwardResult {
         context: context(),
         receipt,
         object: Some("o".into()),
@@ -156,70 +162,85 @@ fn peer_messages() -> Vec<PeerMessage> {
         replies: replies(),
     };
     let forward_reply = |outcome| {
-        PeerMessage::ForwardReply(Box::new(ForwardReply { header: reply(Status::DoneBuffered), outcome }))
+        PeerMessage::ForwardReply(Box::new(ForwardReply {
+            header: reply(ReplicaStatus::DoneBuffered),
+            outcome,
+        }))
     };
     vec![
-        PeerMessage::Hello(Box::new(Hello {
+        PeerMessage::Heartbeat(Box::new(Heartbeat {
             versions: (1, 1),
             boot: 1,
-            process: 1,
-            wall: 12,
-            layout: Rank::new(1, 2),
+            first_boot: 1,
+            wall_clock_us: 12,
+            layout: LayoutId::new(1, 2),
             layout_digest: 20,
             properties: 3,
             keys: 5,
             bytes: 6,
-            room: Room::Low,
-            lineage: vec![Start { id: 7, end: 8 }, Start { id: 13, end: u64::MAX }],
-            point: Point { start: 13, position: 9 },
-            heard: Some(Standing { point: Point { start: 10, position: 11 }, boot: 12, seal: 13 }),
-            answers: 14,
-            losses: 16,
-            answers_losses: 17,
-            counts: true,
-            uncounted: vec![header().partition],
-            keeps_for: vec![NodeId(15)],
-            delivered: Delivered { until: 17, but: vec![(NodeId(18), 19)] },
-            hold: (5, true),
-            has_lost_votes: true,
-            is_open: false,
-            pardons: true,
+            disk_pressure: DiskPressure::Low,
+            timelines: vec![Timeline { id: 7, end: 8 }, Timeline { id: 13, end: u64::MAX }],
+            log_position: LogPosition { timeline: 13, sequence: 9 },
+            recipient_position: Some(SignedPosition {
+                log_position: LogPosition { timeline: 10, sequence: 11 },
+                boot: 12,
+                mac: 13,
+            }),
+            acked_boot: 14,
+            data_loss_count: 16,
+            acked_data_loss_count: 17,
+            is_quorum_eligible: true,
+            ineligible: vec![header().partition],
+            hint_targets: vec![NodeId(15)],
+            handoff_watermark: HandoffWatermark { until_ms: 17, exceptions: vec![(NodeId(18), 19)] },
+            transfer_pause: (5, true),
+            lost_acceptor_state: true,
+            has_not_voted: false,
+            waives_lost_votes: true,
         })),
         PeerMessage::Read(Read {
             header: header(),
             key: key(),
-            withhold: 8_192,
-            asked: Some(Box::new(Asked {
-                span: Some(span()),
+            omit_above_bytes: 8_192,
+            extras: Some(Box::new(ReadExtras {
+                key_range: Some(key_range()),
                 dots: vec![Dot::new(Actor(1), 2)],
                 session: context(),
             })),
         }),
         PeerMessage::ReadReply(ReadReply {
-            header: reply(Status::DoneSynced),
+            header: reply(ReplicaStatus::DoneSynced),
             object: Bytes::from("o").into(),
-            told: Some(Box::new(Told {
-                slice: gramme_wire::peer::Slice { rows: vec![(key(), "o".into())], through: Some(key()) },
-                covered: vec![Dot::new(Actor(1), 2)],
+            extras: Some(Box::new(ReadReplyExtras {
+                range_rows: gramme_wire::peer::RangeRows {
+                    rows: vec![(key(), "o".into())],
+                    through: Some(key()),
+                },
+                superseded: vec![Dot::new(Actor(1), 2)],
                 seen: context(),
-                withheld: vec![Dot::new(Actor(2), 3)],
+                omitted: vec![Dot::new(Actor(2), 3)],
             })),
         }),
         PeerMessage::Write(Write {
             header: header(),
             key: key(),
-            seat: seat(2),
+            position: position(2),
             durability: Durability::Synced,
             dot: Dot::new(Actor(1), 2),
             object: "o".into(),
         }),
         PeerMessage::WriteReply(WriteReply {
-            header: reply(Status::Covered),
-            seat: seat(2),
-            covered: vec![Dot::new(Actor(4), 5)],
+            header: reply(ReplicaStatus::Superseded),
+            position: position(2),
+            superseded: vec![Dot::new(Actor(4), 5)],
             object: "o".into(),
         }),
-        PeerMessage::Repair(Repair { header: header(), key: key(), seat: seat(1), object: "o".into() }),
+        PeerMessage::Repair(Repair {
+            header: header(),
+            key: key(),
+            position: position(1),
+            object: "o".into(),
+        }),
         PeerMessage::Forward(Box::new(Forward {
             header: header(),
             origin: 4,
@@ -228,96 +249,99 @@ fn peer_messages() -> Vec<PeerMessage> {
             put: put(),
         })),
         forward_reply(Ok(done)),
-        forward_reply(Err(PutError::Unavailable(shortfall()))),
+        forward_reply(Err(PutError::Unavailable(quorum_not_met()))),
         PeerMessage::Properties(Properties { records: vec!["p".into(), "q".into()] }),
         PeerMessage::PropertiesReply(PropertiesReply {
-            held: vec![PropertiesHeld { of: "b".into(), version: 3, lot: 4 }],
+            versions: vec![PropertiesVersion { scope: "b".into(), version: 3, tiebreaker: 4 }],
         }),
         PeerMessage::Unsupported(Unsupported { method: 99 }),
-        PeerMessage::Claimed(Claimed { boot: Some(9) }),
-        PeerMessage::Gossip(Gossip { said: said() }),
+        PeerMessage::DuplicateIdentity(DuplicateIdentity { boot: Some(9) }),
+        PeerMessage::Gossip(Gossip { message: gossip_message() }),
         PeerMessage::Hint(Hint { header: header(), key: key(), object: "o".into() }),
-        PeerMessage::HintReply(HintReply { header: reply(Status::HintsFull) }),
+        PeerMessage::HintReply(HintReply { header: reply(ReplicaStatus::HintsFull) }),
         PeerMessage::Roots(Roots {
             digest: 1,
-            seen_of: vec![header().partition],
-            within: header().partition,
+            seen_set_partitions: vec![header().partition],
+            shard_range: header().partition,
         }),
         PeerMessage::RootsReply(RootsReply {
             is_same: false,
             roots: vec![(header().partition, sum())],
-            uncounted: vec![header().partition],
-            seen: vec![Seen { partition: header().partition, life: 3, dots: seen() }],
-            fenced: Rank::new(1, 4),
+            ineligible: vec![header().partition],
+            seen: vec![PartitionSeenSet { partition: header().partition, disk_id: 3, dots: seen() }],
+            fenced: LayoutId::new(1, 4),
         }),
-        PeerMessage::Close(Close { header: header(), actors: vec![Actor(6)], is_final: true }),
-        PeerMessage::CloseReply(CloseReply {
-            header: reply(Status::DoneSynced),
-            alive: vec![Actor(6)],
-            keeps: true,
+        PeerMessage::RetireActors(RetireActors { header: header(), actors: vec![Actor(6)], commit: true }),
+        PeerMessage::RetireActorsReply(RetireActorsReply {
+            header: reply(ReplicaStatus::DoneSynced),
+            active: vec![Actor(6)],
+            has_pending_handoff: true,
         }),
         PeerMessage::Leaves(Leaves { partitions: vec![header().partition] }),
         PeerMessage::LeavesReply(LeavesReply {
             leaves: vec![PartitionLeaves {
                 partition: header().partition,
-                life: 4,
+                disk_id: 4,
                 leaves: vec![(63, sum())],
             }],
         }),
-        PeerMessage::Range(Range {
+        PeerMessage::CompareRange(CompareRange {
             after: Some(key()),
-            until: Some(key()),
+            last_key: Some(key()),
             header: header(),
             first: 1,
             last: 2,
             keys: vec![(key(), 3)],
         }),
-        PeerMessage::RangeReply(RangeReply {
-            until: Some(key()),
-            header: reply(Status::DoneSynced),
+        PeerMessage::CompareRangeReply(CompareRangeReply {
+            last_key: Some(key()),
+            header: reply(ReplicaStatus::DoneSynced),
             objects: vec![(key(), "o".into())],
-            wants: vec![key()],
+            missing_keys: vec![key()],
             through: 2,
-            is_damaged: true,
+            is_corrupt: true,
         }),
-        PeerMessage::Keys(Keys {
+        PeerMessage::ListKeys(ListKeys {
             header: header(),
             bucket_type: "default".into(),
             bucket: Some("b".into()),
             first: 5,
             after: Some(key()),
         }),
-        PeerMessage::KeysReply(KeysReply {
-            header: reply(Status::DoneSynced),
+        PeerMessage::ListKeysReply(ListKeysReply {
+            header: reply(ReplicaStatus::DoneSynced),
             keys: vec![key()],
             next: None,
         }),
-        PeerMessage::AskLayout(AskLayout { known: Rank::new(1, 2) }),
-        PeerMessage::NewLayout(Box::new(NewLayout { layout: moving_layout() })),
+        PeerMessage::GetLayout(GetLayout { known: LayoutId::new(1, 2) }),
+        PeerMessage::NewLayout(Box::new(NewLayout { layout: transferring_layout() })),
         PeerMessage::NewLayout(Box::new(NewLayout { layout: split_layout() })),
-        PeerMessage::NewLayout(Box::new(NewLayout { layout: bereft_layout() })),
-        PeerMessage::NewSteps(NewSteps { steps: vec![step()], digest: 9 }),
-        PeerMessage::Ballot(Ballot { of: Rank::new(1, 3), said: gramme_paxos::Message::Prepare(ballot()) }),
-        PeerMessage::Ballot(Ballot {
-            of: Rank::new(1, 3),
-            said: gramme_paxos::Message::Accept { ballot: ballot(), value: step().to_bytes() },
+        PeerMessage::NewLayout(Box::new(NewLayout { layout: layout_with_lost_owner() })),
+        PeerMessage::LayoutDeltas(LayoutDeltas { deltas: vec![layout_delta()], digest: 9 }),
+        PeerMessage::Paxos(PaxosMessage {
+            layout_id: LayoutId::new(1, 3),
+            message: gramme_paxos::Message::Prepare(ballot()),
         }),
-        PeerMessage::AskProgress(AskProgress { layout: Rank::new(1, 2), awaits_puts: false }),
+        PeerMessage::Paxos(PaxosMessage {
+            layout_id: LayoutId::new(1, 3),
+            message: gramme_paxos::Message::Accept { ballot: ballot(), value: layout_delta().to_bytes() },
+        }),
+        PeerMessage::GetProgress(GetProgress { layout: LayoutId::new(1, 2), awaits_puts: false }),
         PeerMessage::Progress(Progress {
-            layout: Rank::new(1, 2),
+            layout: LayoutId::new(1, 2),
             complete: vec![header().partition],
-            uncounted: vec![header().partition],
-            keeps: true,
+            ineligible: vec![header().partition],
+            has_pending_handoff: true,
             health: Health {
-                large_groups: vec![gramme_wire::peer::Group { key: key(), keys: 1, bytes: 2 }],
-                is_behind: true,
-                has_rival: true,
-                is_mute: true,
-                disk_used: 70,
+                large_groups: vec![gramme_wire::peer::GroupSize { key: key(), keys: 1, bytes: 2 }],
+                needs_anti_entropy: true,
+                sees_split_brain: true,
+                is_unresponsive: true,
+                disk_used_percent: 70,
             },
         }),
-        PeerMessage::TakeOver(TakeOver { header: header() }),
-        PeerMessage::TakeOverReply(TakeOverReply { header: reply(Status::DoneSynced) }),
+        PeerMessage::Drain(Drain { header: header() }),
+        PeerMessage::DrainReply(DrainReply { header: reply(ReplicaStatus::DoneSynced) }),
     ]
 }
 
@@ -326,37 +350,41 @@ fn ballot() -> gramme_paxos::Ballot {
 }
 
 /// One of its owners is gone for good.
-fn bereft_layout() -> Layout {
-    let layout = moving_layout();
+fn layout_with_lost_owner() -> Layout {
+    let layout = transferring_layout();
     let roster = layout.roster().without(&[layout.members()[0].id].into());
-    layout.after(&Step { roster: Some(roster), ..layout.step() }).expect("it may go")
+    layout.apply(&LayoutDelta { roster: Some(roster), ..layout.empty_delta() }).expect("it may go")
 }
 
-fn step() -> Step {
+fn layout_delta() -> LayoutDelta {
     let layout = layout();
     let mut roster = layout.roster().clone();
     roster.leaving.push(NodeId(3));
-    let moves = vec![
-        (0, Move::Begin(vec![NodeId(1), NodeId(2), NodeId(4)])),
-        (1, Move::Next),
-        (2, Move::Abort),
-        (3, Move::Split),
+    let changes = vec![
+        (0, PartitionChange::Start(vec![NodeId(1), NodeId(2), NodeId(4)])),
+        (1, PartitionChange::Advance),
+        (2, PartitionChange::Cancel),
+        (3, PartitionChange::Split),
     ];
-    Step { roster: Some(roster), moves, ..layout.step() }
+    LayoutDelta { roster: Some(roster), changes, ..layout.empty_delta() }
 }
 
 /// One partition joins, one leaves, and the others stay.
-fn moving_layout() -> Layout {
+fn transferring_layout() -> Layout {
     let layout = layout();
-    let to = || Move::Begin([1, 2, 4].map(NodeId).to_vec());
-    let moving = Step { moves: vec![(0, to()), (1, to())], ..layout.step() };
-    let moving = layout.after(&moving).expect("it follows");
-    moving.after(&Step { moves: vec![(1, Move::Next)], ..moving.step() }).expect("it follows")
+    let to = || PartitionChange::Start([1, 2, 4].map(NodeId).to_vec());
+    let moving = LayoutDelta { changes: vec![(0, to()), (1, to())], ..layout.empty_delta() };
+    let moving = layout.apply(&moving).expect("it follows");
+    moving
+        .apply(&LayoutDelta { changes: vec![(1, PartitionChange::Advance)], ..moving.empty_delta() })
+        .expect("it follows")
 }
 
 fn split_layout() -> Layout {
     let layout = layout();
-    layout.after(&Step { moves: vec![(0, Move::Split)], ..layout.step() }).expect("nothing moves")
+    layout
+        .apply(&LayoutDelta { changes: vec![(0, PartitionChange::Split)], ..layout.empty_delta() })
+        .expect("nothing moves")
 }
 
 fn layout() -> Layout {
@@ -367,21 +395,21 @@ fn layout() -> Layout {
 
 fn put_errors() -> Vec<PutError> {
     vec![
-        PutError::Threshold(ThresholdError::TooMany { count: 4, replicas: 3 }),
+        PutError::InvalidQuorum(QuorumError::TooMany { count: 4, replicas: 3 }),
         PutError::UnknownType("t".into()),
-        PutError::Context(ContextError::Forged),
-        PutError::Refused(gramme_object::Refusal::TooManySiblings { siblings: 101, limit: 100 }),
-        PutError::Unavailable(shortfall()),
-        PutError::Unknown(NodeId(1)),
-        PutError::NoCoordinator(shortfall()),
-        PutError::Busy,
-        PutError::WriteStopped,
+        PutError::Context(ContextError::InvalidSignature),
+        PutError::Rejected(gramme_object::MutationError::TooManySiblings { siblings: 101, limit: 100 }),
+        PutError::Unavailable(quorum_not_met()),
+        PutError::OutcomeUnknown(NodeId(1)),
+        PutError::NoCoordinator(quorum_not_met()),
+        PutError::Overloaded,
+        PutError::DiskFull,
         PutError::Disk,
-        PutError::Refused(gramme_object::Refusal::SiblingsTooLarge { bytes: 1, limit: 2 }),
+        PutError::Rejected(gramme_object::MutationError::SiblingsTooLarge { bytes: 1, limit: 2 }),
         PutError::ValueTooLarge { limit: 3 },
         PutError::RequestReused,
         PutError::Content,
-        PutError::Clock,
+        PutError::ClockSkew,
         PutError::Other,
     ]
 }
@@ -394,7 +422,7 @@ fn client_messages() -> Vec<ClientMessage> {
     let receipt = Receipt { acks: 2, primaries: 2, fallbacks: 0, zones: 1, synced: 2 };
     let put_reply = |outcome| ClientMessage::PutReply(PutReply { ring: 1, outcome });
     let mut messages = vec![
-        ClientMessage::Ring(Ring { version: 1 }),
+        ClientMessage::GetRing(GetRing { version: 1 }),
         ClientMessage::RingReply(RingReply {
             cluster: "c".into(),
             placement_key: [7; 32],
@@ -404,37 +432,41 @@ fn client_messages() -> Vec<ClientMessage> {
         ClientMessage::Get(Get { key: key(), options: get_options() }),
         ClientMessage::GetReply(GetReply {
             ring: 1,
-            outcome: Ok(Found { context: "c".into(), object: "o".into() }),
+            outcome: Ok(GetResult { context: "c".into(), object: "o".into() }),
         }),
-        ClientMessage::GetReply(GetReply { ring: 1, outcome: Err(GetError::Unavailable(shortfall())) }),
+        ClientMessage::GetReply(GetReply { ring: 1, outcome: Err(GetError::Unavailable(quorum_not_met())) }),
         ClientMessage::GetReply(GetReply {
             ring: 1,
-            outcome: Err(GetError::Threshold(ThresholdError::Zero)),
+            outcome: Err(GetError::InvalidQuorum(QuorumError::Zero)),
         }),
         ClientMessage::GetReply(GetReply { ring: 1, outcome: Err(GetError::UnknownType("t".into())) }),
-        ClientMessage::GetReply(GetReply { ring: 1, outcome: Err(GetError::Busy) }),
-        ClientMessage::GetReply(GetReply { ring: 1, outcome: Err(GetError::Behind) }),
+        ClientMessage::GetReply(GetReply { ring: 1, outcome: Err(GetError::Overloaded) }),
+        ClientMessage::GetReply(GetReply { ring: 1, outcome: Err(GetError::SessionNotSatisfied) }),
         ClientMessage::Put(ClientPut {
             origin: 1,
             request: 2,
             key: key(),
             context: "c".into(),
-            change: Change::Commands(commands()),
+            change: WriteOp::Commands(commands()),
             expiry: Expiry::At(1_700_000_000_000),
             options: PutOptions {
-                pw: Threshold::Count(1),
-                timeout: 3,
+                pw: Quorum::Count(1),
+                timeout_ms: 3,
                 sloppy: Some(false),
                 zones: 2,
                 ..PutOptions::default()
             },
         }),
-        put_reply(Ok(Stored { context: "c".into(), receipt, object: None, replies: replies() })),
-        ClientMessage::Page(Page { prefix: key(), span: span(), options: GetOptions::default() }),
-        ClientMessage::PageReply(PageReply {
+        put_reply(Ok(PutResult { context: "c".into(), receipt, object: None, replies: replies() })),
+        ClientMessage::RangeQuery(RangeQuery {
+            prefix: key(),
+            key_range: key_range(),
+            options: GetOptions::default(),
+        }),
+        ClientMessage::RangeQueryReply(RangeQueryReply {
             ring: 1,
-            outcome: Ok(Items {
-                items: vec![(key(), Found { context: "c".into(), object: "o".into() })],
+            outcome: Ok(RangeResult {
+                items: vec![(key(), GetResult { context: "c".into(), object: "o".into() })],
                 next: Some(key()),
             }),
         }),
@@ -449,27 +481,27 @@ fn join_messages() -> Vec<JoinMessage> {
         ClientMessage::RingReply(ring) => Some(ring),
         _ => None,
     });
-    let joined = Joined {
+    let joined = JoinReply {
         certificate: "c".into(),
-        authority: "a".into(),
-        authority_key: "k".into(),
+        ca_cert: "a".into(),
+        ca_key: "k".into(),
         ring: ring.expect("a ring"),
         secret: (1, [2; 32]),
     };
-    let refusals = [
-        Refusal::Unknown,
-        Refusal::Expired,
-        Refusal::Used,
-        Refusal::Addresses("w".into()),
-        Refusal::Removed,
-        Refusal::Unable("w".into()),
-        Refusal::Other,
+    let errors = [
+        JoinError::UnknownToken,
+        JoinError::Expired,
+        JoinError::Used,
+        JoinError::Addresses("w".into()),
+        JoinError::Removed,
+        JoinError::Unavailable("w".into()),
+        JoinError::Other,
     ];
     let mut messages = vec![
         JoinMessage::Join(Join { secret: [1; 16], key: [2; 32], addresses: vec!["n:1".into()] }),
-        JoinMessage::Joined(Box::new(joined)),
+        JoinMessage::JoinReply(Box::new(joined)),
     ];
-    messages.extend(refusals.map(JoinMessage::Refused));
+    messages.extend(errors.map(JoinMessage::Rejected));
     messages
 }
 
@@ -478,7 +510,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn golden() {
+fn message_encodings_match_golden() {
     let mut lines = String::new();
     for message in peer_messages() {
         let mut body = Vec::new();
@@ -500,19 +532,19 @@ fn golden() {
         }
         assert_eq!(JoinMessage::from_bytes(bytes), Ok(message));
     }
-    let golden = include_str!("golden/messages-1.txt");
-    assert!(lines == golden, "the format has changed; it is now\n{lines}");
+    let message_encodings_match_golden = include_str!("golden/messages-1.txt");
+    assert!(lines == message_encodings_match_golden, "the format has changed; it is now\n{lines}");
 }
 
 #[test]
-fn cut_or_extended_they_are_refused() {
+fn truncated_or_extended_message_is_rejected() {
     for message in peer_messages() {
         let mut body = Vec::new();
         message.encode(&mut body);
-        let whole = Bytes::from(body.clone());
-        for end in 0..whole.len() {
+        let full = Bytes::from(body.clone());
+        for end in 0..full.len() {
             assert!(
-                PeerMessage::decode(message.method(), whole.slice(..end)).is_err(),
+                PeerMessage::decode(message.method(), full.slice(..end)).is_err(),
                 "{} cut at {end}",
                 message.name()
             );
@@ -526,15 +558,15 @@ fn cut_or_extended_they_are_refused() {
 }
 
 #[test]
-fn an_older_version_than_we_know_is_named_and_so_is_an_unknown_message() {
-    let old = WireError::Body(DecodeError::Version(0));
+fn old_version_and_unknown_method_return_specific_errors() {
+    let old = WireError::Body(DecodeError::UnsupportedVersion(0));
     assert_eq!(PeerMessage::decode(1, vec![0].into()), Err(old));
     assert_eq!(ClientMessage::decode(999, vec![1].into()), Err(WireError::Method(999)));
 }
 
 /// An invented next version, with one more field, an unknown status and error, and a new message.
 #[test]
-fn the_next_version_is_understood_as_far_as_we_know_it() {
+fn newer_version_decodes_known_fields() {
     for message in peer_messages() {
         let mut body = Vec::new();
         message.encode(&mut body);
@@ -544,15 +576,17 @@ fn the_next_version_is_understood_as_far_as_we_know_it() {
     }
     let mut body = Vec::new();
     PeerMessage::WriteReply(WriteReply {
-        header: reply(Status::Covered),
-        seat: seat(2),
-        covered: Vec::new(),
+        header: reply(ReplicaStatus::Superseded),
+        position: position(2),
+        superseded: Vec::new(),
         object: "".into(),
     })
     .encode(&mut body);
     body[1] = 77;
     let decoded = PeerMessage::decode(5, body.into());
-    assert!(matches!(decoded, Ok(PeerMessage::WriteReply(reply)) if reply.header.status == Status::Failed));
+    assert!(
+        matches!(decoded, Ok(PeerMessage::WriteReply(reply)) if reply.header.status == ReplicaStatus::Failed)
+    );
     let mut body = vec![VERSION + 1];
     body.extend([1, 0, 0, 0, 0, 0, 0, 0, 0, 99, 1, 2, 3]);
     let decoded = ClientMessage::decode(6, body.into());
@@ -562,23 +596,23 @@ fn the_next_version_is_understood_as_far_as_we_know_it() {
 proptest! {
     /// Any bytes are decoded or refused, and what is decoded can be decoded from its own bytes again.
     #[test]
-    fn any_bytes(method in 0..33_u16, bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn arbitrary_bytes_are_rejected_or_round_trip(method in 0..33_u16, bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         let body = Bytes::from([&[1], &bytes[..]].concat());
         if let Ok(message) = PeerMessage::decode(method, body.clone()) {
-            let mut again = Vec::new();
-            message.encode(&mut again);
-            prop_assert_eq!(PeerMessage::decode(method, again.into()), Ok(message));
+            let mut reencoded = Vec::new();
+            message.encode(&mut reencoded);
+            prop_assert_eq!(PeerMessage::decode(method, reencoded.into()), Ok(message));
         }
         if let Ok(message) = ClientMessage::decode(method, body.clone()) {
-            let mut again = Vec::new();
-            message.encode(&mut again);
-            prop_assert_eq!(ClientMessage::decode(method, again.into()), Ok(message));
+            let mut reencoded = Vec::new();
+            message.encode(&mut reencoded);
+            prop_assert_eq!(ClientMessage::decode(method, reencoded.into()), Ok(message));
         }
     }
 
     /// One changed byte in a real message causes no panic and no large allocation.
     #[test]
-    fn changed_bytes(pick in 0..14_usize, at in 0..400_usize, byte in any::<u8>()) {
+    fn decode_does_not_panic_on_changed_byte(pick in 0..14_usize, at in 0..400_usize, byte in any::<u8>()) {
         let message = &peer_messages()[pick];
         let mut body = Vec::new();
         message.encode(&mut body);

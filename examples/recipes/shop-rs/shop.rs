@@ -27,7 +27,7 @@ async fn mine(store: &Bucket, jar: &CookieJar, kind: &str) -> Result<String> {
 /// Check a password here.
 async fn log_in(store: Store, jar: CookieJar, Path(user): Path<String>) -> Result<(CookieJar, Json<Value>)> {
     let (id, day) = (Uuid::new_v4().to_string(), Duration::from_secs(86_400));
-    store.put_json(format!("session:{id}"), &user).expires_after(day).await.map_err(failed)?;
+    store.put_json(format!("session:{id}"), &user).ttl(day).await.map_err(failed)?;
     let cookie = Cookie::build(("session", id)).path("/").http_only(true).same_site(SameSite::Lax);
     Ok((jar.add(cookie), Json(json!({ "user": user }))))
 }
@@ -82,6 +82,6 @@ async fn main() -> anyhow::Result<()> {
         .route("/cart/{article}", post(add))
         .route("/cart", get(|store, jar| list(store, jar, "cart")))
         .route("/orders", get(|store, jar| list(store, jar, "orders")).post(order))
-        .with_state(client.bucket_of_type("redis", "0"));
+        .with_state(client.typed_bucket("redis", "0"));
     Ok(axum::serve(tokio::net::TcpListener::bind(format!("127.0.0.1:{}", word(1)?)).await?, app).await?)
 }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
 use anyhow::bail;
-use gramme_merkle::{Tree, Walk};
+use gramme_merkle::{Tree, TreeDiff};
 
 const BITS: u8 = 12;
 
@@ -27,11 +27,11 @@ fn main() -> anyhow::Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [one, other] = &arguments[..] else { bail!("usage: differ ONE OTHER") };
     let ((our_lines, ours), (their_lines, theirs)) = (read(one)?, read(other)?);
-    let (mut walk, mut sums, none) = (Walk::new(), 0, BTreeSet::new());
-    while let Some(question) = walk.question() {
-        let answer = theirs.sums(question);
-        sums += answer.len();
-        for leaf in walk.answer(&ours, &answer) {
+    let (mut diff, mut sums, none) = (TreeDiff::new(), 0, BTreeSet::new());
+    while let Some(request) = diff.next_request() {
+        let response = theirs.sums(request);
+        sums += response.len();
+        for leaf in diff.handle_response(&ours, &response) {
             let lines = |all: &BTreeMap<u32, BTreeSet<String>>| all.get(&leaf).unwrap_or(&none).clone();
             let (ours, theirs) = (lines(&our_lines), lines(&their_lines));
             ours.difference(&theirs).for_each(|line| println!("- {line}"));

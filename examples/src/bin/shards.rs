@@ -12,17 +12,17 @@ fn main() -> anyhow::Result<()> {
     let (mut names, mut members) = (BTreeMap::new(), Vec::new());
     for machine in env::args().skip(2) {
         let (name, size) = machine.split_once('=').context("a machine is NAME=SIZE")?;
-        members.push(Member::named(name).weighing(size.parse()?));
-        names.insert(NodeId::named(name), name.to_owned());
+        members.push(Member::from_name(name).with_weight(size.parse()?));
+        names.insert(NodeId::from_name(name), name.to_owned());
     }
     let before: Option<Layout> =
         if fs::exists(&path)? { serde_json::from_slice(&fs::read(&path)?)? } else { None };
     let request = PlanRequest { members: &members, replicas: 1, depth: 10, previous: before.as_ref() };
     let after = plan(&request)?.layout;
-    for (id, partitions) in after.shares() {
+    for (id, partitions) in after.partitions_per_node() {
         println!("{} has {partitions} of 1024 partitions", names[&id]);
     }
-    for moved in before.iter().flat_map(|before| after.moved_since(before)) {
+    for moved in before.iter().flat_map(|before| after.moves_since(before)) {
         println!("partition {} moves to {}", moved.partition, names[&moved.to]);
     }
     Ok(fs::write(path, serde_json::to_vec(&after)?)?)

@@ -12,17 +12,17 @@ use anyhow::{Context, ensure};
 use comfy_table::Table;
 use serde_json::Value;
 
-use crate::cluster::dev::{Dev, wait_for};
-use crate::cluster::http::Http;
+use crate::cluster::dev::{DevCluster, wait_for};
+use crate::cluster::http::HttpClient;
 use crate::cluster::programs::text;
 use crate::run::{markdown, succeeds};
 
 const NODES: usize = 3;
 /// The load during the repair, well below the cluster's capacity.
-const BESIDE: &str = "64";
-const BESIDE_RATE: &str = "1500";
+const REPAIR_LOAD_IN_FLIGHT: &str = "64";
+const REPAIR_LOAD_RATE: &str = "1500";
 /// Requests that may be under way at the same time during the overload.
-const CROWD: &str = "2048";
+const OVERLOAD_IN_FLIGHT: &str = "2048";
 
 pub(super) fn run(gramme: &Path, keys: u64) -> anyhow::Result<()> {
     repair(gramme, keys)?;
@@ -31,42 +31,51 @@ pub(super) fn run(gramme: &Path, keys: u64) -> anyhow::Result<()> {
 
 fn repair(gramme: &Path, keys: u64) -> anyhow::Result<()> {
     eprintln!("repair");
-    let mut dev = Dev::found(gramme, NODES)?;
-    dev.wait_until_whole()?;
+    let mut dev = DevCluster::bootstrap(gramme, NODES)?;
+    dev.wait_until_ready()?;
     // Keep a copy of the node's store while it is empty.
-    let (data, kept) = (dev.node_dir(2).join("data"), dev.node_dir(2).join("kept"));
+    let (data, empty_store) = (dev.node_dir(2).join("data"), dev.node_dir(2).join("kept"));
     dev.stop(2, rustix::process::Signal::TERM)?;
-    ensure!(succeeds("cp", &["-r", "-p", &text(&data), &text(&kept)]), "a copy");
+    ensure!(succeeds("cp", &["-r", "-p", &text(&data), &text(&empty_store)]), "a copy");
     dev.restart(2)?;
-    dev.wait_until_whole()?;
+    dev.wait_until_ready()?;
     let keys = keys.to_string();
     let insert = ["--workload", "insert", "--once", "--value-size", "1000"];
     bench(gramme, &dev, &[&insert[..], &["--keys", &keys]].concat())?;
-    let load = ["--workload", "insert", "--in-flight", BESIDE, "--rate", BESIDE_RATE, "--for", "8s"];
+    let load = [
+        "--workload",
+        "insert",
+        "--in-flight",
+        REPAIR_LOAD_IN_FLIGHT,
+        "--rate",
+        REPAIR_LOAD_RATE,
+        "--for",
+        "8s",
+    ];
     let healthy = bench(gramme, &dev, &load)?;
     dev.kill(2)?;
     std::fs::remove_dir_all(&data)?;
-    std::fs::rename(&kept, &data)?;
+    std::fs::rename(&empty_store, &data)?;
     dev.restart(2)?;
-    wait_for("the loss is noticed", || amnesiac(&dev).is_some_and(|partitions| partitions > 0))?;
-    let (before, began) = (figures(&dev)?, Instant::now());
-    let mut beside = Vec::new();
-    while amnesiac(&dev) != Some(0) {
-        ensure!(began.elapsed() < Duration::from_secs(300), "the node never counts again");
-        beside.push(bench(gramme, &dev, &load)?);
+    wait_for("the loss is noticed", || recovering_partitions(&dev).is_some_and(|partitions| partitions > 0))?;
+    let (before, started_at) = (metric_totals(&dev)?, Instant::now());
+    let mut during = Vec::new();
+    while recovering_partitions(&dev) != Some(0) {
+        ensure!(started_at.elapsed() < Duration::from_secs(300), "the node never counts again");
+        during.push(bench(gramme, &dev, &load)?);
     }
-    let (after, took) = (figures(&dev)?, began.elapsed());
+    let (after, elapsed) = (metric_totals(&dev)?, started_at.elapsed());
     let after_all = bench(gramme, &dev, &load)?;
-    let puts = compare("puts at 1,500/s", &healthy, "beside a full repair", &beside, &after_all);
+    let puts = compare("puts at 1,500/s", &healthy, "beside a full repair", &during, &after_all);
     println!(
         "\nrepair: {:.0} s; {} keys mended, {:.1} MiB compared and sent; {:.1} s of processor time over all \
          nodes, about {:.1} s of it for the puts; background work was slowed down in {} seconds",
-        took.as_secs_f64(),
-        after.mended - before.mended,
-        (after.bytes - before.bytes) / Sums::MIB,
+        elapsed.as_secs_f64(),
+        after.repaired - before.repaired,
+        (after.bytes - before.bytes) / MetricTotals::MIB,
         after.cpu - before.cpu,
         puts,
-        after.slowed - before.slowed,
+        after.throttled - before.throttled,
     );
     println!("what held a node's thread up for more than 5 ms of its own time: {}", stalls(&dev)?);
     Ok(())
@@ -74,8 +83,8 @@ fn repair(gramme: &Path, keys: u64) -> anyhow::Result<()> {
 
 fn overload(gramme: &Path) -> anyhow::Result<()> {
     eprintln!("overload");
-    let dev = Dev::found(gramme, NODES)?;
-    dev.wait_until_whole()?;
+    let dev = DevCluster::bootstrap(gramme, NODES)?;
+    dev.wait_until_ready()?;
     let insert = ["--workload", "insert"];
     let closed = bench(gramme, &dev, &[&insert[..], &["--in-flight", "64", "--for", "5s"]].concat())?;
     let capacity = closed["operations_per_second"].as_f64().context("a rate")?;
@@ -83,19 +92,19 @@ fn overload(gramme: &Path) -> anyhow::Result<()> {
         markdown(["offered", "seconds", "answered/s", "refused or failed", "not sent", "p50 ms", "p99 ms"]);
     let mut measure = |name: &str, factor: f64, seconds: &str| {
         let rate = (capacity * factor).round().to_string();
-        let args = ["--in-flight", CROWD, "--rate", &rate, "--for", &format!("{seconds}s")];
-        let measured = bench(gramme, &dev, &[&insert[..], &args].concat())?;
-        let cells = [millis(&measured, "p50_us"), millis(&measured, "p99_us")];
+        let args = ["--in-flight", OVERLOAD_IN_FLIGHT, "--rate", &rate, "--for", &format!("{seconds}s")];
+        let result = bench(gramme, &dev, &[&insert[..], &args].concat())?;
+        let cells = [millis(&result, "p50_us"), millis(&result, "p99_us")];
         table.add_row([
             format!("{name} ({rate}/s)"),
             seconds.to_owned(),
-            format!("{:.0}", measured["operations_per_second"].as_f64().unwrap_or_default()),
-            measured["errors"].to_string(),
-            measured["unsent"].to_string(),
+            format!("{:.0}", result["operations_per_second"].as_f64().unwrap_or_default()),
+            result["errors"].to_string(),
+            result["unsent"].to_string(),
             cells[0].clone(),
             cells[1].clone(),
         ]);
-        anyhow::Ok((measured, hints(&dev)?))
+        anyhow::Ok((result, hints(&dev)?))
     };
     let (_, hints_during) = measure("3 times the capacity", 3.0, "30")?;
     let (recovered, hints_after) = measure("0.7 of it", 0.7, "12")?;
@@ -109,7 +118,7 @@ fn overload(gramme: &Path) -> anyhow::Result<()> {
 }
 
 /// Runs `gramme bench` and returns its JSON.
-pub(super) fn bench(gramme: &Path, dev: &Dev, args: &[&str]) -> anyhow::Result<Value> {
+pub(super) fn bench(gramme: &Path, dev: &DevCluster, args: &[&str]) -> anyhow::Result<Value> {
     let output = Command::new(gramme)
         .args(["bench", "--json", "--cluster"])
         .arg(dev.cluster_json())
@@ -122,69 +131,63 @@ pub(super) fn bench(gramme: &Path, dev: &Dev, args: &[&str]) -> anyhow::Result<V
 
 /// Prints the latencies before, during and after something. Returns about how many seconds of processor time the puts took
 /// during it.
-pub(super) fn compare(title: &str, before: &Value, name: &str, beside: &[Value], after: &Value) -> f64 {
+pub(super) fn compare(title: &str, before: &Value, name: &str, during: &[Value], after: &Value) -> f64 {
     let mut table = markdown([title, "succeeded", "failed", "p50 ms", "p99 ms"]);
     row(&mut table, "before", before);
-    beside.iter().for_each(|measured| row(&mut table, name, measured));
+    during.iter().for_each(|result| row(&mut table, name, result));
     row(&mut table, "after", after);
     println!("{}", table.trim_fmt());
-    let puts: u64 = beside.iter().filter_map(|measured| measured["operations"].as_u64()).sum();
+    let puts: u64 = during.iter().filter_map(|result| result["operations"].as_u64()).sum();
     puts as f64 * before["server_cpu_us_per_operation"].as_f64().unwrap_or_default() / 1e6
 }
 
-fn row(table: &mut Table, name: &str, measured: &Value) {
-    let (succeeded, failed) = (measured["operations"].to_string(), measured["errors"].to_string());
-    table.add_row([
-        name.to_owned(),
-        succeeded,
-        failed,
-        millis(measured, "p50_us"),
-        millis(measured, "p99_us"),
-    ]);
+fn row(table: &mut Table, name: &str, result: &Value) {
+    let (succeeded, failed) = (result["operations"].to_string(), result["errors"].to_string());
+    table.add_row([name.to_owned(), succeeded, failed, millis(result, "p50_us"), millis(result, "p99_us")]);
 }
 
-fn millis(measured: &Value, name: &str) -> String {
-    format!("{:.2}", measured[name].as_f64().unwrap_or_default() / 1_000.0)
+fn millis(result: &Value, name: &str) -> String {
+    format!("{:.2}", result[name].as_f64().unwrap_or_default() / 1_000.0)
 }
 
-fn amnesiac(dev: &Dev) -> Option<u64> {
+fn recovering_partitions(dev: &DevCluster) -> Option<u64> {
     dev.http(2).get("/admin/status").ok()?.json().ok()?["amnesiac"].as_u64()
 }
 
 /// Sums over all nodes.
 #[derive(Default)]
-pub(super) struct Sums {
+pub(super) struct MetricTotals {
     pub(super) cpu: f64,
     pub(super) bytes: f64,
-    mended: f64,
-    slowed: f64,
+    repaired: f64,
+    throttled: f64,
 }
 
-impl Sums {
+impl MetricTotals {
     pub(super) const MIB: f64 = 1_048_576.0;
 }
 
-pub(super) fn figures(dev: &Dev) -> anyhow::Result<Sums> {
-    let mut sums = Sums::default();
+pub(super) fn metric_totals(dev: &DevCluster) -> anyhow::Result<MetricTotals> {
+    let mut totals = MetricTotals::default();
     for at in 0..dev.nodes() {
         let metrics = metrics(&dev.http(at))?;
-        let figure = |name: &str| {
+        let metric = |name: &str| {
             let line = metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
             line.and_then(|value| value.trim().parse::<f64>().ok()).unwrap_or_default()
         };
-        sums.cpu += figure("process_cpu_seconds_total");
-        sums.bytes += figure("gramme_exchange_bytes_total");
-        sums.mended += figure("gramme_keys_mended_total");
-        sums.slowed += figure("gramme_background_slowed_total");
+        totals.cpu += metric("process_cpu_seconds_total");
+        totals.bytes += metric("gramme_exchange_bytes_total");
+        totals.repaired += metric("gramme_keys_mended_total");
+        totals.throttled += metric("gramme_background_slowed_total");
     }
-    Ok(sums)
+    Ok(totals)
 }
 
-fn metrics(http: &Http) -> anyhow::Result<String> {
-    Ok(String::from_utf8(http.get("/metrics")?.is(200)?.body)?)
+fn metrics(http: &HttpClient) -> anyhow::Result<String> {
+    Ok(String::from_utf8(http.get("/metrics")?.assert_status(200)?.body)?)
 }
 
-fn stalls(dev: &Dev) -> anyhow::Result<String> {
+fn stalls(dev: &DevCluster) -> anyhow::Result<String> {
     let mut stalls = Vec::new();
     for at in 0..NODES {
         let metrics = metrics(&dev.http(at))?;
@@ -195,10 +198,10 @@ fn stalls(dev: &Dev) -> anyhow::Result<String> {
     Ok(if stalls.is_empty() { "nothing".to_owned() } else { stalls.join(", ") })
 }
 
-fn hints(dev: &Dev) -> anyhow::Result<u64> {
-    let kept = |at| {
+fn hints(dev: &DevCluster) -> anyhow::Result<u64> {
+    let hint_count = |at| {
         let stats = dev.http(at).get("/stats")?.json()?;
         stats["hints"].as_u64().context("a figure")
     };
-    (0..NODES).map(kept).sum()
+    (0..NODES).map(hint_count).sum()
 }

@@ -9,12 +9,12 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use serde_json::Value;
 
-use crate::cluster::dev::Dev;
+use crate::cluster::dev::DevCluster;
 use crate::run::build;
 
 /// Selects rows of the table.
 #[derive(Debug, Args)]
-pub(super) struct Rows {
+pub(super) struct RowSelection {
     /// Seconds to measure each row
     #[arg(long, default_value_t = 3)]
     pub(super) seconds: u64,
@@ -30,15 +30,15 @@ pub(super) fn example(package: &str, name: &str) -> anyhow::Result<()> {
 }
 
 /// The measurements of `gramme bench`.
-pub(crate) struct Measured(Value);
+pub(crate) struct BenchResult(Value);
 
-impl Measured {
+impl BenchResult {
     /// Runs `gramme bench` against a cluster; every operation must succeed.
-    pub(crate) fn by(gramme: &Path, dev: &Dev, args: &[&str]) -> anyhow::Result<Self> {
-        Self::of(Self::begin(gramme, dev, args)?)
+    pub(crate) fn run(gramme: &Path, dev: &DevCluster, args: &[&str]) -> anyhow::Result<Self> {
+        Self::from_child(Self::spawn(gramme, dev, args)?)
     }
 
-    pub(super) fn begin(gramme: &Path, dev: &Dev, args: &[&str]) -> anyhow::Result<Child> {
+    pub(super) fn spawn(gramme: &Path, dev: &DevCluster, args: &[&str]) -> anyhow::Result<Child> {
         Command::new(gramme)
             .args(["bench", "--json"])
             .args(["--cluster".as_ref(), dev.cluster_json().as_os_str()])
@@ -50,30 +50,30 @@ impl Measured {
     }
 
     /// Waits for a load that has begun.
-    pub(super) fn of(load: Child) -> anyhow::Result<Self> {
+    pub(super) fn from_child(load: Child) -> anyhow::Result<Self> {
         let output = load.wait_with_output()?;
         ensure!(output.status.success(), "gramme bench failed: {}", String::from_utf8_lossy(&output.stderr));
-        let measured: Value = serde_json::from_slice(&output.stdout)?;
-        ensure!(measured["errors"] == 0, "{} operations failed", measured["errors"]);
-        Ok(Self(measured))
+        let result: Value = serde_json::from_slice(&output.stdout)?;
+        ensure!(result["errors"] == 0, "{} operations failed", result["errors"]);
+        Ok(Self(result))
     }
 
     pub(super) const fn value(&self) -> &Value {
         &self.0
     }
 
-    pub(crate) fn figure(&self, name: &str) -> anyhow::Result<f64> {
+    pub(crate) fn metric(&self, name: &str) -> anyhow::Result<f64> {
         self.0[name].as_f64().with_context(|| format!("gramme bench does not say {name}"))
     }
 
     /// Processor time of all nodes per operation, in microseconds.
     pub(super) fn cpu(&self) -> anyhow::Result<f64> {
-        self.figure("server_cpu_us_per_operation")
+        self.metric("server_cpu_us_per_operation")
     }
 }
 
 /// The processor time of each thread of these processes, in nanoseconds, by process and thread.
-pub(super) fn threads(processes: &[u32]) -> anyhow::Result<BTreeMap<(u32, String), u64>> {
+pub(super) fn thread_cpu_times(processes: &[u32]) -> anyhow::Result<BTreeMap<(u32, String), u64>> {
     let mut all = BTreeMap::new();
     for &process in processes {
         for thread in fs::read_dir(format!("/proc/{process}/task"))? {
@@ -86,7 +86,7 @@ pub(super) fn threads(processes: &[u32]) -> anyhow::Result<BTreeMap<(u32, String
     Ok(all)
 }
 
-pub(super) fn median(mut figures: Vec<f64>) -> f64 {
-    figures.sort_by(f64::total_cmp);
-    figures[figures.len() / 2]
+pub(super) fn median(mut samples: Vec<f64>) -> f64 {
+    samples.sort_by(f64::total_cmp);
+    samples[samples.len() / 2]
 }

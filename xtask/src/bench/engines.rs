@@ -7,14 +7,14 @@ use anyhow::Context;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::common::Measured;
-use super::store::{cpu_of, forget};
-use crate::cluster::dev::{Dev, wait_for};
+use super::common::BenchResult;
+use super::store::{cpu_time_ms, drop_page_cache};
+use crate::cluster::dev::{DevCluster, wait_for};
 use crate::run::markdown;
 
 const ENGINES: [&str; 2] = ["sled", "fjall"];
 /// How many keys are read. They are everywhere in the store.
-const READ: u64 = 1_000_000;
+const KEYS_TO_READ: u64 = 1_000_000;
 
 pub(super) fn run(gramme: &Path, keys: u64, only: Option<&str>) -> anyhow::Result<()> {
     let mut table = markdown([
@@ -41,10 +41,10 @@ pub(super) fn run(gramme: &Path, keys: u64, only: Option<&str>) -> anyhow::Resul
 fn measure(gramme: &Path, engine: &str, keys: u64) -> anyhow::Result<Vec<String>> {
     let temporary = tempfile::tempdir()?;
     let mut dev =
-        Dev::start(gramme, &temporary.path().join("cluster"), &["--nodes", "1", "--engine", engine])?;
-    let load = |dev: &Dev, workload, keys: u64| {
+        DevCluster::start(gramme, &temporary.path().join("cluster"), &["--nodes", "1", "--engine", engine])?;
+    let load = |dev: &DevCluster, workload, keys: u64| {
         let all = ["--once", "--prefix", "stored", "--in-flight", "64", "--workload", workload, "--keys"];
-        Measured::by(gramme, dev, &[&all[..], &[&keys.to_string()]].concat())
+        BenchResult::run(gramme, dev, &[&all[..], &[&keys.to_string()]].concat())
     };
     let puts = load(&dev, "insert", keys)?;
     // The first and the last second are not whole.
@@ -53,27 +53,30 @@ fn measure(gramme: &Path, engine: &str, keys: u64) -> anyhow::Result<Vec<String>
         seconds.get(1..seconds.len().saturating_sub(1)).and_then(|whole| whole.iter().min()).copied();
 
     dev.stop(0, Signal::TERM)?;
-    let disk = forget(&dev.node_dir(0))?;
-    let began = Instant::now();
+    let disk = drop_page_cache(&dev.node_dir(0))?;
+    let started_at = Instant::now();
     dev.restart(0)?;
     let http = dev.http(0);
-    wait_for("the node is ready", || http.get("/readyz").is_ok_and(|answer| answer.status == 200))?;
-    let (start, start_cpu) = (began.elapsed().as_millis(), cpu_of(&http)?);
+    wait_for("the node is ready", || http.get("/readyz").is_ok_and(|response| response.status == 200))?;
+    let (start, start_cpu) = (started_at.elapsed().as_millis(), cpu_time_ms(&http)?);
     // The first scrub would be counted with the gets.
     while http.get("/stats")?.json()?["scrubs"].as_u64() == Some(0) {
         std::thread::sleep(Duration::from_secs(1));
     }
-    forget(&dev.node_dir(0))?;
-    let (cold, warm) = (load(&dev, "get", keys.min(READ))?.cpu()?, load(&dev, "get", keys.min(READ))?.cpu()?);
+    drop_page_cache(&dev.node_dir(0))?;
+    let (cold, warm) = (
+        load(&dev, "get", keys.min(KEYS_TO_READ))?.cpu()?,
+        load(&dev, "get", keys.min(KEYS_TO_READ))?.cpu()?,
+    );
     Ok(vec![
         engine.to_owned(),
-        format!("{:.0}", puts.figure("operations_per_second")?),
+        format!("{:.0}", puts.metric("operations_per_second")?),
         slowest.unwrap_or_default().to_string(),
-        format!("{:.1}", puts.figure("p999_us")? / 1_000.0),
+        format!("{:.1}", puts.metric("p999_us")? / 1_000.0),
         format!("{:.0}", puts.cpu()?),
         format!("{cold:.0}"),
         format!("{warm:.0}"),
-        (memory_of(dev.node_pid(0))? / 1_000).to_string(),
+        (peak_memory_kb(dev.node_pid(0))? / 1_000).to_string(),
         (disk / 1_000_000).to_string(),
         start.to_string(),
         start_cpu.to_string(),
@@ -81,13 +84,13 @@ fn measure(gramme: &Path, engine: &str, keys: u64) -> anyhow::Result<Vec<String>
 }
 
 /// The most memory that a process has used since it started, in kilobytes.
-fn memory_of(pid: u32) -> anyhow::Result<u64> {
+fn peak_memory_kb(pid: u32) -> anyhow::Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
     Ok(peak.and_then(|peak| peak.split_whitespace().next()).context("the system does not tell")?.parse()?)
 }
 
-impl Measured {
+impl BenchResult {
     fn by_second(&self) -> anyhow::Result<Vec<u64>> {
         let seconds = self.value()["by_second"].as_array().context("gramme bench does not say by_second")?;
         Ok(seconds.iter().filter_map(Value::as_u64).collect())

@@ -11,20 +11,20 @@ use anyhow::{Context, bail};
 use comfy_table::Table;
 use rustix::process::Signal;
 
-use crate::cluster::dev::{Dev, send};
-use crate::cluster::http::Http;
+use crate::cluster::dev::{DevCluster, send};
+use crate::cluster::http::HttpClient;
 use crate::run::markdown;
 
 const CLIENTS: usize = 8;
 /// The time before the fault, the time until clients should notice nothing any more, and the time measured after that.
-const WELL: Duration = Duration::from_secs(5);
-const NOTICED: Duration = Duration::from_secs(1);
-const AFTER: Duration = Duration::from_secs(9);
+const HEALTHY_DURATION: Duration = Duration::from_secs(5);
+const DETECTION_DURATION: Duration = Duration::from_secs(1);
+const DEGRADED_DURATION: Duration = Duration::from_secs(9);
 
 /// One put.
 struct Put {
-    began: Duration,
-    took: Duration,
+    started_at: Duration,
+    elapsed: Duration,
     failed: bool,
 }
 
@@ -40,27 +40,27 @@ pub(super) fn run(gramme: &Path) -> anyhow::Result<()> {
 
 fn measure(gramme: &Path, name: &str, signal: Signal, table: &mut Table) -> anyhow::Result<()> {
     eprintln!("{name}");
-    let mut dev = Dev::found(gramme, 3)?;
-    dev.wait_until_whole()?;
+    let mut dev = DevCluster::bootstrap(gramme, 3)?;
+    dev.wait_until_ready()?;
     let nodes = [dev.http(0), dev.http(1)];
-    let (began, is_over) = (Instant::now(), AtomicBool::new(false));
+    let (started_at, is_done) = (Instant::now(), AtomicBool::new(false));
     let puts = std::thread::scope(|scope| {
         let clients: Vec<_> = (0..CLIENTS)
             .map(|client| {
-                let (node, is_over) = (&nodes[client % nodes.len()], &is_over);
-                scope.spawn(move || put_until(node, client, began, is_over))
+                let (node, is_done) = (&nodes[client % nodes.len()], &is_done);
+                scope.spawn(move || put_until(node, client, started_at, is_done))
             })
             .collect();
-        std::thread::sleep(WELL);
+        std::thread::sleep(HEALTHY_DURATION);
         let sent = match signal {
             Signal::KILL => dev.kill(2),
             signal => send(dev.node_pid(2), signal),
         };
         if sent.is_ok() {
-            std::thread::sleep(NOTICED + AFTER);
+            std::thread::sleep(DETECTION_DURATION + DEGRADED_DURATION);
         }
         // Stop the clients even after an error, since they only end when told to.
-        is_over.store(true, Ordering::Relaxed);
+        is_done.store(true, Ordering::Relaxed);
         sent?;
         let mut all = Vec::new();
         for client in clients {
@@ -75,14 +75,15 @@ fn measure(gramme: &Path, name: &str, signal: Signal, table: &mut Table) -> anyh
         send(dev.node_pid(2), Signal::CONT)?;
     }
     let phases = [
-        ("before", Duration::ZERO, WELL),
-        ("in the second after", WELL, WELL + NOTICED),
-        ("later", WELL + NOTICED, Duration::MAX),
+        ("before", Duration::ZERO, HEALTHY_DURATION),
+        ("in the second after", HEALTHY_DURATION, HEALTHY_DURATION + DETECTION_DURATION),
+        ("later", HEALTHY_DURATION + DETECTION_DURATION, Duration::MAX),
     ];
     let mut healthy = None;
     for (phase, from, to) in phases {
-        let mut of_phase: Vec<&Put> = puts.iter().filter(|put| put.began >= from && put.began < to).collect();
-        of_phase.sort_by_key(|put| put.took);
+        let mut of_phase: Vec<&Put> =
+            puts.iter().filter(|put| put.started_at >= from && put.started_at < to).collect();
+        of_phase.sort_by_key(|put| put.elapsed);
         let p99 = quantile(&of_phase, 0.99)?;
         let failed = of_phase.iter().filter(|put| put.failed).count();
         let ratio = p99 / *healthy.get_or_insert(p99);
@@ -99,13 +100,14 @@ fn measure(gramme: &Path, name: &str, signal: Signal, table: &mut Table) -> anyh
     Ok(())
 }
 
-fn put_until(node: &Http, client: usize, since: Instant, is_over: &AtomicBool) -> Vec<Put> {
+fn put_until(node: &HttpClient, client: usize, since: Instant, is_done: &AtomicBool) -> Vec<Put> {
     let mut puts = Vec::new();
-    while !is_over.load(Ordering::Relaxed) {
+    while !is_done.load(Ordering::Relaxed) {
         let path = format!("/buckets/failover/keys/{client}-{}", puts.len() % 1_000);
-        let began = since.elapsed();
-        let failed = node.put(&path, &[], &[b'v'; 100]).and_then(|answer| answer.is(204)).is_err();
-        puts.push(Put { began, took: since.elapsed() - began, failed });
+        let started_at = since.elapsed();
+        let failed =
+            node.put(&path, &[], &[b'v'; 100]).and_then(|response| response.assert_status(204)).is_err();
+        puts.push(Put { started_at, elapsed: since.elapsed() - started_at, failed });
     }
     puts
 }
@@ -113,5 +115,5 @@ fn put_until(node: &Http, client: usize, since: Instant, is_over: &AtomicBool) -
 /// A percentile in milliseconds.
 fn quantile(sorted: &[&Put], quantile: f64) -> anyhow::Result<f64> {
     let at = (sorted.len().saturating_sub(1) as f64 * quantile) as usize;
-    Ok(sorted.get(at).context("no put was begun")?.took.as_secs_f64() * 1_000.0)
+    Ok(sorted.get(at).context("no put was begun")?.elapsed.as_secs_f64() * 1_000.0)
 }

@@ -5,26 +5,26 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 
-use super::common::{median, threads};
-use crate::cluster::dev::Dev;
+use super::common::{median, thread_cpu_times};
+use crate::cluster::dev::DevCluster;
 use crate::cluster::groups::import;
 use crate::run::markdown;
 
 const KEYS: u32 = 10_000;
 const PATH: &str = "/types/grouped/buckets/orders/keys";
 /// Writes a second.
-const RATE: u32 = 200;
+const WRITES_PER_SECOND: u32 = 200;
 /// One writer alone would fall behind on a busy machine.
 const WRITERS: u32 = 8;
 
 pub(super) fn run(gramme: &Path, seconds: u64) -> anyhow::Result<()> {
     // Without a /, each key is a group of its own.
-    let [group, singles] = ["/", "-"].map(|between| {
-        let dev = Dev::found(gramme, 3)?;
-        import(gramme, &dev, (0..KEYS).map(|number| format!("ann{between}{number:04}"))).map(|()| dev)
+    let [group, singles] = ["/", "-"].map(|separator| {
+        let dev = DevCluster::bootstrap(gramme, 3)?;
+        import(gramme, &dev, (0..KEYS).map(|number| format!("ann{separator}{number:04}"))).map(|()| dev)
     });
     let (group, singles) = (group?, singles?);
-    let rows: [(&str, &Dev, u32, Query); 3] = [
+    let rows: [(&str, &DevCluster, u32, Query); 3] = [
         ("one get", &group, 500, |number| format!("/ann%2F{number:04}")),
         ("a page of 50, newest first", &group, 500, |number| {
             format!("?prefix=ann/&reverse=true&limit=50&after=ann/{number:04}")
@@ -33,24 +33,28 @@ pub(super) fn run(gramme: &Path, seconds: u64) -> anyhow::Result<()> {
             format!("?keys=true&prefix=ann-{:02}", number / 100)
         }),
     ];
-    let mut figures = [const { (Vec::new(), Vec::new()) }; 3];
+    let mut samples = [const { (Vec::new(), Vec::new()) }; 3];
     for _ in 0..7 {
-        for ((_, dev, count, query), (used, waited)) in rows.iter().zip(&mut figures) {
-            used.push(measure(dev, *count, *query, waited)?);
+        for ((_, dev, count, query), (used, latencies)) in rows.iter().zip(&mut samples) {
+            used.push(measure(dev, *count, *query, latencies)?);
         }
     }
     let mut table = markdown(["of 10,000 keys, over HTTP", "all nodes, µs", "median latency, µs"]);
-    for ((name, ..), (used, waited)) in rows.iter().zip(figures) {
-        table.add_row([(*name).to_owned(), format!("{:.0}", median(used)), format!("{:.0}", median(waited))]);
+    for ((name, ..), (used, latencies)) in rows.iter().zip(samples) {
+        table.add_row([
+            (*name).to_owned(),
+            format!("{:.0}", median(used)),
+            format!("{:.0}", median(latencies)),
+        ]);
     }
     println!("{}\n", table.trim_fmt());
-    let began = Instant::now();
+    let started_at = Instant::now();
     let (group, singles) = std::thread::scope(|scope| {
-        let group = scope.spawn(|| exchanged(&group, "%2F", seconds));
-        let singles = exchanged(&singles, "-", seconds);
+        let group = scope.spawn(|| anti_entropy_bytes(&group, "%2F", seconds));
+        let singles = anti_entropy_bytes(&singles, "-", seconds);
         anyhow::Ok((group.join().ok().context("a writer has panicked")??, singles?))
     })?;
-    let rate = f64::from(RATE) * seconds as f64 / began.elapsed().as_secs_f64();
+    let rate = f64::from(WRITES_PER_SECOND) * seconds as f64 / started_at.elapsed().as_secs_f64();
     println!(
         "at {rate:.0} writes a second for {seconds} s, anti-entropy read and sent {group} bytes for a group, {singles} for single keys"
     );
@@ -60,36 +64,42 @@ pub(super) fn run(gramme: &Path, seconds: u64) -> anyhow::Result<()> {
 type Query = fn(u32) -> String;
 
 /// Sends requests one after the other. Returns the nodes' processor time for each, in microseconds.
-fn measure(dev: &Dev, count: u32, query: Query, waited: &mut Vec<f64>) -> anyhow::Result<f64> {
+fn measure(dev: &DevCluster, count: u32, query: Query, latencies: &mut Vec<f64>) -> anyhow::Result<f64> {
     let (http, nodes) = (dev.http(0), [0, 1, 2].map(|at| dev.node_pid(at)));
-    let before: u64 = threads(&nodes)?.values().sum();
+    let before: u64 = thread_cpu_times(&nodes)?.values().sum();
     for _ in 0..count {
-        let (path, began) = (format!("{PATH}{}", query(rand::random_range(100..KEYS))), Instant::now());
-        http.get(&path)?.is(200)?;
-        waited.push(began.elapsed().as_secs_f64() * 1e6);
+        let (path, started_at) = (format!("{PATH}{}", query(rand::random_range(100..KEYS))), Instant::now());
+        http.get(&path)?.assert_status(200)?;
+        latencies.push(started_at.elapsed().as_secs_f64() * 1e6);
     }
-    Ok(threads(&nodes)?.values().sum::<u64>().saturating_sub(before) as f64 / 1_000.0 / f64::from(count))
+    Ok(thread_cpu_times(&nodes)?.values().sum::<u64>().saturating_sub(before) as f64
+        / 1_000.0
+        / f64::from(count))
 }
 
 /// Overwrites keys through all nodes, and returns the bytes of anti-entropy meanwhile.
-fn exchanged(dev: &Dev, between: &str, seconds: u64) -> anyhow::Result<u64> {
+fn anti_entropy_bytes(dev: &DevCluster, separator: &str, seconds: u64) -> anyhow::Result<u64> {
     let nodes = [0, 1, 2].map(|at| dev.http(at));
     let bytes = || -> anyhow::Result<u64> {
         let stats =
             nodes.iter().map(|http| http.get("/stats")?.json()).collect::<anyhow::Result<Vec<_>>>()?;
-        let of = |stats: &serde_json::Value| {
+        let exchange_bytes = |stats: &serde_json::Value| {
             Some(stats["exchange_bytes"].as_u64()? + stats["exchange_compared_bytes"].as_u64()?)
         };
-        stats.iter().map(of).sum::<Option<u64>>().context("the bytes of exchanges")
+        stats.iter().map(exchange_bytes).sum::<Option<u64>>().context("the bytes of exchanges")
     };
-    let (before, began) = (bytes()?, Instant::now());
+    let (before, started_at) = (bytes()?, Instant::now());
     let write = |writer: u32| {
-        for count in (writer..RATE * seconds as u32).step_by(WRITERS as usize) {
-            std::thread::sleep((Duration::from_secs(count.into()) / RATE).saturating_sub(began.elapsed()));
+        for count in (writer..WRITES_PER_SECOND * seconds as u32).step_by(WRITERS as usize) {
+            std::thread::sleep(
+                (Duration::from_secs(count.into()) / WRITES_PER_SECOND).saturating_sub(started_at.elapsed()),
+            );
             let number = rand::random_range(0..KEYS / WRITERS) * WRITERS + writer;
-            let path = format!("{PATH}/ann{between}{number:04}");
+            let path = format!("{PATH}/ann{separator}{number:04}");
             // With a condition, a write replaces what is there.
-            nodes[count as usize % nodes.len()].put(&path, &[("if-match", "*")], &[b'x'; 100])?.is(204)?;
+            nodes[count as usize % nodes.len()]
+                .put(&path, &[("if-match", "*")], &[b'x'; 100])?
+                .assert_status(204)?;
         }
         anyhow::Ok(())
     };

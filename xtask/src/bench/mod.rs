@@ -1,16 +1,16 @@
 //! Benchmarks: the tables of `docs/performance.md`.
 
 mod admission;
+pub(crate) mod common;
 mod compare;
 mod engines;
 mod failover;
 mod groups;
-mod shards;
-pub(crate) mod common;
-mod nodes;
 mod instructions;
+mod nodes;
 mod rebalance;
 mod redis;
+mod shards;
 mod store;
 mod table;
 
@@ -18,20 +18,20 @@ use std::path::PathBuf;
 
 use clap::{Args as ClapArgs, Subcommand};
 
-use self::common::{Rows, example};
+use self::common::{RowSelection, example};
 use crate::run::build;
 
 #[derive(Debug, ClapArgs)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct Args {
     #[command(subcommand)]
-    what: Option<What>,
+    what: Option<BenchCommand>,
     #[command(flatten)]
-    rows: Rows,
+    rows: RowSelection,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum BenchCommand {
     /// Count the allocations and instructions of a put and a get, and compare them with docs/performance.md
     Path {
         /// Count in the build of the tests instead of a release build; the recorded counts need the variables of .ci/run
@@ -108,26 +108,26 @@ enum What {
         #[arg(long, default_value_t = 5)]
         rounds: usize,
         #[command(flatten)]
-        rows: Rows,
+        rows: RowSelection,
     },
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     match &args.what {
         None => table::run(&gramme()?, &args.rows),
-        Some(What::Path { test_build }) => instructions::run(*test_build),
-        Some(What::Gossip) => example("gramme-gossip", "measure"),
-        Some(What::Antientropy) => example("gramme-replica", "mend"),
-        Some(What::Admission { keys }) => admission::run(&gramme()?, *keys),
-        Some(What::Rebalance { keys }) => rebalance::run(&gramme()?, *keys),
-        Some(What::Nodes { nodes }) => nodes::run(&gramme()?, nodes),
-        Some(What::Lanes { lanes, nodes, rounds }) => shards::run(&gramme()?, lanes, *nodes, *rounds),
-        Some(What::Groups { seconds }) => groups::run(&gramme()?, *seconds),
-        Some(What::Redis) => redis::run(&gramme()?, 3),
-        Some(What::Failover) => failover::run(&gramme()?),
-        Some(What::Store { keys }) => store::run(&gramme()?, *keys),
-        Some(What::Engines { keys, only }) => engines::run(&gramme()?, *keys, only.as_deref()),
-        Some(What::Against { program, own_load, rounds, rows }) => {
+        Some(BenchCommand::Path { test_build }) => instructions::run(*test_build),
+        Some(BenchCommand::Gossip) => example("gramme-gossip", "measure"),
+        Some(BenchCommand::Antientropy) => example("gramme-replica", "mend"),
+        Some(BenchCommand::Admission { keys }) => admission::run(&gramme()?, *keys),
+        Some(BenchCommand::Rebalance { keys }) => rebalance::run(&gramme()?, *keys),
+        Some(BenchCommand::Nodes { nodes }) => nodes::run(&gramme()?, nodes),
+        Some(BenchCommand::Lanes { lanes, nodes, rounds }) => shards::run(&gramme()?, lanes, *nodes, *rounds),
+        Some(BenchCommand::Groups { seconds }) => groups::run(&gramme()?, *seconds),
+        Some(BenchCommand::Redis) => redis::run(&gramme()?, 3),
+        Some(BenchCommand::Failover) => failover::run(&gramme()?),
+        Some(BenchCommand::Store { keys }) => store::run(&gramme()?, *keys),
+        Some(BenchCommand::Engines { keys, only }) => engines::run(&gramme()?, *keys, only.as_deref()),
+        Some(BenchCommand::Against { program, own_load, rounds, rows }) => {
             compare::run(&gramme()?, program, *own_load, *rounds, rows)
         }
     }

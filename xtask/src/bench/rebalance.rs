@@ -7,44 +7,44 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 
-use super::admission::{Sums, bench, compare, figures};
+use super::admission::{MetricTotals, bench, compare, metric_totals};
 use super::common::example;
-use crate::cluster::dev::Dev;
+use crate::cluster::dev::DevCluster;
 
 const LOAD: [&str; 8] = ["--workload", "insert", "--in-flight", "64", "--rate", "1000", "--for", "5s"];
 
 pub(super) fn run(gramme: &Path, keys: u64) -> anyhow::Result<()> {
-    let mut dev = Dev::found(gramme, 3)?;
-    dev.wait_until_whole()?;
+    let mut dev = DevCluster::bootstrap(gramme, 3)?;
+    dev.wait_until_ready()?;
     let insert = ["--workload", "insert", "--once", "--value-size", "1000", "--keys", &keys.to_string()];
     bench(gramme, &dev, &insert)?;
     let before_puts = bench(gramme, &dev, &LOAD)?;
-    let before = figures(&dev)?;
-    let (began, mut beside) = (Instant::now(), Vec::new());
+    let before = metric_totals(&dev)?;
+    let (started_at, mut during_puts) = (Instant::now(), Vec::new());
     let mut adding = Command::new(gramme)
         .args(["dev", "add", "--dir"])
         .arg(dev.cluster_json().parent().context("a directory")?)
         .stdout(Stdio::null())
         .spawn()?;
     while adding.try_wait()?.is_none() {
-        ensure!(began.elapsed() < Duration::from_secs(600), "the node does not get its share");
-        beside.push(bench(gramme, &dev, &LOAD)?);
+        ensure!(started_at.elapsed() < Duration::from_secs(600), "the node does not get its share");
+        during_puts.push(bench(gramme, &dev, &LOAD)?);
     }
     ensure!(adding.wait()?.success(), "gramme dev add failed");
-    let took = began.elapsed();
+    let elapsed = started_at.elapsed();
     dev.refresh()?;
-    let after = figures(&dev)?;
+    let after = metric_totals(&dev)?;
     let after_puts = bench(gramme, &dev, &LOAD)?;
     let during = "while a fourth node gets its share";
-    let puts = compare("puts at 1,000/s", &before_puts, during, &beside, &after_puts);
+    let puts = compare("puts at 1,000/s", &before_puts, during, &during_puts, &after_puts);
     let share = dev.http(3).get("/stats")?.json()?["object_bytes"].as_f64().context("a figure")?;
     let (moved, cpu) = (after.bytes - before.bytes, after.cpu - before.cpu);
     println!(
         "\n{:.0} s; {:.1} MiB compared and sent; the new node has {:.1} MiB now, with what was put meanwhile; {cpu:.1} s of \
          processor time over all nodes, about {:.1} s of it for the puts\n",
-        took.as_secs_f64(),
-        moved / Sums::MIB,
-        share / Sums::MIB,
+        elapsed.as_secs_f64(),
+        moved / MetricTotals::MIB,
+        share / MetricTotals::MIB,
         puts,
     );
     example("gramme-ring", "scale")

@@ -7,10 +7,10 @@ use std::process::{Command, Stdio};
 use anyhow::ensure;
 use redis::Client;
 
-use super::common::{Measured, median, threads};
-use crate::cluster::dev::{Dev, wait_for};
+use super::common::{BenchResult, median, thread_cpu_times};
+use crate::cluster::dev::{DevCluster, wait_for};
 use crate::cluster::ports::free_port;
-use crate::run::{Started, markdown, output, succeeds, text};
+use crate::run::{ChildGuard, markdown, output, succeeds, text};
 
 const OPERATIONS: u32 = 64_000;
 const KEYS: &str = "10000";
@@ -21,12 +21,12 @@ pub(super) fn run(gramme: &Path, rounds: usize) -> anyhow::Result<()> {
         succeeds("redis-benchmark", &["--version"]),
         "this needs redis-benchmark, of the package redis-tools"
     );
-    let dev = Dev::found(gramme, 3)?;
+    let dev = DevCluster::bootstrap(gramme, 3)?;
     let (nodes, address) =
         ((0..3).map(|at| dev.node_pid(at)).collect::<Vec<_>>(), format!("redis://{}", dev.redis(0)));
     let native = |test: &str, in_flight| {
         let workload = if test == "get" { "get" } else { "put" };
-        Measured::by(
+        BenchResult::run(
             gramme,
             &dev,
             &["--workload", workload, "--in-flight", in_flight, "--keys", KEYS, "--for", "2s"],
@@ -49,19 +49,19 @@ pub(super) fn run(gramme: &Path, rounds: usize) -> anyhow::Result<()> {
         rows.push(("Gramme, native client, 64 in flight", Box::new(|test| native(test, "64"))));
         rows.push((
             "Valkey and two replicas, waiting for two disks, 64 in flight",
-            Box::new(move |test| valkey.durably(test)),
+            Box::new(move |test| valkey.measure_durable(test)),
         ));
     }
-    let mut figures = vec![[const { Vec::new() }; 3]; rows.len()];
+    let mut samples = vec![[const { Vec::new() }; 3]; rows.len()];
     for at in (0..rounds).flat_map(|_| 0..TESTS.len()) {
-        for ((_, measure), figures) in rows.iter().zip(&mut figures) {
-            figures[at].push(measure(TESTS[at])?);
+        for ((_, measure), samples) in rows.iter().zip(&mut samples) {
+            samples[at].push(measure(TESTS[at])?);
         }
     }
     let mut table = markdown(["µs of all server processes", "SET", "GET", "INCR"]);
-    for ((name, _), figures) in rows.iter().zip(figures) {
+    for ((name, _), samples) in rows.iter().zip(samples) {
         table.add_row(
-            [(*name).to_owned()].into_iter().chain(figures.map(|all| format!("{:.1}", median(all)))),
+            [(*name).to_owned()].into_iter().chain(samples.map(|all| format!("{:.1}", median(all)))),
         );
     }
     println!("{}", table.trim_fmt());
@@ -72,9 +72,9 @@ type Row<'a> = Box<dyn Fn(&str) -> anyhow::Result<f64> + 'a>;
 
 /// Microseconds of these processes for each of the operations of a load.
 fn cost(processes: &[u32], load: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<f64> {
-    let before: u64 = threads(processes)?.values().sum();
+    let before: u64 = thread_cpu_times(processes)?.values().sum();
     load()?;
-    Ok(threads(processes)?.values().sum::<u64>().saturating_sub(before) as f64
+    Ok(thread_cpu_times(processes)?.values().sum::<u64>().saturating_sub(before) as f64
         / 1_000.0
         / f64::from(OPERATIONS))
 }
@@ -101,7 +101,7 @@ fn benchmark(processes: &[u32], address: &str, test: &str, keys: &str) -> anyhow
 
 /// A primary with its replicas.
 struct Servers {
-    all: Vec<(Started, tempfile::TempDir)>,
+    all: Vec<(ChildGuard, tempfile::TempDir)>,
     address: String,
 }
 
@@ -129,7 +129,7 @@ impl Servers {
                 0 => command.arg(&first),
                 _ => command.args([&free_port()?.to_string(), "--replicaof", "127.0.0.1", &first]),
             };
-            all.push((Started(command.stdout(Stdio::null()).spawn()?), directory));
+            all.push((ChildGuard(command.stdout(Stdio::null()).spawn()?), directory));
         }
         let address = format!("redis://127.0.0.1:{first}");
         let info = || redis::cmd("INFO").query::<String>(&mut Client::open(&*address)?.get_connection()?);
@@ -144,7 +144,7 @@ impl Servers {
     }
 
     /// Each write waits until the primary and one replica have synced it.
-    fn durably(&self, test: &str) -> anyhow::Result<f64> {
+    fn measure_durable(&self, test: &str) -> anyhow::Result<f64> {
         let client = || -> anyhow::Result<()> {
             let mut connection = Client::open(&*self.address)?.get_connection()?;
             for _ in 0..OPERATIONS / 64 {

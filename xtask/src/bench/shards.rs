@@ -5,23 +5,28 @@ use std::collections::BTreeMap;
 
 use anyhow::Context;
 
-use super::common::{Measured, median, threads};
-use crate::cluster::dev::Dev;
+use super::common::{BenchResult, median, thread_cpu_times};
+use crate::cluster::dev::DevCluster;
 use crate::run::markdown;
 
 /// As many requests under way that every thread always has some.
 const IN_FLIGHT: &str = "600";
 
-pub(super) fn run(gramme: &std::path::Path, lanes: &[u8], nodes: usize, rounds: usize) -> anyhow::Result<()> {
-    let mut found: BTreeMap<(&str, u8), Vec<[f64; 2]>> = BTreeMap::new();
+pub(super) fn run(
+    gramme: &std::path::Path,
+    shard_counts: &[u8],
+    nodes: usize,
+    rounds: usize,
+) -> anyhow::Result<()> {
+    let mut results: BTreeMap<(&str, u8), Vec<[f64; 2]>> = BTreeMap::new();
     // A link lives on one thread, so there must be a client for each lane.
-    let clients = lanes.iter().max().context("a number of lanes")?.to_string();
+    let clients = shard_counts.iter().max().context("a number of lanes")?.to_string();
     for _ in 0..rounds {
-        for &count in lanes {
+        for &count in shard_counts {
             let directory = tempfile::tempdir()?;
             let args = ["--nodes", &nodes.to_string(), "--lanes", &count.to_string()];
-            let dev = Dev::start(gramme, &directory.path().join("cluster"), &args)?;
-            Measured::by(
+            let dev = DevCluster::start(gramme, &directory.path().join("cluster"), &args)?;
+            BenchResult::run(
                 gramme,
                 &dev,
                 &["--workload", "insert", "--prefix", "x", "--keys", "5000", "--once"],
@@ -41,10 +46,10 @@ pub(super) fn run(gramme: &std::path::Path, lanes: &[u8], nodes: usize, rounds: 
                     "3s",
                 ];
                 let prefix: &[&str] = if workload == "get" { &["--prefix", "x"] } else { &[] };
-                let before = threads(&processes)?;
-                let measured = Measured::by(gramme, &dev, &[&load[..], prefix].concat())?;
-                let after = threads(&processes)?;
-                let operations = measured.figure("operations")?;
+                let before = thread_cpu_times(&processes)?;
+                let result = BenchResult::run(gramme, &dev, &[&load[..], prefix].concat())?;
+                let after = thread_cpu_times(&processes)?;
+                let operations = result.metric("operations")?;
                 let used = after.iter().map(|(thread, time)| {
                     let before = before.get(thread).copied().unwrap_or_default();
                     (thread.0, (time - before) as f64 / 1_000.0 / operations)
@@ -53,20 +58,22 @@ pub(super) fn run(gramme: &std::path::Path, lanes: &[u8], nodes: usize, rounds: 
                 let mut all = 0.0;
                 for (process, used) in used {
                     all += used;
-                    let most = busiest.entry(process).or_default();
-                    *most = most.max(used);
+                    let max = busiest.entry(process).or_default();
+                    *max = max.max(used);
                 }
                 let busiest = busiest.values().sum::<f64>() / nodes as f64;
-                found.entry((workload, count)).or_default().push([busiest, all]);
+                results.entry((workload, count)).or_default().push([busiest, all]);
             }
         }
     }
     let mut table =
         markdown(["operation", "lanes", "busiest thread of a node, µs", "ratio", "all nodes, µs", "ratio"]);
-    let median = |figures: &[[f64; 2]], of: usize| median(figures.iter().map(|both| both[of]).collect());
-    for ((workload, count), figures) in &found {
-        let first = found.get(&(workload, lanes[0])).context("the first row")?;
-        let [busiest, all] = [0, 1].map(|of| (median(figures, of), median(figures, of) / median(first, of)));
+    let median =
+        |samples: &[[f64; 2]], column: usize| median(samples.iter().map(|both| both[column]).collect());
+    for ((workload, count), samples) in &results {
+        let first = results.get(&(workload, shard_counts[0])).context("the first row")?;
+        let [busiest, all] =
+            [0, 1].map(|column| (median(samples, column), median(samples, column) / median(first, column)));
         table.add_row([
             (*workload).to_owned(),
             count.to_string(),

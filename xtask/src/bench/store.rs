@@ -14,31 +14,31 @@ use comfy_table::Table;
 use rustix::fs::Advice;
 use rustix::process::Signal;
 
-use super::common::Measured;
-use crate::cluster::dev::{Dev, wait_for};
-use crate::cluster::http::Http;
+use super::common::BenchResult;
+use crate::cluster::dev::{DevCluster, wait_for};
+use crate::cluster::http::HttpClient;
 use crate::run::markdown;
 
 const IN_FLIGHT: &str = "16";
 /// The time between two pings.
-const PAUSE: Duration = Duration::from_millis(5);
+const PING_INTERVAL: Duration = Duration::from_millis(5);
 
 pub(super) fn run(gramme: &Path, keys: u64) -> anyhow::Result<()> {
-    let mut dev = Dev::found(gramme, 3)?;
+    let mut dev = DevCluster::bootstrap(gramme, 3)?;
     let keys = keys.to_string();
     let all = ["--once", "--prefix", "stored", "--keys", &keys, "--in-flight", IN_FLIGHT];
 
     let mut loads = markdown(["load", "ops/s", "p99 µs", "CPU µs/op", "ping p50 µs", "ping p99 µs"]);
-    let measured = loaded(gramme, &dev, &[&all[..], &["--workload", "insert"]].concat())?;
-    loads.add_row(measured.row("insert, native"));
+    let result = run_load(gramme, &dev, &[&all[..], &["--workload", "insert"]].concat())?;
+    loads.add_row(result.row("insert, native"));
     let over_http = ["--interface", "http", "--keys", "50000", "--in-flight", IN_FLIGHT, "--once"];
     for workload in ["insert", "put"] {
         let args = [&over_http[..], &["--workload", workload]].concat();
-        loads.add_row(loaded(gramme, &dev, &args)?.row(&format!("{workload}, HTTP")));
+        loads.add_row(run_load(gramme, &dev, &args)?.row(&format!("{workload}, HTTP")));
     }
     let starts = start_cold(&mut dev)?;
     for name in ["get, cold", "get, warm"] {
-        loads.add_row(loaded(gramme, &dev, &[&all[..], &["--workload", "get"]].concat())?.row(name));
+        loads.add_row(run_load(gramme, &dev, &[&all[..], &["--workload", "get"]].concat())?.row(name));
     }
     loads.add_row(idle(&dev)?);
     println!("{}\n\n{}", loads.trim_fmt(), starts.trim_fmt());
@@ -46,39 +46,39 @@ pub(super) fn run(gramme: &Path, keys: u64) -> anyhow::Result<()> {
 }
 
 /// Measurements of a load, and of pings meanwhile.
-struct Loaded {
-    measured: [f64; 3],
+struct LoadResult {
+    metrics: [f64; 3],
     pings: [u128; 2],
 }
 
-fn loaded(gramme: &Path, dev: &Dev, args: &[&str]) -> anyhow::Result<Loaded> {
+fn run_load(gramme: &Path, dev: &DevCluster, args: &[&str]) -> anyhow::Result<LoadResult> {
     eprintln!("{}", args.join(" "));
-    let is_over = AtomicBool::new(false);
+    let is_done = AtomicBool::new(false);
     let http = dev.http(0);
-    let (measured, pings) = std::thread::scope(|scope| {
-        let pings = scope.spawn(|| ping_until(&http, || is_over.load(Ordering::Relaxed)));
-        let measured = Measured::by(gramme, dev, args);
-        is_over.store(true, Ordering::Relaxed);
-        (measured, pings.join())
+    let (result, pings) = std::thread::scope(|scope| {
+        let pings = scope.spawn(|| ping_until(&http, || is_done.load(Ordering::Relaxed)));
+        let result = BenchResult::run(gramme, dev, args);
+        is_done.store(true, Ordering::Relaxed);
+        (result, pings.join())
     });
-    let measured = measured?;
-    let figure = |name| measured.figure(name);
-    Ok(Loaded {
-        measured: [figure("operations_per_second")?, figure("p99_us")?, measured.cpu()?],
+    let result = result?;
+    let metric = |name| result.metric(name);
+    Ok(LoadResult {
+        metrics: [metric("operations_per_second")?, metric("p99_us")?, result.cpu()?],
         pings: pings.map_err(|_| anyhow::anyhow!("the thread that pings panicked"))??,
     })
 }
 
-impl Loaded {
+impl LoadResult {
     fn row(&self, name: &str) -> Vec<String> {
-        let measured = self.measured.iter().map(|figure| format!("{figure:.0}"));
+        let result = self.metrics.iter().map(|metric| format!("{metric:.0}"));
         let pings = self.pings.iter().map(u128::to_string);
-        std::iter::once(name.to_owned()).chain(measured).chain(pings).collect()
+        std::iter::once(name.to_owned()).chain(result).chain(pings).collect()
     }
 }
 
 /// Measures pings without a load.
-fn idle(dev: &Dev) -> anyhow::Result<Vec<String>> {
+fn idle(dev: &DevCluster) -> anyhow::Result<Vec<String>> {
     let end = Instant::now() + Duration::from_secs(2);
     let [p50, p99] = ping_until(&dev.http(0), || Instant::now() > end)?;
     let nothing = || String::from("-");
@@ -86,47 +86,47 @@ fn idle(dev: &Dev) -> anyhow::Result<Vec<String>> {
 }
 
 /// Sends pings, and returns the median and the 99th percentile in microseconds.
-fn ping_until(http: &Http, is_over: impl Fn() -> bool) -> anyhow::Result<[u128; 2]> {
-    let mut took = Vec::new();
-    while !is_over() {
-        let began = Instant::now();
-        http.get("/ping")?.is(200)?;
-        took.push(began.elapsed().as_micros());
-        std::thread::sleep(PAUSE);
+fn ping_until(http: &HttpClient, is_done: impl Fn() -> bool) -> anyhow::Result<[u128; 2]> {
+    let mut latencies = Vec::new();
+    while !is_done() {
+        let started_at = Instant::now();
+        http.get("/ping")?.assert_status(200)?;
+        latencies.push(started_at.elapsed().as_micros());
+        std::thread::sleep(PING_INTERVAL);
     }
-    took.sort_unstable();
-    ensure!(!took.is_empty(), "no ping was sent");
-    Ok([took[took.len() / 2], took[took.len() * 99 / 100]])
+    latencies.sort_unstable();
+    ensure!(!latencies.is_empty(), "no ping was sent");
+    Ok([latencies[latencies.len() / 2], latencies[latencies.len() * 99 / 100]])
 }
 
 /// Stops each node, drops its files from the page cache, and starts it again.
-fn start_cold(dev: &mut Dev) -> anyhow::Result<Table> {
+fn start_cold(dev: &mut DevCluster) -> anyhow::Result<Table> {
     for at in 0..dev.nodes() {
         dev.stop(at, Signal::TERM)?;
     }
     let mut table = markdown(["node", "MiB on disk", "MiB read", "ms until it answers", "CPU ms"]);
     for at in 0..dev.nodes() {
-        let bytes = forget(&dev.node_dir(at))?;
-        let began = Instant::now();
+        let bytes = drop_page_cache(&dev.node_dir(at))?;
+        let started_at = Instant::now();
         dev.restart(at)?;
         let http = dev.http(at);
         wait_for("the node answers", || http.get("/ping").is_ok())?;
-        let took = began.elapsed().as_millis();
-        let (read, cpu) = (read_by(dev.node_pid(at))?, cpu_of(&http)?);
-        let cells = [(at as u64 + 1), bytes >> 20, read >> 20, took as u64, cpu];
+        let elapsed = started_at.elapsed().as_millis();
+        let (read, cpu) = (disk_read_bytes(dev.node_pid(at))?, cpu_time_ms(&http)?);
+        let cells = [(at as u64 + 1), bytes >> 20, read >> 20, elapsed as u64, cpu];
         table.add_row(cells.map(|cell| cell.to_string()));
     }
-    dev.wait_until_whole()?;
+    dev.wait_until_ready()?;
     Ok(table)
 }
 
 /// Drops a directory's files from the page cache, and returns their size in bytes.
-pub(super) fn forget(directory: &Path) -> anyhow::Result<u64> {
+pub(super) fn drop_page_cache(directory: &Path) -> anyhow::Result<u64> {
     let mut bytes = 0;
     for entry in std::fs::read_dir(directory)? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
-            bytes += forget(&entry.path())?;
+            bytes += drop_page_cache(&entry.path())?;
         } else {
             let file = File::open(entry.path())?;
             // Pages that are not yet on the device cannot be dropped.
@@ -139,15 +139,15 @@ pub(super) fn forget(directory: &Path) -> anyhow::Result<u64> {
 }
 
 /// Bytes that a process has read from the device.
-fn read_by(pid: u32) -> anyhow::Result<u64> {
+fn disk_read_bytes(pid: u32) -> anyhow::Result<u64> {
     let io = std::fs::read_to_string(format!("/proc/{pid}/io"))?;
     let bytes = io.lines().find_map(|line| line.strip_prefix("read_bytes: "));
     Ok(bytes.context("the system does not say what a process read")?.parse()?)
 }
 
 /// Processor time that a node has taken so far, in milliseconds.
-pub(super) fn cpu_of(http: &Http) -> anyhow::Result<u64> {
-    let metrics = String::from_utf8(http.get("/metrics")?.is(200)?.body)?;
+pub(super) fn cpu_time_ms(http: &HttpClient) -> anyhow::Result<u64> {
+    let metrics = String::from_utf8(http.get("/metrics")?.assert_status(200)?.body)?;
     let line = metrics.lines().find_map(|line| line.strip_prefix("process_cpu_seconds_total "));
     let seconds: f64 = line.context("the node does not report its processor time")?.trim().parse()?;
     Ok((seconds * 1_000.0) as u64)

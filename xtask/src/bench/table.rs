@@ -5,8 +5,8 @@ use std::process::Child;
 
 use anyhow::ensure;
 
-use super::common::{Measured, Rows};
-use crate::cluster::dev::Dev;
+use super::common::{BenchResult, RowSelection};
+use crate::cluster::dev::DevCluster;
 use crate::run::markdown;
 
 /// The parameters of one row, in the order of the table's columns.
@@ -18,8 +18,8 @@ pub(super) struct Row {
     in_flight: String,
 }
 
-pub(super) fn run(gramme: &Path, wanted: &Rows) -> anyhow::Result<()> {
-    let dev = Dev::found(gramme, 3)?;
+pub(super) fn run(gramme: &Path, selection: &RowSelection) -> anyhow::Result<()> {
+    let dev = DevCluster::bootstrap(gramme, 3)?;
     let mut table = markdown([
         "interface",
         "operation",
@@ -32,13 +32,13 @@ pub(super) fn run(gramme: &Path, wanted: &Rows) -> anyhow::Result<()> {
         "p99.9 µs",
         "CPU µs/op",
     ]);
-    for row in wanted.rows()? {
+    for row in selection.rows()? {
         eprintln!("{}", row.name());
-        let measured = Measured::of(row.begin(gramme, &dev, wanted.seconds)?)?;
+        let result = BenchResult::from_child(row.spawn(gramme, &dev, selection.seconds)?)?;
         let mut cells: Vec<String> = row.columns().map(str::to_owned).to_vec();
-        for figure in ["operations_per_second", "p50_us", "p99_us", "p999_us", "server_cpu_us_per_operation"]
+        for metric in ["operations_per_second", "p50_us", "p99_us", "p999_us", "server_cpu_us_per_operation"]
         {
-            cells.push(format!("{:.0}", measured.figure(figure)?));
+            cells.push(format!("{:.0}", result.metric(metric)?));
         }
         table.add_row(cells);
     }
@@ -46,7 +46,7 @@ pub(super) fn run(gramme: &Path, wanted: &Rows) -> anyhow::Result<()> {
     Ok(())
 }
 
-impl Rows {
+impl RowSelection {
     /// The selected rows.
     pub(super) fn rows(&self) -> anyhow::Result<Vec<Row>> {
         let mut rows = all();
@@ -81,11 +81,11 @@ impl Row {
         self.columns().join(" ")
     }
 
-    pub(super) fn begin(&self, gramme: &Path, dev: &Dev, seconds: u64) -> anyhow::Result<Child> {
+    pub(super) fn spawn(&self, gramme: &Path, dev: &DevCluster, seconds: u64) -> anyhow::Result<Child> {
         let [interface, workload, durability, size, in_flight] = self.columns();
         let seconds = format!("{seconds}s");
-        let what = ["--interface", interface, "--workload", workload, "--durability", durability];
-        let how = ["--value-size", size, "--in-flight", in_flight, "--for", &seconds];
-        Measured::begin(gramme, dev, &[what, how].concat())
+        let workload_args = ["--interface", interface, "--workload", workload, "--durability", durability];
+        let load_args = ["--value-size", size, "--in-flight", in_flight, "--for", &seconds];
+        BenchResult::spawn(gramme, dev, &[workload_args, load_args].concat())
     }
 }

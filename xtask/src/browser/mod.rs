@@ -9,14 +9,14 @@ use anyhow::Context;
 use serde_json::json;
 
 use crate::cluster::http::JSON;
-use crate::cluster::processes::Processes;
-use crate::run::{Started, build, output, root, text};
+use crate::cluster::processes::ProxiedCluster;
+use crate::run::{ChildGuard, build, output, root, text};
 
 /// What drives the browser, and what judges pages.
-const NEEDED: [&str; 2] = ["playwright-core@1.66.1", "axe-core@4.14.1"];
+const NPM_PACKAGES: [&str; 2] = ["playwright-core@1.66.1", "axe-core@4.14.1"];
 const BROWSERS: [&str; 4] = ["chromium", "chromium-browser", "google-chrome", "google-chrome-stable"];
 /// Runs a node on a disk of its own, on which soon only 30 MB are free.
-const ON_A_FULL_DISK: &str = "mkdir -p \"$0/small\" && mount -t tmpfs -o size=256m none \"$0/small\" && \
+const FULL_DISK_SCRIPT: &str = "mkdir -p \"$0/small\" && mount -t tmpfs -o size=256m none \"$0/small\" && \
     cp -a \"$0/data/.\" \"$0/small\" || exit; \
     (sleep 2; free=$(df --output=avail --block-size=1 \"$0/small\" | tail -1); \
      head -c $((free - 30000000)) /dev/zero > \"$0/small/filler\") & \
@@ -29,13 +29,13 @@ pub(crate) fn run() -> anyhow::Result<()> {
     fs::create_dir_all(&here)?;
     fs::write(here.join("look.mjs"), include_str!("look.mjs"))?;
     let install = ["install", "--no-save", "--no-package-lock", "--no-audit", "--prefix", text(&here)?];
-    output("npm", &[&install[..], &NEEDED].concat())?;
+    output("npm", &[&install[..], &NPM_PACKAGES].concat())?;
 
     let gramme = build("gramme-node", &["--bin", "gramme"], false)?;
-    let mut nodes = Processes::start(&gramme, 4)?;
+    let mut nodes = ProxiedCluster::start(&gramme, 4)?;
     let first = nodes.http(0);
-    first.put("/buckets/fruit/keys/apple", &[], b"red")?.is(204)?;
-    let look = |name: &str, query: &str, expected: &str, button: &[&str]| -> anyhow::Result<()> {
+    first.put("/buckets/fruit/keys/apple", &[], b"red")?.assert_status(204)?;
+    let check_page = |name: &str, query: &str, expected: &str, button: &[&str]| -> anyhow::Result<()> {
         let (script, picture) = (here.join("look.mjs"), here.join(name));
         let url = first.address(query);
         output(
@@ -45,25 +45,25 @@ pub(crate) fn run() -> anyhow::Result<()> {
         println!("{name}: {}-*.png", picture.display());
         Ok(())
     };
-    look("well", "/?key=fruit/apple", "All is well", &[])?;
+    check_page("well", "/?key=fruit/apple", "All is well", &[])?;
 
     // Nothing is copied for now, so the partitions stay on their way.
-    first.send("POST", "/admin/transfers", JSON, br#"{"hold": true}"#)?.is(200)?;
+    first.send("POST", "/admin/transfers", JSON, br#"{"hold": true}"#)?.assert_status(200)?;
     let node = first.get("/admin/status")?.json()?["nodes"][1]["id"].clone();
     let change = json!({ "changes": [{ "weight": { "node": node, "weight": 50 } }] }).to_string();
-    first.send("POST", "/admin/plan", JSON, change.as_bytes())?.is(200)?;
-    look("moving", "/", "move to other nodes", &["Commit"])?;
-    first.send("POST", "/admin/transfers", JSON, br#"{"hold": false}"#)?.is(200)?;
+    first.send("POST", "/admin/plan", JSON, change.as_bytes())?.assert_status(200)?;
+    check_page("moving", "/", "move to other nodes", &["Commit"])?;
+    first.send("POST", "/admin/transfers", JSON, br#"{"hold": false}"#)?.assert_status(200)?;
 
     nodes.kill(1)?;
-    let _full = Started(
+    let _full = ChildGuard(
         Command::new("unshare")
-            .args(["--map-root-user", "--mount", "sh", "-c", ON_A_FULL_DISK])
+            .args(["--map-root-user", "--mount", "sh", "-c", FULL_DISK_SCRIPT])
             .arg(nodes.directory(1))
             .arg(&gramme)
             .spawn()?,
     );
-    look("full-disk", "/", "nearly full", &[])?;
+    check_page("full-disk", "/", "nearly full", &[])?;
     nodes.kill(2)?;
-    look("dead-node", "/", "no answer from", &[])
+    check_page("dead-node", "/", "no answer from", &[])
 }

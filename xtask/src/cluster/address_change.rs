@@ -3,19 +3,19 @@
 use anyhow::{Context, ensure};
 use rustix::process::Signal;
 
-use super::dev::Dev;
+use super::dev::DevCluster;
 use super::ports::free_port;
 use super::programs::Programs;
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let mut dev = Dev::found(&programs.gramme, 3)?;
+    let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
     // Move one node after the other, until no address in the ring file is right. Then do it again.
     for at in [0, 1, 2, 0] {
         dev.stop(at, Signal::TERM)?;
-        move_away(&dev, at)?;
+        change_port(&dev, at)?;
         dev.restart(at)?;
-        dev.wait_until_whole()?;
-        dev.http(at).put("/buckets/b/keys/k?w=3", &[], b"x")?.is(204)?;
+        dev.wait_until_ready()?;
+        dev.http(at).put("/buckets/b/keys/k?w=3", &[], b"x")?.assert_status(204)?;
     }
     // The new addresses survive restarts.
     for at in 0..3 {
@@ -24,12 +24,12 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     for at in 0..3 {
         dev.restart(at)?;
     }
-    dev.wait_until_whole()?;
-    dev.http(1).get("/buckets/b/keys/k?r=3")?.is(300).map(drop)
+    dev.wait_until_ready()?;
+    dev.http(1).get("/buckets/b/keys/k?r=3")?.assert_status(300).map(drop)
 }
 
 /// Gives a node a port that no other node knows.
-fn move_away(dev: &Dev, at: usize) -> anyhow::Result<()> {
+fn change_port(dev: &DevCluster, at: usize) -> anyhow::Result<()> {
     let path = dev.node_dir(at).join("gramme.toml");
     let text = std::fs::read_to_string(&path)?;
     let line = text.lines().find(|line| line.starts_with("quic = ")).context("a line with its address")?;

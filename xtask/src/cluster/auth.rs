@@ -6,14 +6,14 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use serde_json::json;
 
-use super::dev::{Dev, wait_for};
-use super::unsafe_recovery::{describe, is_served};
-use super::http::Http;
+use super::dev::{DevCluster, wait_for};
+use super::http::HttpClient;
 use super::programs::{Programs, text};
+use super::unsafe_recovery::{is_served, write_cluster_json};
 use crate::run::output;
 
 /// What somebody may want who has no business here.
-const WISHES: [(&str, &str); 12] = [
+const PROTECTED_REQUESTS: [(&str, &str); 12] = [
     ("GET", "/"),
     ("GET", "/buckets/fruit/keys/apple"),
     ("PUT", "/buckets/fruit/keys/apple"),
@@ -29,44 +29,44 @@ const WISHES: [(&str, &str); 12] = [
 ];
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let dev = Dev::found(&programs.gramme, 1)?;
+    let dev = DevCluster::bootstrap(&programs.gramme, 1)?;
     // As long as there are no users, the load generator can read figures over HTTP.
     over_quic(programs, &dev)?;
     over_http(programs, &dev)
 }
 
-fn over_http(programs: &Programs, dev: &Dev) -> anyhow::Result<()> {
+fn over_http(programs: &Programs, dev: &DevCluster) -> anyhow::Result<()> {
     let (node, config) = (dev.http(0), text(&dev.node_dir(0).join("gramme.toml")));
-    let user = |what: &[&str]| {
-        let said = output(&text(&programs.gramme), &[&["user"], what, &["--config", &config]].concat())?;
-        anyhow::Ok(said.trim().to_owned())
+    let user = |args: &[&str]| {
+        let printed = output(&text(&programs.gramme), &[&["user"], args, &["--config", &config]].concat())?;
+        anyhow::Ok(printed.trim().to_owned())
     };
     let admin = user(&["add", "ada", "--role", "admin"])?;
-    node.send("PUT", "/buckets/fruit/keys/apple", &secret(&bearer(&admin)), b"red")?.is(204)?;
+    node.send("PUT", "/buckets/fruit/keys/apple", &secret(&bearer(&admin)), b"red")?.assert_status(204)?;
     let revoked = user(&["add", "eve", "--role", "admin"])?;
     user(&["remove", "eve"])?;
     let replaced = user(&["add", "bob", "--role", "admin"])?;
     user(&["add", "bob", "--replace"])?;
-    let ended = user(&["add", "joe", "--role", "admin", "--ttl", "1s"])?;
+    let expired = user(&["add", "joe", "--role", "admin", "--ttl", "1s"])?;
     wait_for("the secret has ended", || {
-        node.send("GET", "/admin/status", &[("authorization", &bearer(&ended))], b"")
-            .is_ok_and(|answer| answer.status == 401)
+        node.send("GET", "/admin/status", &[("authorization", &bearer(&expired))], b"")
+            .is_ok_and(|response| response.status == 401)
     })?;
-    for wrong in ["", "guess", &revoked, &replaced, &ended] {
-        gets_nowhere(&node, wrong).with_context(|| format!("the secret '{wrong}'"))?;
+    for wrong in ["", "guess", &revoked, &replaced, &expired] {
+        assert_unauthorized(&node, wrong).with_context(|| format!("the secret '{wrong}'"))?;
     }
     let other = user(&["add", "web", "--role", "write", "--bucket", "session*"])?;
     // He may see the state of the cluster, but neither other buckets nor the users.
-    for (method, path) in WISHES
+    for (method, path) in PROTECTED_REQUESTS
         .into_iter()
         .filter(|(_, path)| path.contains("fruit") || path.contains("rows") || path.contains("users"))
     {
-        let answer = node.send(method, path, &secret(&bearer(&other)), b"x")?;
-        answer.is(403).with_context(|| format!("{method} {path} for another's bucket"))?;
+        let response = node.send(method, path, &secret(&bearer(&other)), b"x")?;
+        response.assert_status(403).with_context(|| format!("{method} {path} for another's bucket"))?;
     }
     node.send("GET", "/buckets/fruit/keys/apple", &secret(&bearer(&admin)), b"")?
-        .is(200)?
-        .body_is(b"red")
+        .assert_status(200)?
+        .assert_body(b"red")
         .map(drop)
 }
 
@@ -78,45 +78,48 @@ fn secret(authorization: &str) -> [(&str, &str); 2] {
     [("authorization", authorization), ("content-type", "application/json")]
 }
 
-fn gets_nowhere(node: &Http, wrong: &str) -> anyhow::Result<()> {
+fn assert_unauthorized(node: &HttpClient, wrong: &str) -> anyhow::Result<()> {
     // One request after the other would take long: each refusal waits.
     std::thread::scope(|scope| {
-        let asked: Vec<_> = WISHES
+        let requests: Vec<_> = PROTECTED_REQUESTS
             .iter()
             .map(|(method, path)| {
                 scope.spawn(move || {
                     node.send(method, path, &secret(&bearer(wrong)), b"x")?
-                        .is(401)
+                        .assert_status(401)
                         .with_context(|| format!("{method} {path}"))
                 })
             })
             .collect();
-        asked.into_iter().try_for_each(|asked| match asked.join() {
-            Ok(answer) => answer.map(drop),
+        requests.into_iter().try_for_each(|requests| match requests.join() {
+            Ok(response) => response.map(drop),
             Err(_) => anyhow::bail!("a request panicked"),
         })
     })
 }
 
-fn over_quic(programs: &Programs, dev: &Dev) -> anyhow::Result<()> {
-    let other = Dev::found(&programs.gramme, 1)?;
-    let of = |directory: &std::path::Path, cert: &str, key: &str| json!({ "cert": directory.join(cert), "key": directory.join(key) });
+fn over_quic(programs: &Programs, dev: &DevCluster) -> anyhow::Result<()> {
+    let other = DevCluster::bootstrap(&programs.gramme, 1)?;
+    let credentials = |directory: &std::path::Path, cert: &str, key: &str| json!({ "cert": directory.join(cert), "key": directory.join(key) });
     let foreign = other.node_dir(0);
-    ensure!(is_served(programs, &describe(dev, &json!({}))?)?, "the cluster's own client is served");
+    ensure!(
+        is_served(programs, &write_cluster_json(dev, &json!({}))?)?,
+        "the cluster's own client is served"
+    );
     let certificate = ["certificate", "client", "joe", "--ttl", "1s", "--dir"];
     let (short, config) = (dev.state.path().join("short"), text(&dev.node_dir(0).join("gramme.toml")));
     output(&text(&programs.gramme), &[&certificate[..], &[&text(&short), "--config", &config]].concat())?;
     // Until the certificate has ended.
     std::thread::sleep(Duration::from_secs(2));
     for (who, with) in [
-        ("a node of another cluster", of(&foreign, "node.pem", "node.key")),
+        ("a node of another cluster", credentials(&foreign, "node.pem", "node.key")),
         (
             "a client of another cluster",
-            of(foreign.parent().context("a directory")?, "client.pem", "client.key"),
+            credentials(foreign.parent().context("a directory")?, "client.pem", "client.key"),
         ),
-        ("a client whose certificate has ended", of(&short, "client.pem", "client.key")),
+        ("a client whose certificate has ended", credentials(&short, "client.pem", "client.key")),
     ] {
-        ensure!(!is_served(programs, &describe(dev, &with)?)?, "{who} is served");
+        ensure!(!is_served(programs, &write_cluster_json(dev, &with)?)?, "{who} is served");
     }
     Ok(())
 }

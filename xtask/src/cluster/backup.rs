@@ -7,68 +7,72 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use anyhow::{Context, ensure};
 
-use super::dev::{Dev, wait_for};
-use super::http::Http;
+use super::dev::{DevCluster, wait_for};
+use super::http::HttpClient;
 use super::programs::{Programs, text};
 
 const KEYS: usize = 600;
 /// A day.
-const LATER: &str = "86400";
+const TTL_SECONDS: &str = "86400";
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let mut dev = Dev::found(&programs.gramme, 3)?;
-    dev.wait_until_whole()?;
+    let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
+    dev.wait_until_ready()?;
     let before = fill(&dev)?;
     let directory = tempfile::tempdir()?;
     let backup = text(directory.path());
     let written = while_writing(&dev, || run_command(programs, &dev, &["backup", &backup]).map(drop))?;
-    forget(&dev, written)?;
+    delete_concurrent_keys(&dev, written)?;
     dev.kill(2)?;
     let node = dev.http(0);
-    node.put("/buckets/late/keys/one", &[], b"written later")?.is(204)?;
-    node.send("DELETE", "/buckets/all/keys/7", &[], &[])?.is(204)?;
+    node.put("/buckets/late/keys/one", &[], b"written later")?.assert_status(204)?;
+    node.send("DELETE", "/buckets/all/keys/7", &[], &[])?.assert_status(204)?;
     // Whoever reads the exit code learns that somebody was missing.
-    let said = without_all(programs, &dev, &["backup", &backup])?;
-    let changed = said.split("; ").nth(1).and_then(|rest| rest.split(' ').next()?.parse::<usize>().ok());
-    ensure!(changed.is_some_and(|changed| changed < written + 3), "it copied what had not changed: {said}");
+    let printed = run_incomplete_backup(programs, &dev, &["backup", &backup])?;
+    let changed = printed.split("; ").nth(1).and_then(|rest| rest.split(' ').next()?.parse::<usize>().ok());
+    ensure!(
+        changed.is_some_and(|changed| changed < written + 3),
+        "it copied what had not changed: {printed}"
+    );
     dev.kill(1)?;
     let rest = directory.path().join("rest");
-    without_all(programs, &dev, &["backup", "--partial", &text(&rest)])?;
+    run_incomplete_backup(programs, &dev, &["backup", "--partial", &text(&rest)])?;
     for saved in [backup, text(&rest)] {
-        restored(programs, &saved, &before, written)?;
+        restore_and_check(programs, &saved, &before, written)?;
     }
-    damage(programs, &dev, directory.path())
+    corrupt_backup_is_detected(programs, &dev, directory.path())
 }
 
 /// Writes values of all kinds.
-fn fill(dev: &Dev) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
+fn fill(dev: &DevCluster) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
     let mut written = Vec::new();
     for key in 0..KEYS {
         let (path, value) = (format!("/buckets/all/keys/{key}"), format!("value {key}").into_bytes());
-        dev.http(key % 3).put(&path, &[("x-riak-meta-colour", "red")], &value)?.is(204)?;
+        dev.http(key % 3).put(&path, &[("x-riak-meta-colour", "red")], &value)?.assert_status(204)?;
         written.push((path, value));
     }
     let node = dev.http(0);
     for value in ["one", "two"] {
-        node.put("/buckets/some/keys/siblings", &[], value.as_bytes())?.is(204)?;
-        node.put("/types/lww/buckets/some/keys/last", &[], value.as_bytes())?.is(204)?;
+        node.put("/buckets/some/keys/siblings", &[], value.as_bytes())?.assert_status(204)?;
+        node.put("/types/lww/buckets/some/keys/last", &[], value.as_bytes())?.assert_status(204)?;
     }
-    node.put("/buckets/some/keys/expires", &[("x-gramme-expires", LATER)], b"soon gone")?.is(204)?;
-    node.put("/buckets/some/keys/deleted", &[], b"gone")?.is(204)?;
-    node.send("DELETE", "/buckets/some/keys/deleted", &[], &[])?.is(204)?;
+    node.put("/buckets/some/keys/expires", &[("x-gramme-expires", TTL_SECONDS)], b"soon gone")?
+        .assert_status(204)?;
+    node.put("/buckets/some/keys/deleted", &[], b"gone")?.assert_status(204)?;
+    node.send("DELETE", "/buckets/some/keys/deleted", &[], &[])?.assert_status(204)?;
     node.send("PUT", "/buckets/some/props", &[], br#"{"props":{"max_siblings":7,"read_only":true}}"#)?
-        .is(204)?;
+        .assert_status(204)?;
     Ok(written)
 }
 
 /// Runs a command while other keys are written. Returns the number of those keys.
-fn while_writing(dev: &Dev, work: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<usize> {
+fn while_writing(dev: &DevCluster, work: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<usize> {
     let (is_done, written) = (AtomicBool::new(false), AtomicUsize::new(0));
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| -> anyhow::Result<()> {
             while !is_done.load(Ordering::Relaxed) {
                 let key = written.fetch_add(1, Ordering::Relaxed);
-                dev.http(1).put(&meanwhile(key), &[], b"x")?.is(204)?;
+                dev.http(1).put(&concurrent_key_path(key), &[], b"x")?.assert_status(204)?;
             }
             Ok(())
         });
@@ -80,13 +84,13 @@ fn while_writing(dev: &Dev, work: impl FnOnce() -> anyhow::Result<()>) -> anyhow
     Ok(written.load(Ordering::Relaxed))
 }
 
-fn meanwhile(key: usize) -> String {
+fn concurrent_key_path(key: usize) -> String {
     format!("/buckets/meanwhile/keys/{key}")
 }
 
 /// Deletes what was written during the backup, and waits until its tombstones are gone, so that digests are the old ones
 /// again.
-fn forget(dev: &Dev, written: usize) -> anyhow::Result<()> {
+fn delete_concurrent_keys(dev: &DevCluster, written: usize) -> anyhow::Result<()> {
     let node = dev.http(0);
     let keys = || -> anyhow::Result<u64> {
         let status = node.get("/admin/status")?.json()?;
@@ -94,58 +98,61 @@ fn forget(dev: &Dev, written: usize) -> anyhow::Result<()> {
         of_this.and_then(|node| node["keys"].as_u64()).context("a number of keys")
     };
     for key in 0..written {
-        node.send("DELETE", &meanwhile(key), &[], &[])?.is(204)?;
+        node.send("DELETE", &concurrent_key_path(key), &[], &[])?.assert_status(204)?;
     }
     // The tombstone of `deleted` goes too.
     wait_for("nothing is left of what was deleted", || keys().is_ok_and(|keys| keys == KEYS as u64 + 3))
 }
 
-fn run_command(programs: &Programs, dev: &Dev, args: &[&str]) -> anyhow::Result<String> {
+fn run_command(programs: &Programs, dev: &DevCluster, args: &[&str]) -> anyhow::Result<String> {
     let output =
         Command::new(&programs.gramme).args(args).env("XDG_STATE_HOME", dev.state.path()).output()?;
     ensure!(output.status.success(), "gramme {args:?}: {output:?}");
     Ok(String::from_utf8(output.stdout)?)
 }
 
-fn without_all(programs: &Programs, dev: &Dev, args: &[&str]) -> anyhow::Result<String> {
+fn run_incomplete_backup(programs: &Programs, dev: &DevCluster, args: &[&str]) -> anyhow::Result<String> {
     let output =
         Command::new(&programs.gramme).args(args).env("XDG_STATE_HOME", dev.state.path()).output()?;
-    let why = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.code() == Some(5) && why.contains("did not answer"), "gramme {args:?}: {output:?}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(
+        output.status.code() == Some(5) && stderr.contains("did not answer"),
+        "gramme {args:?}: {output:?}"
+    );
     Ok(String::from_utf8(output.stdout)?)
 }
 
-fn restored(
+fn restore_and_check(
     programs: &Programs,
     backup: &str,
     before: &[(String, Vec<u8>)],
     deleted: usize,
 ) -> anyhow::Result<()> {
-    let dev = Dev::found(&programs.gramme, 1)?;
+    let dev = DevCluster::bootstrap(&programs.gramme, 1)?;
     let node = dev.http(0);
     run_command(programs, &dev, &["restore", backup])?;
     check(&node, before)?;
     for key in 0..deleted {
-        node.get(&meanwhile(key))?.is(404).context("what was deleted has come back")?;
+        node.get(&concurrent_key_path(key))?.assert_status(404).context("what was deleted has come back")?;
     }
     // A second restore finds everything there, as after an interrupted one.
-    let said = run_command(programs, &dev, &["restore", backup])?;
-    ensure!(said.starts_with("0 values written"), "{said}");
+    let printed = run_command(programs, &dev, &["restore", backup])?;
+    ensure!(printed.starts_with("0 values written"), "{printed}");
     check(&node, before)
 }
 
-fn check(node: &Http, before: &[(String, Vec<u8>)]) -> anyhow::Result<()> {
+fn check(node: &HttpClient, before: &[(String, Vec<u8>)]) -> anyhow::Result<()> {
     for (path, value) in before.iter().filter(|(path, _)| !path.ends_with("/7")) {
-        let read = node.get(path)?.is(200).with_context(|| path.clone())?;
-        read.header_is("x-riak-meta-colour", "red")?.body_is(value)?;
+        let read = node.get(path)?.assert_status(200).with_context(|| path.clone())?;
+        read.assert_header("x-riak-meta-colour", "red")?.assert_body(value)?;
     }
-    node.get("/buckets/all/keys/7")?.is(404)?;
-    node.get("/buckets/late/keys/one")?.is(200)?.body_is(b"written later")?;
-    node.get("/buckets/some/keys/deleted")?.is(404)?;
-    node.get("/types/lww/buckets/some/keys/last")?.is(200)?.body_is(b"two")?;
-    let siblings = node.get("/buckets/some/keys/siblings")?.is(300)?;
+    node.get("/buckets/all/keys/7")?.assert_status(404)?;
+    node.get("/buckets/late/keys/one")?.assert_status(200)?.assert_body(b"written later")?;
+    node.get("/buckets/some/keys/deleted")?.assert_status(404)?;
+    node.get("/types/lww/buckets/some/keys/last")?.assert_status(200)?.assert_body(b"two")?;
+    let siblings = node.get("/buckets/some/keys/siblings")?.assert_status(300)?;
     ensure!(siblings.body.iter().filter(|byte| **byte == b'\n').count() == 3, "{siblings:?}");
-    let expires = node.get("/buckets/some/keys/expires")?.is(200)?;
+    let expires = node.get("/buckets/some/keys/expires")?.assert_status(200)?;
     ensure!(expires.header("x-gramme-expires").is_some(), "{expires:?}");
     let properties = node.get("/buckets/some/props")?.json()?;
     ensure!(properties["props"]["max_siblings"] == 7, "{properties}");
@@ -154,7 +161,7 @@ fn check(node: &Http, before: &[(String, Vec<u8>)]) -> anyhow::Result<()> {
 }
 
 /// A changed byte in a backup is detected.
-fn damage(programs: &Programs, dev: &Dev, directory: &Path) -> anyhow::Result<()> {
+fn corrupt_backup_is_detected(programs: &Programs, dev: &DevCluster, directory: &Path) -> anyhow::Result<()> {
     let file = std::fs::read_dir(directory.join("rows"))?.next().context("a file")??.path();
     let mut bytes = std::fs::read(&file)?;
     *bytes.last_mut().context("a byte")? ^= 1;
@@ -162,7 +169,7 @@ fn damage(programs: &Programs, dev: &Dev, directory: &Path) -> anyhow::Result<()
     let mut command = Command::new(&programs.gramme);
     command.args(["restore", "--dry-run", &text(directory)]).env("XDG_STATE_HOME", dev.state.path());
     let output = command.output()?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(!output.status.success() && said.contains("damaged"), "{output:?}");
+    let printed = String::from_utf8_lossy(&output.stderr);
+    ensure!(!output.status.success() && printed.contains("damaged"), "{output:?}");
     Ok(())
 }

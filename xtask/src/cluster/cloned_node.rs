@@ -6,50 +6,57 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, ensure};
 
-use super::dev::{Dev, wait_for};
-use super::http::Http;
+use super::dev::{DevCluster, wait_for};
+use super::http::HttpClient;
 use super::ports::free_port;
 use super::programs::{Programs, text};
 use crate::run::succeeds;
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let dev = Dev::found(&programs.gramme, 3)?;
-    dev.wait_until_whole()?;
+    let dev = DevCluster::bootstrap(&programs.gramme, 3)?;
+    dev.wait_until_ready()?;
     write(&dev, "before")?;
     // The node with the lowest id dials all the others, and so does its copy.
     let first = (0..dev.nodes()).min_by_key(|at| dev.node(*at)["id"].as_str().unwrap_or_default().to_owned());
     let first = first.context("a node")?;
-    let (copy, http) = start_copy(programs, &dev, first)?;
-    wait_for("the copy is told that it is one", || conflict(&http).is_some())?;
-    wait_for("the original hears of the copy", || conflict(&dev.http(first)).is_some())?;
+    let (copy, http) = start_clone(programs, &dev, first)?;
+    wait_for("the copy is told that it is one", || duplicate_identity(&http).is_some())?;
+    wait_for("the original hears of the copy", || duplicate_identity(&dev.http(first)).is_some())?;
     // The original still serves, and so do the others.
     write(&dev, "beside")?;
-    wait_for("the copy is not ready", || http.get("/readyz").is_ok_and(|said| said.status == 503))?;
+    wait_for("the copy is not ready", || http.get("/readyz").is_ok_and(|response| response.status == 503))?;
     let refused = http.put("/buckets/copies/keys/copy", &[], b"x")?;
     ensure!(refused.status == 503, "the copy took a put: {}", refused.status);
     drop(copy);
     write(&dev, "after")?;
-    wait_for("the original forgets the copy", || conflict(&dev.http(first)).is_none())
+    wait_for("the original forgets the copy", || duplicate_identity(&dev.http(first)).is_none())
 }
 
-fn conflict(http: &Http) -> Option<String> {
+fn duplicate_identity(http: &HttpClient) -> Option<String> {
     let status = http.get("/admin/status").ok()?.json().ok()?;
     status["conflict"].as_str().map(str::to_owned)
 }
 
-fn write(dev: &Dev, key: &str) -> anyhow::Result<()> {
+fn write(dev: &DevCluster, key: &str) -> anyhow::Result<()> {
     for at in 0..dev.nodes() {
         let path = format!("/buckets/copies/keys/{key}-{at}");
-        dev.http(at).put(&format!("{path}?w=3"), &[], b"x")?.is(204).with_context(|| path.clone())?;
-        dev.http(at).get(&format!("{path}?r=3"))?.is(200)?;
+        dev.http(at)
+            .put(&format!("{path}?w=3"), &[], b"x")?
+            .assert_status(204)
+            .with_context(|| path.clone())?;
+        dev.http(at).get(&format!("{path}?r=3"))?.assert_status(200)?;
         ensure!(dev.http(at).get("/readyz")?.status == 200, "node {at} is not ready");
     }
     Ok(())
 }
 
 /// Copies a running node's directory, and starts the copy on other ports.
-fn start_copy(programs: &Programs, dev: &Dev, of: usize) -> anyhow::Result<(Running, Http)> {
-    let (original, copied) = (dev.node_dir(of), dev.node_dir(of).with_file_name("copy"));
+fn start_clone(
+    programs: &Programs,
+    dev: &DevCluster,
+    at: usize,
+) -> anyhow::Result<(ClonedProcess, HttpClient)> {
+    let (original, copied) = (dev.node_dir(at), dev.node_dir(at).with_file_name("copy"));
     let cp = succeeds("cp", &["-r", "-p", &text(&original), &text(&copied)]);
     ensure!(cp, "the directory cannot be copied");
     let settings = copied.join("gramme.toml");
@@ -58,14 +65,14 @@ fn start_copy(programs: &Programs, dev: &Dev, of: usize) -> anyhow::Result<(Runn
     for (name, address) in
         [("http", http.clone()), ("redis", String::new()), ("quic", format!("127.0.0.1:{}", free_port()?))]
     {
-        text = replaced(&text, name, &address).with_context(|| format!("{name} in {text}"))?;
+        text = with_setting(&text, name, &address).with_context(|| format!("{name} in {text}"))?;
     }
     std::fs::write(&settings, text)?;
-    Ok((Running(spawn(programs, &settings, &copied.join("copy.log"))?), Http::new(&http)))
+    Ok((ClonedProcess(spawn(programs, &settings, &copied.join("copy.log"))?), HttpClient::new(&http)))
 }
 
 /// The configuration text with another value for a setting.
-fn replaced(text: &str, name: &str, value: &str) -> Option<String> {
+fn with_setting(text: &str, name: &str, value: &str) -> Option<String> {
     let line = text.lines().find(|line| line.split('=').next().is_some_and(|left| left.trim() == name))?;
     Some(text.replace(line, &format!("{name} = \"{value}\"")))
 }
@@ -78,9 +85,9 @@ fn spawn(programs: &Programs, settings: &Path, log: &Path) -> anyhow::Result<Chi
 }
 
 /// The copy's process, which is killed when the test ends.
-struct Running(Child);
+struct ClonedProcess(Child);
 
-impl Drop for Running {
+impl Drop for ClonedProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();

@@ -6,7 +6,7 @@ use std::process::{Command, Output, Stdio};
 use anyhow::{Context, ensure};
 use rustix::process::Signal;
 
-use super::dev::{Dev, send, wait_for};
+use super::dev::{DevCluster, send, wait_for};
 use super::programs::{Programs, text};
 
 struct Shell<'a> {
@@ -55,11 +55,12 @@ impl Shell<'_> {
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let nowhere = tempfile::tempdir()?;
-    let lonely = Shell { gramme: &programs.gramme, state: nowhere.path(), directory: directory.path() };
-    lonely.run(3, &["get", "b/k"])?;
-    lonely.run(3, &["status", "--node", "127.0.0.1:1"])?;
+    let without_cluster =
+        Shell { gramme: &programs.gramme, state: nowhere.path(), directory: directory.path() };
+    without_cluster.run(3, &["get", "b/k"])?;
+    without_cluster.run(3, &["status", "--node", "127.0.0.1:1"])?;
 
-    let mut dev = Dev::found(&programs.gramme, 3)?;
+    let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
     let state = tempfile::tempdir()?;
     std::fs::create_dir(state.path().join("gramme"))?;
     std::fs::copy(dev.state.path().join("gramme/last-cluster"), state.path().join("gramme/last-cluster"))?;
@@ -69,7 +70,7 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     siblings(&shell)?;
     usage(&shell)?;
     endpoints(&shell, &dev)?;
-    a_frozen_node_is_asked_once(&shell, &dev)?;
+    frozen_node_is_tried_once(&shell, &dev)?;
     unreachable(&shell, &mut dev)
 }
 
@@ -86,8 +87,8 @@ fn values(shell: &Shell<'_>) -> anyhow::Result<()> {
     ensure!(raw.stdout == b"\x00\xff\n", "bytes as they are");
     shell.run_input(0, &["put", "fruit/plum", "-"], b"from standard input")?;
     ensure!(shell.run(0, &["get", "fruit/plum"])?.0 == "from standard input", "standard input");
-    let (_, told) = shell.run(0, &["put", "fruit/plum", "x", "--verbose", "--w", "all"])?;
-    ensure!(told.contains("receipt: acks=3; primaries=3") && told.contains("context: "), "{told}");
+    let (_, stderr) = shell.run(0, &["put", "fruit/plum", "x", "--verbose", "--w", "all"])?;
+    ensure!(stderr.contains("receipt: acks=3; primaries=3") && stderr.contains("context: "), "{stderr}");
     shell.run(0, &["delete", "fruit/plum"])?;
     let (out, err) = shell.run(1, &["get", "fruit/plum"])?;
     ensure!(out.is_empty() && err.contains("deleted"), "{out}{err}");
@@ -117,12 +118,12 @@ fn keys(shell: &Shell<'_>) -> anyhow::Result<()> {
 }
 
 /// `put` reads first, from the frozen node and then from the next. The write must not go to the frozen one again.
-fn a_frozen_node_is_asked_once(shell: &Shell<'_>, dev: &Dev) -> anyhow::Result<()> {
+fn frozen_node_is_tried_once(shell: &Shell<'_>, dev: &DevCluster) -> anyhow::Result<()> {
     send(dev.node_pid(0), Signal::STOP)?;
     let put = shell.run(0, &["put", "frozen/k", "x", "--timeout", "2s"]);
     send(dev.node_pid(0), Signal::CONT)?;
     put?;
-    dev.wait_until_whole()
+    dev.wait_until_ready()
 }
 
 fn siblings(shell: &Shell<'_>) -> anyhow::Result<()> {
@@ -188,13 +189,14 @@ fn usage(shell: &Shell<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn endpoints(shell: &Shell<'_>, dev: &Dev) -> anyhow::Result<()> {
+fn endpoints(shell: &Shell<'_>, dev: &DevCluster) -> anyhow::Result<()> {
     let address = dev.node(1)["http"].as_str().context("an address")?;
     let id = dev.node(1)["id"].as_str().context("an id")?;
     shell.run(0, &["status", "--wait"])?;
     let (by_flag, _) = shell.run(0, &["status", "--node", address])?;
-    let is_asked = |line: &str| line.contains("n2 ") && line.contains("(this node)") && line.contains(id);
-    ensure!(by_flag.starts_with("all is well") && by_flag.lines().any(is_asked), "{by_flag}");
+    let is_queried_node =
+        |line: &str| line.contains("n2 ") && line.contains("(this node)") && line.contains(id);
+    ensure!(by_flag.starts_with("all is well") && by_flag.lines().any(is_queried_node), "{by_flag}");
     shell.run(0, &["status", "--ready"])?;
     let by_environment = shell.run_with(&["status", "--json"], b"", &[("GRAMME_ENDPOINT", address)])?;
     let status: serde_json::Value = serde_json::from_slice(&by_environment.stdout)?;
@@ -202,7 +204,7 @@ fn endpoints(shell: &Shell<'_>, dev: &Dev) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn unreachable(shell: &Shell<'_>, dev: &mut Dev) -> anyhow::Result<()> {
+fn unreachable(shell: &Shell<'_>, dev: &mut DevCluster) -> anyhow::Result<()> {
     // The first node is gone, so the command line tries the next.
     dev.kill(0)?;
     shell.run(0, &["put", "late/k", "x"])?;

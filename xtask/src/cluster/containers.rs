@@ -12,7 +12,7 @@ use super::dev::wait_for;
 use super::ports::free_port;
 use super::programs::Programs;
 use crate::package::image;
-use crate::run::{Started, output, succeeds, text};
+use crate::run::{ChildGuard, output, succeeds, text};
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     if !succeeds("unshare", &["--map-root-user", "--root=/", "true"]) {
@@ -110,17 +110,17 @@ impl Container {
         Ok(command)
     }
 
-    fn start(&self) -> anyhow::Result<Started> {
+    fn start(&self) -> anyhow::Result<ChildGuard> {
         let log = fs::File::create(self.root.clone() + "/log")?;
-        Ok(Started(
+        Ok(ChildGuard(
             self.command(&[self.config["Cmd"][0].as_str().context("a command")?])?.stderr(log).spawn()?,
         ))
     }
 
     fn run(&self, arguments: &[&str]) -> anyhow::Result<String> {
         let output = self.command(arguments)?.output()?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "{}: {said}", arguments.join(" "));
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "{}: {stderr}", arguments.join(" "));
         Ok(String::from_utf8(output.stdout)?)
     }
 }

@@ -11,17 +11,17 @@ use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::http::Http;
+use super::http::HttpClient;
 use super::ports;
 
 /// How long to wait for a condition before the test fails.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Lines of a node's log in error messages.
-const LOG_END: usize = 12;
-const POLL: Duration = Duration::from_millis(20);
+const LOG_TAIL_LINES: usize = 12;
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A running cluster. All its processes are stopped on drop.
-pub(crate) struct Dev {
+pub(crate) struct DevCluster {
     child: Child,
     directory: PathBuf,
     _temporary: Option<TempDir>,
@@ -32,13 +32,13 @@ pub(crate) struct Dev {
     pub(crate) state: TempDir,
 }
 
-impl Dev {
+impl DevCluster {
     /// Founds a cluster in a temporary directory.
-    pub(crate) fn found(gramme: &Path, nodes: usize) -> anyhow::Result<Self> {
-        Self::found_with(gramme, &["--nodes", &nodes.to_string()])
+    pub(crate) fn bootstrap(gramme: &Path, nodes: usize) -> anyhow::Result<Self> {
+        Self::bootstrap_with(gramme, &["--nodes", &nodes.to_string()])
     }
 
-    pub(crate) fn found_with(gramme: &Path, args: &[&str]) -> anyhow::Result<Self> {
+    pub(crate) fn bootstrap_with(gramme: &Path, args: &[&str]) -> anyhow::Result<Self> {
         let temporary = tempfile::tempdir()?;
         let directory = temporary.path().join("cluster");
         let mut dev = Self::start(gramme, &directory, args)?;
@@ -80,16 +80,16 @@ impl Dev {
             state,
         };
         // `ready` is printed before `cluster.json` is written, which happens atomically.
-        let began = Instant::now();
+        let started_at = Instant::now();
         while dev.cluster.is_null() {
-            ensure!(began.elapsed() < PATIENCE, "cluster.json was not written");
+            ensure!(started_at.elapsed() < WAIT_TIMEOUT, "cluster.json was not written");
             let described = std::fs::read(dev.cluster_json()).ok();
             let described = described.and_then(|text| serde_json::from_slice::<Value>(&text).ok());
             // The file of an earlier start names processes that are gone.
             let current =
                 described.filter(|cluster| cluster["nodes"][0]["pid"].as_u64().is_some_and(is_alive));
             dev.cluster = current.unwrap_or_default();
-            std::thread::sleep(POLL);
+            std::thread::sleep(POLL_INTERVAL);
         }
         dev.restarted = (0..dev.nodes()).map(|_| None).collect();
         Ok(dev)
@@ -142,8 +142,8 @@ impl Dev {
         PathBuf::from(self.node(at)["dir"].as_str().unwrap_or_default())
     }
 
-    pub(crate) fn http(&self, at: usize) -> Http {
-        Http::new(self.node(at)["http"].as_str().unwrap_or_default())
+    pub(crate) fn http(&self, at: usize) -> HttpClient {
+        HttpClient::new(self.node(at)["http"].as_str().unwrap_or_default())
     }
 
     pub(crate) fn redis(&self, at: usize) -> &str {
@@ -162,7 +162,7 @@ impl Dev {
         if let Some(mut child) = self.restarted[at].take() {
             child.wait()?;
         }
-        wait_for("the node is gone", || is_gone(pid))
+        wait_for("the node is gone", || has_exited(pid))
     }
 
     /// Restarts a killed node with the command in `cluster.json`.
@@ -184,7 +184,7 @@ impl Dev {
         let child = Command::new(program)
             .args(args)
             .args(more)
-            .env("GRAMME_LANES", next_lanes())
+            .env("GRAMME_LANES", next_shard_count())
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log)
@@ -194,25 +194,25 @@ impl Dev {
     }
 
     /// Waits until every node sees all others, and all copies count.
-    pub(crate) fn wait_until_whole(&self) -> anyhow::Result<()> {
+    pub(crate) fn wait_until_ready(&self) -> anyhow::Result<()> {
         let logs = (0..self.nodes()).map(|at| self.node_dir(at).join("node.log"));
-        (0..self.nodes()).try_for_each(|at| wait_until_whole(&self.http(at))).with_context(|| ends(logs))
+        (0..self.nodes()).try_for_each(|at| wait_until_ready(&self.http(at))).with_context(|| log_tails(logs))
     }
 
     /// Ends `gramme dev` with a signal, and waits for it.
-    pub(crate) fn end(&mut self, signal: Signal) -> anyhow::Result<std::process::ExitStatus> {
+    pub(crate) fn shutdown(&mut self, signal: Signal) -> anyhow::Result<std::process::ExitStatus> {
         send(self.child.id(), signal)?;
         Ok(self.child.wait()?)
     }
 }
 
 /// Another number of lanes at each start of a node: that may change at any time.
-pub(super) fn next_lanes() -> String {
+pub(super) fn next_shard_count() -> String {
     static STARTS: AtomicU32 = AtomicU32::new(0);
     (1 << (STARTS.fetch_add(1, Ordering::Relaxed) % 3)).to_string()
 }
 
-impl Drop for Dev {
+impl Drop for DevCluster {
     fn drop(&mut self) {
         for child in self.restarted.iter_mut().flatten() {
             let _ = child.kill();
@@ -232,7 +232,7 @@ pub(crate) fn send(pid: u32, signal: Signal) -> anyhow::Result<()> {
 }
 
 /// The memory that a process has, in bytes.
-pub(crate) fn memory_of(pid: u32) -> anyhow::Result<u64> {
+pub(crate) fn rss_bytes(pid: u32) -> anyhow::Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let used = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     let kilobytes: u64 = used.and_then(|used| used.split_whitespace().next()).context("no VmRSS")?.parse()?;
@@ -246,39 +246,39 @@ fn is_alive(pid: u64) -> bool {
 
 /// Whether a process has ended, even if its parent has not collected it yet. Some of its threads may still be ending. The
 /// same happens when a supervisor restarts a node, so the next start waits for them.
-pub(crate) fn is_gone(pid: u32) -> bool {
+pub(crate) fn has_exited(pid: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit_once(')').is_none_or(|(_, rest)| rest.trim_start().starts_with('Z'))
 }
 
 /// Waits until a node is ready, and sees that all others are alive and count. On failure, the error has its last status.
-pub(crate) fn wait_until_whole(http: &Http) -> anyhow::Result<()> {
+pub(crate) fn wait_until_ready(http: &HttpClient) -> anyhow::Result<()> {
     let mut seen = Value::Null;
     wait_for("every node sees every other", || {
-        seen = http.get("/admin/status").and_then(|answer| answer.json()).unwrap_or_default();
-        let is_there = |node: &Value| node["state"] == "alive" && node["counts"] == true;
-        seen["ready"] == true && seen["nodes"].as_array().is_some_and(|nodes| nodes.iter().all(is_there))
+        seen = http.get("/admin/status").and_then(|response| response.json()).unwrap_or_default();
+        let is_eligible = |node: &Value| node["state"] == "alive" && node["counts"] == true;
+        seen["ready"] == true && seen["nodes"].as_array().is_some_and(|nodes| nodes.iter().all(is_eligible))
     })
     .with_context(|| format!("the node's status: {seen}"))
 }
 
 /// The last lines of logs, for error messages.
-pub(crate) fn ends(logs: impl Iterator<Item = PathBuf>) -> String {
+pub(crate) fn log_tails(logs: impl Iterator<Item = PathBuf>) -> String {
     let end = |path: PathBuf| {
         let log = std::fs::read_to_string(&path).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();
-        let end = &lines[lines.len().saturating_sub(LOG_END)..];
+        let end = &lines[lines.len().saturating_sub(LOG_TAIL_LINES)..];
         format!("the end of {}:\n{}\n", path.display(), end.join("\n"))
     };
     logs.map(end).collect()
 }
 
-/// Waits until a condition holds, and fails after [`PATIENCE`].
-pub(crate) fn wait_for(what: &str, mut condition: impl FnMut() -> bool) -> anyhow::Result<()> {
-    let began = Instant::now();
+/// Waits until a condition holds, and fails after [`WAIT_TIMEOUT`].
+pub(crate) fn wait_for(description: &str, mut condition: impl FnMut() -> bool) -> anyhow::Result<()> {
+    let started_at = Instant::now();
     while !condition() {
-        ensure!(began.elapsed() < PATIENCE, "timed out waiting: {what}");
-        std::thread::sleep(POLL);
+        ensure!(started_at.elapsed() < WAIT_TIMEOUT, "timed out waiting: {description}");
+        std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }

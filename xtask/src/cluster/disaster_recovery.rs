@@ -7,8 +7,8 @@ use std::process::Command;
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
-use super::dev::{Dev, is_gone, wait_for};
-use super::http::{Http, JSON};
+use super::dev::{DevCluster, has_exited, wait_for};
+use super::http::{HttpClient, JSON};
 use super::ports::free_port;
 use super::programs::Programs;
 
@@ -19,97 +19,100 @@ fn path(key: usize) -> String {
 }
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    a_lone_node(programs).context("the only node with a new disk")?;
-    let mut dev = Dev::found(&programs.gramme, 5)?;
-    dev.wait_until_whole()?;
+    single_node_with_lost_disk(programs).context("the only node with a new disk")?;
+    let mut dev = DevCluster::bootstrap(&programs.gramme, 5)?;
+    dev.wait_until_ready()?;
     for key in 0..KEYS {
-        dev.http(0).put(&path(key), &[], b"v")?.is(204)?;
+        dev.http(0).put(&path(key), &[], b"v")?.assert_status(204)?;
     }
-    without_two(&mut dev).context("two dead machines of five")?;
-    a_removed_node_stays_out(programs, &mut dev).context("a removed node without its data")?;
-    a_founder_alone(&mut dev).context("a founder with a new disk, and nobody else")?;
+    force_remove_two_nodes(&mut dev).context("two dead machines of five")?;
+    removed_node_cannot_restart(programs, &mut dev).context("a removed node without its data")?;
+    initial_member_with_lost_disk_serves_nothing(&mut dev)
+        .context("a founder with a new disk, and nobody else")?;
     two_new_disks(&mut dev).context("two new disks of three")?;
-    only_new_disks(programs, &mut dev).context("new disks everywhere, one after the other")?;
-    in_a_minority(&mut dev).context("a commit in a minority")?;
-    all_new_disks(programs, &mut dev).context("new disks everywhere at once")?;
+    rolling_disk_replacement(programs, &mut dev).context("new disks everywhere, one after the other")?;
+    commit_in_minority_fails(&mut dev).context("a commit in a minority")?;
+    restore_after_losing_all_disks(programs, &mut dev).context("new disks everywhere at once")?;
     new_addresses(&mut dev).context("new addresses everywhere")
 }
 
-fn stage(node: &Http, change: &Value) -> anyhow::Result<super::http::Answer> {
+fn stage(node: &HttpClient, change: &Value) -> anyhow::Result<super::http::HttpResponse> {
     node.send("POST", "/admin/plan", JSON, json!({ "changes": [change] }).to_string().as_bytes())
 }
 
-fn commit(node: &Http) -> anyhow::Result<super::http::Answer> {
+fn commit(node: &HttpClient) -> anyhow::Result<super::http::HttpResponse> {
     node.send("POST", "/admin/plan/commit", JSON, b"")
 }
 
-fn ring(node: &Http) -> anyhow::Result<Value> {
+fn ring(node: &HttpClient) -> anyhow::Result<Value> {
     node.get("/admin/ring")?.json()
 }
 
-fn wait_until_settled(node: &Http, members: usize) -> anyhow::Result<()> {
+fn wait_until_stable(node: &HttpClient, members: usize) -> anyhow::Result<()> {
     wait_for("the ring is settled", || {
         let Ok(ring) = ring(node) else { return false };
-        let at = node.get("/admin/transfers").and_then(|answer| answer.json()).unwrap_or_default();
-        let hands_over = at["nodes"].as_array().into_iter().flatten().any(|node| node["hands_over"] == true);
+        let at = node.get("/admin/transfers").and_then(|response| response.json()).unwrap_or_default();
+        let is_draining = at["nodes"].as_array().into_iter().flatten().any(|node| node["hands_over"] == true);
         ring["moving"] == 0
             && at["lacks_owners"] == false
             && ring["members"].as_array().map_or(0, Vec::len) == members
-            && !hands_over
+            && !is_draining
     })
 }
 
-fn read_all(node: &Http) -> anyhow::Result<()> {
+fn read_all(node: &HttpClient) -> anyhow::Result<()> {
     (0..KEYS).try_for_each(|key| {
         let found = node.get(&path(key))?;
         ensure!([200, 300].contains(&found.status), "key {key}: {found:?}");
         let context = found.context()?.to_owned();
-        node.put(&path(key), &[("x-gramme-context", &context)], b"again")?.is(204).map(drop)
+        node.put(&path(key), &[("x-gramme-context", &context)], b"again")?.assert_status(204).map(drop)
     })
 }
 
 /// Nobody can tell it whether there were users, so it serves nobody but its operator, who accepts that they are lost.
-fn a_lone_node(programs: &Programs) -> anyhow::Result<()> {
-    let mut dev = Dev::found(&programs.gramme, 1)?;
+fn single_node_with_lost_disk(programs: &Programs) -> anyhow::Result<()> {
+    let mut dev = DevCluster::bootstrap(&programs.gramme, 1)?;
     dev.kill(0)?;
     std::fs::remove_dir_all(dev.node_dir(0).join("data"))?;
     dev.restart_with(0, &["--lost-disk"])?;
     let node = dev.http(0);
-    wait_for("it answers", || node.get("/livez").is_ok_and(|answer| answer.status == 200))?;
-    node.get(&path(1))?.fails(503, "not-ready")?;
+    wait_for("it answers", || node.get("/livez").is_ok_and(|response| response.status == 200))?;
+    node.get(&path(1))?.assert_error(503, "not-ready")?;
     let config = dev.node_dir(0).join("gramme.toml");
     let accepted = Command::new(&programs.gramme).args(["accept-loss", "--config"]).arg(config).status()?;
     ensure!(accepted.success(), "its operator was refused");
-    wait_for("it serves again", || node.put(&path(1), &[], b"v").is_ok_and(|answer| answer.status == 204))
+    wait_for("it serves again", || node.put(&path(1), &[], b"v").is_ok_and(|response| response.status == 204))
 }
 
 /// Both own some partitions together, so that one owner is left. They cannot be removed like living nodes.
-fn without_two(dev: &mut Dev) -> anyhow::Result<()> {
+fn force_remove_two_nodes(dev: &mut DevCluster) -> anyhow::Result<()> {
     let node = dev.http(0);
     let dead: Vec<Value> = (3..5).map(|at| dev.node(at)["id"].clone()).collect();
-    stage(&node, &json!({ "forget": { "node": dead[0] } }))?.fails(409, "answers")?;
+    stage(&node, &json!({ "forget": { "node": dead[0] } }))?.assert_error(409, "answers")?;
     (3..5).try_for_each(|at| dev.kill(at))?;
     for id in &dead {
-        let forget = json!({ "forget": { "node": id } });
-        wait_for("it is missed", || stage(&node, &forget).is_ok_and(|answer| answer.status == 200))?;
+        let force_remove = json!({ "forget": { "node": id } });
+        wait_for("it is missed", || {
+            stage(&node, &force_remove).is_ok_and(|response| response.status == 200)
+        })?;
     }
-    node.send("DELETE", "/admin/plan", JSON, b"")?.is(200)?;
-    stage(&node, &json!({ "remove": { "node": dead[0] } }))?.is(200)?;
-    commit(&node)?.fails(409, "silent")?;
-    node.send("DELETE", "/admin/plan", JSON, b"")?.is(200)?;
+    node.send("DELETE", "/admin/plan", JSON, b"")?.assert_status(200)?;
+    stage(&node, &json!({ "remove": { "node": dead[0] } }))?.assert_status(200)?;
+    commit(&node)?.assert_error(409, "silent")?;
+    node.send("DELETE", "/admin/plan", JSON, b"")?.assert_status(200)?;
     for id in &dead {
-        stage(&node, &json!({ "forget": { "node": id } }))?.is(200)?;
+        stage(&node, &json!({ "forget": { "node": id } }))?.assert_status(200)?;
     }
-    commit(&node)?.is(200)?;
-    wait_until_settled(&node, 3)?;
+    commit(&node)?.assert_status(200)?;
+    wait_until_stable(&node, 3)?;
     read_all(&node)
 }
 
 /// Its data directory may be deleted, and then it must not pass for a member that lost its disk. It joins anew.
-fn a_removed_node_stays_out(programs: &Programs, dev: &mut Dev) -> anyhow::Result<()> {
+fn removed_node_cannot_restart(programs: &Programs, dev: &mut DevCluster) -> anyhow::Result<()> {
     dev.restart(3)?;
     let pid = dev.node_pid(3);
-    wait_for("it learns that it was removed, and ends", || is_gone(pid))?;
+    wait_for("it learns that it was removed, and ends", || has_exited(pid))?;
     let config = dev.node_dir(3).join("gramme.toml");
     // What only it has can still be saved.
     dev.restart_with(3, &["--apart"])?;
@@ -120,23 +123,26 @@ fn a_removed_node_stays_out(programs: &Programs, dev: &mut Dev) -> anyhow::Resul
         // The others do not answer it.
         backup.output().is_ok_and(|output| output.status.code() == Some(5))
     })?;
-    let remarks = &dev.http(3).get("/admin/status")?.json()?["remarks"];
-    ensure!(remarks[1].is_null() && remarks.to_string().contains("backup saved --partial"), "{remarks}");
+    let health_checks = &dev.http(3).get("/admin/status")?.json()?["remarks"];
+    ensure!(
+        health_checks[1].is_null() && health_checks.to_string().contains("backup saved --partial"),
+        "{health_checks}"
+    );
     dev.kill(3)?;
     std::fs::remove_dir_all(dev.node_dir(3).join("data"))?;
     let gramme = |args: &[&str], config: &Path| {
         let output = Command::new(&programs.gramme).args(args).arg("--config").arg(config).output()?;
-        let said =
+        let printed =
             String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
-        anyhow::Ok((output.status.success(), said))
+        anyhow::Ok((output.status.success(), printed))
     };
-    let (is_started, said) = gramme(&["node", "--lost-disk"], &config)?;
-    ensure!(!is_started && said.contains("gramme join"), "{said}");
-    let (_, said) = gramme(&["node", "--apart"], &dev.node_dir(0).join("gramme.toml"))?;
-    ensure!(said.contains("start this one without it"), "{said}");
+    let (is_started, printed) = gramme(&["node", "--lost-disk"], &config)?;
+    ensure!(!is_started && printed.contains("gramme join"), "{printed}");
+    let (_, printed) = gramme(&["node", "--apart"], &dev.node_dir(0).join("gramme.toml"))?;
+    ensure!(printed.contains("start this one without it"), "{printed}");
     let (_, token) = gramme(&["token", "create"], &dev.node_dir(0).join("gramme.toml"))?;
-    let (has_joined, said) = gramme(&["join", token.trim()], &config)?;
-    ensure!(has_joined && said.contains("removed-1"), "{said}");
+    let (has_joined, printed) = gramme(&["join", token.trim()], &config)?;
+    ensure!(has_joined && printed.contains("removed-1"), "{printed}");
     dev.restart(3)?;
     wait_for("it has joined", || {
         ring(&dev.http(0)).is_ok_and(|ring| ring["joined"].as_array().is_some_and(|joined| joined.len() == 1))
@@ -145,38 +151,38 @@ fn a_removed_node_stays_out(programs: &Programs, dev: &mut Dev) -> anyhow::Resul
 }
 
 /// It was a cluster of its own once.
-fn a_founder_alone(dev: &mut Dev) -> anyhow::Result<()> {
+fn initial_member_with_lost_disk_serves_nothing(dev: &mut DevCluster) -> anyhow::Result<()> {
     (0..3).try_for_each(|at| dev.kill(at))?;
     std::fs::remove_dir_all(dev.node_dir(0).join("data"))?;
     dev.restart_with(0, &["--lost-disk"])?;
     let node = dev.http(0);
-    wait_for("it answers", || node.get("/livez").is_ok_and(|answer| answer.status == 200))?;
+    wait_for("it answers", || node.get("/livez").is_ok_and(|response| response.status == 200))?;
     for _ in 0..10 {
         let status = node.get(&path(1))?.status;
         ensure!(status == 503, "a node without a memory answered with {status}");
         ensure!(node.put(&path(1), &[], b"lost")?.status >= 500, "it took a write");
     }
     (1..3).try_for_each(|at| dev.restart(at))?;
-    (0..3).try_for_each(|at| super::dev::wait_until_whole(&dev.http(at)))?;
+    (0..3).try_for_each(|at| super::dev::wait_until_ready(&dev.http(at)))?;
     read_all(&node)
 }
 
 /// The first one has just got a new disk. After the second, the ring can still be changed.
-fn two_new_disks(dev: &mut Dev) -> anyhow::Result<()> {
+fn two_new_disks(dev: &mut DevCluster) -> anyhow::Result<()> {
     dev.kill(1)?;
     std::fs::remove_dir_all(dev.node_dir(1).join("data"))?;
     dev.restart_with(1, &["--lost-disk"])?;
-    (0..3).try_for_each(|at| super::dev::wait_until_whole(&dev.http(at)))?;
+    (0..3).try_for_each(|at| super::dev::wait_until_ready(&dev.http(at)))?;
     let (node, id) = (dev.http(2), dev.node(1)["id"].clone());
     let change = json!({ "weight": { "node": id, "weight": 50 } });
     wait_for("a plan is committed", || {
-        stage(&node, &change).is_ok() && commit(&node).is_ok_and(|answer| answer.status == 200)
+        stage(&node, &change).is_ok() && commit(&node).is_ok_and(|response| response.status == 200)
     })?;
-    wait_until_settled(&node, 3)
+    wait_until_stable(&node, 3)
 }
 
 /// "All is well" means that the next node may be taken away.
-fn only_new_disks(programs: &Programs, dev: &mut Dev) -> anyhow::Result<()> {
+fn rolling_disk_replacement(programs: &Programs, dev: &mut DevCluster) -> anyhow::Result<()> {
     for at in 0..3 {
         // Whichever is asked.
         let address = dev.node((at + 1) % 3)["http"].as_str().unwrap_or_default().to_owned();
@@ -191,19 +197,19 @@ fn only_new_disks(programs: &Programs, dev: &mut Dev) -> anyhow::Result<()> {
 }
 
 /// What the operator was told is true afterwards.
-fn in_a_minority(dev: &mut Dev) -> anyhow::Result<()> {
+fn commit_in_minority_fails(dev: &mut DevCluster) -> anyhow::Result<()> {
     let (node, id) = (dev.http(0), dev.node(1)["id"].clone());
     let before = ring(&node)?;
-    stage(&node, &json!({ "weight": { "node": id, "weight": 70 } }))?.is(200)?;
+    stage(&node, &json!({ "weight": { "node": id, "weight": 70 } }))?.assert_status(200)?;
     (1..3).try_for_each(|at| dev.kill(at))?;
-    commit(&node)?.fails(503, "too-few")?;
-    node.send("DELETE", "/admin/plan", JSON, b"")?.is(200)?;
+    commit(&node)?.assert_error(503, "too-few")?;
+    node.send("DELETE", "/admin/plan", JSON, b"")?.assert_status(200)?;
     (1..3).try_for_each(|at| dev.restart(at))?;
-    (0..3).try_for_each(|at| super::dev::wait_until_whole(&dev.http(at)))?;
+    (0..3).try_for_each(|at| super::dev::wait_until_ready(&dev.http(at)))?;
     // Another change takes the place that the aborted one would have had.
     wait_for("another plan is committed", || {
         let change = json!({ "weight": { "node": id, "weight": 100 } });
-        stage(&node, &change).is_ok() && commit(&node).is_ok_and(|answer| answer.status == 200)
+        stage(&node, &change).is_ok() && commit(&node).is_ok_and(|response| response.status == 200)
     })?;
     let after = ring(&node)?;
     ensure!(after["version"].as_u64() > before["version"].as_u64(), "{after}");
@@ -212,22 +218,22 @@ fn in_a_minority(dev: &mut Dev) -> anyhow::Result<()> {
         !after["members"].as_array().into_iter().flatten().any(is_seventy),
         "it was carried out: {after}"
     );
-    wait_until_settled(&node, 3)
+    wait_until_stable(&node, 3)
 }
 
-fn new_addresses(dev: &mut Dev) -> anyhow::Result<()> {
+fn new_addresses(dev: &mut DevCluster) -> anyhow::Result<()> {
     (0..3).try_for_each(|at| dev.kill(at))?;
     let addresses: Vec<String> =
         (0..3).map(|_| Ok(format!("127.0.0.1:{}", free_port()?))).collect::<anyhow::Result<_>>()?;
     for at in 0..3 {
         dev.restart_with(at, &["--set", &format!("quic={}", addresses[at]), "--peer", &addresses[0]])?;
     }
-    (0..3).try_for_each(|at| super::dev::wait_until_whole(&dev.http(at)))?;
+    (0..3).try_for_each(|at| super::dev::wait_until_ready(&dev.http(at)))?;
     read_all(&dev.http(1))
 }
 
 /// Nobody can tell the others anything. The documented steps lead to an empty cluster, which takes a backup.
-fn all_new_disks(programs: &Programs, dev: &mut Dev) -> anyhow::Result<()> {
+fn restore_after_losing_all_disks(programs: &Programs, dev: &mut DevCluster) -> anyhow::Result<()> {
     let saved = tempfile::tempdir()?;
     let address = |at: usize| dev.node(at)["http"].as_str().unwrap_or_default().to_owned();
     let node = address(0);

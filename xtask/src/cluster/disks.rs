@@ -10,7 +10,7 @@ use anyhow::{Context, ensure};
 use tempfile::TempDir;
 
 use super::dev::wait_for;
-use super::processes::Processes;
+use super::processes::ProxiedCluster;
 use super::programs::{Programs, text};
 use crate::run::root;
 
@@ -22,7 +22,8 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     for engine in ["fjall", "sled", "memory"] {
         for fault in ["sync", "write", "full"] {
             println!("  {engine}, {fault}");
-            a_failing_disk(programs, &shim, engine, fault).with_context(|| format!("{engine}, {fault}"))?;
+            node_survives_disk_fault(programs, &shim, engine, fault)
+                .with_context(|| format!("{engine}, {fault}"))?;
         }
     }
     Ok(())
@@ -50,50 +51,55 @@ impl Shim {
         Ok(std::fs::write(&self.switch, fault)?)
     }
 
-    fn mend(&self) {
+    fn repair_disk(&self) {
         // The file may be gone already.
         let _ = std::fs::remove_file(&self.switch);
     }
 }
 
-fn a_failing_disk(programs: &Programs, shim: &Shim, engine: &str, fault: &str) -> anyhow::Result<()> {
-    shim.mend();
-    let mut cluster = Processes::start_with(&programs.gramme, 3, engine)?;
+fn node_survives_disk_fault(
+    programs: &Programs,
+    shim: &Shim,
+    engine: &str,
+    fault: &str,
+) -> anyhow::Result<()> {
+    shim.repair_disk();
+    let mut cluster = ProxiedCluster::start_with(&programs.gramme, 3, engine)?;
     let (library, switch) = (text(&shim.library), text(&shim.switch));
     let environment = [("LD_PRELOAD", library.as_str()), ("GRAMME_SHIM", switch.as_str())];
     cluster.kill(1)?;
-    [0, 2].into_iter().try_for_each(|at| cluster.wait_until_missed(at))?;
+    [0, 2].into_iter().try_for_each(|at| cluster.wait_until_peer_down(at))?;
     cluster.restart(1, &environment)?;
-    cluster.wait_until_whole()?;
+    cluster.wait_until_ready()?;
     write(&cluster, 0, "before", "w=3")?;
     shim.break_disk(fault)?;
     // Writes that reach the node make it fail. The other two are a quorum.
     for number in 0..KEYS {
         let path = format!("/buckets/disks/keys/during-{number}");
-        cluster.http(number % 2 * 2).put(&path, &[], b"during")?.is(204)?;
+        cluster.http(number % 2 * 2).put(&path, &[], b"during")?.assert_status(204)?;
     }
     if fault == "full" {
         // The node waits for room, unless its engine cannot.
         cluster.kill(1)?;
     } else {
         let code = cluster
-            .wait_for_end(1)
+            .wait_for_exit(1)
             .with_context(|| std::fs::read_to_string(cluster.log(1)).unwrap_or_default())?;
         ensure!(code.is_some_and(|code| code != 0), "the node ended with {code:?}");
     }
     let log = std::fs::read_to_string(cluster.log(1))?;
     // The log is on the full disk as well.
-    let is_said = log.contains("a commit failed") || log.contains("checkpoint failed") || fault == "full";
-    ensure!(is_said, "the log does not report it: {log}");
+    let is_logged = log.contains("a commit failed") || log.contains("checkpoint failed") || fault == "full";
+    ensure!(is_logged, "the log does not report it: {log}");
     ensure!(!log.contains("panicked"), "it panicked: {log}");
     // On a broken disk the node does not start, or takes no writes. Either way it says why.
     cluster.restart(1, &environment)?;
-    refuses_or_waits(&mut cluster, fault)?;
-    shim.mend();
+    check_start_on_failing_disk(&mut cluster, fault)?;
+    shim.repair_disk();
     cluster.kill(1)?;
-    [0, 2].into_iter().try_for_each(|at| cluster.wait_until_missed(at))?;
+    [0, 2].into_iter().try_for_each(|at| cluster.wait_until_peer_down(at))?;
     cluster.restart(1, &environment)?;
-    cluster.wait_until_whole()?;
+    cluster.wait_until_ready()?;
     for (phase, through) in [("before", 1), ("during", 1), ("before", 0), ("during", 2)] {
         read(&cluster, through, phase)?;
     }
@@ -102,12 +108,12 @@ fn a_failing_disk(programs: &Programs, shim: &Shim, engine: &str, fault: &str) -
 }
 
 /// A node that starts on a broken disk ends with a message, or runs and acknowledges nothing.
-fn refuses_or_waits(cluster: &mut Processes, fault: &str) -> anyhow::Result<()> {
+fn check_start_on_failing_disk(cluster: &mut ProxiedCluster, fault: &str) -> anyhow::Result<()> {
     let http = cluster.http(1);
     let mut is_up = false;
     wait_for("the node is up, or has ended", || {
-        is_up = http.get("/ping").is_ok_and(|answer| answer.status == 200);
-        is_up || cluster.has_ended(1)
+        is_up = http.get("/ping").is_ok_and(|response| response.status == 200);
+        is_up || cluster.has_exited(1)
     })?;
     let log = std::fs::read_to_string(cluster.log(1))?;
     ensure!(!log.contains("panicked"), "it panicked: {log}");
@@ -119,18 +125,18 @@ fn last_line(log: &str) -> &str {
     log.lines().last().unwrap_or_default()
 }
 
-fn write(cluster: &Processes, at: usize, phase: &str, query: &str) -> anyhow::Result<()> {
+fn write(cluster: &ProxiedCluster, at: usize, phase: &str, query: &str) -> anyhow::Result<()> {
     for number in 0..KEYS {
         let path = format!("/buckets/disks/keys/{phase}-{number}?{query}");
-        cluster.http(at).put(&path, &[], phase.as_bytes())?.is(204)?;
+        cluster.http(at).put(&path, &[], phase.as_bytes())?.assert_status(204)?;
     }
     Ok(())
 }
 
-fn read(cluster: &Processes, at: usize, phase: &str) -> anyhow::Result<()> {
+fn read(cluster: &ProxiedCluster, at: usize, phase: &str) -> anyhow::Result<()> {
     for number in 0..KEYS {
         let path = format!("/buckets/disks/keys/{phase}-{number}?r=2");
-        cluster.http(at).get(&path)?.is(200)?.body_is(phase.as_bytes())?;
+        cluster.http(at).get(&path)?.assert_status(200)?.assert_body(phase.as_bytes())?;
     }
     Ok(())
 }

@@ -4,12 +4,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 
-use super::dev::Dev;
-use super::http::Http;
+use super::dev::DevCluster;
+use super::http::HttpClient;
 use super::programs::Programs;
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let mut dev = Dev::found(&programs.gramme, 3)?;
+    let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
     let a = dev.http(0);
     bad_requests(&a)?;
     contexts(&a)?;
@@ -21,7 +21,7 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     unavailable(&mut dev)
 }
 
-fn bad_requests(a: &Http) -> anyhow::Result<()> {
+fn bad_requests(a: &HttpClient) -> anyhow::Result<()> {
     let path = "/buckets/b/keys/k";
     let long = format!("/buckets/b/keys/{}", "k".repeat(1_025));
     let long_bucket = format!("/buckets/{}/keys/k", "b".repeat(1_025));
@@ -41,47 +41,47 @@ fn bad_requests(a: &Http) -> anyhow::Result<()> {
         ("/types/none/buckets/b/keys/k".to_owned(), "unknown-bucket-type"),
         ("/types/none/buckets/b/props".to_owned(), "unknown-bucket-type"),
     ] {
-        a.get(&path)?.fails(400, code)?;
+        a.get(&path)?.assert_error(400, code)?;
     }
     for query in ["w=4", "w=0", "pw=4", "dw=4"] {
-        a.put(&format!("{path}?{query}"), &[], b"x")?.fails(400, "bad-quorum")?;
+        a.put(&format!("{path}?{query}"), &[], b"x")?.assert_error(400, "bad-quorum")?;
     }
-    a.put(&format!("{path}?returnbody=maybe"), &[], b"x")?.fails(400, "bad-parameter")?;
-    a.send("PUT", path, &[], b"x")?.fails(400, "missing-content-type")?;
-    a.put(path, &[("if-match", "unquoted")], b"x")?.fails(400, "bad-header")?;
-    a.put(path, &[("if-none-match", "*, \"tag\"")], b"x")?.fails(400, "bad-header")?;
-    a.put(path, &[("x-riak-meta-large", &"x".repeat(17_000))], b"x")?.fails(400, "bad-header")?;
+    a.put(&format!("{path}?returnbody=maybe"), &[], b"x")?.assert_error(400, "bad-parameter")?;
+    a.send("PUT", path, &[], b"x")?.assert_error(400, "missing-content-type")?;
+    a.put(path, &[("if-match", "unquoted")], b"x")?.assert_error(400, "bad-header")?;
+    a.put(path, &[("if-none-match", "*, \"tag\"")], b"x")?.assert_error(400, "bad-header")?;
+    a.put(path, &[("x-riak-meta-large", &"x".repeat(17_000))], b"x")?.assert_error(400, "bad-header")?;
     for body in
         ["", "no json", r#"{"props":{"colour":1}}"#, r#"{"props":{"r":9}}"#, r#"{"props":{"n_val":2}}"#]
     {
-        a.send("PUT", "/buckets/b/props", &[], body.as_bytes())?.fails(400, "bad-property")?;
+        a.send("PUT", "/buckets/b/props", &[], body.as_bytes())?.assert_error(400, "bad-property")?;
     }
-    a.send("PATCH", path, &[], b"")?.fails(405, "method-not-allowed")?;
-    a.send("DELETE", "/ping", &[], b"")?.fails(405, "method-not-allowed")?;
-    a.get(path)?.fails(404, "not-found")?;
+    a.send("PATCH", path, &[], b"")?.assert_error(405, "method-not-allowed")?;
+    a.send("DELETE", "/ping", &[], b"")?.assert_error(405, "method-not-allowed")?;
+    a.get(path)?.assert_error(404, "not-found")?;
     Ok(())
 }
 
-fn contexts(a: &Http) -> anyhow::Result<()> {
+fn contexts(a: &HttpClient) -> anyhow::Result<()> {
     let path = "/buckets/contexts/keys/k";
-    let context = a.put(path, &[], b"x")?.is(204)?.context()?.to_owned();
+    let context = a.put(path, &[], b"x")?.assert_status(204)?.context()?.to_owned();
     let with = |path: &str, context: &str| a.put(path, &[("x-gramme-context", context)], b"y");
-    with(path, "not base64!")?.fails(400, "context-malformed")?;
-    with(path, "")?.fails(400, "context-malformed")?;
-    with(path, "AAAA")?.fails(400, "context-malformed")?;
-    with("/buckets/contexts/keys/other", &context)?.fails(400, "context-forged")?;
-    with("/types/lww/buckets/contexts/keys/k", &context)?.fails(400, "context-forged")?;
+    with(path, "not base64!")?.assert_error(400, "context-malformed")?;
+    with(path, "")?.assert_error(400, "context-malformed")?;
+    with(path, "AAAA")?.assert_error(400, "context-malformed")?;
+    with("/buckets/contexts/keys/other", &context)?.assert_error(400, "context-forged")?;
+    with("/types/lww/buckets/contexts/keys/k", &context)?.assert_error(400, "context-forged")?;
     // The second byte names another secret, which this cluster no longer knows.
     let mut bytes = base64_decode(&context)?;
     bytes[1] = 99;
-    with(path, &base64_encode(&bytes))?.fails(400, "context-expired")?;
+    with(path, &base64_encode(&bytes))?.assert_error(400, "context-expired")?;
     let mut forged = base64_decode(&context)?;
     if let Some(last) = forged.last_mut() {
         *last ^= 1;
     }
-    with(path, &base64_encode(&forged))?.fails(400, "context-forged")?;
-    a.send("DELETE", path, &[("x-gramme-context", "AAAA")], b"")?.fails(400, "context-malformed")?;
-    a.get(path)?.is(200)?.body_is(b"x")?;
+    with(path, &base64_encode(&forged))?.assert_error(400, "context-forged")?;
+    a.send("DELETE", path, &[("x-gramme-context", "AAAA")], b"")?.assert_error(400, "context-malformed")?;
+    a.get(path)?.assert_status(200)?.assert_body(b"x")?;
     Ok(())
 }
 
@@ -95,94 +95,96 @@ fn base64_encode(bytes: &[u8]) -> String {
     base64::engine::general_purpose::STANDARD.encode(bytes)
 }
 
-fn not_found(a: &Http) -> anyhow::Result<()> {
-    let missing = a.get("/buckets/b/keys/missing")?.fails(404, "not-found")?;
+fn not_found(a: &HttpClient) -> anyhow::Result<()> {
+    let missing = a.get("/buckets/b/keys/missing")?.assert_error(404, "not-found")?;
     ensure!(missing.header("x-riak-deleted").is_none(), "it was never there");
-    a.get("/nothing")?.fails(404, "no-such-resource")?;
+    a.get("/nothing")?.assert_error(404, "no-such-resource")?;
     Ok(())
 }
 
-fn too_many_siblings(a: &Http) -> anyhow::Result<()> {
-    a.send("PUT", "/buckets/few/props", &[], br#"{"props":{"max_siblings":3}}"#)?.is(204)?;
+fn too_many_siblings(a: &HttpClient) -> anyhow::Result<()> {
+    a.send("PUT", "/buckets/few/props", &[], br#"{"props":{"max_siblings":3}}"#)?.assert_status(204)?;
     let path = "/buckets/few/keys/k";
     for value in [b"1", b"2", b"3"] {
-        a.put(path, &[], value)?.is(204)?;
+        a.put(path, &[], value)?.assert_status(204)?;
     }
-    let refused = a.put(path, &[], b"4")?.fails(409, "too-many-siblings")?.json()?;
-    ensure!(refused["message"].as_str().is_some_and(|message| message.contains("merge")), "{refused}");
-    ensure!(refused["detail"]["limit"] == 3, "{refused}");
-    let context = a.get(path)?.is(300)?.context()?.to_owned();
-    a.put(path, &[("x-gramme-context", &context)], b"merged")?.is(204)?;
-    a.get(path)?.is(200)?.body_is(b"merged")?;
+    let rejected = a.put(path, &[], b"4")?.assert_error(409, "too-many-siblings")?.json()?;
+    ensure!(rejected["message"].as_str().is_some_and(|message| message.contains("merge")), "{rejected}");
+    ensure!(rejected["detail"]["limit"] == 3, "{rejected}");
+    let context = a.get(path)?.assert_status(300)?.context()?.to_owned();
+    a.put(path, &[("x-gramme-context", &context)], b"merged")?.assert_status(204)?;
+    a.get(path)?.assert_status(200)?.assert_body(b"merged")?;
     Ok(())
 }
 
-fn read_only(a: &Http) -> anyhow::Result<()> {
+fn read_only(a: &HttpClient) -> anyhow::Result<()> {
     let (path, props) = ("/buckets/fixed/keys/k", "/buckets/fixed/props");
-    a.put(path, &[], b"1")?.is(204)?;
-    a.send("PUT", props, &[], br#"{"props":{"read_only":true}}"#)?.is(204)?;
-    a.put(path, &[], b"2")?.fails(403, "read-only")?;
-    a.send("DELETE", path, &[], b"")?.fails(403, "read-only")?;
+    a.put(path, &[], b"1")?.assert_status(204)?;
+    a.send("PUT", props, &[], br#"{"props":{"read_only":true}}"#)?.assert_status(204)?;
+    a.put(path, &[], b"2")?.assert_error(403, "read-only")?;
+    a.send("DELETE", path, &[], b"")?.assert_error(403, "read-only")?;
     a.send("PUT", &format!("{path}?touch=true"), &[("x-gramme-expires", "60")], b"")?
-        .fails(403, "read-only")?;
-    a.get(path)?.is(200)?.body_is(b"1")?;
-    a.send("PUT", props, &[], br#"{"props":{"read_only":false}}"#)?.is(204)?;
-    a.send("DELETE", path, &[], b"")?.is(204)?;
+        .assert_error(403, "read-only")?;
+    a.get(path)?.assert_status(200)?.assert_body(b"1")?;
+    a.send("PUT", props, &[], br#"{"props":{"read_only":false}}"#)?.assert_status(204)?;
+    a.send("DELETE", path, &[], b"")?.assert_status(204)?;
     Ok(())
 }
 
-fn too_large(a: &Http) -> anyhow::Result<()> {
+fn too_large(a: &HttpClient) -> anyhow::Result<()> {
     let path = "/buckets/b/keys/large";
-    a.put(path, &[], &vec![7; 1 << 20])?.is(204)?;
-    a.get(path)?.is(200)?.body_is(&vec![7; 1 << 20])?;
+    a.put(path, &[], &vec![7; 1 << 20])?.assert_status(204)?;
+    a.get(path)?.assert_status(200)?.assert_body(&vec![7; 1 << 20])?;
     for size in [(1 << 20) + 1, 5 << 20] {
-        a.put(path, &[], &vec![7; size])?.fails(413, "value-too-large")?;
+        a.put(path, &[], &vec![7; size])?.assert_error(413, "value-too-large")?;
     }
-    a.get(path)?.is(200)?;
+    a.get(path)?.assert_status(200)?;
     Ok(())
 }
 
-fn as_text(a: &Http) -> anyhow::Result<()> {
-    let answer = a.send("GET", "/buckets/b/keys/missing", &[("accept", "text/plain")], b"")?.is(404)?;
-    ensure!(answer.body.starts_with(b"not-found: "), "{:?}", String::from_utf8_lossy(&answer.body));
+fn as_text(a: &HttpClient) -> anyhow::Result<()> {
+    let response =
+        a.send("GET", "/buckets/b/keys/missing", &[("accept", "text/plain")], b"")?.assert_status(404)?;
+    ensure!(response.body.starts_with(b"not-found: "), "{:?}", String::from_utf8_lossy(&response.body));
     Ok(())
 }
 
-fn unavailable(dev: &mut Dev) -> anyhow::Result<()> {
+fn unavailable(dev: &mut DevCluster) -> anyhow::Result<()> {
     let path = "/buckets/down/keys/k";
-    dev.http(0).put(path, &[], b"before")?.is(204)?;
+    dev.http(0).put(path, &[], b"before")?.assert_status(204)?;
     dev.kill(2)?;
     let a = dev.http(0);
     // Two of three nodes are enough for a quorum, but not for `all`.
-    a.put("/buckets/down/keys/other", &[], b"x")?.is(204)?;
-    a.get(path)?.is(200)?.body_is(b"before")?;
-    let refused = a.put("/buckets/down/keys/all?w=all", &[], b"x")?.fails(503, "unavailable")?.json()?;
-    let detail = &refused["detail"];
-    ensure!(detail["needed"] == 3 && detail["may_be_stored"] == true, "{refused}");
-    ensure!(detail["answered"].as_array().is_some_and(|answered| answered.len() <= 2), "{refused}");
-    ensure!(detail["failed"][0]["reason"].is_string(), "{refused}");
-    let refused = a.get(&format!("{path}?r=3"))?.fails(503, "unavailable")?.json()?;
-    ensure!(refused["detail"]["may_be_stored"] == false, "{refused}");
+    a.put("/buckets/down/keys/other", &[], b"x")?.assert_status(204)?;
+    a.get(path)?.assert_status(200)?.assert_body(b"before")?;
+    let rejected =
+        a.put("/buckets/down/keys/all?w=all", &[], b"x")?.assert_error(503, "unavailable")?.json()?;
+    let detail = &rejected["detail"];
+    ensure!(detail["needed"] == 3 && detail["may_be_stored"] == true, "{rejected}");
+    ensure!(detail["answered"].as_array().is_some_and(|answered| answered.len() <= 2), "{rejected}");
+    ensure!(detail["failed"][0]["reason"].is_string(), "{rejected}");
+    let rejected = a.get(&format!("{path}?r=3"))?.assert_error(503, "unavailable")?.json()?;
+    ensure!(rejected["detail"]["may_be_stored"] == false, "{rejected}");
     let props = a.send("PUT", "/buckets/b/props?timeout=300", &[], br#"{"props":{"r":1}}"#)?;
-    props.fails(503, "unacknowledged")?;
+    props.assert_error(503, "unacknowledged")?;
     status_in_time(&a)?;
     dev.kill(1)?;
-    a.get(path)?.fails(503, "unavailable")?;
-    a.get(&format!("{path}?r=1"))?.is(200)?;
-    a.put(path, &[], b"x")?.fails(503, "unavailable")?;
+    a.get(path)?.assert_error(503, "unavailable")?;
+    a.get(&format!("{path}?r=1"))?.assert_status(200)?;
+    a.put(path, &[], b"x")?.assert_error(503, "unavailable")?;
     super::dev::wait_for("the node is not ready without a quorum", || {
-        a.get("/readyz").and_then(|answer| answer.fails(503, "not-ready")).is_ok()
+        a.get("/readyz").and_then(|response| response.assert_error(503, "not-ready")).is_ok()
     })?;
-    a.get("/livez")?.is(200)?;
+    a.get("/livez")?.assert_status(200)?;
     status_in_time(&a)
 }
 
 /// In any state of the cluster, a node's status comes in under a second, and says which nodes are down since when.
-fn status_in_time(a: &Http) -> anyhow::Result<()> {
+fn status_in_time(a: &HttpClient) -> anyhow::Result<()> {
     super::dev::wait_for("the status shows a dead node", || {
-        let began = Instant::now();
-        let status = a.get("/admin/status").and_then(|answer| answer.is(200)?.json());
-        let in_time = began.elapsed() < Duration::from_secs(1);
+        let started_at = Instant::now();
+        let status = a.get("/admin/status").and_then(|response| response.assert_status(200)?.json());
+        let in_time = started_at.elapsed() < Duration::from_secs(1);
         in_time
             && status.is_ok_and(|status| {
                 status["nodes"].as_array().is_some_and(|nodes| {

@@ -9,8 +9,8 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, ensure};
 use tempfile::TempDir;
 
-use super::dev::Dev;
-use super::http::Http;
+use super::dev::DevCluster;
+use super::http::HttpClient;
 use super::programs::{Programs, text};
 use crate::run::{output, root};
 
@@ -32,7 +32,7 @@ const SIZES: [usize; 14] = [
     1 << 20,
 ];
 /// Attempts to write a file while the cluster refuses.
-const ATTEMPTS: usize = 50;
+const MAX_WRITE_ATTEMPTS: usize = 50;
 
 /// Files by their names.
 struct Files {
@@ -77,7 +77,7 @@ fn object_path(file: &Path) -> String {
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     let files = Files::collect()?;
-    let mut dev = Dev::found(&programs.gramme, 3)?;
+    let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
     let third = files.names.len() / 3;
     let (first, rest) = files.names.split_at(third);
     let (second, last) = rest.split_at(third);
@@ -85,20 +85,20 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     let mut stored = BTreeMap::new();
     store(&dev, first, &mut stored)?;
     // A node dies in the middle of writing.
-    let native = NativeStore::begin(programs, &dev, &files.names)?;
+    let native = NativeStore::spawn(programs, &dev, &files.names)?;
     native.wait_for(files.names.len() / 4);
     dev.kill(1)?;
     store(&dev, second, &mut stored)?;
     check(&[dev.http(0), dev.http(2)], &stored)?;
     native.finish()?;
     dev.restart(1)?;
-    dev.wait_until_whole()?;
+    dev.wait_until_ready()?;
     store(&dev, last, &mut stored)?;
 
     // Kill all nodes at once.
     (0..3).try_for_each(|at| dev.kill(at))?;
     (0..3).try_for_each(|at| dev.restart(at))?;
-    dev.wait_until_whole()?;
+    dev.wait_until_ready()?;
     ensure!(stored.len() == files.names.len(), "not every file was stored");
     check(&[dev.http(0), dev.http(1), dev.http(2)], &stored)?;
     check_native(programs, &dev, &files.names)?;
@@ -107,7 +107,7 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
 }
 
 /// Stores files over HTTP, through any node that accepts them.
-fn store(dev: &Dev, files: &[PathBuf], stored: &mut BTreeMap<PathBuf, Vec<u8>>) -> anyhow::Result<()> {
+fn store(dev: &DevCluster, files: &[PathBuf], stored: &mut BTreeMap<PathBuf, Vec<u8>>) -> anyhow::Result<()> {
     for (at, file) in files.iter().enumerate() {
         let bytes = std::fs::read(file)?;
         store_one(dev, at, file, &bytes)?;
@@ -116,9 +116,9 @@ fn store(dev: &Dev, files: &[PathBuf], stored: &mut BTreeMap<PathBuf, Vec<u8>>) 
     Ok(())
 }
 
-fn store_one(dev: &Dev, first: usize, file: &Path, bytes: &[u8]) -> anyhow::Result<()> {
+fn store_one(dev: &DevCluster, first: usize, file: &Path, bytes: &[u8]) -> anyhow::Result<()> {
     let path = object_path(file);
-    for attempt in 0..ATTEMPTS {
+    for attempt in 0..MAX_WRITE_ATTEMPTS {
         let http = dev.http((first + attempt) % dev.nodes());
         // Use the context of a new read, since an earlier attempt with unknown outcome may have been stored.
         let Ok(read) = http.get(&path) else { continue };
@@ -126,8 +126,8 @@ fn store_one(dev: &Dev, first: usize, file: &Path, bytes: &[u8]) -> anyhow::Resu
         let headers = [("x-gramme-context", context.as_str())];
         let headers = if context.is_empty() { &headers[..0] } else { &headers[..] };
         match http.put(&path, headers, bytes) {
-            Ok(answer) if answer.status == 204 => return Ok(()),
-            Ok(answer) => ensure!(answer.status == 503, "{}: HTTP {}", text(file), answer.status),
+            Ok(response) if response.status == 204 => return Ok(()),
+            Ok(response) => ensure!(response.status == 503, "{}: HTTP {}", text(file), response.status),
             Err(_) => {}
         }
         std::thread::sleep(std::time::Duration::from_millis(100));
@@ -135,12 +135,12 @@ fn store_one(dev: &Dev, first: usize, file: &Path, bytes: &[u8]) -> anyhow::Resu
     anyhow::bail!("{} was never accepted", text(file))
 }
 
-fn check(nodes: &[Http], stored: &BTreeMap<PathBuf, Vec<u8>>) -> anyhow::Result<()> {
+fn check(nodes: &[HttpClient], stored: &BTreeMap<PathBuf, Vec<u8>>) -> anyhow::Result<()> {
     for (file, bytes) in stored {
         for (at, http) in nodes.iter().enumerate() {
             let read = http
                 .get(&object_path(file))?
-                .is(200)
+                .assert_status(200)
                 .with_context(|| format!("{} through node {at}", text(file)))?;
             ensure!(read.body == *bytes, "{} through node {at} differs", text(file));
         }
@@ -156,7 +156,7 @@ struct NativeStore {
 }
 
 impl NativeStore {
-    fn begin(programs: &Programs, dev: &Dev, files: &[PathBuf]) -> anyhow::Result<Self> {
+    fn spawn(programs: &Programs, dev: &DevCluster, files: &[PathBuf]) -> anyhow::Result<Self> {
         let mut child = Command::new(&programs.files)
             .args(["store".to_owned(), text(&dev.cluster_json()), "native-files".to_owned()])
             .stdin(Stdio::piped())
@@ -184,7 +184,7 @@ impl NativeStore {
     }
 }
 
-fn check_native(programs: &Programs, dev: &Dev, files: &[PathBuf]) -> anyhow::Result<()> {
+fn check_native(programs: &Programs, dev: &DevCluster, files: &[PathBuf]) -> anyhow::Result<()> {
     let mut child = Command::new(&programs.files)
         .args(["check".to_owned(), text(&dev.cluster_json()), "native-files".to_owned()])
         .stdin(Stdio::piped())

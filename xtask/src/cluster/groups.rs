@@ -5,24 +5,26 @@ use std::path::Path;
 
 use anyhow::ensure;
 
-use super::dev::Dev;
+use super::dev::DevCluster;
 use super::programs::Programs;
 use crate::run::text;
 
 const KEYS: &str = "/types/grouped/buckets/orders/keys";
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let mut dev = Dev::found(&programs.gramme, 3)?;
+    let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
     let mut keys: BTreeSet<String> = (0..1_500).map(|number| format!("ann/{number:04}")).collect();
     let others = ["ann", "ann0/1", "bob/1", "cem/1 2%", "cem/2"].map(str::to_owned);
     import(&programs.gramme, &dev, keys.iter().chain(&others))?;
     // A start finds its rows in the engine, and later ones in memory. This node lacks them until it is repaired.
     dev.stop(2, rustix::process::Signal::TERM)?;
     for key in keys.extract_if(.., |key| key.starts_with("ann/07") || key.ends_with("99")) {
-        dev.http(0).send("DELETE", &format!("{KEYS}/{}", key.replace('/', "%2F")), &[], b"")?.is(204)?;
+        dev.http(0)
+            .send("DELETE", &format!("{KEYS}/{}", key.replace('/', "%2F")), &[], b"")?
+            .assert_status(204)?;
     }
     dev.restart(2)?;
-    dev.wait_until_whole()?;
+    dev.wait_until_ready()?;
     check(&programs.gramme, &dev, 2, &keys)?;
     for at in 0..3 {
         gramme(&programs.gramme, &dev, 0, &["status", "--wait"])?;
@@ -30,9 +32,9 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
         check(&programs.gramme, &dev, (at + 1) % 3, &keys)?;
         std::fs::remove_dir_all(dev.node_dir(at).join("data"))?;
         dev.restart_with(at, &["--lost-disk"])?;
-        dev.wait_until_whole()?;
+        dev.wait_until_ready()?;
     }
-    let (backup, other) = (dev.state.path().join("backup"), Dev::found(&programs.gramme, 1)?);
+    let (backup, other) = (dev.state.path().join("backup"), DevCluster::bootstrap(&programs.gramme, 1)?);
     gramme(&programs.gramme, &dev, 0, &["backup", text(&backup)?])?;
     gramme(&programs.gramme, &other, 0, &["restore", text(&backup)?])?;
     check(&programs.gramme, &other, 0, &keys)?;
@@ -40,21 +42,25 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
 }
 
 /// Writes these keys of the bucket `orders`, each with a value of 100 bytes.
-pub(crate) fn import(program: &Path, dev: &Dev, keys: impl Iterator<Item: AsRef<str>>) -> anyhow::Result<()> {
+pub(crate) fn import(
+    program: &Path,
+    dev: &DevCluster,
+    keys: impl Iterator<Item: AsRef<str>>,
+) -> anyhow::Result<()> {
     let line = |key: &str| serde_json::json!({ "type": "grouped", "bucket": "orders", "key": key, "value": format!("{key:100}") });
     let file = dev.state.path().join("lines");
     std::fs::write(&file, keys.map(|key| format!("{}\n", line(key.as_ref()))).collect::<String>())?;
     gramme(program, dev, 0, &["import", text(&file)?]).map(drop)
 }
 
-fn gramme(program: &Path, dev: &Dev, at: usize, args: &[&str]) -> anyhow::Result<String> {
+fn gramme(program: &Path, dev: &DevCluster, at: usize, args: &[&str]) -> anyhow::Result<String> {
     crate::run::output(
         text(program)?,
         &[args, &["--node", dev.node(at)["http"].as_str().unwrap_or_default()]].concat(),
     )
 }
 
-fn check(program: &Path, dev: &Dev, at: usize, keys: &BTreeSet<String>) -> anyhow::Result<()> {
+fn check(program: &Path, dev: &DevCluster, at: usize, keys: &BTreeSet<String>) -> anyhow::Result<()> {
     let list = |more: &[&str]| {
         gramme(
             program,
@@ -63,13 +69,13 @@ fn check(program: &Path, dev: &Dev, at: usize, keys: &BTreeSet<String>) -> anyho
             &[&["keys", "orders", "--type", "grouped", "--prefix", "ann/"], more].concat(),
         )
     };
-    let wanted = keys.iter().rev().map(|key| format!("{key}\t{key:100}"));
-    ensure!(list(&["--reverse", "--values"])?.lines().eq(wanted), "node {at} pages other keys or values");
+    let expected = keys.iter().rev().map(|key| format!("{key}\t{key:100}"));
+    ensure!(list(&["--reverse", "--values"])?.lines().eq(expected), "node {at} pages other keys or values");
     ensure!(list(&[])?.lines().eq(keys), "node {at} lists other keys");
     Ok(())
 }
 
-fn edges(dev: &Dev) -> anyhow::Result<()> {
+fn edges(dev: &DevCluster) -> anyhow::Result<()> {
     let http = dev.http(0);
     for (query, keys, next) in [
         ("prefix=ann/&after=ann/0697&limit=2", "ann/0698 ann/0800", Some("ann/0800")),
@@ -81,9 +87,9 @@ fn edges(dev: &Dev) -> anyhow::Result<()> {
         ("prefix=cem/&after=cem%252F1%25202%2525", "cem/2", None),
         ("prefix=nobody/", "", None),
     ] {
-        let page = http.get(&format!("{KEYS}?{query}"))?.is(200)?.json()?;
-        let shown = page["items"].as_array().into_iter().flatten().filter_map(|item| item["key"].as_str());
-        ensure!(shown.eq(keys.split_whitespace()) && page["next"].as_str() == next, "{query}: {page}");
+        let page = http.get(&format!("{KEYS}?{query}"))?.assert_status(200)?.json()?;
+        let returned = page["items"].as_array().into_iter().flatten().filter_map(|item| item["key"].as_str());
+        ensure!(returned.eq(keys.split_whitespace()) && page["next"].as_str() == next, "{query}: {page}");
     }
     for query in [
         "prefix=ann/&after=0001",
@@ -93,20 +99,20 @@ fn edges(dev: &Dev) -> anyhow::Result<()> {
         "prefix=ann/&limit=0",
         "prefix=ann/&limit=1001",
     ] {
-        http.get(&format!("{KEYS}?{query}"))?.fails(400, "bad-page")?;
+        http.get(&format!("{KEYS}?{query}"))?.assert_error(400, "bad-page")?;
     }
     http.send("POST", &format!("{KEYS}?prefix=ann"), &[("content-type", "text/plain")], b"")?
-        .fails(400, "bad-key")?;
+        .assert_error(400, "bad-key")?;
     // An item's context replaces its siblings.
     let (path, page) = (format!("{KEYS}/bob%2F1"), || http.get(&format!("{KEYS}?prefix=bob/"))?.json());
-    http.put(&path, &[], b"\xff")?.is(204)?;
+    http.put(&path, &[], b"\xff")?.assert_status(204)?;
     let item = page()?["items"][0].clone();
     ensure!(
         item["siblings"].as_array().is_some_and(|both| both.iter().any(|one| one["value_base64"] == "/w==")),
         "{item}"
     );
     http.put(&path, &[("x-gramme-context", item["context"].as_str().unwrap_or_default())], b"merged")?
-        .is(204)?;
+        .assert_status(204)?;
     ensure!(page()?["items"][0]["value"] == "merged");
     Ok(())
 }

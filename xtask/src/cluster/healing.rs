@@ -7,78 +7,78 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use rustix::process::Signal;
 
-use super::dev::{Dev, wait_for};
-use super::http::Http;
-use super::processes::Processes;
+use super::dev::{DevCluster, wait_for};
+use super::http::HttpClient;
+use super::processes::ProxiedCluster;
 use super::programs::Programs;
-use super::proxy::Way;
+use super::proxy::PathFaults;
 
 const NODES: usize = 5;
 /// N, with five nodes.
 const REPLICAS: usize = 3;
 /// How long a process is paused.
-const STANDSTILL: Duration = Duration::from_secs(30);
+const PAUSE_DURATION: Duration = Duration::from_secs(30);
 /// Concurrent clients.
 const CLIENTS: usize = 8;
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    damaged_files_are_mended(programs)?;
-    two_of_five_are_away(programs)?;
-    a_wiped_node_counts_again(programs)?;
-    a_node_stands_still(programs)?;
-    a_tenth_is_lost(programs)?;
-    a_cluster_is_cut_in_two(programs)
+    corrupt_files_are_repaired(programs)?;
+    hints_are_delivered_after_two_nodes_restart(programs)?;
+    wiped_node_recovers(programs)?;
+    paused_node_catches_up(programs)?;
+    replicas_converge_despite_packet_loss(programs)?;
+    replicas_converge_after_network_partition(programs)
 }
 
 /// Three of ten keys lose two owners, one of ten loses none.
-fn two_of_five_are_away(programs: &Programs) -> anyhow::Result<()> {
+fn hints_are_delivered_after_two_nodes_restart(programs: &Programs) -> anyhow::Result<()> {
     const KEYS: usize = 10_000;
-    let mut dev = Dev::found(&programs.gramme, NODES)?;
-    dev.wait_until_whole()?;
-    let nodes: Vec<Http> = (0..NODES).map(|at| dev.http(at)).collect();
+    let mut dev = DevCluster::bootstrap(&programs.gramme, NODES)?;
+    dev.wait_until_ready()?;
+    let nodes: Vec<HttpClient> = (0..NODES).map(|at| dev.http(at)).collect();
     dev.kill(0)?;
     dev.kill(1)?;
     // Wait first: a put that is forwarded to a dying node has an unknown outcome.
-    nodes[2..].iter().try_for_each(|node| wait_until_missed(node, 2))?;
+    nodes[2..].iter().try_for_each(|node| wait_until_peers_down(node, 2))?;
     write_all(&nodes[2..], "away", KEYS)?;
-    let (_, kept) = figures(&nodes[2..])?;
-    ensure!(kept > KEYS / 2, "only {kept} copies are kept for those that are away");
+    let (_, hints) = keys_and_hints(&nodes[2..])?;
+    ensure!(hints > KEYS / 2, "only {hints} copies are kept for those that are away");
     dev.restart(0)?;
     dev.restart(1)?;
-    dev.wait_until_whole()?;
-    wait_until_equal(&nodes, REPLICAS * KEYS)
+    dev.wait_until_ready()?;
+    wait_until_converged(&nodes, REPLICAS * KEYS)
 }
 
 /// A node that comes back with an empty disk gets its data back by itself, and then counts.
-fn a_wiped_node_counts_again(programs: &Programs) -> anyhow::Result<()> {
+fn wiped_node_recovers(programs: &Programs) -> anyhow::Result<()> {
     const KEYS: usize = 1_000;
-    let mut dev = Dev::found(&programs.gramme, 3)?;
-    dev.wait_until_whole()?;
-    let nodes: Vec<Http> = (0..3).map(|at| dev.http(at)).collect();
+    let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
+    dev.wait_until_ready()?;
+    let nodes: Vec<HttpClient> = (0..3).map(|at| dev.http(at)).collect();
     write_all(&nodes, "wiped", KEYS)?;
-    wait_until_equal(&nodes, REPLICAS * KEYS)?;
+    wait_until_converged(&nodes, REPLICAS * KEYS)?;
     dev.kill(2)?;
     std::fs::remove_dir_all(dev.node_dir(2).join("data"))?;
     dev.restart_with(2, &["--lost-disk"])?;
     // Amnesia can be over between two looks at it.
     let losses = || nodes[2].get("/stats").ok()?.json().ok()?["losses"].as_u64();
     wait_for("the loss is noticed", || losses().is_some_and(|losses| losses > 0))?;
-    wait_until_equal(&nodes, REPLICAS * KEYS)?;
-    wait_for("the node counts again", || amnesiac(&nodes[2]) == Some(0))?;
-    dev.wait_until_whole()?;
-    nodes[2].get(&format!("{}?r=3&pr=3", path("wiped", 7)))?.is(200).map(drop)
+    wait_until_converged(&nodes, REPLICAS * KEYS)?;
+    wait_for("the node counts again", || recovering_partitions(&nodes[2]) == Some(0))?;
+    dev.wait_until_ready()?;
+    nodes[2].get(&format!("{}?r=3&pr=3", path("wiped", 7)))?.assert_status(200).map(drop)
 }
 
 /// A running node finds rows that it cannot read, and begins anew in the same process. One whose engine does not even open
 /// starts with an empty one. Both get back what they lack, and nobody has to do anything.
-fn damaged_files_are_mended(programs: &Programs) -> anyhow::Result<()> {
+fn corrupt_files_are_repaired(programs: &Programs) -> anyhow::Result<()> {
     const KEYS: usize = 3_000;
-    let mut dev = Dev::found(&programs.gramme, 3)?;
-    dev.wait_until_whole()?;
-    let nodes: Vec<Http> = (0..3).map(|at| dev.http(at)).collect();
+    let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
+    dev.wait_until_ready()?;
+    let nodes: Vec<HttpClient> = (0..3).map(|at| dev.http(at)).collect();
     write_all(&nodes, "damaged", KEYS)?;
-    wait_until_equal(&nodes, REPLICAS * KEYS)?;
-    let damaged = || {
+    wait_until_converged(&nodes, REPLICAS * KEYS)?;
+    let corrupt_partitions = || {
         let stats = nodes[2].get("/stats").ok()?.json().ok()?;
         stats["partitions_damaged"].as_u64()
     };
@@ -102,14 +102,14 @@ fn damaged_files_are_mended(programs: &Programs) -> anyhow::Result<()> {
             tables.iter().try_for_each(|path| std::fs::write(path, b"nothing"))?;
         }
         dev.restart(2)?;
-        wait_for("the damage is found", || damaged().is_some_and(|partitions| partitions > 0))?;
-        wait_until_equal(&nodes, REPLICAS * KEYS)?;
-        wait_for("the node counts again", || amnesiac(&nodes[2]) == Some(0))?;
-        dev.wait_until_whole()?;
+        wait_for("the damage is found", || corrupt_partitions().is_some_and(|partitions| partitions > 0))?;
+        wait_until_converged(&nodes, REPLICAS * KEYS)?;
+        wait_for("the node counts again", || recovering_partitions(&nodes[2]) == Some(0))?;
+        dev.wait_until_ready()?;
     }
     let log = std::fs::read_to_string(dev.node_dir(2).join("node.log"))?;
-    for said in ["the node must begin anew", "an empty one takes its place"] {
-        ensure!(log.contains(said), "its log does not say '{said}': {log}");
+    for expected in ["the node must begin anew", "an empty one takes its place"] {
+        ensure!(log.contains(expected), "its log does not say '{expected}': {log}");
     }
     Ok(())
 }
@@ -123,64 +123,64 @@ fn files_below(directory: &Path, files: &mut Vec<PathBuf>) -> anyhow::Result<()>
 }
 
 /// The number of partitions that may lack acknowledged writes.
-fn amnesiac(node: &Http) -> Option<u64> {
+fn recovering_partitions(node: &HttpClient) -> Option<u64> {
     node.get("/admin/status").ok()?.json().ok()?["amnesiac"].as_u64()
 }
 
 /// A process that is paused for half a minute, with open connections, delays nobody, and catches up.
-fn a_node_stands_still(programs: &Programs) -> anyhow::Result<()> {
+fn paused_node_catches_up(programs: &Programs) -> anyhow::Result<()> {
     const KEYS: usize = 2_000;
-    let cluster = Processes::start(&programs.gramme, NODES)?;
-    let nodes: Vec<Http> = (0..NODES).map(|at| cluster.http(at)).collect();
+    let cluster = ProxiedCluster::start(&programs.gramme, NODES)?;
+    let nodes: Vec<HttpClient> = (0..NODES).map(|at| cluster.http(at)).collect();
     cluster.signal(0, Signal::STOP)?;
     let stopped = Instant::now();
     // Wait first: a put that was forwarded to it before the others noticed has an unknown outcome.
-    nodes[1..].iter().try_for_each(|node| wait_until_missed(node, 1))?;
+    nodes[1..].iter().try_for_each(|node| wait_until_peers_down(node, 1))?;
     write_all(&nodes[1..], "still", KEYS)?;
-    while let Some(left) = STANDSTILL.checked_sub(stopped.elapsed()) {
+    while let Some(left) = PAUSE_DURATION.checked_sub(stopped.elapsed()) {
         std::thread::sleep(left);
     }
     cluster.signal(0, Signal::CONT)?;
-    cluster.wait_until_whole()?;
-    wait_until_equal(&nodes, REPLICAS * KEYS)
+    cluster.wait_until_ready()?;
+    wait_until_converged(&nodes, REPLICAS * KEYS)
 }
 
 /// Every tenth datagram is lost in each direction.
-fn a_tenth_is_lost(programs: &Programs) -> anyhow::Result<()> {
+fn replicas_converge_despite_packet_loss(programs: &Programs) -> anyhow::Result<()> {
     const KEYS: usize = 2_000;
-    let cluster = Processes::start(&programs.gramme, NODES)?;
-    let nodes: Vec<Http> = (0..NODES).map(|at| cluster.http(at)).collect();
-    let lossy = Way { loss: 10, ..Way::default() };
+    let cluster = ProxiedCluster::start(&programs.gramme, NODES)?;
+    let nodes: Vec<HttpClient> = (0..NODES).map(|at| cluster.http(at)).collect();
+    let lossy = PathFaults { loss: 10, ..PathFaults::default() };
     for (one, other) in (0..NODES).flat_map(|one| (0..NODES).map(move |other| (one, other))) {
         cluster.proxy.set(one, other, lossy);
     }
     write_all(&nodes, "lossy", KEYS)?;
     // The loss continues; replicas must become equal all the same.
-    wait_until_equal(&nodes, REPLICAS * KEYS)
+    wait_until_converged(&nodes, REPLICAS * KEYS)
 }
 
 /// Both sides accept writes, also to the same keys, which then have siblings.
-fn a_cluster_is_cut_in_two(programs: &Programs) -> anyhow::Result<()> {
+fn replicas_converge_after_network_partition(programs: &Programs) -> anyhow::Result<()> {
     const KEYS: usize = 200;
-    let cluster = Processes::start(&programs.gramme, NODES)?;
-    let nodes: Vec<Http> = (0..NODES).map(|at| cluster.http(at)).collect();
-    let cut = Way { is_cut: true, ..Way::default() };
+    let cluster = ProxiedCluster::start(&programs.gramme, NODES)?;
+    let nodes: Vec<HttpClient> = (0..NODES).map(|at| cluster.http(at)).collect();
+    let blocked = PathFaults { is_blocked: true, ..PathFaults::default() };
     for (one, other) in [0, 1].into_iter().flat_map(|one| [2, 3, 4].map(|other| (one, other))) {
-        cluster.proxy.set(one, other, cut);
-        cluster.proxy.set(other, one, cut);
+        cluster.proxy.set(one, other, blocked);
+        cluster.proxy.set(other, one, blocked);
     }
-    nodes[..2].iter().try_for_each(|node| wait_until_missed(node, 3))?;
-    nodes[2..].iter().try_for_each(|node| wait_until_missed(node, 2))?;
+    nodes[..2].iter().try_for_each(|node| wait_until_peers_down(node, 3))?;
+    nodes[2..].iter().try_for_each(|node| wait_until_peers_down(node, 2))?;
     write_all(&nodes[..2], "both", KEYS)?;
     write_all(&nodes[2..], "both", KEYS)?;
     write_all(&nodes[..2], "few", KEYS)?;
     cluster.proxy.heal();
-    cluster.wait_until_whole()?;
-    wait_until_equal(&nodes, REPLICAS * 2 * KEYS)?;
+    cluster.wait_until_ready()?;
+    wait_until_converged(&nodes, REPLICAS * 2 * KEYS)?;
     for node in &nodes {
         for key in 0..KEYS {
-            node.get(&format!("{}?r=3&pr=3&sloppy=false", path("both", key)))?.is(300)?;
-            node.get(&format!("{}?r=3&pr=3&sloppy=false", path("few", key)))?.is(200)?;
+            node.get(&format!("{}?r=3&pr=3&sloppy=false", path("both", key)))?.assert_status(300)?;
+            node.get(&format!("{}?r=3&pr=3&sloppy=false", path("few", key)))?.assert_status(200)?;
         }
     }
     Ok(())
@@ -191,7 +191,7 @@ fn path(bucket: &str, key: usize) -> String {
 }
 
 /// Writes a number of keys to a bucket through the nodes in turn. Each write must be acknowledged at W = 2.
-fn write_all(nodes: &[Http], bucket: &str, keys: usize) -> anyhow::Result<()> {
+fn write_all(nodes: &[HttpClient], bucket: &str, keys: usize) -> anyhow::Result<()> {
     let next = AtomicUsize::new(0);
     let client = || {
         loop {
@@ -200,7 +200,7 @@ fn write_all(nodes: &[Http], bucket: &str, keys: usize) -> anyhow::Result<()> {
                 return anyhow::Ok(());
             }
             let put = nodes[key % nodes.len()].put(&path(bucket, key), &[], key.to_string().as_bytes());
-            put.and_then(|answer| answer.is(204)).with_context(|| path(bucket, key))?;
+            put.and_then(|response| response.assert_status(204)).with_context(|| path(bucket, key))?;
         }
     };
     std::thread::scope(|scope| {
@@ -216,31 +216,31 @@ fn write_all(nodes: &[Http], bucket: &str, keys: usize) -> anyhow::Result<()> {
 }
 
 /// Waits until a node sees that a number of others do not answer.
-fn wait_until_missed(node: &Http, others: usize) -> anyhow::Result<()> {
+fn wait_until_peers_down(node: &HttpClient, others: usize) -> anyhow::Result<()> {
     wait_for("a node misses those that are away", || {
-        let Ok(status) = node.get("/admin/status").and_then(|answer| answer.json()) else { return false };
-        let is_missed = |node: &&serde_json::Value| node["state"] != "alive";
-        status["nodes"].as_array().is_some_and(|nodes| nodes.iter().filter(is_missed).count() == others)
+        let Ok(status) = node.get("/admin/status").and_then(|response| response.json()) else { return false };
+        let is_down = |node: &&serde_json::Value| node["state"] != "alive";
+        status["nodes"].as_array().is_some_and(|nodes| nodes.iter().filter(is_down).count() == others)
     })
 }
 
 /// The number of keys that the nodes store, and of hints that they keep.
-fn figures(nodes: &[Http]) -> anyhow::Result<(usize, usize)> {
+fn keys_and_hints(nodes: &[HttpClient]) -> anyhow::Result<(usize, usize)> {
     let mut all = (0, 0);
     for node in nodes {
         let stats = node.get("/stats")?.json()?;
-        let figure = |name: &str| stats[name].as_u64().map(|figure| figure as usize).context("a figure");
-        all = (all.0 + figure("keys")?, all.1 + figure("hints")?);
+        let metric = |name: &str| stats[name].as_u64().map(|metric| metric as usize).context("a figure");
+        all = (all.0 + metric("keys")?, all.1 + metric("hints")?);
     }
     Ok(all)
 }
 
 /// Waits until the nodes store a number of copies, and no hints are left.
-fn wait_until_equal(nodes: &[Http], copies: usize) -> anyhow::Result<()> {
+fn wait_until_converged(nodes: &[HttpClient], replicas: usize) -> anyhow::Result<()> {
     let mut last = None;
     wait_for("all replicas are equal", || {
-        last = figures(nodes).ok();
-        last == Some((copies, 0))
+        last = keys_and_hints(nodes).ok();
+        last == Some((replicas, 0))
     })
-    .with_context(|| format!("copies and hinted copies: {last:?}, and {copies} are wanted"))
+    .with_context(|| format!("copies and hinted copies: {last:?}, and {replicas} are wanted"))
 }

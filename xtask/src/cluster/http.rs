@@ -9,7 +9,7 @@ use super::openapi::Openapi;
 
 /// A client of one node.
 #[derive(Clone)]
-pub(crate) struct Http {
+pub(crate) struct HttpClient {
     base: String,
     agent: ureq::Agent,
     /// What each answer must agree with.
@@ -18,7 +18,7 @@ pub(crate) struct Http {
 
 /// A complete response.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct HttpResponse {
     pub(crate) status: u16,
     pub(crate) headers: ureq::http::HeaderMap,
     pub(crate) body: Vec<u8>,
@@ -29,7 +29,7 @@ pub(crate) type Headers<'a> = &'a [(&'a str, &'a str)];
 /// The content type that requests below `/admin/` need.
 pub(crate) const JSON: Headers<'static> = &[("content-type", "application/json")];
 
-impl Http {
+impl HttpClient {
     pub(crate) fn new(address: &str) -> Self {
         let agent = ureq::Agent::config_builder()
             .timeout_global(Some(Duration::from_secs(20)))
@@ -48,7 +48,7 @@ impl Http {
     }
 
     /// Checks each answer against what a node says of its interface.
-    pub(crate) fn described(self, openapi: &Openapi) -> Self {
+    pub(crate) fn with_openapi(self, openapi: &Openapi) -> Self {
         Self { openapi: Some(openapi.clone()), ..self }
     }
 
@@ -58,7 +58,7 @@ impl Http {
         path: &str,
         headers: Headers<'_>,
         body: &[u8],
-    ) -> anyhow::Result<Answer> {
+    ) -> anyhow::Result<HttpResponse> {
         let mut request = ureq::http::Request::builder().method(method).uri(format!("{}{path}", self.base));
         for (name, value) in headers {
             request = request.header(*name, *value);
@@ -68,30 +68,30 @@ impl Http {
         } else {
             self.agent.run(request.body(())?)
         };
-        let mut response = sent.with_context(|| format!("{method} {path}"))?;
-        let body = response.body_mut().with_config().limit(200 << 20).read_to_vec()?;
-        let answer = Answer { status: response.status().as_u16(), headers: response.headers().clone(), body };
+        let mut raw = sent.with_context(|| format!("{method} {path}"))?;
+        let body = raw.body_mut().with_config().limit(200 << 20).read_to_vec()?;
+        let response = HttpResponse { status: raw.status().as_u16(), headers: raw.headers().clone(), body };
         if let Some(openapi) = &self.openapi {
-            let kind = answer.header("content-type").unwrap_or_default();
-            let checked = openapi.check(method, path, answer.status, kind, &answer.body);
+            let kind = response.header("content-type").unwrap_or_default();
+            let checked = openapi.check(method, path, response.status, kind, &response.body);
             checked.with_context(|| format!("{method} {path} is not as /openapi.yaml says"))?;
         }
-        Ok(answer)
+        Ok(response)
     }
 
-    pub(crate) fn get(&self, path: &str) -> anyhow::Result<Answer> {
+    pub(crate) fn get(&self, path: &str) -> anyhow::Result<HttpResponse> {
         self.send("GET", path, &[], b"")
     }
 
     /// Puts a text value, with additional headers.
-    pub(crate) fn put(&self, path: &str, headers: Headers<'_>, body: &[u8]) -> anyhow::Result<Answer> {
+    pub(crate) fn put(&self, path: &str, headers: Headers<'_>, body: &[u8]) -> anyhow::Result<HttpResponse> {
         let mut all = vec![("content-type", "text/plain")];
         all.extend_from_slice(headers);
         self.send("PUT", path, &all, body)
     }
 }
 
-impl Answer {
+impl HttpResponse {
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name)?.to_str().ok()
     }
@@ -106,7 +106,7 @@ impl Answer {
     }
 
     /// Checks the status.
-    pub(crate) fn is(self, status: u16) -> anyhow::Result<Self> {
+    pub(crate) fn assert_status(self, status: u16) -> anyhow::Result<Self> {
         ensure!(
             self.status == status,
             "{status} was expected, and {} came: {}",
@@ -117,23 +117,23 @@ impl Answer {
     }
 
     /// Checks that the response is this error, with a message and without a context.
-    pub(crate) fn fails(self, status: u16, code: &str) -> anyhow::Result<Self> {
-        let answer = self.is(status)?;
-        let body = answer.json()?;
+    pub(crate) fn assert_error(self, status: u16, code: &str) -> anyhow::Result<Self> {
+        let response = self.assert_status(status)?;
+        let body = response.json()?;
         ensure!(body["error"] == code, "{code} was expected: {body}");
         ensure!(body["message"].as_str().is_some_and(|message| !message.is_empty()), "no message: {body}");
         ensure!(body["detail"].is_object(), "no detail: {body}");
-        let is_tombstone = answer.header("x-riak-deleted").is_some();
-        ensure!(is_tombstone || answer.header("x-gramme-context").is_none(), "an error carries a context");
-        Ok(answer)
+        let is_tombstone = response.header("x-riak-deleted").is_some();
+        ensure!(is_tombstone || response.header("x-gramme-context").is_none(), "an error carries a context");
+        Ok(response)
     }
 
-    pub(crate) fn body_is(self, body: &[u8]) -> anyhow::Result<Self> {
+    pub(crate) fn assert_body(self, body: &[u8]) -> anyhow::Result<Self> {
         ensure!(self.body == body, "another body: {:?}", String::from_utf8_lossy(&self.body));
         Ok(self)
     }
 
-    pub(crate) fn header_is(self, name: &str, value: &str) -> anyhow::Result<Self> {
+    pub(crate) fn assert_header(self, name: &str, value: &str) -> anyhow::Result<Self> {
         ensure!(
             self.header(name) == Some(value),
             "{name}: {:?}, and {value} was expected",

@@ -7,40 +7,40 @@ use std::process::Command;
 use anyhow::{Context, ensure};
 use rustix::process::Signal;
 
-use super::dev::{Dev, is_gone, send, wait_for};
+use super::dev::{DevCluster, has_exited, send, wait_for};
 use super::programs::Programs;
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    a_named_directory_keeps_its_cluster(programs)?;
-    nodes_end_with_their_dev(programs)?;
-    nodes_start_when_told(programs)?;
-    two_zones_go_on_during_a_cut(programs)?;
-    the_first_answer_of_a_started_node_is_right(programs)?;
-    certificates_are_read_anew(programs)?;
+    named_directory_persists_cluster(programs)?;
+    nodes_exit_with_dev_process(programs)?;
+    dev_start_restarts_nodes(programs)?;
+    zones_stay_available_during_network_partition(programs)?;
+    first_request_after_restart_succeeds(programs)?;
+    certificates_reload_on_sighup(programs)?;
     permissions(programs)?;
-    damage_is_refused(programs)
+    corrupt_store_prevents_startup(programs)
 }
 
-fn a_named_directory_keeps_its_cluster(programs: &Programs) -> anyhow::Result<()> {
+fn named_directory_persists_cluster(programs: &Programs) -> anyhow::Result<()> {
     let parent = tempfile::tempdir()?;
     let directory = parent.path().join("kept");
-    let mut dev = Dev::start(&programs.gramme, &directory, &["--nodes", "3"])?;
+    let mut dev = DevCluster::start(&programs.gramme, &directory, &["--nodes", "3"])?;
     let addresses: Vec<_> = (0..3).map(|at| dev.node(at)["http"].clone()).collect();
-    dev.http(0).put("/buckets/kept/keys/k", &[], b"kept")?.is(204)?;
+    dev.http(0).put("/buckets/kept/keys/k", &[], b"kept")?.assert_status(204)?;
     let pids: Vec<u32> = (0..3).map(|at| dev.node_pid(at)).collect();
-    let status = dev.end(Signal::TERM)?;
+    let status = dev.shutdown(Signal::TERM)?;
     ensure!(status.success(), "gramme dev ended with {status}");
-    ensure!(pids.iter().all(|&pid| is_gone(pid)), "a node outlived its dev");
+    ensure!(pids.iter().all(|&pid| has_exited(pid)), "a node outlived its dev");
     drop(dev);
     ensure!(directory.is_dir(), "a named directory is never removed");
 
     // The others start without one whose directory is gone.
     std::fs::remove_dir_all(directory.join("n3"))?;
-    let mut dev = Dev::start(&programs.gramme, &directory, &[])?;
+    let mut dev = DevCluster::start(&programs.gramme, &directory, &[])?;
     let again: Vec<_> = (0..2).map(|at| dev.node(at)["http"].clone()).collect();
     ensure!(addresses[..2] == again, "the ports are kept");
-    dev.http(1).get("/buckets/kept/keys/k")?.is(200)?.body_is(b"kept")?;
-    dev.end(Signal::INT)?;
+    dev.http(1).get("/buckets/kept/keys/k")?.assert_status(200)?.assert_body(b"kept")?;
+    dev.shutdown(Signal::INT)?;
     drop(dev);
 
     for args in [&["--nodes", "5"][..], &["--http-port", "20000"], &["--zones", "a,b"]] {
@@ -54,10 +54,10 @@ fn a_named_directory_keeps_its_cluster(programs: &Programs) -> anyhow::Result<()
 }
 
 /// During a rolling restart, clients that come back at once are not refused.
-fn the_first_answer_of_a_started_node_is_right(programs: &Programs) -> anyhow::Result<()> {
-    let mut dev = Dev::found(&programs.gramme, 3)?;
+fn first_request_after_restart_succeeds(programs: &Programs) -> anyhow::Result<()> {
+    let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
     let http = dev.http(0);
-    http.put("/buckets/b/keys/k", &[], b"there")?.is(204)?;
+    http.put("/buckets/b/keys/k", &[], b"there")?.assert_status(204)?;
     for round in 0..10 {
         dev.stop(0, Signal::TERM)?;
         dev.restart(0)?;
@@ -66,42 +66,46 @@ fn the_first_answer_of_a_started_node_is_right(programs: &Programs) -> anyhow::R
             first = http.get("/buckets/b/keys/k").ok();
             first.is_some()
         })?;
-        first.context("an answer")?.is(200).with_context(|| format!("round {round}"))?.body_is(b"there")?;
+        first
+            .context("an answer")?
+            .assert_status(200)
+            .with_context(|| format!("round {round}"))?
+            .assert_body(b"there")?;
     }
     Ok(())
 }
 
-fn nodes_end_with_their_dev(programs: &Programs) -> anyhow::Result<()> {
-    let mut dev = Dev::found(&programs.gramme, 3)?;
+fn nodes_exit_with_dev_process(programs: &Programs) -> anyhow::Result<()> {
+    let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
     let pids: Vec<u32> = (0..3).map(|at| dev.node_pid(at)).collect();
     // `gramme dev` keeps running when a node dies.
     dev.kill(0)?;
-    ensure!(!is_gone(dev.pid()), "gramme dev goes on when a child dies");
-    dev.end(Signal::KILL)?;
-    wait_for("the nodes end by themselves", || pids.iter().all(|&pid| is_gone(pid)))
+    ensure!(!has_exited(dev.pid()), "gramme dev goes on when a child dies");
+    dev.shutdown(Signal::KILL)?;
+    wait_for("the nodes end by themselves", || pids.iter().all(|&pid| has_exited(pid)))
 }
 
 /// `gramme dev start` works while a node's directory is away, and when it is back. It says that a lone node does not count.
-fn nodes_start_when_told(programs: &Programs) -> anyhow::Result<()> {
-    let mut dev = Dev::found(&programs.gramme, 3)?;
+fn dev_start_restarts_nodes(programs: &Programs) -> anyhow::Result<()> {
+    let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
     (0..3).try_for_each(|at| dev.kill(at))?;
-    let start = |name: &str, counts: bool| {
+    let start = |name: &str, is_eligible: bool| {
         let mut start = Command::new(&programs.gramme);
         start.args(["dev", "start", name, "--dir"]).arg(dev.cluster_json().with_file_name(""));
         let output = start.output()?;
-        ensure!(output.status.success() && output.stdout.ends_with(b"again\n") == counts, "{output:?}");
+        ensure!(output.status.success() && output.stdout.ends_with(b"again\n") == is_eligible, "{output:?}");
         Ok(())
     };
-    let (home, away) = (dev.node_dir(0), dev.node_dir(0).with_file_name("away"));
-    std::fs::rename(&home, &away)?;
+    let (home, moved) = (dev.node_dir(0), dev.node_dir(0).with_file_name("away"));
+    std::fs::rename(&home, &moved)?;
     start("n2", false)?;
-    std::os::unix::fs::symlink(&away, &home)?;
+    std::os::unix::fs::symlink(&moved, &home)?;
     start("n3", true)?;
     start("n1", true)
 }
 
 /// A cut holds until it is healed or its `gramme dev` ends. What it refuses changes nothing.
-fn two_zones_go_on_during_a_cut(programs: &Programs) -> anyhow::Result<()> {
+fn zones_stay_available_during_network_partition(programs: &Programs) -> anyhow::Result<()> {
     let parent = tempfile::tempdir()?;
     let (directory, args) = (parent.path().join("kept"), ["--nodes", "2", "--zones", "a,b"]);
     let run = |words: &str, code: i32| {
@@ -110,28 +114,28 @@ fn two_zones_go_on_during_a_cut(programs: &Programs) -> anyhow::Result<()> {
         ensure!(output.status.code() == Some(code), "{words}: {output:?}");
         Ok(String::from_utf8(output.stderr)?)
     };
-    let dev = Dev::start(&programs.gramme, &directory, &args)?;
+    let dev = DevCluster::start(&programs.gramme, &directory, &args)?;
     [("cut a c", 1), ("cut a n2", 2), ("add", 2), ("cut b", 0), ("add", 4), ("remove n2", 4)]
         .into_iter()
         .try_for_each(|(words, code)| run(words, code).map(drop))?;
     for (at, path) in ["/buckets/b/keys/k", "/types/grouped/buckets/b/keys/k"].into_iter().enumerate() {
-        dev.http(at).put(path, &[], b"x")?.is(204)?;
-        dev.http(1 - at).get(path)?.is(404)?;
+        dev.http(at).put(path, &[], b"x")?.assert_status(204)?;
+        dev.http(1 - at).get(path)?.assert_status(404)?;
     }
     drop(dev);
     run("heal", 3)?;
-    let mut dev = Dev::start(&programs.gramme, &directory, &args)?;
-    dev.http(1).get("/buckets/b/keys/k?r=2")?.is(200)?.body_is(b"x")?;
+    let mut dev = DevCluster::start(&programs.gramme, &directory, &args)?;
+    dev.http(1).get("/buckets/b/keys/k?r=2")?.assert_status(200)?.assert_body(b"x")?;
     dev.kill(1)?;
     std::fs::remove_dir_all(dev.node_dir(1).join("data"))?;
-    let said = run("start n2", 4)?;
-    ensure!(said.contains("--lost-disk") && said.contains("gramme node --config"), "{said}");
+    let stderr = run("start n2", 4)?;
+    ensure!(stderr.contains("--lost-disk") && stderr.contains("gramme node --config"), "{stderr}");
     Ok(())
 }
 
 /// On SIGHUP, a node ignores certificates that it cannot use, and continues to serve.
-fn certificates_are_read_anew(programs: &Programs) -> anyhow::Result<()> {
-    let dev = Dev::found(&programs.gramme, 3)?;
+fn certificates_reload_on_sighup(programs: &Programs) -> anyhow::Result<()> {
+    let dev = DevCluster::bootstrap(&programs.gramme, 3)?;
     let certificate = dev.node_dir(0).join("node.pem");
     let own = std::fs::read(&certificate)?;
     let others = std::fs::read(dev.node_dir(1).join("node.pem"))?;
@@ -147,7 +151,7 @@ fn certificates_are_read_anew(programs: &Programs) -> anyhow::Result<()> {
         wait_for(words, || {
             std::fs::read(&log).is_ok_and(|log| String::from_utf8_lossy(&log[before..]).contains(words))
         })?;
-        dev.http(0).put("/buckets/b/keys/k?w=3", &[], b"x")?.is(204)?;
+        dev.http(0).put("/buckets/b/keys/k?w=3", &[], b"x")?.assert_status(204)?;
     }
     Ok(())
 }
@@ -155,9 +159,9 @@ fn certificates_are_read_anew(programs: &Programs) -> anyhow::Result<()> {
 fn permissions(programs: &Programs) -> anyhow::Result<()> {
     let parent = tempfile::tempdir()?;
     let directory = parent.path().join("private");
-    let mut dev = Dev::start(&programs.gramme, &directory, &["--nodes", "1"])?;
+    let mut dev = DevCluster::start(&programs.gramme, &directory, &["--nodes", "1"])?;
     let node = dev.node_dir(0);
-    dev.end(Signal::TERM)?;
+    dev.shutdown(Signal::TERM)?;
     let mode = |path: &Path| anyhow::Ok(std::fs::metadata(path)?.permissions().mode() & 0o777);
     for path in [&directory, &node, &node.join("data")] {
         ensure!(mode(path)? == 0o700, "{}: {:o}", path.display(), mode(path)?);
@@ -190,33 +194,33 @@ fn start_node(programs: &Programs, node: &Path, more: &[&str]) -> anyhow::Result
 }
 
 /// A node refuses to serve if it cannot prove that it holds all it acknowledged.
-fn damage_is_refused(programs: &Programs) -> anyhow::Result<()> {
+fn corrupt_store_prevents_startup(programs: &Programs) -> anyhow::Result<()> {
     let parent = tempfile::tempdir()?;
     let directory = parent.path().join("damaged");
-    let mut dev = Dev::start(&programs.gramme, &directory, &["--nodes", "1"])?;
+    let mut dev = DevCluster::start(&programs.gramme, &directory, &["--nodes", "1"])?;
     for key in 0..20 {
-        dev.http(0).put(&format!("/buckets/b/keys/{key}"), &[], b"x")?.is(204)?;
+        dev.http(0).put(&format!("/buckets/b/keys/{key}"), &[], b"x")?.assert_status(204)?;
     }
     let node = dev.node_dir(0);
-    dev.end(Signal::TERM)?;
+    dev.shutdown(Signal::TERM)?;
     let data = node.join("data");
-    let away = node.join("away");
+    let moved = node.join("away");
     for (part, words) in [("MANIFEST", "may lack acknowledged writes"), ("IDENTITY", "holds no store")] {
-        std::fs::rename(data.join(part), &away)?;
+        std::fs::rename(data.join(part), &moved)?;
         let refused = start_node(programs, &node, &[])?;
         ensure!(refused.contains(words), "{part}: {refused}");
         // The remains of a store are not taken for a lost disk, since they may be the only copy.
         let refused = start_node(programs, &node, &["--lost-disk"])?;
         let words = if part == "IDENTITY" { "not empty" } else { "contains a store" };
         ensure!(refused.contains(words), "{part}: {refused}");
-        std::fs::rename(&away, data.join(part))?;
+        std::fs::rename(&moved, data.join(part))?;
     }
     // If the whole directory is missing, the disk may be lost; the node does not start as a new one.
-    std::fs::rename(&data, &away)?;
+    std::fs::rename(&data, &moved)?;
     let refused = start_node(programs, &node, &[])?;
     ensure!(refused.contains("holds no store"), "{refused}");
-    std::fs::rename(&away, &data)?;
-    let dev = Dev::start(&programs.gramme, &directory, &[])?;
-    dev.http(0).get("/buckets/b/keys/7")?.is(200)?.body_is(b"x")?;
+    std::fs::rename(&moved, &data)?;
+    let dev = DevCluster::start(&programs.gramme, &directory, &[])?;
+    dev.http(0).get("/buckets/b/keys/7")?.assert_status(200)?.assert_body(b"x")?;
     Ok(())
 }

@@ -1,30 +1,28 @@
 //! Tests with real processes: clusters must behave as the documentation says, while their nodes are killed, cut off and
 //! restarted.
 
+mod address_change;
+mod auth;
 mod backup;
 mod causality;
+mod cloned_node;
 mod command_line;
 mod containers;
-mod cloned_node;
 pub(crate) mod dev;
+mod disaster_recovery;
 mod disks;
 mod errors;
 mod files;
-mod unsafe_recovery;
-mod tombstone_gc;
 pub(crate) mod groups;
 mod healing;
 pub(crate) mod http;
 mod interface;
 mod jepsen;
 mod lifecycle;
-mod disaster_recovery;
-mod address_change;
 mod openapi;
 mod operations;
 mod overwrites;
 mod packages;
-mod split_brain;
 pub(crate) mod ports;
 pub(crate) mod processes;
 pub(crate) mod programs;
@@ -34,8 +32,10 @@ mod recipes;
 mod redis;
 mod riak;
 mod ring;
-mod auth;
+mod split_brain;
 mod syscalls;
+mod tombstone_gc;
+mod unsafe_recovery;
 mod upgrade;
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -110,7 +110,7 @@ const TESTS: [(&str, Test); 36] = [
     ("lifecycle", lifecycle::run),
     ("moves", address_change::run),
     ("ring", ring::run),
-    ("founding", operations::founding),
+    ("founding", operations::bootstrap),
     ("access", operations::access),
     ("containers", containers::run),
     ("packages", packages::run),
@@ -128,7 +128,7 @@ const TESTS: [(&str, Test); 36] = [
 ];
 
 /// These mostly wait for timeouts, and run beside the others.
-const WAITING: [&str; 6] = ["protocol", "forgetting", "forcing", "losses", "parted", "disks"];
+const MOSTLY_IDLE_TESTS: [&str; 6] = ["protocol", "forgetting", "forcing", "losses", "parted", "disks"];
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let is_wanted = |name: &str| args.only.as_ref().is_none_or(|only| name.contains(only.as_str()));
@@ -145,34 +145,35 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         files: build("gramme-client", &["--example", "files"], args.release)?,
         cart: build("gramme-client", &["--example", "cart"], args.release)?,
         sim: build("gramme-sim", &["--bin", "gramme-sim"], args.release)?,
-        alone: args.only.is_some(),
+        is_filtered: args.only.is_some(),
     };
     if args.recipes {
         return recipes::run(&programs);
     }
     if args.jepsen {
-        let (lasts, keep) = (Duration::from_secs(args.seconds), args.history.as_deref());
-        return jepsen::run(&programs, args.nodes, &args.engine, lasts, args.rate, keep);
+        let (duration, keep) = (Duration::from_secs(args.seconds), args.history.as_deref());
+        return jepsen::run(&programs, args.nodes, &args.engine, duration, args.rate, keep);
     }
     if let Some(previous) = previous {
         return upgrade::run(&previous, &programs.gramme);
     }
-    let (waiting, others): (Vec<_>, Vec<_>) = tests.iter().partition(|(name, _)| WAITING.contains(name));
+    let (waiting, others): (Vec<_>, Vec<_>) =
+        tests.iter().partition(|(name, _)| MOSTLY_IDLE_TESTS.contains(name));
     let has_failed = AtomicBool::new(false);
     let run_all = |tests: &[&(&str, Test)]| {
         for (name, test) in tests.iter().take_while(|_| !has_failed.load(Ordering::Relaxed)) {
-            let began = Instant::now();
+            let started_at = Instant::now();
             println!("cluster test {name}");
             let result = test(&programs).with_context(|| format!("cluster test {name} failed"));
             result.inspect_err(|_| has_failed.store(true, Ordering::Relaxed))?;
-            println!("cluster test {name} passed in {:.1} s", began.elapsed().as_secs_f64());
+            println!("cluster test {name} passed in {:.1} s", started_at.elapsed().as_secs_f64());
         }
         anyhow::Ok(())
     };
     std::thread::scope(|scope| {
-        let beside = scope.spawn(|| run_all(&waiting));
+        let background = scope.spawn(|| run_all(&waiting));
         run_all(&others)?;
-        beside.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        background.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })?;
     println!("{} passed, 0 failed", tests.len());
     Ok(())

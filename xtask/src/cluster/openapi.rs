@@ -9,15 +9,15 @@ use serde_json::Value;
 /// What a node says of its interface.
 #[derive(Clone, Debug)]
 pub(crate) struct Openapi {
-    described: Arc<Value>,
+    spec: Arc<Value>,
     /// The operations that were answered, by method and path.
     used: Arc<Mutex<BTreeSet<(String, String)>>>,
 }
 
 impl Openapi {
     pub(crate) fn parse(text: &[u8]) -> anyhow::Result<Self> {
-        let described = serde_saphyr::from_slice::<Value>(text).context("openapi.yaml")?;
-        Ok(Self { described: Arc::new(described), used: Arc::default() })
+        let spec = serde_saphyr::from_slice::<Value>(text).context("openapi.yaml")?;
+        Ok(Self { spec: Arc::new(spec), used: Arc::default() })
     }
 
     /// Fails unless this is an answer that the description allows.
@@ -38,7 +38,7 @@ impl Openapi {
         let responses = &operation["responses"];
         let response = responses.get(status.to_string()).or_else(|| responses.get("default"));
         let response =
-            self.follow(response.with_context(|| format!("the status {status} is not described"))?);
+            self.resolve_ref(response.with_context(|| format!("the status {status} is not described"))?);
         if body.is_empty() {
             return Ok(());
         }
@@ -48,18 +48,18 @@ impl Openapi {
         let Some(schema) = content.get("schema").filter(|_| kind == "application/json") else {
             return Ok(());
         };
-        self.fits(schema, &serde_json::from_slice(body)?)
+        self.validate(schema, &serde_json::from_slice(body)?)
     }
 
     /// What a part of the description stands for, if it only refers to another.
-    fn follow<'a>(&'a self, part: &'a Value) -> &'a Value {
-        let place = part["$ref"].as_str().map(|place| place.trim_start_matches('#'));
-        place.and_then(|place| self.described.pointer(place)).unwrap_or(part)
+    fn resolve_ref<'a>(&'a self, part: &'a Value) -> &'a Value {
+        let pointer = part["$ref"].as_str().map(|pointer| pointer.trim_start_matches('#'));
+        pointer.and_then(|pointer| self.spec.pointer(pointer)).unwrap_or(part)
     }
 
     /// Checks a value by what the description uses of JSON Schema: a whole library for that takes a minute to build.
-    fn fits(&self, schema: &Value, value: &Value) -> anyhow::Result<()> {
-        let schema = self.follow(schema);
+    fn validate(&self, schema: &Value, value: &Value) -> anyhow::Result<()> {
+        let schema = self.resolve_ref(schema);
         let kind = match value {
             Value::Null => "null",
             Value::Bool(_) => "boolean",
@@ -84,9 +84,9 @@ impl Openapi {
             ensure!(value.get(name).is_some(), "{name} is missing in {value}");
         }
         for (name, part) in value.as_object().into_iter().flatten() {
-            self.fits(&schema["properties"][name], part).with_context(|| name.clone())?;
+            self.validate(&schema["properties"][name], part).with_context(|| name.clone())?;
         }
-        value.as_array().into_iter().flatten().try_for_each(|item| self.fits(&schema["items"], item))
+        value.as_array().into_iter().flatten().try_for_each(|item| self.validate(&schema["items"], item))
     }
 
     /// The operation that a request is, and its path in the description.
@@ -100,10 +100,8 @@ impl Openapi {
                     .zip(&path)
                     .all(|(part, typed)| part == typed || part.starts_with('{') && !typed.is_empty())
         };
-        let mut paths = self.described["paths"]
-            .as_object()?
-            .iter()
-            .filter(|(_, operations)| operations.get(method).is_some());
+        let mut paths =
+            self.spec["paths"].as_object()?.iter().filter(|(_, operations)| operations.get(method).is_some());
         // Fixed paths come before those with names in them.
         let (template, operations) = paths
             .clone()
@@ -115,7 +113,7 @@ impl Openapi {
     /// The operations that were never used.
     pub(crate) fn unused(&self) -> Vec<String> {
         let used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
-        let paths = self.described["paths"].as_object().into_iter().flatten();
+        let paths = self.spec["paths"].as_object().into_iter().flatten();
         let all = paths.flat_map(|(path, operations)| {
             operations
                 .as_object()

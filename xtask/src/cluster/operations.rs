@@ -9,48 +9,48 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, ensure};
 
-use super::dev::Dev;
+use super::dev::DevCluster;
 use super::ports::{environment, free_port};
 use super::programs::Programs;
 use crate::run::root;
 
-const FOUNDING: &str = "gramme dev --nodes";
+const BOOTSTRAP_COMMAND: &str = "gramme dev --nodes";
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    type_page(programs, "docs/operations.md")
+    run_page(programs, "docs/operations.md")
 }
 
 pub(crate) fn losses(programs: &Programs) -> anyhow::Result<()> {
-    type_page(programs, "docs/losses.md")
+    run_page(programs, "docs/losses.md")
 }
 
 pub(crate) fn two_sites(programs: &Programs) -> anyhow::Result<()> {
-    type_page(programs, "docs/two-sites.md")
+    run_page(programs, "docs/two-sites.md")
 }
 
 pub(crate) fn data_types(programs: &Programs) -> anyhow::Result<()> {
-    type_page(programs, "docs/data-types.md")
+    run_page(programs, "docs/data-types.md")
 }
 
 pub(crate) fn groups(programs: &Programs) -> anyhow::Result<()> {
-    type_page(programs, "docs/groups.md")
+    run_page(programs, "docs/groups.md")
 }
 
-fn type_page(programs: &Programs, page: &str) -> anyhow::Result<()> {
-    type_text(programs, &std::fs::read_to_string(root().join(page))?, Vec::new())
+fn run_page(programs: &Programs, page: &str) -> anyhow::Result<()> {
+    run_page_text(programs, &std::fs::read_to_string(root().join(page))?, Vec::new())
 }
 
 /// The same for the text of a page, with environment variables. The page's ports from 6379 and 8098 on become those of the nodes, and those from 5001
 /// on free ones.
-pub(super) fn type_text(
+pub(super) fn run_page_text(
     programs: &Programs,
     text: &str,
     mut exported: Vec<(String, String)>,
 ) -> anyhow::Result<()> {
-    let founding = steps(text).into_iter().find(|step| step.command.starts_with(FOUNDING));
-    let words: Vec<_> = founding.context("the page starts a cluster")?.command.split(' ').collect();
-    let shape = words.windows(2).filter(|option| ["--nodes", "--zones"].contains(&option[0]));
-    let dev = Dev::found_with(&programs.gramme, &shape.flatten().copied().collect::<Vec<_>>())?;
+    let bootstrap_step = steps(text).into_iter().find(|step| step.command.starts_with(BOOTSTRAP_COMMAND));
+    let words: Vec<_> = bootstrap_step.context("the page starts a cluster")?.command.split(' ').collect();
+    let topology = words.windows(2).filter(|option| ["--nodes", "--zones"].contains(&option[0]));
+    let dev = DevCluster::bootstrap_with(&programs.gramme, &topology.flatten().copied().collect::<Vec<_>>())?;
     exported.extend(environment(2).map(|(name, ports)| (name.to_owned(), ports)));
     let mut ports = BTreeMap::new();
     for at in 0..dev.nodes() {
@@ -71,43 +71,45 @@ pub(super) fn type_text(
     let directory = dev.cluster_json().parent().context("a file lies in a directory")?.to_owned();
     std::os::unix::fs::symlink(directory, dev.state.path().join("demo"))?;
     // The cluster is running already, so leave out the command that founds it.
-    let typed: Vec<_> = steps(&text).into_iter().filter(|step| !step.command.starts_with(FOUNDING)).collect();
-    Typist { programs, here: dev.state.path(), exported, beside: Vec::new() }.type_all(&typed)
+    let commands: Vec<_> =
+        steps(&text).into_iter().filter(|step| !step.command.starts_with(BOOTSTRAP_COMMAND)).collect();
+    DocTestRunner { programs, work_dir: dev.state.path(), exported, background: Vec::new() }
+        .run_steps(&commands)
 }
 
-pub(crate) fn founding(programs: &Programs) -> anyhow::Result<()> {
-    type_founding(programs, "docs/founding.md")
+pub(crate) fn bootstrap(programs: &Programs) -> anyhow::Result<()> {
+    run_bootstrap_page(programs, "docs/founding.md")
 }
 
 pub(crate) fn access(programs: &Programs) -> anyhow::Result<()> {
-    type_founding(programs, "docs/access.md")
+    run_bootstrap_page(programs, "docs/access.md")
 }
 
 /// Runs a page that founds a cluster, with its ports replaced by free ones.
-fn type_founding(programs: &Programs, page: &str) -> anyhow::Result<()> {
+fn run_bootstrap_page(programs: &Programs, page: &str) -> anyhow::Result<()> {
     let mut text = std::fs::read_to_string(root().join(page))?;
     for node in 1..=3 {
         for port in ["809", "709"] {
             text = text.replace(&format!(":{port}{node}"), &format!(":{}", free_port()?));
         }
     }
-    let here = tempfile::tempdir()?;
-    Typist::at(programs, here.path()).type_all(&steps(&text))
+    let work_dir = tempfile::tempdir()?;
+    DocTestRunner::new(programs, work_dir.path()).run_steps(&steps(&text))
 }
 
 /// Runs the commands of a page.
-struct Typist<'a> {
+struct DocTestRunner<'a> {
     programs: &'a Programs,
     /// The working directory, and the state directory of the commands.
-    here: &'a Path,
+    work_dir: &'a Path,
     /// Variables set by `export`.
     exported: Vec<(String, String)>,
-    beside: Vec<Child>,
+    background: Vec<Child>,
 }
 
-impl Drop for Typist<'_> {
+impl Drop for DocTestRunner<'_> {
     fn drop(&mut self) {
-        for child in &mut self.beside {
+        for child in &mut self.background {
             let _ = child.kill();
             let _ = child.wait();
         }
@@ -134,39 +136,42 @@ fn steps(text: &str) -> Vec<Step<'_>> {
     steps
 }
 
-impl<'a> Typist<'a> {
-    const fn at(programs: &'a Programs, here: &'a Path) -> Self {
-        Self { programs, here, exported: Vec::new(), beside: Vec::new() }
+impl<'a> DocTestRunner<'a> {
+    const fn new(programs: &'a Programs, work_dir: &'a Path) -> Self {
+        Self { programs, work_dir, exported: Vec::new(), background: Vec::new() }
     }
 
-    fn type_all(&mut self, typed: &[Step<'_>]) -> anyhow::Result<()> {
-        ensure!(typed.len() > 5, "the page has its commands in console blocks");
-        for Step { command, expected } in typed {
-            let said = self.type_it(command)?;
-            let lines: Vec<&str> = said.lines().map(str::trim_end).collect();
-            ensure!(matches(expected, &lines), "$ {command}\n{said}\nis not as documented:\n{expected:#?}");
+    fn run_steps(&mut self, commands: &[Step<'_>]) -> anyhow::Result<()> {
+        ensure!(commands.len() > 5, "the page has its commands in console blocks");
+        for Step { command, expected } in commands {
+            let printed = self.run_command(command)?;
+            let lines: Vec<&str> = printed.lines().map(str::trim_end).collect();
+            ensure!(
+                matches(expected, &lines),
+                "$ {command}\n{printed}\nis not as documented:\n{expected:#?}"
+            );
         }
         Ok(())
     }
 
     /// Runs a command and returns its output.
-    fn type_it(&mut self, command: &str) -> anyhow::Result<String> {
+    fn run_command(&mut self, command: &str) -> anyhow::Result<String> {
         let directory = self.programs.gramme.parent().context("a program lies in a directory")?;
         let path = std::env::var("PATH").unwrap_or_default();
         let shell = |command: &str| {
             let mut shell = Command::new("sh");
-            shell.args(["-c", command]).current_dir(self.here).stdin(Stdio::null());
-            shell.env("PATH", format!("{}:{path}", directory.display())).env("XDG_STATE_HOME", self.here);
+            shell.args(["-c", command]).current_dir(self.work_dir).stdin(Stdio::null());
+            shell.env("PATH", format!("{}:{path}", directory.display())).env("XDG_STATE_HOME", self.work_dir);
             shell.envs(self.exported.iter().cloned());
             shell
         };
         if let Some((name, value)) = command.strip_prefix("export ").and_then(|rest| rest.split_once('=')) {
-            let said = shell(&format!("printf %s {value}")).output()?;
-            self.exported.push((name.to_owned(), String::from_utf8(said.stdout)?));
+            let printed = shell(&format!("printf %s {value}")).output()?;
+            self.exported.push((name.to_owned(), String::from_utf8(printed.stdout)?));
             return Ok(String::new());
         }
         if let Some(command) = command.strip_suffix('&') {
-            self.beside.push(shell(&format!("exec {command}")).spawn()?);
+            self.background.push(shell(&format!("exec {command}")).spawn()?);
             return Ok(String::new());
         }
         let output = shell(&format!("({command}) 2>&1")).output()?;
@@ -199,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_left_out_stands_for_anything() {
+    fn ellipsis_matches_any_text() {
         assert!(matches(&["a …", "…", "z"], &["a 1", "x", "y", "z"]));
         assert!(matches(&["a", "…"], &["a"]));
         assert!(!matches(&["a"], &["a", "b"]));

@@ -9,7 +9,7 @@ use super::dev::wait_for;
 use super::ports::free_port;
 use super::programs::Programs;
 use crate::package::deb;
-use crate::run::{Started, output, succeeds, text};
+use crate::run::{ChildGuard, output, succeeds, text};
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     if !succeeds("dpkg-deb", &["--version"]) {
@@ -54,12 +54,12 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
             .env_clear()
             .stdin(Stdio::null())
             .stderr(fs::File::create(format!("{state}/log"))?);
-        nodes.push(Started(command.spawn()?));
+        nodes.push(ChildGuard(command.spawn()?));
         first.get_or_insert((http.clone(), config));
         wait_for("it is there", || succeeds(&gramme, &["status", "--ready", "--node", &http]))?;
     }
     let (address, _) = first.context("a node")?;
-    let plan = |what: &[&str]| output(&gramme, &[&["plan"], what, &["--node", &address]].concat());
+    let plan = |args: &[&str]| output(&gramme, &[&["plan"], args, &["--node", &address]].concat());
     plan(&["add", "n2"])?;
     plan(&["add", "n3"])?;
     plan(&["replicas", "3"])?;

@@ -9,12 +9,12 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::dev::{Dev, ends, next_lanes, send, wait_for, wait_until_whole};
-use super::http::Http;
+use super::dev::{DevCluster, log_tails, next_shard_count, send, wait_for, wait_until_ready};
+use super::http::HttpClient;
 use super::ports::free_port;
 use super::proxy::Proxy;
 
-pub(crate) struct Processes {
+pub(crate) struct ProxiedCluster {
     gramme: PathBuf,
     directories: Vec<PathBuf>,
     http: Vec<String>,
@@ -24,7 +24,7 @@ pub(crate) struct Processes {
     _temporary: TempDir,
 }
 
-impl Processes {
+impl ProxiedCluster {
     /// Founds a cluster, starts the proxy on the addresses in its ring, and the nodes on others.
     pub(crate) fn start(gramme: &Path, nodes: usize) -> anyhow::Result<Self> {
         Self::start_with(gramme, nodes, "sled")
@@ -34,7 +34,8 @@ impl Processes {
     pub(crate) fn start_with(gramme: &Path, nodes: usize, engine: &str) -> anyhow::Result<Self> {
         let temporary = tempfile::tempdir()?;
         let directory = temporary.path().join("cluster");
-        let mut dev = Dev::start(gramme, &directory, &["--nodes", &nodes.to_string(), "--engine", engine])?;
+        let mut dev =
+            DevCluster::start(gramme, &directory, &["--nodes", &nodes.to_string(), "--engine", engine])?;
         let directories: Vec<_> = (0..nodes).map(|at| dev.node_dir(at)).collect();
         let address =
             |at: usize, kind: &Value| kind.as_str().map(str::to_owned).with_context(|| format!("node {at}"));
@@ -42,7 +43,7 @@ impl Processes {
         let named: Vec<String> =
             (0..nodes).map(|at| address(at, &dev.node(at)["quic"][0])).collect::<anyhow::Result<_>>()?;
         let redis = (0..nodes).map(|at| dev.redis(at).to_owned()).collect();
-        dev.end(Signal::TERM)?;
+        dev.shutdown(Signal::TERM)?;
         drop(dev);
         let moved = directories.iter().zip(&named).map(|(directory, named)| move_node(directory, named));
         let proxy = Proxy::start(&moved.collect::<anyhow::Result<Vec<_>>>()?)?;
@@ -50,12 +51,12 @@ impl Processes {
         let gramme = gramme.to_owned();
         let mut this = Self { gramme, directories, http, redis, children, proxy, _temporary: temporary };
         (0..nodes).try_for_each(|at| this.restart(at, &[]))?;
-        this.wait_until_whole()?;
+        this.wait_until_ready()?;
         Ok(this)
     }
 
-    pub(crate) fn http(&self, at: usize) -> Http {
-        Http::new(&self.http[at])
+    pub(crate) fn http(&self, at: usize) -> HttpClient {
+        HttpClient::new(&self.http[at])
     }
 
     pub(crate) fn address(&self, at: usize) -> &str {
@@ -113,7 +114,7 @@ impl Processes {
             .args(["node", "--config"])
             .arg(self.directories[at].join("gramme.toml"))
             .args(more)
-            .env("GRAMME_LANES", next_lanes())
+            .env("GRAMME_LANES", next_shard_count())
             .envs(environment.iter().copied())
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
@@ -124,13 +125,13 @@ impl Processes {
     }
 
     /// Whether a node's process has ended by itself.
-    pub(crate) fn has_ended(&mut self, at: usize) -> bool {
+    pub(crate) fn has_exited(&mut self, at: usize) -> bool {
         let child = self.children[at].as_mut();
         child.is_none_or(|child| child.try_wait().is_ok_and(|status| status.is_some()))
     }
 
     /// Waits until a node's process has ended by itself, and returns its exit code.
-    pub(crate) fn wait_for_end(&mut self, at: usize) -> anyhow::Result<Option<i32>> {
+    pub(crate) fn wait_for_exit(&mut self, at: usize) -> anyhow::Result<Option<i32>> {
         let mut code = None;
         let child = self.children[at].as_mut().context("a running node")?;
         wait_for("the node ends", || {
@@ -142,23 +143,25 @@ impl Processes {
     }
 
     /// Waits until every node sees all others, and all copies count.
-    pub(crate) fn wait_until_whole(&self) -> anyhow::Result<()> {
+    pub(crate) fn wait_until_ready(&self) -> anyhow::Result<()> {
         let nodes = 0..self.children.len();
         let logs = nodes.clone().map(|at| self.log(at));
-        nodes.clone().try_for_each(|at| wait_until_whole(&self.http(at))).with_context(|| ends(logs))
+        nodes.clone().try_for_each(|at| wait_until_ready(&self.http(at))).with_context(|| log_tails(logs))
     }
 
     /// Waits until a node sees that another is down. Requests that it forwards before would be lost.
-    pub(crate) fn wait_until_missed(&self, at: usize) -> anyhow::Result<()> {
+    pub(crate) fn wait_until_peer_down(&self, at: usize) -> anyhow::Result<()> {
         let http = self.http(at);
         wait_for("a node misses another", || {
-            let Ok(status) = http.get("/admin/status").and_then(|answer| answer.json()) else { return false };
+            let Ok(status) = http.get("/admin/status").and_then(|response| response.json()) else {
+                return false;
+            };
             status["nodes"].as_array().is_some_and(|nodes| nodes.iter().any(|node| node["state"] != "alive"))
         })
     }
 }
 
-impl Drop for Processes {
+impl Drop for ProxiedCluster {
     fn drop(&mut self) {
         for child in self.children.iter_mut().flatten() {
             let _ = child.kill();

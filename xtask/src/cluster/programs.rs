@@ -9,7 +9,7 @@ pub(crate) struct Programs {
     pub(crate) cart: PathBuf,
     pub(crate) sim: PathBuf,
     /// Whether tests were selected with `--only`, and may take longer.
-    pub(crate) alone: bool,
+    pub(crate) is_filtered: bool,
 }
 
 /// A path as text, for arguments.

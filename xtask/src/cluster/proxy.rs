@@ -14,12 +14,12 @@ use std::time::{Duration, Instant};
 use rand::RngExt;
 
 /// Read timeout of a socket, after which it checks whether to stop.
-const TICK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The faults in one direction between two nodes.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Way {
-    pub(crate) is_cut: bool,
+pub(crate) struct PathFaults {
+    pub(crate) is_blocked: bool,
     /// Percentage of datagrams that are lost.
     pub(crate) loss: u32,
     /// Maximum delay of a datagram, in milliseconds.
@@ -27,15 +27,15 @@ pub(crate) struct Way {
 }
 
 /// Faults by direction, from one node to another.
-type Ways = Mutex<Vec<Vec<Way>>>;
+type FaultMatrix = Mutex<Vec<Vec<PathFaults>>>;
 
 pub(crate) struct Proxy {
-    ways: Arc<Ways>,
+    faults: Arc<FaultMatrix>,
     stop: Arc<AtomicBool>,
 }
 
 /// A delayed datagram.
-struct Late {
+struct DelayedDatagram {
     due: Instant,
     socket: Arc<UdpSocket>,
     to: SocketAddr,
@@ -45,50 +45,51 @@ struct Late {
 impl Proxy {
     /// For each node, the address in the ring and the one where it listens.
     pub(crate) fn start(nodes: &[(SocketAddr, SocketAddr)]) -> anyhow::Result<Self> {
-        let ways = Arc::new(Mutex::new(vec![vec![Way::default(); nodes.len()]; nodes.len()]));
+        let faults = Arc::new(Mutex::new(vec![vec![PathFaults::default(); nodes.len()]; nodes.len()]));
         let stop = Arc::new(AtomicBool::new(false));
         let (late, waiting) = mpsc::channel();
         std::thread::spawn(move || deliver(&waiting));
         let listen: Vec<SocketAddr> = nodes.iter().map(|(_, listens)| *listens).collect();
         for (to, (named, listens)) in nodes.iter().enumerate() {
             let front = Arc::new(UdpSocket::bind(named)?);
-            front.set_read_timeout(Some(TICK))?;
+            front.set_read_timeout(Some(POLL_INTERVAL))?;
             let mut pairs = Vec::new();
-            for (from, dialler) in listen.iter().copied().enumerate() {
+            for (from, connector) in listen.iter().copied().enumerate() {
                 let back = Arc::new(UdpSocket::bind(("127.0.0.1", 0))?);
-                back.set_read_timeout(Some(TICK))?;
+                back.set_read_timeout(Some(POLL_INTERVAL))?;
                 // Answers go to the sender, from the address that it dialled.
-                let lane = Lane { ways: Arc::clone(&ways), from: to, to: from, late: late.clone() };
+                let forwarder =
+                    Forwarder { faults: Arc::clone(&faults), from: to, to: from, delayed: late.clone() };
                 let (receiver, sender) = (Arc::clone(&back), Arc::clone(&front));
                 let stopped = Arc::clone(&stop);
                 std::thread::spawn(move || {
-                    pump(&receiver, &stopped, |_, bytes| lane.pass(&sender, dialler, bytes));
+                    pump(&receiver, &stopped, |_, bytes| forwarder.forward(&sender, connector, bytes));
                 });
-                let lane = Lane { ways: Arc::clone(&ways), from, to, late: late.clone() };
-                pairs.push((lane, back));
+                let forwarder = Forwarder { faults: Arc::clone(&faults), from, to, delayed: late.clone() };
+                pairs.push((forwarder, back));
             }
-            let (diallers, target, stopped) = (listen.clone(), *listens, Arc::clone(&stop));
+            let (connectors, target, stopped) = (listen.clone(), *listens, Arc::clone(&stop));
             std::thread::spawn(move || {
                 pump(&front, &stopped, |source, bytes| {
-                    let from = diallers.iter().position(|dialler| *dialler == source);
-                    if let Some((lane, back)) = from.and_then(|from| pairs.get(from)) {
-                        lane.pass(back, target, bytes);
+                    let from = connectors.iter().position(|connector| *connector == source);
+                    if let Some((forwarder, back)) = from.and_then(|from| pairs.get(from)) {
+                        forwarder.forward(back, target, bytes);
                     }
                 });
             });
         }
-        Ok(Self { ways, stop })
+        Ok(Self { faults, stop })
     }
 
     /// Sets the faults of a direction.
-    pub(crate) fn set(&self, from: usize, to: usize, way: Way) {
-        self.ways.lock().unwrap_or_else(PoisonError::into_inner)[from][to] = way;
+    pub(crate) fn set(&self, from: usize, to: usize, path: PathFaults) {
+        self.faults.lock().unwrap_or_else(PoisonError::into_inner)[from][to] = path;
     }
 
     /// Removes all faults.
     pub(crate) fn heal(&self) {
-        let mut ways = self.ways.lock().unwrap_or_else(PoisonError::into_inner);
-        ways.iter_mut().flatten().for_each(|way| *way = Way::default());
+        let mut faults = self.faults.lock().unwrap_or_else(PoisonError::into_inner);
+        faults.iter_mut().flatten().for_each(|path| *path = PathFaults::default());
     }
 }
 
@@ -99,52 +100,52 @@ impl Drop for Proxy {
 }
 
 /// Forwards the datagrams of one direction.
-struct Lane {
-    ways: Arc<Ways>,
+struct Forwarder {
+    faults: Arc<FaultMatrix>,
     from: usize,
     to: usize,
-    late: mpsc::Sender<Late>,
+    delayed: mpsc::Sender<DelayedDatagram>,
 }
 
-impl Lane {
-    fn pass(&self, socket: &Arc<UdpSocket>, to: SocketAddr, bytes: &[u8]) {
-        let way = self.ways.lock().unwrap_or_else(PoisonError::into_inner)[self.from][self.to];
+impl Forwarder {
+    fn forward(&self, socket: &Arc<UdpSocket>, to: SocketAddr, bytes: &[u8]) {
+        let path = self.faults.lock().unwrap_or_else(PoisonError::into_inner)[self.from][self.to];
         let mut rng = rand::rng();
-        if way.is_cut || rng.random_range(0..100) < way.loss {
+        if path.is_blocked || rng.random_range(0..100) < path.loss {
             return;
         }
-        if way.delay == 0 {
+        if path.delay == 0 {
             // A datagram that cannot be sent counts as lost.
             let _ = socket.send_to(bytes, to);
             return;
         }
-        let due = Instant::now() + Duration::from_millis(rng.random_range(0..=way.delay));
-        let late = Late { due, socket: Arc::clone(socket), to, bytes: bytes.to_vec() };
+        let due = Instant::now() + Duration::from_millis(rng.random_range(0..=path.delay));
+        let late = DelayedDatagram { due, socket: Arc::clone(socket), to, bytes: bytes.to_vec() };
         // The thread for delayed datagrams ends with the last sender.
-        let _ = self.late.send(late);
+        let _ = self.delayed.send(late);
     }
 }
 
-fn pump(socket: &UdpSocket, stop: &AtomicBool, mut take: impl FnMut(SocketAddr, &[u8])) {
+fn pump(socket: &UdpSocket, stop: &AtomicBool, mut on_datagram: impl FnMut(SocketAddr, &[u8])) {
     let mut buffer = vec![0; 65_536];
     while !stop.load(Ordering::Relaxed) {
         if let Ok((length, source)) = socket.recv_from(&mut buffer) {
-            take(source, &buffer[..length]);
+            on_datagram(source, &buffer[..length]);
         }
     }
 }
 
 /// Sends delayed datagrams when they are due, until all senders are gone.
-fn deliver(waiting: &mpsc::Receiver<Late>) {
-    let mut queue: BinaryHeap<Late> = BinaryHeap::new();
+fn deliver(waiting: &mpsc::Receiver<DelayedDatagram>) {
+    let mut queue: BinaryHeap<DelayedDatagram> = BinaryHeap::new();
     loop {
         let now = Instant::now();
         while queue.peek().is_some_and(|late| late.due <= now) {
-            if let Some(Late { socket, to, bytes, .. }) = queue.pop() {
+            if let Some(DelayedDatagram { socket, to, bytes, .. }) = queue.pop() {
                 let _ = socket.send_to(&bytes, to);
             }
         }
-        let wait = queue.peek().map_or(TICK, |late| late.due.saturating_duration_since(now));
+        let wait = queue.peek().map_or(POLL_INTERVAL, |late| late.due.saturating_duration_since(now));
         match waiting.recv_timeout(wait) {
             Ok(late) => queue.push(late),
             Err(mpsc::RecvTimeoutError::Timeout) => {}
@@ -153,23 +154,23 @@ fn deliver(waiting: &mpsc::Receiver<Late>) {
     }
 }
 
-impl Ord for Late {
+impl Ord for DelayedDatagram {
     /// Reversed order, so that the heap returns the earliest first.
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         other.due.cmp(&self.due)
     }
 }
 
-impl PartialOrd for Late {
+impl PartialOrd for DelayedDatagram {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for Late {
+impl PartialEq for DelayedDatagram {
     fn eq(&self, other: &Self) -> bool {
         self.due == other.due
     }
 }
 
-impl Eq for Late {}
+impl Eq for DelayedDatagram {}

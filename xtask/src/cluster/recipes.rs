@@ -1,8 +1,8 @@
 //! Types the pages that use other people's Redis clients and web frameworks. These come from PyPI and npm, so this is not among
 //! the tests that every change must pass.
 
-use super::dev::Dev;
-use super::operations::type_text;
+use super::dev::DevCluster;
+use super::operations::run_page_text;
 use super::programs::Programs;
 use crate::run::{output, root, text};
 
@@ -29,7 +29,7 @@ pub(super) fn run(programs: &Programs) -> anyhow::Result<()> {
     ];
     let variables = variables.map(|(name, value)| (name.to_owned(), value));
     for page in ["docs/redis.md", "docs/recipes.md", "docs/shop.md"] {
-        type_text(programs, &std::fs::read_to_string(root().join(page))?, variables.to_vec())?;
+        run_page_text(programs, &std::fs::read_to_string(root().join(page))?, variables.to_vec())?;
         println!("{page} is as it says");
     }
     shop_in_rust(programs, at)
@@ -48,7 +48,7 @@ fn shop_in_rust(programs: &Programs, packages: &str) -> anyhow::Result<()> {
         // Flask ends JSON with a new line, and axum does not.
         .replace("curl -s ", r"curl -s -w '\n' ")
         .replace("/logout", "/logout -w ''");
-    type_text(programs, &page, Vec::new())?;
+    run_page_text(programs, &page, Vec::new())?;
     println!("the shop in Rust does the same");
     Ok(())
 }
@@ -60,10 +60,10 @@ fn generated_clients(programs: &Programs, packages: &str) -> anyhow::Result<()> 
         openapi-typescript $1/openapi.yaml -o gramme.d.ts >&2
         tsc --strict --skipLibCheck --module nodenext generated.mts >&2
         python generated.py $1; node generated.mjs $1"#;
-    let dev = Dev::found(&programs.gramme, 3)?;
+    let dev = DevCluster::bootstrap(&programs.gramme, 3)?;
     let url = format!("http://{}", dev.node(0)["http"].as_str().unwrap_or_default());
-    let said = output("sh", &["-ec", SCRIPT, packages, &url])?;
-    anyhow::ensure!(said == "ink,pen\nnot-found\nsecond first\n".repeat(2), "{said}");
+    let printed = output("sh", &["-ec", SCRIPT, packages, &url])?;
+    anyhow::ensure!(printed == "ink,pen\nnot-found\nsecond first\n".repeat(2), "{printed}");
     println!("generated clients for Python and TypeScript work");
     Ok(())
 }

@@ -7,78 +7,79 @@ use anyhow::{Context, ensure};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::dev::{Dev, ends, wait_for, wait_until_whole};
-use super::http::{Http, JSON};
-use super::processes::Processes;
+use super::dev::{DevCluster, log_tails, wait_for, wait_until_ready};
+use super::http::{HttpClient, JSON};
+use super::processes::ProxiedCluster;
 use super::programs::Programs;
-use super::proxy::Way;
-use super::ring::{dev_ring, settle};
+use super::proxy::PathFaults;
+use super::ring::{dev_ring, wait_until_stable};
 use crate::run::output;
 
 const KEYS: usize = 40;
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     one_broken_path(programs).context("a broken path between two nodes")?;
-    two_histories(programs).context("an old copy of the founder, changed alone")?;
-    both_sides_go_on(programs).context("a cut that two operators took for a loss")
+    stale_initial_member_layout_is_rejected(programs).context("an old copy of the founder, changed alone")?;
+    split_brain_is_reported_and_merged(programs).context("a cut that two operators took for a loss")
 }
 
 fn path(key: usize) -> String {
     format!("/buckets/b/keys/{key}")
 }
 
-fn commit(node: &Http, change: &Value) -> anyhow::Result<()> {
-    node.send("POST", "/admin/plan", JSON, json!({ "changes": [change] }).to_string().as_bytes())?.is(200)?;
-    node.send("POST", "/admin/plan/commit", JSON, b"")?.is(200).map(drop)
+fn commit(node: &HttpClient, change: &Value) -> anyhow::Result<()> {
+    node.send("POST", "/admin/plan", JSON, json!({ "changes": [change] }).to_string().as_bytes())?
+        .assert_status(200)?;
+    node.send("POST", "/admin/plan/commit", JSON, b"")?.assert_status(200).map(drop)
 }
 
-fn status(node: &Http) -> Value {
-    node.get("/admin/status").and_then(|answer| answer.json()).unwrap_or_default()
+fn status(node: &HttpClient) -> Value {
+    node.get("/admin/status").and_then(|response| response.json()).unwrap_or_default()
 }
 
 /// The two that do not hear each other have the lowest ids, which are asked first.
 fn one_broken_path(programs: &Programs) -> anyhow::Result<()> {
-    let nodes = Processes::start(&programs.gramme, 4)?;
+    let nodes = ProxiedCluster::start(&programs.gramme, 4)?;
     let ids: Vec<String> = (0..4)
         .map(|at| status(&nodes.http(at))["node"].as_str().map(str::to_owned).context("an id"))
         .collect::<anyhow::Result<_>>()?;
     let mut order: Vec<usize> = (0..4).collect();
     order.sort_unstable_by_key(|at| &ids[*at]);
-    (0..KEYS).try_for_each(|key| nodes.http(0).put(&path(key), &[], b"v")?.is(204).map(drop))?;
-    let cut = Way { is_cut: true, ..Way::default() };
-    nodes.proxy.set(order[0], order[1], cut);
-    nodes.proxy.set(order[1], order[0], cut);
-    let (hears_all, leaves) = (nodes.http(order[2]), &ids[order[3]]);
-    let misses = |at: usize, other: usize| {
+    (0..KEYS).try_for_each(|key| nodes.http(0).put(&path(key), &[], b"v")?.assert_status(204).map(drop))?;
+    let blocked = PathFaults { is_blocked: true, ..PathFaults::default() };
+    nodes.proxy.set(order[0], order[1], blocked);
+    nodes.proxy.set(order[1], order[0], blocked);
+    let (connected_node, leaves) = (nodes.http(order[2]), &ids[order[3]]);
+    let sees_down = |at: usize, other: usize| {
         let seen = status(&nodes.http(order[at]));
         let mut others = seen["nodes"].as_array().into_iter().flatten();
         others.any(|node| node["id"] == ids[order[other]].as_str() && node["state"] != "alive")
     };
-    wait_for("the two miss each other", || misses(0, 1) && misses(1, 0))?;
-    commit(&hears_all, &json!({ "remove": { "node": leaves } }))?;
+    wait_for("the two miss each other", || sees_down(0, 1) && sees_down(1, 0))?;
+    commit(&connected_node, &json!({ "remove": { "node": leaves } }))?;
     wait_for("the removed node is empty, and gone", || {
-        let ring = hears_all.get("/admin/ring").and_then(|answer| answer.json()).unwrap_or_default();
+        let ring = connected_node.get("/admin/ring").and_then(|response| response.json()).unwrap_or_default();
         ring["moving"] == 0 && ring["members"].as_array().map_or(0, Vec::len) == 3
     })?;
-    (0..KEYS).try_for_each(|key| hears_all.get(&path(key))?.is(200).map(drop))
+    (0..KEYS).try_for_each(|key| connected_node.get(&path(key))?.assert_status(200).map(drop))
 }
 
 /// An old copy of a cluster's only node cannot know that there are others now. Its changes give it the later layout, which the
 /// others must not take.
-fn two_histories(programs: &Programs) -> anyhow::Result<()> {
-    let mut dev = Dev::found(&programs.gramme, 1)?;
+fn stale_initial_member_layout_is_rejected(programs: &Programs) -> anyhow::Result<()> {
+    let mut dev = DevCluster::bootstrap(&programs.gramme, 1)?;
     let old = tempfile::tempdir()?;
     dev.stop(0, Signal::TERM)?;
     copy(&dev.node_dir(0), old.path())?;
     dev.restart(0)?;
-    wait_until_whole(&dev.http(0))?;
+    wait_until_ready(&dev.http(0))?;
     for _ in 0..2 {
         dev_ring(programs, &dev, &["add"])?.finish(&mut dev)?;
     }
     commit(&dev.http(0), &json!({ "replicas": { "n": 3 } }))?;
-    settle(&dev)?;
-    (0..KEYS).try_for_each(|key| dev.http(0).put(&path(key), &[], b"v")?.is(204).map(drop))?;
-    let version = |node: &Http| status(node)["layout_version"].as_u64().unwrap_or_default();
+    wait_until_stable(&dev)?;
+    (0..KEYS).try_for_each(|key| dev.http(0).put(&path(key), &[], b"v")?.assert_status(204).map(drop))?;
+    let version = |node: &HttpClient| status(node)["layout_version"].as_u64().unwrap_or_default();
     let real = version(&dev.http(0));
 
     (0..3).try_for_each(|at| dev.kill(at))?;
@@ -87,7 +88,7 @@ fn two_histories(programs: &Programs) -> anyhow::Result<()> {
     copy(old.path(), &now)?;
     dev.restart(0)?;
     let alone = dev.http(0);
-    wait_until_whole(&alone)?;
+    wait_until_ready(&alone)?;
     let id = dev.node(0)["id"].clone();
     for weight in 1.. {
         commit(&alone, &json!({ "weight": { "node": id, "weight": weight } }))?;
@@ -97,60 +98,61 @@ fn two_histories(programs: &Programs) -> anyhow::Result<()> {
     }
     (1..3).try_for_each(|at| dev.restart(at))?;
     wait_for("they report it", || (1..3).all(|at| status(&dev.http(at))["conflict"].is_string()))
-        .with_context(|| ends((0..3).map(|at| dev.node_dir(at).join("node.log"))))?;
+        .with_context(|| log_tails((0..3).map(|at| dev.node_dir(at).join("node.log"))))?;
     ensure!(version(&dev.http(1)) == real, "it took the other's layout");
-    (0..KEYS).try_for_each(|key| dev.http(1).get(&path(key))?.is(200).map(drop))?;
+    (0..KEYS).try_for_each(|key| dev.http(1).get(&path(key))?.assert_status(200).map(drop))?;
 
     // The way out: the old copy is as good as a lost disk.
     dev.kill(0)?;
     std::fs::remove_dir_all(&now)?;
     std::fs::rename(&lost, &now)?;
     dev.restart(0)?;
-    (0..3).try_for_each(|at| wait_until_whole(&dev.http(at)))?;
-    (0..KEYS).try_for_each(|key| dev.http(0).get(&path(key))?.is(200).map(drop))
+    (0..3).try_for_each(|at| wait_until_ready(&dev.http(at)))?;
+    (0..KEYS).try_for_each(|key| dev.http(0).get(&path(key))?.assert_status(200).map(drop))
 }
 
 /// Each gives the nodes of the other side up. When the sides meet again, all nodes say what has happened, and the documented way
 /// back brings the writes of both together.
-fn both_sides_go_on(programs: &Programs) -> anyhow::Result<()> {
-    let mut nodes = Processes::start(&programs.gramme, 5)?;
+fn split_brain_is_reported_and_merged(programs: &Programs) -> anyhow::Result<()> {
+    let mut nodes = ProxiedCluster::start(&programs.gramme, 5)?;
     let ids: Vec<Value> = (0..5).map(|at| status(&nodes.http(at))["node"].clone()).collect();
-    let set = |nodes: &Processes, is_cut: bool| {
+    let set = |nodes: &ProxiedCluster, is_blocked: bool| {
         for (one, other) in (0..2).flat_map(|one| (2..5).map(move |other| (one, other))) {
-            nodes.proxy.set(one, other, Way { is_cut, ..Way::default() });
-            nodes.proxy.set(other, one, Way { is_cut, ..Way::default() });
+            nodes.proxy.set(one, other, PathFaults { is_blocked, ..PathFaults::default() });
+            nodes.proxy.set(other, one, PathFaults { is_blocked, ..PathFaults::default() });
         }
     };
     set(&nodes, true);
-    let (few, many) = (nodes.http(0), nodes.http(2));
+    let (minority, majority) = (nodes.http(0), nodes.http(2));
     let force = json!({ "lost": ids[2..], "accept": true }).to_string();
     wait_for("the smaller side gives the others up", || {
-        let forced = few.send("POST", "/admin/plan/force", JSON, force.as_bytes());
-        forced.is_ok_and(|answer| answer.status == 200)
+        let forced = minority.send("POST", "/admin/plan/force", JSON, force.as_bytes());
+        forced.is_ok_and(|response| response.status == 200)
     })?;
-    let forget = json!({ "changes": [{ "forget": { "node": ids[0] } }, { "forget": { "node": ids[1] } }] });
+    let force_remove =
+        json!({ "changes": [{ "forget": { "node": ids[0] } }, { "forget": { "node": ids[1] } }] });
     wait_for("so does the larger side", || {
-        let staged = many.send("POST", "/admin/plan", JSON, forget.to_string().as_bytes());
-        staged.is_ok_and(|answer| answer.status == 200)
+        let staged = majority.send("POST", "/admin/plan", JSON, force_remove.to_string().as_bytes());
+        staged.is_ok_and(|response| response.status == 200)
     })?;
-    many.send("POST", "/admin/plan/commit", JSON, b"")?.is(200)?;
+    majority.send("POST", "/admin/plan/commit", JSON, b"")?.assert_status(200)?;
     // At first, some of the new owners have not heard yet that they are.
-    let put = |side: &Http, key: usize| {
+    let put = |side: &HttpClient, key: usize| {
         wait_for("a write is taken", || {
-            side.put(&path(key), &[], b"v").is_ok_and(|answer| answer.status == 204)
+            side.put(&path(key), &[], b"v").is_ok_and(|response| response.status == 204)
         })
     };
-    (0..KEYS).try_for_each(|key| put(&few, key))?;
-    (KEYS..2 * KEYS).try_for_each(|key| put(&many, key))?;
+    (0..KEYS).try_for_each(|key| put(&minority, key))?;
+    (KEYS..2 * KEYS).try_for_each(|key| put(&majority, key))?;
 
     set(&nodes, false);
-    let tells = |at: usize| {
+    let reports_split_brain = |at: usize| {
         let status = status(&nodes.http(at));
         let text = status["remarks"][0]["text"].as_str().unwrap_or_default().to_owned();
         status["well"] == false && text.starts_with("this cluster has become two")
     };
-    wait_for("all nodes tell it", || (0..5).all(tells))
-        .with_context(|| ends((0..5).map(|at| nodes.log(at))))?;
+    wait_for("all nodes tell it", || (0..5).all(reports_split_brain))
+        .with_context(|| log_tails((0..5).map(|at| nodes.log(at))))?;
 
     let saved = tempfile::tempdir()?;
     let gramme = |command: &str, at: usize| {
@@ -166,8 +168,8 @@ fn both_sides_go_on(programs: &Programs) -> anyhow::Result<()> {
     gramme("backup", 0)?;
     gramme("restore", 2)?;
     (0..2).try_for_each(|at| nodes.kill(at))?;
-    (0..2 * KEYS).try_for_each(|key| many.get(&path(key))?.is(200).map(drop))?;
-    wait_for("all is well", || status(&many)["well"] == true)
+    (0..2 * KEYS).try_for_each(|key| majority.get(&path(key))?.assert_status(200).map(drop))?;
+    wait_for("all is well", || status(&majority)["well"] == true)
 }
 
 fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, ensure};
 use rustix::process::Signal;
 
-use super::dev::{Dev, send, wait_for};
+use super::dev::{DevCluster, send, wait_for};
 use super::programs::Programs;
 use crate::run::succeeds;
 
@@ -20,11 +20,11 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     install_strace()?;
     let parent = tempfile::tempdir()?;
     let directory = parent.path().join("traced");
-    let mut dev = Dev::start(&programs.gramme, &directory, &["--nodes", "1"])?;
+    let mut dev = DevCluster::start(&programs.gramme, &directory, &["--nodes", "1"])?;
     let node = dev.node_dir(0);
     let http = dev.http(0);
     let address = dev.node(0)["http"].as_str().context("an address")?.to_owned();
-    dev.end(Signal::TERM)?;
+    dev.shutdown(Signal::TERM)?;
     drop(dev);
 
     let trace = parent.path().join("trace");
@@ -38,10 +38,10 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
         .stderr(Stdio::null())
         .spawn()
         .context("cannot start strace")?;
-    wait_for("the traced node answers", || http.get("/readyz").is_ok_and(|answer| answer.status == 200))?;
+    wait_for("the traced node answers", || http.get("/readyz").is_ok_and(|response| response.status == 200))?;
     for number in 0..PUTS {
         let value = format!("traced-value-{number:04}");
-        http.put(&format!("/buckets/traced/keys/{number}"), &[], value.as_bytes())?.is(204)?;
+        http.put(&format!("/buckets/traced/keys/{number}"), &[], value.as_bytes())?.assert_status(204)?;
     }
     // strace forwards the signal to the traced process.
     let node_pid = child_of(strace.id())?;
@@ -75,16 +75,16 @@ struct Call<'a> {
 
 /// The calls of a trace. If another thread interrupts a call, it takes two lines, and counts at the second.
 fn calls(text: &str) -> Vec<Call<'_>> {
-    let mut begun: BTreeMap<&str, &str> = BTreeMap::new();
+    let mut unfinished: BTreeMap<&str, &str> = BTreeMap::new();
     let mut calls = Vec::new();
     for line in text.lines() {
         let Some((thread, rest)) = line.split_once(char::is_whitespace) else { continue };
         let rest = rest.trim_start();
         let line = if rest.ends_with("<unfinished ...>") {
-            begun.insert(thread, rest);
+            unfinished.insert(thread, rest);
             continue;
         } else if rest.starts_with("<...") {
-            begun.remove(thread).unwrap_or(rest)
+            unfinished.remove(thread).unwrap_or(rest)
         } else {
             rest
         };
@@ -102,7 +102,7 @@ fn check(text: &str, data: &Path, address: &str) -> anyhow::Result<()> {
     let is_write = |call: &&Call<'_>| matches!(call.name, "write" | "pwrite64" | "pwritev" | "writev");
     let is_sync = |call: &&Call<'_>| matches!(call.name, "fsync" | "fdatasync");
     let mut dirty: BTreeMap<&str, usize> = BTreeMap::new();
-    let (mut log_writes, mut log_syncs, mut answers, mut files) =
+    let (mut log_writes, mut log_syncs, mut responses, mut files) =
         (0, 0, 0, std::collections::BTreeSet::new());
     for (at, call) in calls.iter().enumerate() {
         if call.path.starts_with(&data) && is_write(&call) {
@@ -116,7 +116,7 @@ fn check(text: &str, data: &Path, address: &str) -> anyhow::Result<()> {
         }
         // An acknowledgement is sent, so the whole log must be synced.
         if call.line.contains("HTTP/1.1 204") {
-            answers += 1;
+            responses += 1;
             let unsynced: Vec<_> = dirty.keys().filter(|path| path.contains("/log/")).collect();
             ensure!(
                 unsynced.is_empty(),
@@ -126,8 +126,8 @@ fn check(text: &str, data: &Path, address: &str) -> anyhow::Result<()> {
         }
     }
     ensure!(
-        answers == PUTS && log_writes >= PUTS && log_syncs >= PUTS,
-        "{answers} answers, {log_writes} writes and {log_syncs} syncs of the log were seen"
+        responses == PUTS && log_writes >= PUTS && log_syncs >= PUTS,
+        "{responses} answers, {log_writes} writes and {log_syncs} syncs of the log were seen"
     );
     let engine = files.iter().filter(|path| path.contains("/engine/")).count();
     ensure!(engine > 0, "the last checkpoint wrote nothing to the engine: {files:?}");

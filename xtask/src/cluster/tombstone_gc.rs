@@ -2,20 +2,20 @@
 
 use anyhow::{Context, ensure};
 
-use super::dev::{Dev, wait_for};
-use super::http::Http;
+use super::dev::{DevCluster, wait_for};
+use super::http::HttpClient;
 use super::programs::Programs;
 
 const NODES: usize = 3;
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let mut dev = Dev::found(&programs.gramme, NODES)?;
-    dev.wait_until_whole()?;
-    let nodes: Vec<Http> = (0..NODES).map(|at| dev.http(at)).collect();
+    let mut dev = DevCluster::bootstrap(&programs.gramme, NODES)?;
+    dev.wait_until_ready()?;
+    let nodes: Vec<HttpClient> = (0..NODES).map(|at| dev.http(at)).collect();
     values_expire(&nodes)?;
-    all_is_deleted(&nodes)?;
-    an_owner_is_away(&mut dev, &nodes)?;
-    a_session_reads_what_it_wrote(&nodes)
+    deleted_keys_are_collected(&nodes)?;
+    down_owner_blocks_gc(&mut dev, &nodes)?;
+    session_reads_own_writes(&nodes)
 }
 
 fn path(bucket: &str, key: usize) -> String {
@@ -23,38 +23,40 @@ fn path(bucket: &str, key: usize) -> String {
 }
 
 /// Expired values leave nothing either.
-fn values_expire(nodes: &[Http]) -> anyhow::Result<()> {
+fn values_expire(nodes: &[HttpClient]) -> anyhow::Result<()> {
     const KEYS: usize = 500;
     for key in 0..KEYS {
-        nodes[key % NODES].put(&path("short", key), &[("x-gramme-expires", "1")], b"some value")?.is(204)?;
+        nodes[key % NODES]
+            .put(&path("short", key), &[("x-gramme-expires", "1")], b"some value")?
+            .assert_status(204)?;
     }
     wait_for("all have expired", || {
         nodes[0].get(&path("short", KEYS - 1)).is_ok_and(|read| read.status == 404)
     })
 }
 
-fn all_is_deleted(nodes: &[Http]) -> anyhow::Result<()> {
+fn deleted_keys_are_collected(nodes: &[HttpClient]) -> anyhow::Result<()> {
     const KEYS: usize = 1_000;
     for key in 0..KEYS {
         let path = path("all", key);
-        nodes[key % NODES].put(&path, &[], b"some value")?.is(204)?;
-        nodes[(key + 1) % NODES].send("DELETE", &path, &[], &[])?.is(204)?;
+        nodes[key % NODES].put(&path, &[], b"some value")?.assert_status(204)?;
+        nodes[(key + 1) % NODES].send("DELETE", &path, &[], &[])?.assert_status(204)?;
     }
     wait_until_empty(nodes)
 }
 
 /// Tombstones are kept while an owner is away, and the nodes report it.
-fn an_owner_is_away(dev: &mut Dev, nodes: &[Http]) -> anyhow::Result<()> {
+fn down_owner_blocks_gc(dev: &mut DevCluster, nodes: &[HttpClient]) -> anyhow::Result<()> {
     const KEYS: usize = 100;
     for key in 0..KEYS {
-        nodes[0].put(&path("away", key), &[], b"some value")?.is(204)?;
+        nodes[0].put(&path("away", key), &[], b"some value")?.assert_status(204)?;
     }
     dev.kill(2)?;
     for key in 0..KEYS {
-        nodes[0].send("DELETE", &path("away", key), &[], &[])?.is(204)?;
+        nodes[0].send("DELETE", &path("away", key), &[], &[])?.assert_status(204)?;
     }
     wait_for("the node that is away is named", || {
-        let status = nodes[0].get("/admin/status").and_then(|answer| answer.json());
+        let status = nodes[0].get("/admin/status").and_then(|response| response.json());
         status.is_ok_and(|status| {
             status["reclaim_blocked_by"].as_array().is_some_and(|nodes| nodes.len() == 1)
                 && status["reclaim_waiting"].as_u64() >= Some(KEYS as u64)
@@ -62,37 +64,37 @@ fn an_owner_is_away(dev: &mut Dev, nodes: &[Http]) -> anyhow::Result<()> {
     })?;
     let explained = nodes[0].get("/admin/explain/away/7")?.json()?;
     ensure!(explained["reclaim_blocked_by"].as_array().is_some_and(|by| !by.is_empty()), "{explained}");
-    nodes[1].get(&path("away", 7))?.is(404)?;
+    nodes[1].get(&path("away", 7))?.assert_status(404)?;
     dev.restart(2)?;
-    dev.wait_until_whole()?;
+    dev.wait_until_ready()?;
     wait_until_empty(nodes)
 }
 
-fn wait_until_empty(nodes: &[Http]) -> anyhow::Result<()> {
+fn wait_until_empty(nodes: &[HttpClient]) -> anyhow::Result<()> {
     let mut last = Vec::new();
     wait_for("nothing is left of what was deleted", || {
-        last = nodes.iter().filter_map(|node| left(node).ok()).collect();
+        last = nodes.iter().filter_map(|node| stored_keys_and_bytes(node).ok()).collect();
         last == vec![(0, 0); nodes.len()]
     })
     .with_context(|| format!("keys and bytes: {last:?}"))
 }
 
 /// The numbers of keys and bytes that a node stores.
-fn left(node: &Http) -> anyhow::Result<(u64, u64)> {
+fn stored_keys_and_bytes(node: &HttpClient) -> anyhow::Result<(u64, u64)> {
     let stats = node.get("/stats")?.json()?;
-    let figure = |name: &str| stats[name].as_u64().context("a figure");
-    Ok((figure("keys")?, figure("object_bytes")?))
+    let metric = |name: &str| stats[name].as_u64().context("a figure");
+    Ok((metric("keys")?, metric("object_bytes")?))
 }
 
 /// Uses R = W = 1, where only sessions guarantee that a read shows the last write.
-fn a_session_reads_what_it_wrote(nodes: &[Http]) -> anyhow::Result<()> {
+fn session_reads_own_writes(nodes: &[HttpClient]) -> anyhow::Result<()> {
     for key in 0..500 {
         let path = format!("{}?w=1&r=1", path("session", key));
-        let put = nodes[key % NODES].put(&path, &[], b"mine")?.is(204)?;
+        let put = nodes[key % NODES].put(&path, &[], b"mine")?.assert_status(204)?;
         let context = put.header("x-gramme-context").context("a context")?.to_owned();
         let get = nodes[(key + 1) % NODES].send("GET", &path, &[("x-gramme-session", &context)], &[])?;
         ensure!(get.body == b"mine", "key {key}: {}", get.status);
     }
     let forged = nodes[0].send("GET", &path("session", 1), &[("x-gramme-session", "AAAA")], &[])?;
-    forged.is(400).map(drop)
+    forged.assert_status(400).map(drop)
 }

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, ensure};
 use rustix::process::Signal;
 
-use super::dev::Dev;
+use super::dev::DevCluster;
 use super::programs::text;
 use super::ring::Load;
 use crate::run::{cargo, output, root};
@@ -25,9 +25,9 @@ pub(super) fn build_previous(revision: &str) -> anyhow::Result<PathBuf> {
         std::fs::write(known, &commit)?;
     }
     let (target_dir, manifest) = (text(&target), text(&source.join("Cargo.toml")));
-    let what = ["--package", "gramme-node", "--bin", "gramme"];
+    let build_args = ["--package", "gramme-node", "--bin", "gramme"];
     cargo(
-        &[&["build", "--locked", "--target-dir", &target_dir, "--manifest-path", &manifest], &what[..]]
+        &[&["build", "--locked", "--target-dir", &target_dir, "--manifest-path", &manifest], &build_args[..]]
             .concat(),
     )?;
     Ok(target.join("debug/gramme"))
@@ -46,36 +46,36 @@ fn extract(commit: &str, directory: &Path, source: &Path) -> anyhow::Result<()> 
 
 pub(super) fn run(previous: &Path, gramme: &Path) -> anyhow::Result<()> {
     println!("from {} to {}", version(previous)?, version(gramme)?);
-    let mut dev = Dev::found(previous, NODES)?;
-    dev.wait_until_whole()?;
+    let mut dev = DevCluster::bootstrap(previous, NODES)?;
+    dev.wait_until_ready()?;
     let load = Load::start(&dev)?;
     let upgraded = upgrade(&mut dev, &load, previous, gramme);
-    let said = load.stop();
+    let summary = load.stop();
     upgraded?;
-    println!("{}", said?);
+    println!("{}", summary?);
     Ok(())
 }
 
-fn upgrade(dev: &mut Dev, load: &Load, previous: &Path, gramme: &Path) -> anyhow::Result<()> {
+fn upgrade(dev: &mut DevCluster, load: &Load, previous: &Path, gramme: &Path) -> anyhow::Result<()> {
     replace(dev, load, 0, gramme).context("the first node is upgraded")?;
     replace(dev, load, 0, previous).context("it goes back")?;
-    for (program, what) in [(gramme, "is upgraded"), (previous, "goes back")] {
+    for (program, action) in [(gramme, "is upgraded"), (previous, "goes back")] {
         (0..NODES).try_for_each(|at| {
-            replace(dev, load, at, program).with_context(|| format!("node {} of {NODES} {what}", at + 1))
+            replace(dev, load, at, program).with_context(|| format!("node {} of {NODES} {action}", at + 1))
         })?;
     }
     Ok(())
 }
 
 /// Stops a node, starts another program on its data, and waits until clients have been served for a while.
-fn replace(dev: &mut Dev, load: &Load, at: usize, program: &Path) -> anyhow::Result<()> {
-    load.forget(dev.node(at)["http"].as_str().unwrap_or_default());
+fn replace(dev: &mut DevCluster, load: &Load, at: usize, program: &Path) -> anyhow::Result<()> {
+    load.remove_node(dev.node(at)["http"].as_str().unwrap_or_default());
     dev.stop(at, Signal::TERM)?;
-    load.note_kill();
+    load.record_kill();
     dev.restart_as(at, program, &[])?;
-    dev.wait_until_whole()?;
-    load.tell(dev);
-    load.go_on()
+    dev.wait_until_ready()?;
+    load.set_nodes(dev);
+    load.wait_for_progress()
 }
 
 fn version(gramme: &Path) -> anyhow::Result<String> {

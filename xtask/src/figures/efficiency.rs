@@ -10,8 +10,8 @@ const WIDTH: f64 = 720.0;
 const HEIGHT: f64 = 420.0;
 const MARGIN: f64 = 56.0;
 /// The range of efficiencies in the picture.
-const LEAST: f64 = 0.5;
-const COLOURS: [&str; 3] = ["#c0392b", "#7f8c8d", "#2471a3"];
+const MIN_EFFICIENCY: f64 = 0.5;
+const COLORS: [&str; 3] = ["#c0392b", "#7f8c8d", "#2471a3"];
 const NAMES: [&str; 3] = [
     "strategy 1: random tokens",
     "strategy 2: random tokens, equal partitions",
@@ -76,9 +76,10 @@ fn page(table: &str) -> String {
 }
 
 /// A point's coordinates: metadata on a logarithmic scale, efficiency on a linear one.
-fn place(rows: &[Row], at: usize, efficiency: f64) -> (f64, f64) {
+fn coordinates(rows: &[Row], at: usize, efficiency: f64) -> (f64, f64) {
     let x = MARGIN + (WIDTH - 2.0 * MARGIN) * at as f64 / (rows.len() - 1) as f64;
-    let y = HEIGHT - MARGIN - (HEIGHT - 2.0 * MARGIN) * (efficiency - LEAST) / (1.0 - LEAST);
+    let y =
+        HEIGHT - MARGIN - (HEIGHT - 2.0 * MARGIN) * (efficiency - MIN_EFFICIENCY) / (1.0 - MIN_EFFICIENCY);
     (x, y)
 }
 
@@ -88,8 +89,8 @@ fn picture(rows: &[Row]) -> String {
          font-size=\"12\">\n<rect width=\"{WIDTH}\" height=\"{HEIGHT}\" fill=\"white\"/>\n"
     );
     for step in 0..=5 {
-        let efficiency = LEAST + 0.1 * f64::from(step);
-        let (left, y) = place(rows, 0, efficiency);
+        let efficiency = MIN_EFFICIENCY + 0.1 * f64::from(step);
+        let (left, y) = coordinates(rows, 0, efficiency);
         let right = WIDTH - MARGIN;
         let _ = writeln!(svg, "<path d=\"M{left:.0} {y:.1}H{right:.0}\" stroke=\"#ddd\"/>");
         let _ = writeln!(
@@ -100,7 +101,7 @@ fn picture(rows: &[Row]) -> String {
         );
     }
     for (at, row) in rows.iter().enumerate() {
-        let (x, y) = place(rows, at, LEAST);
+        let (x, y) = coordinates(rows, at, MIN_EFFICIENCY);
         let _ = writeln!(
             svg,
             "<text x=\"{x:.1}\" y=\"{:.1}\" text-anchor=\"middle\">{}</text>",
@@ -120,24 +121,23 @@ fn picture(rows: &[Row]) -> String {
 }
 
 fn curve(rows: &[Row], strategy: usize) -> String {
-    let colour = COLOURS[strategy];
-    let points: Vec<_> = (0..rows.len()).map(|at| place(rows, at, rows[at].strategies[strategy].0)).collect();
+    let color = COLORS[strategy];
+    let points: Vec<_> =
+        (0..rows.len()).map(|at| coordinates(rows, at, rows[at].strategies[strategy].0)).collect();
     let line: Vec<_> = points.iter().map(|(x, y)| format!("{x:.1},{y:.1}")).collect();
     let mut curve = format!(
-        "<polyline points=\"{}\" fill=\"none\" stroke=\"{colour}\" stroke-width=\"2\"/>\n",
+        "<polyline points=\"{}\" fill=\"none\" stroke=\"{color}\" stroke-width=\"2\"/>\n",
         line.join(" ")
     );
     for at in 0..rows.len() {
-        let (x, y) = place(rows, at, rows[at].strategies[strategy].1);
-        let _ = writeln!(
-            curve,
-            "<circle cx=\"{x:.1}\" cy=\"{y:.1}\" r=\"4\" fill=\"none\" stroke=\"{colour}\"/>"
-        );
+        let (x, y) = coordinates(rows, at, rows[at].strategies[strategy].1);
+        let _ =
+            writeln!(curve, "<circle cx=\"{x:.1}\" cy=\"{y:.1}\" r=\"4\" fill=\"none\" stroke=\"{color}\"/>");
     }
     let y = HEIGHT - MARGIN - 60.0 + 18.0 * strategy as f64;
     let _ = writeln!(
         curve,
-        "<text x=\"{:.0}\" y=\"{y:.0}\" fill=\"{colour}\">{}</text>",
+        "<text x=\"{:.0}\" y=\"{y:.0}\" fill=\"{color}\">{}</text>",
         WIDTH - MARGIN - 270.0,
         NAMES[strategy]
     );

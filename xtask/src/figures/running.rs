@@ -9,10 +9,10 @@ use std::time::Duration;
 use anyhow::bail;
 use comfy_table::Table;
 
-use crate::bench::common::Measured;
-use crate::cluster::dev::Dev;
-use crate::cluster::processes::Processes;
-use crate::cluster::proxy::Way;
+use crate::bench::common::BenchResult;
+use crate::cluster::dev::DevCluster;
+use crate::cluster::processes::ProxiedCluster;
+use crate::cluster::proxy::PathFaults;
 use crate::run::{build, markdown};
 
 /// Each figure is the median of so many runs, which alternate with those of the other rows.
@@ -22,14 +22,14 @@ const LOAD: [&str; 6] = ["--in-flight", "4", "--keys", "1000", "--for", "3s"];
 const WORKLOADS: [&str; 2] = ["get", "put"];
 /// A cluster, and the nodes that are cut off from the others for a while.
 const NODES: usize = 5;
-const CUT: [usize; 2] = [0, 1];
+const ISOLATED_NODES: [usize; 2] = [0, 1];
 const CARTS: u64 = 500;
 const CLIENTS: u64 = 16;
 
 /// The tables, as the page shows them.
 pub(super) fn run() -> anyhow::Result<String> {
     let gramme = build("gramme-node", &["--bin", "gramme"], true)?;
-    let cluster = Dev::found(&gramme, NODES)?;
+    let cluster = DevCluster::bootstrap(&gramme, NODES)?;
     let driven = latencies(
         &gramme,
         &cluster,
@@ -60,30 +60,30 @@ pub(super) fn run() -> anyhow::Result<String> {
          {CLIENTS} clients change {CARTS} carts at any node for ten seconds, and for two of these {} of the {NODES} nodes are cut \
          off.\n\n{versions}\n",
         LOAD[1],
-        CUT.len()
+        ISOLATED_NODES.len()
     ))
 }
 
 /// A row's name, the options of its requests, and the paper's figures for it.
 type Row<'a> = (&'a str, &'a [&'a str], &'a [&'a str]);
 
-fn latencies(gramme: &Path, cluster: &Dev, rows: [Row<'_>; 2]) -> anyhow::Result<Table> {
+fn latencies(gramme: &Path, cluster: &DevCluster, rows: [Row<'_>; 2]) -> anyhow::Result<Table> {
     let mut found = [const { [const { Vec::new() }; 4] }; 2];
     for _ in 0..ROUNDS {
         for (at, (_, options, _)) in rows.iter().enumerate() {
             for (number, workload) in WORKLOADS.iter().enumerate() {
                 let options = [&LOAD[..], &["--workload", workload], options].concat();
-                let measured = Measured::by(gramme, cluster, &options)?;
-                found[at][2 * number].push(measured.figure("p999_us")?);
-                found[at][2 * number + 1].push(measured.figure("mean_us")?);
+                let result = BenchResult::run(gramme, cluster, &options)?;
+                found[at][2 * number].push(result.metric("p999_us")?);
+                found[at][2 * number + 1].push(result.metric("mean_us")?);
             }
         }
     }
     let mut table = markdown(["", "get, p99.9", "get, mean", "put, p99.9", "put, mean"]);
-    for ((name, _, paper), figures) in rows.into_iter().zip(found) {
-        let cells = figures.map(|mut figures| {
-            figures.sort_by(f64::total_cmp);
-            format!("{:.2}", figures[ROUNDS / 2] / 1_000.0)
+    for ((name, _, paper), samples) in rows.into_iter().zip(found) {
+        let cells = samples.map(|mut samples| {
+            samples.sort_by(f64::total_cmp);
+            format!("{:.2}", samples[ROUNDS / 2] / 1_000.0)
         });
         table.add_row([vec![name.to_owned()], cells.to_vec()].concat());
         if !paper.is_empty() {
@@ -96,20 +96,23 @@ fn latencies(gramme: &Path, cluster: &Dev, rows: [Row<'_>; 2]) -> anyhow::Result
 
 /// How many versions the reads of a shop have seen, with a cut in the run.
 fn versions(gramme: &Path) -> anyhow::Result<Table> {
-    let cluster = Processes::start(gramme, NODES)?;
-    let is_over = AtomicBool::new(false);
+    let cluster = ProxiedCluster::start(gramme, NODES)?;
+    let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        (0..CLIENTS).for_each(|_| drop(scope.spawn(|| shop(&cluster, &is_over))));
+        (0..CLIENTS).for_each(|_| drop(scope.spawn(|| shop(&cluster, &is_done))));
         sleep(Duration::from_secs(4));
-        for (one, other) in CUT.iter().flat_map(|&one| (CUT.len()..NODES).map(move |other| (one, other))) {
-            let cut = Way { is_cut: true, ..Way::default() };
-            cluster.proxy.set(one, other, cut);
-            cluster.proxy.set(other, one, cut);
+        for (one, other) in ISOLATED_NODES
+            .iter()
+            .flat_map(|&one| (ISOLATED_NODES.len()..NODES).map(move |other| (one, other)))
+        {
+            let blocked = PathFaults { is_blocked: true, ..PathFaults::default() };
+            cluster.proxy.set(one, other, blocked);
+            cluster.proxy.set(other, one, blocked);
         }
         sleep(Duration::from_secs(2));
         cluster.proxy.heal();
         sleep(Duration::from_secs(4));
-        is_over.store(true, Ordering::Relaxed);
+        is_done.store(true, Ordering::Relaxed);
     });
     let names = ["one", "two", "three", "more"];
     let mut counts = [0; 4];
@@ -137,8 +140,8 @@ fn versions(gramme: &Path) -> anyhow::Result<Table> {
 }
 
 /// Reads carts and changes them, at any node. What fails during the cut is left.
-fn shop(cluster: &Processes, is_over: &AtomicBool) {
-    while !is_over.load(Ordering::Relaxed) {
+fn shop(cluster: &ProxiedCluster, is_done: &AtomicBool) {
+    while !is_done.load(Ordering::Relaxed) {
         let node = cluster.http(rand::random_range(0..NODES));
         let cart = format!("/buckets/carts/keys/{}", rand::random_range(0..CARTS));
         let found = node.get(&cart);

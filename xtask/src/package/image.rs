@@ -31,7 +31,7 @@ pub(crate) fn make(gramme: &Path, into: &Path) -> anyhow::Result<PathBuf> {
     // A new volume takes over the owner of the directory that it is mounted at.
     fs::set_permissions(files.join("data"), Permissions::from_mode(0o700))?;
     pack("--append", &layer, &files, &["data"], USER)?;
-    let layer = Blob::of(&layer)?;
+    let layer = Blob::from_file(&layer)?;
     let config = Blob::write(&blobs, &config(&layer))?;
     let manifest = json!({
         "schemaVersion": 2,
@@ -108,9 +108,9 @@ struct Blob {
 
 impl Blob {
     /// Gives a file the name of its digest.
-    fn of(path: &Path) -> anyhow::Result<Self> {
-        let said = output("sha256sum", &[text(path)?])?;
-        let digest = said.split(' ').next().context("a digest")?.to_owned();
+    fn from_file(path: &Path) -> anyhow::Result<Self> {
+        let printed = output("sha256sum", &[text(path)?])?;
+        let digest = printed.split(' ').next().context("a digest")?.to_owned();
         let size = fs::metadata(path)?.len();
         fs::rename(path, path.with_file_name(&digest))?;
         Ok(Self { digest, size })
@@ -119,7 +119,7 @@ impl Blob {
     fn write(blobs: &Path, content: &Value) -> anyhow::Result<Self> {
         let path = blobs.join("new");
         fs::write(&path, content.to_string())?;
-        Self::of(&path)
+        Self::from_file(&path)
     }
 
     fn describe(&self, media_type: &str) -> Value {

@@ -19,8 +19,8 @@ pub(crate) fn run() -> anyhow::Result<()> {
     // An image has no libraries.
     cargo(&[&gramme[..], &["--", "-C", "target-feature=+crt-static"]].concat())?;
     let image = image::make(&root().join("target/release/gramme"), &into)?;
-    let usual = build("gramme-node", &["--bin", "gramme"], true)?;
-    let made = [deb::make(&usual, &into)?, image, chart(&into)?, compose(&into)?];
+    let dynamic = build("gramme-node", &["--bin", "gramme"], true)?;
+    let made = [deb::make(&dynamic, &into)?, image, chart(&into)?, compose(&into)?];
     made.iter().for_each(|made| println!("{}", made.display()));
     Ok(())
 }

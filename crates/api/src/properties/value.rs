@@ -1,64 +1,64 @@
 //! The values that a bucket's properties can have, as interfaces show and read them.
 
-use gramme_quorum::Threshold;
+use gramme_quorum::Quorum;
 
 /// A property's value without its type, as in JSON.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Setting {
-    Flag(bool),
+pub enum PropertyValue {
+    Bool(bool),
     Number(u32),
     Text(String),
 }
 
 /// A type that properties can have.
-pub(super) trait Value: Copy {
+pub(super) trait PropertyType: Copy {
     /// What is accepted, for people.
-    const WANTED: &str;
+    const EXPECTED: &str;
 
-    fn show(self) -> Setting;
+    fn to_value(self) -> PropertyValue;
 
-    fn read(setting: &Setting) -> Option<Self>;
+    fn from_value(value: &PropertyValue) -> Option<Self>;
 }
 
-impl Value for Threshold {
-    const WANTED: &str = "a number of replicas, one, quorum or all";
+impl PropertyType for Quorum {
+    const EXPECTED: &str = "a number of replicas, one, quorum or all";
 
-    fn show(self) -> Setting {
+    fn to_value(self) -> PropertyValue {
         match self {
-            Self::Count(count) => Setting::Number(count.into()),
-            named => Setting::Text(named.to_string()),
+            Self::Count(count) => PropertyValue::Number(count.into()),
+            named => PropertyValue::Text(named.to_string()),
         }
     }
 
-    fn read(setting: &Setting) -> Option<Self> {
-        match setting {
-            Setting::Number(count) => Some(Self::Count(u8::try_from(*count).ok()?)),
-            Setting::Text(text) => text.parse().ok().filter(|threshold| *threshold != Self::Default),
-            Setting::Flag(_) => None,
+    fn from_value(value: &PropertyValue) -> Option<Self> {
+        match value {
+            PropertyValue::Number(count) => Some(Self::Count(u8::try_from(*count).ok()?)),
+            PropertyValue::Text(text) => text.parse().ok().filter(|quorum| *quorum != Self::Default),
+            PropertyValue::Bool(_) => None,
         }
     }
 }
 
-impl Value for bool {
-    const WANTED: &str = "true or false";
+impl PropertyType for bool {
+    const EXPECTED: &str = "true or false";
 
-    fn show(self) -> Setting {
-        Setting::Flag(self)
+    fn to_value(self) -> PropertyValue {
+        PropertyValue::Bool(self)
     }
 
-    fn read(setting: &Setting) -> Option<Self> {
-        if let Setting::Flag(flag) = setting { Some(*flag) } else { None }
+    fn from_value(value: &PropertyValue) -> Option<Self> {
+        if let PropertyValue::Bool(flag) = value { Some(*flag) } else { None }
     }
 }
 
-impl Value for u32 {
-    const WANTED: &str = "a number";
+impl PropertyType for u32 {
+    const EXPECTED: &str = "a number";
 
-    fn show(self) -> Setting {
-        Setting::Number(self)
+    fn to_value(self) -> PropertyValue {
+        PropertyValue::Number(self)
     }
 
-    fn read(setting: &Setting) -> Option<Self> {
-        if let Setting::Number(number) = setting { Some(*number) } else { None }
+    fn from_value(value: &PropertyValue) -> Option<Self> {
+        if let PropertyValue::Number(number) = value { Some(*number) } else { None }
     }
 }

@@ -9,17 +9,19 @@ use gramme_object::Key;
 use gramme_quorum::{GetError, PutError};
 use gramme_ring::{Layout, NodeId, PartitionId};
 
-use crate::properties::{Properties, PropertiesChange, PropertiesError, PropertiesPatch, Scope};
+use crate::properties::{BucketProperties, PropertiesChange, PropertiesError, PropertiesPatch, Scope};
 
 pub use objects::{
-    Blocked, ClientGet, ClientKeys, ClientPut, Cursor, Excerpt, Explained, Found, Held, Holder, Items,
-    KeysPage, LeafSums, Stored,
+    ClientGet, ClientListKeys, ClientPut, Cursor, ExplainResult, ExportPage, GcBlocker, GetResult, KeysPage,
+    LeafDigests, PutResult, RangeResult, ReplicaContent, ReplicaInfo,
 };
-pub use ring::MOST;
+pub use ring::MAX_PLAN_CHANGES;
 pub use ring::{
-    Forfeits, PlanChange, PlanCommand, PlanError, PlanNode, PlanView, TransferNode, TransfersView,
+    DataLossReport, PlanChange, PlanCommand, PlanError, PlanNode, PlanView, TransferNode, TransfersView,
 };
-pub use status::{Backlog, Exchange, Loss, Machine, NodeStatus, Scrubbing, Status};
+pub use status::{
+    ClusterStatus, ExchangeProgress, HintBacklog, HostStatus, NodeStatus, RecoveringPartition, ScrubProgress,
+};
 
 /// A client's request to this node.
 #[derive(Clone, Debug)]
@@ -29,10 +31,10 @@ pub enum ClientRequest {
     /// Write or delete a key.
     Put(Box<ClientPut>),
     /// Read keys of a group with their values, in order.
-    Page(Box<gramme_wire::client::Page>),
+    Range(Box<gramme_wire::client::RangeQuery>),
     /// A page of the keys of a bucket type, in the order of their hashes. Weak: one owner of each partition is asked.
     /// Costly: every row of the partition is read.
-    Keys(ClientKeys),
+    ListKeys(ClientListKeys),
     /// Read the properties of a bucket or a type.
     Properties(Scope),
     /// Change the properties of a bucket or a type on every node.
@@ -40,13 +42,13 @@ pub enum ClientRequest {
         scope: Scope,
         change: PropertiesChange,
         /// How long the client waits, in milliseconds.
-        timeout: u32,
+        timeout_ms: u32,
     },
     /// What each owner and possible fallback holds of a key.
     Explain {
         key: Key,
         /// How long to wait for others, in milliseconds.
-        timeout: u32,
+        timeout_ms: u32,
     },
     /// The sum of each leaf of a partition's hash tree, as its owners have it.
     Leaves {
@@ -54,10 +56,10 @@ pub enum ClientRequest {
         /// Whether one owner is enough, instead of a quorum.
         is_partial: bool,
         /// How long to wait for owners, in milliseconds.
-        timeout: u32,
+        timeout_ms: u32,
     },
     /// The rows of a partition between two hashes, as its owners hold them. By default all rows.
-    Excerpt {
+    ExportRange {
         partition: PartitionId,
         first: Option<u64>,
         last: Option<u64>,
@@ -66,28 +68,28 @@ pub enum ClientRequest {
         /// Whether one owner is enough, instead of a quorum.
         is_partial: bool,
         /// How long to wait for owners, in milliseconds.
-        timeout: u32,
+        timeout_ms: u32,
     },
     /// The properties that buckets and types set themselves.
     AllProperties,
     /// This node's status, and what it knows of the cluster.
     Status,
     /// What would be given up if an administrator accepted this node's losses.
-    Losses,
+    RecoveryStatus,
     /// An administrator accepts that data which only this node had is lost. The node's copies count again.
     AcceptLoss,
     /// A node has joined, and can be reached at these addresses.
-    Admit { node: NodeId, addresses: Vec<String> },
-    /// Publish new details of this node ([`Config::details`](crate::Config)).
-    Describe(Bytes),
+    AddJoinedNode { node: NodeId, addresses: Vec<String> },
+    /// Publish new details of this node ([`Config::metadata`](crate::Config)).
+    SetMetadata(Bytes),
     /// Plan a change of members or owners, or commit one.
     Plan(PlanCommand),
     /// What would be given up if the cluster went on without these members.
-    Forfeits(Vec<NodeId>),
+    EstimateDataLoss(Vec<NodeId>),
     /// The layout, and where members can be reached.
     Ring,
     /// Pause copying to new owners, or resume it. The response is that of [`Self::Transfers`].
-    HoldTransfers(bool),
+    PauseTransfers(bool),
     /// The progress of moving partitions. All members are asked, for half a second at most.
     Transfers,
 }
@@ -99,23 +101,23 @@ impl ClientRequest {
         match self {
             Self::Get(_) => "Get",
             Self::Put(_) => "Put",
-            Self::Page(_) => "Page",
-            Self::Keys(_) => "Keys",
+            Self::Range(_) => "Page",
+            Self::ListKeys(_) => "Keys",
             Self::Properties(_) => "Properties",
             Self::SetProperties { .. } => "SetProperties",
             Self::Explain { .. } => "Explain",
             Self::Leaves { .. } => "Leaves",
-            Self::Excerpt { .. } => "Excerpt",
+            Self::ExportRange { .. } => "Excerpt",
             Self::AllProperties => "AllProperties",
             Self::Status => "Status",
-            Self::Losses => "Losses",
+            Self::RecoveryStatus => "Losses",
             Self::AcceptLoss => "AcceptLoss",
-            Self::Admit { .. } => "Admit",
-            Self::Describe(_) => "Describe",
+            Self::AddJoinedNode { .. } => "Admit",
+            Self::SetMetadata(_) => "Describe",
             Self::Plan(_) => "Plan",
-            Self::Forfeits(_) => "Forfeits",
+            Self::EstimateDataLoss(_) => "Forfeits",
             Self::Ring => "Ring",
-            Self::HoldTransfers(_) => "HoldTransfers",
+            Self::PauseTransfers(_) => "HoldTransfers",
             Self::Transfers => "Transfers",
         }
     }
@@ -124,23 +126,23 @@ impl ClientRequest {
 /// The answer to a [`ClientRequest`].
 #[derive(Clone, Debug)]
 pub enum Response {
-    Get(Result<Found, GetError>),
-    Put(Result<Stored, PutError>),
-    Page(Result<Items, GetError>),
-    Keys(Result<KeysPage, GetError>),
-    Properties(Result<Properties, PropertiesError>),
+    Get(Result<GetResult, GetError>),
+    Put(Result<PutResult, PutError>),
+    Range(Result<RangeResult, GetError>),
+    ListKeys(Result<KeysPage, GetError>),
+    Properties(Result<BucketProperties, PropertiesError>),
     SetProperties(Result<(), PropertiesError>),
-    Leaves(Result<LeafSums, GetError>),
-    Excerpt(Result<Excerpt, GetError>),
+    Leaves(Result<LeafDigests, GetError>),
+    ExportRange(Result<ExportPage, GetError>),
     AllProperties(Vec<(Scope, PropertiesPatch)>),
-    Status(Status),
-    Explained(Result<Explained, GetError>),
+    Status(ClusterStatus),
+    Explain(Result<ExplainResult, GetError>),
     /// The partitions that may lack data, including those whose loss was just accepted.
-    Losses(Vec<Loss>),
-    Admitted,
+    RecoveryStatus(Vec<RecoveringPartition>),
+    Accepted,
     /// The effects of the plan, after any command.
     Plan(Result<PlanView, PlanError>),
-    Forfeits(Result<Forfeits, PlanError>),
+    EstimateDataLoss(Result<DataLossReport, PlanError>),
     Ring {
         layout: Box<Layout>,
         /// The addresses of each node that has joined, as far as known.

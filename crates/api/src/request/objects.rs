@@ -1,14 +1,14 @@
 //! Requests about stored data, and their responses: gets, puts, listings, explanations and excerpts.
 
 use bytes::Bytes;
-use gramme_gossip::Opinion;
-use gramme_object::{Change, Condition, Content, Expiry, Key, Mutation, Object, Replies};
-use gramme_quorum::{ContextError, Failure, GetOptions, PutOptions, Receipt};
+use gramme_gossip::MemberState;
+use gramme_object::{Content, Expiry, Key, Mutation, Object, Precondition, Replies, WriteOp};
+use gramme_quorum::{ContextError, GetOptions, PutOptions, Receipt, ReplicaError};
 use gramme_ring::{KeyHash, NodeId, PartitionId};
-use gramme_wire::peer::{self, Sum};
+use gramme_wire::peer::{self, RangeDigest};
 
-use crate::hashed_key::Mark;
-use crate::signing::Secrets;
+use crate::hashed_key::ScanBound;
+use crate::signing::SigningKeys;
 
 /// A client's get.
 #[derive(Clone, Debug)]
@@ -19,14 +19,14 @@ pub struct ClientGet {
 
 /// A client's request for a page of keys.
 #[derive(Clone, Debug)]
-pub struct ClientKeys {
+pub struct ClientListKeys {
     pub bucket_type: String,
     /// Only this bucket.
     pub bucket: Option<Bytes>,
     /// Where the previous page ended, if there was one.
     pub after: Option<Cursor>,
     /// How long the client waits, in milliseconds.
-    pub timeout: u32,
+    pub timeout_ms: u32,
 }
 
 /// A client's put or delete.
@@ -36,19 +36,19 @@ pub struct ClientPut {
     /// The context from an earlier answer, empty if the client has read nothing. `None` if it does not say: a delete then
     /// replaces what a read at R finds.
     pub context: Option<Bytes>,
-    pub change: Change,
+    pub change: WriteOp,
     pub expiry: Expiry,
     /// What must be true of the present value.
-    pub condition: Condition,
+    pub precondition: Precondition,
     /// A context from an earlier answer that must cover every present version. `None` for no such condition.
     pub covered_by: Option<Bytes>,
     pub options: PutOptions,
     /// How the present value is read, if the write depends on it: a touch, a conditional write, or a delete without a context.
-    pub reading: GetOptions,
+    pub read_options: GetOptions,
     /// The client's own id, and its number for the put. A duplicate with the same identity gets the first one's answer.
-    pub identity: Option<(u64, u64)>,
+    pub put_id: Option<(u64, u64)>,
     /// Whether an operator restores the value. Then it is written even if the bucket is read-only.
-    pub restores: bool,
+    pub is_restore: bool,
 }
 
 impl ClientGet {
@@ -66,35 +66,38 @@ impl ClientPut {
         Self {
             key,
             context: None,
-            change: content.map_or(Change::Delete, Change::Put),
-            expiry: Expiry::AsBucket,
-            condition: Condition::default(),
+            change: content.map_or(WriteOp::Delete, WriteOp::Put),
+            expiry: Expiry::BucketDefault,
+            precondition: Precondition::default(),
             covered_by: None,
             options: PutOptions::default(),
-            reading: GetOptions::default(),
-            identity: None,
-            restores: false,
+            read_options: GetOptions::default(),
+            put_id: None,
+            is_restore: false,
         }
     }
 
     /// Opens its contexts.
-    pub fn open(self, secrets: &Secrets) -> Result<peer::Put, ContextError> {
-        let Self { key, mut context, change, expiry, mut condition, mut options, reading, .. } = self;
-        if change == Change::Touch && !key.has_data_types() {
+    pub fn verify_contexts(self, signing_keys: &SigningKeys) -> Result<peer::Put, ContextError> {
+        let Self {
+            key, mut context, change: op, expiry, mut precondition, mut options, read_options, ..
+        } = self;
+        if op == WriteOp::Touch && !key.is_crdt() {
             // It replaces the value that it finds. An owner must have it: a fallback could deliver it after a concurrent
             // delete is forgotten.
             (context, options.sloppy) = (None, Some(false));
         }
-        let read = context.map(|context| secrets.open(&key, &context)).transpose()?;
-        condition.covered_by = self.covered_by.map(|context| secrets.open(&key, &context)).transpose()?;
-        let mutation = Mutation { change, expiry, read, condition };
-        Ok(peer::Put { key, mutation, options, reading })
+        let verified = context.map(|context| signing_keys.verify(&key, &context)).transpose()?;
+        precondition.covered_by =
+            self.covered_by.map(|context| signing_keys.verify(&key, &context)).transpose()?;
+        let mutation = Mutation { op, expiry, context: verified, condition: precondition };
+        Ok(peer::Put { key, mutation, options, read_options })
     }
 }
 
 /// A get's result.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct GetResult {
     /// The reader's new context, sealed.
     pub context: Bytes,
     /// The versions. None if the key was never written.
@@ -105,9 +108,9 @@ pub struct Found {
 
 /// A page of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Items {
+pub struct RangeResult {
     /// Keys that have a value, in order, each with what a get would find.
-    pub items: Vec<(Key, Found)>,
+    pub items: Vec<(Key, GetResult)>,
     /// The key after which the next page begins. `None` after the last.
     pub next: Option<Key>,
 }
@@ -140,30 +143,30 @@ pub struct KeysPage {
 
 /// The leaves of a partition that are not empty. The same sum means the same versions of the same keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LeafSums {
+pub struct LeafDigests {
     /// Each leaf's number and sum. No sum if the owners that have answered differ.
-    pub leaves: Vec<(u32, Option<Sum>)>,
+    pub leaves: Vec<(u32, Option<RangeDigest>)>,
     /// Owners that have not answered, or whose copies do not count.
     pub missing: Vec<NodeId>,
 }
 
 /// The rows of a partition from one hash on.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Excerpt {
+pub struct ExportPage {
     /// Hashes, keys and stored objects, in order.
     pub rows: Vec<(u64, Key, Bytes)>,
     /// Keys on which the owners differ at the moment. The requester must read them with ordinary gets.
-    pub unsettled: Vec<(u64, Key)>,
-    pub through: Mark,
+    pub divergent: Vec<(u64, Key)>,
+    pub through: ScanBound,
     /// How many owners have answered.
-    pub answered: u8,
+    pub responded: u8,
     /// Owners that have not answered, or whose copies do not count.
     pub missing: Vec<NodeId>,
 }
 
 /// A put that was acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Stored {
+pub struct PutResult {
     /// The writer's context with this write added, sealed.
     pub context: Bytes,
     /// The acknowledgements known by then.
@@ -176,45 +179,45 @@ pub struct Stored {
 
 /// The nodes' copies of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Explained {
+pub struct ExplainResult {
     pub partition: PartitionId,
     pub epoch: u64,
     /// The owners that have not seen all replaced versions, as far as the asked node knows, so that the key cannot be
     /// reclaimed. `None` if there is nothing to reclaim, or if the asked node is no owner.
-    pub blocked: Option<Vec<Blocked>>,
+    pub gc_blockers: Option<Vec<GcBlocker>>,
     /// Owners by slot, then possible fallbacks in the order of the preference list.
-    pub holders: Vec<Holder>,
+    pub replicas: Vec<ReplicaInfo>,
 }
 
 /// An owner because of which a key cannot be reclaimed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Blocked {
+pub struct GcBlocker {
     pub node: NodeId,
     /// True if its seen-set lacks some of the versions. False if it has not reported one since the asked node's start.
-    pub lacks: bool,
+    pub is_missing_versions: bool,
 }
 
 /// One node's copy of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Holder {
+pub struct ReplicaInfo {
     pub node: NodeId,
     /// The slot that it owns. `None` for a possible fallback.
-    pub slot: Option<u8>,
+    pub index: Option<u8>,
     /// The asked node's opinion of it.
-    pub state: Opinion,
+    pub state: MemberState,
     /// Its copy if it is an owner, or the hints that it keeps as a fallback.
-    pub held: Held,
+    pub content: ReplicaContent,
 }
 
 /// What a node has answered.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Held {
+pub enum ReplicaContent {
     /// Its copy. Empty if it has none.
-    Copy {
+    Object {
         object: Object,
         /// Why the copy does not count, if it does not.
-        uncounted: Option<Failure>,
+        ineligible: Option<ReplicaError>,
     },
     /// Why there is no usable answer.
-    Unknown(Failure),
+    Unknown(ReplicaError),
 }

@@ -29,12 +29,12 @@ pub(crate) struct Endpoint {
 
 impl Endpoint {
     /// A single node.
-    pub(crate) fn of(node: &str) -> Self {
+    pub(crate) fn from_address(node: &str) -> Self {
         Self { nodes: vec![node.to_owned()], ..Self::default() }
     }
 
     /// The node with this configuration file, asked as its operator.
-    pub(crate) fn operated(config: PathBuf) -> Self {
+    pub(crate) fn local_admin(config: PathBuf) -> Self {
         Self { config: Some(config), ..Self::default() }
     }
 }

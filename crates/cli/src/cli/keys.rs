@@ -4,11 +4,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use gramme_quorum::Threshold;
+use gramme_quorum::Quorum;
 
 use crate::cli::endpoint::Endpoint;
-use crate::cli::time::{expiry, time, timeout};
-use crate::commands::bench::Promise;
+use crate::cli::time::{parse_duration, parse_expiry, parse_timeout};
+use crate::commands::bench::LatencySlo;
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct KeyArgs {
@@ -21,7 +21,7 @@ pub(crate) struct KeyArgs {
     #[command(flatten)]
     pub(crate) endpoint: Endpoint,
     /// How long the request may take
-    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = timeout)]
+    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = parse_timeout)]
     pub(crate) timeout: u32,
     /// Whether fallbacks may stand in for owners that cannot be reached (default: the bucket's setting)
     #[arg(long, value_name = "true|false")]
@@ -37,7 +37,7 @@ pub(crate) struct GetArgs {
     pub(crate) key: KeyArgs,
     /// How many replicas must answer: a number, one, quorum or all
     #[arg(long)]
-    pub(crate) r: Option<Threshold>,
+    pub(crate) r: Option<Quorum>,
     /// Read at least what this context has seen; `put --verbose` and X-Gramme-Context return contexts. May be repeated
     #[arg(long, value_name = "CONTEXT")]
     pub(crate) session: Vec<String>,
@@ -70,7 +70,7 @@ pub(crate) struct PutArgs {
     pub(crate) content_type: String,
     /// When the value expires: after a time such as 2h, at an instant such as 2030-01-31T12:00:00Z, or never (default: the
     /// bucket's setting)
-    #[arg(long, value_name = "WHEN", value_parser = expiry)]
+    #[arg(long, value_name = "WHEN", value_parser = parse_expiry)]
     pub(crate) expires: Option<String>,
     #[command(flatten)]
     pub(crate) write: WriteArgs,
@@ -81,14 +81,14 @@ pub(crate) struct TouchArgs {
     #[command(flatten)]
     pub(crate) key: KeyArgs,
     /// When the value expires: after a time such as 2h, at an instant such as 2030-01-31T12:00:00Z, or never
-    #[arg(long, value_name = "WHEN", value_parser = expiry)]
+    #[arg(long, value_name = "WHEN", value_parser = parse_expiry)]
     pub(crate) expires: String,
     /// How many replicas must acknowledge: a number, one, quorum or all
     #[arg(long)]
-    pub(crate) w: Option<Threshold>,
+    pub(crate) w: Option<Quorum>,
     /// How many replicas must answer the read before the write
     #[arg(long)]
-    pub(crate) r: Option<Threshold>,
+    pub(crate) r: Option<Quorum>,
 }
 
 #[derive(Debug, Args)]
@@ -103,10 +103,10 @@ pub(crate) struct DeleteArgs {
 pub(crate) struct WriteArgs {
     /// How many replicas must acknowledge: a number, one, quorum or all
     #[arg(long)]
-    pub(crate) w: Option<Threshold>,
+    pub(crate) w: Option<Quorum>,
     /// How many replicas must answer the read before the write
     #[arg(long)]
-    pub(crate) r: Option<Threshold>,
+    pub(crate) r: Option<Quorum>,
     /// Replace the versions that this context covers, without reading first
     #[arg(long, conflicts_with = "blind")]
     pub(crate) context: Option<String>,
@@ -143,7 +143,7 @@ pub(crate) struct KeysArgs {
     #[command(flatten)]
     pub(crate) endpoint: Endpoint,
     /// How long the whole listing may take
-    #[arg(long, value_name = "TIME", default_value = "1m", value_parser = timeout)]
+    #[arg(long, value_name = "TIME", default_value = "1m", value_parser = parse_timeout)]
     pub(crate) timeout: u32,
 }
 
@@ -155,7 +155,7 @@ pub(crate) struct BucketsArgs {
     #[command(flatten)]
     pub(crate) endpoint: Endpoint,
     /// How long the whole listing may take
-    #[arg(long, value_name = "TIME", default_value = "1m", value_parser = timeout)]
+    #[arg(long, value_name = "TIME", default_value = "1m", value_parser = parse_timeout)]
     pub(crate) timeout: u32,
 }
 
@@ -257,7 +257,7 @@ pub(crate) struct BenchArgs {
     pub(crate) rate: Option<u32>,
     /// Find the highest rate at which latency stays below a limit, for example 'p99.9<20ms'
     #[arg(long, value_name = "PROMISE", conflicts_with_all = ["once", "rate"])]
-    pub(crate) find_rate: Option<Promise>,
+    pub(crate) find_rate: Option<LatencySlo>,
     /// Bytes per value
     #[arg(long, default_value_t = 100)]
     pub(crate) value_size: usize,
@@ -265,7 +265,7 @@ pub(crate) struct BenchArgs {
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) keys: u64,
     /// How long to measure
-    #[arg(long = "for", value_name = "TIME", default_value = "5s", value_parser = time)]
+    #[arg(long = "for", value_name = "TIME", default_value = "5s", value_parser = parse_duration)]
     pub(crate) time: Duration,
     /// Use each key once, in random order, instead of stopping after --for
     #[arg(long, conflicts_with = "time")]

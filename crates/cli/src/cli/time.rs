@@ -2,27 +2,28 @@
 
 use std::time::{Duration, SystemTime};
 
-use gramme_config::time::seconds;
+use gramme_config::time::ceil_secs;
 
 /// A time that is longer than nothing.
-pub(crate) fn time(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     match humantime::parse_duration(text) {
-        Ok(time) if !time.is_zero() => Ok(time),
+        Ok(duration) if !duration.is_zero() => Ok(duration),
         Ok(_) => Err("expected a time longer than 0s".to_owned()),
         Err(error) => Err(format!("expected a time such as 90s, 2h or 30d: {error}")),
     }
 }
 
 /// A timeout for a node, in milliseconds.
-pub(crate) fn timeout(text: &str) -> Result<u32, String> {
-    let millis = u32::try_from(time(text)?.as_millis()).ok().filter(|millis| (1..=600_000).contains(millis));
+pub(crate) fn parse_timeout(text: &str) -> Result<u32, String> {
+    let millis =
+        u32::try_from(parse_duration(text)?.as_millis()).ok().filter(|millis| (1..=600_000).contains(millis));
     millis.ok_or_else(|| "expected from 1ms to 10m".to_owned())
 }
 
 /// When a value expires, as a node understands it.
-pub(crate) fn expiry(text: &str) -> Result<String, String> {
-    if let Ok(time) = time(text) {
-        return Ok(seconds(time).to_string());
+pub(crate) fn parse_expiry(text: &str) -> Result<String, String> {
+    if let Ok(duration) = parse_duration(text) {
+        return Ok(ceil_secs(duration).to_string());
     }
     let is_instant = |text| {
         let date = humantime::parse_rfc3339(text).ok().or_else(|| httpdate::parse_http_date(text).ok());
@@ -41,15 +42,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_times_are_written_alike() {
-        assert_eq!(time("2h").map(seconds), Ok(7_200));
-        for wrong in ["90", "0s", "soon", "-1s", ""] {
-            assert!(time(wrong).is_err() && timeout(wrong).is_err() && expiry(wrong).is_err(), "{wrong}");
+    fn durations_timeouts_and_expiries_share_syntax() {
+        assert_eq!(parse_duration("2h").map(ceil_secs), Ok(7_200));
+        for invalid in ["90", "0s", "soon", "-1s", ""] {
+            assert!(
+                parse_duration(invalid).is_err()
+                    && parse_timeout(invalid).is_err()
+                    && parse_expiry(invalid).is_err(),
+                "{invalid}"
+            );
         }
-        assert_eq!((timeout("5s"), timeout("11m").is_err()), (Ok(5_000), true));
-        assert_eq!(expiry("90s").as_deref(), Ok("90"));
-        for whole in ["never", "2030-01-31T12:00:00Z", "Thu, 31 Jan 2030 12:00:00 GMT"] {
-            assert_eq!(expiry(whole).as_deref(), Ok(whole));
+        assert_eq!((parse_timeout("5s"), parse_timeout("11m").is_err()), (Ok(5_000), true));
+        assert_eq!(parse_expiry("90s").as_deref(), Ok("90"));
+        for unchanged in ["never", "2030-01-31T12:00:00Z", "Thu, 31 Jan 2030 12:00:00 GMT"] {
+            assert_eq!(parse_expiry(unchanged).as_deref(), Ok(unchanged));
         }
     }
 }

@@ -2,45 +2,45 @@
 
 use std::time::Duration;
 
-use gramme_admin::sanitize::{encode_segment, lines, tame};
-use gramme_config::exit::{USAGE, failure};
-use gramme_config::time::{seconds, spoken};
+use gramme_admin::sanitize::{encode_segment, lines, sanitize};
+use gramme_config::exit::{USAGE, exit_error};
+use gramme_config::time::{ceil_secs, format_duration};
 use serde_json::{Map, Value, json};
 
-use crate::cli::{BucketsArgs, PropsArgs, time};
-use crate::commands::get::write_out;
-use crate::commands::http_client::{Call, Remote};
+use crate::cli::{BucketsArgs, PropsArgs, parse_duration};
+use crate::commands::get::write_stdout;
+use crate::commands::http_client::{HttpClient, HttpRequest};
 
 /// How long a change of properties may take: every node must store it.
-const PATIENCE: Duration = Duration::from_secs(6);
+const SET_PROPS_TIMEOUT: Duration = Duration::from_secs(6);
 /// The types of buckets that every cluster has.
-pub(crate) const TYPES: [&str; 4] = ["default", "lww", "redis", "grouped"];
+pub(crate) const BUILTIN_TYPES: [&str; 4] = ["default", "lww", "redis", "grouped"];
 /// A value that never expires.
 const NEVER: &str = "never";
 
 pub(crate) fn run(args: &BucketsArgs) -> anyhow::Result<()> {
-    let remote = Remote::new(&args.endpoint, Duration::from_millis(args.timeout.into()))?;
+    let client = HttpClient::new(&args.endpoint, Duration::from_millis(args.timeout.into()))?;
     let bucket_type = encode_segment(args.bucket_type.as_bytes());
     let path = format!("/types/{bucket_type}/buckets?buckets=true&timeout={}", args.timeout);
-    let listing = ask(&remote, &Call { method: "GET", path, ..Call::default() })?;
+    let listing = request_json(&client, &HttpRequest { method: "GET", path, ..HttpRequest::default() })?;
     let names = listing["buckets"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    write_out(lines(names).as_bytes())
+    write_stdout(lines(names).as_bytes())
 }
 
 pub(crate) fn props(args: &PropsArgs) -> anyhow::Result<()> {
-    let remote = Remote::new(&args.endpoint, PATIENCE)?;
+    let client = HttpClient::new(&args.endpoint, SET_PROPS_TIMEOUT)?;
     let (first, bucket): (Vec<_>, Vec<_>) = args.bucket.iter().cloned().partition(|word| word.contains('='));
     // A forgotten name must not change all buckets.
     if bucket.is_empty() && args.bucket_type.is_none() {
-        return Err(failure(
+        return Err(exit_error(
             USAGE,
             "name a bucket first, or change all buckets of a type with `--type default`",
         ));
     }
     if let ([name], None) = (&bucket[..], &args.bucket_type)
-        && TYPES.contains(&name.as_str())
+        && BUILTIN_TYPES.contains(&name.as_str())
     {
-        return Err(failure(
+        return Err(exit_error(
             USAGE,
             format!("did you mean `--type {name}`? For a bucket of this name, add `--type default`"),
         ));
@@ -50,27 +50,32 @@ pub(crate) fn props(args: &PropsArgs) -> anyhow::Result<()> {
     let bucket = bucket.first().map(|name| format!("/buckets/{}", encode_segment(name.as_bytes())));
     let path = format!("/types/{bucket_type}{}/props", bucket.unwrap_or_default());
     if args.reset {
-        ask(&remote, &Call { method: "DELETE", path: path.clone(), ..Call::default() })?;
+        request_json(
+            &client,
+            &HttpRequest { method: "DELETE", path: path.clone(), ..HttpRequest::default() },
+        )?;
     }
     if !set.is_empty() {
         let body = json!({ "props": set }).to_string().into_bytes();
-        ask(&remote, &Call { method: "PUT", ..Call::json(&path, body) })?;
+        request_json(&client, &HttpRequest { method: "PUT", ..HttpRequest::json(&path, body) })?;
     }
-    let all = ask(&remote, &Call { method: "GET", path, ..Call::default() })?;
+    let all = request_json(&client, &HttpRequest { method: "GET", path, ..HttpRequest::default() })?;
     let line = |(name, value): (&String, &Value)| match value.as_u64().filter(|_| name == "ttl") {
         Some(0) => format!("{name}={NEVER}\n"),
-        Some(seconds) => format!("{name}={}\n", spoken(Duration::from_secs(seconds))),
+        Some(seconds) => format!("{name}={}\n", format_duration(Duration::from_secs(seconds))),
         None => format!("{name}={}\n", text(value)),
     };
-    write_out(tame(&all["props"].as_object().into_iter().flatten().map(line).collect::<String>()).as_bytes())
+    write_stdout(
+        sanitize(&all["props"].as_object().into_iter().flatten().map(line).collect::<String>()).as_bytes(),
+    )
 }
 
-fn ask(remote: &Remote, call: &Call<'_>) -> anyhow::Result<Value> {
-    let answer = remote.call(call)?;
-    if answer.status >= 300 {
-        return Err(answer.error());
+fn request_json(client: &HttpClient, request: &HttpRequest<'_>) -> anyhow::Result<Value> {
+    let response = client.send(request)?;
+    if response.status >= 300 {
+        return Err(response.error());
     }
-    Ok(serde_json::from_slice(&answer.body).unwrap_or_default())
+    Ok(serde_json::from_slice(&response.body).unwrap_or_default())
 }
 
 fn text(value: &Value) -> String {
@@ -80,13 +85,14 @@ fn text(value: &Value) -> String {
 /// The properties as JSON: numbers and truths as such, all else as text.
 fn parse(set: &[String]) -> anyhow::Result<Map<String, Value>> {
     let property = |set: &String| {
-        let (name, value) =
-            set.split_once('=').ok_or_else(|| failure(USAGE, format!("'{set}': expected PROPERTY=VALUE")))?;
+        let (name, value) = set
+            .split_once('=')
+            .ok_or_else(|| exit_error(USAGE, format!("'{set}': expected PROPERTY=VALUE")))?;
         if name == "ttl" {
-            let ttl = if value == NEVER { Ok(0) } else { time(value).map(seconds) };
+            let ttl = if value == NEVER { Ok(0) } else { parse_duration(value).map(ceil_secs) };
             return Ok((
                 name.to_owned(),
-                json!(ttl.map_err(|error| failure(USAGE, format!("ttl: {error}, or never")))?),
+                json!(ttl.map_err(|error| exit_error(USAGE, format!("ttl: {error}, or never")))?),
             ));
         }
         let is_text = |value: &Value| !value.is_number() && !value.is_boolean();

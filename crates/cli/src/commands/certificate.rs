@@ -6,30 +6,30 @@ use std::time::{Duration, SystemTime};
 use anyhow::Context;
 use gramme_config::certificates;
 use gramme_config::config::{Config, load};
-use gramme_config::files::{make_private, write_private};
-use gramme_config::time::spoken;
+use gramme_config::files::{create_private_dir, write_private};
+use gramme_config::time::format_duration;
 
-use crate::cli::{CertificateArgs, CertificateWhat};
-use crate::commands::get::write_out;
+use crate::cli::{CertificateArgs, CertificateCommand};
+use crate::commands::get::write_stdout;
 use crate::commands::join;
 
 pub(crate) fn run(args: &CertificateArgs) -> anyhow::Result<()> {
-    match &args.what {
-        CertificateWhat::Show { config } => show(&load(config)?),
-        CertificateWhat::Renew { token, config } => {
+    match &args.command {
+        CertificateCommand::Show { config } => show(&load(config)?),
+        CertificateCommand::Renew { token, config } => {
             let config = load(config)?;
             match token {
                 Some(token) => join::renew(&config, token)?,
                 None => certificates::renew(&config)?,
             }
             show(&config)?;
-            write_out(b"a running node loads it within seconds\n")
+            write_stdout(b"a running node loads it within seconds\n")
         }
-        CertificateWhat::Authority { config, finish: false } => {
+        CertificateCommand::Authority { config, finish: false } => {
             let config = load(config)?;
-            certificates::replace_authority(&config)?;
+            certificates::rotate_ca(&config)?;
             let (ca, key) = (config.ca.display(), config.ca_key.display());
-            write_out(
+            write_stdout(
                 format!(
                     "the cluster has a new authority, and still trusts the old one\n\n\
                      1. copy {ca} to all other nodes, and {key} to those that had such a file\n\
@@ -40,40 +40,42 @@ pub(crate) fn run(args: &CertificateArgs) -> anyhow::Result<()> {
                 .as_bytes(),
             )
         }
-        CertificateWhat::Authority { config, finish: true } => {
-            certificates::drop_old_authorities(&load(config)?)?;
-            write_out(b"this node trusts only the new authority; a running node does so within seconds\n")
+        CertificateCommand::Authority { config, finish: true } => {
+            certificates::drop_old_cas(&load(config)?)?;
+            write_stdout(b"this node trusts only the new authority; a running node does so within seconds\n")
         }
-        CertificateWhat::Client { name, ttl, dir, config } => client(&load(config)?, name, *ttl, dir),
+        CertificateCommand::Client { name, ttl, dir, config } => {
+            issue_client(&load(config)?, name, *ttl, dir)
+        }
     }
 }
 
 /// `gramme ca`: prints what HTTPS clients need.
-pub(crate) fn print_authority(config: &Path) -> anyhow::Result<()> {
+pub(crate) fn print_ca(config: &Path) -> anyhow::Result<()> {
     let path = load(config)?.ca;
-    write_out(&std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?)
+    write_stdout(&std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?)
 }
 
 fn show(config: &Config) -> anyhow::Result<()> {
     let credentials = certificates::read(config)?;
-    let until = SystemTime::UNIX_EPOCH + Duration::from_secs(credentials.until());
-    let (node, cluster) = (certificates::node(config)?, credentials.cluster());
-    let is_valid = if until > SystemTime::now() { "valid until" } else { "expired on" };
-    let until = humantime::format_rfc3339_seconds(until);
-    write_out(format!("{node} of the cluster '{cluster}', {is_valid} {until}\n").as_bytes())
+    let not_after = SystemTime::UNIX_EPOCH + Duration::from_secs(credentials.not_after());
+    let (node, cluster) = (certificates::node_id(config)?, credentials.cluster());
+    let is_valid = if not_after > SystemTime::now() { "valid until" } else { "expired on" };
+    let not_after = humantime::format_rfc3339_seconds(not_after);
+    write_stdout(format!("{node} of the cluster '{cluster}', {is_valid} {not_after}\n").as_bytes())
 }
 
 /// Issues a certificate for a native client.
-fn client(config: &Config, name: &str, ttl: Duration, directory: &Path) -> anyhow::Result<()> {
-    let authority = certificates::authority(config)?;
-    let issued = authority.issue_client_for(name, ttl)?;
-    make_private(directory)?;
-    write_private(&directory.join("ca.pem"), authority.certificate().as_bytes())?;
+fn issue_client(config: &Config, name: &str, ttl: Duration, directory: &Path) -> anyhow::Result<()> {
+    let ca = certificates::load_ca(config)?;
+    let issued = ca.issue_client_for(name, ttl)?;
+    create_private_dir(directory)?;
+    write_private(&directory.join("ca.pem"), ca.certificate().as_bytes())?;
     write_private(&directory.join("client.pem"), issued.certificate.as_bytes())?;
     write_private(&directory.join("client.key"), issued.key.as_bytes())?;
     let at = directory.display();
-    write_out(
-        format!("issued a certificate for the client {name}, valid for {}: ca.pem, client.pem and client.key in {at}\n", spoken(ttl))
+    write_stdout(
+        format!("issued a certificate for the client {name}, valid for {}: ca.pem, client.pem and client.key in {at}\n", format_duration(ttl))
             .as_bytes(),
     )
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow};
-use gramme_config::exit::{UNREACHABLE, failure};
+use gramme_config::exit::{UNREACHABLE, exit_error};
 use gramme_config::files::write_private;
 use serde_json::{Value, json};
 
@@ -89,21 +89,21 @@ impl ClusterFile {
 
     /// The path of the last cluster's description.
     pub(crate) fn last_path() -> anyhow::Result<PathBuf> {
-        let record = last_record().ok_or_else(no_cluster)?;
+        let record = last_record_path().ok_or_else(no_cluster)?;
         let path = fs::read_to_string(&record).map_err(|_| no_cluster())?;
         Ok(PathBuf::from(path.trim()))
     }
 }
 
 fn no_cluster() -> anyhow::Error {
-    failure(
+    exit_error(
         UNREACHABLE,
         "no cluster to talk to: start one with `gramme dev`, or name a node with --node HOST:PORT or GRAMME_ENDPOINT",
     )
 }
 
 /// Where the last cluster is recorded: `gramme/last-cluster` below `$XDG_STATE_HOME` or `~/.local/state`.
-pub(crate) fn last_record() -> Option<PathBuf> {
+pub(crate) fn last_record_path() -> Option<PathBuf> {
     let state = std::env::var_os("XDG_STATE_HOME").filter(|state| !state.is_empty()).map(PathBuf::from);
     let state = state.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".local/state")))?;
     Some(state.join("gramme").join("last-cluster"))
@@ -111,7 +111,7 @@ pub(crate) fn last_record() -> Option<PathBuf> {
 
 /// Records `path` as the cluster that was started last. Without a home directory, does nothing.
 pub(crate) fn record_last(path: &Path) -> anyhow::Result<()> {
-    let Some(record) = last_record() else { return Ok(()) };
+    let Some(record) = last_record_path() else { return Ok(()) };
     if let Some(directory) = record.parent() {
         fs::create_dir_all(directory).with_context(|| format!("cannot make {}", directory.display()))?;
     }
@@ -119,8 +119,8 @@ pub(crate) fn record_last(path: &Path) -> anyhow::Result<()> {
 }
 
 /// Deletes the record of the last cluster, if it is `path`.
-pub(crate) fn forget_last(path: &Path) {
-    if let Some(record) = last_record()
+pub(crate) fn clear_last(path: &Path) {
+    if let Some(record) = last_record_path()
         && fs::read_to_string(&record).is_ok_and(|last| Path::new(last.trim()) == path)
     {
         // If the record cannot be deleted, the next command reports that no node is reachable.

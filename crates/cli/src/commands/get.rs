@@ -7,12 +7,12 @@ use anyhow::Context;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use comfy_table::{Table, presets};
-use gramme_admin::sanitize::is_hidden;
-use gramme_config::exit::{NOT_FOUND, REFUSED, failure};
+use gramme_admin::sanitize::is_control;
+use gramme_config::exit::{NOT_FOUND, REJECTED, exit_error};
 use serde_json::json;
 
 use crate::cli::{GetArgs, KeyArgs, Output};
-use crate::commands::http_client::{Answer, Call, Remote, key_request};
+use crate::commands::http_client::{HttpClient, HttpRequest, HttpResponse, key_request};
 
 /// One version of a key, from an HTTP response.
 pub(crate) struct Version {
@@ -44,9 +44,9 @@ impl Versions {
             .set_header(["", "tag", "modified", "expires", "type", "size", "value"]);
         for (at, version) in self.versions.iter().enumerate() {
             let size = version.value.as_ref().map_or_else(String::new, |value| value.len().to_string());
-            let shown = version.value.as_ref().map_or_else(|| "(deleted)".to_owned(), |value| preview(value));
+            let text = version.value.as_ref().map_or_else(|| "(deleted)".to_owned(), |value| preview(value));
             let Version { tag, modified, expires, content_type, .. } = version;
-            table.add_row([&(at + 1).to_string(), tag, modified, expires, content_type, &size, &shown]);
+            table.add_row([&(at + 1).to_string(), tag, modified, expires, content_type, &size, &text]);
         }
         table
     }
@@ -55,7 +55,7 @@ impl Versions {
 /// The first characters of a value, if it is text.
 fn preview(value: &[u8]) -> String {
     match std::str::from_utf8(value) {
-        Ok(text) if !text.contains(is_hidden) => {
+        Ok(text) if !text.contains(is_control) => {
             let short: String = text.chars().take(40).collect();
             if short.len() < text.len() { short + "…" } else { short }
         }
@@ -65,7 +65,7 @@ fn preview(value: &[u8]) -> String {
 
 /// Reads all versions of a key.
 pub(crate) fn read(
-    remote: &Remote,
+    client: &HttpClient,
     key: &KeyArgs,
     r: Option<String>,
     session: &[String],
@@ -76,44 +76,44 @@ pub(crate) fn read(
     }
     let mut headers = vec![("accept", "multipart/mixed, application/json".to_owned())];
     headers.extend(session.iter().map(|context| ("x-gramme-session", context.clone())));
-    let answer = remote.call(&Call { method: "GET", path, headers, body: Vec::new() })?;
-    let context = answer.header("x-gramme-context").map(str::to_owned);
-    match answer.status {
-        200 => Ok(Versions { context, versions: vec![single(&answer)] }),
+    let response = client.send(&HttpRequest { method: "GET", path, headers, body: Vec::new() })?;
+    let context = response.header("x-gramme-context").map(str::to_owned);
+    match response.status {
+        200 => Ok(Versions { context, versions: vec![parse_single(&response)] }),
         300 => {
             let versions =
-                parse_multipart(&answer).context("cannot parse the siblings that the node sent")?;
+                parse_multipart(&response).context("cannot parse the siblings that the node sent")?;
             Ok(Versions { context, versions })
         }
-        404 if answer.header("x-riak-deleted").is_some() => {
-            Ok(Versions { context, versions: vec![Version { value: None, ..single(&answer) }] })
+        404 if response.header("x-riak-deleted").is_some() => {
+            Ok(Versions { context, versions: vec![Version { value: None, ..parse_single(&response) }] })
         }
-        404 if error_code(&answer) == "not-found" => Ok(Versions { context, versions: Vec::new() }),
-        _ => Err(answer.error()),
+        404 if error_code(&response) == "not-found" => Ok(Versions { context, versions: Vec::new() }),
+        _ => Err(response.error()),
     }
 }
 
-fn error_code(answer: &Answer) -> String {
-    let body: serde_json::Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+fn error_code(response: &HttpResponse) -> String {
+    let body: serde_json::Value = serde_json::from_slice(&response.body).unwrap_or_default();
     body["error"].as_str().unwrap_or_default().to_owned()
 }
 
-fn single(answer: &Answer) -> Version {
-    let header = |name| answer.header(name).unwrap_or_default().to_owned();
+fn parse_single(response: &HttpResponse) -> Version {
+    let header = |name| response.header(name).unwrap_or_default().to_owned();
     Version {
         tag: header("etag").trim_matches('"').to_owned(),
         content_type: header("content-type"),
         modified: header("last-modified"),
         expires: header("x-gramme-expires"),
-        value: Some(answer.body.clone()),
+        value: Some(response.body.clone()),
     }
 }
 
-fn parse_multipart(answer: &Answer) -> Option<Vec<Version>> {
-    let content_type = answer.header("content-type")?;
+fn parse_multipart(response: &HttpResponse) -> Option<Vec<Version>> {
+    let content_type = response.header("content-type")?;
     let boundary = content_type.split_once("boundary=")?.1;
     let delimiter = format!("\r\n--{boundary}").into_bytes();
-    let mut parts = split(&answer.body, &delimiter).into_iter().skip(1);
+    let mut parts = split(&response.body, &delimiter).into_iter().skip(1);
     let mut versions = Vec::new();
     for part in &mut parts {
         if part.starts_with(b"--") {
@@ -153,26 +153,26 @@ fn parse_part(part: &[u8]) -> Option<Version> {
 }
 
 pub(crate) fn run(args: &GetArgs) -> anyhow::Result<()> {
-    let remote = Remote::new(&args.key.endpoint, Duration::from_millis(args.key.timeout.into()))?;
-    let read = read(&remote, &args.key, args.r.map(|r| r.to_string()), &args.session)?;
+    let client = HttpClient::new(&args.key.endpoint, Duration::from_millis(args.key.timeout.into()))?;
+    let read = read(&client, &args.key, args.r.map(|r| r.to_string()), &args.session)?;
     match args.output {
         Output::Table if !read.versions.is_empty() => {
-            write_out(format!("{}\n", read.table().trim_fmt()).as_bytes())?;
+            write_stdout(format!("{}\n", read.table().trim_fmt()).as_bytes())?;
         }
-        Output::Json => write_out(format!("{}\n", as_json(&read)).as_bytes())?,
+        Output::Json => write_stdout(format!("{}\n", as_json(&read)).as_bytes())?,
         Output::Raw | Output::Table => {}
     }
     if read.is_absent() {
-        let what = if read.versions.is_empty() { "not found" } else { "the key was deleted" };
-        return Err(failure(NOT_FOUND, format!("{}: {what}", args.key.key)));
+        let message = if read.versions.is_empty() { "not found" } else { "the key was deleted" };
+        return Err(exit_error(NOT_FOUND, format!("{}: {message}", args.key.key)));
     }
-    if args.output == Output::Raw { show_value(args, &read) } else { Ok(()) }
+    if args.output == Output::Raw { print_value(args, &read) } else { Ok(()) }
 }
 
-fn show_value(args: &GetArgs, read: &Versions) -> anyhow::Result<()> {
+fn print_value(args: &GetArgs, read: &Versions) -> anyhow::Result<()> {
     let version = match (args.sibling, read.versions.as_slice()) {
         (Some(sibling), versions) => versions.get(usize::from(sibling) - 1).ok_or_else(|| {
-            failure(NOT_FOUND, format!("there is no sibling {sibling}; the key has {}", versions.len()))
+            exit_error(NOT_FOUND, format!("there is no sibling {sibling}; the key has {}", versions.len()))
         })?,
         (None, [version]) => version,
         (None, versions) => {
@@ -186,17 +186,17 @@ fn show_value(args: &GetArgs, read: &Versions) -> anyhow::Result<()> {
                 args.key.key,
                 read.context.as_deref().unwrap_or_default(),
             );
-            return Err(failure(REFUSED, message));
+            return Err(exit_error(REJECTED, message));
         }
     };
     match &version.value {
         Some(value) => {
-            write_out(value)?;
+            write_stdout(value)?;
             // The shell's next line would begin behind the value.
-            let is_open = std::io::stdout().is_terminal() && !value.ends_with(b"\n");
-            write_out(if is_open { b"\n" } else { b"" })
+            let needs_newline = std::io::stdout().is_terminal() && !value.ends_with(b"\n");
+            write_stdout(if needs_newline { b"\n" } else { b"" })
         }
-        None => Err(failure(NOT_FOUND, "this sibling is a delete")),
+        None => Err(exit_error(NOT_FOUND, "this sibling is a delete")),
     }
 }
 
@@ -214,7 +214,7 @@ fn as_json(read: &Versions) -> serde_json::Value {
     json!({ "context": read.context, "versions": read.versions.iter().map(version).collect::<Vec<_>>() })
 }
 
-pub(crate) fn write_out(bytes: &[u8]) -> anyhow::Result<()> {
+pub(crate) fn write_stdout(bytes: &[u8]) -> anyhow::Result<()> {
     let mut out = std::io::stdout().lock();
     out.write_all(bytes).and_then(|()| out.flush()).context("cannot write to standard output")
 }

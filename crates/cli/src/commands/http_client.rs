@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use gramme_admin::local_admin::{OperatorKey, draw, operator_key};
+use gramme_admin::local_admin::{LocalAdminKey, local_admin_key, random_nonce};
 use gramme_admin::sanitize::encode_segment;
-use gramme_config::config::{CONFIG, load, sets_up_node};
-use gramme_config::exit::{NOT_FOUND, REFUSED, UNREACHABLE, USAGE, failure};
+use gramme_config::config::{DEFAULT_CONFIG_FILE, env_configures_node, load};
+use gramme_config::exit::{NOT_FOUND, REJECTED, UNREACHABLE, USAGE, exit_error};
 use gramme_object::limits;
 use serde_json::Value;
 use ureq::tls::{PemItem, RootCerts, TlsConfig};
@@ -18,25 +18,25 @@ use crate::cli::{Endpoint, KeyArgs};
 use crate::commands::cluster_file::ClusterFile;
 
 /// How much longer than the node's timeout we wait, so that its answer can still arrive.
-const GRACE: Duration = Duration::from_millis(500);
+const TIMEOUT_GRACE: Duration = Duration::from_millis(500);
 /// A local or nearby node accepts a connection at once or not at all.
-const CONNECT: Duration = Duration::from_secs(1);
-const RENEW: &str = " (`gramme certificate renew --config FILE` on its machine gives it another one)";
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const RENEW_HINT: &str = " (`gramme certificate renew --config FILE` on its machine gives it another one)";
 /// How long a node may take to say that it is there, if there are others.
-const AT_ONCE: Duration = Duration::from_millis(500);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// No node has answered yet.
-const UNKNOWN: usize = usize::MAX;
+const NO_PREFERRED_NODE: usize = usize::MAX;
 /// A response can contain several siblings.
-const MAX_ANSWER: u64 = limits::MAX_VALUE as u64 * 100;
+const MAX_RESPONSE_BYTES: u64 = limits::MAX_VALUE_BYTES as u64 * 100;
 
 /// A complete HTTP response.
-pub(crate) struct Answer {
+pub(crate) struct HttpResponse {
     pub(crate) status: u16,
     headers: ureq::http::HeaderMap,
     pub(crate) body: Vec<u8>,
 }
 
-impl Answer {
+impl HttpResponse {
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name)?.to_str().ok()
     }
@@ -50,40 +50,40 @@ impl Answer {
         let exit = match self.status {
             400 => USAGE,
             404 => NOT_FOUND,
-            _ => REFUSED,
+            _ => REJECTED,
         };
-        failure(exit, format!("{message} ({code}, HTTP {})", self.status))
+        exit_error(exit, format!("{message} ({code}, HTTP {})", self.status))
     }
 }
 
 /// The nodes that a command may ask, in order.
-pub(crate) struct Remote {
+pub(crate) struct HttpClient {
     addresses: Vec<String>,
     scheme: &'static str,
-    secret: Secret,
+    auth: Auth,
     /// The node that answered last, which is asked first. A write must not go to one that a read has found to be frozen.
-    answers: AtomicUsize,
+    preferred: AtomicUsize,
     agent: ureq::Agent,
 }
 
 /// With what a command proves who sends it.
-enum Secret {
+enum Auth {
     None,
-    Of(String),
+    Bearer(String),
     /// It signs each request.
-    Operator(OperatorKey),
+    LocalAdmin(LocalAdminKey),
 }
 
 /// An HTTP request.
 #[derive(Default)]
-pub(crate) struct Call<'a> {
+pub(crate) struct HttpRequest<'a> {
     pub(crate) method: &'a str,
     pub(crate) path: String,
     pub(crate) headers: Vec<(&'a str, String)>,
     pub(crate) body: Vec<u8>,
 }
 
-impl Call<'_> {
+impl HttpRequest<'_> {
     /// A POST request with a JSON body.
     pub(crate) fn json(path: &str, body: Vec<u8>) -> Self {
         let headers = vec![("content-type", "application/json".to_owned())];
@@ -91,38 +91,38 @@ impl Call<'_> {
     }
 }
 
-impl Remote {
+impl HttpClient {
     pub(crate) fn new(endpoint: &Endpoint, timeout: Duration) -> anyhow::Result<Self> {
-        let own = endpoint.config.clone().or_else(|| own_node(endpoint));
-        let operated = own.as_deref().map(operator).transpose()?;
-        let (endpoint, key) = operated.as_ref().map_or((endpoint, None), |(node, key)| (node, Some(*key)));
+        let own = endpoint.config.clone().or_else(|| local_node_config(endpoint));
+        let local_admin = own.as_deref().map(local_admin_endpoint).transpose()?;
+        let (endpoint, key) = local_admin.as_ref().map_or((endpoint, None), |(node, key)| (node, Some(*key)));
         let addresses = match &endpoint.nodes[..] {
             [] => ClusterFile::last()?.nodes.into_iter().map(|node| node.http).collect(),
             nodes => nodes.iter().map(|node| address(node)).collect::<Result<_, _>>()?,
         };
-        let typed = std::env::var("GRAMME_SECRET").ok().filter(|secret| !secret.is_empty());
-        let secret = match (key, typed) {
-            (Some(key), _) => Secret::Operator(key),
-            (None, Some(secret)) => Secret::Of(secret),
-            (None, None) => Secret::None,
+        let input = std::env::var("GRAMME_SECRET").ok().filter(|secret| !secret.is_empty());
+        let auth = match (key, input) {
+            (Some(key), _) => Auth::LocalAdmin(key),
+            (None, Some(secret)) => Auth::Bearer(secret),
+            (None, None) => Auth::None,
         };
         let schemes =
             ["http://", "https://"].map(|scheme| endpoint.nodes.iter().any(|node| node.starts_with(scheme)));
         if schemes == [true, true] {
-            return Err(failure(USAGE, "--node: either all nodes with https://, or none"));
+            return Err(exit_error(USAGE, "--node: either all nodes with https://, or none"));
         }
         // A secret does not leave this machine in plain text, unless somebody insists.
         let is_exposed = |node: &String| !node.starts_with("http://") && !is_local(node);
         let is_encrypted = endpoint.ca.is_some()
             || endpoint.nodes.iter().any(|node| node.starts_with("https://"))
-            || matches!(secret, Secret::Of(_)) && endpoint.nodes.iter().any(is_exposed);
+            || matches!(auth, Auth::Bearer(_)) && endpoint.nodes.iter().any(is_exposed);
         let roots = match &endpoint.ca {
-            Some(path) => authorities(path)?,
+            Some(path) => load_root_certs(path)?,
             None => RootCerts::WebPki,
         };
         let agent = ureq::Agent::config_builder()
-            .timeout_global(Some(timeout + GRACE))
-            .timeout_connect(Some(CONNECT))
+            .timeout_global(Some(timeout + TIMEOUT_GRACE))
+            .timeout_connect(Some(CONNECT_TIMEOUT))
             .http_status_as_error(false)
             .max_redirects(0)
             .proxy(None)
@@ -130,141 +130,144 @@ impl Remote {
             .build()
             .into();
         let scheme = if is_encrypted { "https" } else { "http" };
-        Ok(Self { addresses, scheme, secret, answers: AtomicUsize::new(UNKNOWN), agent })
+        Ok(Self { addresses, scheme, auth, preferred: AtomicUsize::new(NO_PREFERRED_NODE), agent })
     }
 
     /// Whether there is no other node to ask.
-    pub(crate) const fn is_one_node(&self) -> bool {
+    pub(crate) const fn is_single_node(&self) -> bool {
         self.addresses.len() == 1
     }
 
     /// Sends the request to the first node that accepts a connection. A write that was sent is never repeated at another
     /// node.
-    pub(crate) fn call(&self, call: &Call<'_>) -> anyhow::Result<Answer> {
+    pub(crate) fn send(&self, request: &HttpRequest<'_>) -> anyhow::Result<HttpResponse> {
         // Anything else could name another host. Some paths come from files.
-        ensure!(call.path.starts_with('/'), "'{}' is no path", call.path);
-        let mut refused = Vec::new();
-        let tell = |address: &str, error: String| {
-            let hint = if error.to_lowercase().contains("expired") { RENEW } else { "" };
+        ensure!(request.path.starts_with('/'), "'{}' is no path", request.path);
+        let mut errors = Vec::new();
+        let describe = |address: &str, error: String| {
+            let hint = if error.to_lowercase().contains("expired") { RENEW_HINT } else { "" };
             format!("{address}: {error}{hint}")
         };
-        let first = self.first();
+        let first = self.first_to_try();
         for at in (first..self.addresses.len()).chain(0..first) {
             let address = &self.addresses[at];
-            let authorization = match self.authorization(address, call) {
+            let authorization = match self.authorization(address, request) {
                 Ok(authorization) => authorization,
                 // Nothing was sent yet.
                 Err(error) => {
-                    refused.push(tell(address, error.to_string()));
+                    errors.push(describe(address, error.to_string()));
                     continue;
                 }
             };
-            match self.call_one(address, authorization, call) {
-                Ok(answer) => {
-                    self.answers.store(at, Ordering::Relaxed);
-                    return Ok(answer);
+            match self.send_to(address, authorization, request) {
+                Ok(response) => {
+                    self.preferred.store(at, Ordering::Relaxed);
+                    return Ok(response);
                 }
-                Err(ureq::Error::BadUri(why)) => {
-                    return Err(failure(USAGE, format!("--node {address}: {why}")));
+                Err(ureq::Error::BadUri(reason)) => {
+                    return Err(exit_error(USAGE, format!("--node {address}: {reason}")));
                 }
                 // Reads change nothing, so they can be retried at the next node after any error.
-                Err(error) if call.method == "GET" || is_not_sent(&error) => {
-                    refused.push(tell(address, error.to_string()));
+                Err(error) if request.method == "GET" || is_not_sent(&error) => {
+                    errors.push(describe(address, error.to_string()));
                 }
                 Err(error) => {
                     let message = format!(
                         "{address}: {error}; the request may have been executed: check that before you repeat it"
                     );
-                    return Err(failure(REFUSED, message));
+                    return Err(exit_error(REJECTED, message));
                 }
             }
         }
-        Err(failure(UNREACHABLE, format!("no node is reachable ({})", refused.join("; "))))
+        Err(exit_error(UNREACHABLE, format!("no node is reachable ({})", errors.join("; "))))
     }
 
     /// The node to ask first: the one that has answered last, or at the beginning the first that answers at once. A frozen node
     /// accepts connections, and would then use up the whole time of the command.
-    fn first(&self) -> usize {
-        let known = self.answers.load(Ordering::Relaxed);
-        if known != UNKNOWN {
+    fn first_to_try(&self) -> usize {
+        let known = self.preferred.load(Ordering::Relaxed);
+        if known != NO_PREFERRED_NODE {
             return known;
         }
-        let is_awake = |address: &String| {
+        let is_responding = |address: &String| {
             let request = ureq::http::Request::get(format!("{}://{address}/livez", self.scheme)).body(());
-            let asked = request
-                .ok()
-                .map(|request| self.agent.configure_request(request).timeout_global(Some(AT_ONCE)).build());
-            asked.is_some_and(|asked| self.agent.run(asked).is_ok())
+            let probe = request.ok().map(|request| {
+                self.agent.configure_request(request).timeout_global(Some(PROBE_TIMEOUT)).build()
+            });
+            probe.is_some_and(|probe| self.agent.run(probe).is_ok())
         };
-        let found = if self.is_one_node() { None } else { self.addresses.iter().position(is_awake) };
+        let found = if self.is_single_node() { None } else { self.addresses.iter().position(is_responding) };
         let first = found.unwrap_or_default();
-        self.answers.store(first, Ordering::Relaxed);
+        self.preferred.store(first, Ordering::Relaxed);
         first
     }
 
     /// Sends an administrative request and returns the body of the response.
     pub(crate) fn admin(&self, method: &str, path: &str) -> anyhow::Result<Vec<u8>> {
-        let answer = self.call(&Call { method, ..Call::json(path, Vec::new()) })?;
-        if answer.status == 200 { Ok(answer.body) } else { Err(answer.error()) }
+        let response = self.send(&HttpRequest { method, ..HttpRequest::json(path, Vec::new()) })?;
+        if response.status == 200 { Ok(response.body) } else { Err(response.error()) }
     }
 
     /// What proves to this node who sends the request. Fails if the operator's node has to prove itself first, and cannot.
-    fn authorization(&self, address: &str, call: &Call<'_>) -> anyhow::Result<Option<String>> {
-        let key = match &self.secret {
-            Secret::None => return Ok(None),
-            Secret::Of(secret) => return Ok(Some(format!("Bearer {secret}"))),
-            Secret::Operator(key) => key,
+    fn authorization(&self, address: &str, request: &HttpRequest<'_>) -> anyhow::Result<Option<String>> {
+        let key = match &self.auth {
+            Auth::None => return Ok(None),
+            Auth::Bearer(secret) => return Ok(Some(format!("Bearer {secret}"))),
+            Auth::LocalAdmin(key) => key,
         };
-        let asked = draw();
-        let path = format!("/admin/operator/{asked}");
-        let answer = self.call_one(address, None, &Call { method: "GET", path, ..Call::default() })?;
-        let proof = serde_json::from_slice(&answer.body).ok();
-        let signed = proof.and_then(|proof| key.sign((&asked, &proof), call.method, &call.path, &call.body));
+        let nonce = random_nonce();
+        let path = format!("/admin/operator/{nonce}");
+        let response =
+            self.send_to(address, None, &HttpRequest { method: "GET", path, ..HttpRequest::default() })?;
+        let proof = serde_json::from_slice(&response.body).ok();
+        let signed =
+            proof.and_then(|proof| key.sign((&nonce, &proof), request.method, &request.path, &request.body));
         signed.context("whoever listens there is not this node, or runs an earlier version").map(Some)
     }
 
-    fn call_one(
+    fn send_to(
         &self,
         address: &str,
         authorization: Option<String>,
-        call: &Call<'_>,
-    ) -> Result<Answer, ureq::Error> {
+        http_request: &HttpRequest<'_>,
+    ) -> Result<HttpResponse, ureq::Error> {
         let mut request = ureq::http::Request::builder()
-            .method(call.method)
-            .uri(format!("{}://{address}{}", self.scheme, call.path));
+            .method(http_request.method)
+            .uri(format!("{}://{address}{}", self.scheme, http_request.path));
         if let Some(authorization) = authorization {
             request = request.header("authorization", authorization);
         }
-        for (name, value) in &call.headers {
+        for (name, value) in &http_request.headers {
             request = request.header(*name, value);
         }
-        let mut response = if matches!(call.method, "PUT" | "POST") {
-            self.agent.run(request.body(&call.body[..])?)?
+        let mut response = if matches!(http_request.method, "PUT" | "POST") {
+            self.agent.run(request.body(&http_request.body[..])?)?
         } else {
             self.agent.run(request.body(())?)?
         };
         let status = response.status().as_u16();
         let headers = response.headers().clone();
-        let body = response.body_mut().with_config().limit(MAX_ANSWER).read_to_vec()?;
-        Ok(Answer { status, headers, body })
+        let body = response.body_mut().with_config().limit(MAX_RESPONSE_BYTES).read_to_vec()?;
+        Ok(HttpResponse { status, headers, body })
     }
 }
 
 /// The node that is set up by this environment, as in a container, if the command names no other and no user.
-fn own_node(endpoint: &Endpoint) -> Option<PathBuf> {
+fn local_node_config(endpoint: &Endpoint) -> Option<PathBuf> {
     let variable = |name: &str| std::env::var(name).ok();
     let has_user = variable("GRAMME_SECRET").is_some_and(|secret| !secret.is_empty());
-    (sets_up_node(variable) && !has_user && endpoint.nodes.is_empty()).then(|| CONFIG.into())
+    (env_configures_node(variable) && !has_user && endpoint.nodes.is_empty())
+        .then(|| DEFAULT_CONFIG_FILE.into())
 }
 
 /// The node of a configuration file, and the key of its operator.
-fn operator(path: &Path) -> anyhow::Result<(Endpoint, OperatorKey)> {
+fn local_admin_endpoint(path: &Path) -> anyhow::Result<(Endpoint, LocalAdminKey)> {
     let config = load(path)?;
     let mut http = config.http;
     if http.ip().is_unspecified() {
         http.set_ip(Ipv4Addr::LOCALHOST.into());
     }
-    let (ca, key) = (config.http_tls.then(|| config.ca.clone()), operator_key(&config)?);
+    let (ca, key) = (config.http_tls.then(|| config.ca.clone()), local_admin_key(&config)?);
     Ok((Endpoint { nodes: vec![http.to_string()], ca, config: None }, key))
 }
 
@@ -275,28 +278,28 @@ fn is_local(node: &str) -> bool {
 }
 
 /// The certificates in a file.
-fn authorities(path: &Path) -> anyhow::Result<RootCerts> {
-    let text =
-        std::fs::read(path).map_err(|error| failure(USAGE, format!("--ca {}: {error}", path.display())))?;
+fn load_root_certs(path: &Path) -> anyhow::Result<RootCerts> {
+    let text = std::fs::read(path)
+        .map_err(|error| exit_error(USAGE, format!("--ca {}: {error}", path.display())))?;
     let found = ureq::tls::parse_pem(&text).filter_map(|item| match item {
         Ok(PemItem::Certificate(certificate)) => Some(certificate),
         _ => None,
     });
     let found: Vec<_> = found.collect();
     if found.is_empty() {
-        return Err(failure(USAGE, format!("--ca {}: there is no certificate in it", path.display())));
+        return Err(exit_error(USAGE, format!("--ca {}: there is no certificate in it", path.display())));
     }
     Ok(RootCerts::new_with_certs(&found))
 }
 
 /// The address without its scheme and a trailing slash.
-fn address(typed: &str) -> anyhow::Result<String> {
-    let address = typed.trim_start_matches("http://").trim_start_matches("https://").trim_end_matches('/');
+fn address(input: &str) -> anyhow::Result<String> {
+    let address = input.trim_start_matches("http://").trim_start_matches("https://").trim_end_matches('/');
     let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
     if port.is_none_or(|port| port == 0) {
-        return Err(failure(
+        return Err(exit_error(
             USAGE,
-            format!("--node {typed}: expected HOST:PORT, with a port from 1 to 65535"),
+            format!("--node {input}: expected HOST:PORT, with a port from 1 to 65535"),
         ));
     }
     Ok(address.to_owned())
@@ -317,25 +320,25 @@ fn is_not_sent(error: &ureq::Error) -> bool {
 }
 
 /// Splits BUCKET/KEY and encodes both parts for a path.
-fn names(typed: &str) -> anyhow::Result<(String, String)> {
-    let Some((bucket, key)) = typed.split_once('/') else {
-        return Err(failure(USAGE, format!("'{typed}': expected BUCKET/KEY")));
+fn split_bucket_key(input: &str) -> anyhow::Result<(String, String)> {
+    let Some((bucket, key)) = input.split_once('/') else {
+        return Err(exit_error(USAGE, format!("'{input}': expected BUCKET/KEY")));
     };
     if bucket.is_empty() || key.is_empty() {
-        return Err(failure(USAGE, format!("'{typed}': bucket and key must not be empty")));
+        return Err(exit_error(USAGE, format!("'{input}': bucket and key must not be empty")));
     }
     Ok((encode_segment(bucket.as_bytes()), encode_segment(key.as_bytes())))
 }
 
 /// The path for `gramme explain`.
-pub(crate) fn explain_path(bucket_type: &str, typed: &str) -> anyhow::Result<String> {
-    let (bucket, key) = names(typed)?;
+pub(crate) fn explain_path(bucket_type: &str, input: &str) -> anyhow::Result<String> {
+    let (bucket, key) = split_bucket_key(input)?;
     Ok(format!("/admin/explain/types/{}/{bucket}/{key}", encode_segment(bucket_type.as_bytes())))
 }
 
 /// The path of a request for a key, with the options that all such requests share.
 pub(crate) fn key_request(args: &KeyArgs) -> anyhow::Result<String> {
-    let (bucket, key) = names(&args.key)?;
+    let (bucket, key) = split_bucket_key(&args.key)?;
     let bucket_type = encode_segment(args.bucket_type.as_bytes());
     let sloppy = args.sloppy.map(|sloppy| format!("&sloppy={sloppy}")).unwrap_or_default();
     let zones = args.zones.map(|zones| format!("&r_zones={zones}&w_zones={zones}")).unwrap_or_default();

@@ -1,34 +1,36 @@
 //! `gramme init`: creates a cluster with one node.
 
 use anyhow::Context;
+use gramme_config::bootstrap::{
+    Identity, ensure_uninitialized, initial_layout, initial_ring, write_node_files,
+};
 use gramme_config::certificates;
 use gramme_config::config::load;
-use gramme_config::exit::{USAGE, failure};
-use gramme_config::bootstrap::{Identity, first_layout, first_ring, refuse_settled, settle};
+use gramme_config::exit::{USAGE, exit_error};
 use gramme_ring::Member;
-use gramme_transport::Authority;
+use gramme_transport::CertificateAuthority;
 
 use crate::cli::InitArgs;
-use crate::commands::get::write_out;
+use crate::commands::get::write_stdout;
 
 /// The longest cluster name: it is part of certificates and tokens.
-const NAME: usize = 64;
+const MAX_CLUSTER_NAME_LEN: usize = 64;
 
 pub(crate) fn run(args: &InitArgs) -> anyhow::Result<()> {
     let config = load(&args.config)?;
-    refuse_settled(&config)?;
+    ensure_uninitialized(&config)?;
     let addresses = config.addresses()?;
     let cluster = args.cluster.clone().unwrap_or_else(|| format!("gramme-{:08x}", rand::random::<u32>()));
     check_name(&cluster)?;
-    let authority = Authority::found(&cluster)?;
-    let issued = authority.issue_node(&certificates::own_hosts(&config))?;
+    let ca = CertificateAuthority::create(&cluster)?;
+    let issued = ca.issue_node(&certificates::own_hosts(&config))?;
     let id = issued.node.context("a node's certificate names it")?;
     let member = Member { id, zone: args.zone.clone(), weight: args.weight };
-    let layout = first_layout(&[member], 1, args.partitions)?;
-    let ring = first_ring(&cluster, vec![(id, addresses)], layout);
-    settle(&config, &Identity::new(&authority, &issued), &ring)?;
+    let layout = initial_layout(&[member], 1, args.partitions)?;
+    let ring = initial_ring(&cluster, vec![(id, addresses)], layout);
+    write_node_files(&config, &Identity::new(&ca, &issued), &ring)?;
     let file = args.config.display();
-    write_out(
+    write_stdout(
         format!(
             "created the cluster '{cluster}' with one node, {id}. Each key has one copy\n\n\
              run it:                gramme node --config {file}\n\
@@ -40,10 +42,12 @@ pub(crate) fn run(args: &InitArgs) -> anyhow::Result<()> {
 }
 
 fn check_name(cluster: &str) -> anyhow::Result<()> {
-    let is_good = |letter: u8| letter.is_ascii_alphanumeric() || b"-_.".contains(&letter);
-    if cluster.is_empty() || cluster.len() > NAME || !cluster.bytes().all(is_good) {
-        let what = format!("--cluster {cluster}: expected 1 to {NAME} letters, digits, dots, - or _");
-        return Err(failure(USAGE, what));
+    let is_allowed = |letter: u8| letter.is_ascii_alphanumeric() || b"-_.".contains(&letter);
+    if cluster.is_empty() || cluster.len() > MAX_CLUSTER_NAME_LEN || !cluster.bytes().all(is_allowed) {
+        let message = format!(
+            "--cluster {cluster}: expected 1 to {MAX_CLUSTER_NAME_LEN} letters, digits, dots, - or _"
+        );
+        return Err(exit_error(USAGE, message));
     }
     Ok(())
 }

@@ -6,23 +6,23 @@ use std::time::Duration;
 
 use gramme_config::certificates;
 use gramme_config::config::{Config, load};
-use gramme_config::exit::{USAGE, failure};
+use gramme_config::exit::{USAGE, exit_error};
 use gramme_config::files::write_private;
-use gramme_config::joining::client::{join, request};
-use gramme_config::joining::token::Token;
+use gramme_config::joining::client::{join, request_join};
+use gramme_config::joining::token::JoinToken;
 use gramme_config::joining::tokens;
 use gramme_transport::NodeKey;
-use gramme_wire::join::Joined;
+use gramme_wire::join::JoinReply;
 
-use crate::cli::{JoinArgs, TokenArgs, TokenWhat};
-use crate::commands::get::write_out;
+use crate::cli::{JoinArgs, TokenArgs, TokenCommand};
+use crate::commands::get::write_stdout;
 
 /// The longest token that is read from standard input.
-const LONGEST: u64 = 64 << 10;
+const MAX_TOKEN_BYTES: u64 = 64 << 10;
 
 pub(crate) fn run_token(args: &TokenArgs) -> anyhow::Result<()> {
-    let TokenWhat::Create { ttl, nodes, keep_authority, config } = &args.what;
-    write_out(format!("{}\n", make_token(&load(config)?, *ttl, *nodes, *keep_authority)?).as_bytes())
+    let TokenCommand::Create { ttl, nodes, keep_authority: no_ca_key, config } = &args.command;
+    write_stdout(format!("{}\n", make_token(&load(config)?, *ttl, *nodes, *no_ca_key)?).as_bytes())
 }
 
 /// Creates a token that lets so many nodes join within `ttl`.
@@ -30,12 +30,13 @@ pub(crate) fn make_token(
     config: &Config,
     ttl: Duration,
     nodes: u32,
-    keeps_authority: bool,
+    no_ca_key: bool,
 ) -> anyhow::Result<String> {
-    let anchor = certificates::authority(config)?.anchor();
+    let anchor = certificates::load_ca(config)?.trust_anchor();
     let secret = rand::random();
-    let token = Token { cluster: anchor.cluster, key: anchor.key, secret, addresses: config.addresses()? };
-    tokens::create(config, &secret, ttl, nodes, keeps_authority)?;
+    let token =
+        JoinToken { cluster: anchor.cluster, key: anchor.key, secret, addresses: config.addresses()? };
+    tokens::create(config, &secret, ttl, nodes, no_ca_key)?;
     Ok(token.to_text())
 }
 
@@ -44,7 +45,7 @@ pub(crate) fn run(args: &JoinArgs) -> anyhow::Result<()> {
     let token = read_token(&args.token)?;
     let node = join(&config, &token)?;
     let (cluster, file) = (&token.cluster, args.config.display());
-    write_out(
+    write_stdout(
         format!(
             "joined the cluster '{cluster}' as {node}, which owns no partitions yet\n\n\
              run it:                 gramme node --config {file}\n\
@@ -55,26 +56,26 @@ pub(crate) fn run(args: &JoinArgs) -> anyhow::Result<()> {
 }
 
 /// Reads a token as it was typed, or from standard input.
-fn read_token(typed: &str) -> anyhow::Result<Token> {
-    let typed = match typed {
-        "-" => std::io::read_to_string(std::io::stdin().take(LONGEST))?,
-        typed => typed.to_owned(),
+fn read_token(input: &str) -> anyhow::Result<JoinToken> {
+    let input = match input {
+        "-" => std::io::read_to_string(std::io::stdin().take(MAX_TOKEN_BYTES))?,
+        input => input.to_owned(),
     };
-    Token::from_text(&typed).map_err(|error| failure(USAGE, error.to_string()))
+    JoinToken::from_text(&input).map_err(|error| exit_error(USAGE, error.to_string()))
 }
 
 /// Gets another certificate for the node's key. The node that made the token signs it.
-pub(crate) fn renew(config: &Config, typed: &str) -> anyhow::Result<()> {
-    let (key, token) = (NodeKey::from_pem(&fs::read_to_string(&config.key)?)?, read_token(typed)?);
-    let ours = certificates::read(config)?.cluster().to_owned();
-    if token.cluster != ours {
-        let what = format!(
-            "the token is of the cluster '{}', and this node of '{ours}'; nothing was changed",
+pub(crate) fn renew(config: &Config, input: &str) -> anyhow::Result<()> {
+    let (key, token) = (NodeKey::from_pem(&fs::read_to_string(&config.key)?)?, read_token(input)?);
+    let own_cluster = certificates::read(config)?.cluster().to_owned();
+    if token.cluster != own_cluster {
+        let text = format!(
+            "the token is of the cluster '{}', and this node of '{own_cluster}'; nothing was changed",
             token.cluster
         );
-        return Err(failure(USAGE, what));
+        return Err(exit_error(USAGE, text));
     }
-    let Joined { certificate, authority, .. } = request(config, &token, &key)?;
-    write_private(&config.ca, authority.as_bytes())?;
+    let JoinReply { certificate, ca_cert, .. } = request_join(config, &token, &key)?;
+    write_private(&config.ca, ca_cert.as_bytes())?;
     write_private(&config.cert, certificate.as_bytes())
 }

@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use gramme_admin::sanitize::{encode_segment, escaped, lines, printed};
-use gramme_config::exit::{USAGE, failure};
+use gramme_admin::sanitize::{encode_segment, escape_json, lines, printable_name};
+use gramme_config::exit::{USAGE, exit_error};
 use gramme_object::limits;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use crate::cli::KeysArgs;
-use crate::commands::get::write_out;
-use crate::commands::http_client::{Call, Remote};
+use crate::commands::get::write_stdout;
+use crate::commands::http_client::{HttpClient, HttpRequest};
 use crate::logging;
 
 /// What the node answers.
@@ -37,7 +37,7 @@ struct Item {
 
 impl Item {
     fn lines(&self, has_values: bool) -> String {
-        let key = printed(&self.key);
+        let key = printable_name(&self.key);
         if !has_values {
             return key + "\n";
         }
@@ -45,27 +45,27 @@ impl Item {
             item.value.clone().or_else(|| Some(format!("base64:{}", item.value_base64.as_ref()?)))
         };
         let values = std::iter::once(self).chain(&self.siblings).filter_map(value);
-        values.map(|value| format!("{key}\t{}\n", escaped(&value))).collect()
+        values.map(|value| format!("{key}\t{}\n", escape_json(&value))).collect()
     }
 }
 
 pub(crate) fn run(args: &KeysArgs) -> anyhow::Result<()> {
     if args.bucket.is_empty() {
-        return Err(failure(USAGE, "the bucket must not be empty"));
+        return Err(exit_error(USAGE, "the bucket must not be empty"));
     }
-    let remote = Remote::new(&args.endpoint, Duration::from_millis(args.timeout.into()))?;
+    let client = HttpClient::new(&args.endpoint, Duration::from_millis(args.timeout.into()))?;
     let [bucket_type, bucket] = [&args.bucket_type, &args.bucket].map(|name| encode_segment(name.as_bytes()));
     let prefix = encode_segment(args.prefix.as_bytes());
     let path = format!("/types/{bucket_type}/buckets/{bucket}/keys?prefix={prefix}&timeout={}", args.timeout);
     let count = if args.reverse || args.values || args.limit.is_some() || args.after.is_some() {
-        pages(args, &remote, &path)?
+        print_pages(args, &client, &path)?
     } else {
-        let Listing { keys } = get(&remote, format!("{path}&keys=true"))?;
-        write_out(lines(keys.iter().map(String::as_str)).as_bytes())?;
+        let Listing { keys } = get(&client, format!("{path}&keys=true"))?;
+        write_stdout(lines(keys.iter().map(String::as_str)).as_bytes())?;
         keys.len()
     };
     if count == 0 {
-        logging::say(&format!(
+        logging::print_stderr(&format!(
             "gramme: there are no such keys in the bucket '{}' of the --type {}",
             args.bucket, args.bucket_type
         ));
@@ -74,20 +74,21 @@ pub(crate) fn run(args: &KeysArgs) -> anyhow::Result<()> {
 }
 
 /// Prints keys of a group, page by page, and returns how many.
-fn pages(args: &KeysArgs, remote: &Remote, path: &str) -> anyhow::Result<usize> {
-    let (most, mut count, mut after) = (args.limit.unwrap_or(u32::MAX) as usize, 0, args.after.clone());
+fn print_pages(args: &KeysArgs, client: &HttpClient, path: &str) -> anyhow::Result<usize> {
+    let (max_keys, mut count, mut after) = (args.limit.unwrap_or(u32::MAX) as usize, 0, args.after.clone());
     loop {
         let from = after.map(|key| format!("&after={}", encode_segment(key.as_bytes())));
-        let (limit, from) = ((most - count).min(limits::PAGE as usize), from.unwrap_or_default());
+        let (limit, from) =
+            ((max_keys - count).min(limits::MAX_PAGE_KEYS as usize), from.unwrap_or_default());
         let Page { items, next } =
-            get(remote, format!("{path}&reverse={}&limit={limit}{from}", args.reverse))?;
-        write_out(items.iter().map(|item| item.lines(args.values)).collect::<String>().as_bytes())?;
+            get(client, format!("{path}&reverse={}&limit={limit}{from}", args.reverse))?;
+        write_stdout(items.iter().map(|item| item.lines(args.values)).collect::<String>().as_bytes())?;
         (count, after) = (count + items.len(), next);
         match &after {
-            Some(_) if count < most => continue,
-            Some(next) => logging::say(&format!(
+            Some(_) if count < max_keys => continue,
+            Some(next) => logging::print_stderr(&format!(
                 "gramme: more keys follow: --after '{}'",
-                printed(next).replace('\'', "%27")
+                printable_name(next).replace('\'', "%27")
             )),
             None => {}
         }
@@ -95,10 +96,10 @@ fn pages(args: &KeysArgs, remote: &Remote, path: &str) -> anyhow::Result<usize> 
     }
 }
 
-fn get<T: DeserializeOwned>(remote: &Remote, path: String) -> anyhow::Result<T> {
-    let answer = remote.call(&Call { method: "GET", path, ..Call::default() })?;
-    if answer.status != 200 {
-        return Err(answer.error());
+fn get<T: DeserializeOwned>(client: &HttpClient, path: String) -> anyhow::Result<T> {
+    let response = client.send(&HttpRequest { method: "GET", path, ..HttpRequest::default() })?;
+    if response.status != 200 {
+        return Err(response.error());
     }
-    serde_json::from_slice(&answer.body).context("cannot parse the listing that the node sent")
+    serde_json::from_slice(&response.body).context("cannot parse the listing that the node sent")
 }

@@ -3,14 +3,14 @@
 use std::io::Read;
 use std::time::Duration;
 
-use gramme_config::exit::{NOT_FOUND, REFUSED, USAGE, failure};
+use gramme_config::exit::{NOT_FOUND, REJECTED, USAGE, exit_error};
 
 use crate::cli::{DeleteArgs, KeyArgs, PutArgs, TouchArgs, WriteArgs};
 use crate::commands::get::read;
-use crate::commands::http_client::{Call, Remote, key_request};
+use crate::commands::http_client::{HttpClient, HttpRequest, key_request};
 
 pub(crate) fn run(args: &PutArgs) -> anyhow::Result<()> {
-    let value = value_of(&args.value)?;
+    let value = load_value(&args.value)?;
     let mut headers = vec![("content-type", args.content_type.clone())];
     headers.extend(args.expires.iter().map(|expires| ("x-gramme-expires", expires.clone())));
     write(&args.key, &args.write, "PUT", headers, value)
@@ -21,30 +21,30 @@ pub(crate) fn run_delete(args: &DeleteArgs) -> anyhow::Result<()> {
 }
 
 pub(crate) fn run_touch(args: &TouchArgs) -> anyhow::Result<()> {
-    let remote = Remote::new(&args.key.endpoint, Duration::from_millis(args.key.timeout.into()))?;
+    let client = HttpClient::new(&args.key.endpoint, Duration::from_millis(args.key.timeout.into()))?;
     let mut path = format!("{}&touch=true", key_request(&args.key)?);
     for (name, threshold) in [("w", args.w), ("r", args.r)] {
         path += &threshold.map(|threshold| format!("&{name}={threshold}")).unwrap_or_default();
     }
     let headers = vec![("x-gramme-expires", args.expires.clone())];
-    let answer = remote.call(&Call { method: "PUT", path, headers, body: Vec::new() })?;
-    match answer.status {
+    let response = client.send(&HttpRequest { method: "PUT", path, headers, body: Vec::new() })?;
+    match response.status {
         204 => Ok(()),
-        404 => Err(failure(NOT_FOUND, format!("{}: not found", args.key.key))),
-        _ => Err(answer.error()),
+        404 => Err(exit_error(NOT_FOUND, format!("{}: not found", args.key.key))),
+        _ => Err(response.error()),
     }
 }
 
-fn value_of(text: &str) -> anyhow::Result<Vec<u8>> {
+fn load_value(text: &str) -> anyhow::Result<Vec<u8>> {
     if text == "-" {
         let mut value = Vec::new();
         let read = std::io::stdin().lock().read_to_end(&mut value);
-        read.map_err(|error| failure(USAGE, format!("cannot read standard input: {error}")))?;
+        read.map_err(|error| exit_error(USAGE, format!("cannot read standard input: {error}")))?;
         return Ok(value);
     }
     match text.strip_prefix('@') {
         Some(file) => {
-            std::fs::read(file).map_err(|error| failure(USAGE, format!("cannot read {file}: {error}")))
+            std::fs::read(file).map_err(|error| exit_error(USAGE, format!("cannot read {file}: {error}")))
         }
         None => Ok(text.as_bytes().to_vec()),
     }
@@ -57,23 +57,23 @@ fn write(
     mut headers: Vec<(&'static str, String)>,
     body: Vec<u8>,
 ) -> anyhow::Result<()> {
-    let remote = Remote::new(&key.endpoint, Duration::from_millis(key.timeout.into()))?;
+    let client = HttpClient::new(&key.endpoint, Duration::from_millis(key.timeout.into()))?;
     let context = match (&write.context, write.blind) {
         (Some(context), _) => Some(context.clone()),
         (None, true) => None,
-        (None, false) => context_of(&remote, key, write)?,
+        (None, false) => read_context(&client, key, write)?,
     };
     headers.extend(context.map(|context| ("x-gramme-context", context)));
     let mut path = key_request(key)?;
     if let Some(w) = write.w {
         path += &format!("&w={w}");
     }
-    let answer = remote.call(&Call { method, path, headers, body })?;
-    if answer.status != 204 {
-        return Err(answer.error());
+    let response = client.send(&HttpRequest { method, path, headers, body })?;
+    if response.status != 204 {
+        return Err(response.error());
     }
     if write.verbose {
-        let header = |name| answer.header(name).unwrap_or_default();
+        let header = |name| response.header(name).unwrap_or_default();
         eprintln!("context: {}", header("x-gramme-context"));
         eprintln!("receipt: {}", header("x-gramme-receipt"));
     }
@@ -81,18 +81,18 @@ fn write(
 }
 
 /// Reads the key's context. Fails if there are siblings: only the user knows how to merge them.
-fn context_of(remote: &Remote, key: &KeyArgs, write: &WriteArgs) -> anyhow::Result<Option<String>> {
-    let found = read(remote, key, write.r.map(|r| r.to_string()), &[])?;
-    if found.versions.len() <= 1 {
-        return Ok(found.context);
+fn read_context(client: &HttpClient, key: &KeyArgs, write: &WriteArgs) -> anyhow::Result<Option<String>> {
+    let current = read(client, key, write.r.map(|r| r.to_string()), &[])?;
+    if current.versions.len() <= 1 {
+        return Ok(current.context);
     }
-    eprintln!("{}", found.table().trim_fmt());
+    eprintln!("{}", current.table().trim_fmt());
     let message = format!(
         "{} has {} siblings, so nothing was written. Merge them and write the result with \
          --context {}, or add another sibling with --blind",
         key.key,
-        found.versions.len(),
-        found.context.as_deref().unwrap_or_default(),
+        current.versions.len(),
+        current.context.as_deref().unwrap_or_default(),
     );
-    Err(failure(REFUSED, message))
+    Err(exit_error(REJECTED, message))
 }

@@ -5,83 +5,88 @@ use std::time::Duration;
 
 use comfy_table::{Table, presets};
 use console::style;
-use gramme_admin::health::{NOT_YET, WAIT};
-use gramme_config::exit::{UNWELL, failure};
-use gramme_config::time::spoken;
+use gramme_admin::health::{NOT_READY_PREFIX, WAIT_HINT};
+use gramme_config::exit::{UNHEALTHY, exit_error};
+use gramme_config::time::format_duration;
 use serde_json::Value;
 
 use crate::cli::StatusArgs;
-use crate::commands::get::write_out;
-use crate::commands::http_client::{Call, Remote};
+use crate::commands::get::write_stdout;
+use crate::commands::http_client::{HttpClient, HttpRequest};
 
 /// How often the status is asked for again.
-const EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) fn run(args: &StatusArgs) -> anyhow::Result<()> {
-    let remote = Remote::new(&args.endpoint, Duration::from_secs(1))?;
+    let client = HttpClient::new(&args.endpoint, Duration::from_secs(1))?;
     if args.ready {
-        return remote.admin("GET", "/readyz").map(drop);
+        return client.admin("GET", "/readyz").map(drop);
     }
     if args.watch {
-        return watch(&remote);
+        return watch(&client);
     }
     if args.wait {
-        return wait(&remote);
+        return wait(&client);
     }
-    let body = remote.admin("GET", "/admin/status")?;
+    let body = client.admin("GET", "/admin/status")?;
     let status: Value = serde_json::from_slice(&body)?;
-    write_out(if args.json { body } else { render(&status).into_bytes() }.as_slice())?;
+    write_stdout(if args.json { body } else { render(&status).into_bytes() }.as_slice())?;
     // What is wrong was said above.
-    if status["well"] == true { Ok(()) } else { Err(failure(UNWELL, "")) }
+    if status["well"] == true { Ok(()) } else { Err(exit_error(UNHEALTHY, "")) }
 }
 
 /// Shows the status every second. A terminal is cleared each time; other outputs get one status below the other. Errors are
 /// shown in its place.
-fn watch(remote: &Remote) -> anyhow::Result<()> {
+fn watch(client: &HttpClient) -> anyhow::Result<()> {
     let clear = if std::io::stdout().is_terminal() { "\x1b[2J\x1b[H" } else { "" };
     loop {
-        let status = remote.admin("GET", "/admin/status").and_then(|body| {
+        let status = client.admin("GET", "/admin/status").and_then(|body| {
             let status: Value = serde_json::from_slice(&body)?;
             Ok(render(&status))
         });
-        let shown = status.unwrap_or_else(|error| format!("{error:#}\n"));
-        write_out(format!("{clear}{shown}\n").as_bytes())?;
-        std::thread::sleep(EVERY);
+        let text = status.unwrap_or_else(|error| format!("{error:#}\n"));
+        write_stdout(format!("{clear}{text}\n").as_bytes())?;
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
 /// Waits until all is well, and says what it waits for whenever that changes.
-fn wait(remote: &Remote) -> anyhow::Result<()> {
-    let mut said = String::new();
+fn wait(client: &HttpClient) -> anyhow::Result<()> {
+    let mut last_text = String::new();
     loop {
-        let status =
-            match remote.call(&Call { method: "GET", path: "/admin/status".to_owned(), ..Call::default() }) {
-                Ok(answer) if answer.status == 200 => {
-                    serde_json::from_slice::<Value>(&answer.body).map_err(Into::into)
-                }
-                // No waiting brings a secret.
-                Ok(answer) if matches!(answer.status, 401 | 403) => return Err(answer.error()),
-                Ok(answer) => Err(answer.error()),
-                Err(error) => Err(error),
-            };
+        let status = match client.send(&HttpRequest {
+            method: "GET",
+            path: "/admin/status".to_owned(),
+            ..HttpRequest::default()
+        }) {
+            Ok(response) if response.status == 200 => {
+                serde_json::from_slice::<Value>(&response.body).map_err(Into::into)
+            }
+            // No waiting brings a secret.
+            Ok(response) if matches!(response.status, 401 | 403) => return Err(response.error()),
+            Ok(response) => Err(response.error()),
+            Err(error) => Err(error),
+        };
         let text = match &status {
             Ok(status) if status["well"] == true => {
-                return write_out(format!("{}\n", style("all is well").green()).as_bytes());
+                return write_stdout(format!("{}\n", style("all is well").green()).as_bytes());
             }
             // That does not end by itself.
-            Ok(status) if status["n"] == 1 => return Err(failure(UNWELL, "each key has only one copy")),
+            Ok(status) if status["n"] == 1 => {
+                return Err(exit_error(UNHEALTHY, "each key has only one copy"));
+            }
             Ok(status) => status["remarks"][0]["text"]
                 .as_str()
                 .unwrap_or_default()
-                .replace(WAIT, "")
-                .replace(NOT_YET, "not yet: "),
+                .replace(WAIT_HINT, "")
+                .replace(NOT_READY_PREFIX, "not yet: "),
             Err(error) => format!("{error:#}"),
         };
-        if text != said {
-            write_out(format!("{text}\n").as_bytes())?;
-            said = text;
+        if text != last_text {
+            write_stdout(format!("{text}\n").as_bytes())?;
+            last_text = text;
         }
-        std::thread::sleep(EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -99,36 +104,36 @@ fn render(status: &Value) -> String {
             state += ", not counted yet";
         }
         let since = Duration::from_millis(node["since_ms"].as_u64().unwrap_or_default());
-        let since = if node["this"] == true { String::new() } else { spoken(since) };
-        let figure =
-            |name: &str| node[name].as_u64().map_or_else(|| "?".to_owned(), |figure| figure.to_string());
+        let since = if node["this"] == true { String::new() } else { format_duration(since) };
+        let metric =
+            |name: &str| node[name].as_u64().map_or_else(|| "?".to_owned(), |metric| metric.to_string());
         let [name, http, id, version] = ["name", "http", "id", "version"].map(|name| text(&node[name]));
         table.add_row([
             name,
             state,
             since,
-            figure("keys"),
-            figure("bytes"),
-            figure("partitions"),
+            metric("keys"),
+            metric("bytes"),
+            metric("partitions"),
             http,
             id,
             version,
         ]);
     }
-    let remarks = status["remarks"].as_array().into_iter().flatten();
-    let mut verdict =
+    let checks = status["remarks"].as_array().into_iter().flatten();
+    let mut health =
         if status["well"] == true { format!("{}\n\n", style("all is well").green()) } else { String::new() };
     let mut notes = String::new();
-    for remark in remarks {
-        let text = text(&remark["text"]);
-        match (remark["bad"] == true, remark["soon"] == true) {
-            (true, _) => verdict += &format!("{}\n\n", style(text).red()),
-            (_, true) => verdict += &format!("{}\n\n", style(text).yellow()),
+    for check in checks {
+        let text = text(&check["text"]);
+        match (check["bad"] == true, check["soon"] == true) {
+            (true, _) => health += &format!("{}\n\n", style(text).red()),
+            (_, true) => health += &format!("{}\n\n", style(text).yellow()),
             (false, false) => notes += &format!("\n{text}\n"),
         }
     }
     format!(
-        "{verdict}cluster {}: N={} R={} W={}, layout version {}, {} partitions\n{}\n{notes}",
+        "{health}cluster {}: N={} R={} W={}, layout version {}, {} partitions\n{}\n{notes}",
         text(&status["cluster"]),
         status["n"],
         text(&status["r"]),

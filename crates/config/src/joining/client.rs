@@ -6,84 +6,83 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
-use gramme_api::Secrets;
+use gramme_api::SigningKeys;
 use gramme_ring::NodeId;
-use gramme_transport::{NodeKey, ask_at_door};
+use gramme_transport::{NodeKey, send_join_request};
 use gramme_wire::JoinMessage;
-use gramme_wire::join::{Join, Joined};
+use gramme_wire::join::{Join, JoinReply};
 
+use crate::bootstrap::{Identity, ensure_uninitialized, has_store, write_node_files};
 use crate::config::Config;
-use crate::exit::{REFUSED, UNREACHABLE, failure};
+use crate::exit::{REJECTED, UNREACHABLE, exit_error};
 use crate::files::write_private;
-use crate::bootstrap::{Identity, has_store, refuse_settled, settle};
-use crate::joining::token::Token;
+use crate::joining::token::JoinToken;
 use crate::ring_file::RingFile;
 use crate::{certificates, removal};
 
 /// How often a node without a cluster looks whether it has one.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Waits until this node belongs to a cluster: until an operator founds one here, or this file has a token. A node that was
 /// removed needs a token that came later.
-pub fn when_told(config: &Config, token: &Path) -> anyhow::Result<()> {
-    let belongs = || config.ring.exists() && removal::since(&config.ring).is_none();
+pub fn wait_for_cluster(config: &Config, token: &Path) -> anyhow::Result<()> {
+    let belongs = || config.ring.exists() && removal::removed_at(&config.ring).is_none();
     if belongs() {
         return Ok(());
     }
     let is_new = || {
-        let came = fs::metadata(token).and_then(|token| token.modified()).ok();
-        came.is_some_and(|came| removal::since(&config.ring).is_none_or(|removed| came > removed))
+        let modified_at = fs::metadata(token).and_then(|token| token.modified()).ok();
+        modified_at.is_some_and(|modified_at| {
+            removal::removed_at(&config.ring).is_none_or(|removed| modified_at > removed)
+        })
     };
     tracing::info!(token = %token.display(), "this node belongs to no cluster, or was removed: waiting for `gramme init`, or a new token to join with");
-    let mut said = String::new();
+    let mut last_error = String::new();
     while !(belongs() && has_store(&config.data_dir)) {
         let joined = match fs::read_to_string(token) {
             Err(error) if error.kind() == ErrorKind::NotFound => None,
             Ok(text) if text.trim().is_empty() || !is_new() => None,
-            text => Some(text.map_err(Into::into).and_then(|text| join(config, &Token::from_text(&text)?))),
+            text => {
+                Some(text.map_err(Into::into).and_then(|text| join(config, &JoinToken::from_text(&text)?)))
+            }
         };
         match joined {
             Some(Ok(node)) => {
                 tracing::info!(%node, "joined; `gramme plan add` assigns partitions to it");
                 return Ok(());
             }
-            Some(Err(error)) if said != error.to_string() => {
+            Some(Err(error)) if last_error != error.to_string() => {
                 tracing::warn!(token = %token.display(), "cannot join, and will try again: {error:#}");
-                said = error.to_string();
+                last_error = error.to_string();
             }
             _ => {}
         }
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }
 
 /// Joins with a token. A failed attempt can be repeated: the node keeps its key, and the token stays valid for that key.
-pub fn join(config: &Config, token: &Token) -> anyhow::Result<NodeId> {
-    refuse_settled(config)?;
-    let key = own_key(config)?;
-    let joined = request(config, token, &key)?;
-    let Joined { certificate, authority, authority_key, ring, secret } = joined;
-    let identity = Identity {
-        authority: &authority,
-        authority_key: &authority_key,
-        certificate: &certificate,
-        key: &key.to_pem(),
-    };
-    let secrets = Secrets { current: secret, previous: None };
-    settle(config, &identity, &RingFile { ring, secrets })?;
-    certificates::node(config)
+pub fn join(config: &Config, token: &JoinToken) -> anyhow::Result<NodeId> {
+    ensure_uninitialized(config)?;
+    let key = load_or_generate_key(config)?;
+    let joined = request_join(config, token, &key)?;
+    let JoinReply { certificate, ca_cert, ca_key, ring, secret } = joined;
+    let identity = Identity { ca: &ca_cert, ca_key: &ca_key, certificate: &certificate, key: &key.to_pem() };
+    let signing_keys = SigningKeys { current: secret, previous: None };
+    write_node_files(config, &identity, &RingFile { ring, signing_keys })?;
+    certificates::node_id(config)
 }
 
 /// Sends a join request to the nodes that the token names.
-pub fn request(config: &Config, token: &Token, key: &NodeKey) -> anyhow::Result<Joined> {
-    let question = Join { secret: token.secret, key: key.public(), addresses: config.addresses()? };
+pub fn request_join(config: &Config, token: &JoinToken, key: &NodeKey) -> anyhow::Result<JoinReply> {
+    let message = Join { secret: token.secret, key: key.public(), addresses: config.addresses()? };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(ask(token, &JoinMessage::Join(question)))
+    runtime.block_on(request_from_any(token, &JoinMessage::Join(message)))
 }
 
 /// The node's private key: the one of an earlier attempt, or a new one.
-fn own_key(config: &Config) -> anyhow::Result<NodeKey> {
+fn load_or_generate_key(config: &Config) -> anyhow::Result<NodeKey> {
     let path = &config.key;
     if path.exists() {
         let key = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
@@ -94,8 +93,8 @@ fn own_key(config: &Config) -> anyhow::Result<NodeKey> {
     Ok(key)
 }
 
-async fn ask(token: &Token, question: &JoinMessage) -> anyhow::Result<Joined> {
-    let (anchor, question) = (token.anchor(), question.to_bytes());
+async fn request_from_any(token: &JoinToken, message: &JoinMessage) -> anyhow::Result<JoinReply> {
+    let (anchor, message) = (token.anchor(), message.to_bytes());
     let mut failed = Vec::new();
     for address in &token.addresses {
         let resolved = match tokio::net::lookup_host(address).await {
@@ -106,23 +105,23 @@ async fn ask(token: &Token, question: &JoinMessage) -> anyhow::Result<Joined> {
             }
         };
         for at in resolved {
-            match ask_at_door(at, &anchor, &question).await {
-                Ok(answer) => return understand(JoinMessage::from_bytes(answer)?),
+            match send_join_request(at, &anchor, &message).await {
+                Ok(response) => return parse_join_reply(JoinMessage::from_bytes(response)?),
                 Err(error) => failed.push(format!("{at}: {error}")),
             }
         }
     }
-    let what = format!(
+    let text = format!(
         "no node of the cluster accepted this node ({}); try again with the same token",
         failed.join("; ")
     );
-    Err(failure(UNREACHABLE, what))
+    Err(exit_error(UNREACHABLE, text))
 }
 
-fn understand(answer: JoinMessage) -> anyhow::Result<Joined> {
-    match answer {
-        JoinMessage::Joined(joined) => Ok(*joined),
-        JoinMessage::Refused(refusal) => Err(failure(REFUSED, refusal.to_string())),
-        JoinMessage::Join(_) => Err(failure(REFUSED, "the cluster sent an unexpected answer")),
+fn parse_join_reply(response: JoinMessage) -> anyhow::Result<JoinReply> {
+    match response {
+        JoinMessage::JoinReply(joined) => Ok(*joined),
+        JoinMessage::Rejected(error) => Err(exit_error(REJECTED, error.to_string())),
+        JoinMessage::Join(_) => Err(exit_error(REJECTED, "the cluster sent an unexpected answer")),
     }
 }

@@ -11,13 +11,13 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::{Buf, Bytes};
 use gramme_base::{Codec, structs};
-use gramme_transport::Anchor;
+use gramme_transport::TrustAnchor;
 
 const PREFIX: &str = "gramme1-";
 
 /// Everything that a new node needs to join.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Token {
+pub struct JoinToken {
     pub cluster: String,
     pub key: [u8; 32],
     pub secret: [u8; 16],
@@ -25,11 +25,11 @@ pub struct Token {
     pub addresses: Vec<String>,
 }
 
-structs! { Token { cluster: String, key: [u8; 32], secret: [u8; 16], addresses: Vec<String> } }
+structs! { JoinToken { cluster: String, key: [u8; 32], secret: [u8; 16], addresses: Vec<String> } }
 
-impl Token {
-    pub fn anchor(&self) -> Anchor {
-        Anchor { cluster: self.cluster.clone(), key: self.key }
+impl JoinToken {
+    pub fn anchor(&self) -> TrustAnchor {
+        TrustAnchor { cluster: self.cluster.clone(), key: self.key }
     }
 
     pub fn to_text(&self) -> String {
@@ -48,10 +48,10 @@ impl Token {
     }
 }
 
-fn parse(bytes: Bytes) -> Option<Token> {
+fn parse(bytes: Bytes) -> Option<JoinToken> {
     let body = bytes.slice(..bytes.len().checked_sub(4)?);
-    let is_whole = crc32fast::hash(&body) == bytes.slice(body.len()..).get_u32_le();
-    is_whole.then(|| Token::parse_all(body).ok()).flatten()
+    let is_intact = crc32fast::hash(&body) == bytes.slice(body.len()..).get_u32_le();
+    is_intact.then(|| JoinToken::decode_exact(body).ok()).flatten()
 }
 
 #[cfg(test)]
@@ -60,17 +60,17 @@ mod tests {
 
     /// The format that operators copy.
     #[test]
-    fn golden() {
+    fn encoding_matches_golden_text() {
         let addresses = vec!["n1.example.org:7098".to_owned()];
-        let token = Token { cluster: "shop".to_owned(), key: [1; 32], secret: [2; 16], addresses };
+        let token = JoinToken { cluster: "shop".to_owned(), key: [1; 32], secret: [2; 16], addresses };
         let text = token.to_text();
-        let golden = "gramme1-BAAAAHNob3ABAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQICAgICAgICAgICAgICAgIBAAAAEwAAAG4xLmV4YW1w\
+        let encoding_matches_golden_text = "gramme1-BAAAAHNob3ABAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQICAgICAgICAgICAgICAgIBAAAAEwAAAG4xLmV4YW1w\
                       bGUub3JnOjcwOTgYhKgW";
-        assert_eq!(text, golden);
-        assert_eq!(Token::from_text(&format!(" {text}\n")).expect("its own text"), token);
+        assert_eq!(text, encoding_matches_golden_text);
+        assert_eq!(JoinToken::from_text(&format!(" {text}\n")).expect("its own text"), token);
         for end in 0..text.len() {
-            assert!(Token::from_text(&text[..end]).is_err(), "cut at {end}");
+            assert!(JoinToken::from_text(&text[..end]).is_err(), "cut at {end}");
         }
-        assert!(Token::from_text(&text.replace("AQ", "AR")).is_err());
+        assert!(JoinToken::from_text(&text.replace("AQ", "AR")).is_err());
     }
 }

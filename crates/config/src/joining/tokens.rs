@@ -16,17 +16,17 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use gramme_ring::NodeId;
-use gramme_wire::join::Refusal;
+use gramme_wire::join::JoinError;
 use serde::{Deserialize, Serialize};
 
 use crate::config::Config;
-use crate::files::{make_private, write_private};
-use crate::time::{seconds, since_1970};
+use crate::files::{create_private_dir, write_private};
+use crate::time::{ceil_secs, unix_time};
 
 const VERSION: u32 = 2;
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Entry {
+struct TokenRecord {
     version: u32,
     until: u64,
     nodes: u32,
@@ -35,7 +35,7 @@ struct Entry {
     keeps_authority: bool,
 }
 
-fn directory_of(config: &Config) -> PathBuf {
+fn tokens_dir(config: &Config) -> PathBuf {
     config.ring.with_file_name("tokens")
 }
 
@@ -47,20 +47,20 @@ fn name(secret: &[u8; 16]) -> String {
 }
 
 fn now() -> u64 {
-    since_1970().as_secs()
+    unix_time().as_secs()
 }
 
-fn read(path: &Path) -> anyhow::Result<Option<Entry>> {
+fn read(path: &Path) -> anyhow::Result<Option<TokenRecord>> {
     let bytes = match fs::read(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         bytes => bytes.with_context(|| format!("cannot read {}", path.display()))?,
     };
-    let entry: Entry = serde_json::from_slice(&bytes).with_context(|| format!("{}", path.display()))?;
+    let entry: TokenRecord = serde_json::from_slice(&bytes).with_context(|| format!("{}", path.display()))?;
     ensure!(entry.version == VERSION, "{} is of version {}", path.display(), entry.version);
     Ok(Some(entry))
 }
 
-fn write(path: &Path, entry: &Entry) -> anyhow::Result<()> {
+fn write(path: &Path, entry: &TokenRecord) -> anyhow::Result<()> {
     write_private(path, &serde_json::to_vec(entry)?)
 }
 
@@ -69,11 +69,11 @@ pub fn create(
     config: &Config,
     secret: &[u8; 16],
     ttl: Duration,
-    nodes: u32,
-    keeps_authority: bool,
+    max_uses: u32,
+    no_ca_key: bool,
 ) -> anyhow::Result<()> {
-    let directory = directory_of(config);
-    make_private(&directory)?;
+    let directory = tokens_dir(config);
+    create_private_dir(&directory)?;
     for file in fs::read_dir(&directory)?.flatten() {
         // An unreadable file is not a valid token. Keep it for the operator to examine.
         if let Ok(Some(entry)) = read(&file.path())
@@ -82,36 +82,42 @@ pub fn create(
             fs::remove_file(file.path())?;
         }
     }
-    let until = now().saturating_add(seconds(ttl));
-    let entry = Entry { version: VERSION, until, nodes, joined: Vec::new(), keeps_authority };
+    let expires_at = now().saturating_add(ceil_secs(ttl));
+    let entry = TokenRecord {
+        version: VERSION,
+        until: expires_at,
+        nodes: max_uses,
+        joined: Vec::new(),
+        keeps_authority: no_ca_key,
+    };
     write(&directory.join(name(secret)), &entry)
 }
 
-fn find(path: &Path) -> Result<Entry, Refusal> {
-    let unable = |error: anyhow::Error| Refusal::Unable(format!("{error:#}"));
-    let entry = read(path).map_err(unable)?.ok_or(Refusal::Unknown)?;
-    if entry.until < now() { Err(Refusal::Expired) } else { Ok(entry) }
+fn find(path: &Path) -> Result<TokenRecord, JoinError> {
+    let unable = |error: anyhow::Error| JoinError::Unavailable(format!("{error:#}"));
+    let entry = read(path).map_err(unable)?.ok_or(JoinError::UnknownToken)?;
+    if entry.until < now() { Err(JoinError::Expired) } else { Ok(entry) }
 }
 
 /// Checks that the secret belongs to a valid token of this node.
-pub fn check(config: &Config, secret: &[u8; 16]) -> Result<(), Refusal> {
-    find(&directory_of(config).join(name(secret))).map(drop)
+pub fn check(config: &Config, secret: &[u8; 16]) -> Result<(), JoinError> {
+    find(&tokens_dir(config).join(name(secret))).map(drop)
 }
 
 /// Uses the token for `node`, and says whether to keep the authority's key from it. Fails if as many other nodes have joined as
 /// may.
-pub fn redeem(config: &Config, secret: &[u8; 16], node: NodeId) -> Result<bool, Refusal> {
-    let path = directory_of(config).join(name(secret));
+pub fn redeem(config: &Config, secret: &[u8; 16], node: NodeId) -> Result<bool, JoinError> {
+    let path = tokens_dir(config).join(name(secret));
     let mut entry = find(&path)?;
     let node = node.to_string();
     if entry.joined.contains(&node) {
         return Ok(entry.keeps_authority);
     }
     if entry.joined.len() >= entry.nodes as usize {
-        return Err(Refusal::Used);
+        return Err(JoinError::Used);
     }
     entry.joined.push(node);
-    write(&path, &entry).map_err(|error| Refusal::Unable(format!("{error:#}")))?;
+    write(&path, &entry).map_err(|error| JoinError::Unavailable(format!("{error:#}")))?;
     Ok(entry.keeps_authority)
 }
 
@@ -120,27 +126,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_lets_so_many_nodes_in_however_often_they_ask() {
+    fn token_limits_distinct_nodes_and_allows_retries() {
         let directory = tempfile::tempdir().expect("a directory");
         let file = directory.path().join("gramme.toml");
         fs::write(&file, "http = \"127.0.0.1:1\"\nquic = \"127.0.0.1:2\"\n").expect("a file");
         let config = Config::load(&file, &[], |_| None).expect("settings");
         let (secret, node, other) = ([1; 16], NodeId(1), NodeId(2));
-        assert_eq!(redeem(&config, &secret, node), Err(Refusal::Unknown));
+        assert_eq!(redeem(&config, &secret, node), Err(JoinError::UnknownToken));
         create(&config, &secret, Duration::from_secs(60), 2, true).expect("a token");
         assert_eq!(redeem(&config, &secret, node), Ok(true));
         assert_eq!(redeem(&config, &secret, node), Ok(true), "the answer may have been lost");
         assert_eq!(redeem(&config, &secret, other), Ok(true));
-        assert_eq!(redeem(&config, &secret, NodeId(3)), Err(Refusal::Used));
+        assert_eq!(redeem(&config, &secret, NodeId(3)), Err(JoinError::Used));
         // An expired token is deleted when the next one is created.
-        let (old, path) = ([2; 16], directory_of(&config));
+        let (old, path) = ([2; 16], tokens_dir(&config));
         create(&config, &old, Duration::from_secs(60), 1, false).expect("a token");
         let expired =
-            Entry { version: VERSION, until: 1, nodes: 1, joined: Vec::new(), keeps_authority: false };
+            TokenRecord { version: VERSION, until: 1, nodes: 1, joined: Vec::new(), keeps_authority: false };
         write(&path.join(name(&old)), &expired).expect("a file");
-        assert_eq!(redeem(&config, &old, node), Err(Refusal::Expired));
+        assert_eq!(redeem(&config, &old, node), Err(JoinError::Expired));
         create(&config, &[3; 16], Duration::from_secs(60), 1, false).expect("a token");
-        assert_eq!(redeem(&config, &old, node), Err(Refusal::Unknown));
+        assert_eq!(redeem(&config, &old, node), Err(JoinError::UnknownToken));
         assert_eq!(redeem(&config, &secret, node), Ok(true), "valid tokens are kept");
     }
 }

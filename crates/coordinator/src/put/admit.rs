@@ -1,81 +1,87 @@
 //! Whether this node may take a put, and what the put needs. What it cannot do soon and well is left to another owner.
 
-use gramme_api::{BucketDurability, Place, Properties};
-use gramme_cluster::Map;
-use gramme_quorum::{Failure, PutError, PutNeeds, Shortfall, Threshold};
+use gramme_api::{BucketDurability, BucketProperties, HashedKey};
+use gramme_cluster::PartitionMap;
+use gramme_quorum::{PutError, PutRequirements, Quorum, QuorumNotMet, ReplicaError};
 use gramme_ring::PartitionId;
-use gramme_shard::{Local, Uncounted};
-use gramme_step::Level;
-use gramme_wire::peer::{self, Class};
+use gramme_shard::{Ineligible, ShardContext};
+use gramme_step::DurabilityLevel;
+use gramme_wire::peer::{self, Priority};
 
-use super::super::pending::{Coordinator, Levels};
+use super::super::pending::{Coordinator, PutDurability};
 
 /// How long a batch that somebody waits for may take before new puts are refused, in microseconds.
-const DROWNING: u64 = 1_000_000;
+const MAX_DISK_LAG_US: u64 = 1_000_000;
 
 impl Coordinator {
     /// Whether this node may coordinate a put, or why another owner should.
-    pub fn may_coordinate(&self, local: &Local<'_>, place: &Place, put: &peer::Put) -> Result<(), PutError> {
-        let Local { cx, shard, .. } = local;
-        let other = |failure| {
-            let failed = vec![(cx.me(), failure)];
-            PutError::NoCoordinator(Shortfall { needed: 1, answered: Vec::new(), failed })
+    pub fn check_can_coordinate(
+        &self,
+        local: &ShardContext<'_>,
+        hashed_key: &HashedKey,
+        put: &peer::Put,
+    ) -> Result<(), PutError> {
+        let ShardContext { cx, store, .. } = local;
+        let no_coordinator = |failure| {
+            let failed = vec![(cx.local_id(), failure)];
+            PutError::NoCoordinator(QuorumNotMet { required: 1, responded: Vec::new(), failed })
         };
-        if !shard.owns(place.partition) {
-            return Err(other(Failure::NotOwner));
+        if !store.owns(hashed_key.partition) {
+            return Err(no_coordinator(ReplicaError::NotOwner));
         }
-        if shard.counts(place.partition) == Err(Uncounted::Amnesiac) {
-            return Err(other(Failure::Amnesiac));
+        if store.check_eligible(hashed_key.partition) == Err(Ineligible::Recovering) {
+            return Err(no_coordinator(ReplicaError::Recovering));
         }
-        self.may_write(local, put)
+        self.check_can_write(local, put)
     }
 
     /// Whether this node's disk and clock allow it to coordinate a put.
-    pub fn may_write(&self, local: &Local<'_>, put: &peer::Put) -> Result<(), PutError> {
-        let Local { cx, node, shard } = local;
-        let has_value = !put.mutation.change.is_delete();
-        if !cx.has_room_for(has_value) {
-            return Err(PutError::WriteStopped);
+    pub fn check_can_write(&self, local: &ShardContext<'_>, put: &peer::Put) -> Result<(), PutError> {
+        let ShardContext { cx, cluster, store } = local;
+        let has_value = !put.mutation.op.is_delete();
+        if !cx.has_disk_space_for(has_value) {
+            return Err(PutError::DiskFull);
         }
-        // If the disk is more than a second behind, refuse now with `Busy`, so that another owner or a retry can serve the
+        // If the disk is more than a second behind, refuse now with `Overloaded`, so that another owner or a retry can serve the
         // put.
-        let is_drowning = cx.owed_since.is_some_and(|since| since + DROWNING <= cx.now.monotonic);
-        if is_drowning || shard.is_full(cx, Class::Foreground) {
-            return Err(PutError::Busy);
+        let is_disk_lagging =
+            cx.oldest_unsynced_at.is_some_and(|since| since + MAX_DISK_LAG_US <= cx.now.monotonic);
+        if is_disk_lagging || store.is_full(cx, Priority::Foreground) {
+            return Err(PutError::Overloaded);
         }
-        let properties = node.properties(&put.key);
-        let by_clock = properties.is_some_and(|properties| {
-            !properties.allow_mult || has_value && put.mutation.expiry.instant(properties.ttl, 0).is_some()
+        let properties = cluster.properties(&put.key);
+        let depends_on_clock = properties.is_some_and(|properties| {
+            !properties.allow_mult || has_value && put.mutation.expiry.expires_at(properties.ttl, 0).is_some()
         });
         // A start that has met nobody cannot know. Its copy does not count anyway.
-        if by_clock && (!node.clock.is_compared() || node.clock.is_off(cx.now).is_some()) {
-            return Err(PutError::Clock);
+        if depends_on_clock && (!cluster.clock.has_samples() || cluster.clock.skew(cx.now).is_some()) {
+            return Err(PutError::ClockSkew);
         }
         Ok(())
     }
 }
 
-pub(super) fn put_needs(
+pub(super) fn put_requirements(
     put: &peer::Put,
-    properties: &Properties,
-    map: &Map,
+    properties: &BucketProperties,
+    map: &PartitionMap,
     partition: PartitionId,
-) -> Result<PutNeeds, PutError> {
-    let replicas = map.replicas();
+) -> Result<PutRequirements, PutError> {
+    let replicas = map.replication_factor();
     put.options.w.resolve_positive(replicas, properties.w)?;
-    let primaries = map.write_primaries(partition, put.options.pw.resolve(replicas, properties.pw)?);
-    let synced = put.options.dw.resolve(replicas, Threshold::Count(0))?;
-    let least = u8::from(properties.durability == BucketDurability::OneOfN);
-    Ok(PutNeeds { primaries, synced: synced.max(least) })
+    let pw = map.write_primaries(partition, put.options.pw.resolve(replicas, properties.pw)?);
+    let synced = put.options.dw.resolve(replicas, Quorum::Count(0))?;
+    let min = u8::from(properties.durability == BucketDurability::OneOfN);
+    Ok(PutRequirements { pw, dw: synced.max(min) })
 }
 
-impl Levels {
-    pub(super) const SYNCED: Self = Self { own: Level::Synced, others: Level::Synced };
+impl PutDurability {
+    pub(super) const SYNCED: Self = Self { own: DurabilityLevel::Synced, others: DurabilityLevel::Synced };
 
     /// The bucket's durability, raised if the request wants `synced` acknowledgements. The first of these is the
     /// coordinator's own, if its copy `counts`.
-    pub(super) const fn of(durability: BucketDurability, synced: u8, counts: bool) -> Self {
-        let others = synced > if counts { 1 } else { 0 };
+    pub(super) const fn for_bucket(durability: BucketDurability, synced: u8, is_eligible: bool) -> Self {
+        let others = synced > if is_eligible { 1 } else { 0 };
         let (own, others) = match durability {
             BucketDurability::Fsync => (true, true),
             BucketDurability::OneOfN => (true, others),
@@ -85,6 +91,6 @@ impl Levels {
     }
 }
 
-const fn level(synced: bool) -> Level {
-    if synced { Level::Synced } else { Level::Written }
+const fn level(synced: bool) -> DurabilityLevel {
+    if synced { DurabilityLevel::Synced } else { DurabilityLevel::Written }
 }

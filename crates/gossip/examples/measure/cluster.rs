@@ -3,12 +3,12 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
-use gramme_gossip::{Config, Effect, Gossip, Input, Message, Opinion, Record};
+use gramme_gossip::{Config, Effect, Gossip, Input, MemberRecord, MemberState, Message};
 use gramme_ring::NodeId;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-pub(crate) const SECOND: u64 = 1_000_000;
+pub(crate) const SECOND_US: u64 = 1_000_000;
 
 enum Event {
     Timer(NodeId),
@@ -19,15 +19,15 @@ enum Event {
 pub(crate) struct Cluster {
     pub(crate) nodes: BTreeMap<NodeId, Gossip>,
     /// The records that each node has stored.
-    pub(crate) disks: BTreeMap<NodeId, BTreeMap<NodeId, Record>>,
+    pub(crate) disks: BTreeMap<NodeId, BTreeMap<NodeId, MemberRecord>>,
     /// Changes of opinion: the time, the node that changed its opinion, the node that it is about, and the new opinion.
-    pub(crate) opinions: Vec<(u64, NodeId, NodeId, Opinion)>,
+    pub(crate) state_changes: Vec<(u64, NodeId, NodeId, MemberState)>,
     /// The percentage of messages that are lost.
-    pub(crate) loss: u32,
+    pub(crate) loss_percent: u32,
     /// Interrupted directions.
-    pub(crate) cuts: BTreeSet<(NodeId, NodeId)>,
+    pub(crate) blocked_paths: BTreeSet<(NodeId, NodeId)>,
     /// Nodes that are stopped until a certain time. Their messages wait.
-    pub(crate) stopped: BTreeMap<NodeId, u64>,
+    pub(crate) paused_until: BTreeMap<NodeId, u64>,
     pub(crate) now: u64,
     queue: BinaryHeap<Reverse<(u64, u64)>>,
     events: BTreeMap<u64, Event>,
@@ -40,9 +40,9 @@ pub(crate) fn ids(nodes: u64) -> impl Iterator<Item = NodeId> {
     (1..=nodes).map(NodeId)
 }
 
-fn founding(nodes: u64) -> Vec<Record> {
+fn initial_records(nodes: u64) -> Vec<MemberRecord> {
     ids(nodes)
-        .map(|id| Record::joined(id, 0, vec![format!("10.0.{}.{}:7000", id.0 / 256, id.0 % 256)]))
+        .map(|id| MemberRecord::joined(id, 0, vec![format!("10.0.{}.{}:7000", id.0 / 256, id.0 % 256)]))
         .collect()
 }
 
@@ -52,26 +52,26 @@ impl Cluster {
         let mut cluster = Self {
             nodes: BTreeMap::new(),
             disks: BTreeMap::new(),
-            opinions: Vec::new(),
-            loss: 0,
-            cuts: BTreeSet::new(),
-            stopped: BTreeMap::new(),
+            state_changes: Vec::new(),
+            loss_percent: 0,
+            blocked_paths: BTreeSet::new(),
+            paused_until: BTreeMap::new(),
             now: 0,
             queue: BinaryHeap::new(),
             events: BTreeMap::new(),
             timers: BTreeMap::new(),
             rng: StdRng::seed_from_u64(seed),
         };
-        let records = founding(nodes);
+        let records = initial_records(nodes);
         ids(nodes).for_each(|id| cluster.start(id, 0, records.clone()));
         cluster
     }
 
     /// Starts a node at a random time within the next second.
-    pub(crate) fn start(&mut self, id: NodeId, incarnation: u64, records: Vec<Record>) {
-        let gossip = Gossip::new(Config::usual(id, incarnation), records, StdRng::from_rng(&mut self.rng));
+    pub(crate) fn start(&mut self, id: NodeId, incarnation: u64, records: Vec<MemberRecord>) {
+        let gossip = Gossip::new(Config::new(id, incarnation), records, StdRng::from_rng(&mut self.rng));
         self.nodes.insert(id, gossip);
-        let at = self.now + self.rng.random_range(0..SECOND);
+        let at = self.now + self.rng.random_range(0..SECOND_US);
         self.schedule(at, Event::Timer(id));
         self.timers.insert(id, at);
     }
@@ -89,7 +89,7 @@ impl Cluster {
     }
 
     /// Passes an input to a node and handles the effects.
-    pub(crate) fn tell(&mut self, id: NodeId, input: Input) {
+    pub(crate) fn step(&mut self, id: NodeId, input: Input) {
         let Some(gossip) = self.nodes.get_mut(&id) else { return };
         let mut effects = Vec::new();
         gossip.step(self.now, input, &mut effects);
@@ -100,7 +100,7 @@ impl Cluster {
                 Effect::Store(record) => {
                     self.disks.entry(id).or_default().insert(record.node, record);
                 }
-                Effect::Opinion { node, opinion } => self.opinions.push((self.now, id, node, opinion)),
+                Effect::StateChanged { node, state } => self.state_changes.push((self.now, id, node, state)),
             }
         }
         if self.timers.get(&id) != Some(&next) {
@@ -110,7 +110,7 @@ impl Cluster {
     }
 
     fn send(&mut self, from: NodeId, to: NodeId, message: Message) {
-        if self.rng.random_range(0..100) >= self.loss && !self.cuts.contains(&(from, to)) {
+        if self.rng.random_range(0..100) >= self.loss_percent && !self.blocked_paths.contains(&(from, to)) {
             let at = self.now + self.rng.random_range(200..20_000);
             self.schedule(at, Event::Deliver { from, to, message });
         }
@@ -118,28 +118,28 @@ impl Cluster {
 
     /// Runs until the time `until`, or until `is_done` returns true, which is checked every tenth of a second. Returns
     /// whether it did.
-    pub(crate) fn run_until(&mut self, until: u64, is_done: impl Fn(&Self) -> bool) -> bool {
-        let mut next_look = self.now;
-        while self.now < until {
-            if self.now >= next_look {
+    pub(crate) fn run_until(&mut self, deadline: u64, is_done: impl Fn(&Self) -> bool) -> bool {
+        let mut next_check = self.now;
+        while self.now < deadline {
+            if self.now >= next_check {
                 if is_done(self) {
                     return true;
                 }
-                next_look = self.now + SECOND / 10;
+                next_check = self.now + SECOND_US / 10;
             }
-            self.next_event(until.min(next_look));
+            self.next_event(deadline.min(next_check));
         }
         is_done(self)
     }
 
     /// Runs for this time.
-    pub(crate) fn run_for(&mut self, time: u64) {
-        self.run_until(self.now + time, |_| false);
+    pub(crate) fn run_for(&mut self, duration: u64) {
+        self.run_until(self.now + duration, |_| false);
     }
 
-    fn next_event(&mut self, until: u64) {
-        let Some(&Reverse((at, number))) = self.queue.peek().filter(|Reverse((at, _))| *at < until) else {
-            self.now = until;
+    fn next_event(&mut self, deadline: u64) {
+        let Some(&Reverse((at, number))) = self.queue.peek().filter(|Reverse((at, _))| *at < deadline) else {
+            self.now = deadline;
             return;
         };
         self.queue.pop();
@@ -149,34 +149,34 @@ impl Cluster {
             Event::Timer(id) => *id,
             Event::Deliver { to, .. } => *to,
         };
-        if let Some(&until) = self.stopped.get(&to).filter(|until| **until > self.now) {
-            return self.schedule(until, event);
+        if let Some(&deadline) = self.paused_until.get(&to).filter(|deadline| **deadline > self.now) {
+            return self.schedule(deadline, event);
         }
         match event {
             // Ignore this timer if it has been rescheduled.
             Event::Timer(id) if self.timers.get(&id).is_some_and(|timer| *timer <= self.now) => {
                 self.timers.remove(&id);
-                self.tell(id, Input::Timer);
+                self.step(id, Input::Timer);
             }
             Event::Timer(_) => {}
-            Event::Deliver { from, to, message } => self.tell(to, Input::Message { from, message }),
+            Event::Deliver { from, to, message } => self.step(to, Input::Message { from, message }),
         }
     }
 
     /// Whether all nodes have the same records.
-    pub(crate) fn is_agreed(&self) -> bool {
-        let mut roots = self.nodes.values().map(Gossip::root);
+    pub(crate) fn is_converged(&self) -> bool {
+        let mut roots = self.nodes.values().map(Gossip::root_hash);
         let first = roots.next();
         roots.all(|root| Some(root) == first)
     }
 
     /// Whether all other nodes have this opinion of a node.
-    pub(crate) fn all_find(&self, node: NodeId, opinion: Opinion) -> bool {
-        self.nodes.iter().filter(|(id, _)| **id != node).all(|(_, gossip)| gossip.opinion(node) == opinion)
+    pub(crate) fn all_see_state(&self, node: NodeId, state: MemberState) -> bool {
+        self.nodes.iter().filter(|(id, _)| **id != node).all(|(_, gossip)| gossip.state(node) == state)
     }
 
     /// The total number of bytes sent.
-    pub(crate) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes_sent(&self) -> u64 {
         self.nodes.values().map(|gossip| gossip.stats().bytes).sum()
     }
 }

@@ -6,35 +6,42 @@ mod cluster;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use cluster::{Cluster, SECOND, ids};
-use gramme_gossip::{Input, Opinion};
+use cluster::{Cluster, SECOND_US, ids};
+use gramme_gossip::{Input, MemberState};
 use gramme_ring::NodeId;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 /// How often each measurement is repeated.
-const TIMES: u64 = 5;
+const REPETITIONS: u64 = 5;
 /// How long false opinions are counted, in seconds.
-const LONG: u64 = 300;
+const OBSERVATION_SECS: u64 = 300;
 
 fn main() {
     println!("| members | 10 | 100 | 1,000 |\n|---|---|---|---|");
-    row("seconds until a change is known to all, mean", |nodes| mean(&spread(nodes)));
-    row("the same, the slowest of five", |nodes| spread(nodes).into_iter().fold(0.0, f64::max));
-    row("seconds until all know that all have restarted", |nodes| restart(nodes).0);
-    row("bytes per member and second meanwhile", |nodes| restart(nodes).1);
-    row("bytes per member and second when nothing changes", idle);
-    row("seconds until one finds a dead member down", |nodes| death(nodes).0);
-    row("seconds until all do", |nodes| death(nodes).1);
-    row("a fifth of all messages lost: wrongly suspect, percent of all pairs", |nodes| lossy(nodes).0);
-    row("the same: wrongly down, per member and hour", |nodes| lossy(nodes).1);
-    row("members that stop for up to 2 s, a tenth of the time: wrongly down, per member and hour", starved);
+    print_row("seconds until a change is known to all, mean", |nodes| mean(&propagation_secs(nodes)));
+    print_row("the same, the slowest of five", |nodes| {
+        propagation_secs(nodes).into_iter().fold(0.0, f64::max)
+    });
+    print_row("seconds until all know that all have restarted", |nodes| measure_restart(nodes).0);
+    print_row("bytes per member and second meanwhile", |nodes| measure_restart(nodes).1);
+    print_row("bytes per member and second when nothing changes", idle_bytes_per_second);
+    print_row("seconds until one finds a dead member down", |nodes| measure_failure_detection(nodes).0);
+    print_row("seconds until all do", |nodes| measure_failure_detection(nodes).1);
+    print_row("a fifth of all messages lost: wrongly suspect, percent of all pairs", |nodes| {
+        measure_packet_loss(nodes).0
+    });
+    print_row("the same: wrongly down, per member and hour", |nodes| measure_packet_loss(nodes).1);
+    print_row(
+        "members that stop for up to 2 s, a tenth of the time: wrongly down, per member and hour",
+        measure_pauses,
+    );
 }
 
-fn row(what: &str, measure: impl Fn(u64) -> f64) {
+fn print_row(label: &str, measure: impl Fn(u64) -> f64) {
     let cells: Vec<String> =
         [10, 100, 1_000].map(measure).iter().map(|value| format!("{value:.1}")).collect();
-    println!("| {what} | {} |", cells.join(" | "));
+    println!("| {label} | {} |", cells.join(" | "));
 }
 
 fn mean(values: &[f64]) -> f64 {
@@ -42,101 +49,103 @@ fn mean(values: &[f64]) -> f64 {
 }
 
 fn seconds(time: u64) -> f64 {
-    time as f64 / SECOND as f64
+    time as f64 / SECOND_US as f64
 }
 
 fn publish(address: String) -> Input {
-    Input::Publish { addresses: vec![address], details: Bytes::new() }
+    Input::Publish { addresses: vec![address], metadata: Bytes::new() }
 }
 
-fn settled(nodes: u64, seed: u64) -> Cluster {
+fn warmed_up_cluster(nodes: u64, seed: u64) -> Cluster {
     let mut cluster = Cluster::new(nodes, seed);
-    cluster.run_for(3 * SECOND);
+    cluster.run_for(3 * SECOND_US);
     cluster
 }
 
 /// How many seconds a change of a member's address takes to reach all members.
-fn spread(nodes: u64) -> Vec<f64> {
+fn propagation_secs(nodes: u64) -> Vec<f64> {
     let once = |seed| {
-        let mut cluster = settled(nodes, seed);
-        let began = cluster.now;
-        cluster.tell(NodeId(1), publish("elsewhere:1".to_owned()));
-        cluster.run_until(began + 600 * SECOND, Cluster::is_agreed);
-        seconds(cluster.now - began)
+        let mut cluster = warmed_up_cluster(nodes, seed);
+        let started_at = cluster.now;
+        cluster.step(NodeId(1), publish("elsewhere:1".to_owned()));
+        cluster.run_until(started_at + 600 * SECOND_US, Cluster::is_converged);
+        seconds(cluster.now - started_at)
     };
-    (0..TIMES).map(once).collect()
+    (0..REPETITIONS).map(once).collect()
 }
 
 /// Measures how long it takes if all members publish something new at the same time.
-fn restart(nodes: u64) -> (f64, f64) {
-    let mut cluster = settled(nodes, 1);
-    let (began, before) = (cluster.now, cluster.bytes());
+fn measure_restart(nodes: u64) -> (f64, f64) {
+    let mut cluster = warmed_up_cluster(nodes, 1);
+    let (started_at, before) = (cluster.now, cluster.bytes_sent());
     for id in ids(nodes) {
-        cluster.tell(id, publish(format!("restarted-{id}:1")));
+        cluster.step(id, publish(format!("restarted-{id}:1")));
     }
-    cluster.run_until(began + 600 * SECOND, Cluster::is_agreed);
-    let took = seconds(cluster.now - began);
-    (took, (cluster.bytes() - before) as f64 / nodes as f64 / took)
+    cluster.run_until(started_at + 600 * SECOND_US, Cluster::is_converged);
+    let elapsed = seconds(cluster.now - started_at);
+    (elapsed, (cluster.bytes_sent() - before) as f64 / nodes as f64 / elapsed)
 }
 
-fn idle(nodes: u64) -> f64 {
-    let mut cluster = settled(nodes, 1);
-    let before = cluster.bytes();
-    cluster.run_for(60 * SECOND);
-    (cluster.bytes() - before) as f64 / nodes as f64 / 60.0
+fn idle_bytes_per_second(nodes: u64) -> f64 {
+    let mut cluster = warmed_up_cluster(nodes, 1);
+    let before = cluster.bytes_sent();
+    cluster.run_for(60 * SECOND_US);
+    (cluster.bytes_sent() - before) as f64 / nodes as f64 / 60.0
 }
 
-fn death(nodes: u64) -> (f64, f64) {
+fn measure_failure_detection(nodes: u64) -> (f64, f64) {
     let once = |seed| {
-        let mut cluster = settled(nodes, seed);
-        let (victim, began) = (NodeId(2), cluster.now);
+        let mut cluster = warmed_up_cluster(nodes, seed);
+        let (victim, started_at) = (NodeId(2), cluster.now);
         cluster.stop(victim);
-        cluster.run_until(began + 1_200 * SECOND, |cluster| cluster.all_find(victim, Opinion::Down));
-        let first = cluster.opinions.iter().find(|(.., opinion)| *opinion == Opinion::Down);
-        (first.map_or(f64::NAN, |(at, ..)| seconds(at - began)), seconds(cluster.now - began))
+        cluster.run_until(started_at + 1_200 * SECOND_US, |cluster| {
+            cluster.all_see_state(victim, MemberState::Down)
+        });
+        let first = cluster.state_changes.iter().find(|(.., state)| *state == MemberState::Down);
+        (first.map_or(f64::NAN, |(at, ..)| seconds(at - started_at)), seconds(cluster.now - started_at))
     };
-    let (first, all): (Vec<_>, Vec<_>) = (0..TIMES).map(once).unzip();
+    let (first, all): (Vec<_>, Vec<_>) = (0..REPETITIONS).map(once).unzip();
     (mean(&first), mean(&all))
 }
 
-fn lossy(nodes: u64) -> (f64, f64) {
-    let mut cluster = settled(nodes, 1);
-    cluster.loss = 20;
-    let began = cluster.now;
-    cluster.run_for(LONG * SECOND);
+fn measure_packet_loss(nodes: u64) -> (f64, f64) {
+    let mut cluster = warmed_up_cluster(nodes, 1);
+    cluster.loss_percent = 20;
+    let started_at = cluster.now;
+    cluster.run_for(OBSERVATION_SECS * SECOND_US);
     // Add up the time between changes of opinion.
     let mut suspected = 0;
     let mut since = BTreeMap::new();
-    for &(at, by, of, opinion) in &cluster.opinions {
-        let from: Option<u64> = since.remove(&(by, of));
+    for &(at, observer, subject, state) in &cluster.state_changes {
+        let from: Option<u64> = since.remove(&(observer, subject));
         suspected += from.map_or(0, |from| at - from);
-        if opinion != Opinion::Alive {
-            since.insert((by, of), at);
+        if state != MemberState::Alive {
+            since.insert((observer, subject), at);
         }
     }
     suspected += since.values().map(|from| cluster.now - from).sum::<u64>();
-    let all = (nodes * (nodes - 1) * (cluster.now - began)) as f64;
-    (100.0 * suspected as f64 / all, downs(&cluster, nodes))
+    let all = (nodes * (nodes - 1) * (cluster.now - started_at)) as f64;
+    (100.0 * suspected as f64 / all, false_down_rate(&cluster, nodes))
 }
 
 /// Members stop at random for up to two seconds, so that a tenth of them are stopped at any time.
-fn starved(nodes: u64) -> f64 {
-    let mut cluster = settled(nodes, 1);
+fn measure_pauses(nodes: u64) -> f64 {
+    let mut cluster = warmed_up_cluster(nodes, 1);
     let mut rng = StdRng::seed_from_u64(1);
-    for _ in 0..LONG {
+    for _ in 0..OBSERVATION_SECS {
         for id in ids(nodes) {
             if rng.random_ratio(1, 10) {
-                let until = cluster.now + rng.random_range(0..2 * SECOND);
-                cluster.stopped.insert(id, until);
+                let until = cluster.now + rng.random_range(0..2 * SECOND_US);
+                cluster.paused_until.insert(id, until);
             }
         }
-        cluster.run_for(SECOND);
+        cluster.run_for(SECOND_US);
     }
-    downs(&cluster, nodes)
+    false_down_rate(&cluster, nodes)
 }
 
 /// How often a live member is considered down, per member and hour.
-fn downs(cluster: &Cluster, nodes: u64) -> f64 {
-    let downs = cluster.opinions.iter().filter(|(.., opinion)| *opinion == Opinion::Down).count();
-    downs as f64 / nodes as f64 * 3_600.0 / LONG as f64
+fn false_down_rate(cluster: &Cluster, nodes: u64) -> f64 {
+    let down_count = cluster.state_changes.iter().filter(|(.., state)| *state == MemberState::Down).count();
+    down_count as f64 / nodes as f64 * 3_600.0 / OBSERVATION_SECS as f64
 }

@@ -1,37 +1,40 @@
 //! Small charts of the last hour, as SVG made by the node.
 
-use gramme_runtime::history::{EVERY, Sample};
+use gramme_runtime::history::{SAMPLE_INTERVAL, Sample};
 use maud::{Markup, html};
 
 const WIDTH: f64 = 360.0;
 const HEIGHT: f64 = 60.0;
 
 /// A chart of one figure, with its last and its highest value as text.
-pub(super) fn chart(title: &str, unit: &str, samples: &[Sample], figure: fn(&Sample) -> f64) -> Markup {
-    let highest = samples.iter().map(figure).fold(0.0, f64::max);
-    let last = samples.last().map_or(0.0, figure);
+pub(super) fn chart(title: &str, unit: &str, samples: &[Sample], metric: fn(&Sample) -> f64) -> Markup {
+    let highest = samples.iter().map(metric).fold(0.0, f64::max);
+    let last = samples.last().map_or(0.0, metric);
     let step = WIDTH / samples.len().saturating_sub(1).max(1) as f64;
     let height = |value: f64| HEIGHT - value / highest.max(f64::MIN_POSITIVE) * (HEIGHT - 4.0) - 2.0;
     let points = samples
         .iter()
         .enumerate()
-        .map(|(at, sample)| format!("{:.1},{:.1}", at as f64 * step, height(figure(sample))));
+        .map(|(at, sample)| format!("{:.1},{:.1}", at as f64 * step, height(metric(sample))));
     let points = points.collect::<Vec<_>>().join(" ");
-    let minutes = (samples.len() as u64 * EVERY.as_secs()).div_ceil(60);
-    let said =
-        format!("{title}: {} {unit} now, {} at most in {minutes} minutes", short(last), short(highest));
+    let minutes = (samples.len() as u64 * SAMPLE_INTERVAL.as_secs()).div_ceil(60);
+    let label = format!(
+        "{title}: {} {unit} now, {} at most in {minutes} minutes",
+        format_compact(last),
+        format_compact(highest)
+    );
     html! {
         figure {
-            figcaption { b { (short(last)) } " " (unit) " " span { (title) } }
-            svg viewBox=(format!("0 0 {WIDTH} {HEIGHT}")) preserveAspectRatio="none" role="img" aria-label=(said) {
+            figcaption { b { (format_compact(last)) } " " (unit) " " span { (title) } }
+            svg viewBox=(format!("0 0 {WIDTH} {HEIGHT}")) preserveAspectRatio="none" role="img" aria-label=(label) {
                 polyline points=(points) {}
             }
-            p { "at most " (short(highest)) " in " (minutes) " min" }
+            p { "at most " (format_compact(highest)) " in " (minutes) " min" }
         }
     }
 }
 
-fn short(value: f64) -> String {
+fn format_compact(value: f64) -> String {
     match value {
         value if value >= 10_000.0 => format!("{:.0}k", value / 1_000.0),
         value if value >= 10.0 => format!("{value:.0}"),

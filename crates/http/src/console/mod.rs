@@ -12,46 +12,50 @@ use axum_core::body::Body;
 use axum_core::response::Response;
 use gramme_api::{ClientRequest, PlanCommand, Response as Answer, Role};
 use gramme_object::Key;
-use gramme_runtime::access::Need;
+use gramme_runtime::access::Permission;
 use hyper::http::request::Parts;
 use hyper::http::{HeaderMap, HeaderValue, header};
 
+use crate::context::RequestContext;
 use crate::error::HttpError;
 use crate::params::Params;
-use crate::context::Served;
-use crate::{accept, admin, explain, auth, ring};
+use crate::{accept, admin, auth, explain, ring};
 
 const STYLE: &str = include_str!("console.css");
 const SCRIPT: &str = include_str!("console.js");
 /// Nothing but what this node serves may run in the page or be sent from it.
-const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; img-src data:; form-action 'self'; \
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; img-src data:; form-action 'self'; \
                       base-uri 'none'; frame-ancestors 'none'";
 
 /// Whether the client wants a page to look at. Riak's clients want a list of resources.
-pub(crate) fn is_wanted(headers: &HeaderMap) -> bool {
+pub(crate) fn prefers_html(headers: &HeaderMap) -> bool {
     headers.contains_key(header::ACCEPT)
         && accept::weight(headers, "text", "html") > accept::weight(headers, "application", "json")
 }
 
-pub(crate) async fn get(served: &Served, parts: &Parts) -> Result<Response, HttpError> {
-    let handle = &served.handle;
+pub(crate) async fn get(context: &RequestContext, parts: &Parts) -> Result<Response, HttpError> {
+    let handle = &context.handle;
     let status = admin::status(handle).await?;
-    let ring = match handle.ask(ClientRequest::Ring).await {
-        Some(Answer::Ring { layout, .. }) => strip::look(&layout, &status),
-        _ => return Err(HttpError::going_down(false)),
+    let ring = match handle.request(ClientRequest::Ring).await {
+        Some(Answer::Ring { layout, .. }) => strip::ring_health(&layout, &status),
+        _ => return Err(HttpError::shutting_down(false)),
     };
-    let plan = match handle.ask(ClientRequest::Plan(PlanCommand::Show)).await {
+    let plan = match handle.request(ClientRequest::Plan(PlanCommand::Show)).await {
         Some(Answer::Plan(Ok(view))) => Some(ring::render_plan(&view)),
         _ => None,
     };
-    let typed = Params::parse(&parts.uri)?.key.unwrap_or_default();
-    let key = if typed.is_empty() { None } else { Some(explained(served, &parts.headers, &typed).await) };
+    let key_input = Params::parse(&parts.uri)?.key.unwrap_or_default();
+    let key = if key_input.is_empty() {
+        None
+    } else {
+        Some(explain_key(context, &parts.headers, &key_input).await)
+    };
     let samples = handle.shared.history.samples();
-    let page = page::render(&page::Seen {
+    let page = page::render(&page::PageModel {
         status: &status,
         ring: &ring,
         plan,
-        typed: &typed,
+        key_input: &key_input,
         key,
         samples: &samples,
     });
@@ -59,12 +63,16 @@ pub(crate) async fn get(served: &Served, parts: &Parts) -> Result<Response, Http
 }
 
 /// What each node holds of a key, or why that is not known.
-async fn explained(served: &Served, headers: &HeaderMap, typed: &str) -> Result<serde_json::Value, String> {
-    let (bucket, key) = typed.split_once('/').ok_or("expected BUCKET/KEY")?;
-    let need = Need::Bucket(Role::Read, Some(bucket.as_bytes()));
-    auth::judge(served, headers, need).map_err(|denied| denied.to_string())?;
+async fn explain_key(
+    context: &RequestContext,
+    headers: &HeaderMap,
+    key_input: &str,
+) -> Result<serde_json::Value, String> {
+    let (bucket, key) = key_input.split_once('/').ok_or("expected BUCKET/KEY")?;
+    let permission = Permission::Bucket(Role::Read, Some(bucket.as_bytes()));
+    auth::authorize(context, headers, permission).map_err(|auth_error| auth_error.to_string())?;
     let key = Key::new("default", bucket.as_bytes(), key.as_bytes()).map_err(|error| error.to_string())?;
-    explain::ask(&served.handle, key).await.map_err(|error| error.message().to_owned())
+    explain::explain(&context.handle, key).await.map_err(|error| error.message().to_owned())
 }
 
 pub(crate) fn style() -> Response {
@@ -78,6 +86,8 @@ pub(crate) fn script() -> Response {
 fn with_policy(kind: &'static str, body: String) -> Response {
     let mut response = Response::new(Body::from(body));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
-    response.headers_mut().insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
+    response
+        .headers_mut()
+        .insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(CONTENT_SECURITY_POLICY));
     response
 }

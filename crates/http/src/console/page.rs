@@ -1,30 +1,30 @@
 //! The page itself. `maud` escapes everything that is put into it.
 
-use gramme_admin::names::Names;
+use gramme_admin::names::NodeNames;
 use gramme_admin::{explain, plan};
 use gramme_runtime::history::Sample;
 use maud::{DOCTYPE, Markup, html};
 use serde_json::Value;
 
 use super::chart::chart;
-use super::strip::{Ring, State};
+use super::strip::{PartitionHealth, RingHealth};
 
 /// What the page shows.
-pub(super) struct Seen<'a> {
+pub(super) struct PageModel<'a> {
     pub(super) status: &'a Value,
-    pub(super) ring: &'a Ring,
+    pub(super) ring: &'a RingHealth,
     /// The staged plan, if there is one.
     pub(super) plan: Option<Value>,
     /// The key that was asked for, and what each node holds of it.
-    pub(super) typed: &'a str,
+    pub(super) key_input: &'a str,
     pub(super) key: Option<Result<Value, String>>,
     pub(super) samples: &'a [Sample],
 }
 
-pub(super) fn render(seen: &Seen<'_>) -> String {
-    let cluster = text(&seen.status["cluster"]);
-    let is_well = seen.status["well"] == true;
-    let verdict = if is_well { "All is well" } else { "Something is wrong" };
+pub(super) fn render(model: &PageModel<'_>) -> String {
+    let cluster = text(&model.status["cluster"]);
+    let is_healthy = model.status["well"] == true;
+    let headline = if is_healthy { "All is well" } else { "Something is wrong" };
     let page = html! {
         (DOCTYPE)
         html lang="en" {
@@ -32,22 +32,22 @@ pub(super) fn render(seen: &Seen<'_>) -> String {
                 meta charset="utf-8";
                 meta name="viewport" content="width=device-width, initial-scale=1";
                 meta name="color-scheme" content="light dark";
-                title { (verdict) " · " (cluster) }
+                title { (headline) " · " (cluster) }
                 link rel="icon" href="data:,";
                 link rel="stylesheet" href="/console.css";
                 script src="/console.js" defer {}
             }
             body {
-                header { h1 { (cluster) } p { "Gramme, as " (this(seen.status)) " sees it" } }
+                header { h1 { (cluster) } p { "Gramme, as " (local_node_name(model.status)) " sees it" } }
                 main {
                     div.now {
-                        (remarks(seen.status, verdict, is_well))
-                        (nodes(seen.status))
-                        (data(seen.ring, seen.status))
-                        (speed(seen.samples))
-                        (staged(seen))
+                        (health_checks(model.status, headline, is_healthy))
+                        (nodes(model.status))
+                        (data(model.ring, model.status))
+                        (request_charts(model.samples))
+                        (staged(model))
                     }
-                    (key(seen))
+                    (key(model))
                 }
             }
         }
@@ -59,43 +59,43 @@ fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-fn all(status: &Value) -> impl Iterator<Item = &Value> {
+fn all_nodes(status: &Value) -> impl Iterator<Item = &Value> {
     status["nodes"].as_array().into_iter().flatten()
 }
 
-fn this(status: &Value) -> &str {
-    all(status).find(|node| node["this"] == true).map_or("this node", |node| text(&node["name"]))
+fn local_node_name(status: &Value) -> &str {
+    all_nodes(status).find(|node| node["this"] == true).map_or("this node", |node| text(&node["name"]))
 }
 
 /// Text in which commands stand between backticks.
-fn with_commands(said: &str) -> Markup {
+fn with_commands(message: &str) -> Markup {
     html! {
-        @for (at, part) in said.split('`').enumerate() {
+        @for (at, part) in message.split('`').enumerate() {
             @if at % 2 == 1 { code { (part) } } @else { (part) }
         }
     }
 }
 
-fn remarks(status: &Value, verdict: &str, is_well: bool) -> Markup {
-    let remarks = || status["remarks"].as_array().into_iter().flatten();
+fn health_checks(status: &Value, headline: &str, is_healthy: bool) -> Markup {
+    let checks = || status["remarks"].as_array().into_iter().flatten();
     let (bad, notes): (Vec<_>, Vec<_>) =
-        remarks().partition(|remark| remark["bad"] == true || remark["soon"] == true);
+        checks().partition(|check| check["bad"] == true || check["soon"] == true);
     html! {
-        section.verdict.unwell[!is_well] {
-            div role="status" { h2 { (if is_well { "✓ " } else { "! " }) (verdict) } }
-            @for remark in bad { p { (with_commands(text(&remark["text"]))) } }
+        section.verdict.unwell[!is_healthy] {
+            div role="status" { h2 { (if is_healthy { "✓ " } else { "! " }) (headline) } }
+            @for check in bad { p { (with_commands(text(&check["text"]))) } }
         }
         @if !notes.is_empty() {
             section {
                 h2 { "What it is doing" }
-                ul { @for remark in notes { li { (with_commands(text(&remark["text"]))) } } }
+                ul { @for check in notes { li { (with_commands(text(&check["text"]))) } } }
             }
         }
     }
 }
 
 fn nodes(status: &Value) -> Markup {
-    let count = |node: &Value, name: &str| node[name].as_u64().map_or_else(|| "?".to_owned(), grouped);
+    let count = |node: &Value, name: &str| node[name].as_u64().map_or_else(|| "?".to_owned(), group_digits);
     html! {
         section {
             h2 { "Nodes" }
@@ -106,7 +106,7 @@ fn nodes(status: &Value) -> Markup {
                             th scope="col" { (name) }
                         }
                     } }
-                    tbody { @for node in all(status) { tr {
+                    tbody { @for node in all_nodes(status) { tr {
                         th scope="row" { (text(&node["name"])) " " small { (text(&node["id"])) } }
                         td { span.state.(text(&node["state"])) { (text(&node["state"])) }
                             @if node["state"] == "alive" && node["counts"] == false { ", not counted yet" } }
@@ -123,13 +123,13 @@ fn nodes(status: &Value) -> Markup {
 }
 
 /// A number with its thousands apart.
-fn grouped(number: u64) -> String {
+fn group_digits(number: u64) -> String {
     let digits = number.to_string();
     let parts = digits.as_bytes().rchunks(3).rev().map(String::from_utf8_lossy);
     parts.collect::<Vec<_>>().join("\u{202f}")
 }
 
-fn data(ring: &Ring, status: &Value) -> Markup {
+fn data(ring: &RingHealth, status: &Value) -> Markup {
     let width = ring.cells.len();
     html! {
         section {
@@ -139,8 +139,8 @@ fn data(ring: &Ring, status: &Value) -> Markup {
                     rect.(state.name()) x=(at) y="0" width="0.9" height="4" {}
                 }
             }
-            ul.legend { @for (state, count) in State::ALL.into_iter().zip(ring.counts) { @if count > 0 {
-                li { span.mark.(state.name()) {} " " (grouped(count as u64)) " partitions " (state.meaning()) }
+            ul.legend { @for (state, count) in PartitionHealth::ALL.into_iter().zip(ring.counts) { @if count > 0 {
+                li { span.mark.(state.name()) {} " " (group_digits(count as u64)) " partitions " (state.description()) }
             } } }
             p { "Each key has " (status["n"]) " copies. Reads wait for " (text(&status["r"])) ", writes for "
                 (text(&status["w"])) "." }
@@ -148,7 +148,7 @@ fn data(ring: &Ring, status: &Value) -> Markup {
     }
 }
 
-fn speed(samples: &[Sample]) -> Markup {
+fn request_charts(samples: &[Sample]) -> Markup {
     html! {
         section {
             h2 { "Requests at this node" }
@@ -164,14 +164,14 @@ fn speed(samples: &[Sample]) -> Markup {
     }
 }
 
-fn staged(seen: &Seen<'_>) -> Markup {
+fn staged(model: &PageModel<'_>) -> Markup {
     let changes = |plan: &&Value| plan["changes"].as_array().is_some_and(|changes| !changes.is_empty());
-    let names = Names::of(seen.status);
+    let names = NodeNames::from_status(model.status);
     html! {
-        @if let Some(plan) = seen.plan.as_ref().filter(changes) {
+        @if let Some(plan) = model.plan.as_ref().filter(changes) {
             section {
                 h2 { "Staged plan" }
-                pre tabindex="0" { (plan::render(&names.told(plan.clone()))) }
+                pre tabindex="0" { (plan::render(&names.replace_ids_in_json(plan.clone()))) }
                 p { "Nothing has changed yet." }
                 p.actions hidden {
                     button data-method="POST" data-path="/admin/plan/commit" { "Commit" } " "
@@ -183,19 +183,19 @@ fn staged(seen: &Seen<'_>) -> Markup {
     }
 }
 
-fn key(seen: &Seen<'_>) -> Markup {
-    let names = Names::of(seen.status);
+fn key(model: &PageModel<'_>) -> Markup {
+    let names = NodeNames::from_status(model.status);
     html! {
         section.key {
             h2 { "A key" }
             form action="/" method="get" {
                 label for="key" { "Bucket and key" } " "
-                input #key name="key" value=(seen.typed) placeholder="fruit/apple" required;
+                input #key name="key" value=(model.key_input) placeholder="fruit/apple" required;
                 " " button { "Show who holds it" }
             }
-            @match &seen.key {
-                Some(Ok(found)) => pre tabindex="0" { (explain::render(&names.told(found.clone()))) },
-                Some(Err(why)) => p { (why) },
+            @match &model.key {
+                Some(Ok(result)) => pre tabindex="0" { (explain::render(&names.replace_ids_in_json(result.clone()))) },
+                Some(Err(reason)) => p { (reason) },
                 None => {}
             }
         }

@@ -6,67 +6,68 @@ use gramme_ring::Layout;
 use serde_json::Value;
 
 /// How many cells the strip has at most. A cell stands for neighbouring partitions, and shows the worst of them.
-const CELLS: usize = 128;
+const MAX_CELLS: usize = 128;
 
 /// The state of a partition, the worst last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum State {
-    Whole,
-    Moving,
-    Thin,
-    Lost,
+pub(super) enum PartitionHealth {
+    Healthy,
+    Transferring,
+    UnderReplicated,
+    Unavailable,
 }
 
-impl State {
-    pub(super) const ALL: [Self; 4] = [Self::Whole, Self::Moving, Self::Thin, Self::Lost];
+impl PartitionHealth {
+    pub(super) const ALL: [Self; 4] =
+        [Self::Healthy, Self::Transferring, Self::UnderReplicated, Self::Unavailable];
 
     pub(super) const fn name(self) -> &'static str {
         match self {
-            Self::Whole => "whole",
-            Self::Moving => "moving",
-            Self::Thin => "thin",
-            Self::Lost => "lost",
+            Self::Healthy => "whole",
+            Self::Transferring => "moving",
+            Self::UnderReplicated => "thin",
+            Self::Unavailable => "lost",
         }
     }
 
-    pub(super) const fn meaning(self) -> &'static str {
+    pub(super) const fn description(self) -> &'static str {
         match self {
-            Self::Whole => "have all their copies",
-            Self::Moving => "move to other nodes",
-            Self::Thin => "lack a copy until a node is back, or replaced",
-            Self::Lost => "have no majority of copies that answer",
+            Self::Healthy => "have all their copies",
+            Self::Transferring => "move to other nodes",
+            Self::UnderReplicated => "lack a copy until a node is back, or replaced",
+            Self::Unavailable => "have no majority of copies that answer",
         }
     }
 }
 
 /// The states of all partitions, in the order of the ring.
 #[derive(Debug)]
-pub(super) struct Ring {
-    pub(super) cells: Vec<State>,
+pub(super) struct RingHealth {
+    pub(super) cells: Vec<PartitionHealth>,
     /// How many partitions are in each state of [`State::ALL`].
     pub(super) counts: [usize; 4],
 }
 
-pub(super) fn look(layout: &Layout, status: &Value) -> Ring {
+pub(super) fn ring_health(layout: &Layout, status: &Value) -> RingHealth {
     let nodes = status["nodes"].as_array().into_iter().flatten();
-    let there = nodes.filter(|node| node["state"] == "alive" && node["counts"] != false);
-    let there: BTreeSet<&str> = there.filter_map(|node| node["id"].as_str()).collect();
-    let states: Vec<State> = layout
+    let eligible = nodes.filter(|node| node["state"] == "alive" && node["counts"] != false);
+    let eligible: BTreeSet<&str> = eligible.filter_map(|node| node["id"].as_str()).collect();
+    let states: Vec<PartitionHealth> = layout
         .partitions()
         .map(|partition| {
-            let owners: Vec<String> = layout.owners(partition).map(|owner| owner.to_string()).collect();
-            let answer = owners.iter().filter(|owner| there.contains(owner.as_str())).count();
-            let is_moving = layout.entry(partition).is_some_and(|entry| !entry.is_settled());
-            match answer {
-                answer if 2 * answer <= owners.len() => State::Lost,
-                answer if answer < owners.len() => State::Thin,
-                _ if is_moving => State::Moving,
-                _ => State::Whole,
+            let owners: Vec<String> = layout.read_owners(partition).map(|owner| owner.to_string()).collect();
+            let available = owners.iter().filter(|owner| eligible.contains(owner.as_str())).count();
+            let is_moving = layout.assignment(partition).is_some_and(|entry| !entry.is_stable());
+            match available {
+                available if 2 * available <= owners.len() => PartitionHealth::Unavailable,
+                available if available < owners.len() => PartitionHealth::UnderReplicated,
+                _ if is_moving => PartitionHealth::Transferring,
+                _ => PartitionHealth::Healthy,
             }
         })
         .collect();
-    let count = |state: State| states.iter().filter(|other| **other == state).count();
-    let cells = states.chunks(states.len().div_ceil(CELLS).max(1));
-    let worst = |cell: &[State]| cell.iter().copied().max().unwrap_or(State::Whole);
-    Ring { cells: cells.map(worst).collect(), counts: State::ALL.map(count) }
+    let count = |state: PartitionHealth| states.iter().filter(|other| **other == state).count();
+    let cells = states.chunks(states.len().div_ceil(MAX_CELLS).max(1));
+    let worst = |cell: &[PartitionHealth]| cell.iter().copied().max().unwrap_or(PartitionHealth::Healthy);
+    RingHealth { cells: cells.map(worst).collect(), counts: PartitionHealth::ALL.map(count) }
 }

@@ -14,133 +14,149 @@
 use std::collections::BTreeMap;
 
 use gramme_base::planted;
-use gramme_ring::change::Rank;
+use gramme_ring::change::LayoutId;
 use gramme_ring::{NodeId, PartitionId};
-use gramme_shard::{Local, Said, Shard};
+use gramme_shard::{OwnerReport, ShardContext, ShardStore};
 use gramme_step::Instant;
-use gramme_wire::peer::{RootsReply, Seen};
+use gramme_wire::peer::{PartitionSeenSet, RootsReply};
 
 /// An exchange's remaining work on a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Left {
+enum SyncProgress {
     /// The leaves were not compared yet.
-    All,
-    Leaves(usize),
+    NotStarted,
+    LeavesLeft(usize),
     /// Some of the data could not be taken.
-    Spoilt,
+    Failed,
 }
 
 /// A partition that is being pulled from another replica.
 #[derive(Debug)]
-pub(super) struct Pull {
-    began: Instant,
+pub(super) struct FullSync {
+    started_at: Instant,
     /// Time up to which all writes had reached an owner by then, in milliseconds since 1970.
-    settled: u64,
+    stable_before_ms: u64,
     /// Disk life of this node. Data merged in an earlier one is lost.
-    own_life: u64,
+    local_disk_id: u64,
     /// Number of new dots recorded when the pull began.
-    since: usize,
+    dot_log_start: usize,
     /// The peer's seen-set at the beginning. `None` until it has arrived.
-    seen: Option<Seen>,
+    seen: Option<PartitionSeenSet>,
     /// Whether the peer's copy counts.
-    counts: bool,
+    is_eligible: bool,
     /// The layout on the peer's disk then.
-    fenced: Rank,
-    left: Left,
+    fenced: LayoutId,
+    progress: SyncProgress,
 }
 
 /// A completed pull: all that a peer had of a partition is here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Whole {
+pub(super) struct CompletedSync {
     pub(super) partition: PartitionId,
     pub(super) peer: NodeId,
-    pub(super) began: Instant,
+    pub(super) started_at: Instant,
     /// Whether the peer's copy counts.
-    pub(super) counts: bool,
+    pub(super) is_eligible: bool,
     /// The layout on the peer's disk at the beginning.
-    pub(super) fenced: Rank,
+    pub(super) fenced: LayoutId,
 }
 
-impl Pull {
+impl FullSync {
     /// Begins a pull. `None` if this node does not own the partition.
-    pub(super) fn begin(local: &mut Local<'_>, partition: PartitionId) -> Option<(PartitionId, Self)> {
-        let since = local.shard.watch(partition)?;
-        let pull = Self {
-            began: local.cx.now.monotonic,
-            settled: local.node.settled_by(local.cx.me(), partition),
-            own_life: local.shard.tenure(partition).1,
-            since,
+    pub(super) fn start(local: &mut ShardContext<'_>, partition: PartitionId) -> Option<(PartitionId, Self)> {
+        let dot_log_start = local.store.watch(partition)?;
+        let sync = Self {
+            started_at: local.cx.now.monotonic,
+            stable_before_ms: local.cluster.stable_before(local.cx.local_id(), partition),
+            local_disk_id: local.store.actor_epoch(partition).1,
+            dot_log_start,
             seen: None,
-            counts: true,
-            fenced: Rank::default(),
-            left: Left::All,
+            is_eligible: true,
+            fenced: LayoutId::default(),
+            progress: SyncProgress::NotStarted,
         };
-        Some((partition, pull))
+        Some((partition, sync))
     }
 
     /// The roots were compared, and the peer has sent its seen-set.
-    pub(super) fn on_seen(&mut self, seen: &Seen, reply: &RootsReply, is_differing: bool) {
+    pub(super) fn on_seen(&mut self, seen: &PartitionSeenSet, reply: &RootsReply, is_differing: bool) {
         self.seen = Some(seen.clone());
-        self.counts = !reply.uncounted.contains(&seen.partition);
+        self.is_eligible = !reply.ineligible.contains(&seen.partition);
         self.fenced = reply.fenced;
         if !is_differing || planted!(PullUncompared) {
-            self.left = Left::Leaves(0);
+            self.progress = SyncProgress::LeavesLeft(0);
         }
     }
 
     /// The leaves were compared, and so many of them differ.
     pub(super) fn on_leaves(&mut self, differing: usize) {
         // Each leaf would be counted down twice, and another one not at all.
-        debug_assert!(!matches!(self.left, Left::Leaves(_)), "a partition's leaves are compared twice");
-        if self.left == Left::All {
-            self.left = Left::Leaves(differing);
+        debug_assert!(
+            !matches!(self.progress, SyncProgress::LeavesLeft(_)),
+            "a partition's leaves are compared twice"
+        );
+        if self.progress == SyncProgress::NotStarted {
+            self.progress = SyncProgress::LeavesLeft(differing);
         }
     }
 
     /// Rows came from this disk life of the peer. If it is a new life, the pull fails.
-    pub(super) fn on_life(&mut self, life: u64) {
-        if self.seen.as_ref().is_some_and(|seen| seen.life != life) {
-            self.left = Left::Spoilt;
+    pub(super) fn on_disk_id(&mut self, disk_id: u64) {
+        if self.seen.as_ref().is_some_and(|seen| seen.disk_id != disk_id) {
+            self.progress = SyncProgress::Failed;
         }
     }
 
-    /// A leaf was compared. `is_whole` says whether all received states were merged.
-    pub(super) const fn on_leaf(&mut self, is_whole: bool) {
-        self.left = match self.left {
-            Left::Leaves(leaves) if is_whole => Left::Leaves(leaves.saturating_sub(1)),
-            _ => Left::Spoilt,
+    /// A leaf was compared. `is_complete` says whether all received states were merged.
+    pub(super) const fn on_leaf(&mut self, is_complete: bool) {
+        self.progress = match self.progress {
+            SyncProgress::LeavesLeft(leaves) if is_complete => {
+                SyncProgress::LeavesLeft(leaves.saturating_sub(1))
+            }
+            _ => SyncProgress::Failed,
         };
     }
 
-    pub(super) const fn is_through(&self) -> bool {
-        matches!(self.left, Left::Leaves(0) | Left::Spoilt)
+    pub(super) const fn is_complete(&self) -> bool {
+        matches!(self.progress, SyncProgress::LeavesLeft(0) | SyncProgress::Failed)
     }
 
     /// Takes over the peer's seen-set, or the one of the last exchange, if all data that belongs to it is here.
-    pub(super) fn take(
+    pub(super) fn finish(
         self,
-        local: &mut Local<'_>,
+        local: &mut ShardContext<'_>,
         peer: NodeId,
         partition: PartitionId,
-        older: &mut BTreeMap<PartitionId, Seen>,
-    ) -> Option<Whole> {
-        let Self { began, settled, own_life, since, seen, counts, fenced, left } = self;
-        let seen = seen.filter(|_| left != Left::Spoilt)?;
-        let before = older.remove(&partition).filter(|before| before.life == seen.life);
-        if !local.shard.owns(partition) || local.shard.tenure(partition).1 != own_life {
+        previous_seen_sets: &mut BTreeMap<PartitionId, PartitionSeenSet>,
+    ) -> Option<CompletedSync> {
+        let Self {
+            started_at,
+            stable_before_ms,
+            local_disk_id,
+            dot_log_start,
+            seen,
+            is_eligible,
+            fenced,
+            progress,
+        } = self;
+        let seen = seen.filter(|_| progress != SyncProgress::Failed)?;
+        let before = previous_seen_sets.remove(&partition).filter(|before| before.disk_id == seen.disk_id);
+        if !local.store.owns(partition) || local.store.actor_epoch(partition).1 != local_disk_id {
             return None;
         }
-        let Local { cx, shard, .. } = local;
-        let is_sound = |seen: &Seen, shard: &Shard| !shard.has_gained(partition, since, &seen.dots, peer);
-        if is_sound(&seen, shard) {
-            shard.take_seen(cx, partition, peer, Said { seen: seen.dots, settled });
+        let ShardContext { cx, store, .. } = local;
+        let is_usable = |seen: &PartitionSeenSet, store: &ShardStore| {
+            !store.has_new_dots(partition, dot_log_start, &seen.dots, peer)
+        };
+        if is_usable(&seen, store) {
+            store.merge_seen(cx, partition, peer, OwnerReport { seen: seen.dots, stable_before_ms });
         } else {
             cx.stats.pulls_late += 1;
-            older.insert(partition, seen);
-            let before = before.filter(|before| is_sound(before, shard))?;
-            shard.take_seen(cx, partition, peer, Said { seen: before.dots, settled });
+            previous_seen_sets.insert(partition, seen);
+            let before = before.filter(|before| is_usable(before, store))?;
+            store.merge_seen(cx, partition, peer, OwnerReport { seen: before.dots, stable_before_ms });
         }
         cx.stats.pulls += 1;
-        Some(Whole { partition, peer, began, counts, fenced })
+        Some(CompletedSync { partition, peer, started_at, is_eligible, fenced })
     }
 }

@@ -9,205 +9,219 @@
 //! begins. All exchanges share a budget of bytes. The peer that is asked keeps no state (`serve/compare.rs`). Rows are read once
 //! everything staged is written, because a staged write may be acknowledged a moment later.
 
-mod recovery;
-mod retirement;
+mod full_sync;
 mod hot_leaves;
 mod leaf;
-mod transfer;
 mod peer;
-mod full_sync;
+mod recovery;
+mod retirement;
+mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use gramme_admission::Budget;
-use gramme_api::{Loss, Mark, Place, leaf_bits};
-use gramme_cluster::Node;
-use gramme_gossip::Opinion;
-use gramme_quorum::Failure;
-use gramme_ring::change::Rank;
+use gramme_admission::TokenBucket;
+use gramme_api::{HashedKey, RecoveringPartition, ScanBound, leaf_bits};
+use gramme_cluster::ClusterState;
+use gramme_gossip::MemberState;
+use gramme_quorum::ReplicaError;
+use gramme_ring::change::LayoutId;
 use gramme_ring::{NodeId, PartitionId};
-use gramme_shard::{Local, PARTITIONS, digest, failure, request_header, through};
-use gramme_step::{Background, Caller, Cx, Instant, LoadFailed, Page, RequestId, Timer, Writer};
+use gramme_shard::{
+    MAX_PARTITIONS_PER_REQUEST, ShardContext, digest, request_header, through, to_replica_error,
+};
+use gramme_step::{
+    Instant, LoadFailed, ReplyTo, RequestId, ScanPage, StepContext, Throttled, Timer, WriteWaiter,
+};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
-    CloseReply, Leaves, LeavesReply, PartitionLeaves, Range, RangeReply, Roots, RootsReply, Status, Sum,
-    TakeOver, WriteReply,
+    CompareRange, CompareRangeReply, Drain, Leaves, LeavesReply, PartitionLeaves, RangeDigest, ReplicaStatus,
+    RetireActorsReply, Roots, RootsReply, WriteReply,
 };
 
-use recovery::Proof;
-use retirement::Closing;
-use leaf::{PATIENCE, Task, send_repair};
-use transfer::{Moving, arrives};
-use peer::{Exchange, LEAVES, Peer};
-use full_sync::Pull;
+use full_sync::FullSync;
+use leaf::{LeafComparison, RESPONSE_TIMEOUT_US, send_repair};
+use peer::{Exchange, MAX_CONCURRENT_LEAVES, PeerSchedule};
+use recovery::RecoveryProgress;
+use retirement::ActorRetirement;
+use transfer::{PartitionTransfers, is_new_owner};
 
 /// The budget of all exchanges before the pace of background work is known, in bytes per second.
-const BYTES_PER_SECOND: u64 = 16 << 20;
+const INITIAL_BYTES_PER_SECOND: u64 = 16 << 20;
 /// Shortest interval between exchanges hurried by amnesia or reclaiming, in microseconds.
-const NUDGE: u64 = 5_000_000;
+const MIN_TRIGGER_INTERVAL_US: u64 = 5_000_000;
 /// Maximum number of leaves whose sums are recorded per exchange.
-const SUMS: usize = 4_096;
+const MAX_RECORDED_DIGESTS: usize = 4_096;
 /// The bytes of a sum with its name.
-const SUM: u64 = 28;
+const DIGEST_ENTRY_BYTES: u64 = 28;
 /// Partitions that are pulled in one exchange.
-const PULLED: usize = 1_024;
+const MAX_FULL_SYNCS_PER_EXCHANGE: usize = 1_024;
 
 /// All exchanges that this node has begun.
 #[derive(Debug)]
-pub struct Exchanges {
-    budget: Budget,
+pub struct AntiEntropy {
+    token_bucket: TokenBucket,
     /// The nodes that can be reached.
-    peers: BTreeMap<NodeId, Peer>,
-    proof: Proof,
-    closing: Closing,
-    moving: Moving,
+    peers: BTreeMap<NodeId, PeerSchedule>,
+    recovery: RecoveryProgress,
+    retirement: ActorRetirement,
+    transfers: PartitionTransfers,
     /// Next time when exchanges with all peers may be requested early, in microseconds.
-    nudge: Instant,
+    next_trigger: Instant,
     timer: Option<Instant>,
 }
 
-impl Background for Exchanges {
+impl Throttled for AntiEntropy {
     fn is_busy(&self) -> bool {
         self.peers.values().any(|peer| peer.exchange.is_some())
     }
 
-    fn set_rate(&mut self, cx: &mut Cx, bytes_per_second: u64) {
-        self.budget.set_rate(cx.now.monotonic.0, bytes_per_second);
+    fn set_rate(&mut self, cx: &mut StepContext, bytes_per_second: u64) {
+        self.token_bucket.set_rate(cx.now.monotonic.0, bytes_per_second);
         // The new rate may allow the next step earlier.
         self.set_timer(cx);
     }
 }
 
-impl Exchanges {
+impl AntiEntropy {
     pub fn new() -> Self {
         Self {
-            budget: Budget::new(BYTES_PER_SECOND),
+            token_bucket: TokenBucket::new(INITIAL_BYTES_PER_SECOND),
             peers: BTreeMap::new(),
-            proof: Proof::default(),
-            closing: Closing::default(),
-            moving: Moving::default(),
-            nudge: Instant(0),
+            recovery: RecoveryProgress::default(),
+            retirement: ActorRetirement::default(),
+            transfers: PartitionTransfers::default(),
+            next_trigger: Instant(0),
             timer: None,
         }
     }
 
     /// The possible losses of amnesiac partitions.
-    pub fn losses(&self, local: &Local<'_>) -> Vec<Loss> {
-        self.proof.losses(local)
+    pub fn recovering_partitions(&self, local: &ShardContext<'_>) -> Vec<RecoveringPartition> {
+        self.recovery.recovering_partitions(local)
     }
 
     /// How far the exchange with a node has come, if one is under way.
-    pub fn exchange(&self, peer: NodeId, now: Instant) -> Option<gramme_api::Exchange> {
-        let Exchange { partitions, leaves, keys, began, .. } = self.peers.get(&peer)?.exchange.as_ref()?;
+    pub fn exchange_progress(&self, peer: NodeId, now: Instant) -> Option<gramme_api::ExchangeProgress> {
+        let Exchange { partitions, leaves, keys, started_at, .. } =
+            self.peers.get(&peer)?.exchange.as_ref()?;
         let (partitions, leaves) = (partitions.len() as u64, leaves.len() as u64);
-        Some(gramme_api::Exchange { partitions, leaves, keys: *keys, age: now.since(*began) })
+        Some(gramme_api::ExchangeProgress {
+            partitions,
+            leaves,
+            keys: *keys,
+            elapsed_us: now.since(*started_at),
+        })
     }
 
     /// Whether a member has not been fully compared since it was last unreachable, or known to lack something.
-    pub fn is_behind(&self, cx: &Cx, node: &Node) -> bool {
-        node.map.others(cx.me()).any(|other| !self.peers.get(&other).is_some_and(Peer::is_level))
+    pub fn has_unsynced_peer(&self, cx: &StepContext, cluster: &ClusterState) -> bool {
+        cluster
+            .map
+            .others(cx.local_id())
+            .any(|other| !self.peers.get(&other).is_some_and(PeerSchedule::is_in_sync))
     }
 
     // Events.
 
     /// A node can be reached. It may have missed writes.
-    pub fn on_reachable(&mut self, local: &mut Local<'_>, peer: NodeId) {
+    pub fn on_peer_up(&mut self, local: &mut ShardContext<'_>, peer: NodeId) {
         let now = local.cx.now.monotonic;
-        self.peers.entry(peer).or_insert_with(|| Peer::new(now)).note_lacking(now);
+        self.peers.entry(peer).or_insert_with(|| PeerSchedule::new(now)).mark_stale(now);
         self.set_timer(local.cx);
     }
 
     /// A node cannot be reached, and may come back with another disk.
-    pub fn on_gone(&mut self, local: &mut Local<'_>, peer: NodeId) {
-        self.moving.on_gone(peer);
+    pub fn on_peer_down(&mut self, local: &mut ShardContext<'_>, peer: NodeId) {
+        self.transfers.on_peer_down(peer);
         if let Some(mut peer) = self.peers.remove(&peer) {
-            peer.stop(local.shard);
+            peer.stop(local.store);
         }
     }
 
     /// Restarts all exchanges after a split, which makes their state and requests invalid.
-    pub fn begin_anew(&mut self, local: &mut Local<'_>) {
-        let peers = local.node.peers.connected();
-        peers.iter().for_each(|peer| self.on_gone(local, *peer));
-        (self.closing, self.proof, self.moving) = (Closing::default(), Proof::default(), Moving::default());
-        peers.iter().for_each(|peer| self.on_reachable(local, *peer));
+    pub fn reset_after_split(&mut self, local: &mut ShardContext<'_>) {
+        let peers = local.cluster.peers.connected();
+        peers.iter().for_each(|peer| self.on_peer_down(local, *peer));
+        (self.retirement, self.recovery, self.transfers) =
+            (ActorRetirement::default(), RecoveryProgress::default(), PartitionTransfers::default());
+        peers.iter().for_each(|peer| self.on_peer_up(local, *peer));
     }
 
     /// A replica lacks something that is here.
-    pub fn on_lacking(&mut self, local: &mut Local<'_>, peer: NodeId) {
+    pub fn on_stale_replica(&mut self, local: &mut ShardContext<'_>, peer: NodeId) {
         if let Some(peer) = self.peers.get_mut(&peer) {
-            peer.note_lacking(local.cx.now.monotonic);
+            peer.mark_stale(local.cx.now.monotonic);
         }
         self.set_timer(local.cx);
     }
 
     /// Compares with all peers after a member lost data or was removed. Hints may be lost with it, and their owners may lack
     /// these writes unknowingly.
-    pub fn on_lost_elsewhere(&mut self, local: &mut Local<'_>) {
-        self.peers.values_mut().for_each(|peer| peer.note_lacking(local.cx.now.monotonic));
+    pub fn on_peer_data_loss(&mut self, local: &mut ShardContext<'_>) {
+        self.peers.values_mut().for_each(|peer| peer.mark_stale(local.cx.now.monotonic));
         self.set_timer(local.cx);
     }
 
     /// This node has lost data: discards all proofs and pulls.
-    pub fn on_lost(&mut self, local: &mut Local<'_>) {
+    pub fn on_data_loss(&mut self, local: &mut ShardContext<'_>) {
         for peer in self.peers.values_mut() {
-            peer.forget_pulls(local.shard);
+            peer.cancel_full_syncs(local.store);
         }
-        self.closing.lose(local.cx.now.monotonic);
-        self.proof.clear();
-        self.moving.on_lost();
+        self.retirement.on_data_loss(local.cx.now.monotonic);
+        self.recovery.clear();
+        self.transfers.on_data_loss();
     }
 
     /// Another node has sent a hello, which may complete a proof.
-    pub fn on_hello(&mut self, local: &mut Local<'_>) {
+    pub fn on_heartbeat(&mut self, local: &mut ShardContext<'_>) {
         if local.cx.stats.amnesiac_partitions > 0 {
-            self.proof.end_amnesia(local);
-        } else if reclaimable(local).next().is_none() {
+            self.recovery.finish_recovery(local);
+        } else if gc_partitions(local).next().is_none() {
             return;
         }
         let now = local.cx.now.monotonic;
-        if now >= self.nudge {
-            self.nudge = now + NUDGE;
-            self.need(local, |_| true);
+        if now >= self.next_trigger {
+            self.next_trigger = now + MIN_TRIGGER_INTERVAL_US;
+            self.request_exchange(local, |_| true);
         }
     }
 
     /// Something waits for an exchange with these peers.
-    fn need(&mut self, local: &mut Local<'_>, is_needed: impl Fn(NodeId) -> bool) {
+    fn request_exchange(&mut self, local: &mut ShardContext<'_>, is_needed: impl Fn(NodeId) -> bool) {
         for (_, peer) in self.peers.iter_mut().filter(|(id, _)| is_needed(**id)) {
-            peer.need(local.cx.now.monotonic);
+            peer.request_exchange(local.cx.now.monotonic);
         }
         self.set_timer(local.cx);
     }
 
     /// Gives up silent peers, and begins the exchanges that are due.
-    pub fn on_timer(&mut self, local: &mut Local<'_>) {
+    pub fn on_timer(&mut self, local: &mut ShardContext<'_>) {
         self.timer = None;
         let now = local.cx.now.monotonic;
         for id in self.peers.keys().copied().collect::<Vec<_>>() {
             let Some(peer) = self.peers.get_mut(&id) else { continue };
             if peer.exchange.as_ref().and_then(Exchange::deadline).is_some_and(|deadline| deadline <= now) {
-                peer.fail(local.cx, local.shard);
+                peer.fail(local.cx, local.store);
             } else if peer.is_due(now) {
-                self.begin(local, id);
+                self.start_exchange(local, id);
             }
         }
-        self.go_on(local);
+        self.drive(local);
     }
 
     /// A request has certainly not been done.
-    pub fn on_failed(&mut self, local: &mut Local<'_>, to: NodeId, id: RequestId) {
+    pub fn on_failed(&mut self, local: &mut ShardContext<'_>, to: NodeId, id: RequestId) {
         let exchange = self.peers.get(&to).and_then(|peer| peer.exchange.as_ref());
-        if exchange.is_some_and(|exchange| exchange.awaits(id)) {
+        if exchange.is_some_and(|exchange| exchange.is_pending(id)) {
             self.fail(local, to);
         }
     }
 
     /// Aborts the exchange with a peer, which does not answer or is overloaded.
-    fn fail(&mut self, local: &mut Local<'_>, peer: NodeId) {
+    fn fail(&mut self, local: &mut ShardContext<'_>, peer: NodeId) {
         if let Some(peer) = self.peers.get_mut(&peer) {
-            peer.fail(local.cx, local.shard);
+            peer.fail(local.cx, local.store);
         }
         self.set_timer(local.cx);
     }
@@ -215,35 +229,47 @@ impl Exchanges {
     // An exchange, step by step.
 
     /// Compares the digest of all shared partitions.
-    fn begin(&mut self, local: &mut Local<'_>, id: NodeId) {
-        let seen_of = self.wanted(local, id);
+    fn start_exchange(&mut self, local: &mut ShardContext<'_>, id: NodeId) {
+        let seen_set_partitions = self.full_sync_targets(local, id);
         let Some(peer) = self.peers.get_mut(&id) else { return };
-        let pulls = seen_of.iter().filter_map(|partition| Pull::begin(local, *partition)).collect();
-        let mut exchange = Exchange { began: local.cx.now.monotonic, pulls, ..Exchange::default() };
-        let digest = digest_of_all(&local.shared_with(id));
-        exchange.ask(local.cx, id, PeerMessage::Roots(Roots { digest, seen_of, within: local.cx.part }));
-        peer.begin(exchange);
+        let full_syncs =
+            seen_set_partitions.iter().filter_map(|partition| FullSync::start(local, *partition)).collect();
+        let mut exchange = Exchange { started_at: local.cx.now.monotonic, full_syncs, ..Exchange::default() };
+        let digest = combined_digest(&local.shared_with(id));
+        exchange.send_request(
+            local.cx,
+            id,
+            PeerMessage::Roots(Roots { digest, seen_set_partitions, shard_range: local.cx.shard_range }),
+        );
+        peer.start(exchange);
     }
 
-    /// The partitions to pull from a peer in the next exchange, at most `PULLED` of them. They continue after those of the
+    /// The partitions to pull from a peer in the next exchange, at most `MAX_FULL_SYNCS_PER_EXCHANGE` of them. They continue after those of the
     /// last one.
-    fn wanted(&self, local: &Local<'_>, peer: NodeId) -> Vec<PartitionId> {
-        let layout = local.node.map.layout();
-        let to_forget = local.shard.reclaiming().map(|(id, _)| id);
-        let all = local.shard.amnesiac().chain(to_forget).chain(local.shard.closing());
+    fn full_sync_targets(&self, local: &ShardContext<'_>, peer: NodeId) -> Vec<PartitionId> {
+        let layout = local.cluster.map.layout();
+        let pending_gc = local.store.gc_partitions().map(|(id, _)| id);
+        let all =
+            local.store.recovering_partitions().chain(pending_gc).chain(local.store.retiring_partitions());
         // A new owner has little yet, and nothing worth pulling.
-        let shared = all.filter(|id| layout.is_holder(*id, peer) && !arrives(layout, *id, peer));
-        let all: BTreeSet<PartitionId> = shared.chain(self.moving.wanted(local, peer)).collect();
-        let last = self.peers.get(&peer).and_then(|peer| peer.asked_up_to);
+        let shared = all.filter(|id| layout.is_any_owner(*id, peer) && !is_new_owner(layout, *id, peer));
+        let all: BTreeSet<PartitionId> = shared.chain(self.transfers.pending_from(local, peer)).collect();
+        let last = self.peers.get(&peer).and_then(|peer| peer.full_sync_cursor);
         let (before, after): (Vec<_>, Vec<_>) =
             all.into_iter().partition(|id| last.is_some_and(|last| *id <= last));
-        after.into_iter().chain(before).take(PULLED).collect()
+        after.into_iter().chain(before).take(MAX_FULL_SYNCS_PER_EXCHANGE).collect()
     }
 
-    pub fn on_roots_reply(&mut self, local: &mut Local<'_>, from: NodeId, id: RequestId, reply: &RootsReply) {
+    pub fn on_roots_reply(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        from: NodeId,
+        id: RequestId,
+        reply: &RootsReply,
+    ) {
         let Some(peer) = self.peers.get_mut(&from) else { return };
-        let Some(exchange) = peer.on_answer(id) else { return };
-        local.cx.stats.exchange_compared_bytes += SUM * (1 + reply.roots.len() as u64);
+        let Some(exchange) = peer.on_reply(id) else { return };
+        local.cx.stats.exchange_compared_bytes += DIGEST_ENTRY_BYTES * (1 + reply.roots.len() as u64);
         let differing = match reply.is_same {
             true => Vec::new(),
             false => differing(&local.shared_with(from), &reply.roots),
@@ -252,103 +278,114 @@ impl Exchanges {
         let mut differing: BTreeSet<PartitionId> = differing.into_iter().collect();
         // The next exchange first asks for the unanswered partitions.
         let last = reply.seen.last().map(|seen| seen.partition);
-        let last = last.or_else(|| exchange.pulls.last_key_value().map(|(partition, _)| *partition));
+        let last = last.or_else(|| exchange.full_syncs.last_key_value().map(|(partition, _)| *partition));
         // What is pulled from a former owner is no longer shared with it.
-        let layout = local.node.map.layout();
-        differing.extend(exchange.pulls.keys().filter(|partition| !layout.is_holder(**partition, from)));
+        let layout = local.cluster.map.layout();
+        differing
+            .extend(exchange.full_syncs.keys().filter(|partition| !layout.is_any_owner(**partition, from)));
         for seen in &reply.seen {
-            let pull = exchange.pulls.get_mut(&seen.partition);
-            pull.into_iter().for_each(|pull| pull.on_seen(seen, reply, differing.contains(&seen.partition)));
+            let sync = exchange.full_syncs.get_mut(&seen.partition);
+            sync.into_iter().for_each(|sync| sync.on_seen(seen, reply, differing.contains(&seen.partition)));
         }
-        let moving = &self.moving;
-        let is_compared =
-            |id: &PartitionId| exchange.pulls.contains_key(id) || moving.is_compared(local, from, *id);
+        let transfers = &self.transfers;
+        let is_compared = |id: &PartitionId| {
+            exchange.full_syncs.contains_key(id) || transfers.is_compared(local, from, *id)
+        };
         let compared: Vec<_> = differing.into_iter().filter(is_compared).collect();
         exchange.partitions.extend(compared);
-        peer.asked_up_to = last.or(peer.asked_up_to);
-        self.end_pulls(local, from);
-        self.go_on(local);
+        peer.full_sync_cursor = last.or(peer.full_sync_cursor);
+        self.finish_full_syncs(local, from);
+        self.drive(local);
     }
 
     pub fn on_leaves_reply(
         &mut self,
-        local: &mut Local<'_>,
+        local: &mut ShardContext<'_>,
         from: NodeId,
         id: RequestId,
         reply: &LeavesReply,
     ) {
         let Some(peer) = self.peers.get_mut(&from) else { return };
-        let is_level = peer.is_level();
-        let (true, Some(exchange)) = (peer.on_answer(id).is_some(), &mut peer.exchange) else { return };
-        for PartitionLeaves { partition, life, leaves: theirs } in &reply.leaves {
-            let mut pull = exchange.pulls.get_mut(partition);
-            pull.iter_mut().for_each(|pull| pull.on_life(*life));
-            if !local.shard.owns(*partition) {
+        let is_in_sync = peer.is_in_sync();
+        let (true, Some(exchange)) = (peer.on_reply(id).is_some(), &mut peer.exchange) else { return };
+        for PartitionLeaves { partition, disk_id, leaves: theirs } in &reply.leaves {
+            let mut sync = exchange.full_syncs.get_mut(partition);
+            sync.iter_mut().for_each(|sync| sync.on_disk_id(*disk_id));
+            if !local.store.owns(*partition) {
                 continue;
             }
-            let (ours, bits) = (local.shard.leaves(*partition), leaf_bits(local.node.map.layout()));
-            local.cx.stats.exchange_compared_bytes += SUM * theirs.len() as u64;
+            let (ours, bits) = (local.store.leaves(*partition), leaf_bits(local.cluster.map.layout()));
+            local.cx.stats.exchange_compared_bytes += DIGEST_ENTRY_BYTES * theirs.len() as u64;
             let leaves = differing(&ours, theirs).into_iter().filter(|leaf| *leaf >> bits == 0);
-            let leaves = leaves.map(|leaf| (leaf, sum_of(&ours, leaf), sum_of(theirs, leaf))).collect();
-            let Some(leaves) =
-                peer.large.sift(*partition, leaves, is_level && pull.is_none(), local.cx.now.monotonic)
-            else {
+            let leaves =
+                leaves.map(|leaf| (leaf, leaf_digest(&ours, leaf), leaf_digest(theirs, leaf))).collect();
+            let Some(leaves) = peer.hot_leaves.filter_stable(
+                *partition,
+                leaves,
+                is_in_sync && sync.is_none(),
+                local.cx.now.monotonic,
+            ) else {
                 exchange.partitions.push_back(*partition);
                 continue;
             };
-            pull.iter_mut().for_each(|pull| pull.on_leaves(leaves.len()));
+            sync.iter_mut().for_each(|sync| sync.on_leaves(leaves.len()));
             for (leaf, ours, theirs) in leaves {
-                if exchange.sums.len() < SUMS {
-                    exchange.sums.insert((*partition, leaf), (ours, theirs));
+                if exchange.digests.len() < MAX_RECORDED_DIGESTS {
+                    exchange.digests.insert((*partition, leaf), (ours, theirs));
                 }
                 exchange.leaves.push_back((*partition, leaf));
             }
         }
-        self.end_pulls(local, from);
-        self.go_on(local);
+        self.finish_full_syncs(local, from);
+        self.drive(local);
     }
 
     /// Begins the next comparisons as far as the limits allow, and ends the exchanges that are through.
-    fn go_on(&mut self, local: &mut Local<'_>) {
-        self.budget.fill(local.cx.now.monotonic.0);
+    fn drive(&mut self, local: &mut ShardContext<'_>) {
+        self.token_bucket.refill(local.cx.now.monotonic.0);
         for (&id, peer) in &mut self.peers {
             let Some(exchange) = &mut peer.exchange else { continue };
-            let waiting =
-                exchange.tasks.iter_mut().filter(|(_, task)| task.until.is_none() && self.budget.has_some());
-            waiting.for_each(|(number, task)| task.read(local, *number));
-            while exchange.tasks.len() < LEAVES
-                && self.budget.has_some()
+            let waiting = exchange
+                .comparisons
+                .iter_mut()
+                .filter(|(_, comparison)| comparison.deadline.is_none() && self.token_bucket.has_tokens());
+            waiting.for_each(|(number, comparison)| comparison.read(local, *number));
+            while exchange.comparisons.len() < MAX_CONCURRENT_LEAVES
+                && self.token_bucket.has_tokens()
                 && let Some(leaf) = exchange.leaves.pop_front()
             {
-                let sums = exchange.sums.get(&leaf);
-                let is_as_before = sums.is_some() && sums == peer.sums_before.get(&leaf);
-                exchange.tasks.extend([Task::begin(local, id, leaf, is_as_before)]);
+                let digests = exchange.digests.get(&leaf);
+                let is_unchanged = digests.is_some() && digests == peer.previous_digests.get(&leaf);
+                exchange.comparisons.extend([LeafComparison::start(local, id, leaf, is_unchanged)]);
             }
-            if exchange.question.is_none() && exchange.leaves.is_empty() && !exchange.partitions.is_empty() {
-                let few = exchange.partitions.len().min(PARTITIONS);
-                let partitions = exchange.partitions.drain(..few).collect();
-                exchange.ask(local.cx, id, PeerMessage::Leaves(Leaves { partitions }));
+            if exchange.pending_request.is_none()
+                && exchange.leaves.is_empty()
+                && !exchange.partitions.is_empty()
+            {
+                let batch_len = exchange.partitions.len().min(MAX_PARTITIONS_PER_REQUEST);
+                let partitions = exchange.partitions.drain(..batch_len).collect();
+                exchange.send_request(local.cx, id, PeerMessage::Leaves(Leaves { partitions }));
             }
-            if exchange.is_over() {
+            if exchange.is_complete() {
                 local.cx.stats.exchanges += 1;
-                peer.end(local.cx.now.monotonic, local.shard);
+                peer.finish(local.cx.now.monotonic, local.store);
             }
         }
         self.set_timer(local.cx);
     }
 
     /// Ends the pulls from a peer that are through, and passes them on to what waits for them.
-    fn end_pulls(&mut self, local: &mut Local<'_>, from: NodeId) {
+    fn finish_full_syncs(&mut self, local: &mut ShardContext<'_>, from: NodeId) {
         let Some(peer) = self.peers.get_mut(&from) else { return };
-        let whole = peer.take_whole(local, from);
-        self.proof.on_whole(local, &whole);
-        self.closing.on_whole(local, &whole);
-        self.moving.on_whole(local, &whole);
+        let completed = peer.finish_full_syncs(local, from);
+        self.recovery.on_full_sync(local, &completed);
+        self.retirement.on_full_sync(local, &completed);
+        self.transfers.on_full_sync(local, &completed);
     }
 
-    fn set_timer(&mut self, cx: &mut Cx) {
-        let due = self.peers.values().filter_map(|peer| peer.next_timer(&self.budget)).min();
-        cx.timers.hurry(&mut self.timer, due, Timer::AntiEntropy);
+    fn set_timer(&mut self, cx: &mut StepContext) {
+        let due = self.peers.values().filter_map(|peer| peer.next_timer(&self.token_bucket)).min();
+        cx.timers.set_if_earlier(&mut self.timer, due, Timer::AntiEntropy);
     }
 
     // The keys of a leaf.
@@ -360,58 +397,71 @@ impl Exchanges {
     /// Rows of a leaf were read: asks the peer to compare them with its own.
     pub fn on_leaf_page(
         &mut self,
-        local: &mut Local<'_>,
+        local: &mut ShardContext<'_>,
         peer: NodeId,
         number: u64,
-        result: Result<Page, LoadFailed>,
+        result: Result<ScanPage, LoadFailed>,
     ) {
-        let Some(Exchange { tasks, requests, .. }) = self.exchange_with(peer) else { return };
-        let Some(task) = tasks.get_mut(&number) else { return };
-        let Ok(page) = result else { return self.pass_over(local, peer, number) };
-        let Mark { hash: last, key: until } = through(&page, task.last);
+        let Some(Exchange { comparisons, requests, .. }) = self.exchange_with(peer) else { return };
+        let Some(comparison) = comparisons.get_mut(&number) else { return };
+        let Ok(page) = result else { return self.skip(local, peer, number) };
+        let ScanBound { hash: last, key: last_key } = through(&page, comparison.last);
         local.cx.stats.exchange_compared_bytes +=
             page.rows.iter().map(|(_, stored)| stored.len() as u64).sum::<u64>();
-        task.rows = page.rows;
-        let key = |(place, stored): &(Place, Bytes)| Some((place.key.clone(), digest(place, stored).ok()??));
-        let keys = task.rows.iter().filter_map(key).collect();
-        let id = local.cx.next_request();
+        comparison.rows = page.rows;
+        let key = |(hashed_key, stored): &(HashedKey, Bytes)| {
+            Some((hashed_key.key.clone(), digest(hashed_key, stored).ok()??))
+        };
+        let keys = comparison.rows.iter().filter_map(key).collect();
+        let id = local.cx.next_request_id();
         requests.insert(id, (number, None));
-        let range = Range {
-            header: request_header(local.node, task.partition),
-            first: task.next,
+        let range = CompareRange {
+            header: request_header(local.cluster, comparison.partition),
+            first: comparison.next,
             last,
-            after: task.after.clone(),
-            until,
+            after: comparison.after.clone(),
+            last_key,
             keys,
         };
-        local.cx.send(peer, id, PATIENCE, PeerMessage::Range(range));
+        local.cx.send(peer, id, RESPONSE_TIMEOUT_US, PeerMessage::CompareRange(range));
     }
 
-    pub fn on_range_reply(&mut self, local: &mut Local<'_>, from: NodeId, id: RequestId, reply: &RangeReply) {
-        let Some(Exchange { tasks, requests, pulls, .. }) = self.exchange_with(from) else { return };
+    pub fn on_compare_range_reply(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        from: NodeId,
+        id: RequestId,
+        reply: &CompareRangeReply,
+    ) {
+        let Some(Exchange { comparisons, requests, full_syncs, .. }) = self.exchange_with(from) else {
+            return;
+        };
         let Some((number, None)) = requests.remove(&id) else { return };
-        let Some(task) = tasks.get_mut(&number) else { return };
-        local.hear_epoch(from, task.partition, &reply.header);
-        pulls.get_mut(&task.partition).into_iter().for_each(|pull| pull.on_life(reply.header.life));
-        if reply.header.status == Status::DiskError {
-            let partition = task.partition;
-            self.moving.note_unread(local.cx.now.monotonic, from, partition);
-            return self.pass_over(local, from, number);
+        let Some(comparison) = comparisons.get_mut(&number) else { return };
+        local.observe_epoch(from, comparison.partition, &reply.header);
+        full_syncs
+            .get_mut(&comparison.partition)
+            .into_iter()
+            .for_each(|sync| sync.on_disk_id(reply.header.disk_id));
+        if reply.header.status == ReplicaStatus::DiskError {
+            let partition = comparison.partition;
+            self.transfers.record_read_error(local.cx.now.monotonic, from, partition);
+            return self.skip(local, from, number);
         }
-        let is_done = failure(reply.header.status).is_none() && reply.through >= task.next;
+        let is_done = to_replica_error(reply.header.status).is_none() && reply.through >= comparison.next;
         if !is_done {
             return self.fail(local, from);
         }
         // For one key of a group, all are read.
-        let compared = task.rows.iter().map(|(_, stored)| stored.len() as u64).sum::<u64>();
-        task.take(reply);
-        for (place, stored) in task.take_wanted(reply) {
-            let id = send_repair(local, from, &place, stored);
-            requests.insert(id, (number, Some(place)));
+        let compared = comparison.rows.iter().map(|(_, stored)| stored.len() as u64).sum::<u64>();
+        comparison.on_reply(reply);
+        for (hashed_key, stored) in comparison.take_requested(reply) {
+            let id = send_repair(local, from, &hashed_key, stored);
+            requests.insert(id, (number, Some(hashed_key)));
         }
-        let bytes = std::mem::take(&mut task.bytes);
-        task.until = Some(local.cx.now.monotonic + PATIENCE);
-        self.budget.take(bytes.max(compared));
+        let bytes = std::mem::take(&mut comparison.bytes);
+        comparison.deadline = Some(local.cx.now.monotonic + RESPONSE_TIMEOUT_US);
+        self.token_bucket.consume(bytes.max(compared));
         local.cx.stats.exchange_bytes += bytes;
         self.advance(local, from, number);
     }
@@ -420,155 +470,175 @@ impl Exchanges {
     /// whether the reply belongs to an exchange.
     pub fn on_write_reply(
         &mut self,
-        local: &mut Local<'_>,
+        local: &mut ShardContext<'_>,
         from: NodeId,
         id: RequestId,
         reply: &WriteReply,
     ) -> bool {
-        let Some(Exchange { tasks, requests, .. }) = self.exchange_with(from) else { return false };
-        let Some((number, Some(place))) = requests.remove(&id) else { return false };
-        let Some(task) = tasks.get_mut(&number) else { return true };
-        local.hear_epoch(from, task.partition, &reply.header);
-        let (is_taken, is_settled) = match failure(reply.header.status) {
+        let Some(Exchange { comparisons, requests, .. }) = self.exchange_with(from) else { return false };
+        let Some((number, Some(hashed_key))) = requests.remove(&id) else { return false };
+        let Some(comparison) = comparisons.get_mut(&number) else { return true };
+        local.observe_epoch(from, comparison.partition, &reply.header);
+        let (is_accepted, is_final) = match to_replica_error(reply.header.status) {
             // The peer has stored the state, whether its copy counts or not.
-            None | Some(Failure::Amnesiac | Failure::Unproven) => (true, true),
+            None | Some(ReplicaError::Recovering | ReplicaError::Unverified) => (true, true),
             // It never will.
-            Some(Failure::Refused | Failure::TooLarge) => (false, true),
+            Some(ReplicaError::Rejected | ReplicaError::TooLarge) => (false, true),
             Some(_) => (false, false),
         };
         // The replacement must be merged first. It may exist nowhere else, and the buried versions may be acknowledged.
-        let has_both = reply.object.is_empty() || task.merge(local, number, &place.key, &reply.object, false);
-        task.bytes += reply.object.len() as u64;
-        if !is_settled {
-            self.peers.get_mut(&from).into_iter().for_each(|peer| peer.note_refusing(local.cx.now.monotonic));
+        let has_both =
+            reply.object.is_empty() || comparison.merge(local, number, &hashed_key.key, &reply.object, false);
+        comparison.bytes += reply.object.len() as u64;
+        if !is_final {
+            self.peers
+                .get_mut(&from)
+                .into_iter()
+                .for_each(|peer| peer.on_repair_rejected(local.cx.now.monotonic));
         }
-        if is_taken && has_both && !reply.covered.is_empty() {
-            let writer = Writer::Exchange(number, from);
-            local.shard.bury(local.cx, &place, reply.covered.clone(), writer);
+        if is_accepted && has_both && !reply.superseded.is_empty() {
+            let writer = WriteWaiter::Exchange(number, from);
+            local.store.drop_superseded(local.cx, &hashed_key, reply.superseded.clone(), writer);
         } else {
-            self.on_merged(local, from, number, is_taken && has_both);
+            self.on_merged(local, from, number, is_accepted && has_both);
         }
         true
     }
 
     /// A row is merged, here or at the peer, or was not taken.
-    pub fn on_merged(&mut self, local: &mut Local<'_>, peer: NodeId, number: u64, is_taken: bool) {
-        let task = self.exchange_with(peer).and_then(|exchange| exchange.tasks.get_mut(&number));
-        let Some(task) = task else { return };
-        task.merging = task.merging.saturating_sub(1);
-        task.keys += u64::from(is_taken);
+    pub fn on_merged(&mut self, local: &mut ShardContext<'_>, peer: NodeId, number: u64, is_accepted: bool) {
+        let comparison = self.exchange_with(peer).and_then(|exchange| exchange.comparisons.get_mut(&number));
+        let Some(comparison) = comparison else { return };
+        comparison.merging = comparison.merging.saturating_sub(1);
+        comparison.keys += u64::from(is_accepted);
         // A key that was not taken stays as it is. The others continue.
-        task.is_whole &= is_taken;
+        comparison.is_complete &= is_accepted;
         self.advance(local, peer, number);
     }
 
     /// Skips a leaf with rows that this node or the peer cannot read. The other leaves continue.
-    fn pass_over(&mut self, local: &mut Local<'_>, peer: NodeId, number: u64) {
-        let task = self.exchange_with(peer).and_then(|exchange| exchange.tasks.get_mut(&number));
-        let Some(task) = task else { return };
-        (task.through, task.is_whole) = (Mark::end_of(task.last), false);
+    fn skip(&mut self, local: &mut ShardContext<'_>, peer: NodeId, number: u64) {
+        let comparison = self.exchange_with(peer).and_then(|exchange| exchange.comparisons.get_mut(&number));
+        let Some(comparison) = comparison else { return };
+        (comparison.through, comparison.is_complete) = (ScanBound::end_of(comparison.last), false);
         self.advance(local, peer, number);
     }
 
     /// Continues a leaf once all received states are merged.
-    fn advance(&mut self, local: &mut Local<'_>, peer: NodeId, number: u64) {
+    fn advance(&mut self, local: &mut ShardContext<'_>, peer: NodeId, number: u64) {
         let Some(exchange) = self.exchange_with(peer) else { return };
-        if exchange.tasks.get_mut(&number).is_some_and(|task| !task.merge_arrived(local, number)) {
+        if exchange
+            .comparisons
+            .get_mut(&number)
+            .is_some_and(|comparison| !comparison.merge_received(local, number))
+        {
             return self.fail(local, peer);
         }
-        let Some(task) = exchange.tasks.get_mut(&number).filter(|task| task.merging == 0) else { return };
-        if let Some(next) = task.through.clone().next(task.last) {
-            (task.next, task.after, task.until) = (next.0, next.1, None);
-            return self.go_on(local);
+        let Some(comparison) =
+            exchange.comparisons.get_mut(&number).filter(|comparison| comparison.merging == 0)
+        else {
+            return;
+        };
+        if let Some(next) = comparison.through.clone().next(comparison.last) {
+            (comparison.next, comparison.after, comparison.deadline) = (next.0, next.1, None);
+            return self.drive(local);
         }
-        let Some(Task { partition, keys, is_whole, is_as_before, .. }) = exchange.tasks.remove(&number)
+        let Some(LeafComparison { partition, keys, is_complete, is_unchanged, .. }) =
+            exchange.comparisons.remove(&number)
         else {
             return;
         };
         local.cx.stats.leaves_compared += 1;
-        if !is_as_before {
+        if !is_unchanged {
             exchange.keys += keys;
             local.cx.stats.keys_mended += keys;
         }
-        exchange.pulls.get_mut(&partition).into_iter().for_each(|pull| pull.on_leaf(is_whole));
-        self.end_pulls(local, peer);
-        self.go_on(local);
+        exchange.full_syncs.get_mut(&partition).into_iter().for_each(|sync| sync.on_leaf(is_complete));
+        self.finish_full_syncs(local, peer);
+        self.drive(local);
     }
 
     // Partitions that move.
 
     /// The partitions that this node has taken over completely. `fenced` is the layout on its disk.
-    pub fn complete(&self, local: &Local<'_>, fenced: Rank) -> Vec<PartitionId> {
-        self.moving.complete(local, fenced)
+    pub fn completed_transfers(&self, local: &ShardContext<'_>, fenced: LayoutId) -> Vec<PartitionId> {
+        self.transfers.completed(local, fenced)
     }
 
     /// Applies a layout that changes the owners of these partitions.
-    pub fn on_layout(&mut self, local: &mut Local<'_>, changed: &[PartitionId]) {
-        self.proof.on_layout(changed);
-        self.closing.on_layout(local.cx.now.monotonic, changed);
-        self.moving.on_layout(local.cx.me(), local.node.map.layout(), changed);
-        self.pull_what_moves(local);
+    pub fn on_layout(&mut self, local: &mut ShardContext<'_>, changed: &[PartitionId]) {
+        self.recovery.on_layout(changed);
+        self.retirement.on_layout(local.cx.now.monotonic, changed);
+        self.transfers.on_layout(local.cx.local_id(), local.cluster.map.layout(), changed);
+        self.start_transfers(local);
     }
 
     /// Starts exchanges with the nodes from which data must be taken over.
-    pub fn pull_what_moves(&mut self, local: &mut Local<'_>) {
+    pub fn start_transfers(&mut self, local: &mut ShardContext<'_>) {
         let now = local.cx.now.monotonic;
-        if !self.moving.nudge(now) {
+        if !self.transfers.poll_due(now) {
             return;
         }
         for (id, peer) in &mut self.peers {
-            if self.moving.wanted(local, *id).next().is_some() {
-                peer.need(now);
+            if self.transfers.pending_from(local, *id).next().is_some() {
+                peer.request_exchange(now);
             }
         }
         self.set_timer(local.cx);
     }
 
     /// A former owner, or another owner, asks this node to take over its copy of a partition.
-    pub fn on_take_over(&mut self, local: &mut Local<'_>, from: NodeId, id: RequestId, asked: &TakeOver) {
-        let (partition, now) = (asked.header.partition, local.cx.now.monotonic);
-        let is_settled = local.node.map.is_settled(partition) && local.shard.owns(partition);
-        let caller = Caller { node: from, id };
-        let taken = match local.admit_partition(&asked.header) {
-            Ok(()) if !is_settled => Err(Status::NotOwner),
-            admitted => admitted.and_then(|()| self.moving.take_over(now, caller, partition)),
+    pub fn on_drain(&mut self, local: &mut ShardContext<'_>, from: NodeId, id: RequestId, request: &Drain) {
+        let (partition, now) = (request.header.partition, local.cx.now.monotonic);
+        let is_stable = local.cluster.map.is_stable(partition) && local.store.owns(partition);
+        let reply_to = ReplyTo { node: from, id };
+        let accepted = match local.admit_partition(&request.header) {
+            Ok(()) if !is_stable => Err(ReplicaStatus::NotOwner),
+            admitted => admitted.and_then(|()| self.transfers.on_drain(now, reply_to, partition)),
         };
-        if let Err(status) = taken {
-            return local.answer_take_over(caller, partition, status);
+        if let Err(status) = accepted {
+            return local.respond_drain(reply_to, partition, status);
         }
-        self.need(local, |peer| peer == from);
+        self.request_exchange(local, |peer| peer == from);
     }
 
     // Closing dead tenures.
 
-    pub fn on_close_reply(&mut self, local: &mut Local<'_>, from: NodeId, id: RequestId, reply: &CloseReply) {
-        self.closing.on_reply(local, from, id, reply);
+    pub fn on_retire_actors_reply(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        from: NodeId,
+        id: RequestId,
+        reply: &RetireActorsReply,
+    ) {
+        self.retirement.on_reply(local, from, id, reply);
     }
 
-    pub fn on_closing_timer(&mut self, local: &mut Local<'_>) {
-        self.closing.on_time(local);
+    pub fn on_retirement_timer(&mut self, local: &mut ShardContext<'_>) {
+        self.retirement.on_timer(local);
     }
 
     /// A peer has found no difference in this lane's part of the ring.
-    pub fn on_same(&mut self, peer: NodeId, now: Instant) {
+    pub fn on_in_sync(&mut self, peer: NodeId, now: Instant) {
         if let Some(peer) = self.peers.get_mut(&peer) {
-            peer.on_same(now);
+            peer.on_in_sync(now);
         }
     }
 }
 
 /// The partitions that have tenures to close, or keys to reclaim and owners that can all be reached.
-fn reclaimable(local: &Local<'_>) -> impl Iterator<Item = PartitionId> {
-    let peers = &local.node.peers;
-    let is_there = move |node| peers.state(node) == Opinion::Alive;
-    let to_forget = local.shard.reclaiming().filter(move |(_, others)| others.iter().copied().all(is_there));
-    to_forget.map(|(id, _)| id).chain(local.shard.closing())
+fn gc_partitions(local: &ShardContext<'_>) -> impl Iterator<Item = PartitionId> {
+    let peers = &local.cluster.peers;
+    let is_alive = move |node| peers.state(node) == MemberState::Alive;
+    let pending_gc =
+        local.store.gc_partitions().filter(move |(_, others)| others.iter().copied().all(is_alive));
+    pending_gc.map(|(id, _)| id).chain(local.store.retiring_partitions())
 }
 
 /// One digest of many sums.
-pub fn digest_of_all(sums: &[(PartitionId, Sum)]) -> u128 {
+pub fn combined_digest(digests: &[(PartitionId, RangeDigest)]) -> u128 {
     let mut hasher = blake3::Hasher::new();
-    for (partition, Sum { count, sum }) in sums {
+    for (partition, RangeDigest { count, sum }) in digests {
         hasher.update(&partition.prefix.to_le_bytes());
         hasher.update(&[partition.depth]);
         hasher.update(&count.to_le_bytes());
@@ -577,14 +647,14 @@ pub fn digest_of_all(sums: &[(PartitionId, Sum)]) -> u128 {
     hasher.finalize().as_bytes().first_chunk().map_or(0, |bytes| u128::from_le_bytes(*bytes))
 }
 
-fn sum_of(leaves: &[(u32, Sum)], leaf: u32) -> Sum {
+fn leaf_digest(leaves: &[(u32, RangeDigest)], leaf: u32) -> RangeDigest {
     leaves.iter().find(|(number, _)| *number == leaf).map(|(_, sum)| *sum).unwrap_or_default()
 }
 
 /// The names whose sums differ between two lists. A name that is missing in one of them differs.
-fn differing<N: Copy + Ord>(ours: &[(N, Sum)], theirs: &[(N, Sum)]) -> Vec<N> {
-    let of = |sums: &[(N, Sum)]| sums.iter().copied().collect::<BTreeMap<N, Sum>>();
-    let (ours, theirs) = (of(ours), of(theirs));
+fn differing<N: Copy + Ord>(ours: &[(N, RangeDigest)], theirs: &[(N, RangeDigest)]) -> Vec<N> {
+    let to_map = |digests: &[(N, RangeDigest)]| digests.iter().copied().collect::<BTreeMap<N, RangeDigest>>();
+    let (ours, theirs) = (to_map(ours), to_map(theirs));
     let names: BTreeSet<N> = ours.keys().chain(theirs.keys()).copied().collect();
     names.into_iter().filter(|name| ours.get(name) != theirs.get(name)).collect()
 }
@@ -595,7 +665,7 @@ mod tests {
 
     #[test]
     fn missing_leaf_counts_as_different() {
-        let sum = |count| Sum { count, sum: 7 };
+        let sum = |count| RangeDigest { count, sum: 7 };
         let ours = [(1, sum(1)), (2, sum(1)), (3, sum(1))];
         assert_eq!(differing(&ours, &[(1, sum(1)), (2, sum(2)), (4, sum(1))]), [2, 3, 4]);
         assert_eq!(differing(&ours, &ours), [0; 0]);

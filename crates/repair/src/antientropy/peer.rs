@@ -5,224 +5,229 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use gramme_admission::Budget;
-use gramme_api::Place;
+use gramme_admission::TokenBucket;
+use gramme_api::HashedKey;
 use gramme_ring::{NodeId, PartitionId};
-use gramme_shard::{Local, Shard};
-use gramme_step::{Cx, Instant, RequestId};
+use gramme_shard::{ShardContext, ShardStore};
+use gramme_step::{Instant, RequestId, StepContext};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{Seen, Sum};
+use gramme_wire::peer::{PartitionSeenSet, RangeDigest};
 
-use super::hot_leaves::Large;
-use super::leaf::{PATIENCE, Task};
-use super::full_sync::{Pull, Whole};
+use super::full_sync::{CompletedSync, FullSync};
+use super::hot_leaves::HotLeaves;
+use super::leaf::{LeafComparison, RESPONSE_TIMEOUT_US};
 
 /// The pause after an exchange that has repaired something, in microseconds.
-const PAUSE: u64 = 1_000_000;
+const MIN_BACKOFF_US: u64 = 1_000_000;
 /// The pause before an exchange that something waits for, in microseconds.
-const HURRY: u64 = 200_000;
+const URGENT_DELAY_US: u64 = 200_000;
 /// The longest pause, in microseconds.
-const LONGEST: u64 = 60_000_000;
+const MAX_BACKOFF_US: u64 = 60_000_000;
 
 /// How many leaves of an exchange are compared at the same time.
-pub(super) const LEAVES: usize = 4;
+pub(super) const MAX_CONCURRENT_LEAVES: usize = 4;
 
 /// Differing leaves, with our sum and theirs.
-pub(super) type Sums = BTreeMap<(PartitionId, u32), (Sum, Sum)>;
+pub(super) type LeafDigests = BTreeMap<(PartitionId, u32), (RangeDigest, RangeDigest)>;
 
 /// Another node that can be reached.
 #[derive(Debug)]
-pub(super) struct Peer {
+pub(super) struct PeerSchedule {
     /// When the next exchange begins.
-    next: Instant,
+    next_exchange_at: Instant,
     /// The pause after an exchange that repairs nothing.
-    pause: u64,
+    backoff: u64,
     /// Whether this node must run its own exchange, instead of relying on the peer's.
     is_needed: bool,
     has_failed: bool,
     /// Since when the peer may lack something that no exchange has covered.
-    lacks_since: Option<Instant>,
+    stale_since: Option<Instant>,
     pub(super) exchange: Option<Exchange>,
     /// The differing leaves of the last exchange.
-    pub(super) sums_before: Sums,
+    pub(super) previous_digests: LeafDigests,
     /// The last partition for which the peer has sent its seen-set. The next exchange continues after it.
-    pub(super) asked_up_to: Option<PartitionId>,
+    pub(super) full_sync_cursor: Option<PartitionId>,
     /// Seen-sets that could not be taken over because some of their versions were still on their way.
-    pub(super) older: BTreeMap<PartitionId, Seen>,
-    pub(super) large: Large,
+    pub(super) previous_seen_sets: BTreeMap<PartitionId, PartitionSeenSet>,
+    pub(super) hot_leaves: HotLeaves,
 }
 
 /// An exchange that this node has begun.
 #[derive(Debug, Default)]
 pub(super) struct Exchange {
-    pub(super) began: Instant,
+    pub(super) started_at: Instant,
     /// Partitions that differ, and whose leaves were not compared yet.
     pub(super) partitions: VecDeque<PartitionId>,
     /// Leaves that differ, and whose keys were not compared yet.
     pub(super) leaves: VecDeque<(PartitionId, u32)>,
     /// The open request for roots or leaves, and its timeout.
-    pub(super) question: Option<(RequestId, Instant)>,
+    pub(super) pending_request: Option<(RequestId, Instant)>,
     /// The leaves that are being compared, by number.
-    pub(super) tasks: BTreeMap<u64, Task>,
+    pub(super) comparisons: BTreeMap<u64, LeafComparison>,
     /// The leaf that each open request belongs to, and the key whose state the peer is to store.
-    pub(super) requests: BTreeMap<RequestId, (u64, Option<Place>)>,
-    pub(super) pulls: BTreeMap<PartitionId, Pull>,
-    pub(super) sums: Sums,
+    pub(super) requests: BTreeMap<RequestId, (u64, Option<HashedKey>)>,
+    pub(super) full_syncs: BTreeMap<PartitionId, FullSync>,
+    pub(super) digests: LeafDigests,
     /// Keys that were repaired.
     pub(super) keys: u64,
 }
 
-impl Peer {
+impl PeerSchedule {
     /// A peer that may have missed writes until now.
     pub(super) fn new(now: Instant) -> Self {
         Self {
-            next: now + PAUSE,
-            pause: PAUSE,
+            next_exchange_at: now + MIN_BACKOFF_US,
+            backoff: MIN_BACKOFF_US,
             is_needed: false,
             has_failed: false,
-            lacks_since: Some(now),
+            stale_since: Some(now),
             exchange: None,
-            sums_before: BTreeMap::new(),
-            asked_up_to: None,
-            older: BTreeMap::new(),
-            large: Large::default(),
+            previous_digests: BTreeMap::new(),
+            full_sync_cursor: None,
+            previous_seen_sets: BTreeMap::new(),
+            hot_leaves: HotLeaves::default(),
         }
     }
 
     /// Whether everything was compared since the peer was last unreachable, or known to lack something.
-    pub(super) const fn is_level(&self) -> bool {
-        self.lacks_since.is_none()
+    pub(super) const fn is_in_sync(&self) -> bool {
+        self.stale_since.is_none()
     }
 
     pub(super) fn is_due(&self, now: Instant) -> bool {
-        self.exchange.is_none() && self.next <= now
+        self.exchange.is_none() && self.next_exchange_at <= now
     }
 
     /// The peer lacks something: compares soon. If the last exchange failed, the peer may be overloaded, and the longer pause
     /// stays.
-    pub(super) fn note_lacking(&mut self, now: Instant) {
-        self.lacks_since = Some(now);
+    pub(super) fn mark_stale(&mut self, now: Instant) {
+        self.stale_since = Some(now);
         if !self.has_failed {
-            (self.next, self.pause) = (self.next.min(now + PAUSE), PAUSE);
+            (self.next_exchange_at, self.backoff) =
+                (self.next_exchange_at.min(now + MIN_BACKOFF_US), MIN_BACKOFF_US);
         }
     }
 
     /// The peer has refused a repair, so it still lacks something. The next exchange does not hurry: it may be refused as well.
-    pub(super) const fn note_refusing(&mut self, now: Instant) {
-        self.lacks_since = Some(now);
+    pub(super) const fn on_repair_rejected(&mut self, now: Instant) {
+        self.stale_since = Some(now);
     }
 
     /// Something waits for an exchange of this node's own.
-    pub(super) fn need(&mut self, now: Instant) {
+    pub(super) fn request_exchange(&mut self, now: Instant) {
         self.is_needed = true;
         if !self.has_failed {
-            self.next = self.next.min(now + HURRY);
+            self.next_exchange_at = self.next_exchange_at.min(now + URGENT_DELAY_US);
         }
     }
 
     /// The peer has found no differences in an exchange of its own, which replaces one of ours.
-    pub(super) fn on_same(&mut self, now: Instant) {
-        self.lacks_since = None;
+    pub(super) fn on_in_sync(&mut self, now: Instant) {
+        self.stale_since = None;
         if self.exchange.is_none() && !self.is_needed {
-            self.pause(now);
+            self.backoff(now);
         }
     }
 
-    fn pause(&mut self, now: Instant) {
-        self.pause = (self.pause * 2).min(LONGEST);
-        self.next = now + self.pause;
+    fn backoff(&mut self, now: Instant) {
+        self.backoff = (self.backoff * 2).min(MAX_BACKOFF_US);
+        self.next_exchange_at = now + self.backoff;
     }
 
-    pub(super) fn begin(&mut self, exchange: Exchange) {
-        self.large.begin(exchange.began);
+    pub(super) fn start(&mut self, exchange: Exchange) {
+        self.hot_leaves.start_exchange(exchange.started_at);
         (self.is_needed, self.exchange) = (false, Some(exchange));
     }
 
     /// Ends a complete exchange.
-    pub(super) fn end(&mut self, now: Instant, shard: &mut Shard) {
-        let Some(Exchange { keys, began, .. }) = self.stop(shard) else { return };
+    pub(super) fn finish(&mut self, now: Instant, store: &mut ShardStore) {
+        let Some(Exchange { keys, started_at, .. }) = self.stop(store) else { return };
         self.has_failed = false;
-        self.lacks_since = self.lacks_since.filter(|since| *since >= began);
+        self.stale_since = self.stale_since.filter(|since| *since >= started_at);
         if keys == 0 {
-            return self.pause(now);
+            return self.backoff(now);
         }
-        (self.pause, self.next) = (PAUSE, now + PAUSE);
+        (self.backoff, self.next_exchange_at) = (MIN_BACKOFF_US, now + MIN_BACKOFF_US);
     }
 
     /// Aborts an exchange. The pause doubles with each failure. The first one is short, however long it was between clean
     /// exchanges: partitions that move may wait for the next exchange.
-    pub(super) fn fail(&mut self, cx: &mut Cx, shard: &mut Shard) {
-        if self.stop(shard).is_some() {
+    pub(super) fn fail(&mut self, cx: &mut StepContext, store: &mut ShardStore) {
+        if self.stop(store).is_some() {
             cx.stats.exchanges_failed += 1;
             if !std::mem::replace(&mut self.has_failed, true) {
-                self.pause = PAUSE;
+                self.backoff = MIN_BACKOFF_US;
             }
-            self.pause(cx.now.monotonic);
+            self.backoff(cx.now.monotonic);
         }
     }
 
     /// Drops an exchange, with the pulls that it has not completed.
-    pub(super) fn stop(&mut self, shard: &mut Shard) -> Option<Exchange> {
+    pub(super) fn stop(&mut self, store: &mut ShardStore) -> Option<Exchange> {
         let mut exchange = self.exchange.take()?;
-        exchange.pulls.keys().for_each(|partition| shard.unwatch(*partition));
-        self.sums_before = std::mem::take(&mut exchange.sums);
+        exchange.full_syncs.keys().for_each(|partition| store.unwatch(*partition));
+        self.previous_digests = std::mem::take(&mut exchange.digests);
         Some(exchange)
     }
 
     /// The exchange, if this answers its question for roots or leaves.
-    pub(super) fn on_answer(&mut self, id: RequestId) -> Option<&mut Exchange> {
+    pub(super) fn on_reply(&mut self, id: RequestId) -> Option<&mut Exchange> {
         let exchange = self.exchange.as_mut()?;
-        exchange.question.take_if(|(asked, _)| *asked == id).map(|_| exchange)
+        exchange.pending_request.take_if(|(pending, _)| *pending == id).map(|_| exchange)
     }
 
     /// Ends the pulls that are complete, and takes over the seen-sets where that is possible.
-    pub(super) fn take_whole(&mut self, local: &mut Local<'_>, peer: NodeId) -> Vec<Whole> {
+    pub(super) fn finish_full_syncs(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        peer: NodeId,
+    ) -> Vec<CompletedSync> {
         let Some(exchange) = &mut self.exchange else { return Vec::new() };
-        let mut whole = Vec::new();
-        for (partition, pull) in exchange.pulls.extract_if(.., |_, pull| pull.is_through()) {
-            whole.extend(pull.take(local, peer, partition, &mut self.older));
-            local.shard.unwatch(partition);
+        let mut completed = Vec::new();
+        for (partition, sync) in exchange.full_syncs.extract_if(.., |_, sync| sync.is_complete()) {
+            completed.extend(sync.finish(local, peer, partition, &mut self.previous_seen_sets));
+            local.store.unwatch(partition);
         }
-        whole
+        completed
     }
 
     /// This node has lost data: pulls under way prove nothing.
-    pub(super) fn forget_pulls(&mut self, shard: &mut Shard) {
-        self.older.clear();
-        let pulls = self.exchange.as_mut().map(|exchange| std::mem::take(&mut exchange.pulls));
-        pulls.iter().flat_map(BTreeMap::keys).for_each(|partition| shard.unwatch(*partition));
+    pub(super) fn cancel_full_syncs(&mut self, store: &mut ShardStore) {
+        self.previous_seen_sets.clear();
+        let full_syncs = self.exchange.as_mut().map(|exchange| std::mem::take(&mut exchange.full_syncs));
+        full_syncs.iter().flat_map(BTreeMap::keys).for_each(|partition| store.unwatch(*partition));
     }
 
     /// When there is something to do next, if nobody answers before.
-    pub(super) fn next_timer(&self, budget: &Budget) -> Option<Instant> {
-        let Some(exchange) = &self.exchange else { return Some(self.next) };
-        let has_work = !exchange.leaves.is_empty() && exchange.tasks.len() < LEAVES
-            || exchange.tasks.values().any(|task| task.until.is_none());
-        exchange.deadline().into_iter().chain(has_work.then(|| Instant(budget.ready_at()))).min()
+    pub(super) fn next_timer(&self, token_bucket: &TokenBucket) -> Option<Instant> {
+        let Some(exchange) = &self.exchange else { return Some(self.next_exchange_at) };
+        let has_work = !exchange.leaves.is_empty() && exchange.comparisons.len() < MAX_CONCURRENT_LEAVES
+            || exchange.comparisons.values().any(|comparison| comparison.deadline.is_none());
+        exchange.deadline().into_iter().chain(has_work.then(|| Instant(token_bucket.ready_at()))).min()
     }
 }
 
 impl Exchange {
     /// When the peer counts as silent.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        let asked = self.question.iter().map(|(_, until)| *until);
-        asked.chain(self.tasks.values().filter_map(|task| task.until)).min()
+        let pending = self.pending_request.iter().map(|(_, deadline)| *deadline);
+        pending.chain(self.comparisons.values().filter_map(|comparison| comparison.deadline)).min()
     }
 
     /// Asks for roots or leaves.
-    pub(super) fn ask(&mut self, cx: &mut Cx, peer: NodeId, message: PeerMessage) {
-        let id = cx.next_request();
-        self.question = Some((id, cx.now.monotonic + PATIENCE));
-        cx.send(peer, id, PATIENCE, message);
+    pub(super) fn send_request(&mut self, cx: &mut StepContext, peer: NodeId, message: PeerMessage) {
+        let id = cx.next_request_id();
+        self.pending_request = Some((id, cx.now.monotonic + RESPONSE_TIMEOUT_US));
+        cx.send(peer, id, RESPONSE_TIMEOUT_US, message);
     }
 
     /// Whether a request of this exchange is open.
-    pub(super) fn awaits(&self, id: RequestId) -> bool {
-        self.question.is_some_and(|(asked, _)| asked == id) || self.requests.contains_key(&id)
+    pub(super) fn is_pending(&self, id: RequestId) -> bool {
+        self.pending_request.is_some_and(|(pending, _)| pending == id) || self.requests.contains_key(&id)
     }
 
-    pub(super) fn is_over(&self) -> bool {
-        let is_idle = self.question.is_none() && self.tasks.is_empty();
+    pub(super) fn is_complete(&self) -> bool {
+        let is_idle = self.pending_request.is_none() && self.comparisons.is_empty();
         is_idle && self.partitions.is_empty() && self.leaves.is_empty()
     }
 }

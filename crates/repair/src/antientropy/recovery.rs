@@ -8,23 +8,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gramme_api::Loss;
+use gramme_api::RecoveringPartition;
 use gramme_base::planted;
 use gramme_ring::{NodeId, PartitionId};
-use gramme_shard::Local;
+use gramme_shard::ShardContext;
 use gramme_step::Instant;
 
-use super::transfer::arrives;
-use super::full_sync::Whole;
+use super::full_sync::CompletedSync;
+use super::transfer::is_new_owner;
 
 /// What has been proven since the last loss.
 #[derive(Debug, Default)]
-pub(super) struct Proof {
+pub(super) struct RecoveryProgress {
     /// Start time of the last complete exchange of a partition with a peer, in microseconds.
-    whole: BTreeMap<(PartitionId, NodeId), Instant>,
+    synced_at: BTreeMap<(PartitionId, NodeId), Instant>,
 }
 
-impl Proof {
+impl RecoveryProgress {
     /// Data was lost: earlier proofs say nothing.
     pub(super) fn clear(&mut self) {
         *self = Self::default();
@@ -32,66 +32,75 @@ impl Proof {
 
     /// Drops the proofs of partitions whose owners have changed: this node may have lost and regained a partition.
     pub(super) fn on_layout(&mut self, changed: &[PartitionId]) {
-        self.whole.retain(|(partition, _), _| changed.binary_search(partition).is_err());
+        self.synced_at.retain(|(partition, _), _| changed.binary_search(partition).is_err());
     }
 
     /// Records complete pulls. Only pulls from copies that count prove anything.
-    pub(super) fn on_whole(&mut self, local: &mut Local<'_>, whole: &[Whole]) {
+    pub(super) fn on_full_sync(&mut self, local: &mut ShardContext<'_>, completed: &[CompletedSync]) {
         if local.cx.stats.amnesiac_partitions == 0 {
             return;
         }
-        for whole in whole.iter().filter(|whole| whole.counts) {
-            self.whole.insert((whole.partition, whole.peer), whole.began);
+        for completed in completed.iter().filter(|completed| completed.is_eligible) {
+            self.synced_at.insert((completed.partition, completed.peer), completed.started_at);
         }
-        self.end_amnesia(local);
+        self.finish_recovery(local);
     }
 
     /// For each amnesiac partition, where the missing data may still be.
-    pub(super) fn losses(&self, local: &Local<'_>) -> Vec<Loss> {
-        let Local { cx, node, shard } = local;
-        let loss = |partition| {
-            let drained = node.drained_since(cx.me(), partition);
+    pub(super) fn recovering_partitions(&self, local: &ShardContext<'_>) -> Vec<RecoveringPartition> {
+        let ShardContext { cx, cluster, store } = local;
+        let to_status = |partition| {
+            let drained_at = cluster.hints_drained_since(cx.local_id(), partition);
             let is_compared = |peer: &NodeId| {
-                let began = self.whole.get(&(partition, *peer));
-                began.is_some_and(|began| drained.is_none_or(|drained| *began >= drained))
+                let started_at = self.synced_at.get(&(partition, *peer));
+                started_at
+                    .is_some_and(|started_at| drained_at.is_none_or(|drained_at| *started_at >= drained_at))
             };
-            let layout = node.map.layout();
-            let others =
-                layout.holders_but(partition, cx.me()).filter(|peer| !arrives(layout, partition, *peer));
+            let layout = cluster.map.layout();
+            let others = layout
+                .other_owners(partition, cx.local_id())
+                .filter(|peer| !is_new_owner(layout, partition, *peer));
             let not_compared: BTreeSet<NodeId> = others.filter(|peer| !is_compared(peer)).collect();
-            Loss {
+            RecoveringPartition {
                 partition,
-                keys: shard.keys_of(partition),
-                not_compared: not_compared.into_iter().collect(),
-                may_keep: node.not_drained(cx.me(), &node.map.holders(partition).collect::<Vec<_>>()),
+                keys: store.key_count(partition),
+                unsynced_owners: not_compared.into_iter().collect(),
+                hint_holders: cluster
+                    .hint_holders(cx.local_id(), &cluster.map.all_owners(partition).collect::<Vec<_>>()),
             }
         };
-        shard.amnesiac().map(loss).collect()
+        store.recovering_partitions().map(to_status).collect()
     }
 
     /// Lets partitions count again that are proven complete.
-    pub(super) fn end_amnesia(&mut self, local: &mut Local<'_>) {
-        let Local { cx, node, shard } = local;
-        let (me, layout) = (cx.me(), node.map.layout());
-        let is_proven = |partition: &PartitionId| {
+    pub(super) fn finish_recovery(&mut self, local: &mut ShardContext<'_>) {
+        let ShardContext { cx, cluster, store } = local;
+        let (local_id, layout) = (cx.local_id(), cluster.map.layout());
+        let is_recovered = |partition: &PartitionId| {
             // A new owner has nothing that the old ones lack.
             let mut others = layout
-                .holders_but(*partition, me)
-                .filter(|peer| !arrives(layout, *partition, *peer))
+                .other_owners(*partition, local_id)
+                .filter(|peer| !is_new_owner(layout, *partition, *peer))
                 .peekable();
             if others.peek().is_none() {
                 // There was no other copy of what was lost.
                 return false;
             }
-            let Some(drained) = node.drained_since(cx.me(), *partition) else { return false };
-            let is_whole = |peer| self.whole.get(&(*partition, peer)).is_some_and(|began| *began >= drained);
-            others.all(is_whole)
+            let Some(drained_at) = cluster.hints_drained_since(cx.local_id(), *partition) else {
+                return false;
+            };
+            let is_synced = |peer| {
+                self.synced_at.get(&(*partition, peer)).is_some_and(|started_at| *started_at >= drained_at)
+            };
+            others.all(is_synced)
         };
-        let proven: Vec<PartitionId> =
-            shard.amnesiac().filter(|partition| planted!(RememberEarly) || is_proven(partition)).collect();
-        if !proven.is_empty() {
-            self.whole.retain(|(partition, _), _| !proven.contains(partition));
-            shard.remember(cx, &proven);
+        let recovered: Vec<PartitionId> = store
+            .recovering_partitions()
+            .filter(|partition| planted!(RememberEarly) || is_recovered(partition))
+            .collect();
+        if !recovered.is_empty() {
+            self.synced_at.retain(|(partition, _), _| !recovered.contains(partition));
+            store.finish_recovery(cx, &recovered);
         }
     }
 }

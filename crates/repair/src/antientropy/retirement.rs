@@ -19,77 +19,78 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gramme_ring::{NodeId, PartitionId};
-use gramme_shard::{ACTORS, Local, failure, request_header};
-use gramme_step::{Instant, RequestId, Writer};
+use gramme_shard::{MAX_ACTORS_PER_ROUND, ShardContext, request_header, to_replica_error};
+use gramme_step::{Instant, RequestId, WriteWaiter};
 use gramme_vclock::Actor;
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{Close, CloseReply, TakeOver};
+use gramme_wire::peer::{Drain, RetireActors, RetireActorsReply};
 
-use super::full_sync::Whole;
+use super::full_sync::CompletedSync;
 
 /// Maximum number of concurrent rounds.
-const ROUNDS: usize = 16;
+const MAX_CONCURRENT_ROUNDS: usize = 16;
 /// Interval between repeated requests to silent members, in microseconds.
-const AGAIN: u64 = 5_000_000;
+const RETRY_INTERVAL_US: u64 = 5_000_000;
 /// Time limit of a round, in microseconds.
-const GIVE_UP: u64 = 300_000_000;
+const ROUND_TIMEOUT_US: u64 = 300_000_000;
 /// Pause before a partition's next round, in microseconds.
-const PAUSE: u64 = 30_000_000;
+const ROUND_BACKOFF_US: u64 = 30_000_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    Ask,
-    Close,
+    Query,
+    Retire,
     /// Only exchanges that began at this time or later count.
-    Pull(Instant),
+    FullSync(Instant),
 }
 
 /// The closing of one partition's dead tenures.
 #[derive(Debug)]
-struct Round {
+struct RetirementRound {
     actors: Vec<Actor>,
     stage: Stage,
     /// The members that have answered in this stage, or the owners that were pulled from.
     done: BTreeSet<NodeId>,
-    ask_at: Instant,
-    until: Instant,
+    retry_at: Instant,
+    deadline: Instant,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Closing {
-    rounds: BTreeMap<PartitionId, Round>,
+pub(super) struct ActorRetirement {
+    rounds: BTreeMap<PartitionId, RetirementRound>,
     /// The partition and the stage of each request.
     requests: BTreeMap<RequestId, (PartitionId, Stage)>,
     /// Paused partitions, with the end of each pause.
-    resting: BTreeMap<PartitionId, Instant>,
+    backoff_until: BTreeMap<PartitionId, Instant>,
     /// The partition at which the next search for tenures to close begins.
     next: Option<PartitionId>,
 }
 
-impl Closing {
+impl ActorRetirement {
     /// Begins new rounds, and asks members again that have not answered.
-    pub(super) fn on_time(&mut self, local: &mut Local<'_>) {
+    pub(super) fn on_timer(&mut self, local: &mut ShardContext<'_>) {
         let now = local.cx.now.monotonic;
-        self.resting.retain(|_, until| *until > now);
-        let over: Vec<_> =
-            self.rounds.iter().filter(|(_, round)| round.until <= now).map(|(id, _)| *id).collect();
-        over.into_iter().for_each(|partition| self.rest(partition, now));
-        let (obstructing, next) = local.shard.obstructing(now, self.next);
+        self.backoff_until.retain(|_, deadline| *deadline > now);
+        let expired: Vec<_> =
+            self.rounds.iter().filter(|(_, round)| round.deadline <= now).map(|(id, _)| *id).collect();
+        expired.into_iter().for_each(|partition| self.back_off(partition, now));
+        let (blocking, next) = local.store.gc_blocking_actors(now, self.next);
         self.next = next;
-        for (partition, actors) in obstructing {
-            if self.rounds.len() < ROUNDS
-                && local.node.map.is_settled(partition)
+        for (partition, actors) in blocking {
+            if self.rounds.len() < MAX_CONCURRENT_ROUNDS
+                && local.cluster.map.is_stable(partition)
                 && !self.rounds.contains_key(&partition)
-                && !self.resting.contains_key(&partition)
+                && !self.backoff_until.contains_key(&partition)
             {
-                let actors = actors.into_iter().take(ACTORS).collect();
-                let (stage, done, until) = (Stage::Ask, BTreeSet::new(), now + GIVE_UP);
-                self.rounds.insert(partition, Round { actors, stage, done, ask_at: now, until });
+                let actors = actors.into_iter().take(MAX_ACTORS_PER_ROUND).collect();
+                let (stage, done, deadline) = (Stage::Query, BTreeSet::new(), now + ROUND_TIMEOUT_US);
+                self.rounds
+                    .insert(partition, RetirementRound { actors, stage, done, retry_at: now, deadline });
             }
         }
-        let due = self.rounds.iter().filter(|(_, round)| round.ask_at <= now);
+        let due = self.rounds.iter().filter(|(_, round)| round.retry_at <= now);
         for partition in due.map(|(id, _)| *id).collect::<Vec<_>>() {
-            self.ask(local, partition);
+            self.send_requests(local, partition);
             self.advance(local, partition);
         }
         local.cx.stats.partitions_closing = self.rounds.len() as u64;
@@ -99,114 +100,118 @@ impl Closing {
     pub(super) fn on_layout(&mut self, now: Instant, changed: &[PartitionId]) {
         for &partition in changed {
             if self.rounds.contains_key(&partition) {
-                self.rest(partition, now);
+                self.back_off(partition, now);
             }
         }
     }
 
     /// Ends all rounds: after a data loss they prove nothing.
-    pub(super) fn lose(&mut self, now: Instant) {
+    pub(super) fn on_data_loss(&mut self, now: Instant) {
         for partition in self.rounds.keys().copied().collect::<Vec<_>>() {
-            self.rest(partition, now);
+            self.back_off(partition, now);
         }
     }
 
-    fn rest(&mut self, partition: PartitionId, now: Instant) {
+    fn back_off(&mut self, partition: PartitionId, now: Instant) {
         self.rounds.remove(&partition);
-        self.requests.retain(|_, (of, _)| *of != partition);
-        self.resting.insert(partition, now + PAUSE);
+        self.requests.retain(|_, (other, _)| *other != partition);
+        self.backoff_until.insert(partition, now + ROUND_BACKOFF_US);
     }
 
     /// Asks the members that have not answered in this stage.
-    fn ask(&mut self, local: &mut Local<'_>, partition: PartitionId) {
+    fn send_requests(&mut self, local: &mut ShardContext<'_>, partition: PartitionId) {
         let Some(round) = self.rounds.get_mut(&partition) else { return };
-        let Local { cx, node, .. } = local;
-        round.ask_at = cx.now.monotonic + AGAIN;
-        if let Stage::Pull(_) = round.stage {
+        let ShardContext { cx, cluster, .. } = local;
+        round.retry_at = cx.now.monotonic + RETRY_INTERVAL_US;
+        if let Stage::FullSync(_) = round.stage {
             return;
         }
-        self.requests.retain(|_, (of, _)| *of != partition);
-        let silent: Vec<_> = node.map.others(cx.me()).filter(|node| !round.done.contains(node)).collect();
-        for to in silent {
-            let id = cx.next_request();
+        self.requests.retain(|_, (other, _)| *other != partition);
+        let unresponsive: Vec<_> =
+            cluster.map.others(cx.local_id()).filter(|node| !round.done.contains(node)).collect();
+        for to in unresponsive {
+            let id = cx.next_request_id();
             self.requests.insert(id, (partition, round.stage));
-            let header = request_header(node, partition);
-            let close = Close { header, actors: round.actors.clone(), is_final: round.stage == Stage::Close };
-            cx.send(to, id, AGAIN, PeerMessage::Close(close));
+            let header = request_header(cluster, partition);
+            let request =
+                RetireActors { header, actors: round.actors.clone(), commit: round.stage == Stage::Retire };
+            cx.send(to, id, RETRY_INTERVAL_US, PeerMessage::RetireActors(request));
         }
     }
 
     pub(super) fn on_reply(
         &mut self,
-        local: &mut Local<'_>,
+        local: &mut ShardContext<'_>,
         from: NodeId,
         id: RequestId,
-        reply: &CloseReply,
+        reply: &RetireActorsReply,
     ) {
         let Some((partition, stage)) = self.requests.remove(&id) else { return };
-        local.hear_epoch(from, partition, &reply.header);
+        local.observe_epoch(from, partition, &reply.header);
         let Some(round) = self.rounds.get_mut(&partition).filter(|round| round.stage == stage) else {
             return;
         };
-        if failure(reply.header.status).is_some() {
+        if to_replica_error(reply.header.status).is_some() {
             return;
         }
-        if !reply.alive.is_empty() {
-            round.actors.retain(|actor| !reply.alive.contains(actor));
-            if round.actors.is_empty() || stage != Stage::Ask {
-                ask_to_take_over(local, partition);
-                return self.rest(partition, local.cx.now.monotonic);
+        if !reply.active.is_empty() {
+            round.actors.retain(|actor| !reply.active.contains(actor));
+            if round.actors.is_empty() || stage != Stage::Query {
+                request_drain(local, partition);
+                return self.back_off(partition, local.cx.now.monotonic);
             }
         }
-        if !reply.keeps || stage == Stage::Ask {
+        if !reply.has_pending_handoff || stage == Stage::Query {
             round.done.insert(from);
             self.advance(local, partition);
         }
     }
 
     /// Records complete pulls from other owners.
-    pub(super) fn on_whole(&mut self, local: &mut Local<'_>, whole: &[Whole]) {
-        for whole in whole {
-            let Some(round) = self.rounds.get_mut(&whole.partition) else { continue };
-            if let Stage::Pull(since) = round.stage
-                && whole.began >= since
+    pub(super) fn on_full_sync(&mut self, local: &mut ShardContext<'_>, completed: &[CompletedSync]) {
+        for completed in completed {
+            let Some(round) = self.rounds.get_mut(&completed.partition) else { continue };
+            if let Stage::FullSync(since) = round.stage
+                && completed.started_at >= since
             {
-                round.done.insert(whole.peer);
-                self.advance(local, whole.partition);
+                round.done.insert(completed.peer);
+                self.advance(local, completed.partition);
             }
         }
     }
 
     /// Goes on to the next stage, if this one is complete.
-    fn advance(&mut self, local: &mut Local<'_>, partition: PartitionId) {
+    fn advance(&mut self, local: &mut ShardContext<'_>, partition: PartitionId) {
         let Some(round) = self.rounds.get_mut(&partition) else { return };
-        let (me, now) = (local.cx.me(), local.cx.now.monotonic);
-        let layout = local.node.map.layout();
-        let all_said = local.node.map.others(me).all(|node| round.done.contains(&node));
+        let (local_id, now) = (local.cx.local_id(), local.cx.now.monotonic);
+        let layout = local.cluster.map.layout();
+        let all_responded = local.cluster.map.others(local_id).all(|node| round.done.contains(&node));
         let next = match round.stage {
-            Stage::Ask if all_said => {
-                let alive = local.shard.alive(partition, &round.actors);
-                round.actors.retain(|actor| !alive.contains(actor));
+            Stage::Query if all_responded => {
+                let active = local.store.active_actors(partition, &round.actors);
+                round.actors.retain(|actor| !active.contains(actor));
                 if round.actors.is_empty() {
-                    ask_to_take_over(local, partition);
-                    return self.rest(partition, now);
+                    request_drain(local, partition);
+                    return self.back_off(partition, now);
                 }
                 let actors = round.actors.clone();
-                local.shard.close(local.cx, partition, &actors, Writer::Nobody);
-                Stage::Close
+                local.store.retire_actors(local.cx, partition, &actors, WriteWaiter::None);
+                Stage::Retire
             }
-            Stage::Close if all_said && !local.keeps_for_owners(partition) => Stage::Pull(now),
-            Stage::Pull(_) if layout.holders_but(partition, me).all(|node| round.done.contains(&node)) => {
+            Stage::Retire if all_responded && !local.has_pending_handoff(partition) => Stage::FullSync(now),
+            Stage::FullSync(_)
+                if layout.other_owners(partition, local_id).all(|node| round.done.contains(&node)) =>
+            {
                 local.cx.stats.tenures_closed += round.actors.len() as u64;
-                local.shard.finish(local.cx, partition, &round.actors);
+                local.store.finish_retirement(local.cx, partition, &round.actors);
                 self.rounds.remove(&partition);
                 return;
             }
             _ => return,
         };
-        (round.stage, round.done, round.ask_at) = (next, BTreeSet::new(), now);
-        if next == Stage::Close {
-            self.ask(local, partition);
+        (round.stage, round.done, round.retry_at) = (next, BTreeSet::new(), now);
+        if next == Stage::Retire {
+            self.send_requests(local, partition);
         }
         // Without other members, this stage is complete.
         self.advance(local, partition);
@@ -215,11 +220,11 @@ impl Closing {
 
 /// Asks the other owners to pull this partition from this node. The dots that they lack belong to a live tenure, and may
 /// be here only in a context. An owner that has nothing to reclaim would never pull them on its own.
-fn ask_to_take_over(local: &mut Local<'_>, partition: PartitionId) {
-    let Local { cx, node, .. } = local;
-    for to in node.map.layout().holders_but(partition, cx.me()).collect::<Vec<_>>() {
-        let id = cx.next_request();
-        let header = request_header(node, partition);
-        cx.send(to, id, AGAIN, PeerMessage::TakeOver(TakeOver { header }));
+fn request_drain(local: &mut ShardContext<'_>, partition: PartitionId) {
+    let ShardContext { cx, cluster, .. } = local;
+    for to in cluster.map.layout().other_owners(partition, cx.local_id()).collect::<Vec<_>>() {
+        let id = cx.next_request_id();
+        let header = request_header(cluster, partition);
+        cx.send(to, id, RETRY_INTERVAL_US, PeerMessage::Drain(Drain { header }));
     }
 }

@@ -6,113 +6,117 @@
 
 use gramme_base::planted;
 use gramme_cluster::LAYOUT;
-use gramme_ring::change::Step;
+use gramme_ring::change::LayoutDelta;
 use gramme_ring::{Layout, NodeId, PartitionId};
-use gramme_step::{Effect, Writer};
+use gramme_step::{Effect, WriteWaiter};
 
-use crate::shard::Lane;
-use crate::global::Whole;
+use crate::global::GlobalStep;
+use crate::shard::Shard;
 
-impl Whole<'_> {
+impl GlobalStep<'_> {
     /// Applies the steps to a later layout. If another node has sent them, the result must match its digest.
-    pub(crate) fn take_steps(&mut self, steps: Vec<Step>, of: Option<(NodeId, u64)>) {
-        let ours = self.node.map.layout();
-        let missed: Vec<Step> = steps.into_iter().filter(|step| step.rank > ours.rank()).collect();
-        if missed.first().is_none_or(|first| first.rank != ours.rank().next()) {
+    pub(crate) fn apply_deltas(&mut self, deltas: Vec<LayoutDelta>, source: Option<(NodeId, u64)>) {
+        let ours = self.cluster.map.layout();
+        let missed: Vec<LayoutDelta> =
+            deltas.into_iter().filter(|delta| delta.layout_id > ours.id()).collect();
+        if missed.first().is_none_or(|first| first.layout_id != ours.id().next()) {
             return;
         }
-        let later = missed.iter().try_fold(ours.clone(), |layout, step| layout.after(step));
-        let is_same = |later: &Layout| of.is_none_or(|(_, digest)| self.node.map.digest_of(later) == digest);
-        let Some(later) = later.ok().filter(is_same) else {
-            if let Some((from, _)) = of {
-                self.node.peers.note_rival(from);
-            }
-            return self.lane.cx.out.push(Effect::ForeignLayout);
+        let next_layout = missed.iter().try_fold(ours.clone(), |layout, delta| layout.apply(delta));
+        let is_same = |next_layout: &Layout| {
+            source.is_none_or(|(_, digest)| self.cluster.map.digest_of(next_layout) == digest)
         };
-        let rank = later.rank();
-        self.take_layout(later);
-        if self.node.map.layout().rank() == rank {
-            missed.into_iter().for_each(|step| self.node.layouts.note_step(step));
+        let Some(next_layout) = next_layout.ok().filter(is_same) else {
+            if let Some((from, _)) = source {
+                self.cluster.peers.mark_split_brain(from);
+            }
+            return self.shard.cx.out.push(Effect::SplitBrain);
+        };
+        let layout_id = next_layout.id();
+        self.adopt_layout(next_layout);
+        if self.cluster.map.layout().id() == layout_id {
+            missed.into_iter().for_each(|delta| self.cluster.layouts.record_delta(delta));
         }
     }
 
     /// Compares another node's layout with ours. If neither can follow from the other, the cluster has two histories: each part
     /// has removed the other's nodes, and has taken writes that the other lacks. Returns whether that was known.
-    pub(crate) fn compare_histories(&mut self, from: NodeId, theirs: &Layout) -> bool {
-        let ours = self.node.map.layout();
-        let is_one = if ours.rank() <= theirs.rank() { follows(ours, theirs) } else { follows(theirs, ours) };
-        let is_rival = !is_one && !planted!(TakeAnyLayout);
-        if is_rival {
-            self.lane.cx.out.push(Effect::ForeignLayout);
+    pub(crate) fn check_split_brain(&mut self, from: NodeId, theirs: &Layout) -> bool {
+        let ours = self.cluster.map.layout();
+        let is_same_history =
+            if ours.id() <= theirs.id() { can_follow(ours, theirs) } else { can_follow(theirs, ours) };
+        let is_split_brain = !is_same_history && !planted!(TakeAnyLayout);
+        if is_split_brain {
+            self.shard.cx.out.push(Effect::SplitBrain);
         }
-        is_rival && !self.node.peers.note_rival(from)
+        is_split_brain && !self.cluster.peers.mark_split_brain(from)
     }
 
     /// Takes a layout, if it is later than ours.
-    pub(crate) fn take_layout(&mut self, layout: Layout) {
-        let before = self.node.map.layout();
-        if layout.rank() <= before.rank() {
+    pub(crate) fn adopt_layout(&mut self, layout: Layout) {
+        let before = self.cluster.map.layout();
+        if layout.id() <= before.id() {
             return;
         }
-        if !follows(before, &layout) && !planted!(TakeAnyLayout) {
+        if !can_follow(before, &layout) && !planted!(TakeAnyLayout) {
             return;
         }
         // A layout with fewer partitions was forced by members that had missed a split. A node that has split cannot go back:
         // it must join again.
         let has_fewer = layout.depth() < before.depth();
-        if layout.is_removed(self.lane.cx.me()) || has_fewer {
+        if layout.is_removed(self.shard.cx.local_id()) || has_fewer {
             // A leaving member has handed everything over.
-            let is_given_up = has_fewer || !self.node.map.is_leaving(self.lane.cx.me());
-            return self.lane.cx.out.push(Effect::Removed { is_given_up });
+            let is_force_removed = has_fewer || !self.cluster.map.is_leaving(self.shard.cx.local_id());
+            return self.shard.cx.out.push(Effect::Removed { is_force_removed });
         }
         let is_split = layout.depth() > before.depth();
-        let has_forgotten = layout.roster().removed.len() > before.roster().removed.len();
+        let has_removed_node = layout.roster().removed.len() > before.roster().removed.len();
         let is_changed = |partition: &PartitionId| before.epoch(*partition) != layout.epoch(*partition);
         let changed: Vec<PartitionId> = layout.partitions().filter(is_changed).collect();
-        self.lane.cx.stats.layouts += 1;
-        self.planning.on_layout(&mut self.lane.cx, before, &layout);
+        self.shard.cx.stats.layouts += 1;
+        self.plan_manager.on_layout(&mut self.shard.cx, before, &layout);
         let mut rows = vec![LAYOUT.row(&layout)];
-        self.each(|_, lane| {
-            if lane.cx.lane() == 0 || !planted!(HalfLayout) {
-                rows.extend(lane.shard.take_layout(&mut lane.cx, &layout, &changed));
+        self.for_each_shard(|_, shard| {
+            if shard.cx.shard_index() == 0 || !planted!(HalfLayout) {
+                rows.extend(shard.store.apply_layout(&mut shard.cx, &layout, &changed));
             }
         });
-        self.commit(rows, Writer::Layout(layout.rank()));
+        self.commit(rows, WriteWaiter::Layout(layout.id()));
         if planted!(FenceEarly) {
-            self.node.layouts.on_stored(layout.rank());
+            self.cluster.layouts.on_stored(layout.id());
         }
-        self.deciding.on_layout();
-        let removed = self.tell_node(layout);
-        self.prove();
+        self.consensus.on_layout();
+        let removed = self.update_cluster_state(layout);
+        self.verify_partitions();
         if is_split {
-            self.each(|node, lane| lane.begin_anew(node));
-            self.transfers.begin_anew();
+            self.for_each_shard(|cluster, shard| shard.reset_after_split(cluster));
+            self.transfers.reset_after_split();
         }
-        self.each(|node, lane| lane.on_layout(node, &changed, has_forgotten));
-        self.transfers.on_layout(&mut self.lane.cx);
+        self.for_each_shard(|cluster, shard| shard.on_layout(cluster, &changed, has_removed_node));
+        self.transfers.on_layout(&mut self.shard.cx);
         // Only now, when requests no longer count on them.
         removed.into_iter().for_each(|peer| self.on_peer_down(peer));
-        self.each(|node, lane| lane.end_waiting(node));
+        self.for_each_shard(|cluster, shard| shard.process_deferred(cluster));
     }
 
     /// Passes the new layout to the clock, the members and the map. Returns the removed nodes that are still connected.
-    fn tell_node(&mut self, layout: Layout) -> Vec<NodeId> {
-        let Self { node, lane: Lane { cx, .. }, .. } = self;
-        node.clock.retain(|peer| !layout.is_removed(peer), layout.members().len() == 1);
-        node.members.on_layout(cx, &mut node.peers, &layout);
-        let connected = node.peers.connected();
+    fn update_cluster_state(&mut self, layout: Layout) -> Vec<NodeId> {
+        let Self { cluster, shard: Shard { cx, .. }, .. } = self;
+        cluster.clock.retain(|peer| !layout.is_removed(peer), layout.members().len() == 1);
+        cluster.members.on_layout(cx, &mut cluster.peers, &layout);
+        let connected = cluster.peers.connected();
         let removed = connected.iter().copied().filter(|peer| layout.is_removed(*peer)).collect();
-        node.map.set_layout(layout);
+        cluster.map.set_layout(layout);
         removed
     }
 }
 
 /// Whether a later layout can follow from this one. If not, it belongs to another cluster, or to another history of this one.
 /// Members leave only by being removed, removed nodes stay removed, and only a forced layout can undo a split.
-fn follows(before: &Layout, layout: &Layout) -> bool {
-    let founded_with = |layout: &Layout| layout.depth() - layout.splits();
+fn can_follow(before: &Layout, layout: &Layout) -> bool {
+    let initial_depth = |layout: &Layout| layout.depth() - layout.splits();
     before.members().iter().all(|member| layout.is_member(member.id) || layout.is_removed(member.id))
         && before.roster().removed.iter().all(|node| layout.is_removed(*node))
-        && founded_with(layout) == founded_with(before)
+        && initial_depth(layout) == initial_depth(before)
         && (layout.depth() >= before.depth() || layout.generation() > before.generation())
 }

@@ -3,120 +3,121 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gramme_api::{Machine, Place};
+use gramme_api::{HashedKey, HostStatus};
 use gramme_base::planted;
-use gramme_gossip::Opinion;
-use gramme_repair::Exchanges;
-use gramme_ring::change::Rank;
-use gramme_ring::transfer::Departures;
+use gramme_gossip::MemberState;
+use gramme_repair::AntiEntropy;
+use gramme_ring::change::LayoutId;
+use gramme_ring::transfer::OutboundTransfers;
 use gramme_ring::{NodeId, PartitionId};
-use gramme_shard::{Local, failure, request_header};
-use gramme_step::{Instant, LoadFailed, Page, RequestId};
+use gramme_shard::{ShardContext, request_header, to_replica_error};
+use gramme_step::{Instant, LoadFailed, RequestId, ScanPage};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{Class, Health, Progress, TakeOver, TakeOverReply};
+use gramme_wire::peer::{Drain, DrainReply, Health, Priority, Progress};
 
 /// Time to live of these messages, in microseconds.
-const TTL: u64 = 5_000_000;
+const MESSAGE_TTL_US: u64 = 5_000_000;
 /// How long after a failure an owner is asked again, in microseconds.
-const AGAIN: u64 = 2_000_000;
+const RETRY_INTERVAL_US: u64 = 2_000_000;
 
 #[derive(Debug, Default)]
-pub(crate) struct Leaving {
-    departures: Departures,
+pub(crate) struct PartitionCleanup {
+    outbound: OutboundTransfers,
     /// Open requests to take over a partition: its id, the asked owner, and the epoch.
-    asked: BTreeMap<RequestId, (PartitionId, NodeId, Rank)>,
+    pending: BTreeMap<RequestId, (PartitionId, NodeId, LayoutId)>,
     /// The partition whose rows are being dropped.
-    dropping: Option<Dropping>,
+    delete_pass: Option<DeletePass>,
 }
 
 /// A pass over the rows of a partition, which drops them. A partition is empty after a pass that has found none.
 #[derive(Debug)]
-struct Dropping {
+struct DeletePass {
     partition: PartitionId,
-    has_found: bool,
+    found_rows: bool,
     /// Where it goes on when there is room for more batches.
-    paused: Option<Place>,
+    resume_after: Option<HashedKey>,
 }
 
-impl Leaving {
+impl PartitionCleanup {
     /// The layout in force is on the disk. From now on, nothing is added to partitions that this node no longer owns.
-    pub(crate) fn on_fenced(&mut self, local: &mut Local<'_>) {
-        if local.node.layouts.fenced() == local.node.map.layout().rank() {
-            self.departures.on_layout(local.node.map.layout(), local.shard.left());
+    pub(crate) fn on_fenced(&mut self, local: &mut ShardContext<'_>) {
+        if local.cluster.layouts.fenced() == local.cluster.map.layout().id() {
+            self.outbound.on_layout(local.cluster.map.layout(), local.store.former_partitions());
         }
         if planted!(DropUnconfirmed) {
-            let left: Vec<_> = local.shard.left().collect();
-            left.into_iter().for_each(|partition| local.shard.begin_dropping(local.cx, partition));
+            let former: Vec<_> = local.store.former_partitions().collect();
+            former.into_iter().for_each(|partition| local.store.start_dropping(local.cx, partition));
         }
     }
 
     /// Looks for something to hand over, and for something to drop.
-    pub(crate) fn on_timer(&mut self, local: &mut Local<'_>) {
-        self.ask_to_take(local);
+    pub(crate) fn on_timer(&mut self, local: &mut ShardContext<'_>) {
+        self.request_drains(local);
         self.drop_next(local);
     }
 
     /// Asks owners to take over the partitions that are left here.
-    fn ask_to_take(&mut self, local: &mut Local<'_>) {
+    fn request_drains(&mut self, local: &mut ShardContext<'_>) {
         let now = local.cx.now.monotonic;
-        let Self { departures, asked, .. } = self;
-        let peers = &local.node.peers;
-        let due = departures.due(now.0, |node| peers.state(node) == Opinion::Alive);
+        let Self { outbound, pending, .. } = self;
+        let peers = &local.cluster.peers;
+        let due = outbound.due_requests(now.0, |node| peers.state(node) == MemberState::Alive);
         // The replies to earlier requests were lost.
-        let again: BTreeSet<_> = due.iter().copied().collect();
-        asked.retain(|_, (partition, owner, _)| !again.contains(&(*partition, *owner)));
+        let retried: BTreeSet<_> = due.iter().copied().collect();
+        pending.retain(|_, (partition, owner, _)| !retried.contains(&(*partition, *owner)));
         for (partition, owner) in due {
-            let Local { cx, node, .. } = local;
-            let id = cx.next_request();
-            let header = request_header(node, partition);
-            asked.insert(id, (partition, owner, header.epoch));
-            cx.send(owner, id, TTL, PeerMessage::TakeOver(TakeOver { header }));
+            let ShardContext { cx, cluster, .. } = local;
+            let id = cx.next_request_id();
+            let header = request_header(cluster, partition);
+            pending.insert(id, (partition, owner, header.epoch));
+            cx.send(owner, id, MESSAGE_TTL_US, PeerMessage::Drain(Drain { header }));
         }
     }
 
-    pub(crate) fn on_take_over_reply(
+    pub(crate) fn on_drain_reply(
         &mut self,
-        local: &mut Local<'_>,
+        local: &mut ShardContext<'_>,
         from: NodeId,
         id: RequestId,
-        reply: &TakeOverReply,
+        reply: &DrainReply,
     ) {
-        let Some((partition, owner, epoch)) = self.asked.remove(&id).filter(|(_, owner, _)| *owner == from)
+        let Some((partition, owner, epoch)) = self.pending.remove(&id).filter(|(_, owner, _)| *owner == from)
         else {
             return;
         };
-        if failure(reply.header.status).is_some() {
-            return self.departures.on_failed(partition, owner, (local.cx.now.monotonic + AGAIN).0);
+        if to_replica_error(reply.header.status).is_some() {
+            return self.outbound.on_failed(partition, owner, (local.cx.now.monotonic + RETRY_INTERVAL_US).0);
         }
-        if self.departures.on_done(partition, owner, epoch) {
-            self.departures.forget(partition);
-            local.shard.begin_dropping(local.cx, partition);
+        if self.outbound.on_confirmed(partition, owner, epoch) {
+            self.outbound.remove(partition);
+            local.store.start_dropping(local.cx, partition);
             self.drop_next(local);
         }
     }
 
     /// A request has certainly not been done.
     pub(crate) fn on_failed(&mut self, now: Instant, id: RequestId) {
-        if let Some((partition, owner, _)) = self.asked.remove(&id) {
-            self.departures.on_failed(partition, owner, (now + AGAIN).0);
+        if let Some((partition, owner, _)) = self.pending.remove(&id) {
+            self.outbound.on_failed(partition, owner, (now + RETRY_INTERVAL_US).0);
         }
     }
 
     /// Begins a pass over a partition to drop, or goes on with it, if there is room.
-    fn drop_next(&mut self, local: &mut Local<'_>) {
-        let Local { cx, shard, .. } = local;
-        if shard.is_full(cx, Class::Background) {
+    fn drop_next(&mut self, local: &mut ShardContext<'_>) {
+        let ShardContext { cx, store, .. } = local;
+        if store.is_full(cx, Priority::Background) {
             return;
         }
-        if let Some(pass) = &mut self.dropping {
-            if let Some(after) = pass.paused.take() {
-                shard.scan_dropped(cx, pass.partition, Some(after));
+        if let Some(pass) = &mut self.delete_pass {
+            if let Some(after) = pass.resume_after.take() {
+                store.scan_dropped(cx, pass.partition, Some(after));
             }
         } else {
-            let next = shard.next_to_drop();
-            self.dropping = next.map(|partition| Dropping { partition, has_found: false, paused: None });
+            let next = store.next_to_drop();
+            self.delete_pass =
+                next.map(|partition| DeletePass { partition, found_rows: false, resume_after: None });
             if let Some(partition) = next {
-                shard.scan_dropped(cx, partition, None);
+                store.scan_dropped(cx, partition, None);
             }
         }
     }
@@ -124,47 +125,59 @@ impl Leaving {
     /// Rows of a partition that is being dropped were read.
     pub(crate) fn on_page(
         &mut self,
-        local: &mut Local<'_>,
+        local: &mut ShardContext<'_>,
         partition: PartitionId,
-        result: Result<Page, LoadFailed>,
+        result: Result<ScanPage, LoadFailed>,
     ) {
         // After a split, a page may be of a partition that is no more.
-        let Some(mut pass) = self.dropping.take_if(|pass| pass.partition == partition) else { return };
-        let Local { cx, node, shard } = local;
+        let Some(mut pass) = self.delete_pass.take_if(|pass| pass.partition == partition) else { return };
+        let ShardContext { cx, cluster, store } = local;
         // If the read failed, the next pass repeats it.
         let Ok(page) = result else { return };
-        pass.has_found |= !page.rows.is_empty();
-        for (place, _) in &page.rows {
-            shard.drop_row(cx, place);
+        pass.found_rows |= !page.rows.is_empty();
+        for (hashed_key, _) in &page.rows {
+            store.drop_row(cx, hashed_key);
         }
         // A page may be empty and not the last: its rows may have been removed since.
         let is_last = page.next.is_none() || planted!(StopAtGap) && page.rows.is_empty();
         if !is_last {
-            self.dropping = Some(Dropping { paused: page.next, ..pass });
+            self.delete_pass = Some(DeletePass { resume_after: page.next, ..pass });
             return self.drop_next(local);
         }
-        if !pass.has_found || planted!(StopAtGap) {
-            shard.end_dropping(cx, node.map.layout(), partition);
+        if !pass.found_rows || planted!(StopAtGap) {
+            store.finish_dropping(cx, cluster.map.layout(), partition);
         }
         self.drop_next(local);
     }
 }
 
 /// A lane's progress with the partitions that move.
-pub(crate) fn progress(local: &Local<'_>, exchanges: &Exchanges) -> Progress {
-    let Local { node, shard, .. } = local;
-    let fenced = node.layouts.fenced();
-    let is_moving = |partition: &PartitionId| !node.map.is_settled(*partition);
-    let uncounted = |partition: &PartitionId| is_moving(partition) && shard.counts(*partition).is_err();
+pub(crate) fn progress(local: &ShardContext<'_>, anti_entropy: &AntiEntropy) -> Progress {
+    let ShardContext { cluster, store, .. } = local;
+    let fenced = cluster.layouts.fenced();
+    let is_transferring = |partition: &PartitionId| !cluster.map.is_stable(*partition);
+    let ineligible =
+        |partition: &PartitionId| is_transferring(partition) && store.check_eligible(*partition).is_err();
     let mut complete = match planted!(CompleteEarly) {
-        true => node.map.layout().moving().map(|(partition, _)| partition).collect(),
-        false => exchanges.complete(local, fenced),
+        true => cluster.map.layout().transferring().map(|(partition, _)| partition).collect(),
+        false => anti_entropy.completed_transfers(local, fenced),
     };
-    complete.retain(|partition| !uncounted(partition));
-    let uncounted = shard.totals().map(|(id, _)| id).filter(uncounted).collect();
-    let Machine { is_mute, disk_used } = local.cx.machine;
-    let is_behind = exchanges.is_behind(local.cx, node);
-    let health =
-        Health { large_groups: Vec::new(), is_behind, has_rival: node.peers.has_rival(), is_mute, disk_used };
-    Progress { layout: fenced, complete, uncounted, keeps: shard.has_foreign(), health }
+    complete.retain(|partition| !ineligible(partition));
+    let ineligible = store.totals().map(|(id, _)| id).filter(ineligible).collect();
+    let HostStatus { is_unresponsive, disk_used_percent } = local.cx.host;
+    let needs_anti_entropy = anti_entropy.has_unsynced_peer(local.cx, cluster);
+    let health = Health {
+        large_groups: Vec::new(),
+        needs_anti_entropy,
+        sees_split_brain: cluster.peers.sees_split_brain(),
+        is_unresponsive,
+        disk_used_percent,
+    };
+    Progress {
+        layout: fenced,
+        complete,
+        ineligible,
+        has_pending_handoff: store.has_pending_handoff(),
+        health,
+    }
 }

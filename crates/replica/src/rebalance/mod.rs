@@ -14,11 +14,11 @@
 //! (`shard/holding.rs`, `splitting.rs`).
 
 pub(crate) mod adopt;
+pub(crate) mod cleanup;
 pub(crate) mod consensus;
 pub(crate) mod deferred;
-pub(crate) mod unsafe_recovery;
-pub(crate) mod cleanup;
 pub(crate) mod plan;
 mod progress;
 pub(crate) mod status_poll;
 pub(crate) mod transfers;
+pub(crate) mod unsafe_recovery;

@@ -10,78 +10,80 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gramme_api::{MOST, PlanChange, PlanCommand, PlanError, PlanNode, PlanView, Response};
-use gramme_gossip::Opinion;
-use gramme_ring::change::{Entry, MAX_SPLITS, Move, Roster, Step};
+use gramme_api::{MAX_PLAN_CHANGES, PlanChange, PlanCommand, PlanError, PlanNode, PlanView, Response};
+use gramme_gossip::MemberState;
+use gramme_ring::change::{Assignment, LayoutDelta, MAX_SPLITS, PartitionChange, Roster};
 use gramme_ring::{
-    Layout, LayoutError, MAX_DEPTH, Member, NodeId, PartitionId, PlanError as Impossible, PlanRequest,
-    Planned, plan,
+    Layout, LayoutError, MAX_DEPTH, Member, NodeId, PartitionId, PlanError as Impossible, PlanOutput,
+    PlanRequest, plan,
 };
-use gramme_shard::Local;
-use gramme_step::{Cx, Instant, Ticket, Timer};
+use gramme_shard::ShardContext;
+use gramme_step::{ClientRequestId, Instant, StepContext, Timer};
 
-use crate::rebalance::consensus::Deciding;
+use crate::rebalance::consensus::LayoutConsensus;
 
 /// How long a decision may take, in milliseconds.
-const TIMEOUT: u32 = 10_000;
+const COMMIT_TIMEOUT_MS: u32 = 10_000;
 /// How often a step is proposed again, in microseconds.
-const AGAIN: u64 = 250_000;
+const PROPOSE_INTERVAL_US: u64 = 250_000;
 
 #[derive(Debug, Default)]
-pub(crate) struct Planning {
-    staged: Option<Staged>,
-    pending: Option<Pending>,
+pub(crate) struct PlanManager {
+    staged: Option<StagedPlan>,
+    pending: Option<PendingCommit>,
     /// A step that was committed here, with an unknown outcome so far.
-    open: Option<Step>,
+    undecided: Option<LayoutDelta>,
 }
 
 /// Changes and their effects, as the operator has reviewed them.
 #[derive(Clone, Debug)]
-struct Staged {
-    step: Step,
+struct StagedPlan {
+    delta: LayoutDelta,
     view: PlanView,
 }
 
 /// A step that a client waits for.
 #[derive(Debug)]
-struct Pending {
-    ticket: Ticket,
-    staged: Staged,
+struct PendingCommit {
+    request_id: ClientRequestId,
+    staged: StagedPlan,
     deadline: Instant,
 }
 
-impl Planning {
+impl PlanManager {
     /// Runs an operator's command. Returns a step to be decided, if there is one.
     pub(crate) fn on_command(
         &mut self,
-        local: &mut Local<'_>,
-        ticket: Ticket,
+        local: &mut ShardContext<'_>,
+        request_id: ClientRequestId,
         command: PlanCommand,
-    ) -> Option<Step> {
+    ) -> Option<LayoutDelta> {
         let result = match command {
             PlanCommand::Stage(changes) => self.stage(local, changes),
             PlanCommand::Show => self.staged(local).map(|staged| staged.view.clone()),
-            PlanCommand::Discard if self.open.is_some() => return self.commit(local, ticket, Self::nothing),
+            PlanCommand::Discard if self.undecided.is_some() => {
+                return self.commit(local, request_id, Self::prepare_noop);
+            }
             PlanCommand::Discard => {
                 self.staged(local).map(|staged| staged.view.clone()).inspect(|_| self.staged = None)
             }
-            PlanCommand::Commit => return self.commit(local, ticket, Self::committed),
-            PlanCommand::Cancel => return self.commit(local, ticket, |_, local| to_cancel(local)),
+            PlanCommand::Commit => return self.commit(local, request_id, Self::prepare_commit),
+            PlanCommand::Cancel => return self.commit(local, request_id, |_, local| prepare_cancel(local)),
             // Needs the whole node.
-            PlanCommand::Force(_) => return None,
+            PlanCommand::UnsafeRecover(_) => return None,
         };
-        local.cx.reply(ticket, Response::Plan(result));
+        local.cx.reply(request_id, Response::Plan(result));
         None
     }
 
-    fn stage(&mut self, local: &Local<'_>, changes: Vec<PlanChange>) -> Result<PlanView, PlanError> {
-        if let Some(error) = changes.iter().find_map(|change| unknown(local, change)) {
+    fn stage(&mut self, local: &ShardContext<'_>, changes: Vec<PlanChange>) -> Result<PlanView, PlanError> {
+        if let Some(error) = changes.iter().find_map(|change| validate_change(local, change)) {
             return Err(error);
         }
-        self.staged.take_if(|staged| staged.view.layout != local.node.map.layout().rank());
+        self.staged.take_if(|staged| staged.view.layout != local.cluster.map.layout().id());
         let before = self.staged.as_ref().map(|staged| &staged.view.changes[..]).unwrap_or_default();
-        let all = together(before, changes);
-        if all.len() > MOST {
+        let all = merge_changes(before, changes);
+        if all.len() > MAX_PLAN_CHANGES {
             return Err(PlanError::TooMany);
         }
         check_split(local, &all)?;
@@ -92,136 +94,148 @@ impl Planning {
         Ok(view)
     }
 
-    fn staged(&mut self, local: &Local<'_>) -> Result<&Staged, PlanError> {
-        let rank = local.node.map.layout().rank();
-        if let Some(Staged { view, .. }) = self.staged.take_if(|staged| staged.view.layout != rank) {
+    fn staged(&mut self, local: &ShardContext<'_>) -> Result<&StagedPlan, PlanError> {
+        let layout_id = local.cluster.map.layout().id();
+        if let Some(StagedPlan { view, .. }) = self.staged.take_if(|staged| staged.view.layout != layout_id) {
             // While partitions arrive, the layout changes all the time.
-            if !are_forgotten(&view.changes) {
-                return Err(PlanError::Outdated);
+            if !only_force_removes(&view.changes) {
+                return Err(PlanError::StalePlan);
             }
             self.staged = Some(staged(local, view.changes)?);
         }
         self.staged.as_ref().ok_or(PlanError::Empty)
     }
 
-    fn committed(&mut self, local: &Local<'_>) -> Result<Staged, PlanError> {
+    fn prepare_commit(&mut self, local: &ShardContext<'_>) -> Result<StagedPlan, PlanError> {
         let staged = self.staged(local)?;
         let changes = &staged.view.changes;
         check_split(local, changes)?;
-        if let Some(error) = changes.iter().find_map(|change| unknown(local, change)) {
+        if let Some(error) = changes.iter().find_map(|change| validate_change(local, change)) {
             return Err(error);
         }
-        let moving = local.node.map.layout().moving().count();
-        if moving > 0 && !are_forgotten(changes) {
-            return Err(PlanError::UnderWay { moving });
+        let transferring = local.cluster.map.layout().transferring().count();
+        if transferring > 0 && !only_force_removes(changes) {
+            return Err(PlanError::TransfersInProgress { transferring });
         }
         // If old owners are away, all other nodes may be owners, old or new, and no fallback is left.
-        let is_silent = |node: &&PlanNode| {
-            let state = local.node.peers.state(node.id);
-            node.id != local.cx.me()
-                && (state == Opinion::Down || node.after > node.before && state != Opinion::Alive)
+        let is_unreachable = |node: &&PlanNode| {
+            let state = local.cluster.peers.state(node.id);
+            node.id != local.cx.local_id()
+                && (state == MemberState::Down || node.after > node.before && state != MemberState::Alive)
         };
-        match staged.view.nodes.iter().find(is_silent) {
-            Some(node) if !are_forgotten(changes) => Err(PlanError::Silent(node.id)),
+        match staged.view.nodes.iter().find(is_unreachable) {
+            Some(node) if !only_force_removes(changes) => Err(PlanError::NodeUnreachable(node.id)),
             _ => Ok(staged.clone()),
         }
     }
 
     /// A step that changes nothing. Once it is decided, the open one cannot be.
-    fn nothing(&mut self, local: &Local<'_>) -> Result<Staged, PlanError> {
-        let view = self.staged(local).map_or_else(|_| as_it_is(local), |staged| staged.view.clone());
-        Ok(Staged { step: local.node.map.layout().step(), view })
+    fn prepare_noop(&mut self, local: &ShardContext<'_>) -> Result<StagedPlan, PlanError> {
+        let view = self.staged(local).map_or_else(|_| current_view(local), |staged| staged.view.clone());
+        Ok(StagedPlan { delta: local.cluster.map.layout().empty_delta(), view })
     }
 
     fn commit(
         &mut self,
-        local: &mut Local<'_>,
-        ticket: Ticket,
-        staged: impl FnOnce(&mut Self, &Local<'_>) -> Result<Staged, PlanError>,
-    ) -> Option<Step> {
+        local: &mut ShardContext<'_>,
+        request_id: ClientRequestId,
+        staged: impl FnOnce(&mut Self, &ShardContext<'_>) -> Result<StagedPlan, PlanError>,
+    ) -> Option<LayoutDelta> {
         let staged = match self.pending {
             Some(_) => Err(PlanError::Busy),
-            None if !local.may_vote() => Err(PlanError::NoVote),
+            None if !local.can_vote() => Err(PlanError::CannotVote),
             None => staged(self, local),
         };
         let staged = match staged {
             Ok(staged) => staged,
             Err(error) => {
-                local.cx.reply(ticket, Response::Plan(Err(error)));
+                local.cx.reply(request_id, Response::Plan(Err(error)));
                 return None;
             }
         };
-        let deadline = local.cx.after(TIMEOUT);
-        local.cx.timers.set(local.cx.now.monotonic + AGAIN, Timer::Plan);
-        let step = staged.step.clone();
-        self.pending = Some(Pending { ticket, staged, deadline });
-        Some(step)
+        let deadline = local.cx.deadline_after(COMMIT_TIMEOUT_MS);
+        local.cx.timers.set(local.cx.now.monotonic + PROPOSE_INTERVAL_US, Timer::Plan);
+        let delta = staged.delta.clone();
+        self.pending = Some(PendingCommit { request_id, staged, deadline });
+        Some(delta)
     }
 
     /// Returns the pending step to be proposed again, since another proposal may have blocked it. After the timeout it is given
     /// up, so that it is not carried out after the operator was told of a failure.
-    pub(crate) fn on_timer(&mut self, local: &mut Local<'_>, deciding: &mut Deciding) -> Option<Step> {
-        let Pending { staged: Staged { step, view }, deadline, .. } = self.pending.as_ref()?;
-        let (step, now) = (step.clone(), local.cx.now.monotonic);
+    pub(crate) fn on_timer(
+        &mut self,
+        local: &mut ShardContext<'_>,
+        consensus: &mut LayoutConsensus,
+    ) -> Option<LayoutDelta> {
+        let PendingCommit { staged: StagedPlan { delta, view }, deadline, .. } = self.pending.as_ref()?;
+        let (delta, now) = (delta.clone(), local.cx.now.monotonic);
         // A node that is to be forgotten may have answered meanwhile: perhaps it was this one that was cut off.
-        let wrong = view.changes.iter().find_map(|change| unknown(local, change));
-        if now < *deadline && wrong.is_none() {
-            local.cx.timers.set(now + AGAIN, Timer::Plan);
-            return Some(step);
+        let invalid = view.changes.iter().find_map(|change| validate_change(local, change));
+        if now < *deadline && invalid.is_none() {
+            local.cx.timers.set(now + PROPOSE_INTERVAL_US, Timer::Plan);
+            return Some(delta);
         }
-        if !deciding.withdraw(&step) {
-            self.open.get_or_insert(step);
+        if !consensus.withdraw(&delta) {
+            self.undecided.get_or_insert(delta);
         }
-        let error =
-            if self.open.is_some() { PlanError::Undecided } else { wrong.unwrap_or(PlanError::TooFew) };
-        self.conclude(local.cx, Err(error));
+        let error = if self.undecided.is_some() {
+            PlanError::OutcomeUnknown
+        } else {
+            invalid.unwrap_or(PlanError::NoMajority)
+        };
+        self.complete(local.cx, Err(error));
         None
     }
 
     /// A layout is in force. If a client waits for a step, that is now decided or outdated.
-    pub(crate) fn on_layout(&mut self, cx: &mut Cx, before: &Layout, layout: &Layout) {
-        let is_made_by = |step: &Step| before.after(step).is_ok_and(|next| next == *layout);
-        let open = self.open.take_if(|step| layout.rank() >= step.rank);
-        let Some(Pending { staged, .. }) = &self.pending else { return };
-        if layout.rank() < staged.step.rank {
+    pub(crate) fn on_layout(&mut self, cx: &mut StepContext, before: &Layout, layout: &Layout) {
+        let is_made_by = |delta: &LayoutDelta| before.apply(delta).is_ok_and(|next| next == *layout);
+        let undecided = self.undecided.take_if(|delta| layout.id() >= delta.layout_id);
+        let Some(PendingCommit { staged, .. }) = &self.pending else { return };
+        if layout.id() < staged.delta.layout_id {
             return;
         }
-        let is_ours = is_made_by(&staged.step);
-        let result = match open {
+        let is_ours = is_made_by(&staged.delta);
+        let result = match undecided {
             _ if is_ours => Ok(staged.view.clone()),
-            Some(open) if is_made_by(&open) => Err(PlanError::Committed),
-            _ if layout.rank() == staged.step.rank => Err(PlanError::Outdated),
+            Some(undecided) if is_made_by(&undecided) => Err(PlanError::Committed),
+            _ if layout.id() == staged.delta.layout_id => Err(PlanError::StalePlan),
             // This node missed the layout that the step would have made.
-            _ => Err(PlanError::Missed),
+            _ => Err(PlanError::LayoutChanged),
         };
         if is_ours {
             self.staged = None;
         }
-        self.conclude(cx, result);
+        self.complete(cx, result);
     }
 
-    fn conclude(&mut self, cx: &mut Cx, result: Result<PlanView, PlanError>) {
+    fn complete(&mut self, cx: &mut StepContext, result: Result<PlanView, PlanError>) {
         if let Some(pending) = self.pending.take() {
-            cx.reply(pending.ticket, Response::Plan(result));
+            cx.reply(pending.request_id, Response::Plan(result));
         }
     }
 }
 
 /// The error for a change that names an unknown node, or gives up a node that may still be healthy.
-fn unknown(local: &Local<'_>, change: &PlanChange) -> Option<PlanError> {
-    let Local { cx, node, .. } = local;
-    let layout = node.map.layout();
+fn validate_change(local: &ShardContext<'_>, change: &PlanChange) -> Option<PlanError> {
+    let ShardContext { cx, cluster, .. } = local;
+    let layout = cluster.map.layout();
     match change {
         PlanChange::Add(Member { id: new, .. }) | PlanChange::Replace { new, .. } => {
-            let is_known = layout.is_member(*new) || layout.is_removed(*new) || node.members.has_joined(*new);
+            let is_known =
+                layout.is_member(*new) || layout.is_removed(*new) || cluster.members.has_joined(*new);
             (!is_known).then_some(PlanError::NotJoined(*new))
         }
         // It may have joined and never become a member.
-        PlanChange::Forget(gone) if !layout.is_member(*gone) && !node.members.has_joined(*gone) => {
-            Some(PlanError::NoMember(*gone))
+        PlanChange::ForceRemove(removed)
+            if !layout.is_member(*removed) && !cluster.members.has_joined(*removed) =>
+        {
+            Some(PlanError::NotMember(*removed))
         }
-        PlanChange::Forget(gone) if *gone == cx.me() || node.peers.state(*gone) != Opinion::Down => {
-            Some(PlanError::Answers(*gone))
+        PlanChange::ForceRemove(removed)
+            if *removed == cx.local_id() || cluster.peers.state(*removed) != MemberState::Down =>
+        {
+            Some(PlanError::NodeStillAlive(*removed))
         }
         _ => None,
     }
@@ -229,50 +243,54 @@ fn unknown(local: &Local<'_>, change: &PlanChange) -> Option<PlanError> {
 
 /// Whether all changes only forget nodes or revoke clients. Such a plan need not wait for moving partitions. Other nodes take
 /// the forgotten nodes' seats once nothing moves.
-fn are_forgotten(changes: &[PlanChange]) -> bool {
-    changes.iter().all(|change| matches!(change, PlanChange::Forget(_) | PlanChange::Revoke(_)))
+fn only_force_removes(changes: &[PlanChange]) -> bool {
+    changes.iter().all(|change| matches!(change, PlanChange::ForceRemove(_) | PlanChange::Revoke(_)))
 }
 
 /// The step that replaces owners that are gone for good. `None` while partitions move, or while a member does not answer, since
 /// that one may be gone as well.
-pub(super) fn refill(local: &Local<'_>) -> Option<Step> {
-    let (me, layout) = (local.cx.me(), local.node.map.layout());
-    let is_there = |member: &Member| member.id == me || local.node.peers.state(member.id) == Opinion::Alive;
-    if !layout.lacks_owners() || layout.moving().next().is_some() || !layout.members().iter().all(is_there) {
+pub(super) fn replace_lost_owners(local: &ShardContext<'_>) -> Option<LayoutDelta> {
+    let (local_id, layout) = (local.cx.local_id(), local.cluster.map.layout());
+    let is_alive =
+        |member: &Member| member.id == local_id || local.cluster.peers.state(member.id) == MemberState::Alive;
+    if !layout.is_under_replicated()
+        || layout.transferring().next().is_some()
+        || !layout.members().iter().all(is_alive)
+    {
         return None;
     }
-    let mut step = step_to(layout, &Target::of(layout, &[]).ok()?);
+    let mut delta = delta_to(layout, &Target::from_changes(layout, &[]).ok()?);
     // Other moves are left out: they may have been cancelled.
-    let is_gone = |node| layout.is_removed(node);
-    let entry = |prefix| layout.entry(PartitionId { prefix, depth: layout.depth() });
-    let has_more = |entry: &Entry| entry.read_set().len() > step.replicas.into();
-    step.moves.retain(|(prefix, _)| {
-        entry(*prefix).is_some_and(|entry| entry.holders().any(is_gone) || has_more(entry))
+    let is_removed = |node| layout.is_removed(node);
+    let entry = |prefix| layout.assignment(PartitionId { prefix, depth: layout.depth() });
+    let has_more = |entry: &Assignment| entry.read_set().len() > delta.replicas.into();
+    delta.changes.retain(|(prefix, _)| {
+        entry(*prefix).is_some_and(|entry| entry.all_owners().any(is_removed) || has_more(entry))
     });
-    Some(step)
+    Some(delta)
 }
 
 /// The step that returns all partitions that are still being copied to their old owners.
-fn to_cancel(local: &Local<'_>) -> Result<Staged, PlanError> {
-    let step = local.node.map.layout().back().ok_or(PlanError::Still)?;
-    Ok(Staged { step, view: as_it_is(local) })
+fn prepare_cancel(local: &ShardContext<'_>) -> Result<StagedPlan, PlanError> {
+    let delta = local.cluster.map.layout().cancel_transfers().ok_or(PlanError::NoTransfers)?;
+    Ok(StagedPlan { delta, view: current_view(local) })
 }
 
 /// The members and the owners that changes lead to.
 struct Target {
     roster: Roster,
     layout: Layout,
-    crowded: usize,
+    zone_imbalanced: usize,
 }
 
 impl Target {
-    fn of(layout: &Layout, changes: &[PlanChange]) -> Result<Self, PlanError> {
+    fn from_changes(layout: &Layout, changes: &[PlanChange]) -> Result<Self, PlanError> {
         if changes.contains(&PlanChange::Split) {
             // A split moves no data between nodes.
-            return Ok(Self::same(layout));
+            return Ok(Self::unchanged(layout));
         }
         let (mut roster, mut previous) = (layout.roster().clone(), layout.clone());
-        let mut replicas = layout.replicas();
+        let mut replicas = layout.replication_factor();
         for change in changes {
             apply(change, &mut roster, &mut previous, &mut replicas)?;
         }
@@ -281,28 +299,28 @@ impl Target {
         let depth = layout.depth();
         let members: Vec<Member> = roster.members.iter().map(|member| roster.as_planned(member)).collect();
         let request = PlanRequest { members: &members, replicas, depth, previous: Some(&previous) };
-        let Planned { layout, crowded, .. } = plan(&request)?;
-        Ok(Self { roster, layout, crowded: crowded.len() })
+        let PlanOutput { layout, zone_imbalanced, .. } = plan(&request)?;
+        Ok(Self { roster, layout, zone_imbalanced: zone_imbalanced.len() })
     }
 
-    fn same(layout: &Layout) -> Self {
-        Self { roster: layout.roster().clone(), layout: layout.clone(), crowded: 0 }
+    fn unchanged(layout: &Layout) -> Self {
+        Self { roster: layout.roster().clone(), layout: layout.clone(), zone_imbalanced: 0 }
     }
 }
 
-fn step_to(layout: &Layout, target: &Target) -> Step {
+fn delta_to(layout: &Layout, target: &Target) -> LayoutDelta {
     let roster = (target.roster != *layout.roster()).then(|| target.roster.clone());
-    Step {
-        replicas: target.layout.replicas(),
+    LayoutDelta {
+        replicas: target.layout.replication_factor(),
         roster,
-        moves: layout.moves_to(&target.layout),
-        ..layout.step()
+        changes: layout.changes_to(&target.layout),
+        ..layout.empty_delta()
     }
 }
 
 /// The staged changes and the new ones. `Add` or `Weight` cancels a staged `Remove` of the same member. Such an `Add` has no
 /// other effect: zone and weight stay.
-fn together(before: &[PlanChange], new: Vec<PlanChange>) -> Vec<PlanChange> {
+fn merge_changes(before: &[PlanChange], new: Vec<PlanChange>) -> Vec<PlanChange> {
     let mut all = before.to_vec();
     for change in new {
         let stays = match &change {
@@ -312,22 +330,22 @@ fn together(before: &[PlanChange], new: Vec<PlanChange>) -> Vec<PlanChange> {
         };
         let staged = all.len();
         all.retain(|before| !matches!(before, PlanChange::Remove(node) if Some(*node) == stays));
-        let is_taken_back = all.len() < staged && matches!(change, PlanChange::Add(_));
-        all.extend((!is_taken_back).then_some(change));
+        let cancels_removal = all.len() < staged && matches!(change, PlanChange::Add(_));
+        all.extend((!cancels_removal).then_some(change));
     }
     all
 }
 
-fn staged(local: &Local<'_>, changes: Vec<PlanChange>) -> Result<Staged, PlanError> {
-    let layout = local.node.map.layout();
-    let target = Target::of(layout, &changes)?;
-    let mut step = step_to(layout, &target);
+fn staged(local: &ShardContext<'_>, changes: Vec<PlanChange>) -> Result<StagedPlan, PlanError> {
+    let layout = local.cluster.map.layout();
+    let target = Target::from_changes(layout, &changes)?;
+    let mut delta = delta_to(layout, &target);
     if changes.contains(&PlanChange::Split) {
-        step.moves = vec![(0, Move::Split)];
-    } else if are_forgotten(&changes) {
-        step.moves.clear();
+        delta.changes = vec![(0, PartitionChange::Split)];
+    } else if only_force_removes(&changes) {
+        delta.changes.clear();
     }
-    Ok(Staged { step, view: view(local, changes, &target) })
+    Ok(StagedPlan { delta, view: view(local, changes, &target) })
 }
 
 fn apply(
@@ -339,16 +357,16 @@ fn apply(
     match change {
         PlanChange::Add(member) => add(roster, member.clone())?,
         PlanChange::Remove(node) => leave(roster, *node)?,
-        PlanChange::Forget(node) => {
+        PlanChange::ForceRemove(node) => {
             *roster = roster.without(&[*node].into());
-            *replicas = roster.able().min((*replicas).into()) as u8;
+            *replicas = roster.eligible_member_count().min((*replicas).into()) as u8;
         }
         PlanChange::Revoke(client) => *roster = roster.without(&[*client].into()),
         PlanChange::Replace { old, new } => {
             let Member { weight, zone, .. } = member(roster, *old)?.clone();
             add(roster, Member { id: *new, weight, zone })?;
             leave(roster, *old)?;
-            *previous = previous.renamed(*old, *new);
+            *previous = previous.with_node_replaced(*old, *new);
         }
         PlanChange::Weight(node, weight) => {
             member(roster, *node)?.weight = *weight;
@@ -362,12 +380,12 @@ fn apply(
 }
 
 fn member(roster: &mut Roster, node: NodeId) -> Result<&mut Member, PlanError> {
-    roster.members.iter_mut().find(|member| member.id == node).ok_or(PlanError::NoMember(node))
+    roster.members.iter_mut().find(|member| member.id == node).ok_or(PlanError::NotMember(node))
 }
 
 fn add(roster: &mut Roster, member: Member) -> Result<(), PlanError> {
     if roster.members.iter().any(|known| known.id == member.id) {
-        return Err(PlanError::Member(member.id));
+        return Err(PlanError::AlreadyMember(member.id));
     }
     if roster.removed.contains(&member.id) {
         return Err(PlanError::Removed(member.id));
@@ -385,35 +403,35 @@ fn leave(roster: &mut Roster, node: NodeId) -> Result<(), PlanError> {
 }
 
 /// A split must be alone in its plan, and every member must answer.
-fn check_split(local: &Local<'_>, changes: &[PlanChange]) -> Result<(), PlanError> {
+fn check_split(local: &ShardContext<'_>, changes: &[PlanChange]) -> Result<(), PlanError> {
     if !changes.contains(&PlanChange::Split) {
         return Ok(());
     }
     if changes.len() > 1 {
-        return Err(PlanError::NotAlone);
+        return Err(PlanError::SplitNotExclusive);
     }
-    let layout = local.node.map.layout();
+    let layout = local.cluster.map.layout();
     if layout.depth() == MAX_DEPTH || layout.splits() == MAX_SPLITS {
         return Err(Impossible::Layout(LayoutError::Depth).into());
     }
     // Nodes that have joined and are not members yet must answer, too.
-    let peers = &local.node.peers;
-    let mut all = local.node.map.others(local.cx.me()).chain(peers.connected());
-    all.find(|node| !peers.has_greeted(*node)).map_or(Ok(()), |node| Err(PlanError::Silent(node)))
+    let peers = &local.cluster.peers;
+    let mut all = local.cluster.map.others(local.cx.local_id()).chain(peers.connected());
+    all.find(|node| !peers.has_heartbeat(*node)).map_or(Ok(()), |node| Err(PlanError::NodeUnreachable(node)))
 }
 
 /// A view of the present layout.
-pub(super) fn as_it_is(local: &Local<'_>) -> PlanView {
-    view(local, Vec::new(), &Target::same(local.node.map.layout()))
+pub(super) fn current_view(local: &ShardContext<'_>) -> PlanView {
+    view(local, Vec::new(), &Target::unchanged(local.cluster.map.layout()))
 }
 
-fn view(local: &Local<'_>, changes: Vec<PlanChange>, target: &Target) -> PlanView {
-    let Local { cx, node, .. } = local;
-    let layout = node.map.layout();
+fn view(local: &ShardContext<'_>, changes: Vec<PlanChange>, target: &Target) -> PlanView {
+    let ShardContext { cx, cluster, .. } = local;
+    let layout = cluster.map.layout();
     let is_split = changes.contains(&PlanChange::Split);
     let owned = |layout: &Layout| {
         let mut owned = BTreeMap::new();
-        for owner in layout.partitions().flat_map(|partition| layout.owners(partition)) {
+        for owner in layout.partitions().flat_map(|partition| layout.read_owners(partition)) {
             *owned.entry(owner).or_insert(0) += 1;
         }
         owned
@@ -422,41 +440,41 @@ fn view(local: &Local<'_>, changes: Vec<PlanChange>, target: &Target) -> PlanVie
     let count = |owned: &BTreeMap<NodeId, usize>, id| owned.get(&id).copied().unwrap_or_default();
     let plan_node = |member: &Member| PlanNode {
         id: member.id,
-        state: if member.id == cx.me() { Opinion::Alive } else { node.peers.state(member.id) },
+        state: if member.id == cx.local_id() { MemberState::Alive } else { cluster.peers.state(member.id) },
         zone: member.zone.clone(),
         weight: target.roster.as_planned(member).weight,
         before: count(&before, member.id),
         after: count(&after, member.id) << u8::from(is_split),
     };
     let gains = |partition: PartitionId| {
-        let is_new = |id: &NodeId| layout.slot_of(partition, *id).is_none();
-        target.layout.owners(partition).filter(is_new).count()
+        let is_new = |id: &NodeId| layout.replica_index(partition, *id).is_none();
+        target.layout.read_owners(partition).filter(is_new).count()
     };
-    let copies = layout.partitions().map(gains).sum();
-    let held: usize = before.values().sum();
-    let said = |other| node.peers.hello(other).map_or(0, |hello| hello.bytes);
-    let bytes = node.census.bytes + node.map.others(cx.me()).map(said).sum::<u64>();
-    let forgotten: BTreeSet<NodeId> = changes.iter().filter_map(PlanChange::gives_up).collect();
+    let moved_replicas = layout.partitions().map(gains).sum();
+    let total_replicas: usize = before.values().sum();
+    let reported_bytes = |other| cluster.peers.heartbeat(other).map_or(0, |heartbeat| heartbeat.bytes);
+    let bytes = cluster.totals.bytes + cluster.map.others(cx.local_id()).map(reported_bytes).sum::<u64>();
+    let force_removed: BTreeSet<NodeId> = changes.iter().filter_map(PlanChange::force_removed_node).collect();
     // Copies that do not count cannot replace lost ones.
-    let counts = |id: NodeId| match id == cx.me() {
-        true => node.census.counts,
-        false => node.peers.counts(id, cx.now.monotonic),
+    let is_eligible = |id: NodeId| match id == cx.local_id() {
+        true => cluster.totals.all_eligible,
+        false => cluster.peers.is_quorum_eligible(id, cx.now.monotonic),
     };
-    let is_lost = |id: &NodeId| forgotten.contains(id) || !forgotten.is_empty() && !counts(*id);
-    let given_up =
-        layout.given_up(&layout.members().iter().map(|member| member.id).filter(is_lost).collect());
+    let is_lost = |id: &NodeId| force_removed.contains(id) || !force_removed.is_empty() && !is_eligible(*id);
+    let data_loss =
+        layout.estimate_data_loss(&layout.members().iter().map(|member| member.id).filter(is_lost).collect());
     PlanView {
-        layout: layout.rank(),
-        replicas: (layout.replicas(), target.layout.replicas()),
-        q: (1 << layout.depth(), 1 << (layout.depth() + u8::from(is_split))),
+        layout: layout.id(),
+        replicas: (layout.replication_factor(), target.layout.replication_factor()),
+        partition_count: (1 << layout.depth(), 1 << (layout.depth() + u8::from(is_split))),
         nodes: target.roster.members.iter().map(plan_node).collect(),
-        partitions: layout.moves_to(&target.layout).len(),
-        copies,
-        bytes: (u128::from(bytes) * copies as u128 / held.max(1) as u128) as u64,
-        crowded: target.crowded,
-        moving: if are_forgotten(&changes) { 0 } else { layout.moving().count() },
-        gone: given_up.gone.len(),
-        thinned: given_up.thinned.len(),
+        partitions: layout.changes_to(&target.layout).len(),
+        moved_replicas,
+        bytes: (u128::from(bytes) * moved_replicas as u128 / total_replicas.max(1) as u128) as u64,
+        zone_imbalanced: target.zone_imbalanced,
+        transferring: if only_force_removes(&changes) { 0 } else { layout.transferring().count() },
+        lost: data_loss.lost.len(),
+        quorum_lost: data_loss.quorum_lost.len(),
         changes,
     }
 }

@@ -5,97 +5,107 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gramme_gossip::Opinion;
+use gramme_gossip::MemberState;
 use gramme_ring::NodeId;
-use gramme_shard::Local;
-use gramme_step::{Instant, RequestId, Ticket, Timer};
+use gramme_shard::ShardContext;
+use gramme_step::{ClientRequestId, Instant, RequestId, Timer};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{AskProgress, Health, Progress};
+use gramme_wire::peer::{GetProgress, Health, Progress};
 
 /// Time to live of a request, in microseconds.
-const TTL: u64 = 5_000_000;
+const MESSAGE_TTL_US: u64 = 5_000_000;
 /// How long a round waits for a member, in microseconds.
-const WAIT: u64 = 500_000;
+const POLL_TIMEOUT_US: u64 = 500_000;
 /// How long after its beginning a round can show that a node may be taken away, in microseconds.
-const FRESH: u64 = 1_000_000;
+const REPORT_TTL_US: u64 = 1_000_000;
 
 /// Whether a node keeps others' data, and its health.
-type Said = (bool, Health);
+type MemberReport = (bool, Health);
 
 #[derive(Debug, Default)]
-pub(crate) struct Survey {
+pub(crate) struct StatusPoll {
     /// Clients that wait for this round, and for the next one.
-    clients: Vec<Ticket>,
-    later: Vec<Ticket>,
-    began: Instant,
+    clients: Vec<ClientRequestId>,
+    next_clients: Vec<ClientRequestId>,
+    started_at: Instant,
     /// The open requests of this round.
-    asked: BTreeSet<RequestId>,
-    said: BTreeMap<NodeId, Said>,
+    pending: BTreeSet<RequestId>,
+    reports: BTreeMap<NodeId, MemberReport>,
     /// When the last complete round began, and what it found.
-    last: (Instant, BTreeMap<NodeId, Said>),
+    last: (Instant, BTreeMap<NodeId, MemberReport>),
 }
 
-impl Survey {
-    pub(super) fn on_question(&mut self, local: &mut Local<'_>, ticket: Ticket) {
-        self.later.push(ticket);
-        self.begin(local);
+impl StatusPoll {
+    pub(super) fn on_client_request(&mut self, local: &mut ShardContext<'_>, request_id: ClientRequestId) {
+        self.next_clients.push(request_id);
+        self.start(local);
     }
 
     /// Begins a round, unless one is under way or nobody waits.
-    fn begin(&mut self, local: &mut Local<'_>) {
-        if !self.clients.is_empty() || self.later.is_empty() {
+    fn start(&mut self, local: &mut ShardContext<'_>) {
+        if !self.clients.is_empty() || self.next_clients.is_empty() {
             return;
         }
-        self.clients = std::mem::take(&mut self.later);
-        self.began = local.cx.now.monotonic;
-        let (me, peers) = (local.cx.me(), &local.node.peers);
-        let there = local.node.map.others(me).filter(|node| peers.state(*node) == Opinion::Alive);
-        self.asked = ask(local, there.chain([me]).collect(), true);
-        local.cx.timers.set(self.began + WAIT, Timer::Asked);
+        self.clients = std::mem::take(&mut self.next_clients);
+        self.started_at = local.cx.now.monotonic;
+        let (local_id, peers) = (local.cx.local_id(), &local.cluster.peers);
+        let alive =
+            local.cluster.map.others(local_id).filter(|node| peers.state(*node) == MemberState::Alive);
+        self.pending = request_progress(local, alive.chain([local_id]).collect(), true);
+        local.cx.timers.set(self.started_at + POLL_TIMEOUT_US, Timer::ProgressTimeout);
     }
 
     /// Returns the clients to answer, if this was the last report.
     pub(super) fn on_progress(
         &mut self,
-        local: &mut Local<'_>,
+        local: &mut ShardContext<'_>,
         from: NodeId,
         id: RequestId,
         progress: &Progress,
-    ) -> Vec<Ticket> {
-        if !self.asked.remove(&id) {
+    ) -> Vec<ClientRequestId> {
+        if !self.pending.remove(&id) {
             return Vec::new();
         }
-        self.said.insert(from, (progress.keeps, progress.health.clone()));
-        if self.asked.is_empty() { self.end(local) } else { Vec::new() }
+        self.reports.insert(from, (progress.has_pending_handoff, progress.health.clone()));
+        if self.pending.is_empty() { self.finish(local) } else { Vec::new() }
     }
 
     /// Ends the round without the members that have not reported. Returns the clients to answer.
-    pub(super) fn end(&mut self, local: &mut Local<'_>) -> Vec<Ticket> {
+    pub(super) fn finish(&mut self, local: &mut ShardContext<'_>) -> Vec<ClientRequestId> {
         let clients = std::mem::take(&mut self.clients);
         if !clients.is_empty() {
-            local.cx.timers.cancel(self.began + WAIT, Timer::Asked);
-            self.asked.clear();
-            self.last = (self.began, std::mem::take(&mut self.said));
-            self.begin(local);
+            local.cx.timers.cancel(self.started_at + POLL_TIMEOUT_US, Timer::ProgressTimeout);
+            self.pending.clear();
+            self.last = (self.started_at, std::mem::take(&mut self.reports));
+            self.start(local);
         }
         clients
     }
 
     /// Whether a member keeps others' data, and its health, if it has just reported them. It has been in its present state `since`
     /// then.
-    pub(crate) fn health(&self, node: NodeId, since: Instant, now: Instant) -> Option<&Said> {
-        let (began, said) = &self.last;
-        said.get(&node).filter(|_| *began >= since && now.since(*began) < FRESH)
+    pub(crate) fn health(&self, node: NodeId, since: Instant, now: Instant) -> Option<&MemberReport> {
+        let (started_at, reports) = &self.last;
+        reports.get(&node).filter(|_| *started_at >= since && now.since(*started_at) < REPORT_TTL_US)
     }
 }
 
 /// Asks nodes for their progress.
-pub(super) fn ask(local: &mut Local<'_>, nodes: Vec<NodeId>, awaits_puts: bool) -> BTreeSet<RequestId> {
-    let layout = local.node.map.layout().rank();
-    let ask = |node| {
-        let id = local.cx.next_request();
-        local.cx.send(node, id, TTL, PeerMessage::AskProgress(AskProgress { layout, awaits_puts }));
+pub(super) fn request_progress(
+    local: &mut ShardContext<'_>,
+    nodes: Vec<NodeId>,
+    awaits_puts: bool,
+) -> BTreeSet<RequestId> {
+    let layout = local.cluster.map.layout().id();
+    let send = |node| {
+        let id = local.cx.next_request_id();
+        local.cx.send(
+            node,
+            id,
+            MESSAGE_TTL_US,
+            PeerMessage::GetProgress(GetProgress { layout, awaits_puts }),
+        );
         id
     };
-    nodes.into_iter().map(ask).collect()
+    nodes.into_iter().map(send).collect()
 }

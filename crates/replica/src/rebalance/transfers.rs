@@ -2,178 +2,183 @@
 //! happens to the old owners' copies (`leave.rs`).
 //!
 //! While partitions move, the members take turns. Whose turn it is asks all others for their progress a few times a second, and
-//! proposes the next step. After each decision the turn begins with the lowest id. After [`TURN`] it passes to the next member,
+//! proposes the next step. After each decision the turn begins with the lowest id. After [`TURN_DURATION_US`] it passes to the next member,
 //! since one that cannot reach the others cannot propose anything. If two members think that it is their turn, the vote decides.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use gramme_api::{Response, TransferNode, TransfersView};
-use gramme_gossip::Opinion;
-use gramme_ring::change::{Entry, Step};
-use gramme_ring::transfer::{Report, Stages};
+use gramme_gossip::MemberState;
+use gramme_ring::change::{Assignment, LayoutDelta};
+use gramme_ring::transfer::{ProgressReport, TransferTracker};
 use gramme_ring::{NodeId, PartitionId};
-use gramme_shard::Local;
-use gramme_step::{Caller, Cx, Instant, RequestId, Ticket, Timer};
+use gramme_shard::ShardContext;
+use gramme_step::{ClientRequestId, Instant, ReplyTo, RequestId, StepContext, Timer};
 use gramme_wire::peer::Progress;
 
 use crate::rebalance::plan;
-use crate::rebalance::status_poll::{Survey, ask};
+use crate::rebalance::status_poll::{StatusPoll, request_progress};
 
 /// Interval between two rounds of this work, in microseconds.
-const INTERVAL: u64 = 250_000;
+const POLL_INTERVAL_US: u64 = 250_000;
 /// How long a member's turn lasts, in microseconds.
-const TURN: u64 = 2_000_000;
+const TURN_DURATION_US: u64 = 2_000_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct Transfers {
-    stages: Stages,
-    pub(crate) survey: Survey,
+    tracker: TransferTracker,
+    pub(crate) status_poll: StatusPoll,
     /// Nodes that have asked for this node's progress, with the number of lanes whose puts must end first.
-    reports: BTreeMap<NodeId, (RequestId, usize)>,
-    is_set: bool,
+    progress_waiters: BTreeMap<NodeId, (RequestId, usize)>,
+    is_timer_set: bool,
     /// When the layout in force was adopted.
     since: Instant,
 }
 
 impl Transfers {
     /// A layout is in force, or this node has started: there may be something to do.
-    pub(crate) fn on_layout(&mut self, cx: &mut Cx) {
+    pub(crate) fn on_layout(&mut self, cx: &mut StepContext) {
         self.since = cx.now.monotonic;
-        self.look_again(cx);
+        self.schedule_poll(cx);
     }
 
-    fn look_again(&mut self, cx: &mut Cx) {
-        if !self.is_set {
-            self.is_set = true;
-            cx.timers.set(cx.now.monotonic + INTERVAL, Timer::Transfer);
+    fn schedule_poll(&mut self, cx: &mut StepContext) {
+        if !self.is_timer_set {
+            self.is_timer_set = true;
+            cx.timers.set(cx.now.monotonic + POLL_INTERVAL_US, Timer::Transfer);
         }
     }
 
     /// Partitions were split: earlier reports name those that are no more.
-    pub(crate) fn begin_anew(&mut self) {
-        self.stages = Stages::default();
+    pub(crate) fn reset_after_split(&mut self) {
+        self.tracker = TransferTracker::default();
     }
 
-    /// Sets the next timer, if partitions move or `has_left`. Returns whether it is this node's turn to propose a step.
-    pub(crate) fn on_timer(&mut self, local: &mut Local<'_>, has_left: bool) -> bool {
-        self.is_set = false;
-        let layout = local.node.map.layout();
-        let is_changing =
-            layout.moving().next().is_some() || !layout.roster().leaving.is_empty() || layout.lacks_owners();
-        if is_changing || has_left {
-            self.look_again(local.cx);
+    /// Sets the next timer, if partitions move or `has_former_data`. Returns whether it is this node's turn to propose a step.
+    pub(crate) fn on_timer(&mut self, local: &mut ShardContext<'_>, has_former_partitions: bool) -> bool {
+        self.is_timer_set = false;
+        let layout = local.cluster.map.layout();
+        let is_changing = layout.transferring().next().is_some()
+            || !layout.roster().leaving.is_empty()
+            || layout.is_under_replicated();
+        if is_changing || has_former_partitions {
+            self.schedule_poll(local.cx);
         }
         is_changing && self.has_turn(local)
     }
 
     /// Asks the other members for their progress. Returns a step to propose, if there is one. `own` is this node's progress.
-    pub(crate) fn next_step(&mut self, local: &mut Local<'_>, own: &Progress) -> Option<Step> {
-        let (me, now) = (local.cx.me(), local.cx.now.monotonic);
-        self.stages.on_report(now.0, me, report_of(own));
-        ask(local, local.node.map.others(me).collect(), false);
-        let peers = &local.node.peers;
-        let is_there = |node| node == me || peers.state(node) == Opinion::Alive;
-        self.stages.next(now.0, local.node.map.layout(), is_there).or_else(|| plan::refill(local))
+    pub(crate) fn next_delta(&mut self, local: &mut ShardContext<'_>, own: &Progress) -> Option<LayoutDelta> {
+        let (local_id, now) = (local.cx.local_id(), local.cx.now.monotonic);
+        self.tracker.on_report(now.0, local_id, to_report(own));
+        request_progress(local, local.cluster.map.others(local_id).collect(), false);
+        let peers = &local.cluster.peers;
+        let is_alive = |node| node == local_id || peers.state(node) == MemberState::Alive;
+        self.tracker
+            .next_delta(now.0, local.cluster.map.layout(), is_alive)
+            .or_else(|| plan::replace_lost_owners(local))
     }
 
     /// A node asks for this node's progress. The report waits until the present puts of all lanes have ended.
-    pub(crate) fn await_puts(&mut self, caller: Caller, lanes: usize) {
-        self.reports.insert(caller.node, (caller.id, lanes));
+    pub(crate) fn await_puts(&mut self, reply_to: ReplyTo, shard_count: usize) {
+        self.progress_waiters.insert(reply_to.node, (reply_to.id, shard_count));
     }
 
     /// The puts that a question waits for have ended in one lane. Returns whom to answer, if it was the last lane.
-    pub(crate) fn on_puts_ended(&mut self, node: NodeId, id: RequestId) -> Option<Caller> {
-        let (_, lanes) = self.reports.get_mut(&node).filter(|(asked, _)| *asked == id)?;
-        *lanes -= 1;
-        (*lanes == 0).then(|| self.reports.remove(&node)).map(|_| Caller { node, id })
+    pub(crate) fn on_puts_ended(&mut self, node: NodeId, id: RequestId) -> Option<ReplyTo> {
+        let (_, shard_count) = self.progress_waiters.get_mut(&node).filter(|(pending, _)| *pending == id)?;
+        *shard_count -= 1;
+        (*shard_count == 0).then(|| self.progress_waiters.remove(&node)).map(|_| ReplyTo { node, id })
     }
 
     /// Whether it is this node's turn to propose.
-    fn has_turn(&self, local: &Local<'_>) -> bool {
-        let Local { cx, node, .. } = local;
+    fn has_turn(&self, local: &ShardContext<'_>) -> bool {
+        let ShardContext { cx, cluster, .. } = local;
         let has_vote = |id: &NodeId| {
-            let hello = node.peers.said_lately(*id, cx.now.monotonic);
-            hello.is_some_and(|hello| !hello.has_lost_votes)
+            let heartbeat = cluster.peers.recent_heartbeat(*id, cx.now.monotonic);
+            heartbeat.is_some_and(|heartbeat| !heartbeat.lost_acceptor_state)
         };
-        let others: Vec<NodeId> = node.map.others(cx.me()).filter(has_vote).collect();
-        let turn = cx.now.monotonic.since(self.since) / TURN % (others.len() as u64 + 1);
-        local.may_vote() && turn == others.iter().filter(|id| **id < cx.me()).count() as u64
+        let others: Vec<NodeId> = cluster.map.others(cx.local_id()).filter(has_vote).collect();
+        let turn = cx.now.monotonic.since(self.since) / TURN_DURATION_US % (others.len() as u64 + 1);
+        local.can_vote() && turn == others.iter().filter(|id| **id < cx.local_id()).count() as u64
     }
 
     pub(crate) fn on_progress(
         &mut self,
-        local: &mut Local<'_>,
+        local: &mut ShardContext<'_>,
         from: NodeId,
         id: RequestId,
         progress: &Progress,
     ) {
-        self.stages.on_report(local.cx.now.monotonic.0, from, report_of(progress));
-        let clients = self.survey.on_progress(local, from, id, progress);
-        self.answer(local, clients);
+        self.tracker.on_report(local.cx.now.monotonic.0, from, to_report(progress));
+        let clients = self.status_poll.on_progress(local, from, id, progress);
+        self.respond(local, clients);
     }
 
     /// A client asks for everybody's progress, this node's included.
-    pub(crate) fn on_question(&mut self, local: &mut Local<'_>, ticket: Ticket) {
-        self.survey.on_question(local, ticket);
+    pub(crate) fn on_client_request(&mut self, local: &mut ShardContext<'_>, request_id: ClientRequestId) {
+        self.status_poll.on_client_request(local, request_id);
     }
 
-    pub(crate) fn on_asked_timer(&mut self, local: &mut Local<'_>) {
-        let clients = self.survey.end(local);
-        self.answer(local, clients);
+    pub(crate) fn on_progress_timeout(&mut self, local: &mut ShardContext<'_>) {
+        let clients = self.status_poll.finish(local);
+        self.respond(local, clients);
     }
 
-    fn answer(&self, local: &mut Local<'_>, clients: Vec<Ticket>) {
-        for ticket in clients {
+    fn respond(&self, local: &mut ShardContext<'_>, clients: Vec<ClientRequestId>) {
+        for request_id in clients {
             let view = self.view(local);
-            local.cx.reply(ticket, Response::Transfers(view));
+            local.cx.reply(request_id, Response::Transfers(view));
         }
     }
 
-    fn view(&self, local: &Local<'_>) -> TransfersView {
-        let Local { cx, node, .. } = local;
-        let layout = node.map.layout();
-        let count = |of: fn(&Entry) -> bool| layout.moving().filter(|(_, entry)| of(entry)).count();
+    fn view(&self, local: &ShardContext<'_>) -> TransfersView {
+        let ShardContext { cx, cluster, .. } = local;
+        let layout = cluster.map.layout();
+        let count = |predicate: fn(&Assignment) -> bool| {
+            layout.transferring().filter(|(_, entry)| predicate(entry)).count()
+        };
         let view_of = |id: NodeId| {
-            let report = self.stages.report(cx.now.monotonic.0, id);
-            let arrives = |entry: &Entry| match entry {
-                Entry::Joining { from, to } | Entry::Leaving { from, to } => {
+            let report = self.tracker.report(cx.now.monotonic.0, id);
+            let is_inbound = |entry: &Assignment| match entry {
+                Assignment::WriteBothReadOld { from, to } | Assignment::WriteBothReadNew { from, to } => {
                     to.contains(&id) && !from.contains(&id)
                 }
-                Entry::Settled(_) => false,
+                Assignment::Stable(_) => false,
             };
-            let arriving: Vec<_> = layout.moving().filter(|(_, entry)| arrives(entry)).collect();
-            let is_complete = |(partition, entry): &&(PartitionId, &Entry)| {
+            let inbound: Vec<_> = layout.transferring().filter(|(_, entry)| is_inbound(entry)).collect();
+            let is_complete = |(partition, entry): &&(PartitionId, &Assignment)| {
                 // Readers ask the new owners only once they have everything.
-                matches!(entry, Entry::Leaving { .. })
+                matches!(entry, Assignment::WriteBothReadNew { .. })
                     || report.is_some_and(|report| report.complete.contains(partition))
             };
             TransferNode {
                 id,
-                state: if id == cx.me() { Opinion::Alive } else { node.peers.state(id) },
+                state: if id == cx.local_id() { MemberState::Alive } else { cluster.peers.state(id) },
                 is_leaving: layout.roster().leaving.contains(&id),
-                has_answered: report.is_some(),
-                has_layout: report.is_some_and(|report| report.layout == layout.rank()),
-                arriving: arriving.len(),
-                complete: arriving.iter().filter(is_complete).count(),
-                keeps: report.is_some_and(|report| report.keeps),
+                has_responded: report.is_some(),
+                has_layout: report.is_some_and(|report| report.layout_id == layout.id()),
+                inbound: inbound.len(),
+                complete: inbound.iter().filter(is_complete).count(),
+                has_pending_handoff: report.is_some_and(|report| report.has_pending_handoff),
             }
         };
         TransfersView {
-            is_held: node.peers.hold.1,
-            lacks_owners: layout.lacks_owners(),
-            layout: layout.rank(),
-            joining: count(|entry| matches!(entry, Entry::Joining { .. })),
-            leaving: count(|entry| matches!(entry, Entry::Leaving { .. })),
+            is_paused: cluster.peers.transfer_pause.1,
+            is_under_replicated: layout.is_under_replicated(),
+            layout: layout.id(),
+            write_both_read_old: count(|entry| matches!(entry, Assignment::WriteBothReadOld { .. })),
+            write_both_read_new: count(|entry| matches!(entry, Assignment::WriteBothReadNew { .. })),
             nodes: layout.members().iter().map(|member| view_of(member.id)).collect(),
         }
     }
 }
 
-fn report_of(progress: &Progress) -> Report {
-    Report {
-        layout: progress.layout,
+fn to_report(progress: &Progress) -> ProgressReport {
+    ProgressReport {
+        layout_id: progress.layout,
         complete: progress.complete.iter().copied().collect(),
-        uncounted: progress.uncounted.iter().copied().collect::<BTreeSet<_>>(),
-        keeps: progress.keeps,
+        ineligible: progress.ineligible.iter().copied().collect::<BTreeSet<_>>(),
+        has_pending_handoff: progress.has_pending_handoff,
     }
 }

@@ -10,75 +10,75 @@
 
 use std::collections::BTreeSet;
 
-use gramme_api::{Forfeits, PlanError, Response};
-use gramme_gossip::Opinion;
+use gramme_api::{DataLossReport, PlanError, Response};
+use gramme_gossip::MemberState;
 use gramme_ring::{Layout, NodeId};
-use gramme_shard::Local;
-use gramme_step::Ticket;
+use gramme_shard::ShardContext;
+use gramme_step::ClientRequestId;
 
-use crate::shard::Lane;
-use crate::rebalance::plan::as_it_is;
-use crate::global::Whole;
+use crate::global::GlobalStep;
+use crate::rebalance::plan::current_view;
+use crate::shard::Shard;
 
-impl Whole<'_> {
-    fn forced(&self, lost: &BTreeSet<NodeId>) -> Result<Layout, PlanError> {
-        let layout = self.node.map.layout();
+impl GlobalStep<'_> {
+    fn recovery_layout(&self, lost: &BTreeSet<NodeId>) -> Result<Layout, PlanError> {
+        let layout = self.cluster.map.layout();
         if let Some(node) = lost.iter().find(|node| !layout.is_member(**node)) {
-            return Err(PlanError::NoMember(*node));
+            return Err(PlanError::NotMember(*node));
         }
-        let is_gone = |node: &NodeId| self.node.peers.state(*node) == Opinion::Down;
-        if let Some(node) = lost.iter().find(|node| !is_gone(node)) {
-            return Err(PlanError::Answers(*node));
+        let is_down = |node: &NodeId| self.cluster.peers.state(*node) == MemberState::Down;
+        if let Some(node) = lost.iter().find(|node| !is_down(node)) {
+            return Err(PlanError::NodeStillAlive(*node));
         }
-        let staying = layout.members().iter().map(|member| member.id).filter(|node| !lost.contains(node));
-        let votes: Vec<bool> = staying.map(|node| self.has_vote(node)).collect::<Result<_, _>>()?;
+        let survivors = layout.members().iter().map(|member| member.id).filter(|node| !lost.contains(node));
+        let votes: Vec<bool> = survivors.map(|node| self.has_vote(node)).collect::<Result<_, _>>()?;
         if votes.into_iter().filter(|has_vote| *has_vote).count() > layout.members().len() / 2 {
-            return Err(PlanError::Majority);
+            return Err(PlanError::MajorityAvailable);
         }
-        layout.forced(lost).map_err(|error| PlanError::Impossible(error.into()))
+        layout.force_recover(lost).map_err(|error| PlanError::Impossible(error.into()))
     }
 
     /// Whether a node that stays can vote on the next layout. An error if it does not answer, or has another layout.
     fn has_vote(&self, node: NodeId) -> Result<bool, PlanError> {
-        if node == self.lane.cx.me() {
-            return Ok(!self.lane.shard.has_lost_votes());
+        if node == self.shard.cx.local_id() {
+            return Ok(!self.shard.store.has_lost_acceptor_state());
         }
-        let hello = self.node.peers.said_lately(node, self.lane.cx.now.monotonic);
-        let hello = hello.filter(|hello| hello.layout == self.node.map.layout().rank());
-        let hello = hello.ok_or(PlanError::Apart(node))?;
-        Ok(!hello.has_lost_votes)
+        let heartbeat = self.cluster.peers.recent_heartbeat(node, self.shard.cx.now.monotonic);
+        let heartbeat = heartbeat.filter(|heartbeat| heartbeat.layout == self.cluster.map.layout().id());
+        let heartbeat = heartbeat.ok_or(PlanError::SurvivorUnavailable(node))?;
+        Ok(!heartbeat.lost_acceptor_state)
     }
 
     /// Reports what would be lost.
-    pub(crate) fn forfeits(&mut self, ticket: Ticket, lost: &[NodeId]) {
+    pub(crate) fn estimate_data_loss(&mut self, request_id: ClientRequestId, lost: &[NodeId]) {
         let lost: BTreeSet<NodeId> = lost.iter().copied().collect();
         // Members that have lost data cannot replace lost copies.
-        let members = self.node.map.members().iter().map(|member| member.id);
+        let members = self.cluster.map.members().iter().map(|member| member.id);
         let is_lost = |id: &NodeId| lost.contains(id) || self.has_vote(*id) == Ok(false);
-        let given_up = self.node.map.layout().given_up(&members.filter(is_lost).collect());
-        let forfeits = self.forced(&lost).map(|forced| Forfeits {
-            partitions: forced.partitions().len(),
-            gone: given_up.gone.len(),
-            thinned: given_up.thinned.len(),
-            replicas: forced.replicas(),
-            members: forced.members().len(),
+        let data_loss = self.cluster.map.layout().estimate_data_loss(&members.filter(is_lost).collect());
+        let report = self.recovery_layout(&lost).map(|recovered| DataLossReport {
+            partitions: recovered.partitions().len(),
+            lost: data_loss.lost.len(),
+            quorum_lost: data_loss.quorum_lost.len(),
+            replicas: recovered.replication_factor(),
+            members: recovered.members().len(),
         });
-        self.lane.cx.reply(ticket, Response::Forfeits(forfeits));
+        self.shard.cx.reply(request_id, Response::EstimateDataLoss(report));
     }
 
     /// Forces a layout without `lost`. The remaining members take over their seats later, as after a plan that forgets nodes.
-    pub(crate) fn force(&mut self, ticket: Ticket, lost: &[NodeId]) {
-        let result = self.forced(&lost.iter().copied().collect()).map(|forced| {
-            self.take_layout(forced);
-            self.node.peers.pardon();
-            if self.lane.shard.has_lost_votes() {
-                self.regain_votes();
+    pub(crate) fn unsafe_recover(&mut self, request_id: ClientRequestId, lost: &[NodeId]) {
+        let result = self.recovery_layout(&lost.iter().copied().collect()).map(|recovered| {
+            self.adopt_layout(recovered);
+            self.cluster.peers.waive_lost_votes();
+            if self.shard.store.has_lost_acceptor_state() {
+                self.resume_voting();
             }
             // The others ask for it.
-            self.hold_transfers(false);
-            let Self { node, lane: Lane { cx, shard, .. }, .. } = self;
-            as_it_is(&Local { cx, node, shard })
+            self.pause_transfers(false);
+            let Self { cluster, shard: Shard { cx, store, .. }, .. } = self;
+            current_view(&ShardContext { cx, cluster, store })
         });
-        self.lane.cx.reply(ticket, Response::Plan(result));
+        self.shard.cx.reply(request_id, Response::Plan(result));
     }
 }

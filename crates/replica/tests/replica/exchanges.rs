@@ -1,45 +1,45 @@
 //! Comparing with other replicas: what is looked at, what is left alone, and what a peer may ask.
 
 use bytes::Bytes;
-use gramme_object::{Content, Key, Object, Sibling, Stamp};
-use gramme_quorum::Seat;
+use gramme_object::{Content, Key, Object, Sibling, Timestamp};
+use gramme_quorum::ReplicaPosition;
 use gramme_ring::{NodeId, PartitionId};
-use gramme_step::{Bounds, Input, Recovered, RequestId};
+use gramme_step::{Input, Limits, RequestId, StoredState};
 use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
-    Durability, LeavesReply, PartitionLeaves, Range, RangeReply, Roots, RootsReply, Status, Sum, Write,
-    WriteReply,
+    CompareRange, CompareRangeReply, Durability, LeavesReply, PartitionLeaves, RangeDigest, ReplicaStatus,
+    Roots, RootsReply, Write, WriteReply,
 };
 
 use crate::harness::*;
+use crate::health::{run_exchanges, status};
 use crate::peers::*;
-use crate::health::{compare, status};
 
 const MINUTE: u64 = 60_000_000;
 /// A sum that no leaf here has.
-const OTHER: Sum = Sum { count: 9, sum: 1 };
+const DIFFERENT_DIGEST: RangeDigest = RangeDigest { count: 9, sum: 1 };
 
 fn large(actor: u64, bytes: usize) -> (Dot, Bytes) {
     let dot = Dot::new(Actor(actor), 1);
     let content = Some(Content::from_body(&vec![7; bytes]));
     let sibling = Sibling {
-        stamp: Stamp::at_millis(WALL / 1_000),
+        timestamp: Timestamp::from_millis(WALL_CLOCK_US / 1_000),
         write_id: actor,
-        expires: None,
+        expires_at_ms: None,
         content,
-        past: Default::default(),
+        origin: Default::default(),
     };
     (dot, Object::from_write(&Context::new(), dot, sibling).encode().into())
 }
 
 /// A peer whose leaves always differ.
 #[derive(Default)]
-struct Peer {
+struct FakePeer {
     /// What it has.
     objects: Vec<(Key, Bytes)>,
     /// Whether it says that it lacks what it is told of.
-    wants: bool,
+    reports_missing: bool,
     /// The keys whose leaves differ.
     keys: Vec<Key>,
     /// What it cannot read.
@@ -47,56 +47,60 @@ struct Peer {
 }
 
 #[derive(Debug, Default)]
-struct Seen {
+struct ExchangeLog {
     ranges: usize,
     /// The keys that were sent to mend.
     repaired: Vec<Key>,
 }
 
-impl Bench {
-    fn write_here(&mut self, key: &Key, (dot, object): (Dot, Bytes)) {
-        let (header, seat, durability) = (self.header(), Seat::default(), Durability::Synced);
-        let write = Write { header, key: key.clone(), seat, durability, dot, object };
+impl Harness {
+    fn receive_write(&mut self, key: &Key, (dot, object): (Dot, Bytes)) {
+        let (header, position, durability) = (self.header(), ReplicaPosition::default(), Durability::Synced);
+        let write = Write { header, key: key.clone(), position, durability, dot, object };
         self.step(Input::Message { from: B, id: RequestId(7), message: PeerMessage::Write(write) });
         self.commit_all();
     }
 
     /// What a peer says to a message.
-    fn answer_of(&self, peer: &Peer, message: &PeerMessage) -> Option<PeerMessage> {
+    fn peer_reply(&self, peer: &FakePeer, message: &PeerMessage) -> Option<PeerMessage> {
         let partition = self.partition();
         Some(match message {
             PeerMessage::Roots(_) => PeerMessage::RootsReply(RootsReply {
                 is_same: false,
-                roots: vec![(partition, OTHER)],
-                uncounted: Vec::new(),
+                roots: vec![(partition, DIFFERENT_DIGEST)],
+                ineligible: Vec::new(),
                 seen: Vec::new(),
-                fenced: Rank::new(1, 1),
+                fenced: LayoutId::new(1, 1),
             }),
             PeerMessage::Leaves(_) => {
                 let mut leaves: Vec<_> =
-                    peer.keys.iter().map(|key| (leaf_of(key, partition), OTHER)).collect();
+                    peer.keys.iter().map(|key| (leaf_of(key, partition), DIFFERENT_DIGEST)).collect();
                 leaves.sort_unstable_by_key(|(leaf, _)| *leaf);
                 PeerMessage::LeavesReply(LeavesReply {
-                    leaves: vec![PartitionLeaves { partition, life: 0, leaves }],
+                    leaves: vec![PartitionLeaves { partition, disk_id: 0, leaves }],
                 })
             }
-            PeerMessage::Range(range) => {
-                let at = peer.unreadable.as_ref().map(|key| KEYSPACE.hash(key.as_bytes()).0);
+            PeerMessage::CompareRange(range) => {
+                let at = peer.unreadable.as_ref().map(|key| PARTITIONER.hash(key.as_bytes()).0);
                 let is_read = at.is_none_or(|at| !(range.first..=range.last).contains(&at));
                 let keys = range.keys.iter().map(|(key, _)| key.clone());
-                PeerMessage::RangeReply(RangeReply {
-                    until: None,
-                    header: header(if is_read { Status::DoneSynced } else { Status::DiskError }),
+                PeerMessage::CompareRangeReply(CompareRangeReply {
+                    last_key: None,
+                    header: header(if is_read {
+                        ReplicaStatus::DoneSynced
+                    } else {
+                        ReplicaStatus::DiskError
+                    }),
                     objects: peer.objects.clone(),
-                    wants: if peer.wants { keys.collect() } else { Vec::new() },
+                    missing_keys: if peer.reports_missing { keys.collect() } else { Vec::new() },
                     through: range.last,
-                    is_damaged: false,
+                    is_corrupt: false,
                 })
             }
             PeerMessage::Repair(_) => PeerMessage::WriteReply(WriteReply {
-                header: header(Status::WriteStopped),
-                seat: Seat::default(),
-                covered: Vec::new(),
+                header: header(ReplicaStatus::DiskFull),
+                position: ReplicaPosition::default(),
+                superseded: Vec::new(),
                 object: Bytes::new(),
             }),
             _ => return None,
@@ -104,8 +108,8 @@ impl Bench {
     }
 
     /// Lets time pass in which the peer answers at once.
-    fn exchange_for(&mut self, peer: &Peer, micros: u64) -> Seen {
-        let (end, mut seen) = (self.now + micros, Seen::default());
+    fn exchange_for(&mut self, peer: &FakePeer, micros: u64) -> ExchangeLog {
+        let (end, mut seen) = (self.now + micros, ExchangeLog::default());
         self.step(Input::PeerUp(B));
         while self.now < end {
             for (to, id, message) in std::mem::take(&mut self.sent) {
@@ -113,7 +117,7 @@ impl Bench {
                 if let PeerMessage::Repair(repair) = &message {
                     seen.repaired.push(repair.key.clone());
                 }
-                if let Some(message) = self.answer_of(peer, &message).filter(|_| to == B) {
+                if let Some(message) = self.peer_reply(peer, &message).filter(|_| to == B) {
                     self.step(Input::Message { from: B, id, message });
                 }
             }
@@ -129,7 +133,7 @@ impl Bench {
 
 const SECOND: u64 = 1_000_000;
 
-impl Bench {
+impl Harness {
     /// Lets time pass until an exchange with B begins. Returns the pause before it, in seconds, and its number.
     fn wait_for_exchange(&mut self) -> (u64, RequestId) {
         let before = self.now;
@@ -138,155 +142,165 @@ impl Bench {
             self.step(Input::Timer);
             self.commit_all();
             let sent = std::mem::take(&mut self.sent);
-            let begun = sent.into_iter().find(|(to, _, message)| *to == B && message.name() == "Roots");
-            if let Some((_, id, _)) = begun {
+            let started = sent.into_iter().find(|(to, _, message)| *to == B && message.name() == "Roots");
+            if let Some((_, id, _)) = started {
                 return ((self.now - before) / SECOND, id);
             }
         }
     }
 
-    fn answer_exchange(&mut self, id: RequestId, roots: Vec<(PartitionId, Sum)>) {
-        let (uncounted, seen, fenced) = (Vec::new(), Vec::new(), Rank::new(1, 1));
-        let reply = RootsReply { is_same: roots.is_empty(), roots, uncounted, seen, fenced };
+    fn reply_exchange(&mut self, id: RequestId, roots: Vec<(PartitionId, RangeDigest)>) {
+        let (ineligible, seen, fenced) = (Vec::new(), Vec::new(), LayoutId::new(1, 1));
+        let reply = RootsReply { is_same: roots.is_empty(), roots, ineligible, seen, fenced };
         self.step(Input::Message { from: B, id, message: PeerMessage::RootsReply(reply) });
     }
 }
 
 /// Partitions that move may wait for the exchange after a failed one, so a failure must not prolong the longest pause.
 #[test]
-fn pause_between_exchanges_doubles_while_they_find_nothing_and_restarts_after_a_failure() {
-    let mut bench = bench(3);
-    bench.step(Input::PeerUp(B));
-    let pauses = [0; 8].map(|_| {
-        let (pause, id) = bench.wait_for_exchange();
-        bench.answer_exchange(id, Vec::new());
-        pause
+fn exchange_backoff_doubles_while_in_sync_and_resets_after_failure() {
+    let mut harness = harness(3);
+    harness.step(Input::PeerUp(B));
+    let backoffs = [0; 8].map(|_| {
+        let (backoff, id) = harness.wait_for_exchange();
+        harness.reply_exchange(id, Vec::new());
+        backoff
     });
-    assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 60, 60]);
-    let (_, id) = bench.wait_for_exchange();
-    bench.step(Input::Undelivered { to: B, id, busy: true });
-    assert_eq!((bench.wait_for_exchange().0, bench.replica.stats().exchanges_failed), (2, 1));
+    assert_eq!(backoffs, [1, 2, 4, 8, 16, 32, 60, 60]);
+    let (_, id) = harness.wait_for_exchange();
+    harness.step(Input::Undelivered { to: B, id, busy: true });
+    assert_eq!((harness.wait_for_exchange().0, harness.replica.stats().exchanges_failed), (2, 1));
 }
 
 #[test]
-fn exchange_with_silent_peer_ends_and_late_replies_are_ignored() {
-    let mut bench = bench(3);
-    bench.step(Input::PeerUp(B));
-    let (_, id) = bench.wait_for_exchange();
+fn exchange_times_out_and_ignores_late_replies() {
+    let mut harness = harness(3);
+    harness.step(Input::PeerUp(B));
+    let (_, id) = harness.wait_for_exchange();
     // Ten seconds of silence, and the pause after a failure.
-    assert_eq!(bench.wait_for_exchange().0, 12);
-    let partition = bench.partition();
-    bench.answer_exchange(id, vec![(partition, OTHER)]);
-    assert!(bench.sent.is_empty(), "{:?}", bench.sent);
+    assert_eq!(harness.wait_for_exchange().0, 12);
+    let partition = harness.partition();
+    harness.reply_exchange(id, vec![(partition, DIFFERENT_DIGEST)]);
+    assert!(harness.sent.is_empty(), "{:?}", harness.sent);
 }
 
 #[test]
-fn exchange_compares_few_leaves_at_once_and_all_in_the_end() {
-    let mut bench = bench(3);
-    bench.step(Input::PeerUp(B));
-    let (partition, (_, id)) = (bench.partition(), bench.wait_for_exchange());
-    bench.answer_exchange(id, vec![(partition, OTHER)]);
-    let id = bench.last_id("Leaves");
-    let leaves =
-        vec![PartitionLeaves { partition, life: 0, leaves: (0..20).map(|leaf| (leaf, OTHER)).collect() }];
-    bench.sent.clear();
-    bench.step(Input::Message { from: B, id, message: PeerMessage::LeavesReply(LeavesReply { leaves }) });
-    let (mut open, mut compared) = (Vec::new(), 0);
-    while bench.replica.stats().exchanges == 0 {
-        bench.commit_all();
-        open.extend(std::mem::take(&mut bench.sent));
-        assert!((1..=4).contains(&open.len()), "{open:?}");
-        let (_, id, message) = open.remove(0);
-        let answer = bench.answer_of(&Peer::default(), &message).expect("a page of a leaf");
-        bench.step(Input::Message { from: B, id, message: answer });
+fn exchange_compares_all_leaves_with_bounded_concurrency() {
+    let mut harness = harness(3);
+    harness.step(Input::PeerUp(B));
+    let (partition, (_, id)) = (harness.partition(), harness.wait_for_exchange());
+    harness.reply_exchange(id, vec![(partition, DIFFERENT_DIGEST)]);
+    let id = harness.last_id("Leaves");
+    let leaves = vec![PartitionLeaves {
+        partition,
+        disk_id: 0,
+        leaves: (0..20).map(|leaf| (leaf, DIFFERENT_DIGEST)).collect(),
+    }];
+    harness.sent.clear();
+    harness.step(Input::Message { from: B, id, message: PeerMessage::LeavesReply(LeavesReply { leaves }) });
+    let (mut in_flight, mut compared) = (Vec::new(), 0);
+    while harness.replica.stats().exchanges == 0 {
+        harness.commit_all();
+        in_flight.extend(std::mem::take(&mut harness.sent));
+        assert!((1..=4).contains(&in_flight.len()), "{in_flight:?}");
+        let (_, id, message) = in_flight.remove(0);
+        let reply = harness.peer_reply(&FakePeer::default(), &message).expect("a page of a leaf");
+        harness.step(Input::Message { from: B, id, message: reply });
         compared += 1;
     }
-    assert_eq!((compared, bench.replica.stats().leaves_compared), (20, 20));
+    assert_eq!((compared, harness.replica.stats().leaves_compared), (20, 20));
 }
 
 /// What cannot be mended is looked at again, and more and more seldom.
 #[test]
-fn repair_of_refusing_replica_backs_off() {
-    let mut bench = bench(3);
-    bench.write_here(&key(), large(9, 1));
-    let peer = Peer { wants: true, keys: vec![key()], ..Peer::default() };
-    let seen = bench.exchange_for(&peer, 2 * MINUTE);
+fn repair_backs_off_if_replica_rejects_it() {
+    let mut harness = harness(3);
+    harness.receive_write(&key(), large(9, 1));
+    let peer = FakePeer { reports_missing: true, keys: vec![key()], ..FakePeer::default() };
+    let seen = harness.exchange_for(&peer, 2 * MINUTE);
     assert!((2..12).contains(&seen.repaired.len()), "{seen:?}");
 }
 
 #[test]
-fn replica_that_refuses_a_repair_still_lacks_it() {
-    let mut bench = bench(3);
-    bench.connect();
-    compare(&mut bench);
-    assert!(!status(&mut bench, None).nodes[0].is_behind);
-    bench.write_here(&key(), large(9, 1));
-    let peer = Peer { wants: true, keys: vec![key()], ..Peer::default() };
-    bench.exchange_for(&peer, 2 * MINUTE);
-    assert!(status(&mut bench, None).nodes[0].is_behind);
+fn replica_stays_stale_after_rejecting_repair() {
+    let mut harness = harness(3);
+    harness.connect();
+    run_exchanges(&mut harness);
+    assert!(!status(&mut harness, None).nodes[0].needs_anti_entropy);
+    harness.receive_write(&key(), large(9, 1));
+    let peer = FakePeer { reports_missing: true, keys: vec![key()], ..FakePeer::default() };
+    harness.exchange_for(&peer, 2 * MINUTE);
+    assert!(status(&mut harness, None).nodes[0].needs_anti_entropy);
 }
 
 #[test]
 fn exchange_of_object_too_large_to_merge_backs_off() {
-    let mut bench = started(3, Recovered::default(), Bounds { bytes: 1 << 30, ..BOUNDS });
-    bench.prove();
-    bench.write_here(&key(), large(9, 30 << 20));
+    let mut harness = start_harness(3, StoredState::default(), Limits { staged_bytes: 1 << 30, ..LIMITS });
+    harness.verify_startup();
+    harness.receive_write(&key(), large(9, 30 << 20));
     let objects = vec![(key(), large(10, 30 << 20).1)];
-    let seen =
-        bench.exchange_for(&Peer { objects, wants: true, keys: vec![key()], ..Peer::default() }, 2 * MINUTE);
+    let seen = harness.exchange_for(
+        &FakePeer { objects, reports_missing: true, keys: vec![key()], ..FakePeer::default() },
+        2 * MINUTE,
+    );
     assert!((2..12).contains(&seen.ranges), "{seen:?}");
 }
 
 #[test]
-fn damaged_row_does_not_block_repair_of_others() {
-    let mut bench = bench(3);
+fn corrupt_row_does_not_block_repair_of_others() {
+    let mut harness = harness(3);
     let bad = key();
-    let good = bench.beside();
-    bench.write_here(&bad, large(9, 1));
-    bench.write_here(&good, large(10, 1));
-    let mut again = restarted(&bench, &[&bad]);
-    let peer = Peer { wants: true, keys: vec![bad, good.clone()], ..Peer::default() };
-    let seen = again.exchange_for(&peer, MINUTE);
-    assert!(seen.repaired.contains(&good) && again.replica.stats().exchanges_failed == 0, "{seen:?}");
+    let good = harness.key_in_other_leaf();
+    harness.receive_write(&bad, large(9, 1));
+    harness.receive_write(&good, large(10, 1));
+    let mut reopened = restarted(&harness, &[&bad]);
+    let peer = FakePeer { reports_missing: true, keys: vec![bad, good.clone()], ..FakePeer::default() };
+    let seen = reopened.exchange_for(&peer, MINUTE);
+    assert!(seen.repaired.contains(&good) && reopened.replica.stats().exchanges_failed == 0, "{seen:?}");
 }
 
 /// Its peer cannot read a page of its disk, and says so each time.
 #[test]
 fn unreadable_leaf_does_not_block_repair_of_others() {
-    let mut bench = bench(3);
-    let mut keys = vec![key(), bench.beside()];
-    keys.sort_by_key(|key| KEYSPACE.hash(key.as_bytes()).0);
-    keys.iter().zip([9, 10]).for_each(|(key, actor)| bench.write_here(key, large(actor, 1)));
-    let peer = Peer { wants: true, keys: keys.clone(), unreadable: Some(keys[0].clone()), ..Peer::default() };
-    let seen = bench.exchange_for(&peer, MINUTE);
-    assert!(seen.repaired.contains(&keys[1]) && bench.replica.stats().exchanges_failed == 0, "{seen:?}");
+    let mut harness = harness(3);
+    let mut keys = vec![key(), harness.key_in_other_leaf()];
+    keys.sort_by_key(|key| PARTITIONER.hash(key.as_bytes()).0);
+    keys.iter().zip([9, 10]).for_each(|(key, actor)| harness.receive_write(key, large(actor, 1)));
+    let peer = FakePeer {
+        reports_missing: true,
+        keys: keys.clone(),
+        unreadable: Some(keys[0].clone()),
+        ..FakePeer::default()
+    };
+    let seen = harness.exchange_for(&peer, MINUTE);
+    assert!(seen.repaired.contains(&keys[1]) && harness.replica.stats().exchanges_failed == 0, "{seen:?}");
 }
 
 #[test]
-fn exchange_of_damaged_row_backs_off() {
-    let mut bench = bench(3);
-    bench.write_here(&key(), large(9, 1));
-    let mut again = restarted(&bench, &[&key()]);
-    let peer = Peer { objects: vec![(key(), large(10, 1).1)], keys: vec![key()], ..Peer::default() };
-    let seen = again.exchange_for(&peer, 2 * MINUTE);
+fn exchange_of_corrupt_row_backs_off() {
+    let mut harness = harness(3);
+    harness.receive_write(&key(), large(9, 1));
+    let mut reopened = restarted(&harness, &[&key()]);
+    let peer = FakePeer { objects: vec![(key(), large(10, 1).1)], keys: vec![key()], ..FakePeer::default() };
+    let seen = reopened.exchange_for(&peer, 2 * MINUTE);
     assert!((2..12).contains(&seen.ranges), "{seen:?}");
 }
 
 #[test]
 fn empty_replica_is_not_reported_as_equal() {
-    let mut empty = bench(3);
+    let mut empty = harness(3);
     empty.step(Input::Message {
         from: B,
         id: RequestId(5),
         message: PeerMessage::Roots(Roots {
             digest: 1,
-            seen_of: Vec::new(),
-            within: PartitionId { prefix: 0, depth: 0 },
+            seen_set_partitions: Vec::new(),
+            shard_range: PartitionId { prefix: 0, depth: 0 },
         }),
     });
     let Some((.., PeerMessage::RootsReply(reply))) = empty.sent.pop() else { panic!("a reply") };
-    let mut full = bench(3);
-    full.write_here(&key(), large(9, 1));
+    let mut full = harness(3);
+    full.receive_write(&key(), large(9, 1));
     full.step(Input::PeerUp(C));
     full.sent.clear();
     full.now = 2_000_000;
@@ -297,59 +311,80 @@ fn empty_replica_is_not_reported_as_equal() {
 }
 
 #[test]
-fn replica_that_missed_a_write_is_compared_soon() {
-    let mut bench = bench(3);
-    bench.connect();
+fn missed_write_triggers_early_exchange() {
+    let mut harness = harness(3);
+    harness.connect();
     // All is equal for long, and pauses are long.
-    while bench.now < 5 * MINUTE {
-        for (from, id, message) in std::mem::take(&mut bench.sent) {
+    while harness.now < 5 * MINUTE {
+        for (from, id, message) in std::mem::take(&mut harness.sent) {
             if message.name() == "Roots" {
                 let reply = RootsReply {
                     is_same: true,
                     roots: Vec::new(),
-                    uncounted: Vec::new(),
+                    ineligible: Vec::new(),
                     seen: Vec::new(),
-                    fenced: Rank::new(1, 1),
+                    fenced: LayoutId::new(1, 1),
                 };
-                bench.step(Input::Message { from, id, message: PeerMessage::RootsReply(reply) });
+                harness.step(Input::Message { from, id, message: PeerMessage::RootsReply(reply) });
             }
         }
-        bench.now = bench.now.max(bench.timer);
-        bench.step(Input::Timer);
+        harness.now = harness.now.max(harness.timer);
+        harness.step(Input::Timer);
     }
-    bench.sent.clear();
-    bench.put(1, client_put("x"));
-    let writes = bench.writes();
-    bench.commit_all();
+    harness.sent.clear();
+    harness.put(1, client_put("x"));
+    let writes = harness.take_writes();
+    harness.commit_all();
     for (to, id, _) in writes {
-        bench.acknowledge(to, id, if to == B { Status::Busy } else { Status::DoneSynced });
+        harness.acknowledge(
+            to,
+            id,
+            if to == B { ReplicaStatus::Overloaded } else { ReplicaStatus::DoneSynced },
+        );
     }
-    let until = bench.now + 2_000_000;
-    while bench.timer <= until {
-        bench.now = bench.now.max(bench.timer);
-        bench.step(Input::Timer);
+    let deadline = harness.now + 2_000_000;
+    while harness.timer <= deadline {
+        harness.now = harness.now.max(harness.timer);
+        harness.step(Input::Timer);
     }
-    let asked: Vec<NodeId> =
-        bench.sent.iter().filter(|(.., message)| message.name() == "Roots").map(|(to, ..)| *to).collect();
-    assert!(asked.contains(&B), "{asked:?}");
+    let targets: Vec<NodeId> =
+        harness.sent.iter().filter(|(.., message)| message.name() == "Roots").map(|(to, ..)| *to).collect();
+    assert!(targets.contains(&B), "{targets:?}");
 }
 
 /// Whatever a peer asks, it gets nothing that it should not have, and nobody is held up.
 #[test]
-fn invalid_hash_range_is_refused() {
-    let mut bench = bench(3);
-    bench.write_here(&key(), large(9, 1));
-    let at = KEYSPACE.hash(key().as_bytes()).0;
+fn invalid_hash_range_is_rejected() {
+    let mut harness = harness(3);
+    harness.receive_write(&key(), large(9, 1));
+    let at = PARTITIONER.hash(key().as_bytes()).0;
     for (first, last) in [(at, at - 1), (0, u64::MAX), (u64::MAX, 0)] {
-        bench.sent.clear();
-        let range = Range { after: None, until: None, header: bench.header(), first, last, keys: Vec::new() };
-        bench.step(Input::Message { from: B, id: RequestId(5), message: PeerMessage::Range(range) });
-        let Some((.., PeerMessage::RangeReply(reply))) = bench.sent.pop() else { panic!("a reply") };
-        assert_eq!((reply.header.status, reply.objects.len()), (Status::Refused, 0), "{first} {last}");
+        harness.sent.clear();
+        let range = CompareRange {
+            after: None,
+            last_key: None,
+            header: harness.header(),
+            first,
+            last,
+            keys: Vec::new(),
+        };
+        harness.step(Input::Message { from: B, id: RequestId(5), message: PeerMessage::CompareRange(range) });
+        let Some((.., PeerMessage::CompareRangeReply(reply))) = harness.sent.pop() else { panic!("a reply") };
+        assert_eq!(
+            (reply.header.status, reply.objects.len()),
+            (ReplicaStatus::Rejected, 0),
+            "{first} {last}"
+        );
     }
-    let range =
-        Range { after: None, until: None, header: bench.header(), first: at, last: at, keys: Vec::new() };
-    bench.step(Input::Message { from: B, id: RequestId(5), message: PeerMessage::Range(range) });
-    let Some((.., PeerMessage::RangeReply(reply))) = bench.sent.pop() else { panic!("a reply") };
+    let range = CompareRange {
+        after: None,
+        last_key: None,
+        header: harness.header(),
+        first: at,
+        last: at,
+        keys: Vec::new(),
+    };
+    harness.step(Input::Message { from: B, id: RequestId(5), message: PeerMessage::CompareRange(range) });
+    let Some((.., PeerMessage::CompareRangeReply(reply))) = harness.sent.pop() else { panic!("a reply") };
     assert_eq!(reply.objects.len(), 1);
 }

@@ -1,481 +1,499 @@
 //! Values that expire: what readers see, when the bytes go, and that no two replicas differ because of that.
 
-use gramme_api::{ClientPut, ClientRequest, Found, LWW_TYPE, Response};
-use gramme_object::{Change, Content, Expiry, Key, Object, Refusal, Sibling, Stamp, write_id};
+use gramme_api::{ClientPut, ClientRequest, GetResult, LWW_TYPE, Response};
+use gramme_object::{Content, Expiry, Key, MutationError, Object, Sibling, Timestamp, WriteOp, write_id};
 use gramme_quorum::{GetError, PutError};
-use gramme_step::{Input, Recovered, RequestId, Ticket};
+use gramme_step::{ClientRequestId, Input, RequestId, StoredState};
 use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{ReadReply, Status};
+use gramme_wire::peer::{ReadReply, ReplicaStatus};
 
 use crate::harness::*;
 use crate::peers::*;
 
-const MILLIS: u64 = WALL / 1_000;
+const WALL_CLOCK_MS: u64 = WALL_CLOCK_US / 1_000;
 
-fn put_for(seconds: u64) -> ClientPut {
+fn put_with_ttl(seconds: u64) -> ClientPut {
     ClientPut { expiry: Expiry::After(seconds * 1_000), ..client_put("v") }
 }
 
-fn version(stamp: u64, expires: Option<u64>) -> Sibling {
+fn version(timestamp: u64, expires_at_ms: Option<u64>) -> Sibling {
     let content = Some(Content::from_body(b"v"));
     Sibling {
-        stamp: Stamp::at_millis(MILLIS + stamp),
+        timestamp: Timestamp::from_millis(WALL_CLOCK_MS + timestamp),
         write_id: 1,
-        expires,
+        expires_at_ms,
         content,
-        past: Default::default(),
+        origin: Default::default(),
     }
 }
 
 /// Lets time pass; all owners find everything the same, and have seen this.
-fn pass(bench: &mut Bench, micros: u64, dot: Dot) {
-    bench.drive(micros, |_, _, message| match message {
-        PeerMessage::Roots(roots) => Some(same(roots, &upto(dot.actor, dot.counter))),
+fn advance_in_sync(harness: &mut Harness, micros: u64, dot: Dot) {
+    harness.drive(micros, |_, _, message| match message {
+        PeerMessage::Roots(roots) => Some(same_roots_reply(roots, &seen_up_to(dot.actor, dot.counter))),
         _ => None,
     });
 }
 
-fn written(bench: &mut Bench, put: ClientPut) -> Dot {
-    bench.replies.clear();
-    bench.sent.clear();
-    bench.put(1, put);
-    let writes = bench.writes();
-    writes.iter().for_each(|(to, id, _)| bench.acknowledge(*to, *id, Status::DoneSynced));
-    bench.commit_all();
-    assert!(matches!(bench.answer(), Response::Put(Ok(_))));
+fn put_acknowledged(harness: &mut Harness, put: ClientPut) -> Dot {
+    harness.replies.clear();
+    harness.sent.clear();
+    harness.put(1, put);
+    let writes = harness.take_writes();
+    writes.iter().for_each(|(to, id, _)| harness.acknowledge(*to, *id, ReplicaStatus::DoneSynced));
+    harness.commit_all();
+    assert!(matches!(harness.take_response(), Response::Put(Ok(_))));
     writes[0].2.dot
 }
 
-fn stored(bench: &Bench) -> Option<Object> {
-    bench.objects.get(&key()).map(|stored| Object::decode(stored).expect("an object"))
+fn stored(harness: &Harness) -> Option<Object> {
+    harness.objects.get(&key()).map(|stored| Object::decode(stored).expect("an object"))
 }
 
-fn read(bench: &mut Bench) -> Result<Object, GetError> {
-    bench.replies.clear();
-    bench.get(2);
-    let Response::Get(found) = bench.answer() else { panic!("a get is answered") };
+fn read(harness: &mut Harness) -> Result<Object, GetError> {
+    harness.replies.clear();
+    harness.get(2);
+    let Response::Get(found) = harness.take_response() else { panic!("a get is answered") };
     found.map(|found| found.object)
 }
 
 #[test]
 fn expired_value_reads_as_deleted_and_is_purged_later() {
-    let mut bench = bench(3);
-    bench.connect();
-    let dot = written(&mut bench, put_for(40));
-    assert!(read(&mut bench).expect("a value").has_value());
+    let mut harness = harness(3);
+    harness.connect();
+    let dot = put_acknowledged(&mut harness, put_with_ttl(40));
+    assert!(read(&mut harness).expect("a value").has_value());
     // It leaves nothing behind, also while an owner is away.
-    bench.step(Input::PeerDown(C));
-    bench.drive(39 * SECOND, |_, _, _| None);
-    assert!(read(&mut bench).expect("a value").has_value());
-    bench.drive(2 * SECOND, |_, _, _| None);
+    harness.step(Input::PeerDown(C));
+    harness.drive(39 * SECOND, |_, _, _| None);
+    assert!(read(&mut harness).expect("a value").has_value());
+    harness.drive(2 * SECOND, |_, _, _| None);
     // It reads as a delete, with the context that the next write needs.
-    let found = read(&mut bench).expect("a tombstone");
+    let found = read(&mut harness).expect("a tombstone");
     assert!(!found.has_value() && found.versions().is_live(dot) && found.context().covers(dot));
-    bench.drive(60 * SECOND, |_, _, _| None);
-    assert_eq!(stored(&bench), None);
-    let stats = bench.replica.stats();
+    harness.drive(60 * SECOND, |_, _, _| None);
+    assert_eq!(stored(&harness), None);
+    let stats = harness.replica.stats();
     assert_eq!((stats.values_purged, stats.keys, stats.object_bytes), (1, 0, 0));
 }
 
 #[test]
-fn value_is_purged_when_every_owners_clock_is_past_expiry() {
-    let mut bench = bench(3);
-    bench.connect();
-    let dot = written(&mut bench, put_for(10));
+fn value_is_purged_once_all_owner_clocks_pass_expiry() {
+    let mut harness = harness(3);
+    harness.connect();
+    let dot = put_acknowledged(&mut harness, put_with_ttl(10));
     // B's clock is four minutes behind.
-    bench.lag = 240 * SECOND;
-    pass(&mut bench, 200 * SECOND, dot);
-    assert!(!read(&mut bench).expect("an answer").has_value());
-    assert!(stored(&bench).is_some_and(|object| object.has_value()), "B still shows it");
-    pass(&mut bench, 150 * SECOND, dot);
-    assert_eq!(stored(&bench), None);
+    harness.lag = 240 * SECOND;
+    advance_in_sync(&mut harness, 200 * SECOND, dot);
+    assert!(!read(&mut harness).expect("an answer").has_value());
+    assert!(stored(&harness).is_some_and(|object| object.has_value()), "B still shows it");
+    advance_in_sync(&mut harness, 150 * SECOND, dot);
+    assert_eq!(stored(&harness), None);
 }
 
 #[test]
-fn fast_clock_neither_hides_nor_purges_a_value() {
-    let mut bench = bench(3);
-    bench.connect();
-    let dot = written(&mut bench, put_for(600));
-    bench.skew = 3_600_000_000;
-    pass(&mut bench, 120 * SECOND, dot);
-    assert!(read(&mut bench).expect("an answer").has_value(), "most clocks are not there yet");
-    assert!(stored(&bench).is_some_and(|object| object.has_value()));
+fn fast_clock_neither_hides_nor_purges_value() {
+    let mut harness = harness(3);
+    harness.connect();
+    let dot = put_acknowledged(&mut harness, put_with_ttl(600));
+    harness.skew = 3_600_000_000;
+    advance_in_sync(&mut harness, 120 * SECOND, dot);
+    assert!(read(&mut harness).expect("an answer").has_value(), "most clocks are not there yet");
+    assert!(stored(&harness).is_some_and(|object| object.has_value()));
 }
 
 #[test]
-fn values_expired_during_downtime_are_purged_after_start() {
-    let mut before = bench(3);
+fn values_expired_during_downtime_are_purged_after_restart() {
+    let mut before = harness(3);
     before.connect();
-    let dot = written(&mut before, put_for(5));
-    let mut bench = restarted(&before, &[]);
-    bench.connect();
-    pass(&mut bench, 120 * SECOND, dot);
-    assert_eq!(stored(&bench), None);
+    let dot = put_acknowledged(&mut before, put_with_ttl(5));
+    let mut harness = restarted(&before, &[]);
+    harness.connect();
+    advance_in_sync(&mut harness, 120 * SECOND, dot);
+    assert_eq!(stored(&harness), None);
 }
 
 #[test]
-fn stale_copy_does_not_bring_back_purged_value() {
-    let mut bench = bench(3);
-    bench.connect();
+fn stale_replica_does_not_resurrect_purged_value() {
+    let mut harness = harness(3);
+    harness.connect();
     let dot = Dot::new(Actor(2), 1);
-    let session = Sibling { write_id: write_id(1, true), ..version(0, Some(MILLIS + 1_000)) };
+    let session = Sibling { write_id: write_id(1, true), ..version(0, Some(WALL_CLOCK_MS + 1_000)) };
     let object = Object::from_write(&Context::new(), dot, session);
-    bench.state_from(B, RequestId(500), &key(), &object);
-    bench.drive(60 * SECOND, |_, _, _| None);
-    assert_eq!(stored(&bench), None);
-    bench.state_from(C, RequestId(501), &key(), &object);
-    assert_eq!(stored(&bench), None);
+    harness.state_from(B, RequestId(500), &key(), &object);
+    harness.drive(60 * SECOND, |_, _, _| None);
+    assert_eq!(stored(&harness), None);
+    harness.state_from(C, RequestId(501), &key(), &object);
+    assert_eq!(stored(&harness), None);
     // Nor does one that knows more beside it, of which the rest is new.
     let (mut more, new) = (object.clone(), Dot::new(Actor(3), 1));
     more.merge(&Object::from_write(&Context::new(), new, version(1, None)));
-    bench.state_from(C, RequestId(502), &key(), &more);
-    let merged = stored(&bench).expect("a row");
+    harness.state_from(C, RequestId(502), &key(), &more);
+    let merged = stored(&harness).expect("a row");
     assert!(merged.versions().is_live(new) && merged.versions().len() == 1, "{merged:?}");
 }
 
 /// Each touch of a session replaces one that ends earlier. A value without an expiry may come back with C, so that it was
 /// replaced must be remembered, and not only in a seen-set: that is lost with a damaged row.
 #[test]
-fn tombstone_stays_only_if_replaced_value_lives_longer() {
-    for (first, is_left) in
-        [(ClientPut { ..client_put("v") }, true), (put_for(5), false), (put_for(50), true)]
+fn tombstone_stays_only_if_superseded_value_expires_later() {
+    for (first, has_tombstone) in
+        [(ClientPut { ..client_put("v") }, true), (put_with_ttl(5), false), (put_with_ttl(50), true)]
     {
-        let mut bench = bench(3);
-        bench.connect();
-        written(&mut bench, first);
-        bench.replies.clear();
-        bench.get(2);
-        let Response::Get(Ok(Found { context, .. })) = bench.answer() else { panic!("a value") };
-        bench.step(Input::PeerDown(C));
-        written(&mut bench, ClientPut { context: Some(context), ..put_for(20) });
-        bench.drive(100 * SECOND, |_, _, _| None);
-        assert_eq!(stored(&bench).is_some(), is_left);
+        let mut harness = harness(3);
+        harness.connect();
+        put_acknowledged(&mut harness, first);
+        harness.replies.clear();
+        harness.get(2);
+        let Response::Get(Ok(GetResult { context, .. })) = harness.take_response() else { panic!("a value") };
+        harness.step(Input::PeerDown(C));
+        put_acknowledged(&mut harness, ClientPut { context: Some(context), ..put_with_ttl(20) });
+        harness.drive(100 * SECOND, |_, _, _| None);
+        assert_eq!(stored(&harness).is_some(), has_tombstone);
     }
 }
 
 /// B has purged a session, and answers that it has seen it.
 #[test]
 fn purged_row_of_another_owner_leaves_no_context() {
-    let mut bench = bench(3);
-    bench.connect();
-    written(&mut bench, put_for(10));
-    let bare = stored(&bench).expect("a row").versions_of(|_| false);
-    bench.step(Input::PeerDown(C));
-    bench.drive(11 * SECOND, |_, _, _| None);
-    bench.state_from(B, RequestId(500), &key(), &bare);
-    assert_eq!(stored(&bench), None);
+    let mut harness = harness(3);
+    harness.connect();
+    put_acknowledged(&mut harness, put_with_ttl(10));
+    let bare = stored(&harness).expect("a row").filter_versions(|_| false);
+    harness.step(Input::PeerDown(C));
+    harness.drive(11 * SECOND, |_, _, _| None);
+    harness.state_from(B, RequestId(500), &key(), &bare);
+    assert_eq!(stored(&harness), None);
 }
 
 #[test]
-fn get_fails_if_the_only_two_clocks_disagree_about_expiry() {
-    let mut first = bench(3);
+fn get_fails_if_only_two_known_clocks_disagree_on_expiry() {
+    let mut first = harness(3);
     first.connect();
-    written(&mut first, put_for(600));
-    let mut bench = started(3, first.disk.clone(), BOUNDS);
-    bench.objects = first.objects.clone();
+    put_acknowledged(&mut first, put_with_ttl(600));
+    let mut harness = start_harness(3, first.disk.clone(), LIMITS);
+    harness.objects = first.objects.clone();
     // The only other one that has spoken since the start is an hour ahead.
-    bench.greet(B, None, WALL + 3_600_000_000);
-    bench.now = 3 * SECOND;
-    bench.step(gramme_step::Input::Timer);
-    bench.commit_all();
-    assert_eq!(read(&mut bench), Err(GetError::Clock));
-    bench.greet(C, None, WALL + bench.now);
-    assert!(read(&mut bench).expect("two of three clocks").has_value());
+    harness.receive_heartbeat(B, None, WALL_CLOCK_US + 3_600_000_000);
+    harness.now = 3 * SECOND;
+    harness.step(gramme_step::Input::Timer);
+    harness.commit_all();
+    assert_eq!(read(&mut harness), Err(GetError::ClockSkew));
+    harness.receive_heartbeat(C, None, WALL_CLOCK_US + harness.now);
+    assert!(read(&mut harness).expect("two of three clocks").has_value());
 }
 
 #[test]
-fn put_with_past_expiry_is_refused() {
-    let mut bench = bench(3);
-    bench.connect();
-    for expiry in [Expiry::At(MILLIS), Expiry::At(0), Expiry::After(0)] {
-        bench.replies.clear();
-        bench.put(1, ClientPut { expiry, ..client_put("v") });
-        let Response::Put(Err(PutError::Refused(Refusal::ExpiresAtOnce))) = bench.answer() else {
+fn put_with_past_expiry_is_rejected() {
+    let mut harness = harness(3);
+    harness.connect();
+    for expiry in [Expiry::At(WALL_CLOCK_MS), Expiry::At(0), Expiry::After(0)] {
+        harness.replies.clear();
+        harness.put(1, ClientPut { expiry, ..client_put("v") });
+        let Response::Put(Err(PutError::Rejected(MutationError::ExpiryInPast))) = harness.take_response()
+        else {
             panic!("{expiry:?}")
         };
     }
-    assert!(bench.writes().is_empty() && stored(&bench).is_none());
+    assert!(harness.take_writes().is_empty() && stored(&harness).is_none());
     // A delete does not expire.
-    written(&mut bench, ClientPut { expiry: Expiry::After(5_000), ..client_delete(key()) });
-    assert!(stored(&bench).is_some_and(|object| object.siblings()[0].1.expires.is_none()));
+    put_acknowledged(&mut harness, ClientPut { expiry: Expiry::After(5_000), ..client_delete(key()) });
+    assert!(stored(&harness).is_some_and(|object| object.siblings()[0].1.expires_at_ms.is_none()));
     // The end of time is not too late.
-    written(&mut bench, ClientPut { expiry: Expiry::After(u64::MAX), ..client_put("v") });
+    put_acknowledged(&mut harness, ClientPut { expiry: Expiry::After(u64::MAX), ..client_put("v") });
 }
 
 /// Of two concurrent writes the later one is shown. When that is a delete, or has expired, and is forgotten, the earlier
 /// one must not come back.
 #[test]
-fn last_write_wins_loser_does_not_reappear_after_reclaim() {
-    for winner in [Sibling { content: None, ..version(2, None) }, version(2, Some(MILLIS + 5_000))] {
-        let mut bench = bench(3);
-        bench.connect();
-        let key = lww_key(&bench);
+fn last_write_wins_loser_does_not_reappear_after_gc() {
+    for winner in [Sibling { content: None, ..version(2, None) }, version(2, Some(WALL_CLOCK_MS + 5_000))] {
+        let mut harness = harness(3);
+        harness.connect();
+        let key = lww_key(&harness);
         let dots = [Dot::new(Actor(2), 1), Dot::new(Actor(2), 2)];
         let mut object = Object::from_write(&Context::new(), dots[0], version(1, None));
         object.merge(&Object::from_write(&Context::new(), dots[1], winner));
-        bench.state_from(B, RequestId(500), &key, &object);
-        assert!(bench.objects.contains_key(&key));
-        pass(&mut bench, 120 * SECOND, dots[1]);
-        assert_eq!(bench.objects.get(&key), None);
+        harness.state_from(B, RequestId(500), &key, &object);
+        assert!(harness.objects.contains_key(&key));
+        advance_in_sync(&mut harness, 120 * SECOND, dots[1]);
+        assert_eq!(harness.objects.get(&key), None);
     }
 }
 
 /// A key of a last-write-wins bucket in the partition of the usual one.
-fn lww_key(bench: &Bench) -> Key {
+fn lww_key(harness: &Harness) -> Key {
     let mut keys = (0..).map(|n| Key::new(LWW_TYPE, "b", format!("x{n}")).expect("valid"));
-    let is_there =
-        |key: &Key| bench.replica.layout().partition_of(KEYSPACE.hash(key.as_bytes())) == bench.partition();
-    keys.find(is_there).expect("a key")
+    let is_in_partition = |key: &Key| {
+        harness.replica.layout().partition_of(PARTITIONER.hash(key.as_bytes())) == harness.partition()
+    };
+    keys.find(is_in_partition).expect("a key")
 }
 
 /// Clocks differ always, if only by what a hello takes.
 #[test]
 fn small_clock_lag_does_not_delay_purge() {
     for lag in [50_000, 1_500_000, 4_000_000] {
-        let mut bench = bench_of_a_day();
-        bench.connect();
-        let dot = written(&mut bench, put_for(10));
-        bench.lag = lag;
-        pass(&mut bench, 120 * SECOND, dot);
-        assert_eq!(stored(&bench), None, "{lag} behind");
+        let mut harness = harness_with_daily_scrub();
+        harness.connect();
+        let dot = put_acknowledged(&mut harness, put_with_ttl(10));
+        harness.lag = lag;
+        advance_in_sync(&mut harness, 120 * SECOND, dot);
+        assert_eq!(stored(&harness), None, "{lag} behind");
     }
 }
 
 #[test]
 fn expired_leaf_is_scanned_once() {
-    let mut bench = bench_of_a_day();
-    bench.connect();
-    written(&mut bench, put_for(20));
-    bench.drive(5 * SECOND, |_, _, _| None);
+    let mut harness = harness_with_daily_scrub();
+    harness.connect();
+    put_acknowledged(&mut harness, put_with_ttl(20));
+    harness.drive(5 * SECOND, |_, _, _| None);
     // The first pass is over.
-    bench.range_scans = 0;
+    harness.range_scans = 0;
 
-    bench.drive(60 * SECOND, |_, _, _| None);
-    assert_eq!((stored(&bench), bench.range_scans), (None, 1));
+    harness.drive(60 * SECOND, |_, _, _| None);
+    assert_eq!((stored(&harness), harness.range_scans), (None, 1));
 }
 
 /// One leaf a second would take hours.
 #[test]
 fn values_expiring_in_many_leaves_are_purged_together() {
-    let mut bench = bench_of_a_day();
-    bench.connect();
+    let mut harness = harness_with_daily_scrub();
+    harness.connect();
     for number in 0..90 {
         let key = Key::new("default", "b", format!("m{number}")).expect("valid parts");
-        bench.put(1, ClientPut { key, ..put_for(20) });
-        bench.commit_all();
+        harness.put(1, ClientPut { key, ..put_with_ttl(20) });
+        harness.commit_all();
     }
-    bench.drive(65 * SECOND, |_, _, _| None);
-    assert_eq!(bench.replica.stats().values_purged, 90);
+    harness.drive(65 * SECOND, |_, _, _| None);
+    assert_eq!(harness.replica.stats().values_purged, 90);
 }
 
 #[test]
 fn maximal_expiry_keeps_value_and_causes_no_scans() {
-    let mut bench = bench(3);
-    bench.connect();
+    let mut harness = harness(3);
+    harness.connect();
     let object = Object::from_write(&Context::new(), Dot::new(Actor(2), 1), version(0, Some(u64::MAX)));
-    bench.state_from(B, RequestId(500), &key(), &object);
-    bench.range_scans = 0;
+    harness.state_from(B, RequestId(500), &key(), &object);
+    harness.range_scans = 0;
 
-    bench.drive(5 * SECOND, |_, _, _| None);
-    assert!(bench.range_scans < 10);
-    assert!(stored(&bench).is_some_and(|object| object.has_value()));
+    harness.drive(5 * SECOND, |_, _, _| None);
+    assert!(harness.range_scans < 10);
+    assert!(stored(&harness).is_some_and(|object| object.has_value()));
 }
 
 #[test]
 fn conflicting_expiries_of_one_dot_converge() {
     let dot = Dot::new(Actor(2), 1);
-    let of = |expires| Object::from_write(&Context::new(), dot, version(0, Some(MILLIS + expires)));
+    let expiring_at =
+        |expires| Object::from_write(&Context::new(), dot, version(0, Some(WALL_CLOCK_MS + expires)));
     let ends = [[600_000, 900_000], [900_000, 600_000]].map(|[first, second]| {
-        let mut bench = bench(3);
-        bench.connect();
-        bench.state_from(B, RequestId(500), &key(), &of(first));
-        bench.state_from(B, RequestId(501), &key(), &of(second));
-        (stored(&bench), bench.sums(bench.partition()))
+        let mut harness = harness(3);
+        harness.connect();
+        harness.state_from(B, RequestId(500), &key(), &expiring_at(first));
+        harness.state_from(B, RequestId(501), &key(), &expiring_at(second));
+        (stored(&harness), harness.sums(harness.partition()))
     });
     assert_eq!(ends[0], ends[1]);
 }
 
 #[test]
-fn get_of_expiring_value_fails_before_any_clock_is_heard() {
-    let mut bench = started(3, Recovered::default(), BOUNDS);
-    bench.skew = 3_600_000_000;
-    [B, C].into_iter().for_each(|node| bench.step(Input::PeerUp(node)));
-    bench.commit_all();
-    bench.sent.clear();
-    bench.replies.clear();
-    bench.get(2);
-    let expires = Some(MILLIS + 600_000);
+fn get_of_expiring_value_fails_without_peer_clock_samples() {
+    let mut harness = start_harness(3, StoredState::default(), LIMITS);
+    harness.skew = 3_600_000_000;
+    [B, C].into_iter().for_each(|node| harness.step(Input::PeerUp(node)));
+    harness.commit_all();
+    harness.sent.clear();
+    harness.replies.clear();
+    harness.get(2);
+    let expires = Some(WALL_CLOCK_MS + 600_000);
     let object = Object::from_write(&Context::new(), Dot::new(Actor(2), 1), version(0, expires));
-    let asked: Vec<_> = bench.sent.iter().filter(|(.., message)| message.name() == "Read").cloned().collect();
-    for (to, id, _) in asked {
-        let (header, object) = (header(Status::DoneSynced), object.encode().into());
-        let reply = gramme_wire::peer::ReadReply { header, object, told: None };
-        bench.step(Input::Message { from: to, id, message: PeerMessage::ReadReply(reply) });
+    let reads: Vec<_> =
+        harness.sent.iter().filter(|(.., message)| message.name() == "Read").cloned().collect();
+    for (to, id, _) in reads {
+        let (header, object) = (header(ReplicaStatus::DoneSynced), object.encode().into());
+        let reply = gramme_wire::peer::ReadReply { header, object, extras: None };
+        harness.step(Input::Message { from: to, id, message: PeerMessage::ReadReply(reply) });
     }
-    assert!(matches!(bench.answer(), Response::Get(Err(GetError::Clock))));
+    assert!(matches!(harness.take_response(), Response::Get(Err(GetError::ClockSkew))));
 }
 
 #[test]
-fn listing_shows_keys_whose_expiry_is_uncertain() {
-    let mut bench = bench(3);
-    bench.connect();
-    written(&mut bench, put_for(600));
+fn listing_includes_keys_with_uncertain_expiry() {
+    let mut harness = harness(3);
+    harness.connect();
+    put_acknowledged(&mut harness, put_with_ttl(600));
     // Of the others it has heard one, which is an hour ahead.
-    let mut alone = started(3, bench.disk.clone(), BOUNDS);
-    alone.objects = bench.objects.clone();
-    alone.greet(B, None, WALL + 3_600_000_000);
+    let mut alone = start_harness(3, harness.disk.clone(), LIMITS);
+    alone.objects = harness.objects.clone();
+    alone.receive_heartbeat(B, None, WALL_CLOCK_US + 3_600_000_000);
     alone.now = 3 * SECOND;
     alone.step(Input::Timer);
     alone.commit_all();
     alone.replies.clear();
     let (bucket_type, bucket) = ("default".to_owned(), Some(bytes::Bytes::from_static(b"b")));
-    let request = ClientRequest::Keys(ClientKeys { bucket_type, bucket, after: None, timeout: 1_000 });
-    alone.step(Input::Client { ticket: Ticket(3), request });
-    let Response::Keys(page) = alone.answer() else { panic!("a page") };
+    let request =
+        ClientRequest::ListKeys(ClientListKeys { bucket_type, bucket, after: None, timeout_ms: 1_000 });
+    alone.step(Input::Client { request_id: ClientRequestId(3), request });
+    let Response::ListKeys(page) = alone.take_response() else { panic!("a page") };
     assert!(page.as_ref().is_ok_and(|page| page.keys.contains(&key())), "{page:?}");
 }
 
 #[test]
-fn extreme_clock_of_a_peer_does_not_break_puts() {
-    let mut bench = bench(3);
-    bench.connect();
-    (0..3).for_each(|_| bench.greet(B, None, WALL + (1 << 63)));
-    written(&mut bench, put_for(60));
+fn extreme_peer_clock_does_not_break_puts() {
+    let mut harness = harness(3);
+    harness.connect();
+    (0..3).for_each(|_| harness.receive_heartbeat(B, None, WALL_CLOCK_US + (1 << 63)));
+    put_acknowledged(&mut harness, put_with_ttl(60));
 }
 
 /// A touch of what this node's own copy shows.
 fn touch(key: &Key) -> ClientPut {
-    ClientPut { change: Change::Touch, expiry: Expiry::After(60_000), ..client_delete(key.clone()) }
+    ClientPut { change: WriteOp::Touch, expiry: Expiry::After(60_000), ..client_delete(key.clone()) }
 }
 
 #[test]
-fn a_touch_repeats_the_present_value_or_is_refused() {
+fn touch_rewrites_current_value_or_is_rejected() {
     for case in ["nothing", "written", "deleted", "forgotten", "expired"] {
-        let mut bench = bench(3);
-        bench.connect();
-        let key = lww_key(&bench);
-        let lived = if case == "expired" { Expiry::After(2_000) } else { Expiry::AsBucket };
+        let mut harness = harness(3);
+        harness.connect();
+        let key = lww_key(&harness);
+        let expiry = if case == "expired" { Expiry::After(2_000) } else { Expiry::BucketDefault };
         let put = |text: &str| ClientPut { key: key.clone(), ..client_put(text) };
-        written(&mut bench, ClientPut { expiry: lived, ..put("first") });
+        put_acknowledged(&mut harness, ClientPut { expiry, ..put("first") });
         match case {
-            "written" => drop(written(&mut bench, put("second"))),
+            "written" => drop(put_acknowledged(&mut harness, put("second"))),
             "deleted" | "forgotten" => {
-                let dot = written(&mut bench, client_delete(key.clone()));
+                let dot = put_acknowledged(&mut harness, client_delete(key.clone()));
                 if case == "forgotten" {
-                    pass(&mut bench, 120 * SECOND, dot);
-                    assert_eq!(bench.objects.get(&key), None);
+                    advance_in_sync(&mut harness, 120 * SECOND, dot);
+                    assert_eq!(harness.objects.get(&key), None);
                 }
             }
-            "expired" => bench.drive(3 * SECOND, |_, _, _| None),
+            "expired" => harness.drive(3 * SECOND, |_, _, _| None),
             _ => {}
         }
-        let before = bench.objects.get(&key).cloned();
-        bench.replies.clear();
-        bench.sent.clear();
-        bench.put(3, touch(&key));
+        let before = harness.objects.get(&key).cloned();
+        harness.replies.clear();
+        harness.sent.clear();
+        harness.put(3, touch(&key));
         if let "nothing" | "written" = case {
-            let (_, _, write) = bench.writes().pop().expect("a write");
+            let (_, _, write) = harness.take_writes().pop().expect("a write");
             let sent = Object::decode(&write.object).expect("an object");
             let content = Content::from_body(if case == "written" { b"second" } else { b"first" });
             assert_eq!(sent.siblings()[0].1.content, Some(content));
             continue;
         }
-        assert!(matches!(bench.answer(), Response::Put(Err(PutError::Refused(Refusal::Absent)))), "{case}");
-        assert!(bench.writes().is_empty() && bench.objects.get(&key).cloned() == before, "{case}");
+        assert!(
+            matches!(
+                harness.take_response(),
+                Response::Put(Err(PutError::Rejected(MutationError::NotFound)))
+            ),
+            "{case}"
+        );
+        assert!(harness.take_writes().is_empty() && harness.objects.get(&key).cloned() == before, "{case}");
     }
 }
 
 /// Two sites are cut from each other. At one the key is written anew, or deleted; at the other the old value is only touched, and later.
 #[test]
-fn touch_never_beats_a_concurrent_write() {
+fn touch_never_beats_concurrent_write() {
     for content in [Some(Content::from_body(b"new")), None] {
-        let mut bench = bench(3);
-        bench.connect();
-        let key = lww_key(&bench);
+        let mut harness = harness(3);
+        harness.connect();
+        let key = lww_key(&harness);
         let put = |text: &str| ClientPut { key: key.clone(), ..client_put(text) };
-        let first = written(&mut bench, put("old"));
-        let (_, old) = Object::decode(&bench.objects[&key]).expect("one").siblings()[0].clone();
-        let newer =
-            Sibling { stamp: Stamp::at_millis(old.stamp.millis() + 1), content: content.clone(), ..old };
+        let first = put_acknowledged(&mut harness, put("old"));
+        let (_, old) = Object::decode(&harness.objects[&key]).expect("one").siblings()[0].clone();
+        let newer = Sibling {
+            timestamp: Timestamp::from_millis(old.timestamp.millis() + 1),
+            content: content.clone(),
+            ..old
+        };
         let other = Object::from_write(&[first].into_iter().collect(), Dot::new(Actor(2), 1), newer);
-        bench.now += SECOND;
-        written(&mut bench, touch(&key));
-        bench.state_from(B, RequestId(500), &key, &other);
-        bench.commit_all();
-        bench.replies.clear();
-        bench.step(Input::Client { ticket: Ticket(3), request: get_of(key.clone()) });
-        let Response::Get(Ok(found)) = bench.answer() else { panic!("an answer") };
-        let shown = found.object.siblings().iter().map(|(_, sibling)| sibling.content.clone());
-        assert_eq!(shown.collect::<Vec<_>>(), [content]);
+        harness.now += SECOND;
+        put_acknowledged(&mut harness, touch(&key));
+        harness.state_from(B, RequestId(500), &key, &other);
+        harness.commit_all();
+        harness.replies.clear();
+        harness.step(Input::Client { request_id: ClientRequestId(3), request: get_request(key.clone()) });
+        let Response::Get(Ok(found)) = harness.take_response() else { panic!("an answer") };
+        let visible = found.object.siblings().iter().map(|(_, sibling)| sibling.content.clone());
+        assert_eq!(visible.collect::<Vec<_>>(), [content]);
     }
 }
 
 /// While a partition moves, readers ask its old owners, and a new one may coordinate a touch of what it does not have yet.
 #[test]
-fn new_owner_touches_value_that_only_old_owners_have() {
-    let mut bench = bench(4);
-    bench.connect();
-    let key = bench.foreign_key();
-    let moved = bench.moved(bench.partition_of(&key), vec![ME, B, C]);
-    bench.tell_layout(B, moved);
-    bench.commit_all();
+fn new_owner_touches_value_stored_only_on_old_owners() {
+    let mut harness = harness(4);
+    harness.connect();
+    let key = harness.foreign_key();
+    let moved = harness.layout_with_move(harness.partition_of(&key), vec![LOCAL_ID, B, C]);
+    harness.receive_layout(B, moved);
+    harness.commit_all();
     let object = Object::from_write(&Context::new(), Dot::new(Actor(2), 1), version(0, None));
-    bench.sent.clear();
-    bench.replies.clear();
-    bench.put(2, touch(&key));
-    for (from, id, message) in std::mem::take(&mut bench.sent) {
+    harness.sent.clear();
+    harness.replies.clear();
+    harness.put(2, touch(&key));
+    for (from, id, message) in std::mem::take(&mut harness.sent) {
         if let PeerMessage::Read(_) = message {
-            let (header, object) = (header(Status::DoneSynced), object.encode().into());
-            let message = PeerMessage::ReadReply(ReadReply { header, object, told: None });
-            bench.step(Input::Message { from, id, message });
+            let (header, object) = (header(ReplicaStatus::DoneSynced), object.encode().into());
+            let message = PeerMessage::ReadReply(ReadReply { header, object, extras: None });
+            harness.step(Input::Message { from, id, message });
         }
     }
-    let writes = bench.writes();
-    assert!(!writes.is_empty(), "{:?}", bench.replies);
+    let writes = harness.take_writes();
+    assert!(!writes.is_empty(), "{:?}", harness.replies);
     for (_, _, write) in writes {
         let sent = Object::decode(&write.object).expect("an object");
-        assert_eq!(sent.newest_stamp(), Stamp::at_millis(MILLIS), "it keeps the time of its value");
+        assert_eq!(
+            sent.newest_timestamp(),
+            Timestamp::from_millis(WALL_CLOCK_MS),
+            "it keeps the time of its value"
+        );
     }
 }
 
 /// Two hours ago it was deleted, half an hour ago written by somebody who did not know; then this clock goes back an hour.
 #[test]
 fn clock_set_back_does_not_drop_last_writer() {
-    let mut bench = bench(3);
-    bench.connect();
-    let key = lww_key(&bench);
+    let mut harness = harness(3);
+    harness.connect();
+    let key = lww_key(&harness);
     let (deleted, wrote) = (Dot::new(Actor(2), 1), Dot::new(Actor(2), 2));
-    let at = |minutes: u64| Stamp::at_millis(MILLIS - minutes * 60_000);
-    let delete = Sibling { stamp: at(120), content: None, ..version(0, None) };
-    let write = Sibling { stamp: at(30), ..version(0, None) };
+    let at = |minutes: u64| Timestamp::from_millis(WALL_CLOCK_MS - minutes * 60_000);
+    let delete = Sibling { timestamp: at(120), content: None, ..version(0, None) };
+    let write = Sibling { timestamp: at(30), ..version(0, None) };
     let mut object = Object::from_write(&Context::new(), deleted, delete);
     object.merge(&Object::from_write(&Context::new(), wrote, write));
-    bench.state_from(B, RequestId(500), &key, &object);
+    harness.state_from(B, RequestId(500), &key, &object);
     // All clocks but C's go back.
-    bench.skew = -3_600_000_000;
-    bench.lag = 3_600_000_000;
-    pass(&mut bench, 30 * SECOND, wrote);
-    let object = bench.objects.get(&key).map(|stored| Object::decode(stored).expect("an object"));
+    harness.skew = -3_600_000_000;
+    harness.lag = 3_600_000_000;
+    advance_in_sync(&mut harness, 30 * SECOND, wrote);
+    let object = harness.objects.get(&key).map(|stored| Object::decode(stored).expect("an object"));
     assert!(object.is_some_and(|object| object.versions().is_live(wrote)), "an acknowledged value is lost");
 }
 
 /// One owner believes a stamp that another does not yet: neither forgets what the other keeps.
 #[test]
-fn owners_with_skewed_clocks_drop_the_same_losers() {
+fn owners_with_skewed_clocks_drop_same_losers() {
     let dots = [1, 2, 3].map(|counter| Dot::new(Actor(2), counter));
     let kept = [0, -4_900_000].map(|skew| {
-        let mut bench = bench(3);
-        bench.connect();
-        bench.skew = skew;
-        let key = lww_key(&bench);
+        let mut harness = harness(3);
+        harness.connect();
+        harness.skew = skew;
+        let key = lww_key(&harness);
         let mut object = Object::from_write(&Context::new(), dots[0], version(1, None));
         object.merge(&Object::from_write(&Context::new(), dots[1], version(11_000, None)));
         let delete = Sibling { content: None, ..version(0, None) };
         object.merge(&Object::from_write(&Context::new(), dots[2], delete));
-        bench.state_from(B, RequestId(500), &key, &object);
-        pass(&mut bench, 5 * SECOND, dots[2]);
-        let object = bench.objects.get(&key).map(|stored| Object::decode(stored).expect("an object"));
+        harness.state_from(B, RequestId(500), &key, &object);
+        advance_in_sync(&mut harness, 5 * SECOND, dots[2]);
+        let object = harness.objects.get(&key).map(|stored| Object::decode(stored).expect("an object"));
         object.map(|object| object.versions().dots().collect::<Vec<_>>()).unwrap_or_default()
     });
     assert_eq!(kept[0], kept[1], "each owner refuses, and ends, what the other keeps");
@@ -483,13 +501,13 @@ fn owners_with_skewed_clocks_drop_the_same_losers() {
 
 /// It could deliver the touch after a concurrent delete is forgotten, and a user who has logged out would be logged in again.
 #[test]
-fn fallback_takes_no_touch() {
-    let (mut bench, key, _) = without_owners();
+fn fallback_does_not_coordinate_touch() {
+    let (mut harness, key, _) = without_owners();
     let expiry = gramme_object::Expiry::Never;
-    let touch = ClientPut { change: gramme_object::Change::Touch, expiry, ..ClientPut::new(key, None) };
-    bench.sent.clear();
-    bench.put(1, touch);
-    bench.commit_all();
-    let sent: Vec<_> = bench.sent.iter().map(|(.., message)| message.name()).collect();
-    assert_eq!((&sent[..], bench.hints.len()), (&["Forward"][..], 0), "only an owner may take it");
+    let touch = ClientPut { change: gramme_object::WriteOp::Touch, expiry, ..ClientPut::new(key, None) };
+    harness.sent.clear();
+    harness.put(1, touch);
+    harness.commit_all();
+    let sent: Vec<_> = harness.sent.iter().map(|(.., message)| message.name()).collect();
+    assert_eq!((&sent[..], harness.hints.len()), (&["Forward"][..], 0), "only an owner may take it");
 }

@@ -1,73 +1,73 @@
 //! The pace of handoff: few hints at once, within a budget, and no hint holds up the others.
 
-use gramme_admission::Limits;
+use gramme_admission::ThrottleConfig;
 use gramme_object::Key;
 use gramme_ring::NodeId;
-use gramme_step::{Bounds, Input, Recovered};
+use gramme_step::{Input, Limits, StoredState};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::Status;
+use gramme_wire::peer::ReplicaStatus;
 
 use crate::harness::*;
 use crate::hints::version;
 use crate::peers::SECOND;
 
-impl Bench {
+impl Harness {
     /// Keeps a hint for one node under each of this many keys.
-    fn keep_for_one(&mut self, count: usize, value: &str) -> NodeId {
+    fn store_hints_for_one_owner(&mut self, count: usize, value: &str) -> NodeId {
         let all = (0..).map(|number| Key::new("default", "b", format!("{number}")).expect("valid parts"));
         let owner = self.owners_of(&self.foreign_key())[0];
-        let is_its = |key: &Key| {
+        let is_for_owner = |key: &Key| {
             let owners = self.owners_of(key);
-            owners[0] == owner && !owners.contains(&ME)
+            owners[0] == owner && !owners.contains(&LOCAL_ID)
         };
-        for key in all.filter(is_its).take(count).collect::<Vec<_>>() {
-            self.stand_in(&key, 0, version(1, value));
+        for key in all.filter(is_for_owner).take(count).collect::<Vec<_>>() {
+            self.receive_fallback_write(&key, 0, version(1, value));
             self.commit_all();
         }
         self.sent.clear();
         owner
     }
 
-    fn pass(&mut self, micros: u64) {
-        let until = self.now + micros;
-        while self.timer <= until {
+    fn advance(&mut self, micros: u64) {
+        let deadline = self.now + micros;
+        while self.timer <= deadline {
             self.now = self.timer.max(self.now + 1);
             self.step(Input::Timer);
         }
-        self.now = until;
+        self.now = deadline;
     }
 }
 
 #[test]
-fn handoff_bounds_the_number_of_hints_in_flight() {
-    let mut bench = started(8, Recovered::default(), Bounds { hints: 1 << 20, ..BOUNDS });
-    bench.prove();
-    let owner = bench.keep_for_one(150, "x");
-    bench.step(Input::PeerUp(owner));
-    let mut open = bench.handed_on();
-    assert_eq!(open.len(), 32);
+fn handoff_bounds_hints_in_flight() {
+    let mut harness = start_harness(8, StoredState::default(), Limits { hint_bytes: 1 << 20, ..LIMITS });
+    harness.verify_startup();
+    let owner = harness.store_hints_for_one_owner(150, "x");
+    harness.step(Input::PeerUp(owner));
+    let mut in_flight = harness.take_sent_hints();
+    assert_eq!(in_flight.len(), 32);
     // It answers late. The other hints follow all the same.
-    bench.step(Input::PeerSuspect(owner));
-    while let Some((_, id, _)) = open.pop() {
-        bench.take(owner, id, Status::DoneSynced);
-        open.extend(bench.handed_on());
-        assert!(open.len() <= 32);
+    harness.step(Input::PeerSuspect(owner));
+    while let Some((_, id, _)) = in_flight.pop() {
+        harness.reply_to_hint(owner, id, ReplicaStatus::DoneSynced);
+        in_flight.extend(harness.take_sent_hints());
+        assert!(in_flight.len() <= 32);
     }
-    bench.commit_all();
-    assert_eq!((bench.hints.len(), bench.replica.stats().hints_handed_on), (0, 150));
+    harness.commit_all();
+    assert_eq!((harness.hints.len(), harness.replica.stats().hints_handed_on), (0, 150));
 }
 
 /// Hints for a node that was removed go to the new owners of their keys, one of which may be down.
 #[test]
-fn hints_that_fail_do_not_block_the_others() {
-    let mut bench = started(8, Recovered::default(), Bounds { hints: 1 << 20, ..BOUNDS });
-    bench.prove();
-    let owner = bench.keep_for_one(60, "x");
-    let fails: Vec<Key> = bench.hints.keys().map(|place| place.key.clone()).step_by(5).collect();
+fn failing_hints_do_not_block_other_hints() {
+    let mut harness = start_harness(8, StoredState::default(), Limits { hint_bytes: 1 << 20, ..LIMITS });
+    harness.verify_startup();
+    let owner = harness.store_hints_for_one_owner(60, "x");
+    let fails: Vec<Key> = harness.hints.keys().map(|hashed_key| hashed_key.key.clone()).step_by(5).collect();
     for _ in 0..60 {
-        bench.step(Input::PeerUp(owner));
+        harness.step(Input::PeerUp(owner));
         loop {
-            let sent = std::mem::take(&mut bench.sent);
+            let sent = std::mem::take(&mut harness.sent);
             let hints = sent.into_iter().filter_map(|(_, id, message)| match message {
                 PeerMessage::Hint(hint) => Some((id, hint.key)),
                 _ => None,
@@ -77,49 +77,57 @@ fn hints_that_fail_do_not_block_the_others() {
                 break;
             }
             for (id, key) in hints {
-                bench.take(owner, id, if fails.contains(&key) { Status::Busy } else { Status::DoneSynced });
+                harness.reply_to_hint(
+                    owner,
+                    id,
+                    if fails.contains(&key) { ReplicaStatus::Overloaded } else { ReplicaStatus::DoneSynced },
+                );
             }
-            bench.commit_all();
+            harness.commit_all();
         }
     }
-    assert!(bench.hints.keys().all(|place| fails.contains(&place.key)), "{:?}", bench.hints.keys());
-    assert_eq!(bench.hints.len(), fails.len());
+    assert!(
+        harness.hints.keys().all(|hashed_key| fails.contains(&hashed_key.key)),
+        "{:?}",
+        harness.hints.keys()
+    );
+    assert_eq!(harness.hints.len(), fails.len());
 }
 
 #[test]
-fn silent_owner_ends_the_run_and_its_late_answer_drops_no_hint() {
-    let mut bench = bench(8);
-    let owner = bench.keep_for_one(3, "x");
-    bench.step(Input::PeerUp(owner));
-    let late = bench.handed_on();
+fn handoff_times_out_and_late_reply_deletes_no_hint() {
+    let mut harness = harness(8);
+    let owner = harness.store_hints_for_one_owner(3, "x");
+    harness.step(Input::PeerUp(owner));
+    let late = harness.take_sent_hints();
     assert_eq!(late.len(), 3);
-    bench.pass(10 * SECOND);
-    bench.take(owner, late[0].1, Status::DoneSynced);
-    bench.commit_all();
-    assert_eq!((bench.hints.len(), bench.replica.stats().hints_failed), (3, 3));
+    harness.advance(10 * SECOND);
+    harness.reply_to_hint(owner, late[0].1, ReplicaStatus::DoneSynced);
+    harness.commit_all();
+    assert_eq!((harness.hints.len(), harness.replica.stats().hints_failed), (3, 3));
 }
 
 #[test]
-fn handoff_respects_the_background_rate() {
-    let limits = Limits { least: 1_000, most: 1_000, ..Limits::USUAL };
-    let mut bench = bench_with(8, limits);
-    let owner = bench.keep_for_one(20, &"x".repeat(400));
-    bench.pass(2 * SECOND);
-    bench.sent.clear();
-    bench.step(Input::PeerUp(owner));
-    let (mut bytes, begun) = (0, bench.now);
-    while !bench.hints.is_empty() {
-        for (_, id, hint) in bench.handed_on() {
+fn handoff_respects_background_rate() {
+    let limits = ThrottleConfig { min_rate: 1_000, max_rate: 1_000, ..ThrottleConfig::DEFAULT };
+    let mut harness = harness_with_throttle(8, limits);
+    let owner = harness.store_hints_for_one_owner(20, &"x".repeat(400));
+    harness.advance(2 * SECOND);
+    harness.sent.clear();
+    harness.step(Input::PeerUp(owner));
+    let (mut bytes, started_at) = (0, harness.now);
+    while !harness.hints.is_empty() {
+        for (_, id, hint) in harness.take_sent_hints() {
             bytes += hint.len() as u64;
-            bench.take(owner, id, Status::DoneSynced);
+            harness.reply_to_hint(owner, id, ReplicaStatus::DoneSynced);
         }
-        bench.commit_all();
-        let allowed = 1_000 + (bench.now - begun) / 1_000 + 500;
+        harness.commit_all();
+        let allowed = 1_000 + (harness.now - started_at) / 1_000 + 500;
         assert!(bytes <= allowed, "{bytes} of {allowed} bytes");
-        bench.pass(SECOND / 10);
+        harness.advance(SECOND / 10);
         // It answers no pings, and would soon count as down.
-        bench.step(Input::PeerUp(owner));
-        assert!(bench.now < begun + 60 * SECOND, "{} hints are left", bench.hints.len());
+        harness.step(Input::PeerUp(owner));
+        assert!(harness.now < started_at + 60 * SECOND, "{} hints are left", harness.hints.len());
     }
-    assert!(bench.now - begun > 5 * SECOND, "8,000 bytes, and 1,000 a second");
+    assert!(harness.now - started_at > 5 * SECOND, "8,000 bytes, and 1,000 a second");
 }

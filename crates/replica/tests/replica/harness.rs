@@ -1,34 +1,34 @@
 //! The replica and its surroundings: its clock, its disk, and what it has sent.
 
 use bytes::Bytes;
-use gramme_admission::Limits;
+use gramme_admission::ThrottleConfig;
 use gramme_api::{
-    ClientGet, ClientPut, ClientRequest, Place, PropertiesChange, PropertiesPatch, Response, Scope, Secrets,
-    Space,
+    ClientGet, ClientPut, ClientRequest, HashedKey, Namespace, PropertiesChange, PropertiesPatch, Response,
+    Scope, SigningKeys,
 };
-use gramme_object::{Content, Key, Object, Sibling, Stamp};
-use gramme_quorum::{GetOptions, Seat, Tenure, Threshold};
+use gramme_object::{Content, Key, Object, Sibling, Timestamp};
+use gramme_quorum::{ActorEpoch, GetOptions, Quorum, ReplicaPosition};
 use gramme_replica::Replica;
-use gramme_ring::change::{Move, Step};
-use gramme_ring::{Keyspace, Layout, Member, NodeId, PartitionId, PlanRequest, plan};
+use gramme_ring::change::{LayoutDelta, PartitionChange};
+use gramme_ring::{Layout, Member, NodeId, PartitionId, Partitioner, PlanRequest, plan};
 use gramme_step::{
-    Bounds, Change, Config, Effect, Input, Instant, Now, Page, Recovered, RecoveredPartition, RequestId,
-    Rows, Sequence, Ticket,
+    BatchOp, BatchSeq, ClientRequestId, Config, Effect, Input, Instant, Limits, Now, RequestId, ScanPage,
+    ScanRange, StoredPartition, StoredState,
 };
 use gramme_vclock::{Context, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
-    Asked, Delivered, Durability, Hello, NewLayout, Point, Repair, ReplyHeader, RequestHeader, Room,
-    Standing, Start, Status, Write, WriteReply,
+    DiskPressure, Durability, HandoffWatermark, Heartbeat, LogPosition, NewLayout, ReadExtras, Repair,
+    ReplicaStatus, ReplyHeader, RequestHeader, SignedPosition, Timeline, Write, WriteReply,
 };
 
-pub(crate) const ME: NodeId = NodeId(1);
+pub(crate) const LOCAL_ID: NodeId = NodeId(1);
 pub(crate) const B: NodeId = NodeId(2);
 pub(crate) const C: NodeId = NodeId(3);
-pub(crate) const WALL: u64 = 1_700_000_000_000_000;
+pub(crate) const WALL_CLOCK_US: u64 = 1_700_000_000_000_000;
 
 /// A replica with a disk that is an object per key, written when the test says so.
-pub(crate) struct Bench {
+pub(crate) struct Harness {
     pub(crate) replica: Replica,
     pub(crate) nodes: u64,
     pub(crate) now: u64,
@@ -42,112 +42,112 @@ pub(crate) struct Bench {
     /// Removed rows, which the engine has not dropped yet: a page may consist of them alone.
     pub(crate) removed: std::collections::BTreeSet<Key>,
     /// What it keeps for others.
-    pub(crate) hints: std::collections::BTreeMap<Place, Bytes>,
+    pub(crate) hints: std::collections::BTreeMap<HashedKey, Bytes>,
     /// What else is durable.
-    pub(crate) disk: Recovered,
+    pub(crate) disk: StoredState,
     /// Batches of earlier starts.
     pub(crate) base: u64,
-    pub(crate) pending: Vec<Vec<Change>>,
+    pub(crate) pending: Vec<Vec<BatchOp>>,
     pub(crate) committed: u64,
     pub(crate) sent: Vec<(NodeId, RequestId, PeerMessage)>,
-    pub(crate) replies: Vec<(Ticket, Response)>,
+    pub(crate) replies: Vec<(ClientRequestId, Response)>,
     pub(crate) syncs: Vec<bool>,
     pub(crate) timer: u64,
     /// Partitions that lack rows, as it says.
-    pub(crate) damaged: Vec<PartitionId>,
+    pub(crate) corrupt_partitions: Vec<PartitionId>,
     /// Rows whose reading does not end.
-    pub(crate) stuck: Vec<Key>,
+    pub(crate) blocked_keys: Vec<Key>,
     /// Their loads.
-    pub(crate) waiting: Vec<(u64, Place)>,
+    pub(crate) blocked_loads: Vec<(u64, HashedKey)>,
 }
 
-pub(crate) const BOUNDS: Bounds = Bounds {
-    collection: 1 << 20,
-    bytes: 1 << 20,
-    under_way: 1 << 26,
-    batches: 1_000,
-    reads: 1_000,
-    cached: 1 << 20,
-    hints: 10_000,
-    large: 8_192,
+pub(crate) const LIMITS: Limits = Limits {
+    collection_bytes: 1 << 20,
+    staged_bytes: 1 << 20,
+    in_flight_bytes: 1 << 26,
+    staged_batches: 1_000,
+    pending_reads: 1_000,
+    cache_bytes: 1 << 20,
+    hint_bytes: 10_000,
+    large_value_bytes: 8_192,
 };
 
 /// As many nodes as `nodes`; with more than three, this one does not own every key.
-pub(crate) fn bench(nodes: u64) -> Bench {
-    let mut bench = started(nodes, Recovered::default(), BOUNDS);
-    bench.prove();
-    bench
+pub(crate) fn harness(nodes: u64) -> Harness {
+    let mut harness = start_harness(nodes, StoredState::default(), LIMITS);
+    harness.verify_startup();
+    harness
 }
 
 /// One of eight nodes, a key whose three owners are away, and the four others, which are there.
-pub(crate) fn without_owners() -> (Bench, Key, Vec<NodeId>) {
-    let mut bench = bench(8);
-    let key = bench.foreign_key();
-    let owners = bench.owners_of(&key);
+pub(crate) fn without_owners() -> (Harness, Key, Vec<NodeId>) {
+    let mut harness = harness(8);
+    let key = harness.foreign_key();
+    let owners = harness.owners_of(&key);
     let others: Vec<_> = (2..=8).map(NodeId).filter(|node| !owners.contains(node)).collect();
-    others.iter().for_each(|node| bench.step(Input::PeerUp(*node)));
-    (bench, key, others)
+    others.iter().for_each(|node| harness.step(Input::PeerUp(*node)));
+    (harness, key, others)
 }
 
 /// The same, that goes through all its rows once a day, and keeps none in memory.
-pub(crate) fn bench_of_a_day() -> Bench {
-    let bounds = Bounds { cached: 0, ..BOUNDS };
-    let config = Config { scrub_every: 86_400_000_000, ..config(3, bounds) };
-    let mut bench = started_as(config, Recovered::default());
-    bench.prove();
-    bench
+pub(crate) fn harness_with_daily_scrub() -> Harness {
+    let limits = Limits { cache_bytes: 0, ..LIMITS };
+    let config = Config { scrub_interval_us: 86_400_000_000, ..config(3, limits) };
+    let mut harness = start_with_config(config, StoredState::default());
+    harness.verify_startup();
+    harness
 }
 
 /// One of so many nodes, whose background work stays within these limits.
-pub(crate) fn bench_with(nodes: u64, background: Limits) -> Bench {
-    let config = Config { background, scrub_every: 86_400_000_000, ..config(nodes, BOUNDS) };
-    let mut bench = started_as(config, Recovered::default());
-    bench.prove();
-    bench
+pub(crate) fn harness_with_throttle(nodes: u64, background: ThrottleConfig) -> Harness {
+    let config = Config { background, scrub_interval_us: 86_400_000_000, ..config(nodes, LIMITS) };
+    let mut harness = start_with_config(config, StoredState::default());
+    harness.verify_startup();
+    harness
 }
 
 /// One of so many nodes, whose store takes the place of a lost one.
-pub(crate) fn with_lost_disk(nodes: u64) -> Bench {
-    started_as(Config { is_lost: true, ..config(nodes, BOUNDS) }, Recovered::default())
+pub(crate) fn with_lost_disk(nodes: u64) -> Harness {
+    start_with_config(Config { is_lost: true, ..config(nodes, LIMITS) }, StoredState::default())
 }
 
-fn config(nodes: u64, bounds: Bounds) -> Config {
+fn config(nodes: u64, limits: Limits) -> Config {
     let members: Vec<_> = (1..=nodes).map(|id| Member::new(NodeId(id))).collect();
     let layout =
         plan(&PlanRequest { members: &members, replicas: nodes.min(3) as u8, depth: 3, previous: None });
     Config {
-        node: ME,
+        node: LOCAL_ID,
         layout: layout.expect("a plan").layout,
-        keyspace: KEYSPACE,
-        lanes: 1,
-        secrets: Secrets { current: (1, [1; 32]), previous: None },
+        partitioner: PARTITIONER,
+        shard_count: 1,
+        signing_keys: SigningKeys { current: (1, [1; 32]), previous: None },
         addresses: std::collections::BTreeMap::new(),
         max_requests: 100,
-        bounds,
-        background: Limits::USUAL,
-        scrub_every: 60_000_000,
-        details: Default::default(),
+        limits,
+        background: ThrottleConfig::DEFAULT,
+        scrub_interval_us: 60_000_000,
+        metadata: Default::default(),
         is_lost: false,
     }
 }
 
 /// A start on what is given, which has heard nobody yet.
-pub(crate) fn started(nodes: u64, recovered: Recovered, bounds: Bounds) -> Bench {
-    started_as(config(nodes, bounds), recovered)
+pub(crate) fn start_harness(nodes: u64, recovered: StoredState, limits: Limits) -> Harness {
+    start_with_config(config(nodes, limits), recovered)
 }
 
 /// A start on what is given, with this layout in its ring file.
-pub(crate) fn started_with(layout: Layout, recovered: Recovered) -> Bench {
-    started_as(Config { layout, ..config(3, BOUNDS) }, recovered)
+pub(crate) fn start_with_layout(layout: Layout, recovered: StoredState) -> Harness {
+    start_with_config(Config { layout, ..config(3, LIMITS) }, recovered)
 }
 
-fn started_as(config: Config, recovered: Recovered) -> Bench {
+fn start_with_config(config: Config, recovered: StoredState) -> Harness {
     let nodes = config.layout.members().len() as u64;
     let mut effects = Vec::new();
-    let now = Now { monotonic: Instant(0), wall: WALL };
+    let now = Now { monotonic: Instant(0), wall_clock_us: WALL_CLOCK_US };
     let seed = [9 + recovered.position as u8; 32];
     let replica = Replica::start(config, recovered.clone(), seed, now, &mut effects).expect("a start");
-    let mut bench = Bench {
+    let mut harness = Harness {
         replica,
         nodes,
         now: 0,
@@ -165,28 +165,28 @@ fn started_as(config: Config, recovered: Recovered) -> Bench {
         replies: Vec::new(),
         syncs: Vec::new(),
         timer: 0,
-        damaged: Vec::new(),
-        stuck: Vec::new(),
-        waiting: Vec::new(),
+        corrupt_partitions: Vec::new(),
+        blocked_keys: Vec::new(),
+        blocked_loads: Vec::new(),
     };
-    bench.perform(effects);
-    bench.commit_all();
-    bench.sent.clear();
-    bench.syncs.clear();
-    bench
+    harness.apply_effects(effects);
+    harness.commit_all();
+    harness.sent.clear();
+    harness.syncs.clear();
+    harness
 }
 
-pub(crate) use gramme_api::ClientKeys;
+pub(crate) use gramme_api::ClientListKeys;
 pub(crate) use gramme_quorum::PutOptions;
-pub(crate) use gramme_ring::change::Rank;
+pub(crate) use gramme_ring::change::LayoutId;
 
-pub(crate) const KEYSPACE: Keyspace = Keyspace::new([5; 32]);
+pub(crate) const PARTITIONER: Partitioner = Partitioner::new([5; 32]);
 
-impl Bench {
+impl Harness {
     /// Every other node answers this start's hello, and remembers nothing of it.
-    pub(crate) fn prove(&mut self) {
+    pub(crate) fn verify_startup(&mut self) {
         for node in 2..=self.nodes {
-            self.greet(NodeId(node), None, WALL + self.now);
+            self.receive_heartbeat(NodeId(node), None, WALL_CLOCK_US + self.now);
         }
         self.commit_all();
         self.sent.clear();
@@ -194,18 +194,40 @@ impl Bench {
     }
 
     /// A hello that answers this start's.
-    pub(crate) fn greet(&mut self, from: NodeId, heard: Option<Standing>, wall: u64) {
-        let (properties, answers) = (self.digest(), self.replica.boot());
-        let answers_losses = self.replica.stats().losses;
-        let delivered = Delivered { until: wall / 1_000, but: Vec::new() };
-        let hello = Hello { properties, heard, answers, answers_losses, wall, delivered, ..greeting() };
-        self.step(Input::Message { from, id: RequestId(1), message: PeerMessage::Hello(Box::new(hello)) });
+    pub(crate) fn receive_heartbeat(
+        &mut self,
+        from: NodeId,
+        recipient_position: Option<SignedPosition>,
+        wall_clock_us: u64,
+    ) {
+        let (properties, acked_boot) = (self.properties_digest(), self.replica.boot());
+        let acked_data_loss_count = self.replica.stats().losses;
+        let handoff_watermark = HandoffWatermark { until_ms: wall_clock_us / 1_000, exceptions: Vec::new() };
+        let heartbeat = Heartbeat {
+            properties,
+            recipient_position,
+            acked_boot,
+            acked_data_loss_count,
+            wall_clock_us,
+            handoff_watermark,
+            ..default_heartbeat()
+        };
+        self.step(Input::Message {
+            from,
+            id: RequestId(1),
+            message: PeerMessage::Heartbeat(Box::new(heartbeat)),
+        });
     }
 
-    pub(crate) fn digest(&mut self) -> u64 {
-        let (mut effects, now) = (Vec::new(), Now { monotonic: Instant(self.now), wall: WALL + self.now });
+    pub(crate) fn properties_digest(&mut self) -> u64 {
+        let (mut effects, now) =
+            (Vec::new(), Now { monotonic: Instant(self.now), wall_clock_us: WALL_CLOCK_US + self.now });
         let request = ClientRequest::Status;
-        self.replica.turn(0).step(now, Input::Client { ticket: Ticket(99), request }, &mut effects);
+        self.replica.lock_shard(0).step(
+            now,
+            Input::Client { request_id: ClientRequestId(99), request },
+            &mut effects,
+        );
         let status = effects.into_iter().find_map(|effect| match effect {
             Effect::Reply { response: Response::Status(status), .. } => Some(status.properties),
             _ => None,
@@ -214,50 +236,57 @@ impl Bench {
     }
 
     /// The newest thing that this node says of itself to `node`.
-    pub(crate) fn says(&mut self, node: NodeId) -> Hello {
+    pub(crate) fn sent_heartbeat(&mut self, node: NodeId) -> Heartbeat {
         self.step(Input::PeerUp(node));
         let sent = std::mem::take(&mut self.sent);
-        let hello = sent.into_iter().rev().find_map(|(to, _, message)| match message {
-            PeerMessage::Hello(hello) if to == node => Some(*hello),
+        let heartbeat = sent.into_iter().rev().find_map(|(to, _, message)| match message {
+            PeerMessage::Heartbeat(heartbeat) if to == node => Some(*heartbeat),
             _ => None,
         });
-        hello.expect("a hello")
+        heartbeat.expect("a hello")
     }
 
     /// What another node remembers that was told this.
-    pub(crate) fn remembered(&self, of: &Hello, more: u64) -> Standing {
-        let (start, position, boot) = (of.point.start, of.point.position + more, of.boot);
+    pub(crate) fn signed_position(&self, heartbeat: &Heartbeat, more: u64) -> SignedPosition {
+        let (timeline, sequence, boot) =
+            (heartbeat.log_position.timeline, heartbeat.log_position.sequence + more, heartbeat.boot);
         let mut bytes = b"standing".to_vec();
-        [ME.0, start, position, boot].iter().for_each(|number| bytes.extend(number.to_le_bytes()));
-        Standing { point: Point { start, position }, boot, seal: KEYSPACE.hash(&bytes).0 }
+        [LOCAL_ID.0, timeline, sequence, boot].iter().for_each(|number| bytes.extend(number.to_le_bytes()));
+        SignedPosition {
+            log_position: LogPosition { timeline, sequence },
+            boot,
+            mac: PARTITIONER.hash(&bytes).0,
+        }
     }
 
     pub(crate) fn step(&mut self, input: Input) {
         let mut effects = Vec::new();
-        let now =
-            Now { monotonic: Instant(self.now), wall: (WALL + self.now).saturating_add_signed(self.skew) };
-        self.replica.turn(0).step(now, input, &mut effects);
-        self.perform(effects);
+        let now = Now {
+            monotonic: Instant(self.now),
+            wall_clock_us: (WALL_CLOCK_US + self.now).saturating_add_signed(self.skew),
+        };
+        self.replica.lock_shard(0).step(now, input, &mut effects);
+        self.apply_effects(effects);
     }
 
-    pub(crate) fn perform(&mut self, effects: Vec<Effect>) {
+    pub(crate) fn apply_effects(&mut self, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
                 // It has tests of its own.
                 Effect::Send { message: PeerMessage::Gossip(_), .. }
                 | Effect::Addresses { .. }
-                | Effect::Accounts(_) => {}
+                | Effect::Users(_) => {}
                 Effect::Send { to, id, message, .. } => self.sent.push((to, id, message)),
-                Effect::Reply { ticket, response } => self.replies.push((ticket, response)),
-                Effect::Load { load, place } if self.stuck.contains(&place.key) => {
-                    self.waiting.push((load, place));
+                Effect::Reply { request_id, response } => self.replies.push((request_id, response)),
+                Effect::Load { load, hashed_key } if self.blocked_keys.contains(&hashed_key.key) => {
+                    self.blocked_loads.push((load, hashed_key));
                 }
-                Effect::Load { load, place } => {
-                    let result = Ok(self.stored(&place).cloned());
+                Effect::Load { load, hashed_key } => {
+                    let result = Ok(self.stored(&hashed_key).cloned());
                     self.step(Input::Loaded { load, result });
                 }
                 Effect::Scan { scan, rows, after, limit } => {
-                    self.range_scans += u32::from(matches!(rows, Rows::Range { .. }));
+                    self.range_scans += u32::from(matches!(rows, ScanRange::Range { .. }));
                     let page = self.page(rows, after.as_ref(), limit);
                     self.step(Input::Scanned { scan, result: Ok(page) });
                 }
@@ -265,69 +294,78 @@ impl Bench {
                     self.pending.push(changes);
                     self.syncs.push(sync);
                 }
-                Effect::Pass { .. } => panic!("there is one lane"),
+                Effect::ForwardToShard { .. } => panic!("there is one lane"),
                 Effect::SetTimer(at) => self.timer = at.0,
-                Effect::Damaged(partition) => self.damaged.push(partition),
+                Effect::Corruption(partition) => self.corrupt_partitions.push(partition),
                 Effect::Fatal(why) => panic!("{why}"),
                 Effect::Removed { .. } => panic!("nobody removes it"),
-                Effect::ForeignLayout => panic!("a foreign layout came"),
+                Effect::SplitBrain => panic!("a foreign layout came"),
             }
         }
     }
 
     /// The disk has read the rows that it was stuck with.
-    pub(crate) fn end_loads(&mut self) {
-        for (load, place) in std::mem::take(&mut self.waiting) {
-            let result = Ok(self.stored(&place).cloned());
+    pub(crate) fn complete_loads(&mut self) {
+        for (load, hashed_key) in std::mem::take(&mut self.blocked_loads) {
+            let result = Ok(self.stored(&hashed_key).cloned());
             self.step(Input::Loaded { load, result });
         }
     }
 
     /// A row, as the disk has it.
-    fn stored(&self, place: &Place) -> Option<&Bytes> {
-        match place.space {
-            Space::Data => self.objects.get(&place.key),
-            Space::Hints(_) => self.hints.get(place),
+    fn stored(&self, hashed_key: &HashedKey) -> Option<&Bytes> {
+        match hashed_key.namespace {
+            Namespace::Data => self.objects.get(&hashed_key.key),
+            Namespace::Hints(_) => self.hints.get(hashed_key),
         }
     }
 
     /// Rows in their order, as the disk has them.
-    fn page(&self, rows: Rows, after: Option<&Place>, limit: usize) -> Page {
+    fn page(&self, rows: ScanRange, after: Option<&HashedKey>, limit: usize) -> ScanPage {
         let (partition, hashes) = match rows {
-            Rows::Range { partition, first, last } => (partition, first..=last),
-            Rows::Hints(target, _) => return self.hint_page(target, after),
-            Rows::Group { .. } => panic!("pages of groups are tested in the simulator"),
+            ScanRange::Range { partition, first, last } => (partition, first..=last),
+            ScanRange::Hints(target, _) => return self.hint_page(target, after),
+            ScanRange::Group { .. } => panic!("pages of groups are tested in the simulator"),
         };
-        let there = self.objects.iter().map(|(key, stored)| (key, Some(stored.clone())));
-        let rows = there.chain(self.removed.iter().map(|key| (key, None))).map(|(key, stored)| {
-            let hash = KEYSPACE.hash(key.placed_by());
+        let existing = self.objects.iter().map(|(key, stored)| (key, Some(stored.clone())));
+        let rows = existing.chain(self.removed.iter().map(|key| (key, None))).map(|(key, stored)| {
+            let hash = PARTITIONER.hash(key.partition_key());
             let partition = self.replica.layout().partition_of(hash);
-            (Place { space: Space::Data, partition, hash, key: key.clone() }, stored)
+            (HashedKey { namespace: Namespace::Data, partition, hash, key: key.clone() }, stored)
         });
-        let is_there = |place: &Place| {
-            let is_after = after.is_none_or(|after| place > after);
-            place.partition == partition && hashes.contains(&place.hash.0) && is_after
+        let is_in_range = |hashed_key: &HashedKey| {
+            let is_after = after.is_none_or(|after| hashed_key > after);
+            hashed_key.partition == partition && hashes.contains(&hashed_key.hash.0) && is_after
         };
-        let mut rows: Vec<_> = rows.filter(|(place, _)| is_there(place)).collect();
+        let mut rows: Vec<_> = rows.filter(|(hashed_key, _)| is_in_range(hashed_key)).collect();
         rows.sort_by(|(one, _), (other, _)| one.cmp(other));
         let has_more = rows.len() > limit;
         rows.truncate(limit);
-        let next = rows.last().filter(|_| has_more).map(|(place, _)| place.clone());
-        Page { rows: rows.into_iter().filter_map(|(place, stored)| Some((place, stored?))).collect(), next }
+        let next = rows.last().filter(|_| has_more).map(|(hashed_key, _)| hashed_key.clone());
+        ScanPage {
+            rows: rows.into_iter().filter_map(|(hashed_key, stored)| Some((hashed_key, stored?))).collect(),
+            next,
+        }
     }
 
     /// All that is kept for a node, at once.
-    fn hint_page(&self, target: NodeId, after: Option<&Place>) -> Page {
-        let rows = self.hints.iter().filter(|(place, _)| place.space == Space::Hints(target));
-        let rows = rows.filter(|(place, _)| after.is_none_or(|after| *place > after));
-        Page { rows: rows.map(|(place, stored)| (place.clone(), stored.clone())).collect(), next: None }
+    fn hint_page(&self, target: NodeId, after: Option<&HashedKey>) -> ScanPage {
+        let rows =
+            self.hints.iter().filter(|(hashed_key, _)| hashed_key.namespace == Namespace::Hints(target));
+        let rows = rows.filter(|(hashed_key, _)| after.is_none_or(|after| *hashed_key > after));
+        ScanPage {
+            rows: rows.map(|(hashed_key, stored)| (hashed_key.clone(), stored.clone())).collect(),
+            next: None,
+        }
     }
 
     /// A partition that this node owns.
-    pub(crate) fn owned(&self) -> PartitionId {
+    pub(crate) fn owned_partition(&self) -> PartitionId {
         let layout = self.replica.layout();
         let all = (0..1 << layout.depth()).map(|prefix| PartitionId { prefix, depth: layout.depth() });
-        all.into_iter().find(|&id| layout.owners(id).any(|owner| owner == ME)).expect("one of ours")
+        all.into_iter()
+            .find(|&id| layout.read_owners(id).any(|owner| owner == LOCAL_ID))
+            .expect("one of ours")
     }
 
     /// Lets everything that was handed to the disk become durable.
@@ -335,41 +373,41 @@ impl Bench {
         for change in std::mem::take(&mut self.pending).into_iter().inspect(|_| self.committed += 1).flatten()
         {
             match change {
-                Change::Object { place, object, .. } if place.space == Space::Data => {
-                    self.removed.remove(&place.key);
-                    self.objects.insert(place.key, object);
+                BatchOp::Object { hashed_key, object, .. } if hashed_key.namespace == Namespace::Data => {
+                    self.removed.remove(&hashed_key.key);
+                    self.objects.insert(hashed_key.key, object);
                 }
-                Change::Object { place, object, .. } => drop(self.hints.insert(place, object)),
-                Change::Removed { place } if place.space == Space::Data => {
-                    self.objects.remove(&place.key);
-                    self.removed.insert(place.key);
+                BatchOp::Object { hashed_key, object, .. } => drop(self.hints.insert(hashed_key, object)),
+                BatchOp::Removed { hashed_key } if hashed_key.namespace == Namespace::Data => {
+                    self.objects.remove(&hashed_key.key);
+                    self.removed.insert(hashed_key.key);
                 }
-                Change::Removed { place } => drop(self.hints.remove(&place)),
-                Change::Meta { name, value } => drop(self.disk.meta.insert(name, value)),
-                Change::Partition { partition, total, record } => {
+                BatchOp::Removed { hashed_key } => drop(self.hints.remove(&hashed_key)),
+                BatchOp::Meta { name, value } => drop(self.disk.meta.insert(name, value)),
+                BatchOp::Partition { partition, total, record } => {
                     let row = self.disk.partitions.entry(partition).or_default();
                     let leaves = std::mem::take(&mut row.leaves);
-                    *row = RecoveredPartition { total, record, leaves, ..RecoveredPartition::default() };
+                    *row = StoredPartition { total, record, leaves, ..StoredPartition::default() };
                 }
-                Change::Split { partition } => {
+                BatchOp::Split { partition } => {
                     let row = self.disk.partitions.entry(partition).or_default();
                     let leaves = std::mem::take(&mut row.leaves);
-                    *row = RecoveredPartition { leaves, ..RecoveredPartition::default() };
+                    *row = StoredPartition { leaves, ..StoredPartition::default() };
                 }
-                Change::Note { partition, total, note } => {
+                BatchOp::Delta { partition, total, delta } => {
                     let row = self.disk.partitions.entry(partition).or_default();
                     row.total = total;
-                    row.notes.push(note);
+                    row.deltas.push(delta);
                 }
-                Change::Leaf { partition, number, leaf } => {
+                BatchOp::Leaf { partition, number, leaf } => {
                     self.disk.partitions.entry(partition).or_default().leaves.insert(number, leaf);
                 }
             }
         }
         self.disk.position = self.base + self.committed;
         self.step(Input::Committed {
-            written: Sequence(self.committed),
-            synced: Sequence(self.committed),
+            written: BatchSeq(self.committed),
+            synced: BatchSeq(self.committed),
             log: self.committed,
         });
     }
@@ -390,19 +428,22 @@ impl Bench {
     pub(crate) fn write_all(&mut self) {
         let written = self.committed + self.pending.len() as u64;
         self.step(Input::Committed {
-            written: Sequence(written),
-            synced: Sequence(self.committed),
+            written: BatchSeq(written),
+            synced: BatchSeq(self.committed),
             log: self.committed,
         });
     }
 
-    pub(crate) fn put(&mut self, ticket: u64, put: ClientPut) {
-        self.step(Input::Client { ticket: Ticket(ticket), request: ClientRequest::Put(Box::new(put)) });
+    pub(crate) fn put(&mut self, request_id: u64, put: ClientPut) {
+        self.step(Input::Client {
+            request_id: ClientRequestId(request_id),
+            request: ClientRequest::Put(Box::new(put)),
+        });
     }
 
-    pub(crate) fn get(&mut self, ticket: u64) {
-        let request = get_of(key());
-        self.step(Input::Client { ticket: Ticket(ticket), request });
+    pub(crate) fn get(&mut self, request_id: u64) {
+        let request = get_request(key());
+        self.step(Input::Client { request_id: ClientRequestId(request_id), request });
     }
 
     /// Another coordinator's write arrives.
@@ -411,41 +452,41 @@ impl Bench {
     }
 
     pub(crate) fn write_at(&mut self, durability: Durability, from: NodeId, dot: Dot, read: Context) {
-        let (header, seat, object) = (self.header(), Seat::default(), tombstone(dot, &read));
-        let write = Write { header, key: key(), seat, durability, dot, object };
+        let (header, position, object) = (self.header(), ReplicaPosition::default(), tombstone(dot, &read));
+        let write = Write { header, key: key(), position, durability, dot, object };
         self.step(Input::Message { from, id: RequestId(77), message: PeerMessage::Write(write) });
     }
 
     /// A read repair arrives, which nobody waits for.
     pub(crate) fn repair_from(&mut self, from: NodeId, dot: Dot) {
         let header = self.header();
-        let (seat, object) = (Seat::default(), tombstone(dot, &Context::new()));
-        let repair = Repair { header, key: key(), seat, object };
+        let (position, object) = (ReplicaPosition::default(), tombstone(dot, &Context::new()));
+        let repair = Repair { header, key: key(), position, object };
         self.step(Input::Message { from, id: RequestId(78), message: PeerMessage::Repair(repair) });
     }
 
     pub(crate) fn partition_of(&self, key: &Key) -> PartitionId {
-        self.replica.layout().partition_of(KEYSPACE.hash(key.placed_by()))
+        self.replica.layout().partition_of(PARTITIONER.hash(key.partition_key()))
     }
 
     /// The layout that follows ours when a partition begins to move to these owners.
-    pub(crate) fn moved(&self, partition: PartitionId, to: Vec<NodeId>) -> Layout {
-        self.after(vec![(partition.prefix, Move::Begin(to))])
+    pub(crate) fn layout_with_move(&self, partition: PartitionId, to: Vec<NodeId>) -> Layout {
+        self.layout_after(vec![(partition.prefix, PartitionChange::Start(to))])
     }
 
     /// The same when it moves to its own owners in another order.
-    pub(crate) fn turned(&self, partition: PartitionId) -> Layout {
-        let mut to: Vec<NodeId> = self.replica.layout().owners(partition).collect();
+    pub(crate) fn layout_with_rotated_owners(&self, partition: PartitionId) -> Layout {
+        let mut to: Vec<NodeId> = self.replica.layout().read_owners(partition).collect();
         to.rotate_left(1);
-        self.moved(partition, to)
+        self.layout_with_move(partition, to)
     }
 
-    pub(crate) fn after(&self, moves: Vec<(u32, Move)>) -> Layout {
+    pub(crate) fn layout_after(&self, changes: Vec<(u32, PartitionChange)>) -> Layout {
         let layout = self.replica.layout();
-        layout.after(&Step { moves, ..layout.step() }).expect("it follows")
+        layout.apply(&LayoutDelta { changes, ..layout.empty_delta() }).expect("it follows")
     }
 
-    pub(crate) fn tell_layout(&mut self, from: NodeId, layout: Layout) {
+    pub(crate) fn receive_layout(&mut self, from: NodeId, layout: Layout) {
         let message = PeerMessage::NewLayout(Box::new(NewLayout { layout }));
         self.step(Input::Message { from, id: RequestId(0), message });
     }
@@ -453,9 +494,9 @@ impl Bench {
     /// The header of another coordinator's request.
     pub(crate) fn header(&self) -> RequestHeader {
         RequestHeader {
-            epoch: Rank::new(1, 1),
+            epoch: LayoutId::new(1, 1),
             partition: self.partition(),
-            point: Point { start: 0, position: 0 },
+            log_position: LogPosition { timeline: 0, sequence: 0 },
         }
     }
 
@@ -464,7 +505,7 @@ impl Bench {
     }
 
     /// The writes that were sent since the last time, with whom and under which number.
-    pub(crate) fn writes(&mut self) -> Vec<(NodeId, RequestId, Write)> {
+    pub(crate) fn take_writes(&mut self) -> Vec<(NodeId, RequestId, Write)> {
         let sent = std::mem::take(&mut self.sent);
         let writes = sent.into_iter().filter_map(|(to, id, message)| match message {
             PeerMessage::Write(write) => Some((to, id, write)),
@@ -473,11 +514,11 @@ impl Bench {
         writes.collect()
     }
 
-    pub(crate) fn acknowledge(&mut self, from: NodeId, id: RequestId, status: Status) {
+    pub(crate) fn acknowledge(&mut self, from: NodeId, id: RequestId, status: ReplicaStatus) {
         let reply = WriteReply {
             header: header(status),
-            seat: Seat::default(),
-            covered: Vec::new(),
+            position: ReplicaPosition::default(),
+            superseded: Vec::new(),
             object: Bytes::new(),
         };
         self.step(Input::Message { from, id, message: PeerMessage::WriteReply(reply) });
@@ -485,18 +526,18 @@ impl Bench {
 
     pub(crate) fn owners_of(&self, key: &Key) -> Vec<NodeId> {
         let layout = self.replica.layout();
-        layout.owners(layout.partition_of(KEYSPACE.hash(key.placed_by()))).collect()
+        layout.read_owners(layout.partition_of(PARTITIONER.hash(key.partition_key()))).collect()
     }
 
     /// A key that this node does not own.
     pub(crate) fn foreign_key(&self) -> Key {
         let mut keys =
             (0..).map(|number| Key::new("default", "b", format!("{number}")).expect("valid parts"));
-        keys.find(|key| !self.owners_of(key).contains(&ME)).expect("a key of others")
+        keys.find(|key| !self.owners_of(key).contains(&LOCAL_ID)).expect("a key of others")
     }
 
     /// The only answer that was given since the last time.
-    pub(crate) fn answer(&mut self) -> Response {
+    pub(crate) fn take_response(&mut self) -> Response {
         assert_eq!(self.replies.len(), 1, "{:?}", self.replies);
         self.replies.pop().expect("an answer").1
     }
@@ -504,29 +545,29 @@ impl Bench {
 
 pub(crate) fn tombstone(dot: Dot, read: &Context) -> Bytes {
     let sibling = Sibling {
-        stamp: Stamp::at_millis(WALL / 1_000),
+        timestamp: Timestamp::from_millis(WALL_CLOCK_US / 1_000),
         write_id: 1,
-        expires: None,
+        expires_at_ms: None,
         content: None,
-        past: Default::default(),
+        origin: Default::default(),
     };
     Object::from_write(read, dot, sibling).encode().into()
 }
 
-pub(crate) fn header(status: Status) -> ReplyHeader {
+pub(crate) fn header(status: ReplicaStatus) -> ReplyHeader {
     ReplyHeader {
         status,
-        epoch: Rank::new(1, 1),
-        tenure: Tenure::default(),
-        life: 0,
-        known: Vec::new(),
-        point: Point { start: 0, position: 0 },
+        epoch: LayoutId::new(1, 1),
+        actor_epoch: ActorEpoch::default(),
+        disk_id: 0,
+        known_epochs: Vec::new(),
+        log_position: LogPosition { timeline: 0, sequence: 0 },
     }
 }
 
 /// What a reader asks that wants to know what became of versions.
-pub(crate) fn ask(dots: Vec<Dot>) -> Option<Box<Asked>> {
-    Some(Box::new(Asked { span: None, dots, session: Context::new() }))
+pub(crate) fn dot_query(dots: Vec<Dot>) -> Option<Box<ReadExtras>> {
+    Some(Box::new(ReadExtras { key_range: None, dots, session: Context::new() }))
 }
 
 pub(crate) fn key() -> Key {
@@ -534,12 +575,12 @@ pub(crate) fn key() -> Key {
 }
 
 /// A read that one answer is enough for.
-pub(crate) fn get_of(key: Key) -> ClientRequest {
-    get_at(key, Threshold::One)
+pub(crate) fn get_request(key: Key) -> ClientRequest {
+    get_request_with_r(key, Quorum::One)
 }
 
-pub(crate) fn get_at(key: Key, r: Threshold) -> ClientRequest {
-    let options = GetOptions { r, timeout: 1_000, ..GetOptions::default() };
+pub(crate) fn get_request_with_r(key: Key, r: Quorum) -> ClientRequest {
+    let options = GetOptions { r, timeout_ms: 1_000, ..GetOptions::default() };
     ClientRequest::Get(ClientGet::new(key, options))
 }
 
@@ -550,48 +591,49 @@ pub(crate) fn client_put(value: &str) -> ClientPut {
 
 /// A delete of what this node's own copy shows.
 pub(crate) fn client_delete(key: Key) -> ClientPut {
-    let reading = GetOptions { r: Threshold::One, timeout: 1_000, ..GetOptions::default() };
-    ClientPut { reading, options: options(), ..ClientPut::new(key, None) }
+    let read_options = GetOptions { r: Quorum::One, timeout_ms: 1_000, ..GetOptions::default() };
+    ClientPut { read_options, options: options(), ..ClientPut::new(key, None) }
 }
 
 /// What each put asks for that says no more.
 pub(crate) fn options() -> PutOptions {
-    PutOptions { timeout: 1_000, ..PutOptions::default() }
+    PutOptions { timeout_ms: 1_000, ..PutOptions::default() }
 }
 
-pub(crate) fn greeting() -> Hello {
-    Hello {
-        versions: (gramme_wire::OLDEST, gramme_wire::VERSION),
+pub(crate) fn default_heartbeat() -> Heartbeat {
+    Heartbeat {
+        versions: (gramme_wire::MIN_VERSION, gramme_wire::VERSION),
         boot: 7,
-        process: 7,
-        wall: WALL,
-        layout: Rank::new(1, 1),
+        first_boot: 7,
+        wall_clock_us: WALL_CLOCK_US,
+        layout: LayoutId::new(1, 1),
         layout_digest: 0,
         properties: 0,
         keys: 0,
         bytes: 0,
-        room: Room::Enough,
-        lineage: vec![Start { id: 77, end: u64::MAX }],
-        point: Point { start: 77, position: 5 },
-        heard: None,
-        answers: 0,
-        losses: 0,
-        answers_losses: 0,
-        counts: true,
-        uncounted: Vec::new(),
-        keeps_for: Vec::new(),
-        delivered: Delivered::default(),
-        hold: (0, false),
-        has_lost_votes: false,
-        is_open: true,
-        pardons: false,
+        disk_pressure: DiskPressure::Enough,
+        timelines: vec![Timeline { id: 77, end: u64::MAX }],
+        log_position: LogPosition { timeline: 77, sequence: 5 },
+        recipient_position: None,
+        acked_boot: 0,
+        data_loss_count: 0,
+        acked_data_loss_count: 0,
+        is_quorum_eligible: true,
+        ineligible: Vec::new(),
+        hint_targets: Vec::new(),
+        handoff_watermark: HandoffWatermark::default(),
+        transfer_pause: (0, false),
+        lost_acceptor_state: false,
+        has_not_voted: true,
+        waives_lost_votes: false,
     }
 }
 
-impl Bench {
+impl Harness {
     /// A read repair brings a state, which becomes durable.
     pub(crate) fn repair(&mut self, object: Bytes) {
-        let repair = Repair { header: self.header(), key: key(), seat: Seat::default(), object };
+        let repair =
+            Repair { header: self.header(), key: key(), position: ReplicaPosition::default(), object };
         self.step(Input::Message { from: B, id: RequestId(78), message: PeerMessage::Repair(repair) });
         self.commit_all();
     }
@@ -599,8 +641,8 @@ impl Bench {
     /// Another coordinator's write of a value arrives.
     pub(crate) fn value_from(&mut self, from: NodeId, dot: Dot) {
         let object = crate::peers::value(dot).encode().into();
-        let (header, seat) = (self.header(), Seat::default());
-        let write = Write { header, key: key(), seat, durability: Durability::Synced, dot, object };
+        let (header, position) = (self.header(), ReplicaPosition::default());
+        let write = Write { header, key: key(), position, durability: Durability::Synced, dot, object };
         self.step(Input::Message { from, id: RequestId(77), message: PeerMessage::Write(write) });
     }
 
@@ -609,25 +651,25 @@ impl Bench {
     }
 
     /// A client changes a bucket's property.
-    pub(crate) fn change(&mut self, ticket: u64, bucket: &str, max_siblings: u32) {
+    pub(crate) fn set_max_siblings(&mut self, request_id: u64, bucket: &str, max_siblings: u32) {
         let patch = PropertiesPatch { max_siblings: Some(max_siblings), ..PropertiesPatch::default() };
         let (scope, change) = (Self::scope(bucket), PropertiesChange::Set(patch));
-        let request = ClientRequest::SetProperties { scope, change, timeout: 1_000 };
-        self.step(Input::Client { ticket: Ticket(ticket), request });
+        let request = ClientRequest::SetProperties { scope, change, timeout_ms: 1_000 };
+        self.step(Input::Client { request_id: ClientRequestId(request_id), request });
     }
 
     pub(crate) fn max_siblings(&mut self, bucket: &str) -> u32 {
         self.replies.clear();
         self.step(Input::Client {
-            ticket: Ticket(90),
+            request_id: ClientRequestId(90),
             request: ClientRequest::Properties(Self::scope(bucket)),
         });
-        let Response::Properties(Ok(properties)) = self.answer() else { panic!("no properties") };
+        let Response::Properties(Ok(properties)) = self.take_response() else { panic!("no properties") };
         properties.max_siblings
     }
 
     /// The records that were sent to `node`, and forgotten.
-    pub(crate) fn records_to(&mut self, node: NodeId) -> Vec<(RequestId, PeerMessage)> {
+    pub(crate) fn take_records_to(&mut self, node: NodeId) -> Vec<(RequestId, PeerMessage)> {
         let sent = std::mem::take(&mut self.sent);
         let records =
             sent.into_iter().filter(|(to, _, message)| *to == node && message.name() == "Properties");

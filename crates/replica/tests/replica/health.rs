@@ -1,9 +1,9 @@
 //! "All is well" means that any one node may be taken away now, with its disk.
 
-use gramme_api::{ClientRequest, Response, Status};
-use gramme_gossip::Opinion;
-use gramme_quorum::Threshold;
-use gramme_step::{Input, RequestId, Ticket};
+use gramme_api::{ClientRequest, ClusterStatus, Response};
+use gramme_gossip::MemberState;
+use gramme_quorum::Quorum;
+use gramme_step::{ClientRequestId, Input, RequestId};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Health, Hint, Progress, RootsReply};
 
@@ -14,170 +14,193 @@ use crate::peers::SECOND;
 const fn progress() -> Progress {
     let health = Health {
         large_groups: Vec::new(),
-        is_behind: false,
-        has_rival: false,
-        is_mute: false,
-        disk_used: 50,
+        needs_anti_entropy: false,
+        sees_split_brain: false,
+        is_unresponsive: false,
+        disk_used_percent: 50,
     };
-    Progress { layout: Rank::new(1, 1), complete: Vec::new(), uncounted: Vec::new(), keeps: false, health }
+    Progress {
+        layout: LayoutId::new(1, 1),
+        complete: Vec::new(),
+        ineligible: Vec::new(),
+        has_pending_handoff: false,
+        health,
+    }
 }
 
 /// What the status says after all members were asked. C always answers that it is well.
-pub(crate) fn status(bench: &mut Bench, of_b: Option<Progress>) -> Status {
-    bench.step(Input::Client { ticket: Ticket(5), request: ClientRequest::Transfers });
-    for (to, id, message) in std::mem::take(&mut bench.sent) {
-        let said = if to == B { of_b.clone() } else { Some(progress()) };
-        if let (PeerMessage::AskProgress(_), Some(said)) = (message, said) {
-            bench.step(Input::Message { from: to, id, message: PeerMessage::Progress(said) });
+pub(crate) fn status(harness: &mut Harness, of_b: Option<Progress>) -> ClusterStatus {
+    harness.step(Input::Client { request_id: ClientRequestId(5), request: ClientRequest::Transfers });
+    for (to, id, message) in std::mem::take(&mut harness.sent) {
+        let report = if to == B { of_b.clone() } else { Some(progress()) };
+        if let (PeerMessage::GetProgress(_), Some(report)) = (message, report) {
+            harness.step(Input::Message { from: to, id, message: PeerMessage::Progress(report) });
         }
     }
-    bench.commit_all();
-    while !bench.replies.iter().any(|(ticket, _)| *ticket == Ticket(5)) {
-        bench.now = bench.now.max(bench.timer);
-        bench.step(Input::Timer);
+    harness.commit_all();
+    while !harness.replies.iter().any(|(request_id, _)| *request_id == ClientRequestId(5)) {
+        harness.now = harness.now.max(harness.timer);
+        harness.step(Input::Timer);
     }
-    bench.replies.clear();
-    bench.step(Input::Client { ticket: Ticket(6), request: ClientRequest::Status });
-    match bench.answer() {
+    harness.replies.clear();
+    harness.step(Input::Client { request_id: ClientRequestId(6), request: ClientRequest::Status });
+    match harness.take_response() {
         Response::Status(status) => status,
         other => panic!("{other:?}"),
     }
 }
 
 /// Time passes, in which the others have the same data.
-pub(crate) fn compare(bench: &mut Bench) {
-    bench.drive(2 * SECOND, |bench, _, message| match message {
+pub(crate) fn run_exchanges(harness: &mut Harness) {
+    harness.drive(2 * SECOND, |harness, _, message| match message {
         PeerMessage::Roots(_) => Some(PeerMessage::RootsReply(RootsReply {
             is_same: true,
             roots: Vec::new(),
-            uncounted: Vec::new(),
+            ineligible: Vec::new(),
             seen: Vec::new(),
-            fenced: bench.replica.layout().rank(),
+            fenced: harness.replica.layout().id(),
         })),
         _ => None,
     });
 }
 
 #[test]
-fn cluster_is_well_only_if_any_node_may_be_lost() {
-    let mut bench = bench(3);
-    bench.connect();
-    let early = status(&mut bench, Some(progress()));
-    assert!(!early.is_well() && early.nodes[0].is_behind, "nothing was compared yet");
-    compare(&mut bench);
-    assert!(status(&mut bench, Some(progress())).is_well());
+fn cluster_is_healthy_only_if_any_node_can_be_lost() {
+    let mut harness = harness(3);
+    harness.connect();
+    let early = status(&mut harness, Some(progress()));
+    assert!(!early.is_healthy() && early.nodes[0].needs_anti_entropy, "nothing was compared yet");
+    run_exchanges(&mut harness);
+    assert!(status(&mut harness, Some(progress())).is_healthy());
 
-    assert!(!status(&mut bench, Some(Progress { keeps: true, ..progress() })).is_well());
-    let behind =
-        Health { large_groups: Vec::new(), is_behind: true, has_rival: false, is_mute: false, disk_used: 50 };
-    assert!(!status(&mut bench, Some(Progress { health: behind, ..progress() })).is_well());
+    assert!(!status(&mut harness, Some(Progress { has_pending_handoff: true, ..progress() })).is_healthy());
+    let behind = Health {
+        large_groups: Vec::new(),
+        needs_anti_entropy: true,
+        sees_split_brain: false,
+        is_unresponsive: false,
+        disk_used_percent: 50,
+    };
+    assert!(!status(&mut harness, Some(Progress { health: behind, ..progress() })).is_healthy());
 
     // A frozen node passes for alive for a while.
-    bench.now += 2 * SECOND;
-    let silent = status(&mut bench, None);
-    assert!(silent.nodes[1].state == Opinion::Alive && !silent.nodes[1].answers && !silent.is_well());
+    harness.now += 2 * SECOND;
+    let unresponsive = status(&mut harness, None);
+    assert!(
+        unresponsive.nodes[1].state == MemberState::Alive
+            && !unresponsive.nodes[1].has_reported
+            && !unresponsive.is_healthy()
+    );
 
     // What it has said on an earlier connection does not count.
-    bench.now += SECOND / 2;
-    bench.step(Input::Timer);
-    assert!(status(&mut bench, Some(progress())).nodes[1].answers);
-    bench.step(Input::PeerDown(B));
-    bench.now += 1;
-    bench.step(Input::PeerUp(B));
-    assert!(!status(&mut bench, None).nodes[1].answers);
+    harness.now += SECOND / 2;
+    harness.step(Input::Timer);
+    assert!(status(&mut harness, Some(progress())).nodes[1].has_reported);
+    harness.step(Input::PeerDown(B));
+    harness.now += 1;
+    harness.step(Input::PeerUp(B));
+    assert!(!status(&mut harness, None).nodes[1].has_reported);
 }
 
 /// A node that is lost takes hints with it. The owners that they were for do not know what they lack.
 #[test]
-fn owners_compare_again_after_a_member_lost_data() {
-    let mut bench = bench(3);
-    bench.connect();
-    compare(&mut bench);
-    assert!(status(&mut bench, Some(progress())).is_well());
-    let hello = gramme_wire::peer::Hello { boot: 8, process: 8, losses: 1, ..greeting() };
-    bench.step(Input::Message { from: C, id: RequestId(1), message: PeerMessage::Hello(Box::new(hello)) });
-    assert!(status(&mut bench, Some(progress())).nodes[0].is_behind);
-    compare(&mut bench);
-    assert!(!status(&mut bench, Some(progress())).nodes[0].is_behind);
+fn member_data_loss_triggers_anti_entropy() {
+    let mut harness = harness(3);
+    harness.connect();
+    run_exchanges(&mut harness);
+    assert!(status(&mut harness, Some(progress())).is_healthy());
+    let heartbeat =
+        gramme_wire::peer::Heartbeat { boot: 8, first_boot: 8, data_loss_count: 1, ..default_heartbeat() };
+    harness.step(Input::Message {
+        from: C,
+        id: RequestId(1),
+        message: PeerMessage::Heartbeat(Box::new(heartbeat)),
+    });
+    assert!(status(&mut harness, Some(progress())).nodes[0].needs_anti_entropy);
+    run_exchanges(&mut harness);
+    assert!(!status(&mut harness, Some(progress())).nodes[0].needs_anti_entropy);
 }
 
 /// It was acknowledged by one replica, and may have no other copy.
 #[test]
-fn cluster_is_not_well_while_an_answered_put_waits_for_owners() {
-    let mut bench = bench(3);
-    bench.connect();
-    compare(&mut bench);
+fn cluster_is_unhealthy_while_acknowledged_put_awaits_owners() {
+    let mut harness = harness(3);
+    harness.connect();
+    run_exchanges(&mut harness);
     // What was said before the put says nothing of it.
-    assert!(status(&mut bench, Some(progress())).is_well());
+    assert!(status(&mut harness, Some(progress())).is_healthy());
     let mut put = client_put("x");
-    put.options.w = Threshold::One;
-    bench.put(1, put);
-    bench.commit_all();
-    assert!(matches!(bench.answer(), Response::Put(Ok(_))));
+    put.options.w = Quorum::One;
+    harness.put(1, put);
+    harness.commit_all();
+    assert!(matches!(harness.take_response(), Response::Put(Ok(_))));
     let writes: Vec<_> =
-        bench.sent.iter().filter(|(.., message)| message.name() == "Write").cloned().collect();
-    assert!(!status(&mut bench, Some(progress())).is_well());
+        harness.sent.iter().filter(|(.., message)| message.name() == "Write").cloned().collect();
+    assert!(!status(&mut harness, Some(progress())).is_healthy());
     writes
         .into_iter()
-        .for_each(|(to, id, _)| bench.acknowledge(to, id, gramme_wire::peer::Status::DoneSynced));
-    assert!(status(&mut bench, Some(progress())).is_well());
+        .for_each(|(to, id, _)| harness.acknowledge(to, id, gramme_wire::peer::ReplicaStatus::DoneSynced));
+    assert!(status(&mut harness, Some(progress())).is_healthy());
 }
 
 /// The client may get its answer before the report arrives.
 #[test]
-fn cluster_is_not_well_while_a_put_is_being_written() {
-    let mut bench = bench(3);
-    bench.connect();
-    compare(&mut bench);
-    bench.put(1, client_put("x"));
-    assert!(!status(&mut bench, Some(progress())).is_well());
+fn cluster_is_unhealthy_while_put_is_in_flight() {
+    let mut harness = harness(3);
+    harness.connect();
+    run_exchanges(&mut harness);
+    harness.put(1, client_put("x"));
+    assert!(!status(&mut harness, Some(progress())).is_healthy());
 }
 
 /// The node that kept the hint drops it, so this one may have the only copy.
 #[test]
-fn owner_that_receives_a_hint_compares_with_the_others() {
-    let mut bench = bench(3);
-    bench.connect();
-    compare(&mut bench);
+fn received_hint_triggers_anti_entropy() {
+    let mut harness = harness(3);
+    harness.connect();
+    run_exchanges(&mut harness);
     let (_, object) = version(1, "x");
-    let hint = Hint { header: bench.header_for(&key()), key: key(), object };
-    bench.step(Input::Message { from: C, id: RequestId(1), message: PeerMessage::Hint(hint) });
-    bench.commit_all();
-    assert!(status(&mut bench, Some(progress())).nodes[0].is_behind);
+    let hint = Hint { header: harness.header_for(&key()), key: key(), object };
+    harness.step(Input::Message { from: C, id: RequestId(1), message: PeerMessage::Hint(hint) });
+    harness.commit_all();
+    assert!(status(&mut harness, Some(progress())).nodes[0].needs_anti_entropy);
 }
 
 /// A client that comes while the members are asked would otherwise get reports that are older than its question.
 #[test]
-fn late_question_has_a_round_of_its_own() {
-    let mut bench = bench(3);
-    bench.connect();
-    for ticket in [1, 2, 3] {
-        bench.step(Input::Client { ticket: Ticket(ticket), request: ClientRequest::Transfers });
+fn status_request_during_poll_gets_new_round() {
+    let mut harness = harness(3);
+    harness.connect();
+    for request_id in [1, 2, 3] {
+        harness.step(Input::Client {
+            request_id: ClientRequestId(request_id),
+            request: ClientRequest::Transfers,
+        });
     }
     for expected in [&[1][..], &[2, 3]] {
-        bench.replies.clear();
-        for (from, id, message) in std::mem::take(&mut bench.sent) {
-            if let PeerMessage::AskProgress(_) = message {
-                bench.step(Input::Message { from, id, message: PeerMessage::Progress(progress()) });
+        harness.replies.clear();
+        for (from, id, message) in std::mem::take(&mut harness.sent) {
+            if let PeerMessage::GetProgress(_) = message {
+                harness.step(Input::Message { from, id, message: PeerMessage::Progress(progress()) });
             }
         }
-        bench.commit_all();
-        let answered: Vec<u64> = bench.replies.iter().map(|(ticket, _)| ticket.0).collect();
-        assert_eq!(answered, expected);
+        harness.commit_all();
+        let completed: Vec<u64> = harness.replies.iter().map(|(request_id, _)| request_id.0).collect();
+        assert_eq!(completed, expected);
     }
 }
 
 /// A cut may last for less time than it takes to notice it.
 #[test]
-fn owner_that_is_silent_about_a_put_is_compared_again() {
-    let mut bench = bench(3);
-    bench.connect();
-    compare(&mut bench);
-    bench.put(1, client_put("x"));
-    bench.commit_all();
-    let id = bench.last_id("Write");
-    bench.acknowledge(B, id, gramme_wire::peer::Status::DoneSynced);
-    bench.now += 2 * SECOND;
-    bench.step(Input::Timer);
-    assert!(status(&mut bench, Some(progress())).nodes[0].is_behind);
+fn unacknowledged_write_triggers_anti_entropy() {
+    let mut harness = harness(3);
+    harness.connect();
+    run_exchanges(&mut harness);
+    harness.put(1, client_put("x"));
+    harness.commit_all();
+    let id = harness.last_id("Write");
+    harness.acknowledge(B, id, gramme_wire::peer::ReplicaStatus::DoneSynced);
+    harness.now += 2 * SECOND;
+    harness.step(Input::Timer);
+    assert!(status(&mut harness, Some(progress())).nodes[0].needs_anti_entropy);
 }

@@ -3,15 +3,17 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use gramme_api::{ClientPut, ClientRequest, Place, Response, Space, Status as Nodes, sixteenth};
-use gramme_object::{Content, Key, Object, Sibling, Stamp};
-use gramme_quorum::{Failure, PutError, Seat, Tenure, Threshold};
+use gramme_api::{
+    ClientPut, ClientRequest, ClusterStatus as Nodes, HashedKey, Namespace, Response, ring_slice,
+};
+use gramme_object::{Content, Key, Object, Sibling, Timestamp};
+use gramme_quorum::{ActorEpoch, PutError, Quorum, ReplicaError, ReplicaPosition};
 use gramme_ring::NodeId;
-use gramme_ring::change::{Move, Roster, Step};
-use gramme_step::{Bounds, Input, Recovered, RequestId, Ticket};
+use gramme_ring::change::{LayoutDelta, PartitionChange, Roster};
+use gramme_step::{ClientRequestId, Input, Limits, RequestId, StoredState};
 use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{Durability, Hello, Hint, HintReply, Read, RequestHeader, Status, Write};
+use gramme_wire::peer::{Durability, Heartbeat, Hint, HintReply, Read, ReplicaStatus, RequestHeader, Write};
 
 use crate::harness::*;
 use crate::peers::*;
@@ -21,29 +23,34 @@ pub(crate) fn version(counter: u64, value: &str) -> (Dot, Bytes) {
     let dot = Dot::new(Actor(9), counter);
     let content = Some(Content::from_body(value.as_bytes()));
     let sibling = Sibling {
-        stamp: Stamp::at_millis(WALL / 1_000),
+        timestamp: Timestamp::from_millis(WALL_CLOCK_US / 1_000),
         write_id: counter,
-        expires: None,
+        expires_at_ms: None,
         content,
-        past: Default::default(),
+        origin: Default::default(),
     };
     (dot, Object::from_write(&Context::new(), dot, sibling).encode().into())
 }
 
-impl Bench {
+impl Harness {
     pub(crate) fn header_for(&self, key: &Key) -> RequestHeader {
-        let partition = self.replica.layout().partition_of(KEYSPACE.hash(key.as_bytes()));
+        let partition = self.replica.layout().partition_of(PARTITIONER.hash(key.as_bytes()));
         RequestHeader { partition, ..self.header() }
     }
 
     /// A write arrives for which this node is to stand in for the owner of a slot.
-    pub(crate) fn stand_in(&mut self, key: &Key, slot: u8, (dot, object): (Dot, Bytes)) {
-        let (header, seat) = (self.header_for(key), Seat { set: 0, slot });
-        let write = Write { header, key: key.clone(), seat, durability: Durability::Synced, dot, object };
+    pub(crate) fn receive_fallback_write(
+        &mut self,
+        key: &Key,
+        replica_index: u8,
+        (dot, object): (Dot, Bytes),
+    ) {
+        let (header, position) = (self.header_for(key), ReplicaPosition { set: 0, index: replica_index });
+        let write = Write { header, key: key.clone(), position, durability: Durability::Synced, dot, object };
         self.step(Input::Message { from: B, id: RequestId(7), message: PeerMessage::Write(write) });
     }
 
-    fn statuses(&mut self) -> Vec<Status> {
+    fn statuses(&mut self) -> Vec<ReplicaStatus> {
         let sent = std::mem::take(&mut self.sent);
         let status = |message| match message {
             PeerMessage::WriteReply(reply) => Some(reply.header.status),
@@ -54,7 +61,7 @@ impl Bench {
     }
 
     /// What it hands on, since the last time.
-    pub(crate) fn handed_on(&mut self) -> Vec<(NodeId, RequestId, Bytes)> {
+    pub(crate) fn take_sent_hints(&mut self) -> Vec<(NodeId, RequestId, Bytes)> {
         let sent = std::mem::take(&mut self.sent);
         let hints = sent.into_iter().filter_map(|(to, id, message)| match message {
             PeerMessage::Hint(hint) => Some((to, id, hint.object)),
@@ -63,52 +70,51 @@ impl Bench {
         hints.collect()
     }
 
-    pub(crate) fn take(&mut self, from: NodeId, id: RequestId, status: Status) {
+    pub(crate) fn reply_to_hint(&mut self, from: NodeId, id: RequestId, status: ReplicaStatus) {
         let reply = HintReply { header: header(status) };
         self.step(Input::Message { from, id, message: PeerMessage::HintReply(reply) });
     }
 
     fn status(&mut self) -> Nodes {
         self.replies.clear();
-        self.step(Input::Client { ticket: Ticket(90), request: ClientRequest::Status });
-        let Response::Status(status) = self.answer() else { panic!("a status") };
+        self.step(Input::Client { request_id: ClientRequestId(90), request: ClientRequest::Status });
+        let Response::Status(status) = self.take_response() else { panic!("a status") };
         status
     }
 
     /// What its next hello to a node says.
-    fn says_that_it_keeps_for(&mut self, node: NodeId) -> Vec<NodeId> {
-        let kept = std::mem::take(&mut self.sent);
-        let until = self.now + SECOND;
-        while self.timer <= until {
+    fn reported_hint_targets(&mut self, node: NodeId) -> Vec<NodeId> {
+        let earlier = std::mem::take(&mut self.sent);
+        let deadline = self.now + SECOND;
+        while self.timer <= deadline {
             self.now = self.timer.max(self.now + 1);
             self.step(Input::Timer);
         }
-        let hellos =
-            std::mem::replace(&mut self.sent, kept).into_iter().filter_map(
-                |(to, _, message)| match message {
-                    PeerMessage::Hello(hello) if to == node => Some(hello.keeps_for),
-                    _ => None,
-                },
-            );
-        hellos.last().expect("a hello")
+        let heartbeats = std::mem::replace(&mut self.sent, earlier).into_iter().filter_map(
+            |(to, _, message)| match message {
+                PeerMessage::Heartbeat(heartbeat) if to == node => Some(heartbeat.hint_targets),
+                _ => None,
+            },
+        );
+        heartbeats.last().expect("a hello")
     }
 
-    fn kept_for(&mut self, node: NodeId) -> (u64, u64) {
+    fn hint_backlog(&mut self, node: NodeId) -> (u64, u64) {
         let status = self.status();
-        let of = status.nodes.iter().find(|status| status.id == node).expect("a member");
-        (of.hints.copies.count, of.hints.bytes)
+        let member = status.nodes.iter().find(|status| status.id == node).expect("a member");
+        (member.hints.summary.count, member.hints.bytes)
     }
 
     fn read_as_peer(&mut self, key: &Key) -> Object {
         self.sent.clear();
-        let read = Read { header: self.header_for(key), key: key.clone(), withhold: 0, asked: None };
+        let read = Read { header: self.header_for(key), key: key.clone(), omit_above_bytes: 0, extras: None };
         self.step(Input::Message { from: B, id: RequestId(8), message: PeerMessage::Read(read) });
         let replies = self.sent.iter().filter_map(|(.., message)| match message {
             PeerMessage::ReadReply(reply) => Some(reply),
             _ => None,
         });
         let reply = replies.last().expect("a reply");
-        assert_eq!(reply.header.status, Status::DoneSynced);
+        assert_eq!(reply.header.status, ReplicaStatus::DoneSynced);
         if reply.object.as_bytes().is_empty() {
             Object::new()
         } else {
@@ -118,277 +124,299 @@ impl Bench {
 }
 
 #[test]
-fn fallback_stores_hint_apart_and_returns_it_to_readers() {
-    let mut bench = bench(8);
-    let key = bench.foreign_key();
-    let owner = bench.owners_of(&key)[1];
-    bench.stand_in(&key, 1, version(1, "x"));
-    assert_eq!(bench.statuses(), [], "it is not durable yet");
-    bench.commit_all();
-    assert_eq!(bench.statuses(), [Status::DoneSynced]);
-    assert_eq!(bench.hints.keys().map(|place| place.space).collect::<Vec<_>>(), [Space::Hints(owner)]);
-    assert!(bench.objects.is_empty());
+fn fallback_stores_hint_separately_and_serves_reads_from_it() {
+    let mut harness = harness(8);
+    let key = harness.foreign_key();
+    let owner = harness.owners_of(&key)[1];
+    harness.receive_fallback_write(&key, 1, version(1, "x"));
+    assert_eq!(harness.statuses(), [], "it is not durable yet");
+    harness.commit_all();
+    assert_eq!(harness.statuses(), [ReplicaStatus::DoneSynced]);
+    assert_eq!(
+        harness.hints.keys().map(|hashed_key| hashed_key.namespace).collect::<Vec<_>>(),
+        [Namespace::Hints(owner)]
+    );
+    assert!(harness.objects.is_empty());
     let bytes = version(1, "x").1.len() as u64;
-    assert_eq!(bench.kept_for(owner), (1, bytes));
-    assert_eq!(bench.replica.stats().keys, 0, "it is no key of this node's");
+    assert_eq!(harness.hint_backlog(owner), (1, bytes));
+    assert_eq!(harness.replica.stats().keys, 0, "it is no key of this node's");
     // Another slot's copy is another row, and a reader sees both.
-    bench.stand_in(&key, 2, version(2, "y"));
-    bench.commit_all();
-    assert_eq!((bench.hints.len(), bench.read_as_peer(&key).siblings().len()), (2, 2));
+    harness.receive_fallback_write(&key, 2, version(2, "y"));
+    harness.commit_all();
+    assert_eq!((harness.hints.len(), harness.read_as_peer(&key).siblings().len()), (2, 2));
     // A slot that nobody has is nobody's.
-    bench.sent.clear();
-    bench.stand_in(&key, 3, version(3, "z"));
-    assert_eq!(bench.statuses(), [Status::NotOwner]);
+    harness.sent.clear();
+    harness.receive_fallback_write(&key, 3, version(3, "z"));
+    assert_eq!(harness.statuses(), [ReplicaStatus::NotOwner]);
 }
 
 #[test]
-fn unreadable_hint_is_a_disk_error_not_an_absent_key() {
-    let mut bench = bench(8);
-    let key = bench.foreign_key();
-    for slot in [0, 1] {
-        bench.stand_in(&key, slot, version(1, "x"));
+fn unreadable_hint_is_disk_error_not_missing_key() {
+    let mut harness = harness(8);
+    let key = harness.foreign_key();
+    for replica_index in [0, 1] {
+        harness.receive_fallback_write(&key, replica_index, version(1, "x"));
     }
-    bench.commit_all();
-    let mut again = started(8, recovered(&bench), BOUNDS);
-    again.hints = bench.hints.clone();
-    again.prove();
-    again.hints.values_mut().next().expect("a row").clone_from(&Bytes::from_static(b"damaged"));
-    let read = Read { header: again.header_for(&key), key: key.clone(), withhold: 0, asked: None };
-    again.step(Input::Message { from: B, id: RequestId(8), message: PeerMessage::Read(read) });
-    let statuses = again.sent.iter().filter_map(|(.., message)| match message {
+    harness.commit_all();
+    let mut reopened = start_harness(8, recovered(&harness), LIMITS);
+    reopened.hints = harness.hints.clone();
+    reopened.verify_startup();
+    reopened.hints.values_mut().next().expect("a row").clone_from(&Bytes::from_static(b"damaged"));
+    let read =
+        Read { header: reopened.header_for(&key), key: key.clone(), omit_above_bytes: 0, extras: None };
+    reopened.step(Input::Message { from: B, id: RequestId(8), message: PeerMessage::Read(read) });
+    let statuses = reopened.sent.iter().filter_map(|(.., message)| match message {
         PeerMessage::ReadReply(reply) => Some(reply.header.status),
         _ => None,
     });
-    assert_eq!(statuses.collect::<Vec<_>>(), [Status::DiskError]);
+    assert_eq!(statuses.collect::<Vec<_>>(), [ReplicaStatus::DiskError]);
 }
 
 #[test]
-fn hint_is_deleted_only_after_its_owner_has_synced_it() {
-    let mut bench = bench(8);
-    let key = bench.foreign_key();
-    let owner = bench.owners_of(&key)[0];
-    bench.stand_in(&key, 0, version(1, "x"));
-    bench.commit_all();
-    bench.sent.clear();
-    bench.step(Input::PeerUp(owner));
-    let [(to, id, object)] = &bench.handed_on()[..] else { panic!("one copy") };
+fn hint_is_deleted_only_after_owner_syncs_it() {
+    let mut harness = harness(8);
+    let key = harness.foreign_key();
+    let owner = harness.owners_of(&key)[0];
+    harness.receive_fallback_write(&key, 0, version(1, "x"));
+    harness.commit_all();
+    harness.sent.clear();
+    harness.step(Input::PeerUp(owner));
+    let [(to, id, object)] = &harness.take_sent_hints()[..] else { panic!("one copy") };
     assert_eq!((*to, object), (owner, &version(1, "x").1));
     // It answers nothing of the kind, then that it is only written, then that it has it.
     let mut id = *id;
-    for status in [Status::Busy, Status::Amnesiac, Status::DoneBuffered] {
-        bench.take(owner, id, status);
-        bench.commit_all();
-        assert_eq!(bench.kept_for(owner).0, 1, "{status:?}");
-        bench.step(Input::PeerUp(owner));
-        id = bench.handed_on()[0].1;
+    for status in [ReplicaStatus::Overloaded, ReplicaStatus::Recovering, ReplicaStatus::DoneBuffered] {
+        harness.reply_to_hint(owner, id, status);
+        harness.commit_all();
+        assert_eq!(harness.hint_backlog(owner).0, 1, "{status:?}");
+        harness.step(Input::PeerUp(owner));
+        id = harness.take_sent_hints()[0].1;
     }
-    bench.take(owner, id, Status::DoneSynced);
-    bench.commit_all();
-    assert_eq!((bench.kept_for(owner), bench.hints.len()), ((0, 0), 0));
-    assert!(bench.read_as_peer(&key).siblings().is_empty());
-    assert_eq!(bench.replica.stats().hints_handed_on, 1);
+    harness.reply_to_hint(owner, id, ReplicaStatus::DoneSynced);
+    harness.commit_all();
+    assert_eq!((harness.hint_backlog(owner), harness.hints.len()), ((0, 0), 0));
+    assert!(harness.read_as_peer(&key).siblings().is_empty());
+    assert_eq!(harness.replica.stats().hints_handed_on, 1);
 }
 
 #[test]
 fn hint_changed_during_handoff_is_sent_again() {
-    let mut bench = bench(8);
-    let key = bench.foreign_key();
-    let owner = bench.owners_of(&key)[0];
-    bench.stand_in(&key, 0, version(1, "x"));
-    bench.commit_all();
-    bench.sent.clear();
-    bench.step(Input::PeerUp(owner));
-    let (_, id, _) = bench.handed_on().pop().expect("a copy");
-    bench.stand_in(&key, 0, version(2, "y"));
-    bench.take(owner, id, Status::DoneSynced);
-    bench.commit_all();
-    assert_eq!(bench.kept_for(owner).0, 1);
-    bench.sent.clear();
-    bench.step(Input::PeerUp(owner));
-    let (_, _, object) = bench.handed_on().pop().expect("a copy");
+    let mut harness = harness(8);
+    let key = harness.foreign_key();
+    let owner = harness.owners_of(&key)[0];
+    harness.receive_fallback_write(&key, 0, version(1, "x"));
+    harness.commit_all();
+    harness.sent.clear();
+    harness.step(Input::PeerUp(owner));
+    let (_, id, _) = harness.take_sent_hints().pop().expect("a copy");
+    harness.receive_fallback_write(&key, 0, version(2, "y"));
+    harness.reply_to_hint(owner, id, ReplicaStatus::DoneSynced);
+    harness.commit_all();
+    assert_eq!(harness.hint_backlog(owner).0, 1);
+    harness.sent.clear();
+    harness.step(Input::PeerUp(owner));
+    let (_, _, object) = harness.take_sent_hints().pop().expect("a copy");
     assert_eq!(Object::decode(&object).expect("an object").siblings().len(), 2);
 }
 
 /// A key is written all the time, so that something is always kept. A node that lost data waits only for what was kept when its loss
 /// was heard of.
 #[test]
-fn amnesia_waits_only_for_hints_from_before_the_loss() {
-    let mut bench = bench(8);
-    let key = bench.foreign_key();
-    let owners = bench.owners_of(&key);
-    let (owner, forgetful) = (owners[0], owners[1]);
-    bench.step(Input::PeerUp(forgetful));
-    bench.stand_in(&key, 0, version(1, "x"));
-    bench.commit_all();
-    bench.now += SECOND;
-    let (properties, wall) = (bench.digest(), WALL + bench.now);
-    let hello = Hello { properties, wall, boot: 99, process: 99, ..greeting() };
-    bench.step(Input::Message {
-        from: forgetful,
+fn recovery_waits_only_for_hints_older_than_data_loss() {
+    let mut harness = harness(8);
+    let key = harness.foreign_key();
+    let owners = harness.owners_of(&key);
+    let (owner, recovering_node) = (owners[0], owners[1]);
+    harness.step(Input::PeerUp(recovering_node));
+    harness.receive_fallback_write(&key, 0, version(1, "x"));
+    harness.commit_all();
+    harness.now += SECOND;
+    let (properties, wall_clock_us) = (harness.properties_digest(), WALL_CLOCK_US + harness.now);
+    let heartbeat = Heartbeat { properties, wall_clock_us, boot: 99, first_boot: 99, ..default_heartbeat() };
+    harness.step(Input::Message {
+        from: recovering_node,
         id: RequestId(1),
-        message: PeerMessage::Hello(Box::new(hello.clone())),
+        message: PeerMessage::Heartbeat(Box::new(heartbeat.clone())),
     });
     // By now it knows that its disk was lost: all that it acknowledges from here on is of a later start.
-    let hello = Hello { boot: 100, losses: 1, ..hello };
-    bench.step(Input::Message {
-        from: forgetful,
+    let heartbeat = Heartbeat { boot: 100, data_loss_count: 1, ..heartbeat };
+    harness.step(Input::Message {
+        from: recovering_node,
         id: RequestId(1),
-        message: PeerMessage::Hello(Box::new(hello.clone())),
+        message: PeerMessage::Heartbeat(Box::new(heartbeat.clone())),
     });
-    assert_eq!(bench.says_that_it_keeps_for(forgetful), [owner]);
-    bench.sent.clear();
-    bench.step(Input::PeerUp(owner));
-    let (_, id, _) = bench.handed_on().pop().expect("a copy");
-    bench.stand_in(&key, 0, version(2, "y"));
-    assert_eq!(bench.says_that_it_keeps_for(forgetful), [owner], "it may not have arrived");
-    bench.take(owner, id, Status::DoneSynced);
-    bench.commit_all();
-    assert_eq!(bench.kept_for(owner).0, 1);
+    assert_eq!(harness.reported_hint_targets(recovering_node), [owner]);
+    harness.sent.clear();
+    harness.step(Input::PeerUp(owner));
+    let (_, id, _) = harness.take_sent_hints().pop().expect("a copy");
+    harness.receive_fallback_write(&key, 0, version(2, "y"));
+    assert_eq!(harness.reported_hint_targets(recovering_node), [owner], "it may not have arrived");
+    harness.reply_to_hint(owner, id, ReplicaStatus::DoneSynced);
+    harness.commit_all();
+    assert_eq!(harness.hint_backlog(owner).0, 1);
     // What is acknowledged here by now says since when the other has been running: nothing older of it counts beside that.
-    let replies = bench.sent.iter().filter_map(|(.., message)| match message {
-        PeerMessage::WriteReply(reply) => Some(&reply.header.known),
+    let replies = harness.sent.iter().filter_map(|(.., message)| match message {
+        PeerMessage::WriteReply(reply) => Some(&reply.header.known_epochs),
         _ => None,
     });
-    let start = Tenure { actor: None, born: 100 };
-    assert!(replies.last().is_some_and(|known| known.contains(&(forgetful, start))), "{:?}", bench.sent);
-    assert_eq!(bench.says_that_it_keeps_for(forgetful), []);
+    let start = ActorEpoch { actor: None, started_at_us: 100 };
+    assert!(
+        replies.last().is_some_and(|known| known.contains(&(recovering_node, start))),
+        "{:?}",
+        harness.sent
+    );
+    assert_eq!(harness.reported_hint_targets(recovering_node), []);
     // Now rows of it were damaged: the same again.
-    let lost = |boot, losses| PeerMessage::Hello(Box::new(Hello { boot, losses, ..hello.clone() }));
-    bench.step(Input::Message { from: forgetful, id: RequestId(2), message: lost(101, 2) });
-    assert_eq!(bench.says_that_it_keeps_for(forgetful), [owner]);
-    bench.step(Input::PeerDown(owner));
-    bench.sent.clear();
-    bench.step(Input::PeerUp(owner));
-    let (_, id, _) = bench.handed_on().pop().expect("a copy");
-    bench.stand_in(&key, 0, version(3, "z"));
-    bench.take(owner, id, Status::DoneSynced);
-    bench.commit_all();
-    assert_eq!(bench.says_that_it_keeps_for(forgetful), []);
-    bench.step(Input::Message { from: forgetful, id: RequestId(2), message: lost(100, 1) });
-    assert_eq!(bench.says_that_it_keeps_for(forgetful), [], "it was overtaken");
+    let lost = |boot, data_loss_count| {
+        PeerMessage::Heartbeat(Box::new(Heartbeat { boot, data_loss_count, ..heartbeat.clone() }))
+    };
+    harness.step(Input::Message { from: recovering_node, id: RequestId(2), message: lost(101, 2) });
+    assert_eq!(harness.reported_hint_targets(recovering_node), [owner]);
+    harness.step(Input::PeerDown(owner));
+    harness.sent.clear();
+    harness.step(Input::PeerUp(owner));
+    let (_, id, _) = harness.take_sent_hints().pop().expect("a copy");
+    harness.receive_fallback_write(&key, 0, version(3, "z"));
+    harness.reply_to_hint(owner, id, ReplicaStatus::DoneSynced);
+    harness.commit_all();
+    assert_eq!(harness.reported_hint_targets(recovering_node), []);
+    harness.step(Input::Message { from: recovering_node, id: RequestId(2), message: lost(100, 1) });
+    assert_eq!(harness.reported_hint_targets(recovering_node), [], "it was overtaken");
 }
 
 /// A target that is amnesiac counts for nothing, and has what it was given all the same.
 #[test]
-fn unproven_owner_acknowledges_hint_once_synced() {
+fn unverified_owner_acknowledges_hint_once_synced() {
     // Nobody has spoken to this start yet, so it is unproven.
-    let mut bench = started(3, Recovered::default(), BOUNDS);
-    let hint = Hint { header: bench.header(), key: key(), object: version(1, "x").1 };
-    bench.step(Input::Message { from: B, id: RequestId(5), message: PeerMessage::Hint(hint) });
-    bench.write_all();
-    assert_eq!(bench.statuses(), []);
-    bench.commit_all();
-    assert_eq!(bench.statuses(), [Status::DoneSynced]);
-    assert_eq!(bench.objects.len(), 1);
+    let mut harness = start_harness(3, StoredState::default(), LIMITS);
+    let hint = Hint { header: harness.header(), key: key(), object: version(1, "x").1 };
+    harness.step(Input::Message { from: B, id: RequestId(5), message: PeerMessage::Hint(hint) });
+    harness.write_all();
+    assert_eq!(harness.statuses(), []);
+    harness.commit_all();
+    assert_eq!(harness.statuses(), [ReplicaStatus::DoneSynced]);
+    assert_eq!(harness.objects.len(), 1);
 }
 
 #[test]
-fn node_refuses_hint_for_partition_it_does_not_own() {
-    let mut bench = bench(8);
-    let key = bench.foreign_key();
-    let hint = Hint { header: bench.header_for(&key), key, object: version(1, "x").1 };
-    bench.step(Input::Message { from: B, id: RequestId(5), message: PeerMessage::Hint(hint) });
-    assert_eq!(bench.statuses(), [Status::NotOwner]);
+fn hint_for_unowned_partition_is_rejected() {
+    let mut harness = harness(8);
+    let key = harness.foreign_key();
+    let hint = Hint { header: harness.header_for(&key), key, object: version(1, "x").1 };
+    harness.step(Input::Message { from: B, id: RequestId(5), message: PeerMessage::Hint(hint) });
+    assert_eq!(harness.statuses(), [ReplicaStatus::NotOwner]);
 }
 
 /// It may have said already that it has nothing more to hand on, and is removed for that.
 #[test]
 fn leaving_member_accepts_no_new_hints() {
-    let mut bench = bench(8);
-    let key = bench.foreign_key();
-    let layout = gramme_ring::Layout::clone(&bench.replica.layout());
-    let roster = Roster { leaving: vec![ME], ..layout.roster().clone() };
-    let leaving = layout.after(&Step { roster: Some(roster), ..layout.step() }).expect("it follows");
-    bench.tell_layout(B, leaving);
-    bench.commit_all();
-    bench.sent.clear();
-    bench.stand_in(&key, 0, version(1, "x"));
-    assert_eq!(bench.statuses(), [Status::HintsFull]);
+    let mut harness = harness(8);
+    let key = harness.foreign_key();
+    let layout = gramme_ring::Layout::clone(&harness.replica.layout());
+    let roster = Roster { leaving: vec![LOCAL_ID], ..layout.roster().clone() };
+    let leaving =
+        layout.apply(&LayoutDelta { roster: Some(roster), ..layout.empty_delta() }).expect("it follows");
+    harness.receive_layout(B, leaving);
+    harness.commit_all();
+    harness.sent.clear();
+    harness.receive_fallback_write(&key, 0, version(1, "x"));
+    assert_eq!(harness.statuses(), [ReplicaStatus::HintsFull]);
     // Nor what it would coordinate itself.
-    let put = ClientPut { key, options: PutOptions { w: Threshold::One, ..options() }, ..client_put("y") };
-    bench.put(1, put);
-    bench.commit_all();
-    assert!(matches!(bench.answer(), Response::Put(Err(PutError::NoCoordinator(_)))), "{:?}", bench.replies);
-    assert!(bench.hints.is_empty());
+    let put = ClientPut { key, options: PutOptions { w: Quorum::One, ..options() }, ..client_put("y") };
+    harness.put(1, put);
+    harness.commit_all();
+    assert!(
+        matches!(harness.take_response(), Response::Put(Err(PutError::NoCoordinator(_)))),
+        "{:?}",
+        harness.replies
+    );
+    assert!(harness.hints.is_empty());
 }
 
 #[test]
 fn hints_are_bounded_for_each_owner() {
     let bytes = version(1, "x").1.len() as u64;
-    let mut bench = started(8, Recovered::default(), Bounds { hints: bytes, ..BOUNDS });
-    bench.prove();
-    let key = bench.foreign_key();
-    bench.stand_in(&key, 0, version(1, "x"));
-    bench.stand_in(&key, 0, version(2, "y"));
+    let mut harness = start_harness(8, StoredState::default(), Limits { hint_bytes: bytes, ..LIMITS });
+    harness.verify_startup();
+    let key = harness.foreign_key();
+    harness.receive_fallback_write(&key, 0, version(1, "x"));
+    harness.receive_fallback_write(&key, 0, version(2, "y"));
     // For another there is room of its own.
-    bench.stand_in(&key, 1, version(2, "y"));
-    bench.commit_all();
-    assert_eq!(bench.statuses(), [Status::HintsFull, Status::DoneSynced, Status::DoneSynced]);
-    assert_eq!(bench.replica.stats().hints_refused, 1);
+    harness.receive_fallback_write(&key, 1, version(2, "y"));
+    harness.commit_all();
+    assert_eq!(
+        harness.statuses(),
+        [ReplicaStatus::HintsFull, ReplicaStatus::DoneSynced, ReplicaStatus::DoneSynced]
+    );
+    assert_eq!(harness.replica.stats().hints_refused, 1);
 }
 
-fn recovered(bench: &Bench) -> Recovered {
-    let mut recovered = Recovered { hints: Some(Default::default()), ..bench.disk.clone() };
-    for (place, stored) in &bench.hints {
-        let Space::Hints(target) = place.space else { continue };
+fn recovered(harness: &Harness) -> StoredState {
+    let mut recovered = StoredState { hints: Some(Default::default()), ..harness.disk.clone() };
+    for (hashed_key, stored) in &harness.hints {
+        let Namespace::Hints(target) = hashed_key.namespace else { continue };
         let object = Object::decode(stored).expect("an object");
-        let digest = gramme_merkle::Digest::of(place.key.as_bytes(), &gramme_object::clock_bytes(&object));
-        let sum = (target, sixteenth(place.hash));
+        let digest =
+            gramme_merkle::Digest::new(hashed_key.key.as_bytes(), &gramme_object::clock_bytes(&object));
+        let sum = (target, ring_slice(hashed_key.hash));
         recovered.hints.get_or_insert_default().entry(sum).or_default().replace(None, Some(digest));
     }
     recovered
 }
 
 #[test]
-fn start_counts_hints_and_reports_lost_ones() {
-    let mut bench = bench(8);
-    let key = bench.foreign_key();
-    let owner = bench.owners_of(&key)[0];
-    bench.stand_in(&key, 0, version(1, "x"));
-    bench.commit_all();
-    let mut again = started(8, recovered(&bench), BOUNDS);
-    assert_eq!((again.kept_for(owner), again.replica.stats().hints_lost), (bench.kept_for(owner), 0));
-    bench.hints.clear();
+fn startup_counts_hints_and_reports_lost_ones() {
+    let mut harness = harness(8);
+    let key = harness.foreign_key();
+    let owner = harness.owners_of(&key)[0];
+    harness.receive_fallback_write(&key, 0, version(1, "x"));
+    harness.commit_all();
+    let mut reopened = start_harness(8, recovered(&harness), LIMITS);
+    assert_eq!(
+        (reopened.hint_backlog(owner), reopened.replica.stats().hints_lost),
+        (harness.hint_backlog(owner), 0)
+    );
+    harness.hints.clear();
     // One copy of several is gone, as with a lost disk: that keeps nobody from serving.
-    let mut again = started(8, recovered(&bench), BOUNDS);
-    assert_eq!((again.kept_for(owner).0, again.replica.stats().hints_lost), (0, 1));
+    let mut reopened = start_harness(8, recovered(&harness), LIMITS);
+    assert_eq!((reopened.hint_backlog(owner).0, reopened.replica.stats().hints_lost), (0, 1));
     // The next start does not count, and believes the record.
-    again.commit_all();
-    let mut later = started(8, Recovered { hints: None, ..again.disk.clone() }, BOUNDS);
-    assert_eq!((later.kept_for(owner).0, later.replica.stats().hints_lost), (0, 0));
+    reopened.commit_all();
+    let mut later = start_harness(8, StoredState { hints: None, ..reopened.disk.clone() }, LIMITS);
+    assert_eq!((later.hint_backlog(owner).0, later.replica.stats().hints_lost), (0, 0));
 }
 
 /// A start that is not proven might be an old copy of the directory: what it acknowledges counts for nothing.
 #[test]
-fn unproven_fallback_stores_hint_but_reports_unproven() {
-    let mut bench = started(8, Recovered::default(), BOUNDS);
-    let key = bench.foreign_key();
-    bench.stand_in(&key, 0, version(1, "x"));
-    bench.commit_all();
-    assert_eq!(bench.statuses(), [Status::Unproven]);
-    assert_eq!(bench.hints.len(), 1, "it keeps it all the same");
+fn unverified_fallback_stores_hint_but_reports_unverified() {
+    let mut harness = start_harness(8, StoredState::default(), LIMITS);
+    let key = harness.foreign_key();
+    harness.receive_fallback_write(&key, 0, version(1, "x"));
+    harness.commit_all();
+    assert_eq!(harness.statuses(), [ReplicaStatus::Unverified]);
+    assert_eq!(harness.hints.len(), 1, "it keeps it all the same");
 }
 
 #[test]
 fn fallback_coordinates_put_if_no_owner_is_reachable() {
-    let (mut bench, key, others) = without_owners();
-    let owners = bench.owners_of(&key);
-    bench.sent.clear();
-    bench.put(1, ClientPut { key: key.clone(), ..client_put("x") });
-    let writes = bench.writes();
-    let asked = |to: NodeId| writes.iter().filter(|(node, ..)| *node == to).count();
+    let (mut harness, key, others) = without_owners();
+    let owners = harness.owners_of(&key);
+    harness.sent.clear();
+    harness.put(1, ClientPut { key: key.clone(), ..client_put("x") });
+    let writes = harness.take_writes();
+    let writes_to = |to: NodeId| writes.iter().filter(|(node, ..)| *node == to).count();
     // The first slot is this node's to fill, the others those of two more.
-    let stand_ins: Vec<_> = writes.iter().filter(|(to, ..)| others.contains(to)).collect();
-    assert_eq!(stand_ins.iter().map(|(.., write)| write.seat.slot).collect::<Vec<_>>(), [1, 2]);
-    assert!(owners.iter().all(|owner| asked(*owner) == 1), "owners are asked too");
-    bench.commit_all();
-    let (to, id) = (stand_ins[0].0, stand_ins[0].1);
-    bench.acknowledge(to, id, Status::DoneSynced);
-    let Response::Put(Ok(stored)) = bench.answer() else { panic!("no answer") };
+    let fallbacks: Vec<_> = writes.iter().filter(|(to, ..)| others.contains(to)).collect();
+    assert_eq!(fallbacks.iter().map(|(.., write)| write.position.index).collect::<Vec<_>>(), [1, 2]);
+    assert!(owners.iter().all(|owner| writes_to(*owner) == 1), "owners are asked too");
+    harness.commit_all();
+    let (to, id) = (fallbacks[0].0, fallbacks[0].1);
+    harness.acknowledge(to, id, ReplicaStatus::DoneSynced);
+    let Response::Put(Ok(stored)) = harness.take_response() else { panic!("no answer") };
     assert_eq!((stored.receipt.acks, stored.receipt.primaries, stored.receipt.fallbacks), (2, 0, 2));
-    assert_eq!(bench.kept_for(owners[0]).0, 1);
+    assert_eq!(harness.hint_backlog(owners[0]).0, 1);
     // Only owners: there is none.
-    bench.put(
+    harness.put(
         2,
         ClientPut {
             key: key.clone(),
@@ -396,142 +424,145 @@ fn fallback_coordinates_put_if_no_owner_is_reachable() {
             ..client_put("y")
         },
     );
-    let forwards = bench.sent.iter().filter(|(.., message)| message.name() == "Forward").count();
+    let forwards = harness.sent.iter().filter(|(.., message)| message.name() == "Forward").count();
     assert_eq!(forwards, 1, "it is handed to an owner, and to nobody else");
 }
 
 /// Versions that were handed on live where this node does not see them: its next write must not cover them.
 #[test]
-fn fallback_uses_new_actor_after_its_hint_is_delivered() {
-    let mut bench = bench(8);
-    let key = bench.foreign_key();
-    let owner = bench.owners_of(&key)[0];
+fn fallback_uses_new_actor_after_hint_delivery() {
+    let mut harness = harness(8);
+    let key = harness.foreign_key();
+    let owner = harness.owners_of(&key)[0];
     let mut dots = Vec::new();
-    for ticket in 1..=3 {
-        bench.put(
-            ticket,
+    for request_id in 1..=3 {
+        harness.put(
+            request_id,
             ClientPut {
                 key: key.clone(),
-                options: PutOptions { w: Threshold::One, ..options() },
+                options: PutOptions { w: Quorum::One, ..options() },
                 ..client_put("x")
             },
         );
-        bench.commit_all();
-        bench.replies.clear();
-        let (.., write) = bench.writes().pop().expect("a write");
+        harness.commit_all();
+        harness.replies.clear();
+        let (.., write) = harness.take_writes().pop().expect("a write");
         dots.push(write.dot);
-        if ticket == 2 {
-            let place = bench.hints.keys().next().expect("a copy").clone();
-            assert_eq!(place.space, Space::Hints(owner));
-            bench.step(Input::PeerUp(owner));
-            let (_, id, _) = bench.handed_on().pop().expect("a copy");
-            bench.take(owner, id, Status::DoneSynced);
-            bench.step(Input::PeerDown(owner));
-            bench.commit_all();
+        if request_id == 2 {
+            let hashed_key = harness.hints.keys().next().expect("a copy").clone();
+            assert_eq!(hashed_key.namespace, Namespace::Hints(owner));
+            harness.step(Input::PeerUp(owner));
+            let (_, id, _) = harness.take_sent_hints().pop().expect("a copy");
+            harness.reply_to_hint(owner, id, ReplicaStatus::DoneSynced);
+            harness.step(Input::PeerDown(owner));
+            harness.commit_all();
         }
     }
     assert_eq!(dots[0].actor, dots[1].actor);
     assert_ne!(dots[1].actor, dots[2].actor);
-    let stored = bench.hints.values().next().expect("the third");
+    let stored = harness.hints.values().next().expect("the third");
     let object = Object::decode(stored).expect("an object");
     assert!(dots[..2].iter().all(|dot| !object.context().covers(*dot)), "{object:?}");
 }
 
 #[test]
-fn suspect_owner_and_its_fallback_both_get_the_write() {
-    let mut bench = bench(8);
-    bench.connect();
-    let others: Vec<_> = bench.owners_of(&key()).into_iter().filter(|owner| *owner != ME).collect();
-    bench.put(1, client_put("x"));
-    let before = bench.writes();
+fn write_is_sent_to_suspect_owner_and_fallback() {
+    let mut harness = harness(8);
+    harness.connect();
+    let others: Vec<_> = harness.owners_of(&key()).into_iter().filter(|owner| *owner != LOCAL_ID).collect();
+    harness.put(1, client_put("x"));
+    let before = harness.take_writes();
     assert_eq!(before.len(), 2);
-    bench.step(Input::PeerSuspect(others[0]));
-    let [(to, id, write)] = &bench.writes()[..] else { panic!("one more") };
+    harness.step(Input::PeerSuspect(others[0]));
+    let [(to, id, write)] = &harness.take_writes()[..] else { panic!("one more") };
     assert!(!others.contains(to));
-    assert_eq!(bench.owners_of(&key())[usize::from(write.seat.slot)], others[0]);
-    bench.commit_all();
-    bench.acknowledge(*to, *id, Status::DoneSynced);
-    let Response::Put(Ok(stored)) = bench.answer() else { panic!("no answer") };
+    assert_eq!(harness.owners_of(&key())[usize::from(write.position.index)], others[0]);
+    harness.commit_all();
+    harness.acknowledge(*to, *id, ReplicaStatus::DoneSynced);
+    let Response::Put(Ok(stored)) = harness.take_response() else { panic!("no answer") };
     assert_eq!((stored.receipt.primaries, stored.receipt.fallbacks), (1, 1));
     // The next put need not wait to find out.
-    bench.put(2, client_put("y"));
-    assert_eq!(bench.writes().len(), 3);
+    harness.put(2, client_put("y"));
+    assert_eq!(harness.take_writes().len(), 3);
 }
 
 #[test]
 fn strict_put_uses_no_fallbacks() {
-    let mut bench = bench(8);
-    bench.connect();
-    bench.put(1, ClientPut { options: PutOptions { sloppy: Some(false), ..options() }, ..client_put("x") });
-    let writes = bench.writes();
-    bench.commit_all();
+    let mut harness = harness(8);
+    harness.connect();
+    harness.put(1, ClientPut { options: PutOptions { sloppy: Some(false), ..options() }, ..client_put("x") });
+    let writes = harness.take_writes();
+    harness.commit_all();
     for (to, id, _) in &writes {
-        bench.step(Input::Undelivered { to: *to, id: *id, busy: false });
+        harness.step(Input::Undelivered { to: *to, id: *id, busy: false });
     }
-    assert!(bench.writes().is_empty());
-    let Response::Put(Err(PutError::Unavailable(shortfall))) = bench.answer() else { panic!("no answer") };
-    assert!(shortfall.failed.iter().all(|(_, failure)| *failure == Failure::Down));
+    assert!(harness.take_writes().is_empty());
+    let Response::Put(Err(PutError::Unavailable(not_met))) = harness.take_response() else {
+        panic!("no answer")
+    };
+    assert!(not_met.failed.iter().all(|(_, failure)| *failure == ReplicaError::Down));
 }
 
 #[test]
-fn hint_refused_as_stale_is_resent_at_new_epoch() {
-    let mut bench = bench(8);
-    let key = bench.foreign_key();
-    let owner = bench.owners_of(&key)[0];
-    bench.stand_in(&key, 0, version(1, "x"));
-    bench.commit_all();
-    bench.sent.clear();
-    bench.step(Input::PeerUp(owner));
-    let (_, id, _) = bench.handed_on().pop().expect("a copy");
-    let header = gramme_wire::peer::ReplyHeader { epoch: Rank::new(1, 2), ..header(Status::Stale) };
-    bench.step(Input::Message { from: owner, id, message: PeerMessage::HintReply(HintReply { header }) });
+fn hint_rejected_as_stale_is_resent_at_new_epoch() {
+    let mut harness = harness(8);
+    let key = harness.foreign_key();
+    let owner = harness.owners_of(&key)[0];
+    harness.receive_fallback_write(&key, 0, version(1, "x"));
+    harness.commit_all();
+    harness.sent.clear();
+    harness.step(Input::PeerUp(owner));
+    let (_, id, _) = harness.take_sent_hints().pop().expect("a copy");
+    let header =
+        gramme_wire::peer::ReplyHeader { epoch: LayoutId::new(1, 2), ..header(ReplicaStatus::StaleEpoch) };
+    harness.step(Input::Message { from: owner, id, message: PeerMessage::HintReply(HintReply { header }) });
     assert!(
-        bench
+        harness
             .sent
             .iter()
-            .any(|(to, _, message)| *to == owner && matches!(message, PeerMessage::AskLayout(_)))
+            .any(|(to, _, message)| *to == owner && matches!(message, PeerMessage::GetLayout(_)))
     );
-    let later = bench.turned(bench.partition_of(&key));
-    bench.tell_layout(owner, later);
-    bench.step(Input::PeerUp(owner));
-    let epochs = bench.sent.iter().filter_map(|(.., message)| match message {
+    let later = harness.layout_with_rotated_owners(harness.partition_of(&key));
+    harness.receive_layout(owner, later);
+    harness.step(Input::PeerUp(owner));
+    let epochs = harness.sent.iter().filter_map(|(.., message)| match message {
         PeerMessage::Hint(hint) => Some(hint.header.epoch),
         _ => None,
     });
-    assert_eq!(epochs.collect::<Vec<_>>(), [Rank::new(1, 2)]);
+    assert_eq!(epochs.collect::<Vec<_>>(), [LayoutId::new(1, 2)]);
 }
 
 #[test]
-fn handoff_resumes_at_once_after_reconnect() {
-    let mut bench = bench(8);
-    let key = bench.foreign_key();
-    let owner = bench.owners_of(&key)[0];
-    bench.stand_in(&key, 0, version(1, "x"));
-    bench.commit_all();
-    bench.step(Input::PeerUp(owner));
-    bench.step(Input::PeerDown(owner));
-    bench.sent.clear();
-    bench.step(Input::PeerUp(owner));
-    assert_eq!(bench.handed_on().len(), 1);
+fn handoff_resumes_immediately_after_reconnect() {
+    let mut harness = harness(8);
+    let key = harness.foreign_key();
+    let owner = harness.owners_of(&key)[0];
+    harness.receive_fallback_write(&key, 0, version(1, "x"));
+    harness.commit_all();
+    harness.step(Input::PeerUp(owner));
+    harness.step(Input::PeerDown(owner));
+    harness.sent.clear();
+    harness.step(Input::PeerUp(owner));
+    assert_eq!(harness.take_sent_hints().len(), 1);
 }
 
 /// Where disks are full everywhere, asking everybody would not help.
 #[test]
-fn write_tries_at_most_twice_as_many_fallbacks_as_owners() {
-    let mut bench = bench(16);
-    bench.connect();
-    let owners = bench.owners_of(&key());
-    bench.put(1, client_put("x"));
-    bench.commit_all();
+fn write_limits_fallback_attempts_to_twice_owner_count() {
+    let mut harness = harness(16);
+    harness.connect();
+    let owners = harness.owners_of(&key());
+    harness.put(1, client_put("x"));
+    harness.commit_all();
     let mut sent = 0;
     loop {
-        let writes = bench.writes();
+        let writes = harness.take_writes();
         if writes.is_empty() {
             break;
         }
         for (to, id, _) in writes {
             sent += usize::from(!owners.contains(&to));
-            bench.acknowledge(to, id, Status::HintsFull);
+            harness.acknowledge(to, id, ReplicaStatus::HintsFull);
         }
     }
     assert_eq!(sent, 6, "twice as many as there are owners");
@@ -539,59 +570,59 @@ fn write_tries_at_most_twice_as_many_fallbacks_as_owners() {
 
 /// A machine that was put back while it ran has its memory put back too: what it would name next is named already.
 #[test]
-fn fallback_restored_from_snapshot_changes_its_actor() {
-    let (mut bench, key, others) = without_owners();
+fn fallback_restored_from_snapshot_uses_new_actor() {
+    let (mut harness, key, others) = without_owners();
     let put = ClientPut {
         key: key.clone(),
-        options: PutOptions { w: Threshold::One, ..options() },
+        options: PutOptions { w: Quorum::One, ..options() },
         ..client_put("x")
     };
-    bench.sent.clear();
-    bench.put(1, put.clone());
-    let before = bench.writes().pop().expect("a write").2.dot;
-    bench.commit_all();
-    let told = bench.says(others[0]);
-    let beyond = bench.remembered(&told, 100);
-    bench.greet(others[0], Some(beyond), WALL);
-    bench.commit_all();
+    harness.sent.clear();
+    harness.put(1, put.clone());
+    let before = harness.take_writes().pop().expect("a write").2.dot;
+    harness.commit_all();
+    let heartbeat = harness.sent_heartbeat(others[0]);
+    let beyond = harness.signed_position(&heartbeat, 100);
+    harness.receive_heartbeat(others[0], Some(beyond), WALL_CLOCK_US);
+    harness.commit_all();
     // While it may lack what it has named it names nothing at all.
-    bench.replies.clear();
-    bench.put(2, put.clone());
-    assert!(matches!(bench.answer(), Response::Put(Err(PutError::NoCoordinator(_)))));
-    bench.step(Input::Client { ticket: Ticket(3), request: ClientRequest::AcceptLoss });
-    bench.sent.clear();
-    bench.put(4, put);
-    let after = bench.writes().pop().expect("a write").2.dot;
+    harness.replies.clear();
+    harness.put(2, put.clone());
+    assert!(matches!(harness.take_response(), Response::Put(Err(PutError::NoCoordinator(_)))));
+    harness.step(Input::Client { request_id: ClientRequestId(3), request: ClientRequest::AcceptLoss });
+    harness.sent.clear();
+    harness.put(4, put);
+    let after = harness.take_writes().pop().expect("a write").2.dot;
     assert_ne!(before.actor, after.actor);
 }
 
 /// Those who stood in once would be in every reply for ever.
 #[test]
-fn acknowledgement_lists_tenures_of_owners_only() {
-    let mut bench = bench(8);
-    bench.connect();
-    let owners = bench.owners_of(&key());
-    let others: Vec<_> = owners.iter().copied().filter(|owner| *owner != ME).collect();
-    bench.step(Input::PeerDown(others[0]));
-    bench.sent.clear();
-    bench.put(1, client_put("x"));
-    bench.commit_all();
-    for (to, id, _) in bench.writes() {
-        let tenure = gramme_quorum::Tenure { actor: Some(Actor(to.0)), born: 5 };
-        let header = gramme_wire::peer::ReplyHeader { tenure, ..header(Status::DoneSynced) };
+fn acknowledgement_lists_actor_epochs_of_owners_only() {
+    let mut harness = harness(8);
+    harness.connect();
+    let owners = harness.owners_of(&key());
+    let others: Vec<_> = owners.iter().copied().filter(|owner| *owner != LOCAL_ID).collect();
+    harness.step(Input::PeerDown(others[0]));
+    harness.sent.clear();
+    harness.put(1, client_put("x"));
+    harness.commit_all();
+    for (to, id, _) in harness.take_writes() {
+        let actor_epoch = gramme_quorum::ActorEpoch { actor: Some(Actor(to.0)), started_at_us: 5 };
+        let header = gramme_wire::peer::ReplyHeader { actor_epoch, ..header(ReplicaStatus::DoneSynced) };
         let reply = gramme_wire::peer::WriteReply {
             header,
-            seat: Seat::default(),
-            covered: Vec::new(),
+            position: ReplicaPosition::default(),
+            superseded: Vec::new(),
             object: Bytes::new(),
         };
-        bench.step(Input::Message { from: to, id, message: PeerMessage::WriteReply(reply) });
+        harness.step(Input::Message { from: to, id, message: PeerMessage::WriteReply(reply) });
     }
-    bench.sent.clear();
-    bench.write_from(others[1], Dot::new(Actor(2), 1), Context::new());
-    bench.commit_all();
-    let known = bench.sent.iter().find_map(|(.., message)| match message {
-        PeerMessage::WriteReply(reply) => Some(reply.header.known.clone()),
+    harness.sent.clear();
+    harness.write_from(others[1], Dot::new(Actor(2), 1), Context::new());
+    harness.commit_all();
+    let known = harness.sent.iter().find_map(|(.., message)| match message {
+        PeerMessage::WriteReply(reply) => Some(reply.header.known_epochs.clone()),
         _ => None,
     });
     let known: Vec<NodeId> = known.expect("a reply").into_iter().map(|(node, _)| node).collect();
@@ -599,38 +630,38 @@ fn acknowledgement_lists_tenures_of_owners_only() {
 }
 
 /// This node keeps a copy for an owner, and then gets its place.
-fn with_a_hint_for_a_former_owner() -> (Bench, Key, Place, Vec<NodeId>) {
-    let mut bench = bench(8);
-    let key = bench.foreign_key();
-    let owners = bench.owners_of(&key);
-    bench.stand_in(&key, 0, version(1, "x"));
-    bench.commit_all();
-    let place = bench.hints.keys().next().expect("a copy is kept").clone();
-    assert_eq!(place.space, Space::Hints(owners[0]));
+fn with_hint_for_former_owner() -> (Harness, Key, HashedKey, Vec<NodeId>) {
+    let mut harness = harness(8);
+    let key = harness.foreign_key();
+    let owners = harness.owners_of(&key);
+    harness.receive_fallback_write(&key, 0, version(1, "x"));
+    harness.commit_all();
+    let hashed_key = harness.hints.keys().next().expect("a copy is kept").clone();
+    assert_eq!(hashed_key.namespace, Namespace::Hints(owners[0]));
     let others = vec![owners[1], owners[2]];
-    let to = vec![ME, owners[1], owners[2]];
-    for step in [Move::Begin(to), Move::Next, Move::Next] {
-        let layout = bench.after(vec![(place.partition.prefix, step)]);
-        bench.tell_layout(B, layout);
-        bench.commit_all();
+    let to = vec![LOCAL_ID, owners[1], owners[2]];
+    for step in [PartitionChange::Start(to), PartitionChange::Advance, PartitionChange::Advance] {
+        let layout = harness.layout_after(vec![(hashed_key.partition.prefix, step)]);
+        harness.receive_layout(B, layout);
+        harness.commit_all();
     }
-    bench.sent.clear();
-    (2..=8).for_each(|node| bench.step(Input::PeerUp(NodeId(node))));
-    (bench, key, place, others)
+    harness.sent.clear();
+    (2..=8).for_each(|node| harness.step(Input::PeerUp(NodeId(node))));
+    (harness, key, hashed_key, others)
 }
 
 #[test]
 fn hint_for_former_owner_is_delivered_to_all_new_owners() {
-    let (mut bench, key, place, others) = with_a_hint_for_a_former_owner();
-    bench.commit_all();
-    let handed = bench.handed_on();
-    let to: Vec<NodeId> = handed.iter().map(|(to, ..)| *to).collect();
+    let (mut harness, key, hashed_key, others) = with_hint_for_former_owner();
+    harness.commit_all();
+    let sent_hints = harness.take_sent_hints();
+    let to: Vec<NodeId> = sent_hints.iter().map(|(to, ..)| *to).collect();
     assert_eq!(to, others);
-    assert!(bench.objects.contains_key(&key), "this node is an owner, too");
-    bench.take(handed[0].0, handed[0].1, Status::DoneSynced);
-    bench.commit_all();
-    assert!(bench.hints.contains_key(&place), "one of them has not answered");
-    bench.take(handed[1].0, handed[1].1, Status::DoneSynced);
-    bench.commit_all();
-    assert!(!bench.hints.contains_key(&place));
+    assert!(harness.objects.contains_key(&key), "this node is an owner, too");
+    harness.reply_to_hint(sent_hints[0].0, sent_hints[0].1, ReplicaStatus::DoneSynced);
+    harness.commit_all();
+    assert!(harness.hints.contains_key(&hashed_key), "one of them has not answered");
+    harness.reply_to_hint(sent_hints[1].0, sent_hints[1].1, ReplicaStatus::DoneSynced);
+    harness.commit_all();
+    assert!(!harness.hints.contains_key(&hashed_key));
 }

@@ -2,25 +2,25 @@
 
 use bytes::Bytes;
 use gramme_api::{ClientPut, ClientRequest, Cursor, KeysPage, Response};
-use gramme_object::{Change, Key};
-use gramme_quorum::{Failure, GetError};
+use gramme_object::{Key, WriteOp};
+use gramme_quorum::{GetError, ReplicaError};
 use gramme_ring::{NodeId, PartitionId};
-use gramme_step::{Input, RequestId, Ticket};
+use gramme_step::{ClientRequestId, Input, RequestId};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{Keys, KeysReply, Status};
+use gramme_wire::peer::{ListKeys, ListKeysReply, ReplicaStatus};
 
 use crate::harness::*;
 
-impl Bench {
+impl Harness {
     fn list(&mut self, bucket: Option<&str>, after: Option<Cursor>) {
         let bucket = bucket.map(|bucket| Bytes::copy_from_slice(bucket.as_bytes()));
-        let request = ClientRequest::Keys(ClientKeys {
+        let request = ClientRequest::ListKeys(ClientListKeys {
             bucket_type: "default".to_owned(),
             bucket,
             after,
-            timeout: 1_000,
+            timeout_ms: 1_000,
         });
-        self.step(Input::Client { ticket: Ticket(50), request });
+        self.step(Input::Client { request_id: ClientRequestId(50), request });
     }
 
     /// All pages of a listing that this node answers alone, a request for each.
@@ -28,7 +28,7 @@ impl Bench {
         let mut pages: Vec<KeysPage> = Vec::new();
         loop {
             self.list(bucket, pages.last().and_then(|page| page.next.clone()));
-            let Response::Keys(Ok(page)) = self.answer() else { panic!("no page") };
+            let Response::ListKeys(Ok(page)) = self.take_response() else { panic!("no page") };
             let is_last = page.next.is_none();
             pages.push(page);
             if is_last {
@@ -38,40 +38,47 @@ impl Bench {
     }
 
     /// The pages that other nodes are asked for since the last time.
-    fn asked(&mut self) -> Vec<(NodeId, RequestId, Keys)> {
+    fn take_list_requests(&mut self) -> Vec<(NodeId, RequestId, ListKeys)> {
         let sent = std::mem::take(&mut self.sent);
-        let asked = sent.into_iter().filter_map(|(to, id, message)| match message {
-            PeerMessage::Keys(keys) => Some((to, id, keys)),
+        let requests = sent.into_iter().filter_map(|(to, id, message)| match message {
+            PeerMessage::ListKeys(keys) => Some((to, id, keys)),
             _ => None,
         });
-        asked.collect()
+        requests.collect()
     }
 
-    fn tell(&mut self, from: NodeId, id: RequestId, status: Status, keys: Vec<Key>, next: Option<Key>) {
-        let reply = KeysReply { header: header(status), keys, next };
-        self.step(Input::Message { from, id, message: PeerMessage::KeysReply(reply) });
+    fn reply_keys(
+        &mut self,
+        from: NodeId,
+        id: RequestId,
+        status: ReplicaStatus,
+        keys: Vec<Key>,
+        next: Option<Key>,
+    ) {
+        let reply = ListKeysReply { header: header(status), keys, next };
+        self.step(Input::Message { from, id, message: PeerMessage::ListKeysReply(reply) });
     }
 
     fn key_in(&self, partition: PartitionId) -> Key {
-        let partition_of = |key: &Key| self.replica.layout().partition_of(KEYSPACE.hash(key.as_bytes()));
+        let partition_of = |key: &Key| self.replica.layout().partition_of(PARTITIONER.hash(key.as_bytes()));
         keys_of("b", 1_000).into_iter().find(|key| partition_of(key) == partition).expect("a key of it")
     }
 
     /// Goes on until a partition that another node must be asked for.
-    fn first_asked(&mut self) -> (NodeId, RequestId, Keys) {
+    fn first_list_request(&mut self) -> (NodeId, RequestId, ListKeys) {
         self.list(Some("b"), None);
-        let mut asked = self.asked();
-        assert_eq!(asked.len(), 1, "one owner at a time");
-        asked.remove(0)
+        let mut requests = self.take_list_requests();
+        assert_eq!(requests.len(), 1, "one owner at a time");
+        requests.remove(0)
     }
 }
 
 /// Every other node is there, and this one owns not everything.
-fn of_five() -> Bench {
-    let mut bench = bench(5);
-    (2..=5).for_each(|node| bench.step(Input::PeerUp(NodeId(node))));
-    bench.sent.clear();
-    bench
+fn five_node_harness() -> Harness {
+    let mut harness = harness(5);
+    (2..=5).for_each(|node| harness.step(Input::PeerUp(NodeId(node))));
+    harness.sent.clear();
+    harness
 }
 
 fn names(pages: &[KeysPage]) -> Vec<String> {
@@ -85,85 +92,85 @@ fn keys_of(bucket: &str, count: usize) -> Vec<Key> {
     (0..count).map(|number| Key::new("default", bucket, format!("k{number}")).expect("valid parts")).collect()
 }
 
-fn store(bench: &mut Bench, keys: &[Key]) {
+fn store(harness: &mut Harness, keys: &[Key]) {
     for key in keys {
-        bench.put(1, ClientPut { key: key.clone(), ..client_put("v") });
-        bench.commit_all();
+        harness.put(1, ClientPut { key: key.clone(), ..client_put("v") });
+        harness.commit_all();
     }
-    bench.replies.clear();
+    harness.replies.clear();
 }
 
 #[test]
-fn listing_returns_only_keys_of_its_bucket_or_type() {
-    let mut bench = bench(3);
+fn listing_returns_only_keys_of_requested_bucket_or_type() {
+    let mut harness = harness(3);
     let (ours, others) = (keys_of("b", 40), keys_of("c", 7));
-    store(&mut bench, &ours);
-    store(&mut bench, &others);
-    assert_eq!(names(&bench.list_all(Some("b"))).len(), 40);
-    assert_eq!(names(&bench.list_all(Some("c"))).len(), 7);
-    assert_eq!(names(&bench.list_all(Some("d"))), Vec::<String>::new());
-    let mut all = names(&bench.list_all(None));
+    store(&mut harness, &ours);
+    store(&mut harness, &others);
+    assert_eq!(names(&harness.list_all(Some("b"))).len(), 40);
+    assert_eq!(names(&harness.list_all(Some("c"))).len(), 7);
+    assert_eq!(names(&harness.list_all(Some("d"))), Vec::<String>::new());
+    let mut all = names(&harness.list_all(None));
     assert_eq!(all.len(), 47);
     all.dedup();
     assert_eq!(all.len(), 47, "each once");
-    let request = ClientRequest::Keys(ClientKeys {
+    let request = ClientRequest::ListKeys(ClientListKeys {
         bucket_type: "none".to_owned(),
         bucket: None,
         after: None,
-        timeout: 1_000,
+        timeout_ms: 1_000,
     });
-    bench.step(Input::Client { ticket: Ticket(50), request });
-    assert!(matches!(bench.answer(), Response::Keys(Err(GetError::UnknownType(_)))));
+    harness.step(Input::Client { request_id: ClientRequestId(50), request });
+    assert!(matches!(harness.take_response(), Response::ListKeys(Err(GetError::UnknownType(_)))));
 }
 
 #[test]
 fn deleted_key_is_not_listed() {
-    let mut bench = bench(3);
-    store(&mut bench, &[key()]);
-    assert_eq!(names(&bench.list_all(Some("b"))).len(), 1);
-    bench.get(2);
-    let Response::Get(Ok(found)) = bench.answer() else { panic!("no value") };
-    bench.put(3, ClientPut { change: Change::Delete, context: Some(found.context), ..client_put("") });
-    bench.commit_all();
-    bench.replies.clear();
-    assert_eq!(names(&bench.list_all(Some("b"))), Vec::<String>::new());
+    let mut harness = harness(3);
+    store(&mut harness, &[key()]);
+    assert_eq!(names(&harness.list_all(Some("b"))).len(), 1);
+    harness.get(2);
+    let Response::Get(Ok(found)) = harness.take_response() else { panic!("no value") };
+    harness.put(3, ClientPut { change: WriteOp::Delete, context: Some(found.context), ..client_put("") });
+    harness.commit_all();
+    harness.replies.clear();
+    assert_eq!(names(&harness.list_all(Some("b"))), Vec::<String>::new());
 }
 
 /// A last-write-wins key keeps values beside a delete; nobody is shown them.
 #[test]
 fn last_write_wins_delete_hides_older_values_from_listing() {
-    let mut bench = bench(3);
+    let mut harness = harness(3);
     let key = Key::new("lww", "b", "k").expect("valid parts");
-    bench.put(1, ClientPut { key: key.clone(), ..client_put("v") });
-    bench.commit_all();
-    bench.now += 10_000;
-    bench.put(2, client_delete(key));
-    bench.commit_all();
-    bench.replies.clear();
-    let request = ClientRequest::Keys(ClientKeys {
+    harness.put(1, ClientPut { key: key.clone(), ..client_put("v") });
+    harness.commit_all();
+    harness.now += 10_000;
+    harness.put(2, client_delete(key));
+    harness.commit_all();
+    harness.replies.clear();
+    let request = ClientRequest::ListKeys(ClientListKeys {
         bucket_type: "lww".to_owned(),
         bucket: None,
         after: None,
-        timeout: 1_000,
+        timeout_ms: 1_000,
     });
-    bench.step(Input::Client { ticket: Ticket(50), request });
-    let Response::Keys(Ok(page)) = bench.answer() else { panic!("no page") };
+    harness.step(Input::Client { request_id: ClientRequestId(50), request });
+    let Response::ListKeys(Ok(page)) = harness.take_response() else { panic!("no page") };
     assert_eq!(page.keys, Vec::new());
 }
 
 /// More rows than one answer takes: it ends, and goes on where it ended, though few of them are wanted.
 #[test]
 fn long_listing_is_split_into_pages() {
-    let mut bench = bench(3);
+    let mut harness = harness(3);
     let (few, many) = (keys_of("b", 3), keys_of("c", 9_000));
-    store(&mut bench, &few);
+    store(&mut harness, &few);
     for key in &many {
-        bench.objects.insert(key.clone(), bench.objects[&few[0]].clone());
+        harness.objects.insert(key.clone(), harness.objects[&few[0]].clone());
     }
-    let pages = bench.list_all(Some("b"));
+    let pages = harness.list_all(Some("b"));
     assert!(pages.len() > 1, "nine thousand rows are more than one answer looks at");
     assert_eq!(names(&pages).len(), 3);
-    let pages = bench.list_all(Some("c"));
+    let pages = harness.list_all(Some("c"));
     assert!(pages.iter().all(|page| page.keys.len() < 2_000), "an answer is bounded");
     let mut names = names(&pages);
     names.dedup();
@@ -171,96 +178,100 @@ fn long_listing_is_split_into_pages() {
 }
 
 #[test]
-fn listing_asks_next_owner_after_a_failure() {
-    type Fails = fn(&mut Bench, NodeId, RequestId);
-    let ways: [Fails; 3] = [
-        |bench, from, id| bench.tell(from, id, Status::Amnesiac, Vec::new(), None),
-        |bench, from, _| bench.step(Input::PeerDown(from)),
-        |bench, from, id| bench.step(Input::Undelivered { to: from, id, busy: false }),
+fn listing_tries_next_owner_after_failure() {
+    type FailureInjector = fn(&mut Harness, NodeId, RequestId);
+    let failure_modes: [FailureInjector; 3] = [
+        |harness, from, id| harness.reply_keys(from, id, ReplicaStatus::Recovering, Vec::new(), None),
+        |harness, from, _| harness.step(Input::PeerDown(from)),
+        |harness, from, id| harness.step(Input::Undelivered { to: from, id, busy: false }),
     ];
-    for fails in ways {
-        let mut bench = of_five();
-        let (first, id, keys) = bench.first_asked();
-        fails(&mut bench, first, id);
-        let (second, next, again) = bench.asked().pop().expect("another owner is asked");
+    for fails in failure_modes {
+        let mut harness = five_node_harness();
+        let (first, id, keys) = harness.first_list_request();
+        fails(&mut harness, first, id);
+        let (second, next, retry) = harness.take_list_requests().pop().expect("another owner is asked");
         assert_ne!(first, second);
         assert_ne!(id, next, "a late answer of the first must not pass for the second's");
-        assert_eq!((keys.header.partition, keys.after), (again.header.partition, again.after));
-        assert!(bench.replies.is_empty());
+        assert_eq!((keys.header.partition, keys.after), (retry.header.partition, retry.after));
+        assert!(harness.replies.is_empty());
     }
 }
 
 /// Another owner goes on where the first one stood, and skips nothing.
 #[test]
-fn next_owner_continues_listing_from_the_last_key() {
-    let mut bench = of_five();
-    let (first, id, keys) = bench.first_asked();
-    let found = bench.key_in(keys.header.partition);
-    bench.tell(first, id, Status::DoneSynced, vec![found.clone()], Some(found.clone()));
-    let (same, id, next) = bench.asked().pop().expect("the next page");
+fn next_owner_continues_listing_from_last_key() {
+    let mut harness = five_node_harness();
+    let (first, id, keys) = harness.first_list_request();
+    let found = harness.key_in(keys.header.partition);
+    harness.reply_keys(first, id, ReplicaStatus::DoneSynced, vec![found.clone()], Some(found.clone()));
+    let (same, id, next) = harness.take_list_requests().pop().expect("the next page");
     assert_eq!((same, next.after.as_ref()), (first, Some(&found)));
-    bench.tell(first, id, Status::DiskError, Vec::new(), None);
-    let (second, _, again) = bench.asked().pop().expect("another owner is asked");
+    harness.reply_keys(first, id, ReplicaStatus::DiskError, Vec::new(), None);
+    let (second, _, retry) = harness.take_list_requests().pop().expect("another owner is asked");
     assert_ne!(second, first);
-    assert_eq!((again.header.partition, again.after), (keys.header.partition, Some(found)));
+    assert_eq!((retry.header.partition, retry.after), (keys.header.partition, Some(found)));
 }
 
 #[test]
 fn listing_fails_when_all_owners_failed() {
-    let mut bench = of_five();
-    let (mut owner, mut id, _) = bench.first_asked();
+    let mut harness = five_node_harness();
+    let (mut owner, mut id, _) = harness.first_list_request();
     for _ in 0..2 {
-        bench.tell(owner, id, Status::DiskError, Vec::new(), None);
-        (owner, id, _) = bench.asked().pop().expect("another owner is asked");
+        harness.reply_keys(owner, id, ReplicaStatus::DiskError, Vec::new(), None);
+        (owner, id, _) = harness.take_list_requests().pop().expect("another owner is asked");
     }
-    bench.tell(owner, id, Status::DiskError, Vec::new(), None);
-    let Response::Keys(Err(GetError::Unavailable(shortfall))) = bench.answer() else { panic!("an answer") };
-    assert_eq!(shortfall.failed.len(), 3, "{shortfall:?}");
+    harness.reply_keys(owner, id, ReplicaStatus::DiskError, Vec::new(), None);
+    let Response::ListKeys(Err(GetError::Unavailable(not_met))) = harness.take_response() else {
+        panic!("an answer")
+    };
+    assert_eq!(not_met.failed.len(), 3, "{not_met:?}");
 }
 
 #[test]
 fn duplicate_page_is_ignored() {
-    let mut bench = of_five();
-    let (owner, id, keys) = bench.first_asked();
-    let found = bench.key_in(keys.header.partition);
+    let mut harness = five_node_harness();
+    let (owner, id, keys) = harness.first_list_request();
+    let found = harness.key_in(keys.header.partition);
     for _ in 0..2 {
-        bench.tell(owner, id, Status::DoneSynced, vec![found.clone()], Some(found.clone()));
+        harness.reply_keys(owner, id, ReplicaStatus::DoneSynced, vec![found.clone()], Some(found.clone()));
     }
-    let asked = bench.asked();
-    let [(_, second, next)] = &asked[..] else { panic!("one page is asked for: {asked:?}") };
+    let requests = harness.take_list_requests();
+    let [(_, second, next)] = &requests[..] else { panic!("one page is asked for: {requests:?}") };
     assert_eq!(next.after.as_ref(), Some(&found));
     assert_ne!(*second, id);
 }
 
 #[test]
-fn listing_timeout_names_the_silent_owner() {
-    let mut bench = of_five();
-    let (owner, ..) = bench.first_asked();
-    bench.now += 1_000_000;
-    bench.step(Input::Timer);
-    let Response::Keys(Err(GetError::Unavailable(shortfall))) = bench.answer() else { panic!("an answer") };
-    assert_eq!(shortfall.failed, [(owner, Failure::Silent)]);
+fn listing_timeout_names_unresponsive_owner() {
+    let mut harness = five_node_harness();
+    let (owner, ..) = harness.first_list_request();
+    harness.now += 1_000_000;
+    harness.step(Input::Timer);
+    let Response::ListKeys(Err(GetError::Unavailable(not_met))) = harness.take_response() else {
+        panic!("an answer")
+    };
+    assert_eq!(not_met.failed, [(owner, ReplicaError::Timeout)]);
 }
 
 #[test]
-fn node_lists_only_partitions_that_it_owns() {
-    let mut bench = of_five();
-    let foreign = bench.foreign_key();
-    let mut header = bench.header();
-    header.partition = bench.replica.layout().partition_of(KEYSPACE.hash(foreign.as_bytes()));
-    let keys = Keys { first: 0, header, bucket_type: "default".to_owned(), bucket: None, after: None };
-    bench.step(Input::Message { from: B, id: RequestId(7), message: PeerMessage::Keys(keys.clone()) });
-    let reply = |bench: &mut Bench| match std::mem::take(&mut bench.sent).pop() {
-        Some((B, RequestId(7), PeerMessage::KeysReply(reply))) => reply,
+fn node_lists_only_owned_partitions() {
+    let mut harness = five_node_harness();
+    let foreign = harness.foreign_key();
+    let mut header = harness.header();
+    header.partition = harness.replica.layout().partition_of(PARTITIONER.hash(foreign.as_bytes()));
+    let keys = ListKeys { first: 0, header, bucket_type: "default".to_owned(), bucket: None, after: None };
+    harness.step(Input::Message { from: B, id: RequestId(7), message: PeerMessage::ListKeys(keys.clone()) });
+    let reply = |harness: &mut Harness| match std::mem::take(&mut harness.sent).pop() {
+        Some((B, RequestId(7), PeerMessage::ListKeysReply(reply))) => reply,
         other => panic!("{other:?}"),
     };
-    assert_eq!(reply(&mut bench).header.status, Status::NotOwner);
+    assert_eq!(reply(&mut harness).header.status, ReplicaStatus::NotOwner);
     let mut ours = keys;
-    ours.header.partition = bench.owned();
-    bench.step(Input::Message { from: B, id: RequestId(7), message: PeerMessage::Keys(ours.clone()) });
-    assert_eq!(reply(&mut bench).header.status, Status::DoneSynced);
+    ours.header.partition = harness.owned_partition();
+    harness.step(Input::Message { from: B, id: RequestId(7), message: PeerMessage::ListKeys(ours.clone()) });
+    assert_eq!(reply(&mut harness).header.status, ReplicaStatus::DoneSynced);
     // A cursor from elsewhere is none of this partition's.
     ours.after = Some(foreign);
-    bench.step(Input::Message { from: B, id: RequestId(7), message: PeerMessage::Keys(ours) });
-    assert_eq!(reply(&mut bench).header.status, Status::NotOwner);
+    harness.step(Input::Message { from: B, id: RequestId(7), message: PeerMessage::ListKeys(ours) });
+    assert_eq!(reply(&mut harness).header.status, ReplicaStatus::NotOwner);
 }

@@ -2,257 +2,286 @@
 
 use bytes::Bytes;
 use gramme_api::{ClientPut, Response};
-use gramme_object::{Change, Content, Key, Mutation, Object, Sibling, Stamp};
-use gramme_quorum::{GetOptions, PutError, Seat, Threshold};
-use gramme_step::{Input, RequestId, Ticket};
+use gramme_object::{Content, Key, Mutation, Object, Sibling, Timestamp, WriteOp};
+use gramme_quorum::{GetOptions, PutError, Quorum, ReplicaPosition};
+use gramme_step::{ClientRequestId, Input, RequestId};
 use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
-    Durability, Forward, ForwardReply, Put, Read, ReplyHeader, RequestHeader, Status, Write, WriteReply,
+    Durability, Forward, ForwardReply, Put, Read, ReplicaStatus, ReplyHeader, RequestHeader, Write,
+    WriteReply,
 };
 
 use crate::harness::*;
 
 #[test]
 fn duplicate_put_is_not_forwarded_twice() {
-    let mut bench = bench(4);
-    bench.connect();
-    let identity = Some((9, 1));
-    let key = bench.foreign_key();
-    let put = ClientPut { key, identity, ..client_put("x") };
-    let handed_on = |bench: &Bench| {
-        let forwards = bench.sent.iter().filter(|(_, _, message)| matches!(message, PeerMessage::Forward(_)));
+    let mut harness = harness(4);
+    harness.connect();
+    let put_id = Some((9, 1));
+    let key = harness.foreign_key();
+    let put = ClientPut { key, put_id, ..client_put("x") };
+    let forwarded = |harness: &Harness| {
+        let forwards =
+            harness.sent.iter().filter(|(_, _, message)| matches!(message, PeerMessage::Forward(_)));
         forwards.map(|(to, id, _)| (*to, *id)).collect::<Vec<_>>()
     };
-    bench.put(1, put.clone());
-    bench.step(Input::PeerSuspect(handed_on(&bench)[0].0));
-    bench.put(2, put);
-    let [(owner, id)] = handed_on(&bench)[..] else { panic!("two owners: {:?}", bench.sent) };
-    let outcome = Err(PutError::Busy);
-    let reply = ForwardReply { header: header(Status::Refused), outcome };
-    bench.sent.clear();
-    bench.step(Input::Message { from: owner, id, message: PeerMessage::ForwardReply(Box::new(reply)) });
-    assert_eq!(handed_on(&bench).len(), 1, "the next owner gets it, once");
+    harness.put(1, put.clone());
+    harness.step(Input::PeerSuspect(forwarded(&harness)[0].0));
+    harness.put(2, put);
+    let [(owner, id)] = forwarded(&harness)[..] else { panic!("two owners: {:?}", harness.sent) };
+    let outcome = Err(PutError::Overloaded);
+    let reply = ForwardReply { header: header(ReplicaStatus::Rejected), outcome };
+    harness.sent.clear();
+    harness.step(Input::Message { from: owner, id, message: PeerMessage::ForwardReply(Box::new(reply)) });
+    assert_eq!(forwarded(&harness).len(), 1, "the next owner gets it, once");
 }
 
 /// Whoever counts an acknowledgement has to know of which tenure it is.
 #[test]
-fn acknowledgement_names_its_tenure() {
-    let mut bench = bench(3);
-    bench.put(1, client_put("x"));
-    let dot = bench.writes()[0].2.dot;
-    bench.write_from(B, Dot::new(Actor(2), 1), Context::new());
-    bench.commit_all();
-    let replies = bench.sent.iter().filter_map(|(_, _, message)| match message {
+fn acknowledgement_includes_actor_epoch() {
+    let mut harness = harness(3);
+    harness.put(1, client_put("x"));
+    let dot = harness.take_writes()[0].2.dot;
+    harness.write_from(B, Dot::new(Actor(2), 1), Context::new());
+    harness.commit_all();
+    let replies = harness.sent.iter().filter_map(|(_, _, message)| match message {
         PeerMessage::WriteReply(reply) => Some(reply.header.clone()),
         _ => None,
     });
     let replies: Vec<_> = replies.collect();
     assert_eq!(replies.len(), 1);
-    assert_eq!(replies[0].tenure.actor, Some(dot.actor));
-    assert_ne!(replies[0].life, 0);
+    assert_eq!(replies[0].actor_epoch.actor, Some(dot.actor));
+    assert_ne!(replies[0].disk_id, 0);
 }
 
 #[test]
-fn put_is_answered_at_w_durable_acknowledgements() {
-    let mut bench = bench(3);
-    bench.put(1, client_put("x"));
-    let writes = bench.writes();
+fn put_succeeds_at_w_durable_acknowledgements() {
+    let mut harness = harness(3);
+    harness.put(1, client_put("x"));
+    let writes = harness.take_writes();
     assert_eq!(writes.iter().map(|(to, ..)| *to).collect::<Vec<_>>().len(), 2);
-    bench.acknowledge(writes[0].0, writes[0].1, Status::DoneSynced);
-    bench.acknowledge(writes[0].0, writes[0].1, Status::DoneSynced);
-    assert!(bench.replies.is_empty(), "one replica counts once");
-    bench.commit_all();
-    let Response::Put(Ok(stored)) = bench.answer() else { panic!("not stored") };
+    harness.acknowledge(writes[0].0, writes[0].1, ReplicaStatus::DoneSynced);
+    harness.acknowledge(writes[0].0, writes[0].1, ReplicaStatus::DoneSynced);
+    assert!(harness.replies.is_empty(), "one replica counts once");
+    harness.commit_all();
+    let Response::Put(Ok(stored)) = harness.take_response() else { panic!("not stored") };
     assert_eq!((stored.receipt.acks, stored.receipt.synced), (2, 2));
     // A late acknowledgement ends the request, and answers nobody.
-    bench.acknowledge(writes[1].0, writes[1].1, Status::DoneSynced);
-    assert_eq!((bench.replies.len(), bench.replica.requests_under_way()), (0, 0));
+    harness.acknowledge(writes[1].0, writes[1].1, ReplicaStatus::DoneSynced);
+    assert_eq!((harness.replies.len(), harness.replica.requests_in_flight()), (0, 0));
 }
 
 /// Two others are a quorum: the own disk is waited for only by who wants to see what is stored.
 #[test]
 fn put_waits_for_own_disk_only_if_body_is_requested() {
     for return_body in [false, true] {
-        let mut bench = bench(3);
-        bench.put(1, ClientPut { options: PutOptions { return_body, ..options() }, ..client_put("x") });
-        for (to, id, _) in bench.writes() {
-            bench.acknowledge(to, id, Status::DoneSynced);
+        let mut harness = harness(3);
+        harness.put(1, ClientPut { options: PutOptions { return_body, ..options() }, ..client_put("x") });
+        for (to, id, _) in harness.take_writes() {
+            harness.acknowledge(to, id, ReplicaStatus::DoneSynced);
         }
-        assert_eq!(bench.replies.is_empty(), return_body);
-        bench.commit_all();
-        let Response::Put(Ok(stored)) = bench.answer() else { panic!("not stored") };
+        assert_eq!(harness.replies.is_empty(), return_body);
+        harness.commit_all();
+        let Response::Put(Ok(stored)) = harness.take_response() else { panic!("not stored") };
         assert_eq!(stored.object.map(|object| object.siblings().len()), return_body.then_some(1));
     }
 }
 
 #[test]
-fn duplicate_put_gets_first_answer() {
-    let mut bench = bench(3);
-    let named = || ClientPut { identity: Some((7, 8)), ..client_put("x") };
-    bench.put(1, named());
-    bench.put(2, named());
-    let writes = bench.writes();
+fn duplicate_put_gets_first_response() {
+    let mut harness = harness(3);
+    let named = || ClientPut { put_id: Some((7, 8)), ..client_put("x") };
+    harness.put(1, named());
+    harness.put(2, named());
+    let writes = harness.take_writes();
     assert_eq!(writes.len(), 2, "one write to each of two others");
-    bench.commit_all();
-    bench.acknowledge(writes[0].0, writes[0].1, Status::DoneSynced);
-    assert_eq!(bench.replies.len(), 2);
-    bench.put(3, named());
-    assert_eq!((bench.replies.len(), bench.writes().len()), (3, 0));
+    harness.commit_all();
+    harness.acknowledge(writes[0].0, writes[0].1, ReplicaStatus::DoneSynced);
+    assert_eq!(harness.replies.len(), 2);
+    harness.put(3, named());
+    assert_eq!((harness.replies.len(), harness.take_writes().len()), (3, 0));
     let other = Key::new("default", "b", "other").expect("valid parts");
-    bench.put(4, ClientPut { key: other, ..named() });
-    assert!(matches!(bench.replies.last(), Some((Ticket(4), Response::Put(Err(PutError::RequestReused))))));
+    harness.put(4, ClientPut { key: other, ..named() });
+    assert!(matches!(
+        harness.replies.last(),
+        Some((ClientRequestId(4), Response::Put(Err(PutError::RequestReused))))
+    ));
 }
 
 #[test]
 fn put_with_dw_requests_synced_acknowledgements() {
-    let mut bench = bench(3);
-    bench.put(1, ClientPut { options: PutOptions { dw: Threshold::All, ..options() }, ..client_put("x") });
-    assert!(bench.writes().iter().all(|(_, _, write)| write.durability == Durability::Synced));
-    assert_eq!(bench.syncs, [true]);
+    let mut harness = harness(3);
+    harness.put(1, ClientPut { options: PutOptions { dw: Quorum::All, ..options() }, ..client_put("x") });
+    assert!(harness.take_writes().iter().all(|(_, _, write)| write.durability == Durability::Synced));
+    assert_eq!(harness.syncs, [true]);
 }
 
 #[test]
-fn put_is_forwarded_to_one_owner_at_a_time() {
-    let mut bench = bench(8);
-    bench.connect();
-    let foreign = bench.foreign_key();
-    let owners = bench.owners_of(&foreign);
-    bench.put(1, ClientPut { key: foreign, ..client_put("x") });
-    let forwarded = |bench: &mut Bench| {
-        let sent = std::mem::take(&mut bench.sent);
+fn put_is_forwarded_to_owners_sequentially() {
+    let mut harness = harness(8);
+    harness.connect();
+    let foreign = harness.foreign_key();
+    let owners = harness.owners_of(&foreign);
+    harness.put(1, ClientPut { key: foreign, ..client_put("x") });
+    let forwarded = |harness: &mut Harness| {
+        let sent = std::mem::take(&mut harness.sent);
         let forwards = sent.into_iter().filter(|(_, _, message)| matches!(message, PeerMessage::Forward(_)));
         forwards.map(|(to, id, _)| (to, id)).collect::<Vec<_>>()
     };
-    let first = forwarded(&mut bench);
+    let first = forwarded(&mut harness);
     assert_eq!(first.len(), 1);
     // Not a byte left: the next. It says that it has not begun: the next. Then the connection breaks.
-    bench.step(Input::Undelivered { to: first[0].0, id: first[0].1, busy: false });
-    let second = forwarded(&mut bench);
-    let busy = ForwardReply { header: header(Status::Busy), outcome: Err(PutError::Busy) };
+    harness.step(Input::Undelivered { to: first[0].0, id: first[0].1, busy: false });
+    let second = forwarded(&mut harness);
+    let busy = ForwardReply { header: header(ReplicaStatus::Overloaded), outcome: Err(PutError::Overloaded) };
     let message = PeerMessage::ForwardReply(Box::new(busy));
-    bench.step(Input::Message { from: second[0].0, id: second[0].1, message });
-    let third = forwarded(&mut bench);
-    let mut asked = [first[0].0, second[0].0, third[0].0];
-    asked.sort_unstable();
+    harness.step(Input::Message { from: second[0].0, id: second[0].1, message });
+    let third = forwarded(&mut harness);
+    let mut targets = [first[0].0, second[0].0, third[0].0];
+    targets.sort_unstable();
     let mut all = owners.clone();
     all.sort_unstable();
-    assert_eq!(asked[..], all[..]);
-    bench.step(Input::PeerDown(third[0].0));
-    assert_eq!(forwarded(&mut bench), []);
-    let Response::Put(Err(PutError::Unknown(node))) = bench.answer() else { panic!("not unknown") };
+    assert_eq!(targets[..], all[..]);
+    harness.step(Input::PeerDown(third[0].0));
+    assert_eq!(forwarded(&mut harness), []);
+    let Response::Put(Err(PutError::OutcomeUnknown(node))) = harness.take_response() else {
+        panic!("not unknown")
+    };
     assert_eq!(node, third[0].0);
 }
 
 /// A replica that knows a later epoch refuses; with the layout of that the same dot goes out again, and is counted anew.
 #[test]
 fn put_is_resent_with_same_dot_at_later_epoch() {
-    let mut bench = bench(3);
-    bench.put(1, client_put("x"));
-    bench.commit_all();
-    let first = bench.writes();
-    let later = |status| ReplyHeader { epoch: Rank::new(1, 2), ..header(status) };
+    let mut harness = harness(3);
+    harness.put(1, client_put("x"));
+    harness.commit_all();
+    let first = harness.take_writes();
+    let later = |status| ReplyHeader { epoch: LayoutId::new(1, 2), ..header(status) };
     let reply = |header| {
         PeerMessage::WriteReply(WriteReply {
             header,
-            seat: Seat::default(),
-            covered: Vec::new(),
+            position: ReplicaPosition::default(),
+            superseded: Vec::new(),
             object: Bytes::new(),
         })
     };
-    bench.step(Input::Message { from: B, id: first[0].1, message: reply(later(Status::Stale)) });
-    assert!(bench.writes().is_empty(), "the number alone does not say who owns what");
-    let partition = bench.partition();
-    let turned = bench.turned(partition);
-    bench.tell_layout(B, turned);
-    let again = bench.writes();
-    assert_eq!(again.len(), 2);
+    harness.step(Input::Message {
+        from: B,
+        id: first[0].1,
+        message: reply(later(ReplicaStatus::StaleEpoch)),
+    });
+    assert!(harness.take_writes().is_empty(), "the number alone does not say who owns what");
+    let partition = harness.partition();
+    let rotated = harness.layout_with_rotated_owners(partition);
+    harness.receive_layout(B, rotated);
+    let resent = harness.take_writes();
+    assert_eq!(resent.len(), 2);
     assert!(
-        again
+        resent
             .iter()
-            .all(|(_, _, write)| write.dot == first[0].2.dot && write.header.epoch == Rank::new(1, 2))
+            .all(|(_, _, write)| write.dot == first[0].2.dot && write.header.epoch == LayoutId::new(1, 2))
     );
     // What was acknowledged at the old epoch does not count at the new one.
-    bench.step(Input::Message { from: C, id: first[0].1, message: reply(later(Status::DoneSynced)) });
-    bench.commit_all();
-    assert!(bench.replies.is_empty(), "{:?}", bench.replies);
-    bench.step(Input::Message { from: C, id: again[0].1, message: reply(later(Status::DoneSynced)) });
-    assert!(matches!(bench.answer(), Response::Put(Ok(stored)) if stored.receipt.acks == 2));
+    harness.step(Input::Message {
+        from: C,
+        id: first[0].1,
+        message: reply(later(ReplicaStatus::DoneSynced)),
+    });
+    harness.commit_all();
+    assert!(harness.replies.is_empty(), "{:?}", harness.replies);
+    harness.step(Input::Message {
+        from: C,
+        id: resent[0].1,
+        message: reply(later(ReplicaStatus::DoneSynced)),
+    });
+    assert!(matches!(harness.take_response(), Response::Put(Ok(stored)) if stored.receipt.acks == 2));
     // The later epoch is durable: the next start knows it.
-    let mut next = started(3, bench.disk.clone(), BOUNDS);
+    let mut next = start_harness(3, harness.disk.clone(), LIMITS);
     let read = Read {
-        header: RequestHeader { epoch: Rank::new(1, 1), ..next.header() },
+        header: RequestHeader { epoch: LayoutId::new(1, 1), ..next.header() },
         key: key(),
-        withhold: 0,
-        asked: None,
+        omit_above_bytes: 0,
+        extras: None,
     };
     next.step(Input::Message { from: C, id: RequestId(1), message: PeerMessage::Read(read) });
-    let stale = |message: &PeerMessage| matches!(message, PeerMessage::ReadReply(reply) if reply.header.status == Status::Stale);
+    let stale = |message: &PeerMessage| matches!(message, PeerMessage::ReadReply(reply) if reply.header.status == ReplicaStatus::StaleEpoch);
     assert!(next.sent.iter().any(|(_, _, message)| stale(message)), "{:?}", next.sent);
 }
 
 /// A put that another node hands on is coordinated here, once, and every copy of it is answered with the outcome.
 #[test]
 fn owner_coordinates_forwarded_put_once() {
-    let mut bench = bench(3);
+    let mut harness = harness(3);
     let put = Put {
         key: key(),
-        mutation: Mutation::new(Change::Put(Content::from_body(b"x"))),
-        reading: GetOptions::default(),
+        mutation: Mutation::new(WriteOp::Put(Content::from_body(b"x"))),
+        read_options: GetOptions::default(),
         options: options(),
     };
-    let forward = Forward { header: bench.header(), origin: 2, boot: 1, request: 1, put };
-    let hand_on = |bench: &mut Bench, id| {
+    let forward = Forward { header: harness.header(), origin: 2, boot: 1, request: 1, put };
+    let send_forward = |harness: &mut Harness, id| {
         let message = PeerMessage::Forward(Box::new(forward.clone()));
-        bench.step(Input::Message { from: B, id, message });
+        harness.step(Input::Message { from: B, id, message });
     };
-    let told = |bench: &Bench, id: RequestId| {
-        let reply = bench.sent.iter().find_map(|(to, reply, message)| match message {
-            PeerMessage::ForwardReply(told) if (*to, *reply) == (B, id) => Some(told.outcome.clone()),
+    let result_of = |harness: &Harness, id: RequestId| {
+        let reply = harness.sent.iter().find_map(|(to, reply, message)| match message {
+            PeerMessage::ForwardReply(result_of) if (*to, *reply) == (B, id) => {
+                Some(result_of.outcome.clone())
+            }
             _ => None,
         });
         reply.map(|outcome| outcome.expect("it is done"))
     };
-    hand_on(&mut bench, RequestId(5));
-    hand_on(&mut bench, RequestId(6));
-    let writes = bench.writes();
+    send_forward(&mut harness, RequestId(5));
+    send_forward(&mut harness, RequestId(6));
+    let writes = harness.take_writes();
     assert_eq!(writes.len(), 2, "one write to each other owner");
-    bench.commit_all();
-    bench.acknowledge(writes[0].0, writes[0].1, Status::DoneSynced);
-    let done = told(&bench, RequestId(5)).expect("an answer");
+    harness.commit_all();
+    harness.acknowledge(writes[0].0, writes[0].1, ReplicaStatus::DoneSynced);
+    let done = result_of(&harness, RequestId(5)).expect("an answer");
     assert_eq!((done.dot, done.receipt.acks), (Some(writes[0].2.dot), 2));
     assert!(done.context.covers(writes[0].2.dot));
-    hand_on(&mut bench, RequestId(7));
-    assert_eq!((told(&bench, RequestId(6)), told(&bench, RequestId(7))), (Some(done.clone()), Some(done)));
-    assert!(bench.writes().is_empty());
+    send_forward(&mut harness, RequestId(7));
+    assert_eq!(
+        (result_of(&harness, RequestId(6)), result_of(&harness, RequestId(7))),
+        (Some(done.clone()), Some(done))
+    );
+    assert!(harness.take_writes().is_empty());
 }
 
 /// Of two last-write-wins puts the later one has the greater stamp, though the clock was set back between them.
 #[test]
-fn stamps_do_not_go_back_with_the_clock() {
-    let mut bench = bench(3);
-    let stamp = |bench: &mut Bench, ticket| {
+fn timestamps_stay_monotonic_when_clock_goes_back() {
+    let mut harness = harness(3);
+    let timestamp = |harness: &mut Harness, request_id| {
         let key = Key::new("lww", "b", "k").expect("valid parts");
-        bench.put(ticket, ClientPut { key, ..client_put("x") });
-        let (_, _, write) = bench.writes().pop().expect("a write");
-        bench.commit_all();
-        Object::decode(&write.object).expect("an object").newest_stamp()
+        harness.put(request_id, ClientPut { key, ..client_put("x") });
+        let (_, _, write) = harness.take_writes().pop().expect("a write");
+        harness.commit_all();
+        Object::decode(&write.object).expect("an object").newest_timestamp()
     };
-    let first = stamp(&mut bench, 1);
-    bench.skew = -2_000_000;
-    let second = stamp(&mut bench, 2);
+    let first = timestamp(&mut harness, 1);
+    harness.skew = -2_000_000;
+    let second = timestamp(&mut harness, 2);
     assert!(second > first && second.millis() == first.millis());
     // Another node's clock is ahead: what is written after its version is later than that.
     let key = Key::new("lww", "b", "k").expect("valid parts");
-    let ahead = Stamp::at_millis(WALL / 1_000 + 1_500);
-    let sibling =
-        Sibling { stamp: ahead, write_id: 1, expires: None, content: None, past: Default::default() };
+    let ahead = Timestamp::from_millis(WALL_CLOCK_US / 1_000 + 1_500);
+    let sibling = Sibling {
+        timestamp: ahead,
+        write_id: 1,
+        expires_at_ms: None,
+        content: None,
+        origin: Default::default(),
+    };
     let dot = Dot::new(Actor(5), 1);
     let object = Object::from_write(&Context::new(), dot, sibling).encode().into();
-    let partition = bench.replica.layout().partition_of(KEYSPACE.hash(key.as_bytes()));
-    let (header, seat) = (RequestHeader { partition, ..bench.header() }, Seat::default());
-    let write = Write { header, key, seat, durability: Durability::Synced, dot, object };
-    bench.step(Input::Message { from: B, id: RequestId(9), message: PeerMessage::Write(write) });
-    bench.commit_all();
-    assert!(stamp(&mut bench, 3) > ahead);
+    let partition = harness.replica.layout().partition_of(PARTITIONER.hash(key.as_bytes()));
+    let (header, position) = (RequestHeader { partition, ..harness.header() }, ReplicaPosition::default());
+    let write = Write { header, key, position, durability: Durability::Synced, dot, object };
+    harness.step(Input::Message { from: B, id: RequestId(9), message: PeerMessage::Write(write) });
+    harness.commit_all();
+    assert!(timestamp(&mut harness, 3) > ahead);
 }

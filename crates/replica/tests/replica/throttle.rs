@@ -1,97 +1,98 @@
 //! Work that nobody waits for gives way, and what cannot be done soon is refused at the door.
 
-use gramme_admission::Limits;
+use gramme_admission::ThrottleConfig;
 use gramme_api::{ClientPut, Response};
-use gramme_object::{Content, Expiry, Key, Object, Sibling, Stamp};
+use gramme_object::{Content, Expiry, Key, Object, Sibling, Timestamp};
 use gramme_quorum::PutError;
-use gramme_step::{Input, RequestId, Ticket};
+use gramme_step::{ClientRequestId, Input, RequestId};
 use gramme_vclock::{Actor, Context, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
-    ForwardReply, Hint, LeavesReply, PartitionLeaves, RangeReply, RequestHeader, RootsReply, Status, Sum,
+    CompareRangeReply, ForwardReply, Hint, LeavesReply, PartitionLeaves, RangeDigest, ReplicaStatus,
+    RequestHeader, RootsReply,
 };
 
 use crate::harness::*;
 use crate::peers::{SECOND, leaf_of, value};
 
 /// So many puts of this node's own, each of which the disk has after this long.
-fn puts(bench: &mut Bench, count: u64, micros: u64) {
+fn puts(harness: &mut Harness, count: u64, micros: u64) {
     for number in 0..count {
         let key = Key::new("default", "b", format!("k{number}")).expect("valid");
-        bench.put(number, ClientPut { key, ..client_put("v") });
-        bench.now += micros;
-        bench.commit_all();
+        harness.put(number, ClientPut { key, ..client_put("v") });
+        harness.now += micros;
+        harness.commit_all();
     }
-    bench.sent.clear();
-    bench.replies.clear();
+    harness.sent.clear();
+    harness.replies.clear();
 }
 
 /// A second or more is over.
-fn period(bench: &mut Bench) -> u64 {
-    bench.now += 2 * SECOND;
-    bench.step(Input::Timer);
-    bench.commit_all();
-    bench.replica.stats().background_bytes_per_second
+fn rate_after_period(harness: &mut Harness) -> u64 {
+    harness.now += 2 * SECOND;
+    harness.step(Input::Timer);
+    harness.commit_all();
+    harness.replica.stats().background_bytes_per_second
 }
 
 #[test]
 fn background_rate_follows_foreground_latency() {
-    let mut bench = bench(3);
-    let Limits { most, least, target } = Limits::USUAL;
-    assert_eq!(period(&mut bench), most, "nobody waits for anything");
-    puts(&mut bench, 50, target / 4);
-    assert_eq!(period(&mut bench), most);
-    let mut rate = most;
-    while rate > least {
-        puts(&mut bench, 50, target * 2);
-        assert_eq!(period(&mut bench), (rate / 2).max(least));
-        rate = (rate / 2).max(least);
+    let mut harness = harness(3);
+    let ThrottleConfig { max_rate, min_rate: min, target_p99 } = ThrottleConfig::DEFAULT;
+    assert_eq!(rate_after_period(&mut harness), max_rate, "nobody waits for anything");
+    puts(&mut harness, 50, target_p99 / 4);
+    assert_eq!(rate_after_period(&mut harness), max_rate);
+    let mut rate = max_rate;
+    while rate > min {
+        puts(&mut harness, 50, target_p99 * 2);
+        assert_eq!(rate_after_period(&mut harness), (rate / 2).max(min));
+        rate = (rate / 2).max(min);
     }
     assert!(
-        bench.replica.stats().foreground_p99_microseconds > target
-            && bench.replica.stats().background_slowed > 0
+        harness.replica.stats().foreground_p99_microseconds > target_p99
+            && harness.replica.stats().background_slowed > 0
     );
-    puts(&mut bench, 50, target * 2);
-    assert_eq!(period(&mut bench), least, "never to nothing");
-    puts(&mut bench, 50, target / 4);
-    assert!(period(&mut bench) > least);
+    puts(&mut harness, 50, target_p99 * 2);
+    assert_eq!(rate_after_period(&mut harness), min, "never to nothing");
+    puts(&mut harness, 50, target_p99 / 4);
+    assert!(rate_after_period(&mut harness) > min);
 }
 
 /// What would wait for it is another owner's, or comes back; a duplicate of what waits is told nothing.
 #[test]
 fn puts_are_forwarded_while_own_disk_stalls() {
-    let mut bench = bench(3);
-    bench.connect();
-    let named = |number| ClientPut { identity: Some((9, number)), ..client_put("v") };
+    let mut harness = harness(3);
+    harness.connect();
+    let named = |number| ClientPut { put_id: Some((9, number)), ..client_put("v") };
     // The disk takes it, and says nothing.
-    bench.put(1, named(1));
-    bench.now += SECOND / 2;
-    bench.sent.clear();
-    bench.put(2, ClientPut { key: bench.beside(), ..named(2) });
-    assert_eq!(bench.writes().len(), 2, "for half a second it may");
-    bench.now += SECOND / 2;
-    bench.put(3, named(1));
-    bench.put(4, named(3));
-    assert!(bench.replies.is_empty(), "{:?}", bench.replies);
+    harness.put(1, named(1));
+    harness.now += SECOND / 2;
+    harness.sent.clear();
+    harness.put(2, ClientPut { key: harness.key_in_other_leaf(), ..named(2) });
+    assert_eq!(harness.take_writes().len(), 2, "for half a second it may");
+    harness.now += SECOND / 2;
+    harness.put(3, named(1));
+    harness.put(4, named(3));
+    assert!(harness.replies.is_empty(), "{:?}", harness.replies);
     for _ in 0..2 {
-        let (to, id) = bench
+        let (to, id) = harness
             .sent
             .drain(..)
             .find_map(|(to, id, message)| (message.name() == "Forward").then_some((to, id)))
             .expect("another owner is asked");
-        let header = header(Status::Refused);
-        let reply = ForwardReply { header, outcome: Err(PutError::Busy) };
-        bench.step(Input::Message { from: to, id, message: PeerMessage::ForwardReply(Box::new(reply)) });
+        let header = header(ReplicaStatus::Rejected);
+        let reply = ForwardReply { header, outcome: Err(PutError::Overloaded) };
+        harness.step(Input::Message { from: to, id, message: PeerMessage::ForwardReply(Box::new(reply)) });
     }
-    assert!(matches!(bench.answer(), Response::Put(Err(PutError::Busy))));
+    assert!(matches!(harness.take_response(), Response::Put(Err(PutError::Overloaded))));
     // A read needs nothing of it.
-    bench.sent.clear();
-    bench.get(5);
-    assert!(bench.replies.is_empty() && bench.sent.iter().any(|(.., message)| message.name() == "Read"));
-    bench.commit_all();
-    bench.sent.clear();
-    bench.put(6, named(4));
-    assert_eq!(bench.writes().len(), 2, "the disk is back");
+    harness.sent.clear();
+    harness.get(5);
+    assert!(harness.replies.is_empty() && harness.sent.iter().any(|(.., message)| message.name() == "Read"));
+    harness.commit_all();
+    harness.sent.clear();
+    harness.put(6, named(4));
+    assert_eq!(harness.take_writes().len(), 2, "the disk is back");
 }
 
 fn named(name: &str) -> Key {
@@ -101,120 +102,128 @@ fn named(name: &str) -> Key {
 /// The disk retries a sector, for ever.
 #[test]
 fn one_slow_row_does_not_stop_other_puts() {
-    let mut bench = bench(3);
-    bench.connect();
-    bench.stuck.push(named("bad"));
-    bench.put(1, ClientPut { key: named("bad"), ..client_put("v") });
+    let mut harness = harness(3);
+    harness.connect();
+    harness.blocked_keys.push(named("bad"));
+    harness.put(1, ClientPut { key: named("bad"), ..client_put("v") });
     for number in 0..600 {
-        bench.now += SECOND;
-        bench.step(Input::Timer);
-        bench.sent.clear();
-        bench.put(100 + number, ClientPut { key: named(&format!("good{number}")), ..client_put("v") });
-        assert_eq!(bench.writes().len(), 2, "after {number} s");
-        bench.commit_all();
+        harness.now += SECOND;
+        harness.step(Input::Timer);
+        harness.sent.clear();
+        harness.put(100 + number, ClientPut { key: named(&format!("good{number}")), ..client_put("v") });
+        assert_eq!(harness.take_writes().len(), 2, "after {number} s");
+        harness.commit_all();
     }
 }
 
 /// An idle node on a disk that seeks for 25 ms, which is handed copies.
 #[test]
-fn background_reads_do_not_lower_the_background_rate() {
-    let mut bench = bench(3);
-    bench.connect();
-    assert_eq!(period(&mut bench), Limits::USUAL.most);
+fn background_reads_do_not_lower_background_rate() {
+    let mut harness = harness(3);
+    harness.connect();
+    assert_eq!(rate_after_period(&mut harness), ThrottleConfig::DEFAULT.max_rate);
     for number in 0..50 {
         let key = named(&format!("r{number}"));
-        bench.stuck.push(key.clone());
+        harness.blocked_keys.push(key.clone());
         let object = value(Dot::new(Actor(2), 1 + number));
-        let partition = bench.replica.layout().partition_of(KEYSPACE.hash(key.as_bytes()));
-        let header = RequestHeader { partition, ..bench.header() };
+        let partition = harness.replica.layout().partition_of(PARTITIONER.hash(key.as_bytes()));
+        let header = RequestHeader { partition, ..harness.header() };
         let hint = Hint { header, key, object: object.encode().into() };
-        bench.step(Input::Message {
+        harness.step(Input::Message {
             from: B,
             id: RequestId(1000 + number),
             message: PeerMessage::Hint(hint),
         });
-        assert_eq!(bench.waiting.len(), 1);
-        bench.now += 25_000;
-        bench.end_loads();
-        bench.commit_all();
+        assert_eq!(harness.blocked_loads.len(), 1);
+        harness.now += 25_000;
+        harness.complete_loads();
+        harness.commit_all();
     }
-    assert_eq!(period(&mut bench), Limits::USUAL.most, "nobody waits for anything");
+    assert_eq!(
+        rate_after_period(&mut harness),
+        ThrottleConfig::DEFAULT.max_rate,
+        "nobody waits for anything"
+    );
 }
 
 #[test]
 fn put_of_foreign_key_is_forwarded_while_own_disk_stalls() {
-    let mut bench = bench(5);
-    bench.connect();
-    let own =
-        (0..).map(|n| named(&format!("o{n}"))).find(|key| bench.owners_of(key).contains(&ME)).expect("one");
-    bench.put(1, ClientPut { key: own, ..client_put("v") });
-    bench.now += SECOND;
-    bench.sent.clear();
-    bench.replies.clear();
-    let key = bench.foreign_key();
-    bench.put(2, ClientPut { key, ..client_put("v") });
+    let mut harness = harness(5);
+    harness.connect();
+    let own = (0..)
+        .map(|n| named(&format!("o{n}")))
+        .find(|key| harness.owners_of(key).contains(&LOCAL_ID))
+        .expect("one");
+    harness.put(1, ClientPut { key: own, ..client_put("v") });
+    harness.now += SECOND;
+    harness.sent.clear();
+    harness.replies.clear();
+    let key = harness.foreign_key();
+    harness.put(2, ClientPut { key, ..client_put("v") });
     assert!(
-        bench.replies.is_empty() && bench.sent.iter().any(|(.., m)| m.name() == "Forward"),
+        harness.replies.is_empty() && harness.sent.iter().any(|(.., m)| m.name() == "Forward"),
         "{:?}",
-        bench.replies
+        harness.replies
     );
 }
 
 /// A leaf of many rows, one of which has expired.
 #[test]
-fn purge_respects_background_rate_within_a_leaf() {
-    let mut bench = bench_with(3, Limits { least: 1_000, most: 1_000, target: 20_000 });
-    bench.connect();
-    let leaf = leaf_of(&key(), bench.partition());
-    let partition = bench.partition();
-    let is_there = |key: &Key| {
-        let hash = KEYSPACE.hash(key.as_bytes());
-        bench.replica.layout().partition_of(hash) == partition && leaf_of(key, partition) == leaf
+fn purge_respects_background_rate_within_leaf() {
+    let mut harness =
+        harness_with_throttle(3, ThrottleConfig { min_rate: 1_000, max_rate: 1_000, target_p99: 20_000 });
+    harness.connect();
+    let leaf = leaf_of(&key(), harness.partition());
+    let partition = harness.partition();
+    let is_in_leaf = |key: &Key| {
+        let hash = PARTITIONER.hash(key.as_bytes());
+        harness.replica.layout().partition_of(hash) == partition && leaf_of(key, partition) == leaf
     };
-    let keys: Vec<_> = (0..).map(|n| named(&format!("l{n}"))).filter(is_there).take(1_000).collect();
+    let keys: Vec<_> = (0..).map(|n| named(&format!("l{n}"))).filter(is_in_leaf).take(1_000).collect();
     for (number, key) in (0..).zip(&keys) {
         let object = value(Dot::new(Actor(2), 1 + number));
-        bench.objects.insert(key.clone(), object.encode().into());
+        harness.objects.insert(key.clone(), object.encode().into());
     }
-    bench.put(1, ClientPut { expiry: Expiry::After(5_000), ..client_put("v") });
-    bench.commit_all();
-    let mut most = 0;
+    harness.put(1, ClientPut { expiry: Expiry::After(5_000), ..client_put("v") });
+    harness.commit_all();
+    let mut max = 0;
     for _ in 0..120 {
-        let before = bench.replica.stats().rows_scrubbed;
-        bench.drive(SECOND, |_, _, _| None);
-        most = most.max(bench.replica.stats().rows_scrubbed - before);
+        let before = harness.replica.stats().rows_scrubbed;
+        harness.drive(SECOND, |_, _, _| None);
+        max = max.max(harness.replica.stats().rows_scrubbed - before);
     }
-    let total = bench.replica.stats().rows_scrubbed;
+    let total = harness.replica.stats().rows_scrubbed;
     assert!(
-        most <= 128 && total <= 4 * 128,
-        "{most} rows in one second, {total} in all, at 1,000 bytes a second"
+        max <= 128 && total <= 4 * 128,
+        "{max} rows in one second, {total} in all, at 1,000 bytes a second"
     );
 }
 
 fn big(counter: u64) -> Object {
     let content = Some(Content::from_body(&[7; 40_000]));
-    let stamp = Stamp::at_millis(WALL / 1_000);
-    let sibling = Sibling { stamp, write_id: 1, expires: None, content, past: Default::default() };
+    let timestamp = Timestamp::from_millis(WALL_CLOCK_US / 1_000);
+    let sibling =
+        Sibling { timestamp, write_id: 1, expires_at_ms: None, content, origin: Default::default() };
     let dot = Dot::new(Actor(2), counter);
     Object::from_write(&Context::new(), dot, sibling)
 }
 
 /// Reads of keys that are not there, each of which the disk has after this long.
-fn slow_gets(bench: &mut Bench, rounds: u64) {
+fn slow_gets(harness: &mut Harness, rounds: u64) {
     for _ in 0..rounds {
         for number in 0..50 {
             for twice in 0..2 {
-                let key = named(&format!("g{number}-{twice}-{}", bench.now));
-                bench.stuck.push(key.clone());
-                let request = get_of(key);
-                let ticket = Ticket(500 + 2 * number + twice);
-                bench.step(Input::Client { ticket, request });
+                let key = named(&format!("g{number}-{twice}-{}", harness.now));
+                harness.blocked_keys.push(key.clone());
+                let request = get_request(key);
+                let request_id = ClientRequestId(500 + 2 * number + twice);
+                harness.step(Input::Client { request_id, request });
             }
-            bench.now += 40_000;
-            bench.end_loads();
-            bench.commit_all();
-            bench.step(Input::Timer);
-            bench.commit_all();
+            harness.now += 40_000;
+            harness.complete_loads();
+            harness.commit_all();
+            harness.step(Input::Timer);
+            harness.commit_all();
         }
     }
 }
@@ -222,16 +231,19 @@ fn slow_gets(bench: &mut Bench, rounds: u64) {
 /// A debt made at a low rate is paid at the rate of now.
 #[test]
 fn exchange_resumes_soon_after_rate_is_raised() {
-    const LEAST: u64 = 100;
-    let mut bench = bench_with(3, Limits { least: LEAST, most: 1_000_000, target: 20_000 });
-    slow_gets(&mut bench, 20);
-    assert_eq!(bench.replica.stats().background_bytes_per_second, LEAST);
-    let partition = bench.partition();
-    let sum = Sum { count: 1, sum: 7 };
-    bench.sent.clear();
-    bench.step(Input::PeerUp(B));
-    let mut asked = 0;
-    let answer = |asked: &mut u64, bench: &Bench, to, message: &PeerMessage| {
+    const MIN_BYTES_PER_SECOND: u64 = 100;
+    let mut harness = harness_with_throttle(
+        3,
+        ThrottleConfig { min_rate: MIN_BYTES_PER_SECOND, max_rate: 1_000_000, target_p99: 20_000 },
+    );
+    slow_gets(&mut harness, 20);
+    assert_eq!(harness.replica.stats().background_bytes_per_second, MIN_BYTES_PER_SECOND);
+    let partition = harness.partition();
+    let sum = RangeDigest { count: 1, sum: 7 };
+    harness.sent.clear();
+    harness.step(Input::PeerUp(B));
+    let mut requests = 0;
+    let respond = |requests: &mut u64, harness: &Harness, to, message: &PeerMessage| {
         if to != B {
             return None;
         }
@@ -239,53 +251,56 @@ fn exchange_resumes_soon_after_rate_is_raised() {
             PeerMessage::Roots(_) => PeerMessage::RootsReply(RootsReply {
                 is_same: false,
                 roots: vec![(partition, sum)],
-                uncounted: Vec::new(),
+                ineligible: Vec::new(),
                 seen: Vec::new(),
-                fenced: Rank::new(1, 1),
+                fenced: LayoutId::new(1, 1),
             }),
             PeerMessage::Leaves(_) => PeerMessage::LeavesReply(LeavesReply {
                 leaves: vec![PartitionLeaves {
                     partition,
-                    life: 0,
+                    disk_id: 0,
                     leaves: (0..8).map(|n| (n, sum)).collect(),
                 }],
             }),
-            PeerMessage::Range(range) => {
-                *asked += 1;
+            PeerMessage::CompareRange(range) => {
+                *requests += 1;
                 let key = (0..)
-                    .map(|n| named(&format!("z{asked}-{n}")))
+                    .map(|n| named(&format!("z{requests}-{n}")))
                     .find(|key| {
-                        bench.replica.layout().partition_of(KEYSPACE.hash(key.as_bytes())) == partition
+                        harness.replica.layout().partition_of(PARTITIONER.hash(key.as_bytes())) == partition
                     })
                     .expect("one");
-                PeerMessage::RangeReply(RangeReply {
-                    until: None,
-                    header: header(Status::DoneSynced),
-                    objects: vec![(key, big(*asked).encode().into())],
-                    wants: Vec::new(),
+                PeerMessage::CompareRangeReply(CompareRangeReply {
+                    last_key: None,
+                    header: header(ReplicaStatus::DoneSynced),
+                    objects: vec![(key, big(*requests).encode().into())],
+                    missing_keys: Vec::new(),
                     through: range.last,
-                    is_damaged: false,
+                    is_corrupt: false,
                 })
             }
             _ => return None,
         })
     };
     let mut seconds = 0;
-    while asked < 4 && seconds < 100 {
-        bench.drive(SECOND, |bench, to, message| answer(&mut asked, bench, to, message));
+    while requests < 4 && seconds < 100 {
+        harness.drive(SECOND, |harness, to, message| respond(&mut requests, harness, to, message));
         seconds += 1;
     }
-    assert!(asked >= 4, "{asked}");
-    slow_gets(&mut bench, 10);
-    bench.sent.clear();
-    let begun = asked;
+    assert!(requests >= 4, "{requests}");
+    slow_gets(&mut harness, 10);
+    harness.sent.clear();
+    let requests_before = requests;
     let mut fast = 0;
     for _ in 0..1_000 {
-        bench.drive(SECOND, |bench, to, message| answer(&mut asked, bench, to, message));
-        if asked > begun {
+        harness.drive(SECOND, |harness, to, message| respond(&mut requests, harness, to, message));
+        if requests > requests_before {
             break;
         }
-        fast += u64::from(bench.replica.stats().background_bytes_per_second == 1_000_000);
+        fast += u64::from(harness.replica.stats().background_bytes_per_second == 1_000_000);
     }
-    assert!(fast <= 2, "at full rate it still waited for {fast} s; {begun} ranges before, {asked} after");
+    assert!(
+        fast <= 2,
+        "at full rate it still waited for {fast} s; {requests_before} ranges before, {requests} after"
+    );
 }

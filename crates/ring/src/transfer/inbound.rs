@@ -3,120 +3,142 @@
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
-use crate::assignment::{Entry, Quorums};
-use crate::layout::Rank;
+use crate::assignment::{Assignment, Quorums};
+use crate::layout::LayoutId;
 use crate::{Layout, NodeId, PartitionId};
 use gramme_base::planted;
 
 /// A partition that this node is to own.
 #[derive(Clone, Debug)]
-struct Arrival {
+struct InboundTransfer {
     /// The decision under which it moves.
-    epoch: Rank,
+    epoch: LayoutId,
     /// The old owners. This node may be one of them.
     from: Vec<NodeId>,
     to: Vec<NodeId>,
     /// From how many old owners this node must have everything.
-    needed: usize,
+    required_sources: usize,
     /// The old owners whose data is all here, durably.
-    taken: BTreeSet<NodeId>,
+    received_from: BTreeSet<NodeId>,
 }
 
-impl Arrival {
+impl InboundTransfer {
     /// The old owner that a new one without any data asks first.
-    fn first(&self, partition: PartitionId, is_there: impl Fn(NodeId) -> bool) -> Option<NodeId> {
-        let there: Vec<NodeId> = self.from.iter().copied().filter(|node| is_there(*node)).collect();
-        let goes = there.iter().copied().find(|node| !self.to.contains(node));
-        let other = || there.get(partition.prefix as usize % there.len().max(1)).copied();
-        goes.or_else(other)
+    fn preferred_source(
+        &self,
+        partition: PartitionId,
+        is_available: impl Fn(NodeId) -> bool,
+    ) -> Option<NodeId> {
+        let available: Vec<NodeId> = self.from.iter().copied().filter(|node| is_available(*node)).collect();
+        let outgoing = available.iter().copied().find(|node| !self.to.contains(node));
+        let other = || available.get(partition.prefix as usize % available.len().max(1)).copied();
+        outgoing.or_else(other)
     }
 }
 
 /// The partitions that this node is to own, and how far it has taken them over.
 #[derive(Clone, Debug, Default)]
-pub struct Arrivals {
-    me: Option<NodeId>,
-    of: BTreeMap<PartitionId, Arrival>,
+pub struct InboundTransfers {
+    local_id: Option<NodeId>,
+    by_partition: BTreeMap<PartitionId, InboundTransfer>,
 }
 
-impl Arrivals {
+impl InboundTransfers {
     /// A layout is in force. What was taken under an earlier decision of a partition does not count for a later one.
-    pub fn on_layout(&mut self, me: NodeId, layout: &Layout) {
-        self.me = Some(me);
-        let mut before = core::mem::take(&mut self.of);
-        for (partition, entry) in layout.moving() {
-            let Entry::Joining { from, to } = entry else { continue };
+    pub fn on_layout(&mut self, local_id: NodeId, layout: &Layout) {
+        self.local_id = Some(local_id);
+        let mut before = core::mem::take(&mut self.by_partition);
+        for (partition, assignment) in layout.transferring() {
+            let Assignment::WriteBothReadOld { from, to } = assignment else { continue };
             let epoch = layout.epoch(partition);
-            if to.contains(&me) {
+            if to.contains(&local_id) {
                 let before = before.remove(&partition);
-                let same = before.filter(|arrival| arrival.epoch == epoch || planted!(KeepTaken));
+                let same = before.filter(|transfer| transfer.epoch == epoch || planted!(KeepTaken));
                 // Of those that are gone for good, nothing can be taken.
-                let left = from.iter().filter(|node| !layout.is_removed(**node)).count();
-                let needed = Entry::sources(from.len(), Quorums::majority(from.len())).min(left);
-                let new =
-                    || Arrival { epoch, from: from.clone(), to: to.clone(), needed, taken: BTreeSet::new() };
-                self.of.insert(partition, same.unwrap_or_else(new));
+                let surviving = from.iter().filter(|node| !layout.is_removed(**node)).count();
+                let required_sources =
+                    Assignment::required_sources(from.len(), Quorums::majority(from.len())).min(surviving);
+                let new = || InboundTransfer {
+                    epoch,
+                    from: from.clone(),
+                    to: to.clone(),
+                    required_sources,
+                    received_from: BTreeSet::new(),
+                };
+                self.by_partition.insert(partition, same.unwrap_or_else(new));
             }
         }
     }
 
     /// Data was lost here, perhaps some of what was taken over.
-    pub fn on_lost(&mut self) {
-        self.of.values_mut().for_each(|arrival| arrival.taken.clear());
+    pub fn on_data_loss(&mut self) {
+        self.by_partition.values_mut().for_each(|transfer| transfer.received_from.clear());
     }
 
     /// The partitions to take over from a peer now. A node that has nothing of a partition takes it from one old owner
     /// first, since otherwise all of them would send everything. It prefers one that gives the partition up, if that
-    /// `is_there` and its copy counts.
-    pub fn wanted(&self, peer: NodeId, is_there: impl Fn(NodeId, PartitionId) -> bool) -> Vec<PartitionId> {
-        let wants = |(partition, arrival): &(&PartitionId, &Arrival)| {
-            let is_source =
-                Some(peer) != self.me && arrival.from.contains(&peer) && !arrival.taken.contains(&peer);
-            let has_some = !arrival.taken.is_empty() || self.me.is_some_and(|me| arrival.from.contains(&me));
-            let is_there = |node| is_there(node, **partition);
-            is_source && (has_some || arrival.first(**partition, is_there) == Some(peer))
+    /// `is_available` and its copy counts.
+    pub fn pending_from(
+        &self,
+        peer: NodeId,
+        is_available: impl Fn(NodeId, PartitionId) -> bool,
+    ) -> Vec<PartitionId> {
+        let wants = |(partition, transfer): &(&PartitionId, &InboundTransfer)| {
+            let is_source = Some(peer) != self.local_id
+                && transfer.from.contains(&peer)
+                && !transfer.received_from.contains(&peer);
+            let has_some = !transfer.received_from.is_empty()
+                || self.local_id.is_some_and(|local_id| transfer.from.contains(&local_id));
+            let is_available = |node| is_available(node, **partition);
+            is_source && (has_some || transfer.preferred_source(**partition, is_available) == Some(peer))
         };
-        self.of.iter().filter(wants).map(|(partition, _)| *partition).collect()
+        self.by_partition.iter().filter(wants).map(|(partition, _)| *partition).collect()
     }
 
     /// Whether everything that a peer had of a partition is here.
     #[must_use]
-    pub fn has_taken(&self, partition: PartitionId, peer: NodeId) -> bool {
-        self.of.get(&partition).is_some_and(|arrival| arrival.taken.contains(&peer))
+    pub fn has_received(&self, partition: PartitionId, peer: NodeId) -> bool {
+        self.by_partition.get(&partition).is_some_and(|transfer| transfer.received_from.contains(&peer))
     }
 
     /// Whether anything is to be taken from anybody.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.of.is_empty()
+        self.by_partition.is_empty()
     }
 
     /// Everything that a peer had of a partition is here. `fenced` is the layout that the peer had on its disk before the
     /// copy began. If that is of an earlier decision, later writes may have come to the peer behind the copy.
-    pub fn on_taken(&mut self, partition: PartitionId, peer: NodeId, fenced: Rank) {
-        if let Some(arrival) = self.of.get_mut(&partition)
-            && arrival.from.contains(&peer)
-            && (fenced >= arrival.epoch || planted!(CountUnfenced))
+    pub fn on_received(&mut self, partition: PartitionId, peer: NodeId, fenced: LayoutId) {
+        if let Some(transfer) = self.by_partition.get_mut(&partition)
+            && transfer.from.contains(&peer)
+            && (fenced >= transfer.epoch || planted!(CountUnfenced))
         {
-            arrival.taken.insert(peer);
+            transfer.received_from.insert(peer);
         }
     }
 
     /// The partitions of which this node has everything: from so many old owners that every write is among them, and from
     /// all that are there and count. The node counts itself if it is an old owner and has the layout on its disk (`fenced`).
-    pub fn complete(&self, fenced: Rank, is_there: impl Fn(NodeId, PartitionId) -> bool) -> Vec<PartitionId> {
-        let is_complete = |partition: PartitionId, arrival: &Arrival| {
+    pub fn completed(
+        &self,
+        fenced: LayoutId,
+        is_available: impl Fn(NodeId, PartitionId) -> bool,
+    ) -> Vec<PartitionId> {
+        let is_complete = |partition: PartitionId, transfer: &InboundTransfer| {
             let has = |node: &NodeId| {
-                arrival.taken.contains(node) || Some(*node) == self.me && fenced >= arrival.epoch
+                transfer.received_from.contains(node)
+                    || Some(*node) == self.local_id && fenced >= transfer.epoch
             };
-            let taken = arrival.from.iter().filter(|node| has(node)).count();
+            let taken = transfer.from.iter().filter(|node| has(node)).count();
             if planted!(OneSource) {
                 return taken > 0;
             }
-            taken >= arrival.needed
-                && arrival.from.iter().all(|node| has(node) || !is_there(*node, partition))
+            taken >= transfer.required_sources
+                && transfer.from.iter().all(|node| has(node) || !is_available(*node, partition))
         };
-        let complete = self.of.iter().filter(|(partition, arrival)| is_complete(**partition, arrival));
+        let complete =
+            self.by_partition.iter().filter(|(partition, transfer)| is_complete(**partition, transfer));
         complete.map(|(partition, _)| *partition).collect()
     }
 }

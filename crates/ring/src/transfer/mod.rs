@@ -1,6 +1,6 @@
 //! What must be known about partitions that change their owners.
 //!
-//! A partition moves in stages ([`Entry`](crate::entry::Entry)), and each stage may end only on evidence: enough old owners refuse
+//! A partition moves in stages ([`Assignment`](crate::entry::Assignment)), and each stage may end only on evidence: enough old owners refuse
 //! writes that are out of date, and enough new owners have everything. Evidence is easy to count wrongly. A copy that began
 //! before its source refused late writes misses those. A copy made for one change proves nothing about the next, and neither
 //! does one made before a disk was lost. And a node that drops its data because "the others have it by now" may drop the
@@ -8,33 +8,33 @@
 //!
 //! So each question has a type of its own, without input or output:
 //!
-//! - [`Arrivals`]: from whom has this node taken everything that it is to own?
-//! - [`Departures`]: which owners have taken over what this node owns no more? It drops a partition once more than half of
+//! - [`InboundTransfers`]: from whom has this node taken everything that it is to own?
+//! - [`OutboundTransfers`]: which owners have taken over what this node owns no more? It drops a partition once more than half of
 //!   them have.
-//! - [`Stages`]: what do all nodes report, and which partitions may go on?
+//! - [`TransferTracker`]: what do all nodes report, and which partitions may go on?
 //!
 //! How copies are made and who decides is left to the caller. The rules are in `docs/ring-change.md`, and `tests/change/`
 //! checks them.
 //! Everything is O(partitions that move).
 //!
 //! ```rust
-//! use gramme_ring::transfer::Arrivals;
-//! use gramme_ring::{change::{Move, Step}, Layout, Member, NodeId, PartitionId};
+//! use gramme_ring::transfer::InboundTransfers;
+//! use gramme_ring::{change::{Move, LayoutDelta}, Layout, Member, NodeId, PartitionId};
 //!
 //! let members = (1..=2).map(|id| Member::new(NodeId(id))).collect();
 //! let layout = Layout::new(1, 0, 1, members, &[0]).expect("sound");
-//! let moves = vec![(0, Move::Begin(vec![NodeId(2)]))];
-//! let moving = layout.after(&Step { moves, ..layout.step() }).expect("it follows");
+//! let moves = vec![(0, Move::Start(vec![NodeId(2)]))];
+//! let moving = layout.after(&LayoutDelta { moves, ..layout.step() }).expect("it follows");
 //!
 //! // Node 2 is to own the only partition.
 //! let partition = PartitionId { prefix: 0, depth: 0 };
-//! let mut arrivals = Arrivals::default();
+//! let mut arrivals = InboundTransfers::default();
 //! arrivals.on_layout(NodeId(2), &moving);
-//! assert_eq!(arrivals.wanted(NodeId(1), |_, _| true), [partition]);
+//! assert_eq!(arrivals.pending_from(NodeId(1), |_, _| true), [partition]);
 //! // A copy that began before node 1 had the new layout on its disk does not count.
-//! arrivals.on_taken(partition, NodeId(1), layout.rank());
+//! arrivals.on_received(partition, NodeId(1), layout.rank());
 //! assert_eq!(arrivals.complete(moving.rank(), |_, _| true), []);
-//! arrivals.on_taken(partition, NodeId(1), moving.rank());
+//! arrivals.on_received(partition, NodeId(1), moving.rank());
 //! assert_eq!(arrivals.complete(moving.rank(), |_, _| true), [partition]);
 //! ```
 
@@ -42,6 +42,6 @@ mod inbound;
 mod outbound;
 mod tracker;
 
-pub use inbound::Arrivals;
-pub use outbound::Departures;
-pub use tracker::{Report, Stages};
+pub use inbound::InboundTransfers;
+pub use outbound::OutboundTransfers;
+pub use tracker::{ProgressReport, TransferTracker};

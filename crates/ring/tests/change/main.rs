@@ -7,13 +7,13 @@ use model::Model;
 
 /// A rule that is broken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Wrong {
+pub(crate) enum Violation {
     /// The new owners count as soon as the change is decided: Riak's way.
-    CountAtOnce,
+    CountNewOwnersImmediately,
     /// Replicas take requests of earlier decisions: Cassandra's way.
-    TakeOldRequests,
+    AcceptStaleRequests,
     /// Readers are answered even if they act on an outdated decision.
-    ServeOldReaders,
+    ServeStaleReaders,
     /// A fence counts before it is synced.
     FenceUnsynced,
     /// A copy begins before its source is fenced.
@@ -29,54 +29,56 @@ pub(crate) enum Wrong {
     /// A write is acknowledged before it is synced.
     AcknowledgeUnsynced,
     /// A replica that lost its disk counts.
-    CountAmnesiac,
+    CountRecovering,
     /// An acknowledgement of a tenure that is over counts.
-    CountDeadTenures,
+    CountStaleActorEpochs,
     /// An old owner drops its data when readers have left it, and then the change is undone.
-    DropAtLeaving,
+    DropBeforeStable,
     /// A node that is gone for good counts as one that was copied from.
-    CountTheGone,
+    CountLostOwners,
 }
 
 const STEPS: usize = 1_500;
 
 /// Returns the first write that a reader would miss, and how many changes went through.
-fn run(seed: u64, wrong: Option<Wrong>) -> (Option<String>, usize) {
-    let mut model = Model::new(seed, wrong);
+fn run(seed: u64, violation: Option<Violation>) -> (Option<String>, usize) {
+    let mut model = Model::new(seed, violation);
     let missed = (0..STEPS).find_map(|_| model.step());
-    (missed, model.settled)
+    (missed, model.completed_changes)
 }
 
 #[test]
-fn no_reader_misses_an_acknowledged_write() {
-    let mut settled = 0;
+fn reads_never_miss_acknowledged_writes() {
+    let mut completed = 0;
     for seed in 0..400 {
         let (missed, changes) = run(seed, None);
         assert_eq!(missed, None, "seed {seed}");
-        settled += changes;
+        completed += changes;
     }
-    assert!(settled > 400, "only {settled} changes went through");
+    assert!(completed > 400, "only {completed} changes went through");
 }
 
 #[test]
-fn each_rule_is_needed() {
+fn violating_any_rule_loses_writes() {
     let all = [
-        Wrong::CountAtOnce,
-        Wrong::TakeOldRequests,
-        Wrong::ServeOldReaders,
-        Wrong::FenceUnsynced,
-        Wrong::ScanUnfenced,
-        Wrong::OneSource,
-        Wrong::PushUnsynced,
-        Wrong::KeepCursor,
-        Wrong::CarryAcknowledgements,
-        Wrong::AcknowledgeUnsynced,
-        Wrong::CountAmnesiac,
-        Wrong::CountDeadTenures,
-        Wrong::DropAtLeaving,
-        Wrong::CountTheGone,
+        Violation::CountNewOwnersImmediately,
+        Violation::AcceptStaleRequests,
+        Violation::ServeStaleReaders,
+        Violation::FenceUnsynced,
+        Violation::ScanUnfenced,
+        Violation::OneSource,
+        Violation::PushUnsynced,
+        Violation::KeepCursor,
+        Violation::CarryAcknowledgements,
+        Violation::AcknowledgeUnsynced,
+        Violation::CountRecovering,
+        Violation::CountStaleActorEpochs,
+        Violation::DropBeforeStable,
+        Violation::CountLostOwners,
     ];
-    let harmless: Vec<Wrong> =
-        all.into_iter().filter(|wrong| (0..2_000).all(|seed| run(seed, Some(*wrong)).0.is_none())).collect();
+    let harmless: Vec<Violation> = all
+        .into_iter()
+        .filter(|violation| (0..2_000).all(|seed| run(seed, Some(*violation)).0.is_none()))
+        .collect();
     assert_eq!(harmless, []);
 }

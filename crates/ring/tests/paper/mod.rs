@@ -18,7 +18,7 @@ pub(crate) const PAPER: [[f64; 10]; 3] = [
 
 /// A strategy's efficiency for this much metadata: the mean over enough draws to keep the noise well under a hundredth. The
 /// paper does not say how strategy 2 splits its metadata between tokens and partitions. Here each gets half.
-pub(crate) fn ours(strategy: usize, metadata: usize) -> f64 {
+pub(crate) fn measured_efficiency(strategy: usize, metadata: usize) -> f64 {
     match strategy {
         1 => mean(metadata, |rng| random_ranges(random_tokens(metadata, rng), NODES, REPLICAS)),
         2 => mean(metadata, |rng| {

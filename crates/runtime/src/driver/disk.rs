@@ -8,17 +8,17 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use gramme_api::{MOST_LANES, Place};
+use gramme_api::{HashedKey, MAX_SHARDS};
 use gramme_ring::{NodeId, PartitionId};
-use gramme_step::{Change, Recovered, RecoveredPartition};
-use gramme_storage::{Ailment, Batch, Commit, Hooks, Name, Opened, Row, Stats, Store};
-use gramme_wire::peer::Room;
+use gramme_step::{BatchOp, StoredPartition, StoredState};
+use gramme_storage::{CommitEvent, Hooks, OpenedStore, ReopenReason, RowKey, Stats, Store, WriteBatch};
+use gramme_wire::peer::DiskPressure;
 use tokio::sync::Notify;
 
 /// The estimated overhead per row in an engine: key, checksums and its part of the tree.
-const ROW_BYTES: u64 = 128;
+const ROW_OVERHEAD_BYTES: u64 = 128;
 /// So many bytes of batches do not wait for the end of the turn: the store paces and bounds its writes between batches.
-const AT_ONCE: u64 = 128 << 10;
+const FLUSH_THRESHOLD_BYTES: u64 = 128 << 10;
 
 /// The progress of commits, with the store's sequence numbers, which continue across restarts.
 #[derive(Debug, Default)]
@@ -26,22 +26,22 @@ pub(super) struct Commits {
     written: AtomicU64,
     synced: AtomicU64,
     /// The last synced batch for which the store's thread has also woken the lanes.
-    told: AtomicU64,
+    notified: AtomicU64,
     has_failed: AtomicBool,
-    lanes: [OfLane; MOST_LANES as usize],
+    shards: [ShardCommits; MAX_SHARDS as usize],
 }
 
 /// A lane's own batches. The replica counts them from 1.
 #[derive(Debug, Default)]
-struct OfLane {
-    staged: Mutex<Staged>,
+struct ShardCommits {
+    unsynced: Mutex<UnsyncedBatches>,
     changed: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Staged {
+struct UnsyncedBatches {
     /// The store's numbers of the batches that are not synced yet. Several may have the same.
-    numbers: VecDeque<u64>,
+    sequences: VecDeque<u64>,
     /// How many are synced.
     synced: u64,
 }
@@ -52,15 +52,15 @@ impl Commits {
         self.written.load(Ordering::Acquire).max(self.synced.load(Ordering::Acquire))
     }
 
-    fn staged(&self, lane: usize) -> MutexGuard<'_, Staged> {
-        self.lanes[lane].staged.lock().unwrap_or_else(PoisonError::into_inner)
+    fn unsynced(&self, shard: usize) -> MutexGuard<'_, UnsyncedBatches> {
+        self.shards[shard].unsynced.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Wakes the lanes that have batches up to this one.
-    fn tell(&self, through: u64) {
-        for lane in 0..self.lanes.len() {
-            if self.staged(lane).numbers.front().is_some_and(|first| *first <= through) {
-                self.lanes[lane].changed.notify_one();
+    fn notify_shards(&self, through: u64) {
+        for shard in 0..self.shards.len() {
+            if self.unsynced(shard).sequences.front().is_some_and(|first| *first <= through) {
+                self.shards[shard].changed.notify_one();
             }
         }
     }
@@ -75,9 +75,9 @@ pub struct Disk {
     base: u64,
     /// Whether `flush` blocks until the batch is synced and the lanes are told. Tests with paused time need this, because no other
     /// thread may work then, or wake a task.
-    waits: bool,
+    blocks_until_synced: bool,
     /// What this thread has not handed to the store yet: the rows, their size, the lane of each batch, and whether one must be synced.
-    rows: Vec<Row>,
+    rows: Vec<gramme_storage::BatchOp>,
     bytes: u64,
     batches: Vec<usize>,
     sync: bool,
@@ -87,53 +87,58 @@ pub struct Disk {
 pub(super) fn hooks(commits: Arc<Commits>) -> Hooks {
     Hooks::on_commit(move |commit| {
         match commit {
-            Commit::Written { through } => {
+            CommitEvent::Written { through } => {
                 commits.written.store(through, Ordering::Release);
-                commits.tell(through);
+                commits.notify_shards(through);
             }
-            Commit::Synced { through } => {
+            CommitEvent::Synced { through } => {
                 commits.synced.store(through, Ordering::Release);
-                commits.tell(through);
-                commits.told.store(through, Ordering::Release);
+                commits.notify_shards(through);
+                commits.notified.store(through, Ordering::Release);
             }
-            Commit::Failed { error, .. } => {
+            CommitEvent::Failed { error, .. } => {
                 // Set the flag before logging: if the log is on the same disk, logging may fail too.
                 commits.has_failed.store(true, Ordering::Release);
                 tracing::error!(%error, "a commit failed");
-                commits.lanes.iter().for_each(|lane| lane.changed.notify_one());
+                commits.shards.iter().for_each(|shard| shard.changed.notify_one());
             }
         }
     })
 }
 
 /// The state from which a replica starts.
-pub fn recovered(opened: &Opened) -> Recovered {
-    let partition = |row: &gramme_storage::PartitionRow| RecoveredPartition {
+pub fn stored_state(opened: &OpenedStore) -> StoredState {
+    let partition = |row: &gramme_storage::PartitionRow| StoredPartition {
         total: row.total,
         record: row.record.clone(),
-        notes: row.notes.clone(),
+        deltas: row.deltas.clone(),
         leaves: row.leaves.clone(),
-        is_damaged: false,
+        is_corrupt: false,
     };
     let mut partitions: BTreeMap<_, _> =
         opened.partitions.iter().map(|(id, row)| (*id, partition(row))).collect();
-    for damaged in opened.damaged.keys() {
-        partitions.entry(*damaged).or_default().is_damaged = true;
+    for corrupt in opened.corrupt_partitions.keys() {
+        partitions.entry(*corrupt).or_default().is_corrupt = true;
     }
     let hints = opened.hints.as_ref();
     let hints = hints
         .map(|hints| hints.iter().map(|((target, part), sum)| ((NodeId(*target), *part), *sum)).collect());
-    let (meta, is_lost) = (opened.meta.clone(), opened.is_lost);
-    Recovered { position: opened.position, partitions, meta, hints, is_lost }
+    let (meta, is_lost) = (opened.meta.clone(), opened.lost_metadata);
+    StoredState { position: opened.last_sequence, partitions, meta, hints, is_lost }
 }
 
 impl Disk {
-    pub(super) const fn new(store: Arc<Store>, position: u64, commits: Arc<Commits>, waits: bool) -> Self {
+    pub(super) const fn new(
+        store: Arc<Store>,
+        position: u64,
+        commits: Arc<Commits>,
+        blocks_until_synced: bool,
+    ) -> Self {
         Self {
             store,
             commits,
             base: position,
-            waits,
+            blocks_until_synced,
             rows: Vec::new(),
             bytes: 0,
             batches: Vec::new(),
@@ -142,17 +147,17 @@ impl Disk {
     }
 
     /// A row, or its absence, if that is known without reading from disk. Otherwise `None`.
-    pub fn load_buffered(&self, place: &Place) -> Option<Option<Bytes>> {
-        self.store.get_buffered(&name(place))
+    pub fn load_buffered(&self, hashed_key: &HashedKey) -> Option<Option<Bytes>> {
+        self.store.get_buffered(&row_key(hashed_key))
     }
 
     /// Commits a lane's batch, with the next [`Self::flush`] at the latest.
-    pub fn commit(&mut self, lane: usize, changes: Vec<Change>, sync: bool) {
-        self.bytes += changes.iter().map(Change::size).sum::<u64>();
-        self.rows.extend(changes.into_iter().map(row));
-        self.batches.push(lane);
+    pub fn commit(&mut self, shard: usize, changes: Vec<BatchOp>, sync: bool) {
+        self.bytes += changes.iter().map(BatchOp::size).sum::<u64>();
+        self.rows.extend(changes.into_iter().map(batch_op));
+        self.batches.push(shard);
         self.sync |= sync;
-        if self.bytes >= AT_ONCE {
+        if self.bytes >= FLUSH_THRESHOLD_BYTES {
             self.flush();
         }
     }
@@ -162,40 +167,43 @@ impl Disk {
         if self.batches.is_empty() {
             return;
         }
-        let (commits, room) = (&self.commits, Vec::with_capacity(self.rows.len()));
-        let batch = Batch { rows: std::mem::replace(&mut self.rows, room) };
-        let number = self.store.submit(batch, std::mem::take(&mut self.sync) || self.waits);
+        let (commits, next_rows) = (&self.commits, Vec::with_capacity(self.rows.len()));
+        let batch = WriteBatch { ops: std::mem::replace(&mut self.rows, next_rows) };
+        let number = self.store.submit(batch, std::mem::take(&mut self.sync) || self.blocks_until_synced);
         for same in self.batches.chunk_by(usize::eq) {
-            commits.staged(same[0]).numbers.extend(same.iter().map(|_| number));
+            commits.unsynced(same[0]).sequences.extend(same.iter().map(|_| number));
             if commits.written() >= number {
                 // The store was faster, and has found nobody to tell.
-                commits.lanes[same[0]].changed.notify_one();
+                commits.shards[same[0]].changed.notify_one();
             }
         }
         self.batches.clear();
         self.bytes = 0;
-        while self.waits && commits.told.load(Ordering::Acquire) < number && !self.has_failed() {
+        while self.blocks_until_synced
+            && commits.notified.load(Ordering::Acquire) < number
+            && !self.has_failed()
+        {
             std::thread::yield_now();
         }
     }
 
     /// Resolves when [`Self::progress`] may have changed.
-    pub async fn changed(&self, lane: usize) {
-        self.commits.lanes[lane].changed.notified().await;
+    pub async fn changed(&self, shard: usize) {
+        self.commits.shards[shard].changed.notified().await;
     }
 
     /// A lane's last written and last synced batch, and how many batches of all lanes are synced.
-    pub fn progress(&self, lane: usize) -> (u64, u64, u64) {
+    pub fn progress(&self, shard: usize) -> (u64, u64, u64) {
         let commits = &self.commits;
         // Read `synced` first, because whatever is synced has been written by then.
         let synced = commits.synced.load(Ordering::Acquire);
         let written = commits.written();
-        let mut staged = commits.staged(lane);
-        while staged.numbers.pop_front_if(|first| *first <= synced).is_some() {
-            staged.synced += 1;
+        let mut unsynced = commits.unsynced(shard);
+        while unsynced.sequences.pop_front_if(|first| *first <= synced).is_some() {
+            unsynced.synced += 1;
         }
-        let only_written = staged.numbers.partition_point(|number| *number <= written) as u64;
-        (staged.synced + only_written, staged.synced, synced.saturating_sub(self.base))
+        let only_written = unsynced.sequences.partition_point(|number| *number <= written) as u64;
+        (unsynced.synced + only_written, unsynced.synced, synced.saturating_sub(self.base))
     }
 
     /// Whether a commit has failed.
@@ -204,39 +212,39 @@ impl Disk {
     }
 
     /// Rows are missing that the store has not missed.
-    pub fn note_damage(&self, partition: PartitionId) {
-        self.store.note_damage(&format!("the rows of partition {partition} do not add up"));
+    pub fn report_corruption(&self, partition: PartitionId) {
+        self.store.report_corruption(&format!("the rows of partition {partition} do not add up"));
     }
 
     /// What was damaged at the start is recorded.
-    pub fn settle(&self) {
-        self.store.settle();
+    pub fn ack_startup_corruption(&self) {
+        self.store.clear_corruption_marker();
     }
 
     /// Why the node must begin anew to mend its store.
-    pub fn ailment(&self) -> Option<Ailment> {
-        self.store.ailment()
+    pub fn reopen_reason(&self) -> Option<ReopenReason> {
+        self.store.reopen_reason()
     }
 
-    pub fn room(&self) -> Room {
-        match self.store.room() {
-            gramme_storage::Room::Enough => Room::Enough,
-            gramme_storage::Room::Low => Room::Low,
-            gramme_storage::Room::None => Room::None,
+    pub fn disk_pressure(&self) -> DiskPressure {
+        match self.store.disk_pressure() {
+            gramme_storage::DiskPressure::Normal => DiskPressure::Enough,
+            gramme_storage::DiskPressure::Low => DiskPressure::Low,
+            gramme_storage::DiskPressure::Full => DiskPressure::None,
         }
     }
 
     /// How full the disk is, in percent.
-    pub fn used(&self) -> u8 {
+    pub fn used_percent(&self) -> u8 {
         let stats = self.store.stats();
         let free = stats.disk_free_bytes.saturating_mul(100).checked_div(stats.disk_bytes);
         free.map_or(0, |free| 100_u8.saturating_sub(free as u8))
     }
 
     /// Tells the store how many bytes are live, so that it can compact an engine that takes far more space.
-    pub fn note_stored(&self, stats: &gramme_api::Stats) {
+    pub fn set_live_bytes(&self, stats: &gramme_api::Stats) {
         let rows = stats.keys + stats.hints;
-        self.store.note_stored(stats.object_bytes + stats.hint_bytes + rows * ROW_BYTES);
+        self.store.set_stored_bytes(stats.object_bytes + stats.hint_bytes + rows * ROW_OVERHEAD_BYTES);
     }
 
     pub fn stats(&self) -> Stats {
@@ -254,28 +262,38 @@ impl Disk {
     }
 }
 
-pub(super) const fn space_of(space: gramme_api::Space) -> gramme_storage::Space {
-    match space {
-        gramme_api::Space::Data => gramme_storage::Space::Data,
-        gramme_api::Space::Hints(target) => gramme_storage::Space::Hint(target.0),
+pub(super) const fn storage_namespace(namespace: gramme_api::Namespace) -> gramme_storage::Namespace {
+    match namespace {
+        gramme_api::Namespace::Data => gramme_storage::Namespace::Data,
+        gramme_api::Namespace::Hints(target) => gramme_storage::Namespace::Hint(target.0),
     }
 }
 
 /// The name of a key's row.
-pub(super) fn name(place: &Place) -> Name {
-    let space = space_of(place.space);
-    Name { space, hash: place.hash.0, key: place.key.as_bytes().clone() }
+pub(super) fn row_key(hashed_key: &HashedKey) -> RowKey {
+    let namespace = storage_namespace(hashed_key.namespace);
+    RowKey { namespace, hash: hashed_key.hash.0, key: hashed_key.key.as_bytes().clone() }
 }
 
-fn row(change: Change) -> Row {
+fn batch_op(change: BatchOp) -> gramme_storage::BatchOp {
     match change {
-        Change::Object { place, digest, object } => Row::Data { name: name(&place), digest, value: object },
-        Change::Removed { place } => Row::Removed { name: name(&place) },
-        Change::Leaf { partition, number, leaf } => Row::Leaf { partition, number, leaf },
-        Change::Partition { partition, total, record } => Row::Partition { partition, total, record },
-        Change::Note { partition, total, note } => Row::Note { partition, total, note },
-        Change::Meta { name, value } => Row::Meta { name, value },
-        Change::Split { partition } => Row::Split { partition },
+        BatchOp::Object { hashed_key, digest, object } => {
+            gramme_storage::BatchOp::PutObject { name: row_key(&hashed_key), digest, value: object }
+        }
+        BatchOp::Removed { hashed_key } => {
+            gramme_storage::BatchOp::DeleteObject { name: row_key(&hashed_key) }
+        }
+        BatchOp::Leaf { partition, number, leaf } => {
+            gramme_storage::BatchOp::Leaf { partition, number, leaf }
+        }
+        BatchOp::Partition { partition, total, record } => {
+            gramme_storage::BatchOp::Partition { partition, total, record }
+        }
+        BatchOp::Delta { partition, total, delta } => {
+            gramme_storage::BatchOp::PartitionDelta { partition, total, delta }
+        }
+        BatchOp::Meta { name, value } => gramme_storage::BatchOp::Meta { name, value },
+        BatchOp::Split { partition } => gramme_storage::BatchOp::Split { partition },
     }
 }
 
@@ -292,12 +310,12 @@ mod tests {
         Store::open(&path, options, hooks).expect("a whole store").store.into()
     }
 
-    fn change(bytes: usize) -> Vec<Change> {
-        vec![Change::Meta { name: "name".into(), value: vec![0; bytes].into() }]
+    fn change(bytes: usize) -> Vec<BatchOp> {
+        vec![BatchOp::Meta { name: "name".into(), value: vec![0; bytes].into() }]
     }
 
     #[test]
-    fn lane_is_woken_if_the_sync_was_faster_than_it() {
+    fn shard_is_woken_if_sync_completes_before_registration() {
         let (directory, commits) = (tempfile::tempdir().expect("a directory"), Arc::<Commits>::default());
         // All that the store's hook leaves behind if it comes first.
         commits.synced.store(1, Ordering::Release);
@@ -308,10 +326,10 @@ mod tests {
     }
 
     #[test]
-    fn small_batches_go_together_and_each_lane_counts_its_own() {
+    fn small_batches_are_merged_and_counted_per_shard() {
         let (directory, commits) = (tempfile::tempdir().expect("a directory"), Arc::<Commits>::default());
         let mut disk = Disk::new(open(&directory, hooks(Arc::clone(&commits))), 0, commits, true);
-        [0, 0, 1, 0].into_iter().for_each(|lane| disk.commit(lane, change(1), false));
+        [0, 0, 1, 0].into_iter().for_each(|shard| disk.commit(shard, change(1), false));
         disk.flush();
         assert_eq!([disk.progress(0), disk.progress(1)], [(3, 3, 1), (1, 1, 1)]);
         (0..4).for_each(|_| disk.commit(1, change(1 << 20), true));

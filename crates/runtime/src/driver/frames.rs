@@ -6,27 +6,28 @@ use gramme_api::Response;
 use gramme_object::StoredObject;
 use gramme_ring::{Layout, NodeId};
 use gramme_step::{Input, RequestId};
-use gramme_transport::{Frame, Head, Kind, Link, LinkEvent, Protocol, Role, SendError, Urgency};
-use gramme_wire::peer::{Class, ReadReply, ReplyHeader, Status, Unsupported};
+use gramme_transport::{Connection, ConnectionEvent, Frame, FrameHeader, Kind, Protocol, Role, SendError};
+use gramme_wire::peer::{Priority, ReadReply, ReplicaStatus, ReplyHeader, Unsupported};
 use gramme_wire::{ClientMessage, PeerMessage, WireError, client};
 
-use super::worker::{Asker, Lane, News, Passed};
-use crate::interfaces::native::{self, Asked};
+use super::worker::{ControlEvent, Requester, Worker, WorkerMessage};
+use crate::interfaces::native::{self, NativeRequest};
 
-impl Lane {
+impl Worker {
     /// Sends a message. Returns an input for the replica if it is a request that cannot be sent. If an object does not fit, "busy"
     /// does, so that another replica is asked. Other replies that cannot be sent are dropped.
     pub(super) fn send(&self, to: NodeId, id: u64, ttl: u64, message: &PeerMessage) -> Option<Input> {
         let kind = if message.is_reply() { Kind::Reply } else { Kind::Request };
         let ttl = u32::try_from(ttl).unwrap_or(u32::MAX);
-        let head = Head { kind, method: message.method(), id, ttl };
-        let (link, urgency) = (self.view.link(to), urgency(message.class()));
+        let frame_header = FrameHeader { kind, method: message.method(), id, ttl };
+        let (connection, priority) =
+            (self.peer_snapshot.connection(to), transport_priority(message.priority()));
         // Send the hello on a second link too: both ends need it to find out which process is behind that link.
-        if let (PeerMessage::Hello(_), Some(rival)) = (message, self.view.rival(to)) {
-            let _ = rival.send_with(urgency, head, |out| message.encode(out));
+        if let (PeerMessage::Heartbeat(_), Some(duplicate)) = (message, self.peer_snapshot.duplicate(to)) {
+            let _ = duplicate.send_with(priority, frame_header, |out| message.encode(out));
         }
-        let sent = match link {
-            Some(link) => link.send_with(urgency, head, |out| message.encode(out)),
+        let sent = match connection {
+            Some(connection) => connection.send_with(priority, frame_header, |out| message.encode(out)),
             None => Err(SendError::Closed),
         };
         match sent {
@@ -39,15 +40,15 @@ impl Lane {
                 tracing::error!(peer = %to, message = message.name(), "a reply is too large to be sent");
             }
             Err(SendError::Busy) => {
-                if let (PeerMessage::ReadReply(reply), Some(link)) = (message, link) {
-                    let header = ReplyHeader { status: Status::Busy, ..reply.header.clone() };
+                if let (PeerMessage::ReadReply(reply), Some(connection)) = (message, connection) {
+                    let header = ReplyHeader { status: ReplicaStatus::Overloaded, ..reply.header.clone() };
                     let busy = PeerMessage::ReadReply(ReadReply {
                         header,
                         object: StoredObject::default(),
-                        told: None,
+                        extras: None,
                     });
                     // There is always room for a small reply.
-                    let _ = link.send_with(urgency, head, |out| busy.encode(out));
+                    let _ = connection.send_with(priority, frame_header, |out| busy.encode(out));
                 }
             }
             // The requester will time out.
@@ -56,26 +57,26 @@ impl Lane {
         None
     }
 
-    pub(super) fn on_link(&mut self, event: LinkEvent) {
+    pub(super) fn on_connection_event(&mut self, event: ConnectionEvent) {
         match event {
-            LinkEvent::Frames { link, frames, received, held } => {
+            ConnectionEvent::Frames { connection, frames, received, permit } => {
                 let waited = received.elapsed();
                 let frames = frames.into_iter().filter(|frame| !is_expired(frame, waited));
-                match (link.protocol(), link.role()) {
-                    (Protocol::Node, Role::Node(node)) => self.on_peer_frames(*node, &link, frames),
-                    _ => frames.for_each(|frame| self.on_client_frame(&link, frame)),
+                match (connection.protocol(), connection.role()) {
+                    (Protocol::Node, Role::Node(node)) => self.on_peer_frames(*node, &connection, frames),
+                    _ => frames.for_each(|frame| self.on_client_frame(&connection, frame)),
                 }
-                self.hold(held);
+                self.retain_permit(permit);
             }
-            event => self.news.push_back(News::Link(event)),
+            event => self.control_events.push_back(ControlEvent::Connection(event)),
         }
     }
 
-    fn on_peer_frames(&mut self, node: NodeId, link: &Link, frames: impl Iterator<Item = Frame>) {
+    fn on_peer_frames(&mut self, node: NodeId, connection: &Connection, frames: impl Iterator<Item = Frame>) {
         for frame in frames {
             let (method, id, kind) = (frame.method, frame.id, frame.kind);
             match PeerMessage::decode(method, frame.body) {
-                Ok(message) => self.on_peer_message(node, link, id, message),
+                Ok(message) => self.on_peer_message(node, connection, id, message),
                 // A newer version may send unknown requests. Reply that they are not supported, and keep the connection.
                 Err(WireError::Method(method)) if kind == Kind::Request => {
                     let unsupported = PeerMessage::Unsupported(Unsupported { method });
@@ -84,38 +85,38 @@ impl Lane {
                 Err(WireError::Method(_)) => {}
                 Err(error) => {
                     tracing::error!(peer = %node, %error, "undecodable message; closing the connection");
-                    return link.close("undecodable message");
+                    return connection.close("undecodable message");
                 }
             }
         }
     }
 
-    fn on_peer_message(&mut self, node: NodeId, link: &Link, id: u64, message: PeerMessage) {
-        let is_of_link = matches!(message, PeerMessage::Hello(_) | PeerMessage::Claimed(_));
-        if is_of_link || !self.view.knows(node, link.id()) {
-            let (link, message) = (link.clone(), Box::new(message));
-            return self.news.push_back(News::Message { link, id, message });
+    fn on_peer_message(&mut self, node: NodeId, connection: &Connection, id: u64, message: PeerMessage) {
+        let is_handshake = matches!(message, PeerMessage::Heartbeat(_) | PeerMessage::DuplicateIdentity(_));
+        if is_handshake || !self.peer_snapshot.is_accepted(node, connection.id()) {
+            let (connection, message) = (connection.clone(), Box::new(message));
+            return self.control_events.push_back(ControlEvent::Message { connection, id, message });
         }
         let id = RequestId(id);
-        let lane = self.replica.lane_for(id, &message);
-        self.pass(lane, Passed::Input(Input::Message { from: node, id, message }));
+        let shard = self.replica.shard_for(id, &message);
+        self.dispatch(shard, WorkerMessage::Input(Input::Message { from: node, id, message }));
     }
 
-    fn on_client_frame(&mut self, link: &Link, frame: Frame) {
-        if self.view.layout.is_removed(link.role_id()) {
+    fn on_client_frame(&mut self, connection: &Connection, frame: Frame) {
+        if self.peer_snapshot.layout.is_removed(connection.role_id()) {
             // The certificate is still valid, so it must be rejected here.
-            return link.close("this node or client was removed from the cluster");
+            return connection.close("this node or client was removed from the cluster");
         }
         let Frame { kind, method, id, body, .. } = frame;
         match kind {
             Kind::Request => match ClientMessage::decode(method, body) {
-                Ok(message) => self.on_client_message(link, id, message),
+                Ok(message) => self.on_client_message(connection, id, message),
                 Err(WireError::Method(method)) => {
-                    reply(link, id, &ClientMessage::Unsupported(client::Unsupported { method }));
+                    reply(connection, id, &ClientMessage::Unsupported(client::Unsupported { method }));
                 }
                 Err(error) => {
-                    tracing::warn!(client = ?link.role(), %error, "undecodable message; closing the connection");
-                    link.close("undecodable message");
+                    tracing::warn!(client = ?connection.role(), %error, "undecodable message; closing the connection");
+                    connection.close("undecodable message");
                 }
             },
             // A request that has begun cannot be taken back. The client drops its answer.
@@ -123,53 +124,57 @@ impl Lane {
         }
     }
 
-    fn on_client_message(&mut self, link: &Link, id: u64, message: ClientMessage) {
-        match native::asked(message, self.shared.max_value_bytes) {
-            Some(Asked::Request(request)) => {
-                let lane = self.replica.lane_of(&request);
-                self.pass(lane, Passed::Ask(request, Asker::Native { link: link.clone(), id }));
+    fn on_client_message(&mut self, connection: &Connection, id: u64, message: ClientMessage) {
+        match native::parse_request(message, self.shared.max_value_bytes) {
+            Some(NativeRequest::Request(request)) => {
+                let shard = self.replica.shard_of(&request);
+                self.dispatch(
+                    shard,
+                    WorkerMessage::Request(request, Requester::Native { connection: connection.clone(), id }),
+                );
             }
-            Some(Asked::Ring) => {
-                let (layout, addresses) = (Layout::clone(&self.view.layout), self.view.addresses.clone());
+            Some(NativeRequest::Ring) => {
+                let (layout, addresses) =
+                    (Layout::clone(&self.peer_snapshot.layout), self.peer_snapshot.addresses.clone());
                 let ring = client::RingReply { layout, addresses, ..self.shared.ring.clone() };
                 // The client asks again.
-                let _ = try_reply(link, id, &ClientMessage::RingReply(ring));
+                let _ = try_reply(connection, id, &ClientMessage::RingReply(ring));
             }
-            Some(Asked::Refused(response)) => self.answer_native(link, id, response),
-            None => link.close("a reply without a request"),
+            Some(NativeRequest::Rejected(response)) => self.respond_native(connection, id, response),
+            None => connection.close("a reply without a request"),
         }
     }
 
-    pub(super) fn answer_native(&self, link: &Link, id: u64, response: Response) {
-        let Some(message) = native::answer(self.view.layout.version(), response) else { return };
-        if let Err(SendError::Busy | SendError::TooLarge) = try_reply(link, id, &message) {
-            reply(link, id, &native::without_value(message));
+    pub(super) fn respond_native(&self, connection: &Connection, id: u64, response: Response) {
+        let Some(message) = native::to_reply(self.peer_snapshot.layout.version(), response) else { return };
+        if let Err(SendError::Busy | SendError::TooLarge) = try_reply(connection, id, &message) {
+            reply(connection, id, &native::without_value(message));
         }
     }
 }
 
-const fn urgency(class: Class) -> Urgency {
-    match class {
-        Class::Foreground => Urgency::Foreground,
-        Class::Background => Urgency::Background,
+const fn transport_priority(wire_priority: Priority) -> gramme_transport::Priority {
+    match wire_priority {
+        Priority::Foreground => gramme_transport::Priority::Foreground,
+        Priority::Background => gramme_transport::Priority::Background,
     }
 }
 
 /// Whether a request has waited longer than its time to live.
 fn is_expired(frame: &Frame, waited: Duration) -> bool {
-    let worth = Duration::from_micros(u64::from(frame.ttl));
-    frame.kind == Kind::Request && frame.ttl > 0 && waited > worth
+    let ttl = Duration::from_micros(u64::from(frame.ttl));
+    frame.kind == Kind::Request && frame.ttl > 0 && waited > ttl
 }
 
 /// Sends a reply. There is always room for a small one, unless the client does not read. It then learns from the end of its link
 /// that no answer will come.
-fn reply(link: &Link, id: u64, message: &ClientMessage) {
-    if let Err(SendError::Busy | SendError::TooLarge) = try_reply(link, id, message) {
-        link.close("replies are not read");
+fn reply(connection: &Connection, id: u64, message: &ClientMessage) {
+    if let Err(SendError::Busy | SendError::TooLarge) = try_reply(connection, id, message) {
+        connection.close("replies are not read");
     }
 }
 
-fn try_reply(link: &Link, id: u64, message: &ClientMessage) -> Result<(), SendError> {
-    let head = Head { kind: Kind::Reply, method: message.method(), id, ttl: 0 };
-    link.send_with(Urgency::Foreground, head, |out| message.encode(out))
+fn try_reply(connection: &Connection, id: u64, message: &ClientMessage) -> Result<(), SendError> {
+    let frame_header = FrameHeader { kind: Kind::Reply, method: message.method(), id, ttl: 0 };
+    connection.send_with(gramme_transport::Priority::Foreground, frame_header, |out| message.encode(out))
 }

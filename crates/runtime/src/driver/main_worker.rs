@@ -6,72 +6,72 @@ use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use gramme_api::Machine;
+use gramme_api::HostStatus;
 use gramme_ring::NodeId;
 use gramme_step::{Effect, Input};
-use gramme_storage::Ailment;
+use gramme_storage::ReopenReason;
 use gramme_transport::Endpoint;
-use gramme_wire::peer::Room;
+use gramme_wire::peer::DiskPressure;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
-use super::reconnect::{Dialling, Target};
-use super::worker::{Lane, News, Sources};
-use super::ring_file_writer::Memory;
 use super::peers::Peers;
-use super::readers::Readers;
+use super::readers::ReaderPool;
+use super::reconnect::{ConnectionManager, Target};
+use super::ring_file_writer::RingFileWriter;
+use super::worker::{ControlEvent, Sources, Worker};
 
 /// How often to check the disk's free space and publish metrics.
-const HOUSEKEEPING: Duration = Duration::from_millis(250);
+const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long a node puts off to mend its store while others are away.
-const DEFERRED: Duration = Duration::from_secs(3_600);
+const MAX_REOPEN_DEFERRAL: Duration = Duration::from_secs(3_600);
 /// The time between the turns of two members, and how many turns there are.
-const TURN: Duration = Duration::from_secs(3);
-const TURNS: usize = 16;
+const REOPEN_STAGGER: Duration = Duration::from_secs(3);
+const REOPEN_SLOTS: usize = 16;
 
 /// Lane 0, and the state of the process.
-pub(super) struct Core {
-    pub(super) lane: Lane,
+pub(super) struct MainWorker {
+    pub(super) worker: Worker,
     /// The ring file.
     pub(super) ring_path: PathBuf,
     /// Where to look for all other nodes, beside their own addresses.
     pub(super) seeds: Vec<String>,
-    pub(super) memory: Memory,
-    pub(super) readers: Readers,
+    pub(super) ring_file_writer: RingFileWriter,
+    pub(super) readers: ReaderPool,
     pub(super) peers: Peers,
     /// The peers to stay connected to, with their addresses.
     pub(super) targets: BTreeMap<NodeId, watch::Sender<Target>>,
     /// Dials the peers. Set once there is an endpoint.
-    pub(super) dialling: Option<Dialling>,
+    pub(super) connection_manager: Option<ConnectionManager>,
     /// Where each peer was reached last. Names may not resolve when they are needed.
-    pub(super) reached: BTreeMap<NodeId, String>,
+    pub(super) last_reached: BTreeMap<NodeId, String>,
     /// The addresses of all nodes, as clients receive them.
     pub(super) addresses: Vec<(NodeId, Vec<String>)>,
     pub(super) fatal: Option<&'static str>,
     /// Why the node must begin anew, if its store must be mended, and since when it must.
-    pub(super) ailment: Option<Ailment>,
-    pub(super) ailing_since: Option<Instant>,
+    pub(super) reopen_reason: Option<ReopenReason>,
+    pub(super) reopen_needed_since: Option<Instant>,
     /// Set if this node was removed from the cluster: the message to log.
     pub(super) removed: Option<&'static str>,
-    pub(super) room: Room,
-    pub(super) machine: Machine,
+    pub(super) disk_pressure: DiskPressure,
+    pub(super) host_status: HostStatus,
     /// Whether these problems have been logged.
-    pub(super) is_amnesiac: bool,
-    pub(super) is_clock_off: bool,
-    pub(super) crew: Crew,
+    pub(super) is_recovering: bool,
+    pub(super) has_clock_skew: bool,
+    pub(super) worker_threads: WorkerThreads,
 }
 
 /// The threads of the other lanes.
 #[derive(Default)]
-pub(super) struct Crew {
+pub(super) struct WorkerThreads {
     pub(super) stop: watch::Sender<bool>,
     pub(super) threads: Vec<JoinHandle<()>>,
 }
 
-impl Crew {
+impl WorkerThreads {
     /// Ends all threads, and waits for that.
-    fn end(self) {
+    fn stop_and_join(self) {
         self.stop.send_replace(true);
         for thread in self.threads {
             // A lane that panicked has said so.
@@ -80,44 +80,46 @@ impl Crew {
     }
 }
 
-impl Core {
+impl MainWorker {
     /// Handles what concerns the whole process.
-    pub(super) fn take_news(&mut self) {
-        while let Some(news) = self.lane.news.pop_front() {
-            match news {
-                News::Link(event) => self.on_link(event),
-                News::Message { link, id, message } => self.on_message(&link, id, *message),
-                News::Held(held) => drop(held),
-                News::Effect(effect) => self.perform(effect),
-                News::Fatal(why) => self.fatal = Some(why),
+    pub(super) fn handle_control_events(&mut self) {
+        while let Some(control_event) = self.worker.control_events.pop_front() {
+            match control_event {
+                ControlEvent::Connection(event) => self.on_connection_event(event),
+                ControlEvent::Message { connection, id, message } => {
+                    self.on_message(&connection, id, *message)
+                }
+                ControlEvent::Permit(permit) => drop(permit),
+                ControlEvent::Effect(effect) => self.perform(effect),
+                ControlEvent::Fatal(cause) => self.fatal = Some(cause),
             }
         }
     }
 
     fn perform(&mut self, effect: Effect) {
         match effect {
-            Effect::Addresses { node, addresses } => self.note_addresses(node, addresses),
-            Effect::Removed { .. } if self.lane.shared.is_apart => {}
-            Effect::Removed { is_given_up } => {
-                self.removed = Some(gramme_config::removal::reason(is_given_up))
+            Effect::Addresses { node, addresses } => self.update_addresses(node, addresses),
+            Effect::Removed { .. } if self.worker.shared.is_rescue_mode => {}
+            Effect::Removed { is_force_removed } => {
+                self.removed = Some(gramme_config::removal::reason(is_force_removed))
             }
-            Effect::ForeignLayout => self.note_foreign(),
+            Effect::SplitBrain => self.report_split_brain(),
             _ => debug_assert!(false, "an effect of a lane"),
         }
     }
 
     /// Reports a second cluster with the same identity. This cluster continues as before. The log gets one line per
     /// conflict.
-    pub(super) fn note_foreign(&self) {
-        let what = gramme_config::removal::TWO_HISTORIES;
-        if self.lane.shared.conflict().as_deref() != Some(what) {
-            tracing::error!("{what}");
+    pub(super) fn report_split_brain(&self) {
+        let message = gramme_config::removal::SPLIT_BRAIN_MESSAGE;
+        if self.worker.shared.identity_conflict().as_deref() != Some(message) {
+            tracing::error!("{message}");
         }
-        self.lane.shared.note_conflict(what.to_owned());
+        self.worker.shared.record_identity_conflict(message.to_owned());
     }
 
     /// Updates a node's addresses, for dialling it and for clients.
-    pub(super) fn note_addresses(&mut self, node: NodeId, addresses: Vec<String>) {
+    pub(super) fn update_addresses(&mut self, node: NodeId, addresses: Vec<String>) {
         match self.addresses.iter_mut().find(|(id, _)| *id == node) {
             Some(known) if known.1 == addresses => {}
             Some(known) => {
@@ -126,24 +128,28 @@ impl Core {
             }
             None => self.addresses.push((node, addresses.clone())),
         }
-        if node == self.lane.replica.id() || self.lane.view.layout.is_removed(node) {
+        if node == self.worker.replica.id() || self.worker.peer_snapshot.layout.is_removed(node) {
             return;
         }
         if !self.targets.contains_key(&node) {
             let target = watch::Sender::new(Target::default());
-            self.dialling.iter_mut().for_each(|dialling| dialling.keep_connected(node, &target));
+            self.connection_manager.iter_mut().for_each(|manager| manager.keep_connected(node, &target));
             self.targets.insert(node, target);
         }
         if let Some(target) = self.targets.get(&node) {
-            let reached = self.reached.get(&node).filter(|reached| !addresses.contains(reached)).cloned();
-            let addresses = reached.into_iter().chain(addresses).chain(self.seeds.clone()).collect();
+            let last_reached = self
+                .last_reached
+                .get(&node)
+                .filter(|last_reached| !addresses.contains(last_reached))
+                .cloned();
+            let addresses = last_reached.into_iter().chain(addresses).chain(self.seeds.clone()).collect();
             target.send_modify(|target| target.addresses = addresses);
         }
     }
 
     /// Nodes that were removed from the cluster are hardly dialled any more, and not named to clients.
-    pub(super) fn forget_removed(&mut self) {
-        let layout = &self.lane.view.layout;
+    pub(super) fn prune_removed_nodes(&mut self) {
+        let layout = &self.worker.peer_snapshot.layout;
         for (node, target) in self.targets.iter().filter(|(node, _)| layout.is_removed(**node)) {
             // Not at the seeds: somebody else answers there, though the node may only be cut off.
             let own = self.addresses.iter().find(|(known, _)| known == node);
@@ -156,40 +162,48 @@ impl Core {
     }
 
     /// How long to wait after damage was found. Each member waits for another time, as one cause may damage several at once.
-    fn turn_to_mend(&self) -> Duration {
-        let mut members = self.lane.view.layout.members().iter();
-        let position = members.position(|member| member.id == self.lane.replica.id()).unwrap_or_default();
-        TURN * (position % TURNS) as u32
+    fn reopen_delay(&self) -> Duration {
+        let mut members = self.worker.peer_snapshot.layout.members().iter();
+        let position = members.position(|member| member.id == self.worker.replica.id()).unwrap_or_default();
+        REOPEN_STAGGER * (position % REOPEN_SLOTS) as u32
     }
 
     pub(super) fn housekeeping(&mut self) {
-        self.decide_peers();
+        self.resolve_duplicate_connections();
         self.publish();
-        self.forget_removed();
-        if let Some(layout) = self.lane.replica.stored_layout() {
-            self.memory.keep(&layout, &self.lane.shared.ring, self.addresses.clone(), &self.reached);
+        self.prune_removed_nodes();
+        if let Some(layout) = self.worker.replica.stored_layout() {
+            self.ring_file_writer.update(
+                &layout,
+                &self.worker.shared.ring,
+                self.addresses.clone(),
+                &self.last_reached,
+            );
         }
-        let room = self.lane.disk.room();
-        if std::mem::replace(&mut self.room, room) != room {
-            match room {
-                Room::Enough => tracing::info!("there is enough room on the disk again"),
-                Room::Low => tracing::warn!(
+        let disk_pressure = self.worker.disk.disk_pressure();
+        if std::mem::replace(&mut self.disk_pressure, disk_pressure) != disk_pressure {
+            match disk_pressure {
+                DiskPressure::Enough => tracing::info!("there is enough room on the disk again"),
+                DiskPressure::Low => tracing::warn!(
                     "the disk is nearly full: this node only takes deletes until there is room"
                 ),
-                Room::None => {
+                DiskPressure::None => {
                     tracing::error!("the disk is full: this node takes no writes until there is room");
                 }
             }
-            self.lane.input(Input::Room(room));
+            self.worker.push_global_input(Input::DiskPressure(disk_pressure));
         }
-        let machine = Machine { is_mute: self.lane.shared.is_mute(), disk_used: self.lane.disk.used() };
-        if std::mem::replace(&mut self.machine, machine) != machine {
-            self.lane.input(Input::Machine(machine));
+        let host_status = HostStatus {
+            is_unresponsive: self.worker.shared.is_unresponsive(),
+            disk_used_percent: self.worker.disk.used_percent(),
+        };
+        if std::mem::replace(&mut self.host_status, host_status) != host_status {
+            self.worker.push_global_input(Input::HostStatus(host_status));
         }
-        let stats = self.lane.replica.stats();
-        let is_amnesiac = stats.amnesiac_partitions > 0;
-        if std::mem::replace(&mut self.is_amnesiac, is_amnesiac) != is_amnesiac {
-            match is_amnesiac {
+        let stats = self.worker.replica.stats();
+        let is_recovering = stats.amnesiac_partitions > 0;
+        if std::mem::replace(&mut self.is_recovering, is_recovering) != is_recovering {
+            match is_recovering {
                 true => tracing::error!(
                     partitions = stats.amnesiac_partitions,
                     "this data directory may lack acknowledged writes: the disk was lost or is damaged, or this is an old \
@@ -198,10 +212,10 @@ impl Core {
                 false => tracing::info!("all partitions count towards quorums again"),
             }
         }
-        let is_off = stats.clock_off_microseconds > 0;
-        if std::mem::replace(&mut self.is_clock_off, is_off) != is_off {
+        let is_skewed = stats.clock_off_microseconds > 0;
+        if std::mem::replace(&mut self.has_clock_skew, is_skewed) != is_skewed {
             let seconds = stats.clock_off_microseconds / 1_000_000;
-            match is_off {
+            match is_skewed {
                 true => tracing::error!(
                     seconds,
                     "this node's clock differs too much from the other nodes' clocks"
@@ -210,71 +224,77 @@ impl Core {
             }
         }
         // Not two nodes at once: until the others are back, requests that need what is damaged go to them.
-        let (is_ready, ailment) = (self.lane.replica.is_ready(), self.lane.disk.ailment());
+        let (is_ready, reopen_reason) = (self.worker.replica.is_ready(), self.worker.disk.reopen_reason());
         let are_others_up = stats.members_down + stats.members_suspect == 0 && is_ready;
-        let has_waited = self.ailing_since.is_some_and(|since| since.elapsed() > DEFERRED);
-        let is_our_turn = self.ailing_since.is_some_and(|since| since.elapsed() >= self.turn_to_mend());
-        let may_begin =
-            |ailment: &Ailment| *ailment == Ailment::Stuck || are_others_up && is_our_turn || has_waited;
-        self.ailing_since = ailment.as_ref().map(|_| self.ailing_since.unwrap_or_else(Instant::now));
-        self.ailment = ailment.filter(may_begin);
-        self.lane.disk.note_stored(&stats);
-        let counts = stats.amnesiac_partitions + stats.unproven_partitions == 0;
-        self.lane.shared.publish(stats, self.lane.disk.stats(), is_ready && counts);
+        let has_waited = self.reopen_needed_since.is_some_and(|since| since.elapsed() > MAX_REOPEN_DEFERRAL);
+        let is_delay_elapsed =
+            self.reopen_needed_since.is_some_and(|since| since.elapsed() >= self.reopen_delay());
+        let may_reopen = |reopen_reason: &ReopenReason| {
+            *reopen_reason == ReopenReason::EngineFailed || are_others_up && is_delay_elapsed || has_waited
+        };
+        self.reopen_needed_since =
+            reopen_reason.as_ref().map(|_| self.reopen_needed_since.unwrap_or_else(Instant::now));
+        self.reopen_reason = reopen_reason.filter(may_reopen);
+        self.worker.disk.set_live_bytes(&stats);
+        let is_eligible = stats.amnesiac_partitions + stats.unproven_partitions == 0;
+        self.worker.shared.publish(stats, self.worker.disk.stats(), is_ready && is_eligible);
     }
 }
 
 /// Why a driver has ended by itself.
 #[derive(Debug, thiserror::Error)]
-pub enum Ended {
+pub enum ExitReason {
     #[error("the node cannot continue: {0}; restart it to recover from its disk")]
     Failed(String),
     /// A new start mends the store.
     #[error("the node must begin anew: {0}")]
-    Ailing(Ailment),
+    ReopenStore(ReopenReason),
 }
 
 /// Runs lane 0 until it is stopped or cannot continue, then ends the other lanes and closes the store.
 pub(super) async fn run(
-    mut core: Core,
+    mut main_worker: MainWorker,
     endpoint: Endpoint,
     mut sources: Sources,
     mut stop: oneshot::Receiver<()>,
-) -> Result<(), Ended> {
-    let mut housekeeping = tokio::time::interval(HOUSEKEEPING);
+) -> Result<(), ExitReason> {
+    let mut housekeeping = tokio::time::interval(HOUSEKEEPING_INTERVAL);
     loop {
-        core.take_news();
-        core.lane.work();
-        if core.fatal.is_some() || core.ailment.is_some() || core.removed.is_some() {
+        main_worker.handle_control_events();
+        main_worker.worker.process();
+        if main_worker.fatal.is_some() || main_worker.reopen_reason.is_some() || main_worker.removed.is_some()
+        {
             break;
         }
-        if !core.lane.news.is_empty() {
+        if !main_worker.worker.control_events.is_empty() {
             continue;
         }
         tokio::select! {
-            () = core.lane.gather(&mut sources) => {}
-            _ = housekeeping.tick() => core.housekeeping(),
+            () = main_worker.worker.poll_sources(&mut sources) => {}
+            _ = housekeeping.tick() => main_worker.housekeeping(),
             _ = &mut stop => break,
         }
     }
-    core.lane.shared.stopping.store(true, Ordering::Release);
+    main_worker.worker.shared.stopping.store(true, Ordering::Release);
     endpoint.close().await;
-    let Core { lane, readers, crew, ailment, fatal, removed, ring_path, .. } = core;
-    crew.end();
-    let (disk, reads) = (lane.disk, lane.reads);
+    let MainWorker { worker, readers, worker_threads, reopen_reason, fatal, removed, ring_path, .. } =
+        main_worker;
+    worker_threads.stop_and_join();
+    let (disk, reads) = (worker.disk, worker.reads);
     // Damage also makes commits fail.
-    let ailment = ailment.or_else(|| fatal.and_then(|_| disk.ailment())).map(Ended::Ailing);
-    match ailment.or(fatal.map(|why| Ended::Failed(why.to_owned()))) {
+    let reopen_reason =
+        reopen_reason.or_else(|| fatal.and_then(|_| disk.reopen_reason())).map(ExitReason::ReopenStore);
+    match reopen_reason.or(fatal.map(|cause| ExitReason::Failed(cause.to_owned()))) {
         // Do not flush anything after a fatal error: the next start recovers from what is on disk. `forget` also prevents an
         // engine from flushing on drop, which would panic if the disk fails.
-        Some(why) => {
+        Some(cause) => {
             std::mem::forget((disk, reads, readers));
-            Err(why)
+            Err(cause)
         }
         None => {
             if let Some(reason) = removed {
                 tracing::warn!("{reason}");
-                gramme_config::removal::note(&ring_path, reason);
+                gramme_config::removal::record(&ring_path, reason);
             }
             drop(reads);
             readers.stop();

@@ -4,25 +4,25 @@
 //! thread collects all pending events, steps the lane through them, and then lets the links send the results. So one wake-up
 //! serves many requests.
 
-mod main_worker;
-mod reconnect;
+mod connections;
 mod disk;
 mod frames;
 mod handle;
-mod worker;
-mod connections;
-mod request_queue;
-mod ring_file_writer;
+mod main_worker;
+mod pause_detector;
+mod peer_snapshot;
 mod peers;
 mod readers;
-mod pause_detector;
+mod reconnect;
+mod request_queue;
+mod ring_file_writer;
 mod start;
 #[cfg(test)]
 mod tests;
-mod peer_snapshot;
 mod watchdog;
+mod worker;
 
-pub use main_worker::Ended;
-pub use handle::{Handle, Holder, Shared};
-pub use request_queue::deliver_mail;
+pub use handle::{ClientId, Handle, Shared};
+pub use main_worker::ExitReason;
+pub use request_queue::run_request_queue;
 pub use start::{Driver, start};

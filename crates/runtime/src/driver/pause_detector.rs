@@ -8,34 +8,34 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The loop turns several times a second, so such a pause has another cause.
-const PAUSE: Duration = Duration::from_secs(2);
+const PAUSE_THRESHOLD: Duration = Duration::from_secs(2);
 /// How long it takes to notice that connections have ended.
-const NOTICED: Duration = Duration::from_millis(500);
+const DISCONNECT_DETECTION_DELAY: Duration = Duration::from_millis(500);
 /// How long requests wait for the other nodes at most.
-const WAITS: Duration = Duration::from_secs(3);
+const MAX_REQUEST_DEFERRAL: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
-pub(super) struct Standstill {
-    turned: Instant,
+pub(super) struct PauseDetector {
+    last_tick: Instant,
     /// When the process went on.
-    ended: Option<Instant>,
+    resumed_at: Option<Instant>,
 }
 
-impl Standstill {
+impl PauseDetector {
     pub(super) const fn new(now: Instant) -> Self {
-        Self { turned: now, ended: None }
+        Self { last_tick: now, resumed_at: None }
     }
 
     /// Call this at each turn of the loop. Returns whether requests should wait. `is_ready` says whether the other nodes can be
     /// reached.
-    pub(super) fn turn(&mut self, now: Instant, is_ready: bool) -> bool {
-        if now - std::mem::replace(&mut self.turned, now) > PAUSE {
+    pub(super) fn tick(&mut self, now: Instant, is_ready: bool) -> bool {
+        if now - std::mem::replace(&mut self.last_tick, now) > PAUSE_THRESHOLD {
             // If it happens again at once, nobody waits longer because of that.
-            self.ended.get_or_insert(now);
+            self.resumed_at.get_or_insert(now);
         }
-        let for_how_long = if is_ready { NOTICED } else { WAITS };
-        self.ended = self.ended.filter(|ended| now - *ended < for_how_long);
-        self.ended.is_some()
+        let deferral = if is_ready { DISCONNECT_DETECTION_DELAY } else { MAX_REQUEST_DEFERRAL };
+        self.resumed_at = self.resumed_at.filter(|resumed_at| now - *resumed_at < deferral);
+        self.resumed_at.is_some()
     }
 }
 
@@ -44,17 +44,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_wait_after_a_standstill_until_the_others_are_back() {
-        let began = Instant::now();
-        let at = |millis: u64| began + Duration::from_millis(millis);
-        let mut still = Standstill::new(began);
-        assert!(!still.turn(at(1_000), false), "who is alone for another reason refuses at once");
+    fn requests_are_deferred_after_pause_until_peers_reconnect() {
+        let started_at = Instant::now();
+        let at = |millis: u64| started_at + Duration::from_millis(millis);
+        let mut detector = PauseDetector::new(started_at);
+        assert!(!detector.tick(at(1_000), false), "who is alone for another reason refuses at once");
         // The others seem to be there, as nobody has noticed yet that they are not.
-        assert!(still.turn(at(9_000), true) && still.turn(at(9_400), true) && still.turn(at(9_600), false));
-        assert!(!still.turn(at(9_700), true));
         assert!(
-            still.turn(at(20_000), false) && still.turn(at(21_500), false) && still.turn(at(22_900), false)
+            detector.tick(at(9_000), true)
+                && detector.tick(at(9_400), true)
+                && detector.tick(at(9_600), false)
         );
-        assert!(!still.turn(at(23_100), false));
+        assert!(!detector.tick(at(9_700), true));
+        assert!(
+            detector.tick(at(20_000), false)
+                && detector.tick(at(21_500), false)
+                && detector.tick(at(22_900), false)
+        );
+        assert!(!detector.tick(at(23_100), false));
     }
 }

@@ -4,44 +4,45 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use gramme_ring::{Layout, NodeId};
-use gramme_transport::{Link, LinkId};
+use gramme_transport::{Connection, ConnectionId};
 
 /// The links to a node.
 #[derive(Clone, Debug)]
-pub(super) struct Linked {
-    pub(super) link: Link,
+pub(super) struct PeerConnections {
+    pub(super) connection: Connection,
     /// A second link, while it is undecided which one to keep.
-    pub(super) rival: Option<Link>,
+    pub(super) duplicate: Option<Connection>,
     /// Whether the same process is behind both.
-    pub(super) is_same: bool,
+    pub(super) is_same_process: bool,
 }
 
 #[derive(Clone, Debug)]
-pub struct View {
+pub struct PeerSnapshot {
     /// The layout in force, a moment ago.
     pub(super) layout: Arc<Layout>,
-    pub(super) nodes: BTreeMap<NodeId, Linked>,
+    pub(super) nodes: BTreeMap<NodeId, PeerConnections>,
     /// The addresses of all nodes, for clients.
     pub(super) addresses: Vec<(NodeId, Vec<String>)>,
 }
 
-impl View {
+impl PeerSnapshot {
     /// The current link to a node.
-    pub(super) fn link(&self, node: NodeId) -> Option<&Link> {
-        self.nodes.get(&node).map(|linked| &linked.link)
+    pub(super) fn connection(&self, node: NodeId) -> Option<&Connection> {
+        self.nodes.get(&node).map(|connections| &connections.connection)
     }
 
     /// The second link to a node.
-    pub(super) fn rival(&self, node: NodeId) -> Option<&Link> {
-        self.nodes.get(&node)?.rival.as_ref()
+    pub(super) fn duplicate(&self, node: NodeId) -> Option<&Connection> {
+        self.nodes.get(&node)?.duplicate.as_ref()
     }
 
     /// Whether the connected process is behind a link: the current one, or a second one of that process. The two ends may
     /// disagree for a moment about which of them is current.
-    pub(super) fn knows(&self, node: NodeId, link: LinkId) -> bool {
-        self.nodes.get(&node).is_some_and(|linked| {
-            let rival = linked.rival.as_ref().filter(|_| linked.is_same);
-            linked.link.id() == link || rival.is_some_and(|rival| rival.id() == link)
+    pub(super) fn is_accepted(&self, node: NodeId, connection: ConnectionId) -> bool {
+        self.nodes.get(&node).is_some_and(|connections| {
+            let duplicate = connections.duplicate.as_ref().filter(|_| connections.is_same_process);
+            connections.connection.id() == connection
+                || duplicate.is_some_and(|duplicate| duplicate.id() == connection)
         })
     }
 }

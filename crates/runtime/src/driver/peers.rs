@@ -19,51 +19,52 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use gramme_ring::NodeId;
-use gramme_transport::{Link, LinkId};
+use gramme_transport::{Connection, ConnectionId};
 use tokio::time::Instant;
 
-use super::peer_snapshot::Linked;
+use super::peer_snapshot::PeerConnections;
 
 /// A rival replaces the current link if that has been silent for this long.
-const SILENT: Duration = Duration::from_millis(450);
+const SILENCE_TIMEOUT: Duration = Duration::from_millis(450);
 /// A rival whose process has not identified itself after this time is closed. Normally it does so every second.
-const SPEECHLESS: Duration = Duration::from_secs(5);
+const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How many rejected processes are remembered.
-const DENIED: usize = 256;
+const MAX_REJECTED_PROCESSES: usize = 256;
 
 /// The reason for closing the link of a process that is not the first with its identity. That process recognises it.
-pub const SECOND: &str = "another process with this node's identity is connected, and started first";
+pub const DUPLICATE_IDENTITY_REASON: &str =
+    "another process with this node's identity is connected, and started first";
 
 #[derive(Debug)]
-struct Present {
-    link: Link,
+struct ActiveConnection {
+    connection: Connection,
     /// The process at the other end, once it has identified itself.
     process: Option<u64>,
 }
 
 #[derive(Debug)]
-struct Rival {
-    present: Present,
+struct DuplicateConnection {
+    candidate: ActiveConnection,
     since: Instant,
 }
 
-impl Rival {
+impl DuplicateConnection {
     /// Whether the same process is behind both links.
-    fn is_of(&self, present: &Present) -> bool {
-        present.process.is_some() && self.present.process == present.process
+    fn is_same_process(&self, active: &ActiveConnection) -> bool {
+        active.process.is_some() && self.candidate.process == active.process
     }
 }
 
 #[derive(Debug)]
 struct Peer {
-    present: Present,
-    rival: Option<Rival>,
+    active: ActiveConnection,
+    duplicate: Option<DuplicateConnection>,
 }
 
 /// A change of the links to a peer.
 #[derive(Debug)]
-pub(super) enum Change {
+pub(super) enum PeerEvent {
     /// The first link to the node is up.
     Up(NodeId),
     /// Another connection or process replaced the previous one.
@@ -71,15 +72,15 @@ pub(super) enum Change {
     /// The last link to the node is gone.
     Down(NodeId),
     /// Two processes have this node's identity. The one that started later was rejected.
-    Conflict(Conflict),
+    IdentityConflict(IdentityConflict),
 }
 
 /// Two processes with the same identity.
 #[derive(Debug)]
-pub(super) struct Conflict {
+pub(super) struct IdentityConflict {
     pub(super) node: NodeId,
     /// The rejected process, if it has identified itself.
-    pub(super) turned_away: Option<u64>,
+    pub(super) rejected: Option<u64>,
     /// Whether the rejected process was the connected one until now.
     pub(super) is_replaced: bool,
 }
@@ -87,61 +88,62 @@ pub(super) struct Conflict {
 /// The links to all peers.
 #[derive(Debug)]
 pub(super) struct Peers {
-    me: NodeId,
+    local_id: NodeId,
     peers: BTreeMap<NodeId, Peer>,
     /// The processes that were rejected last.
-    denied: VecDeque<(NodeId, u64)>,
+    rejected_processes: VecDeque<(NodeId, u64)>,
 }
 
 impl Peers {
-    pub(super) const fn new(me: NodeId) -> Self {
-        Self { me, peers: BTreeMap::new(), denied: VecDeque::new() }
+    pub(super) const fn new(local_id: NodeId) -> Self {
+        Self { local_id, peers: BTreeMap::new(), rejected_processes: VecDeque::new() }
     }
 
     /// The links, for those who only send and receive.
-    pub(super) fn linked(&self) -> BTreeMap<NodeId, Linked> {
-        let linked = |Peer { present, rival }: &Peer| Linked {
-            link: present.link.clone(),
-            rival: rival.as_ref().map(|rival| rival.present.link.clone()),
-            is_same: rival.as_ref().is_some_and(|rival| rival.is_of(present)),
+    pub(super) fn connections(&self) -> BTreeMap<NodeId, PeerConnections> {
+        let to_connections = |Peer { active, duplicate }: &Peer| PeerConnections {
+            connection: active.connection.clone(),
+            duplicate: duplicate.as_ref().map(|duplicate| duplicate.candidate.connection.clone()),
+            is_same_process: duplicate.as_ref().is_some_and(|duplicate| duplicate.is_same_process(active)),
         };
-        self.peers.iter().map(|(node, peer)| (*node, linked(peer))).collect()
+        self.peers.iter().map(|(node, peer)| (*node, to_connections(peer))).collect()
     }
 
     /// The second link to a node, while it is undecided which one to keep.
-    fn rival(&self, node: NodeId) -> Option<&Link> {
-        self.peers.get(&node)?.rival.as_ref().map(|rival| &rival.present.link)
+    fn duplicate(&self, node: NodeId) -> Option<&Connection> {
+        self.peers.get(&node)?.duplicate.as_ref().map(|duplicate| &duplicate.candidate.connection)
     }
 
     /// The current link to a node.
-    pub(super) fn link(&self, node: NodeId) -> Option<&Link> {
-        self.peers.get(&node).map(|peer| &peer.present.link)
+    pub(super) fn connection(&self, node: NodeId) -> Option<&Connection> {
+        self.peers.get(&node).map(|peer| &peer.active.connection)
     }
 
     /// Whether this is the current link to the node.
-    pub(super) fn is_present(&self, node: NodeId, link: LinkId) -> bool {
-        self.link(node).is_some_and(|present| present.id() == link)
+    pub(super) fn is_active(&self, node: NodeId, connection: ConnectionId) -> bool {
+        self.connection(node).is_some_and(|active| active.id() == connection)
     }
 
     /// Whether the current link to a node is not silent.
-    pub(super) fn is_answering(&self, node: NodeId) -> bool {
-        self.link(node).is_some_and(|link| link.silent_for() < SILENT)
+    pub(super) fn is_responsive(&self, node: NodeId) -> bool {
+        self.connection(node).is_some_and(|connection| connection.unacked_for() < SILENCE_TIMEOUT)
     }
 
     /// Adds a new link, or one that answers again.
-    pub(super) fn up(&mut self, node: NodeId, link: Link) -> Option<Change> {
-        let is_rival = self.rival(node).is_some_and(|rival| rival.id() == link.id());
-        let present = Present { link, process: None };
+    pub(super) fn up(&mut self, node: NodeId, connection: Connection) -> Option<PeerEvent> {
+        let is_duplicate = self.duplicate(node).is_some_and(|duplicate| duplicate.id() == connection.id());
+        let active = ActiveConnection { connection, process: None };
         match self.peers.get_mut(&node) {
             None => {
-                self.peers.insert(node, Peer { present, rival: None });
-                Some(Change::Up(node))
+                self.peers.insert(node, Peer { active, duplicate: None });
+                Some(PeerEvent::Up(node))
             }
-            Some(_) if is_rival => None,
+            Some(_) if is_duplicate => None,
             Some(peer) => {
-                let before = peer.rival.replace(Rival { present, since: Instant::now() });
-                if let Some(rival) = before {
-                    rival.present.link.close("a newer connection has come");
+                let before =
+                    peer.duplicate.replace(DuplicateConnection { candidate: active, since: Instant::now() });
+                if let Some(duplicate) = before {
+                    duplicate.candidate.connection.close("a newer connection has come");
                 }
                 None
             }
@@ -150,107 +152,129 @@ impl Peers {
 
     /// Notes which process is behind a link. A process that was rejected before is rejected again, even if the older process
     /// is silent now: its messages would be taken for those of the real node.
-    pub(super) fn note_process(&mut self, node: NodeId, link: &Link, process: u64) -> Option<Change> {
-        if self.denied.contains(&(node, process)) {
+    pub(super) fn record_process(
+        &mut self,
+        node: NodeId,
+        connection: &Connection,
+        process: u64,
+    ) -> Option<PeerEvent> {
+        if self.rejected_processes.contains(&(node, process)) {
             let is_replaced = false;
-            link.close(SECOND);
-            return Some(Change::Conflict(Conflict { node, turned_away: Some(process), is_replaced }));
+            connection.close(DUPLICATE_IDENTITY_REASON);
+            return Some(PeerEvent::IdentityConflict(IdentityConflict {
+                node,
+                rejected: Some(process),
+                is_replaced,
+            }));
         }
         let peer = self.peers.get_mut(&node)?;
-        let rival = peer.rival.as_mut().map(|rival| &mut rival.present);
-        for present in std::iter::once(&mut peer.present).chain(rival) {
-            if present.link.id() == link.id() {
-                present.process = Some(process);
+        let duplicate = peer.duplicate.as_mut().map(|duplicate| &mut duplicate.candidate);
+        for active in std::iter::once(&mut peer.active).chain(duplicate) {
+            if active.connection.id() == connection.id() {
+                active.process = Some(process);
             }
         }
         None
     }
 
     /// Removes a link that has closed, or is lost.
-    pub(super) fn down(&mut self, node: NodeId, link: LinkId) -> Option<Change> {
+    pub(super) fn down(&mut self, node: NodeId, connection: ConnectionId) -> Option<PeerEvent> {
         let peer = self.peers.get_mut(&node)?;
-        if peer.rival.as_ref().is_some_and(|rival| rival.present.link.id() == link) {
-            peer.rival = None;
+        if peer.duplicate.as_ref().is_some_and(|duplicate| duplicate.candidate.connection.id() == connection)
+        {
+            peer.duplicate = None;
             return None;
         }
-        if peer.present.link.id() != link {
+        if peer.active.connection.id() != connection {
             return None;
         }
-        match peer.rival.take() {
-            Some(rival) => {
-                peer.present = rival.present;
-                Some(Change::Replaced(node))
+        match peer.duplicate.take() {
+            Some(duplicate) => {
+                peer.active = duplicate.candidate;
+                Some(PeerEvent::Replaced(node))
             }
             None => {
                 self.peers.remove(&node);
-                Some(Change::Down(node))
+                Some(PeerEvent::Down(node))
             }
         }
     }
 
     /// Decides about rivals. Must be called several times per second.
-    pub(super) fn decide(&mut self) -> Vec<Change> {
-        let me = self.me;
-        let decided = self.peers.iter_mut().filter_map(|(node, peer)| peer.decide(*node, me < *node));
-        let decided: Vec<_> = decided.collect();
-        for change in &decided {
-            if let Change::Conflict(Conflict { node, turned_away: Some(process), .. }) = change {
-                self.denied.push_back((*node, *process));
+    pub(super) fn resolve_duplicates(&mut self) -> Vec<PeerEvent> {
+        let local_id = self.local_id;
+        let events =
+            self.peers.iter_mut().filter_map(|(node, peer)| peer.resolve_duplicate(*node, local_id < *node));
+        let events: Vec<_> = events.collect();
+        for event in &events {
+            if let PeerEvent::IdentityConflict(IdentityConflict { node, rejected: Some(process), .. }) = event
+            {
+                self.rejected_processes.push_back((*node, *process));
             }
         }
-        while self.denied.len() > DENIED {
-            self.denied.pop_front();
+        while self.rejected_processes.len() > MAX_REJECTED_PROCESSES {
+            self.rejected_processes.pop_front();
         }
-        decided
+        events
     }
 }
 
 impl Peer {
     /// `dials` is true if this node has the smaller id, and is therefore the one that should dial.
-    fn decide(&mut self, node: NodeId, dials: bool) -> Option<Change> {
-        let rival = self.rival.as_ref()?;
-        let waited = rival.since.elapsed();
-        if self.present.link.is_closed() || waited >= SILENT && self.present.link.silent_for() >= SILENT {
+    fn resolve_duplicate(&mut self, node: NodeId, is_initiator: bool) -> Option<PeerEvent> {
+        let duplicate = self.duplicate.as_ref()?;
+        let waited = duplicate.since.elapsed();
+        if self.active.connection.is_closed()
+            || waited >= SILENCE_TIMEOUT && self.active.connection.unacked_for() >= SILENCE_TIMEOUT
+        {
             return self.replace(node, "a newer connection has come");
         }
         // The current link has answered a ping since the rival came up, so both are alive.
-        let both = self.present.link.has_answered_since(rival.since) && waited >= SILENT;
-        match (self.present.process, rival.present.process) {
+        let both_alive =
+            self.active.connection.has_responded_since(duplicate.since) && waited >= SILENCE_TIMEOUT;
+        match (self.active.process, duplicate.candidate.process) {
             // Two connections of the same process.
-            (Some(present), Some(other)) if present == other => {
-                let is_wanted = |link: &Link| link.is_dialled() == dials;
-                if !is_wanted(&self.present.link) || is_wanted(&rival.present.link) {
+            (Some(active), Some(other)) if active == other => {
+                let is_preferred = |connection: &Connection| connection.is_outbound() == is_initiator;
+                if !is_preferred(&self.active.connection) || is_preferred(&duplicate.candidate.connection) {
                     return self.replace(node, "a newer connection has come");
                 }
-                if both {
-                    self.rival.take()?.present.link.close("one connection is enough");
+                if both_alive {
+                    self.duplicate.take()?.candidate.connection.close("one connection is enough");
                 }
                 None
             }
-            (Some(present), Some(other)) if both && other < present => self.replace(node, SECOND),
-            (Some(_), Some(_)) if both => self.refuse(node),
+            (Some(active), Some(other)) if both_alive && other < active => {
+                self.replace(node, DUPLICATE_IDENTITY_REASON)
+            }
+            (Some(_), Some(_)) if both_alive => self.reject_duplicate(node),
             // The rival does not identify itself. Drop the link, but do not reject the process.
-            (_, None) if both && waited >= SPEECHLESS => {
-                self.rival.take()?.present.link.close("it says nothing");
+            (_, None) if both_alive && waited >= IDENTIFY_TIMEOUT => {
+                self.duplicate.take()?.candidate.connection.close("it says nothing");
                 None
             }
             _ => None,
         }
     }
 
-    fn replace(&mut self, node: NodeId, reason: &str) -> Option<Change> {
-        let rival = self.rival.take()?;
-        let Present { link, process } = std::mem::replace(&mut self.present, rival.present);
-        link.close(reason);
-        if reason == SECOND {
-            return Some(Change::Conflict(Conflict { node, turned_away: process, is_replaced: true }));
+    fn replace(&mut self, node: NodeId, reason: &str) -> Option<PeerEvent> {
+        let duplicate = self.duplicate.take()?;
+        let ActiveConnection { connection, process } =
+            std::mem::replace(&mut self.active, duplicate.candidate);
+        connection.close(reason);
+        if reason == DUPLICATE_IDENTITY_REASON {
+            return Some(PeerEvent::IdentityConflict(IdentityConflict {
+                node,
+                rejected: process,
+                is_replaced: true,
+            }));
         }
-        Some(Change::Replaced(node))
+        Some(PeerEvent::Replaced(node))
     }
 
-    fn refuse(&mut self, node: NodeId) -> Option<Change> {
-        let Present { link, process } = self.rival.take()?.present;
-        link.close(SECOND);
-        Some(Change::Conflict(Conflict { node, turned_away: process, is_replaced: false }))
+    fn reject_duplicate(&mut self, node: NodeId) -> Option<PeerEvent> {
+        let ActiveConnection { connection, process } = self.duplicate.take()?.candidate;
+        connection.close(DUPLICATE_IDENTITY_REASON);
+        Some(PeerEvent::IdentityConflict(IdentityConflict { node, rejected: process, is_replaced: false }))
     }
 }

@@ -16,28 +16,28 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// The pause between two attempts, in milliseconds.
-const PAUSE: std::ops::Range<u64> = 100..300;
+const RETRY_INTERVAL_MS: std::ops::Range<u64> = 100..300;
 /// If a connection ends within this time, the peer has rejected it, so we wait longer before the next attempt.
-const UNWANTED: Duration = Duration::from_secs(2);
-const AFTER_UNWANTED: Duration = Duration::from_secs(1);
+const REJECTION_WINDOW: Duration = Duration::from_secs(2);
+const REJECTED_BACKOFF: Duration = Duration::from_secs(1);
 /// The pause after somebody else has answered at the peer's address. He is not to be asked all the time.
-const AFTER_ANOTHER: Duration = Duration::from_secs(5);
+const WRONG_NODE_BACKOFF: Duration = Duration::from_secs(5);
 /// How long to wait for the address of a name.
-const RESOLVED: Duration = Duration::from_secs(2);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a node is dialled that was removed, until somebody else has taken its place.
-const REMOVED: Duration = Duration::from_secs(10);
+const REMOVED_NODE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// How long the node with the greater id waits before it dials too, in milliseconds.
-const SECOND: std::ops::Range<u64> = 2_000..4_000;
-/// With more peers than this it waits longer, up to `MOST` times: when all start at once, the first one's turn may come late.
-const FEW: usize = 10;
-const MOST: usize = 8;
+const NON_INITIATOR_DELAY_MS: std::ops::Range<u64> = 2_000..4_000;
+/// With more peers than this it waits longer, up to `MAX_DELAY_FACTOR` times: when all start at once, the first one's turn may come late.
+const PEERS_PER_DELAY_FACTOR: usize = 10;
+const MAX_DELAY_FACTOR: usize = 8;
 
 /// Who has answered at a peer's addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Met {
-    Nobody,
-    Another,
-    Peer,
+enum ConnectOutcome {
+    NoResponse,
+    WrongNode,
+    Connected,
 }
 
 /// The addresses of a peer, and whether we are connected to it.
@@ -50,77 +50,80 @@ pub struct Target {
 }
 
 /// Runs a dialling task for each peer. The tasks end when this is dropped.
-pub struct Dialling {
+pub struct ConnectionManager {
     pub endpoint: Endpoint,
-    pub me: NodeId,
+    pub local_id: NodeId,
     pub rng: StdRng,
     pub tasks: tokio::task::JoinSet<()>,
     /// How many peers there are.
-    pub peers: Arc<AtomicUsize>,
+    pub peer_count: Arc<AtomicUsize>,
 }
 
-impl Dialling {
+impl ConnectionManager {
     pub fn keep_connected(&mut self, peer: NodeId, target: &watch::Sender<Target>) {
-        self.peers.fetch_add(1, Ordering::Relaxed);
-        let (endpoint, peers) = (self.endpoint.clone(), Arc::clone(&self.peers));
-        let dialler = Dialler { endpoint, peer, is_first: self.me < peer, peers };
+        self.peer_count.fetch_add(1, Ordering::Relaxed);
+        let (endpoint, peer_count) = (self.endpoint.clone(), Arc::clone(&self.peer_count));
+        let reconnector = Reconnector { endpoint, peer, is_initiator: self.local_id < peer, peer_count };
         let rng = StdRng::from_seed(self.rng.random());
-        self.tasks.spawn(dialler.keep_connected(target.subscribe(), rng));
+        self.tasks.spawn(reconnector.keep_connected(target.subscribe(), rng));
     }
 }
 
 /// Maintains the connection to one peer.
-pub struct Dialler {
+pub struct Reconnector {
     pub endpoint: Endpoint,
     pub peer: NodeId,
     /// Whether this is the node with the smaller id, which dials at once.
-    pub is_first: bool,
+    pub is_initiator: bool,
     /// How many peers this node has.
-    pub peers: Arc<AtomicUsize>,
+    pub peer_count: Arc<AtomicUsize>,
 }
 
-impl Dialler {
+impl Reconnector {
     /// Dials the peer whenever there is no connection. Runs until the driver stops, or until the peer was removed
     /// and somebody else answers in its place.
     pub async fn keep_connected(self, mut target: watch::Receiver<Target>, mut rng: StdRng) {
         let mut warned = false;
         loop {
-            if !self.is_wanted(&mut target, &mut rng).await {
+            if !self.wait_until_needed(&mut target, &mut rng).await {
                 // The driver has stopped.
                 return;
             }
             let addresses = target.borrow_and_update().addresses.clone();
-            let mut met = Met::Nobody;
+            let mut outcome = ConnectOutcome::NoResponse;
             for text in &addresses {
                 // The peer may have connected to us in the meantime.
                 if !target.borrow().is_connected {
-                    met = met.max(self.dial(text, &mut warned).await);
+                    outcome = outcome.max(self.connect(text, &mut warned).await);
                 }
             }
             let is_removed = target.borrow().is_removed;
-            let pause = match (met, is_removed) {
-                (Met::Another, true) => return,
-                (_, true) => REMOVED,
-                (Met::Another, false) => AFTER_ANOTHER,
-                (Met::Nobody | Met::Peer, false) => Duration::from_millis(rng.random_range(PAUSE)),
+            let backoff = match (outcome, is_removed) {
+                (ConnectOutcome::WrongNode, true) => return,
+                (_, true) => REMOVED_NODE_RETRY_INTERVAL,
+                (ConnectOutcome::WrongNode, false) => WRONG_NODE_BACKOFF,
+                (ConnectOutcome::NoResponse | ConnectOutcome::Connected, false) => {
+                    Duration::from_millis(rng.random_range(RETRY_INTERVAL_MS))
+                }
             };
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(backoff).await;
         }
     }
 
     /// Waits until a connection is needed. Returns false if the driver has stopped.
-    async fn is_wanted(&self, target: &mut watch::Receiver<Target>, rng: &mut StdRng) -> bool {
+    async fn wait_until_needed(&self, target: &mut watch::Receiver<Target>, rng: &mut StdRng) -> bool {
         loop {
             if target.wait_for(|target| !target.is_connected).await.is_err() {
                 return false;
             }
-            if self.is_first {
+            if self.is_initiator {
                 return true;
             }
-            let crowd = self.peers.load(Ordering::Relaxed) / FEW;
-            let patience = Duration::from_millis(rng.random_range(SECOND)) * crowd.clamp(1, MOST) as u32;
+            let delay_factor = self.peer_count.load(Ordering::Relaxed) / PEERS_PER_DELAY_FACTOR;
+            let delay = Duration::from_millis(rng.random_range(NON_INITIATOR_DELAY_MS))
+                * delay_factor.clamp(1, MAX_DELAY_FACTOR) as u32;
             let connected = target.wait_for(|target| target.is_connected);
-            match tokio::time::timeout(patience, connected).await {
+            match tokio::time::timeout(delay, connected).await {
                 Err(_) => return true,
                 Ok(Ok(_)) => {}
                 Ok(Err(_)) => return false,
@@ -129,8 +132,8 @@ impl Dialler {
     }
 
     /// Tries each address that `text` resolves to. Returns when the connections have ended or all attempts have failed.
-    async fn dial(&self, text: &str, warned: &mut bool) -> Met {
-        let mut met = Met::Nobody;
+    async fn connect(&self, text: &str, warned: &mut bool) -> ConnectOutcome {
+        let mut outcome = ConnectOutcome::NoResponse;
         let peer = self.peer;
         let resolved = match resolve(text).await {
             Ok(resolved) => resolved,
@@ -138,23 +141,23 @@ impl Dialler {
                 if !std::mem::replace(warned, true) {
                     tracing::warn!(%peer, address = %text, %error, "cannot resolve this address; still trying");
                 }
-                return met;
+                return outcome;
             }
         };
         for address in resolved {
-            let link = self.endpoint.connect(address, Protocol::Node, Some(peer)).await;
-            match link {
-                Ok(link) => {
+            let connection = self.endpoint.connect(address, Protocol::Node, Some(peer)).await;
+            match connection {
+                Ok(connection) => {
                     let connected = Instant::now();
-                    link.closed().await;
-                    (met, *warned) = (Met::Peer, false);
-                    if connected.elapsed() < UNWANTED {
-                        tokio::time::sleep(AFTER_UNWANTED).await;
+                    connection.closed().await;
+                    (outcome, *warned) = (ConnectOutcome::Connected, false);
+                    if connected.elapsed() < REJECTION_WINDOW {
+                        tokio::time::sleep(REJECTED_BACKOFF).await;
                     }
                 }
                 Err(error) => {
                     if matches!(error, ConnectError::WrongPeer { .. }) {
-                        met = met.max(Met::Another);
+                        outcome = outcome.max(ConnectOutcome::WrongNode);
                     }
                     if !std::mem::replace(warned, true) {
                         tracing::warn!(%peer, %address, %error, "cannot connect; still trying");
@@ -162,7 +165,7 @@ impl Dialler {
                 }
             }
         }
-        met
+        outcome
     }
 }
 
@@ -172,6 +175,6 @@ async fn resolve(text: &str) -> std::io::Result<Vec<SocketAddr>> {
         return Ok(vec![address]);
     }
     // A resolver that does not answer must not keep the peer's other addresses from being tried.
-    let found = tokio::time::timeout(RESOLVED, tokio::net::lookup_host(text)).await;
+    let found = tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(text)).await;
     Ok(found.map_err(|_| std::io::Error::from(std::io::ErrorKind::TimedOut))??.collect())
 }

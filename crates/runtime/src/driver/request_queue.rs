@@ -10,14 +10,14 @@ use gramme_api::{ClientRequest, Response};
 use tokio::sync::{mpsc, oneshot};
 
 /// It needs no bound: each request has its place in a lane's queue, and each answer a request.
-type Queue = mpsc::UnboundedSender<Mail>;
+type Queue = mpsc::UnboundedSender<Envelope>;
 
 thread_local! {
     static QUEUE: RefCell<Option<Queue>> = const { RefCell::new(None) };
 }
 
 /// A request from another thread.
-pub(super) struct Ask {
+pub(super) struct QueuedRequest {
     pub(super) request: ClientRequest,
     pub(super) reply: Reply,
 }
@@ -25,44 +25,47 @@ pub(super) struct Ask {
 /// The way back to whoever has asked.
 pub(super) struct Reply {
     to: oneshot::Sender<Response>,
-    through: Option<Queue>,
+    via: Option<Queue>,
 }
 
-enum Mail {
-    Request(mpsc::Sender<Ask>, mpsc::OwnedPermit<Ask>, Ask),
-    Answer(oneshot::Sender<Response>, Response),
+enum Envelope {
+    Request(mpsc::Sender<QueuedRequest>, mpsc::OwnedPermit<QueuedRequest>, QueuedRequest),
+    Response(oneshot::Sender<Response>, Response),
 }
 
 /// Gives this thread a queue, and delivers what is in it. Never ends.
-pub async fn deliver_mail() {
-    let ((queue, mut mail), mut taken) = (mpsc::unbounded_channel(), Vec::new());
+pub async fn run_request_queue() {
+    let ((queue, mut receiver), mut batch) = (mpsc::unbounded_channel(), Vec::new());
     QUEUE.set(Some(queue));
-    while mail.recv_many(&mut taken, usize::MAX).await > 0 {
-        taken.drain(..).for_each(Mail::deliver);
+    while receiver.recv_many(&mut batch, usize::MAX).await > 0 {
+        batch.drain(..).for_each(Envelope::deliver);
     }
 }
 
 /// Sends a request to a lane, and waits for the answer. There is none if the node is shutting down.
-pub(super) async fn ask(lane: &mpsc::Sender<Ask>, request: ClientRequest) -> Option<Response> {
-    let place = lane.clone().reserve_owned().await.ok()?;
-    let (to, answer) = oneshot::channel();
+pub(super) async fn send_request(
+    worker: &mpsc::Sender<QueuedRequest>,
+    request: ClientRequest,
+) -> Option<Response> {
+    let permit = worker.clone().reserve_owned().await.ok()?;
+    let (to, response_rx) = oneshot::channel();
     QUEUE.with_borrow(|queue| {
-        let reply = Reply { to, through: queue.clone() };
-        Mail::Request(lane.clone(), place, Ask { request, reply }).send(queue.as_ref());
+        let reply = Reply { to, via: queue.clone() };
+        Envelope::Request(worker.clone(), permit, QueuedRequest { request, reply }).send(queue.as_ref());
     });
-    answer.await.ok()
+    response_rx.await.ok()
 }
 
 impl Reply {
     pub(super) fn send(self, response: Response) {
-        Mail::Answer(self.to, response).send(self.through.as_ref());
+        Envelope::Response(self.to, response).send(self.via.as_ref());
     }
 }
 
 /// Whoever it is for may be gone.
-impl Mail {
-    fn send(self, through: Option<&Queue>) {
-        match through {
+impl Envelope {
+    fn send(self, via: Option<&Queue>) {
+        match via {
             Some(queue) => drop(queue.send(self)),
             None => self.deliver(),
         }
@@ -71,9 +74,9 @@ impl Mail {
     fn deliver(self) {
         match self {
             // The queue of a lane that has ended would still take it, and nobody would answer.
-            Self::Request(lane, ..) if lane.is_closed() => {}
-            Self::Request(_, place, ask) => drop(place.send(ask)),
-            Self::Answer(to, response) => drop(to.send(response)),
+            Self::Request(worker, ..) if worker.is_closed() => {}
+            Self::Request(_, permit, queued) => drop(permit.send(queued)),
+            Self::Response(to, response) => drop(to.send(response)),
         }
     }
 }
@@ -88,13 +91,13 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn nobody_waits_for_a_lane_that_ends_while_the_request_is_in_the_mail() {
-        tokio::spawn(deliver_mail());
+    async fn queued_request_resolves_when_worker_exits() {
+        tokio::spawn(run_request_queue());
         tokio::task::yield_now().await;
-        let (lane, asks) = mpsc::channel(1);
-        let mut asked = pin!(ask(&lane, ClientRequest::Status));
-        assert!(asked.as_mut().now_or_never().is_none() && asks.is_empty());
-        drop(asks);
-        assert!(matches!(tokio::time::timeout(Duration::from_secs(60), asked).await, Ok(None)));
+        let (worker, requests) = mpsc::channel(1);
+        let mut pending = pin!(send_request(&worker, ClientRequest::Status));
+        assert!(pending.as_mut().now_or_never().is_none() && requests.is_empty());
+        drop(requests);
+        assert!(matches!(tokio::time::timeout(Duration::from_secs(60), pending).await, Ok(None)));
     }
 }

@@ -6,61 +6,67 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use gramme_api::Secrets;
+use gramme_api::SigningKeys;
 use gramme_config::ring_file::RingFile;
-use gramme_ring::change::Rank;
+use gramme_ring::change::LayoutId;
 use gramme_ring::{Layout, NodeId};
 use gramme_wire::client::RingReply;
 use tokio::task::JoinHandle;
 
 /// Writes the ring file.
-pub(super) struct Memory {
+pub(super) struct RingFileWriter {
     path: PathBuf,
-    secrets: Secrets,
+    signing_keys: SigningKeys,
     /// The layout's rank and the addresses in the file.
-    written: (Rank, Vec<(NodeId, Vec<String>)>),
+    written: (LayoutId, Vec<(NodeId, Vec<String>)>),
     /// What was logged of the layout.
-    shape: String,
-    writing: Option<JoinHandle<()>>,
+    logged_summary: String,
+    write_task: Option<JoinHandle<()>>,
 }
 
-impl Memory {
+impl RingFileWriter {
     pub(super) fn new(path: PathBuf, file: &RingFile) -> Self {
-        let written = (file.ring.layout.rank(), file.ring.addresses.clone());
-        let shape = shape(&file.ring.layout);
-        Self { path, secrets: file.secrets.clone(), written, shape, writing: None }
+        let written = (file.ring.layout.id(), file.ring.addresses.clone());
+        let summary = layout_summary(&file.ring.layout);
+        Self {
+            path,
+            signing_keys: file.signing_keys.clone(),
+            written,
+            logged_summary: summary,
+            write_task: None,
+        }
     }
 
     /// Rewrites the file in the background if it is out of date. Does nothing while an earlier write is still running.
     ///
     /// The last address at which a node was `reached` follows its own ones, as names may not resolve at the next start.
-    pub(super) fn keep(
+    pub(super) fn update(
         &mut self,
         layout: &Layout,
         ring: &RingReply,
         mut addresses: Vec<(NodeId, Vec<String>)>,
-        reached: &BTreeMap<NodeId, String>,
+        last_reached: &BTreeMap<NodeId, String>,
     ) {
-        let is_writing = self.writing.as_ref().is_some_and(|writing| !writing.is_finished());
+        let is_writing = self.write_task.as_ref().is_some_and(|task| !task.is_finished());
         for (node, own) in &mut addresses {
-            let reached = reached.get(node).filter(|reached| !own.contains(reached));
-            own.extend(reached.cloned());
+            let last_reached = last_reached.get(node).filter(|last_reached| !own.contains(last_reached));
+            own.extend(last_reached.cloned());
         }
-        if is_writing || self.written.0 == layout.rank() && self.written.1 == addresses {
+        if is_writing || self.written.0 == layout.id() && self.written.1 == addresses {
             return;
         }
-        let shape = shape(layout);
-        if self.shape != shape {
-            tracing::info!("the layout is now version {}: {shape}", layout.version());
-            self.shape = shape;
+        let summary = layout_summary(layout);
+        if self.logged_summary != summary {
+            tracing::info!("the layout is now version {}: {summary}", layout.version());
+            self.logged_summary = summary;
         }
-        self.written = (layout.rank(), addresses.clone());
+        self.written = (layout.id(), addresses.clone());
         let file = RingFile {
             ring: RingReply { layout: layout.clone(), addresses, ..ring.clone() },
-            secrets: self.secrets.clone(),
+            signing_keys: self.signing_keys.clone(),
         };
         let path = self.path.clone();
-        self.writing = Some(tokio::task::spawn_blocking(move || {
+        self.write_task = Some(tokio::task::spawn_blocking(move || {
             if let Err(error) = file.write(&path) {
                 tracing::warn!("cannot update the ring file: {error:#}");
             }
@@ -69,9 +75,9 @@ impl Memory {
 }
 
 /// What operators change in a layout.
-fn shape(layout: &Layout) -> String {
+fn layout_summary(layout: &Layout) -> String {
     let members: Vec<String> = layout.members().iter().map(|member| member.id.to_string()).collect();
-    let moves = if layout.moving().next().is_some() { ", some of which change owners" } else { "" };
-    let (count, partitions, n) = (members.len(), layout.partitions().len(), layout.replicas());
+    let moves = if layout.transferring().next().is_some() { ", some of which change owners" } else { "" };
+    let (count, partitions, n) = (members.len(), layout.partitions().len(), layout.replication_factor());
     format!("{count} members ({}), N = {n}, {partitions} partitions{moves}", members.join(", "))
 }

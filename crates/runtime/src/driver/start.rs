@@ -9,37 +9,37 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, bail};
 use bytes::Bytes;
-use gramme_api::{LEAF_BITS, Machine};
+use gramme_api::{HostStatus, LEAF_BITS};
+use gramme_config::bootstrap::LOST_DISK_MARKER;
 use gramme_config::certificates;
 use gramme_config::config::Config;
-use gramme_config::network_partition::Cut;
-use gramme_config::bootstrap::LOST;
+use gramme_config::network_partition::NetworkPartition;
 use gramme_config::ring_file::RingFile;
 use gramme_object::DecodeError::{Checksum, Malformed};
 use gramme_object::{Object, limits};
 use gramme_replica::Replica;
-use gramme_ring::{Keyspace, NodeId};
-use gramme_step::{Bounds, Now};
+use gramme_ring::{NodeId, Partitioner};
+use gramme_step::{Limits, Now};
 use gramme_storage::{Options, Store};
-use gramme_transport::{Credentials, Endpoint, Homes, LinkEvent, Newcomer, Role};
+use gramme_transport::{ConnectionEvent, Credentials, Endpoint, JoinRequest, Role, RuntimePool};
 use gramme_wire::client::RingReply;
-use gramme_wire::peer::Room;
+use gramme_wire::peer::DiskPressure;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tokio::runtime;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use super::main_worker::{Core, Crew, Ended, run};
-use super::reconnect::{Dialling, Target};
 use super::disk::{self, Disk};
-use super::handle::{Asks, Handle, Shared};
-use super::worker::{Inbox, Lane, News, Passed, Sources, Wall};
-use super::ring_file_writer::Memory;
+use super::handle::{Handle, RequestQueues, Shared};
+use super::main_worker::{ExitReason, MainWorker, WorkerThreads, run};
 use super::peers::Peers;
-use super::readers::Readers;
-use crate::node_info::About;
-use crate::memory::{self, Budget};
+use super::readers::ReaderPool;
+use super::reconnect::{ConnectionManager, Target};
+use super::ring_file_writer::RingFileWriter;
+use super::worker::{ControlEvent, Inbox, Sources, WallClock, Worker, WorkerMessage};
+use crate::memory::{self, MemoryBudget};
+use crate::node_info::NodeInfo;
 use crate::startup_wait;
 
 /// A running driver.
@@ -48,15 +48,15 @@ pub struct Driver {
     pub endpoint: Endpoint,
     stop: Option<oneshot::Sender<()>>,
     /// Resolves when the driver has ended.
-    pub ended: oneshot::Receiver<()>,
-    thread: JoinHandle<Result<(), Ended>>,
+    pub exited: oneshot::Receiver<()>,
+    thread: JoinHandle<Result<(), ExitReason>>,
 }
 
 impl Driver {
     /// Reloads the node's certificates. If they are invalid, the current ones stay in use.
-    pub fn renew(&self, config: &Config) {
+    pub fn reload_certificates(&self, config: &Config) {
         let renewed = certificates::read(config)
-            .and_then(|credentials| Ok(self.endpoint.renew(Arc::new(credentials))?));
+            .and_then(|credentials| Ok(self.endpoint.set_credentials(Arc::new(credentials))?));
         match renewed {
             Ok(()) => tracing::info!("reloaded the certificates; new connections use them"),
             Err(error) => {
@@ -71,90 +71,108 @@ impl Driver {
     }
 
     /// Lets nodes with a token join from now on.
-    pub fn open_door(&self, newcomers: mpsc::Sender<Newcomer>) -> anyhow::Result<()> {
-        Ok(self.endpoint.answer_at_door(newcomers)?)
+    pub fn accept_joins(&self, join_requests: mpsc::Sender<JoinRequest>) -> anyhow::Result<()> {
+        Ok(self.endpoint.accept_joins(join_requests)?)
     }
 
     /// Stops the driver, and waits until its store is closed.
     ///
     /// # Errors
-    /// [`Ended`] if it had ended by itself.
+    /// [`ExitReason`] if it had ended by itself.
     pub fn stop(mut self) -> anyhow::Result<()> {
         if let Some(stop) = self.stop.take() {
             let _ = stop.send(());
         }
-        self.thread.join().map_or_else(|_| bail!("the node's thread panicked"), |ended| Ok(ended?))
+        self.thread.join().map_or_else(|_| bail!("the node's thread panicked"), |exit| Ok(exit?))
     }
 }
 
 /// Opens the store, and starts the replica and its thread. `memory_bytes` overrides the detected amount of memory.
 pub fn start(config: &Config, memory_bytes: Option<u64>) -> anyhow::Result<Driver> {
     // Wait before opening the store, because every opening counts as a start, of which the other nodes are told.
-    startup_wait::wait_until_gone(config)?;
-    let Prepared { core, parts, asks, stop, shared } = prepare(config, World::real(memory_bytes)?)?;
-    let (ending, ended) = oneshot::channel();
+    startup_wait::wait_for_previous_process(config)?;
+    let PreparedDriver { main_worker, resources, request_queues, stop, shared } =
+        prepare(config, Environment::real(memory_bytes)?)?;
+    let (exited_tx, exit) = oneshot::channel();
     let (bound, is_bound) = std::sync::mpsc::channel();
     let quic = config.quic;
     let thread = std::thread::Builder::new().name("lane-0".to_owned()).spawn(move || {
-        let result = live(core, parts, quic, &bound);
+        let result = run_main_thread(main_worker, resources, quic, &bound);
         // The receiver may be gone.
-        let _ = ending.send(());
+        let _ = exited_tx.send(());
         result
     })?;
-    match is_bound.recv_timeout(START) {
-        Ok(Ok(endpoint)) => {
-            Ok(Driver { handle: Handle::new(asks, shared), endpoint, stop: Some(stop), ended, thread })
-        }
+    match is_bound.recv_timeout(BIND_TIMEOUT) {
+        Ok(Ok(endpoint)) => Ok(Driver {
+            handle: Handle::new(request_queues, shared),
+            endpoint,
+            stop: Some(stop),
+            exited: exit,
+            thread,
+        }),
         Ok(Err(error)) => bail!("{error}"),
         Err(_) => bail!("the node's thread did not start"),
     }
 }
 
 /// The clock and the randomness of a driver, which tests replace.
-pub(super) struct World {
+pub(super) struct Environment {
     pub(super) seed: [u8; 32],
-    pub(super) wall: Wall,
+    pub(super) wall_clock: WallClock,
     /// Whether commits block until they are synced.
-    pub(super) waits: bool,
+    pub(super) blocks_until_synced: bool,
     /// Overrides the detected amount of memory.
     pub(super) memory_bytes: Option<u64>,
 }
 
-impl World {
+impl Environment {
     fn real(memory_bytes: Option<u64>) -> anyhow::Result<Self> {
-        let wall = || SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-        wall().context("the clock is before 1970")?;
-        let wall = move || wall().unwrap_or_default().as_micros() as u64;
-        Ok(Self { seed: rand::random(), wall: Arc::new(wall), waits: false, memory_bytes })
+        let wall_clock = || SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+        wall_clock().context("the clock is before 1970")?;
+        let wall_clock = move || wall_clock().unwrap_or_default().as_micros() as u64;
+        Ok(Self {
+            seed: rand::random(),
+            wall_clock: Arc::new(wall_clock),
+            blocks_until_synced: false,
+            memory_bytes,
+        })
     }
 }
 
 /// A driver without its socket and its thread.
-pub(super) struct Prepared {
-    pub(super) core: Core,
-    pub(super) parts: Parts,
-    pub(super) asks: Asks,
+pub(super) struct PreparedDriver {
+    pub(super) main_worker: MainWorker,
+    pub(super) resources: ThreadResources,
+    pub(super) request_queues: RequestQueues,
     pub(super) stop: oneshot::Sender<()>,
     pub(super) shared: Arc<Shared>,
 }
 
 /// Opens the store and starts the replica.
-pub(super) fn prepare(config: &Config, world: World) -> anyhow::Result<Prepared> {
+pub(super) fn prepare(config: &Config, env: Environment) -> anyhow::Result<PreparedDriver> {
     let file = RingFile::read(&config.ring)?;
-    let memory = Memory::new(config.ring.clone(), &file);
-    let RingFile { ring, secrets } = file;
+    let ring_file_writer = RingFileWriter::new(config.ring.clone(), &file);
+    let RingFile { ring, signing_keys } = file;
     let credentials = certificates::read(config)?;
-    let node = node_of(config, &credentials, &ring)?;
-    let budget = Budget::of(world.memory_bytes.unwrap_or_else(memory::available));
-    let shared = Arc::new(Shared::new(ring.clone(), config.max_value_bytes, budget.http, config.is_apart));
-    let has_copies = ring.layout.replicas() > 1;
-    let founding_depth = Some(ring.layout.depth() - ring.layout.splits());
+    let node = node_id_from_cert(config, &credentials, &ring)?;
+    let budget = MemoryBudget::from_available(env.memory_bytes.unwrap_or_else(memory::available));
+    let shared =
+        Arc::new(Shared::new(ring.clone(), config.max_value_bytes, budget.http, config.is_rescue_mode));
+    let has_replicas = ring.layout.replication_factor() > 1;
+    let initial_depth = Some(ring.layout.depth() - ring.layout.splits());
     // A row written by a later version is whole.
-    let is_whole: fn(&Bytes) -> bool = |stored| !matches!(Object::decode(stored), Err(Checksum | Malformed));
+    let is_intact: fn(&Bytes) -> bool = |stored| !matches!(Object::decode(stored), Err(Checksum | Malformed));
     let options = Options::new(config.engine, LEAF_BITS);
     let (buffer_bytes, checkpoint_bytes) = (budget.buffer, budget.buffer / 4);
-    let options = Options { has_copies, founding_depth, is_whole, buffer_bytes, checkpoint_bytes, ..options };
-    if !config.is_apart {
+    let options = Options {
+        is_replicated: has_replicas,
+        initial_depth,
+        validate_object: is_intact,
+        buffer_bytes,
+        checkpoint_bytes,
+        ..options
+    };
+    if !config.is_rescue_mode {
         gramme_config::removal::check(&config.ring)?;
     }
     let opened = open(&config.data_dir, options, &shared)?;
@@ -162,46 +180,48 @@ pub(super) fn prepare(config: &Config, world: World) -> anyhow::Result<Prepared>
         node,
         addresses: addresses(config, node, &ring),
         layout: ring.layout.clone(),
-        keyspace: Keyspace::new(ring.placement_key),
-        lanes: config.lanes,
-        secrets,
+        partitioner: Partitioner::new(ring.placement_key),
+        shard_count: config.worker_threads,
+        signing_keys,
         max_requests: config.max_requests,
-        bounds: Bounds {
-            bytes: budget.staged,
-            under_way: budget.under_way,
-            cached: budget.cached,
-            collection: config.max_value_bytes,
-            ..Bounds::USUAL
+        limits: Limits {
+            staged_bytes: budget.staged,
+            in_flight_bytes: budget.in_flight,
+            cache_bytes: budget.cached,
+            collection_bytes: config.max_value_bytes,
+            ..Limits::DEFAULT
         },
         background: config.background,
-        details: About::this(config).to_details(),
-        scrub_every: config.scrub_hours as u64 * 3_600_000_000,
-        is_lost: config.data_dir.join(LOST).exists(),
+        metadata: NodeInfo::from_config(config).to_metadata(),
+        scrub_interval_us: config.scrub_hours as u64 * 3_600_000_000,
+        is_lost: config.data_dir.join(LOST_DISK_MARKER).exists(),
     };
-    let rng = StdRng::from_seed(world.seed);
-    let started = Core::start(replica_config, opened, Arc::clone(&shared), world, config, memory)?;
-    let Started { core, inbox, others, asks } = started;
+    let rng = StdRng::from_seed(env.seed);
+    let started =
+        MainWorker::start(replica_config, opened, Arc::clone(&shared), env, config, ring_file_writer)?;
+    let StartedWorkers { main_worker, inbox, other_workers, request_queues } = started;
     let (stop, stopped) = oneshot::channel();
     // Larger than this node's limit, so that a value above the limit gets an error response instead of a closed connection.
-    let max_client_frame = limits::MAX_VALUE + CLIENT_FRAME;
+    let max_client_frame = limits::MAX_VALUE_BYTES + CLIENT_FRAME_OVERHEAD_BYTES;
     let credentials = Arc::new(credentials);
-    let parts = Parts { rng, node, credentials, max_client_frame, inbox, others, stopped };
-    Ok(Prepared { core, parts, asks, stop, shared })
+    let resources =
+        ThreadResources { rng, node, credentials, max_client_frame, inbox, other_workers, stopped };
+    Ok(PreparedDriver { main_worker, resources, request_queues, stop, shared })
 }
 
 /// The length of a lane's queue of requests. When it is full, senders wait.
-const ASKS: usize = 4_096;
+const REQUEST_QUEUE_CAPACITY: usize = 4_096;
 
 /// How much larger than its value a client's message may be, for names, headers and a context.
-const CLIENT_FRAME: usize = 1 << 20;
+const CLIENT_FRAME_OVERHEAD_BYTES: usize = 1 << 20;
 
-pub(super) const EVENTS: usize = 1_024;
+pub(super) const EVENT_QUEUE_CAPACITY: usize = 1_024;
 
 /// Timeout for the thread to bind its socket.
-const START: Duration = Duration::from_secs(10);
+const BIND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The node that the certificate names. The ring must contain it: as a member, or with addresses if it joined later.
-fn node_of(config: &Config, credentials: &Credentials, ring: &RingReply) -> anyhow::Result<NodeId> {
+fn node_id_from_cert(config: &Config, credentials: &Credentials, ring: &RingReply) -> anyhow::Result<NodeId> {
     let Role::Node(node) = *credentials.role() else {
         bail!("{} is a client's certificate, not a node's", config.cert.display());
     };
@@ -225,20 +245,20 @@ fn addresses(config: &Config, node: NodeId, ring: &RingReply) -> BTreeMap<NodeId
     addresses
 }
 
-impl Core {
+impl MainWorker {
     /// Starts the replica with the state that the store contains.
     fn start(
         config: gramme_step::Config,
-        opened: gramme_storage::Opened,
+        opened: gramme_storage::OpenedStore,
         shared: Arc<Shared>,
-        world: World,
+        env: Environment,
         settings: &Config,
-        memory: Memory,
-    ) -> anyhow::Result<Started> {
-        let (recovered, me) = (disk::recovered(&opened), config.node);
-        let (position, store) = (opened.position, Arc::new(opened.store));
-        let began = Instant::now();
-        let World { seed, wall, waits, .. } = world;
+        ring_file_writer: RingFileWriter,
+    ) -> anyhow::Result<StartedWorkers> {
+        let (recovered, local_id) = (disk::stored_state(&opened), config.node);
+        let (position, store) = (opened.last_sequence, Arc::new(opened.store));
+        let started_at = Instant::now();
+        let Environment { seed, wall_clock, blocks_until_synced, .. } = env;
         let others = config.layout.members().iter().map(|member| member.id).filter(|id| *id != config.node);
         let targets = others.map(|node| (node, watch::Sender::new(Target::default()))).collect();
         let ring = shared.ring.clone();
@@ -246,164 +266,182 @@ impl Core {
         let last = |(node, addresses): &(NodeId, Vec<String>)| {
             Some((*node, addresses.iter().rfind(is_plain)?.clone()))
         };
-        let reached = ring.addresses.iter().filter_map(last).collect();
+        let last_reached = ring.addresses.iter().filter_map(last).collect();
         let mut effects = Vec::new();
-        let now = Now { monotonic: gramme_step::Instant(0), wall: wall() };
+        let now = Now { monotonic: gramme_step::Instant(0), wall_clock_us: wall_clock() };
         let replica = Arc::new(Replica::start(config, recovered, seed, now, &mut effects)?);
         let queue = |_| {
-            let ((pass, passed), (ask, asks)) = (mpsc::unbounded_channel(), mpsc::channel(ASKS));
-            ((pass, ask), Inbox { passed, asks })
+            let ((message_tx, message_rx), (request_tx, request_queues)) =
+                (mpsc::unbounded_channel(), mpsc::channel(REQUEST_QUEUE_CAPACITY));
+            ((message_tx, request_tx), Inbox { messages: message_rx, requests: request_queues })
         };
-        let (queues, mut inboxes): (Vec<_>, VecDeque<_>) = (0..replica.lanes()).map(queue).unzip();
-        let (queues, asks): (Vec<_>, Vec<_>) = queues.into_iter().unzip();
-        let (queues, asks) = (queues.into(), Asks { replica: Arc::clone(&replica), lanes: asks.into() });
-        let disk = Disk::new(Arc::clone(&store), position, Arc::clone(&shared.commits), waits);
-        let (readers, reads) = Readers::start(&store, replica.lanes(), waits)?;
+        let (queues, mut inboxes): (Vec<_>, VecDeque<_>) = (0..replica.shards()).map(queue).unzip();
+        let (queues, request_queues): (Vec<_>, Vec<_>) = queues.into_iter().unzip();
+        let (queues, request_queues) =
+            (queues.into(), RequestQueues { replica: Arc::clone(&replica), workers: request_queues.into() });
+        let disk = Disk::new(Arc::clone(&store), position, Arc::clone(&shared.commits), blocks_until_synced);
+        let (readers, reads) = ReaderPool::start(&store, replica.shards(), blocks_until_synced)?;
         drop(store);
-        let (reads, works): (Arc<[_]>, Arc<[_]>) =
-            (reads.into(), (0..replica.lanes()).map(|_| Mutex::default()).collect());
-        let lane = |number| {
+        let (reads, io_states): (Arc<[_]>, Arc<[_]>) =
+            (reads.into(), (0..replica.shards()).map(|_| Mutex::default()).collect());
+        let worker = |index| {
             let (replica, disk, shared) = (Arc::clone(&replica), disk.clone(), Arc::clone(&shared));
-            let (reads, works, clocks) = (Arc::clone(&reads), Arc::clone(&works), (began, Arc::clone(&wall)));
-            Lane::new(number, replica, disk, reads, works, shared, clocks, Arc::clone(&queues))
+            let (reads, io_states, clocks) =
+                (Arc::clone(&reads), Arc::clone(&io_states), (started_at, Arc::clone(&wall_clock)));
+            Worker::new(index, replica, disk, reads, io_states, shared, clocks, Arc::clone(&queues))
         };
-        let mut lanes = (0..replica.lanes()).map(lane);
-        let mut core = Self {
-            lane: lanes.next().context("there is a lane")?,
+        let mut workers = (0..replica.shards()).map(worker);
+        let mut main_worker = Self {
+            worker: workers.next().context("there is a lane")?,
             ring_path: settings.ring.clone(),
-            seeds: settings.peers.clone(),
-            memory,
+            seeds: settings.seeds.clone(),
+            ring_file_writer,
             readers,
-            peers: Peers::new(me),
+            peers: Peers::new(local_id),
             targets,
-            dialling: None,
-            reached,
+            connection_manager: None,
+            last_reached,
             addresses: ring.addresses,
             fatal: None,
-            ailment: None,
-            ailing_since: None,
+            reopen_reason: None,
+            reopen_needed_since: None,
             removed: None,
-            room: Room::Enough,
-            machine: Machine::default(),
-            is_amnesiac: false,
-            is_clock_off: false,
-            crew: Crew::default(),
+            disk_pressure: DiskPressure::Enough,
+            host_status: HostStatus::default(),
+            is_recovering: false,
+            has_clock_skew: false,
+            worker_threads: WorkerThreads::default(),
         };
-        core.lane.begin(effects);
-        core.take_news();
-        core.lane.disk.settle();
+        main_worker.worker.perform_startup_effects(effects);
+        main_worker.handle_control_events();
+        main_worker.worker.disk.ack_startup_corruption();
         let inbox = inboxes.pop_front().context("there is a lane")?;
-        Ok(Started { core, inbox, others: lanes.zip(inboxes).collect(), asks })
+        Ok(StartedWorkers {
+            main_worker,
+            inbox,
+            other_workers: workers.zip(inboxes).collect(),
+            request_queues,
+        })
     }
 }
 
 /// What a start makes: lane 0 with its core, the other lanes, and the way to all of them.
-struct Started {
-    core: Core,
+struct StartedWorkers {
+    main_worker: MainWorker,
     inbox: Inbox,
-    others: Vec<(Lane, Inbox)>,
-    asks: Asks,
+    other_workers: Vec<(Worker, Inbox)>,
+    request_queues: RequestQueues,
 }
 
 /// What the driver's thread needs besides its core.
-pub(super) struct Parts {
+pub(super) struct ThreadResources {
     rng: StdRng,
     node: NodeId,
     pub(super) credentials: Arc<Credentials>,
     pub(super) max_client_frame: usize,
     inbox: Inbox,
     /// The other lanes.
-    others: Vec<(Lane, Inbox)>,
+    other_workers: Vec<(Worker, Inbox)>,
     stopped: oneshot::Receiver<()>,
 }
 
-type Home = (runtime::Handle, mpsc::Sender<LinkEvent>);
+type WorkerRuntime = (runtime::Handle, mpsc::Sender<ConnectionEvent>);
 
 /// Starts the thread of another lane than 0. Returns it, and where its links live.
-fn start_lane(
-    lane: Lane,
+fn start_worker(
+    worker: Worker,
     inbox: Inbox,
     stop: watch::Receiver<bool>,
-) -> std::io::Result<(JoinHandle<()>, Home)> {
+) -> std::io::Result<(JoinHandle<()>, WorkerRuntime)> {
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
-    let (events, links) = mpsc::channel(EVENTS);
-    let home = (runtime.handle().clone(), events);
-    let (core, name) = (lane.queues[0].clone(), format!("lane-{}", lane.number));
+    let (events, connection_events) = mpsc::channel(EVENT_QUEUE_CAPACITY);
+    let slot = (runtime.handle().clone(), events);
+    let (main_worker, name) = (worker.queues[0].clone(), format!("lane-{}", worker.index));
     let work = move || {
-        let run =
-            std::panic::AssertUnwindSafe(|| runtime.block_on(lane.run(Sources::new(links, inbox), stop)));
+        let run = std::panic::AssertUnwindSafe(|| {
+            runtime.block_on(worker.run(Sources::new(connection_events, inbox), stop))
+        });
         if std::panic::catch_unwind(run).is_err() {
             // The others cannot go on without its keys.
-            let _ = core.send(Passed::News(News::Fatal("a lane's thread has panicked")));
+            let _ =
+                main_worker.send(WorkerMessage::Control(ControlEvent::Fatal("a lane's thread has panicked")));
         }
     };
-    Ok((std::thread::Builder::new().name(name).spawn(work)?, home))
+    Ok((std::thread::Builder::new().name(name).spawn(work)?, slot))
 }
 
 /// Runs the driver's thread, from binding the socket to closing the store.
-fn live(
-    mut core: Core,
-    mut parts: Parts,
+fn run_main_thread(
+    mut main_worker: MainWorker,
+    mut resources: ThreadResources,
     quic: SocketAddr,
     bound: &std::sync::mpsc::Sender<Result<Endpoint, String>>,
-) -> Result<(), Ended> {
+) -> Result<(), ExitReason> {
     let runtime = runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| Ended::Failed(error.to_string()))?;
-    let ended = runtime.block_on(async {
-        let (links, link_queue) = mpsc::channel(EVENTS);
-        let mut homes = vec![(runtime::Handle::current(), links)];
-        for (lane, inbox) in std::mem::take(&mut parts.others) {
-            let started = start_lane(lane, inbox, core.crew.stop.subscribe());
-            let (thread, home) = started.map_err(|error| Ended::Failed(error.to_string()))?;
-            core.crew.threads.push(thread);
-            homes.push(home);
+    let runtime = runtime.map_err(|error| ExitReason::Failed(error.to_string()))?;
+    let exit = runtime.block_on(async {
+        let (connection_events, event_rx) = mpsc::channel(EVENT_QUEUE_CAPACITY);
+        let mut runtimes = vec![(runtime::Handle::current(), connection_events)];
+        for (worker, inbox) in std::mem::take(&mut resources.other_workers) {
+            let started = start_worker(worker, inbox, main_worker.worker_threads.stop.subscribe());
+            let (thread, slot) = started.map_err(|error| ExitReason::Failed(error.to_string()))?;
+            main_worker.worker_threads.threads.push(thread);
+            runtimes.push(slot);
         }
-        let homes = Homes::from_iter(homes);
-        let endpoint =
-            Endpoint::bind(quic, Arc::clone(&parts.credentials), Some(parts.max_client_frame), homes);
-        let told = endpoint.as_ref().map(Endpoint::clone).map_err(ToString::to_string);
+        let runtimes = RuntimePool::from_iter(runtimes);
+        let endpoint = Endpoint::bind(
+            quic,
+            Arc::clone(&resources.credentials),
+            Some(resources.max_client_frame),
+            runtimes,
+        );
+        let bind_result = endpoint.as_ref().map(Endpoint::clone).map_err(ToString::to_string);
         // If the receiver is gone, `stop` follows.
-        let _ = bound.send(told);
-        let endpoint = endpoint.map_err(|error| Ended::Failed(error.to_string()))?;
-        endpoint.block(Cut::present().beyond(quic));
-        drive(core, parts, endpoint, link_queue).await
+        let _ = bound.send(bind_result);
+        let endpoint = endpoint.map_err(|error| ExitReason::Failed(error.to_string()))?;
+        endpoint.block(NetworkPartition::current().unreachable_from(quic));
+        drive(main_worker, resources, endpoint, event_rx).await
     });
     // A resolver that does not answer holds a thread for longer.
     runtime.shutdown_timeout(Duration::from_millis(100));
-    ended
+    exit
 }
 
 /// Runs a driver until it is stopped or cannot continue.
 pub(super) async fn drive(
-    mut core: Core,
-    parts: Parts,
+    mut main_worker: MainWorker,
+    resources: ThreadResources,
     endpoint: Endpoint,
-    links: mpsc::Receiver<LinkEvent>,
-) -> Result<(), Ended> {
-    let Parts { node: me, inbox, stopped, rng, .. } = parts;
-    let mut dialling = Dialling {
+    connection_events: mpsc::Receiver<ConnectionEvent>,
+) -> Result<(), ExitReason> {
+    let ThreadResources { node: local_id, inbox, stopped, rng, .. } = resources;
+    let mut manager = ConnectionManager {
         endpoint: endpoint.clone(),
-        me,
+        local_id,
         rng,
         tasks: tokio::task::JoinSet::new(),
-        peers: Arc::default(),
+        peer_count: Arc::default(),
     };
-    core.targets.iter().for_each(|(peer, target)| dialling.keep_connected(*peer, target));
-    core.dialling = Some(dialling);
-    run(core, endpoint, Sources::new(links, inbox), stopped).await
+    main_worker.targets.iter().for_each(|(peer, target)| manager.keep_connected(*peer, target));
+    main_worker.connection_manager = Some(manager);
+    run(main_worker, endpoint, Sources::new(connection_events, inbox), stopped).await
 }
 
 /// Opens the store, and says what is missing in it.
-fn open(directory: &Path, options: Options, shared: &Arc<Shared>) -> anyhow::Result<gramme_storage::Opened> {
-    let began = Instant::now();
+fn open(
+    directory: &Path,
+    options: Options,
+    shared: &Arc<Shared>,
+) -> anyhow::Result<gramme_storage::OpenedStore> {
+    let started_at = Instant::now();
     let opened = Store::open(directory, options, disk::hooks(Arc::clone(&shared.commits)))?;
     // One line, however many partitions there are.
-    if let Some((partition, damage)) = opened.damaged.first_key_value() {
-        let count = opened.damaged.len();
-        tracing::error!(count, first = %partition, ?damage, "partitions may lack acknowledged writes");
+    if let Some((partition, corruption)) = opened.corrupt_partitions.first_key_value() {
+        let count = opened.corrupt_partitions.len();
+        tracing::error!(count, first = %partition, ?corruption, "partitions may lack acknowledged writes");
     }
     let keys: u64 = opened.partitions.values().map(|row| row.total.count).sum();
-    let (millis, damaged) = (began.elapsed().as_millis() as u64, opened.damaged.len());
-    tracing::info!(keys, millis, damaged, "opened the store");
+    let (millis, corrupt) = (started_at.elapsed().as_millis() as u64, opened.corrupt_partitions.len());
+    tracing::info!(keys, millis, corrupt, "opened the store");
     Ok(opened)
 }

@@ -2,7 +2,7 @@
 //! tests control what happens to each datagram.
 //!
 //! No other thread may work while time is paused: if one takes a millisecond, the clock may skip minutes. So commits block
-//! until they are synced ([`World::waits`]).
+//! until they are synced ([`Environment::blocks_until_synced`]).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -12,38 +12,38 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gramme_api::{ClientGet, ClientPut, ClientRequest, Response};
+use gramme_config::bootstrap::{NodeSpec, bootstrap};
 use gramme_config::config::Config;
-use gramme_config::bootstrap::{Plot, found};
 use gramme_object::{Content, Key};
-use gramme_quorum::{GetOptions, PutError, PutOptions, Threshold};
+use gramme_quorum::{GetOptions, PutError, PutOptions, Quorum};
 use gramme_ring::NodeId;
 use gramme_storage::EngineKind;
-use gramme_transport::sim::{Conditions, Net, Traced};
-use gramme_transport::{Authority, Credentials, Endpoint, Frame, Kind, LinkEvent, Protocol};
+use gramme_transport::sim::{Conditions, SimNetwork, TraceEntry};
+use gramme_transport::{CertificateAuthority, ConnectionEvent, Credentials, Endpoint, Frame, Kind, Protocol};
 use gramme_wire::ClientMessage;
 use gramme_wire::client::Get;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::main_worker::Ended;
 use super::handle::Handle;
-use super::start::{EVENTS, Prepared, World, drive, prepare};
+use super::main_worker::ExitReason;
+use super::start::{EVENT_QUEUE_CAPACITY, Environment, PreparedDriver, drive, prepare};
 
-const WALL: u64 = 1_700_000_000_000_000;
+const START_TIME_US: u64 = 1_700_000_000_000_000;
 const SECOND: Duration = Duration::from_secs(1);
 
 struct Node {
     handle: Handle,
     endpoint: Endpoint,
     stop: oneshot::Sender<()>,
-    task: JoinHandle<Result<(), Ended>>,
+    task: JoinHandle<Result<(), ExitReason>>,
 }
 
 struct Cluster {
     directory: PathBuf,
-    net: Net,
-    began: Instant,
+    net: SimNetwork,
+    started_at: Instant,
     nodes: BTreeMap<u8, Node>,
 }
 
@@ -52,63 +52,64 @@ fn address(node: u8) -> SocketAddr {
 }
 
 /// Creates three nodes that have never been started, in a temporary directory.
-fn founded() -> tempfile::TempDir {
+fn bootstrap_cluster() -> tempfile::TempDir {
     let directory = tempfile::tempdir().expect("a directory");
-    let plot = |node: u8| Plot {
+    let spec = |node: u8| NodeSpec {
         name: format!("n{node}"),
         http: ([127, 0, 0, 1], 1).into(),
         redis: ([127, 0, 0, 1], 2).into(),
         quic: address(node),
     };
     let zones = vec![String::new(); 3];
-    found(directory.path(), "test", &[plot(1), plot(2), plot(3)], &zones, 3, EngineKind::Memory)
+    bootstrap(directory.path(), "test", &[spec(1), spec(2), spec(3)], &zones, 3, EngineKind::Memory)
         .expect("a cluster");
     directory
 }
 
 impl Cluster {
     async fn start(directory: &Path, seed: u64) -> Self {
-        let net = Net::new(seed, Conditions::default());
+        let net = SimNetwork::new(seed, Conditions::default());
         let directory = directory.to_owned();
-        let mut cluster = Self { directory, net, began: Instant::now(), nodes: BTreeMap::new() };
-        (1..=3).for_each(|node| cluster.raise(node));
-        cluster.until_ready().await;
+        let mut cluster = Self { directory, net, started_at: Instant::now(), nodes: BTreeMap::new() };
+        (1..=3).for_each(|node| cluster.start_node(node));
+        cluster.wait_until_ready().await;
         cluster
     }
 
-    fn raise(&mut self, node: u8) {
+    fn start_node(&mut self, node: u8) {
         let file = self.directory.join(format!("n{node}/gramme.toml"));
         let mut config = Config::load(&file, &[], |_| None).expect("settings");
         // A copied directory is started at another address.
         config.quic = address(node);
         // No other thread may work while time is paused.
-        config.lanes = 1;
-        let began = self.began;
-        let wall = Arc::new(move || WALL + began.elapsed().as_micros() as u64);
+        config.worker_threads = 1;
+        let started_at = self.started_at;
+        let wall_clock = Arc::new(move || START_TIME_US + started_at.elapsed().as_micros() as u64);
         // Each start needs its own seed, because tenures must be unique.
-        let start = self.began.elapsed().as_micros() as u64;
+        let start = self.started_at.elapsed().as_micros() as u64;
         let mut seed = [node; 32];
         seed[..8].copy_from_slice(&start.to_le_bytes());
-        let world = World { seed, wall, waits: true, memory_bytes: None };
-        let Prepared { core, parts, asks, stop, shared } = prepare(&config, world).expect("a driver");
-        let (links, link_queue) = mpsc::channel(EVENTS);
-        let credentials = Arc::clone(&parts.credentials);
+        let env = Environment { seed, wall_clock, blocks_until_synced: true, memory_bytes: None };
+        let PreparedDriver { main_worker, resources, request_queues, stop, shared } =
+            prepare(&config, env).expect("a driver");
+        let (events_tx, events_rx) = mpsc::channel(EVENT_QUEUE_CAPACITY);
+        let credentials = Arc::clone(&resources.credentials);
         let endpoint = Endpoint::in_memory(
             &self.net,
             config.quic,
             credentials,
-            Some(parts.max_client_frame),
-            links,
+            Some(resources.max_client_frame),
+            events_tx,
             seed,
         );
         let endpoint = endpoint.expect("an endpoint");
-        let task = tokio::spawn(drive(core, parts, endpoint.clone(), link_queue));
-        self.nodes.insert(node, Node { handle: Handle::new(asks, shared), endpoint, stop, task });
+        let task = tokio::spawn(drive(main_worker, resources, endpoint.clone(), events_rx));
+        self.nodes.insert(node, Node { handle: Handle::new(request_queues, shared), endpoint, stop, task });
     }
 
     /// Stops a node without notifying the others.
     async fn kill(&mut self, node: u8) {
-        self.net.unplug(address(node));
+        self.net.disconnect(address(node));
         let node = self.nodes.remove(&node).expect("a node");
         node.task.abort();
         let _ = node.task.await;
@@ -116,35 +117,36 @@ impl Cluster {
         drop(node.stop);
     }
 
-    async fn put(&self, node: u8, key: &str, value: &[u8], w: Threshold) -> Response {
-        let options = PutOptions { w, timeout: 2_000, ..PutOptions::default() };
+    async fn put(&self, node: u8, key: &str, value: &[u8], w: Quorum) -> Response {
+        let options = PutOptions { w, timeout_ms: 2_000, ..PutOptions::default() };
         let put = ClientPut { options, ..ClientPut::new(key_of(key), Some(Content::from_body(value))) };
-        self.nodes[&node].handle.ask(ClientRequest::Put(Box::new(put))).await.expect("an answer")
+        self.nodes[&node].handle.request(ClientRequest::Put(Box::new(put))).await.expect("an answer")
     }
 
-    async fn get(&self, node: u8, key: &str, r: Threshold) -> Response {
-        let options = GetOptions { r, timeout: 2_000, ..GetOptions::default() };
+    async fn get(&self, node: u8, key: &str, r: Quorum) -> Response {
+        let options = GetOptions { r, timeout_ms: 2_000, ..GetOptions::default() };
         let get = ClientRequest::Get(ClientGet::new(key_of(key), options));
-        self.nodes[&node].handle.ask(get).await.expect("an answer")
+        self.nodes[&node].handle.request(get).await.expect("an answer")
     }
 
-    async fn until_ready(&self) {
+    async fn wait_until_ready(&self) {
         while !self.nodes.values().all(|node| node.handle.shared.is_ready()) {
             sleep(Duration::from_millis(10)).await;
         }
     }
 
     async fn id(&self, node: u8) -> NodeId {
-        let Some(Response::Status(status)) = self.nodes[&node].handle.ask(ClientRequest::Status).await else {
+        let Some(Response::Status(status)) = self.nodes[&node].handle.request(ClientRequest::Status).await
+        else {
             panic!("a status")
         };
         status.node
     }
 
     /// Disconnects node 3 from the others, or reconnects it.
-    fn part(&self, cut: bool) {
+    fn set_node3_isolated(&self, is_isolated: bool) {
         for other in [1, 2] {
-            self.net.part(address(3), address(other), cut);
+            self.net.partition(address(3), address(other), is_isolated);
         }
     }
 
@@ -170,94 +172,94 @@ fn values(response: &Response) -> Vec<Bytes> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cut_is_noticed_survived_and_healed() {
-    let directory = founded();
+async fn network_partition_is_detected_tolerated_and_healed() {
+    let directory = bootstrap_cluster();
     let cluster = Cluster::start(directory.path(), 1).await;
-    assert!(is_ok(&cluster.put(1, "key", b"before", Threshold::All).await));
-    cluster.part(true);
+    assert!(is_ok(&cluster.put(1, "key", b"before", Quorum::All).await));
+    cluster.set_node3_isolated(true);
     // Before the failure is detected, two of three replicas are enough.
-    assert!(is_ok(&cluster.put(1, "key", b"unnoticed", Threshold::Quorum).await));
+    assert!(is_ok(&cluster.put(1, "key", b"unnoticed", Quorum::Majority).await));
     sleep(3 * SECOND).await;
-    let began = Instant::now();
-    assert!(is_ok(&cluster.put(2, "key", b"noticed", Threshold::Quorum).await));
+    let started_at = Instant::now();
+    assert!(is_ok(&cluster.put(2, "key", b"noticed", Quorum::Majority).await));
     let Response::Put(Err(PutError::Unavailable(_))) =
-        cluster.put(3, "key", b"alone", Threshold::Quorum).await
+        cluster.put(3, "key", b"alone", Quorum::Majority).await
     else {
         panic!("one node is no quorum")
     };
     assert!(
-        began.elapsed() < SECOND,
+        started_at.elapsed() < SECOND,
         "no waiting for a node that is known to be down: {:?}",
-        began.elapsed()
+        started_at.elapsed()
     );
-    cluster.part(false);
+    cluster.set_node3_isolated(false);
     sleep(3 * SECOND).await;
     // The failed write may still be stored, as a sibling.
-    let found = values(&cluster.get(3, "key", Threshold::All).await);
+    let found = values(&cluster.get(3, "key", Quorum::All).await);
     assert_eq!(found.len(), 4, "{found:?}");
     cluster.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_direction_is_as_good_as_none() {
-    let directory = founded();
+async fn one_way_network_partition_is_treated_as_disconnect() {
+    let directory = bootstrap_cluster();
     let cluster = Cluster::start(directory.path(), 2).await;
-    cluster.net.cut(address(3), address(1), true);
+    cluster.net.partition_one_way(address(3), address(1), true);
     sleep(3 * SECOND).await;
     // Node 3 receives from node 1 but cannot send to it. Requests through node 2 still work.
-    assert!(is_ok(&cluster.put(1, "key", b"x", Threshold::Quorum).await));
-    assert!(is_ok(&cluster.put(3, "key", b"y", Threshold::Quorum).await));
-    assert!(is_ok(&cluster.put(2, "key", b"z", Threshold::All).await));
-    assert!(!is_ok(&cluster.get(1, "key", Threshold::All).await));
-    cluster.net.cut(address(3), address(1), false);
+    assert!(is_ok(&cluster.put(1, "key", b"x", Quorum::Majority).await));
+    assert!(is_ok(&cluster.put(3, "key", b"y", Quorum::Majority).await));
+    assert!(is_ok(&cluster.put(2, "key", b"z", Quorum::All).await));
+    assert!(!is_ok(&cluster.get(1, "key", Quorum::All).await));
+    cluster.net.partition_one_way(address(3), address(1), false);
     sleep(3 * SECOND).await;
-    assert_eq!(values(&cluster.get(1, "key", Threshold::All).await).len(), 3);
+    assert_eq!(values(&cluster.get(1, "key", Quorum::All).await).len(), 3);
     cluster.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_dies_and_comes_back_is_found_again() {
-    let directory = founded();
+async fn killed_node_reconnects_after_restart() {
+    let directory = bootstrap_cluster();
     let mut cluster = Cluster::start(directory.path(), 3).await;
     for number in 0..20 {
-        assert!(is_ok(&cluster.put(1, &format!("k{number}"), b"x", Threshold::All).await));
+        assert!(is_ok(&cluster.put(1, &format!("k{number}"), b"x", Quorum::All).await));
         if number % 5 == 4 {
             cluster.kill(2).await;
-            assert!(is_ok(&cluster.put(3, "meanwhile", b"x", Threshold::Quorum).await));
-            cluster.raise(2);
+            assert!(is_ok(&cluster.put(3, "meanwhile", b"x", Quorum::Majority).await));
+            cluster.start_node(2);
             // Nodes are ready with a quorum, but this test needs all three.
-            cluster.until_ready().await;
+            cluster.wait_until_ready().await;
             sleep(2 * SECOND).await;
         }
     }
     for number in 0..20 {
-        assert_eq!(values(&cluster.get(2, &format!("k{number}"), Threshold::All).await), ["x"]);
+        assert_eq!(values(&cluster.get(2, &format!("k{number}"), Quorum::All).await), ["x"]);
     }
     cluster.stop().await;
 }
 
 /// Each node sees its own link first and the other's second. This must not look like two processes.
 #[tokio::test(start_paused = true)]
-async fn two_nodes_that_dial_each_other_at_once_stay_connected() {
-    let directory = founded();
+async fn simultaneous_connect_is_not_identity_conflict() {
+    let directory = bootstrap_cluster();
     let cluster = Cluster::start(directory.path(), 7).await;
     let (one, three) = (cluster.id(1).await, cluster.id(3).await);
     for _ in 0..5 {
-        cluster.part(true);
+        cluster.set_node3_isolated(true);
         sleep(3 * SECOND).await;
-        cluster.part(false);
+        cluster.set_node3_isolated(false);
         let dial = |from: u8, to: u8, peer| {
             cluster.nodes[&from].endpoint.connect(address(to), Protocol::Node, Some(peer))
         };
-        let (there, back) = tokio::join!(dial(1, 3, three), dial(3, 1, one));
-        assert!(there.is_ok() && back.is_ok());
+        let (forward, back) = tokio::join!(dial(1, 3, three), dial(3, 1, one));
+        assert!(forward.is_ok() && back.is_ok());
         for _ in 0..20 {
             sleep(SECOND).await;
             for node in [1, 3] {
-                assert_eq!(cluster.nodes[&node].handle.shared.conflict(), None);
+                assert_eq!(cluster.nodes[&node].handle.shared.identity_conflict(), None);
             }
         }
-        assert!(is_ok(&cluster.put(1, "key", b"x", Threshold::All).await));
+        assert!(is_ok(&cluster.put(1, "key", b"x", Quorum::All).await));
     }
     cluster.stop().await;
 }
@@ -270,93 +272,93 @@ fn copy_all(from: &Path, to: &Path) {
 /// While node 3 is cut off, a copy of its directory is started and takes its place. When node 3 is back, the copy is
 /// rejected by all nodes, although they remember newer things about the copy than node 3 knows about itself.
 #[tokio::test(start_paused = true)]
-async fn a_copy_that_was_taken_for_a_node_is_turned_away_when_that_is_back() {
+async fn cloned_node_is_rejected_when_original_reconnects() {
     for seed in 0..4 {
-        let directory = founded();
+        let directory = bootstrap_cluster();
         copy_all(&directory.path().join("n3"), &directory.path().join("n33"));
         let mut cluster = Cluster::start(directory.path(), 20 + seed).await;
         sleep(5 * SECOND).await;
-        cluster.part(true);
+        cluster.set_node3_isolated(true);
         sleep(5 * SECOND).await;
-        cluster.raise(33);
+        cluster.start_node(33);
         sleep(10 * SECOND).await;
-        assert!(is_ok(&cluster.put(33, "key", b"x", Threshold::Quorum).await));
-        cluster.part(false);
+        assert!(is_ok(&cluster.put(33, "key", b"x", Quorum::Majority).await));
+        cluster.set_node3_isolated(false);
         sleep(30 * SECOND).await;
-        assert!(is_ok(&cluster.put(3, "key", b"x", Threshold::All).await), "the elder stays");
-        assert!(!is_ok(&cluster.put(33, "key", b"x", Threshold::Quorum).await), "the copy is cut off");
+        assert!(is_ok(&cluster.put(3, "key", b"x", Quorum::All).await), "the elder stays");
+        assert!(!is_ok(&cluster.put(33, "key", b"x", Quorum::Majority).await), "the copy is cut off");
         cluster.stop().await;
     }
 }
 
 /// If the process behind a link does not identify itself, the link is dropped, but no conflict is reported.
 #[tokio::test(start_paused = true)]
-async fn silence_accuses_nobody() {
-    let directory = founded();
+async fn unidentified_connection_is_closed_without_identity_conflict() {
+    let directory = bootstrap_cluster();
     let cluster = Cluster::start(directory.path(), 7).await;
     sleep(5 * SECOND).await;
     let one = cluster.id(1).await;
     let read = |name: &str| std::fs::read(directory.path().join("n3").join(name)).expect("a file");
-    let (authority, certificate, key) = (read("ca.pem"), read("node.pem"), read("node.key"));
-    let credentials = Arc::new(Credentials::from_pem(&authority, &certificate, &key).expect("credentials"));
-    let (events, mut queue) = mpsc::channel::<LinkEvent>(1_000);
+    let (ca, certificate, key) = (read("ca.pem"), read("node.pem"), read("node.key"));
+    let credentials = Arc::new(Credentials::from_pem(&ca, &certificate, &key).expect("credentials"));
+    let (events, mut queue) = mpsc::channel::<ConnectionEvent>(1_000);
     tokio::spawn(async move { while queue.recv().await.is_some() {} });
     let endpoint =
         Endpoint::in_memory(&cluster.net, address(98), credentials, Some(1 << 20), events, [9; 32]);
-    let link = endpoint.expect("an endpoint").connect(address(1), Protocol::Node, Some(one)).await;
-    let link = link.expect("a link");
+    let connection = endpoint.expect("an endpoint").connect(address(1), Protocol::Node, Some(one)).await;
+    let connection = connection.expect("a link");
     sleep(8 * SECOND).await;
-    assert!(link.is_closed());
-    assert_eq!(cluster.nodes[&1].handle.shared.conflict(), None);
-    assert!(is_ok(&cluster.put(3, "key", b"x", Threshold::All).await));
+    assert!(connection.is_closed());
+    assert_eq!(cluster.nodes[&1].handle.shared.identity_conflict(), None);
+    assert!(is_ok(&cluster.put(3, "key", b"x", Quorum::All).await));
     cluster.stop().await;
 }
 
 /// Renews each node's certificate while requests continue. New links use the new certificates.
 #[tokio::test(start_paused = true)]
-async fn certificates_are_renewed_in_passing() {
-    let directory = founded();
+async fn certificate_renewal_does_not_interrupt_requests() {
+    let directory = bootstrap_cluster();
     let mut cluster = Cluster::start(directory.path(), 6).await;
     let read = |name: &str| std::fs::read_to_string(directory.path().join(name)).expect("a file");
-    let authority =
-        Authority::load("test", read("ca.pem"), read("n1/ca.key")).expect("the cluster's authority");
+    let ca = CertificateAuthority::load("test", read("ca.pem"), read("n1/ca.key"))
+        .expect("the cluster's authority");
     for node in 1..=3 {
         let key = read(&format!("n{node}/node.key"));
-        let renewed = authority.renew_node(&key, &[]).expect("a certificate");
+        let renewed = ca.renew_node(&key, &[]).expect("a certificate");
         assert_ne!(renewed.certificate, read(&format!("n{node}/node.pem")));
-        let (authority, certificate) = (authority.certificate().as_bytes(), renewed.certificate.as_bytes());
-        let credentials = Credentials::from_pem(authority, certificate, key.as_bytes()).expect("credentials");
-        cluster.nodes[&node].endpoint.renew(Arc::new(credentials)).expect("the same node");
-        assert!(is_ok(&cluster.put(node, "key", b"x", Threshold::All).await));
+        let (ca, certificate) = (ca.certificate().as_bytes(), renewed.certificate.as_bytes());
+        let credentials = Credentials::from_pem(ca, certificate, key.as_bytes()).expect("credentials");
+        cluster.nodes[&node].endpoint.set_credentials(Arc::new(credentials)).expect("the same node");
+        assert!(is_ok(&cluster.put(node, "key", b"x", Quorum::All).await));
     }
-    cluster.part(true);
+    cluster.set_node3_isolated(true);
     sleep(3 * SECOND).await;
-    cluster.part(false);
+    cluster.set_node3_isolated(false);
     sleep(3 * SECOND).await;
-    assert_eq!(values(&cluster.get(3, "key", Threshold::All).await).len(), 3);
+    assert_eq!(values(&cluster.get(3, "key", Quorum::All).await).len(), 3);
     // A node that starts with its old certificate is still accepted.
     cluster.kill(2).await;
-    cluster.raise(2);
-    cluster.until_ready().await;
+    cluster.start_node(2);
+    cluster.wait_until_ready().await;
     sleep(2 * SECOND).await;
-    assert_eq!(values(&cluster.get(2, "key", Threshold::All).await).len(), 3);
+    assert_eq!(values(&cluster.get(2, "key", Quorum::All).await).len(), 3);
     cluster.stop().await;
 }
 
 /// A client that sends many requests but reads no replies only harms itself: its node stays within its limits, and answers
 /// others as before.
 #[tokio::test(start_paused = true)]
-async fn a_slow_reader_harms_nobody_else() {
-    let directory = founded();
+async fn slow_reader_does_not_block_other_clients() {
+    let directory = bootstrap_cluster();
     let cluster = Cluster::start(directory.path(), 4).await;
-    assert!(is_ok(&cluster.put(1, "large", &vec![7; 900_000], Threshold::All).await));
+    assert!(is_ok(&cluster.put(1, "large", &vec![7; 900_000], Quorum::All).await));
     // The queue holds one event and nobody takes it, so the client's side stops reading.
-    let (events, _unread) = mpsc::channel::<LinkEvent>(1);
+    let (events, _unread) = mpsc::channel::<ConnectionEvent>(1);
     let client = Arc::new(client_credentials(directory.path()));
     let endpoint = Endpoint::in_memory(&cluster.net, address(99), client, None, events, [9; 32]);
-    let link = endpoint.expect("an endpoint").connect(address(1), Protocol::Client, None).await;
-    let link = link.expect("a link");
-    let options = GetOptions { r: Threshold::One, timeout: 60_000, ..GetOptions::default() };
+    let connection = endpoint.expect("an endpoint").connect(address(1), Protocol::Client, None).await;
+    let connection = connection.expect("a link");
+    let options = GetOptions { r: Quorum::One, timeout_ms: 60_000, ..GetOptions::default() };
     let get = Get { key: key_of("large"), options };
     let mut body = Vec::new();
     let message = ClientMessage::Get(get);
@@ -365,64 +367,64 @@ async fn a_slow_reader_harms_nobody_else() {
         let (method, body) = (message.method(), body.clone().into());
         let frame = Frame { kind: Kind::Request, method, id, ttl: 60_000_000, body };
         // A full outbox refuses frames: that is the limit being tested.
-        let _ = link.send(frame);
+        let _ = connection.send(frame);
     }
     sleep(5 * SECOND).await;
     for number in 0..50 {
-        let answer = timeout(SECOND, cluster.put(1, &format!("k{number}"), b"x", Threshold::All)).await;
-        assert!(is_ok(&answer.expect("within a second")));
+        let response = timeout(SECOND, cluster.put(1, &format!("k{number}"), b"x", Quorum::All)).await;
+        assert!(is_ok(&response.expect("within a second")));
     }
     cluster.stop().await;
 }
 
 fn client_credentials(directory: &Path) -> Credentials {
     let read = |name: &str| std::fs::read(directory.join(name)).expect("what the founding made");
-    let (authority, certificate, key) = (read("ca.pem"), read("client.pem"), read("client.key"));
-    Credentials::from_pem(&authority, &certificate, &key).expect("credentials")
+    let (ca, certificate, key) = (read("ca.pem"), read("client.pem"), read("client.key"));
+    Credentials::from_pem(&ca, &certificate, &key).expect("credentials")
 }
 
 /// Sends many requests at once over a network that loses, duplicates and reorders datagrams.
-async fn rough(directory: &Path) -> (Vec<Traced>, usize) {
+async fn run_on_lossy_network(directory: &Path) -> (Vec<TraceEntry>, usize) {
     let cluster = Arc::new(Cluster::start(directory, 5).await);
     for (from, to) in (1..=3).flat_map(|from| (1..=3).map(move |to| (from, to))) {
         let jitter = Duration::from_millis(3);
-        let wild = Conditions { loss: 300, twice: 50, jitter, ..Conditions::default() };
-        cluster.net.set(address(from), address(to), wild);
+        let lossy = Conditions { loss: 300, duplication: 50, jitter, ..Conditions::default() };
+        cluster.net.set_conditions(address(from), address(to), lossy);
     }
     let mut all = tokio::task::JoinSet::new();
     for worker in 0..12_u8 {
         let cluster = Arc::clone(&cluster);
         all.spawn(async move {
-            let mut good = 0;
+            let mut successes = 0;
             for number in 0..10 {
                 let (node, key) = (1 + worker % 3, format!("w{worker}-{number}"));
-                good += usize::from(is_ok(&cluster.put(node, &key, b"x", Threshold::Quorum).await));
-                good += usize::from(is_ok(&cluster.get(node, &key, Threshold::Quorum).await));
+                successes += usize::from(is_ok(&cluster.put(node, &key, b"x", Quorum::Majority).await));
+                successes += usize::from(is_ok(&cluster.get(node, &key, Quorum::Majority).await));
             }
-            good
+            successes
         });
     }
-    let good = all.join_all().await.into_iter().sum();
+    let successes = all.join_all().await.into_iter().sum();
     let trace = cluster.net.trace();
-    (trace, good)
+    (trace, successes)
 }
 
 /// With the same certificates and seed, two runs are identical, down to the time and size of each datagram.
 #[test]
-fn a_rough_network_is_survived_the_same_way_each_time() {
-    let directory = founded();
+fn lossy_network_run_succeeds_deterministically() {
+    let directory = bootstrap_cluster();
     let run = || {
-        let place = tempfile::tempdir().expect("a directory");
-        let copied = place.path().join("cluster");
+        let temp = tempfile::tempdir().expect("a directory");
+        let copied = temp.path().join("cluster");
         let status = std::process::Command::new("cp").arg("-a").arg(directory.path()).arg(&copied).status();
         assert!(status.expect("cp").success());
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build();
-        runtime.expect("a runtime").block_on(rough(&copied))
+        runtime.expect("a runtime").block_on(run_on_lossy_network(&copied))
     };
-    let (trace, good) = run();
-    assert_eq!(good, 240, "the transport recovers from loss");
-    let (again, _) = run();
-    let same = trace.iter().zip(&again).take_while(|(one, other)| one == other).count();
-    let [next, other] = [&trace, &again].map(|trace| trace[same..].iter().take(5).collect::<Vec<_>>());
+    let (trace, successes) = run();
+    assert_eq!(successes, 240, "the transport recovers from loss");
+    let (second_trace, _) = run();
+    let same = trace.iter().zip(&second_trace).take_while(|(one, other)| one == other).count();
+    let [next, other] = [&trace, &second_trace].map(|trace| trace[same..].iter().take(5).collect::<Vec<_>>());
     assert_eq!(next, other, "the same for {same} datagrams of {}", trace.len());
 }

@@ -13,16 +13,16 @@
 
 use std::time::Duration;
 
-use gramme_replica::Turn;
+use gramme_replica::ShardGuard;
 use gramme_step::Input;
 use rustix::time::{ClockId, Timespec, clock_getres, clock_gettime};
 
 use super::handle::Shared;
 
 /// Steps that have certainly taken this long are counted.
-const STALL: Duration = Duration::from_millis(5);
+const STALL_THRESHOLD: Duration = Duration::from_millis(5);
 /// Steps that take this long are also logged.
-const TOLD: Duration = Duration::from_millis(50);
+const LOG_THRESHOLD: Duration = Duration::from_millis(50);
 
 const fn duration(time: Timespec) -> Duration {
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
@@ -30,13 +30,13 @@ const fn duration(time: Timespec) -> Duration {
 
 /// The step that the loop is about to execute.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Doing {
+pub(super) struct StepLabel {
     kind: &'static str,
     message: &'static str,
 }
 
-impl Doing {
-    pub(super) const fn of(input: &Input) -> Self {
+impl StepLabel {
+    pub(super) const fn from_input(input: &Input) -> Self {
         let (kind, message) = match input {
             Input::Client { request, .. } => ("client", request.name()),
             Input::Message { message, .. } => ("message", message.name()),
@@ -45,9 +45,9 @@ impl Doing {
             Input::Loaded { .. } => ("loaded", ""),
             Input::Scanned { .. } => ("scanned", ""),
             Input::Committed { .. } | Input::CommitFailed => ("committed", ""),
-            Input::Room(_) | Input::Machine(_) => ("room", ""),
+            Input::DiskPressure(_) | Input::HostStatus(_) => ("room", ""),
             Input::Timer => ("timer", ""),
-            Input::Notice(_) => ("notice", ""),
+            Input::ShardEvent(_) => ("notice", ""),
         };
         Self { kind, message }
     }
@@ -57,36 +57,43 @@ impl Doing {
 #[derive(Debug, Default)]
 pub(super) struct Watchdog {
     at: Duration,
-    used: Duration,
+    cpu_time: Duration,
 }
 
 impl Watchdog {
     /// Call this before steps.
-    pub(super) fn begin(&mut self) {
+    pub(super) fn before_steps(&mut self) {
         self.advance();
     }
 
     /// Call this after each step. Reports it if it was slow.
-    pub(super) fn done(&mut self, doing: Doing, turn: &Turn<'_>, shared: &Shared) {
-        let Some((took, used)) = self.advance().filter(|(took, _)| *took >= STALL) else { return };
-        let name = match doing.kind {
-            "timer" => format!("timer {}", turn.last_timers()),
-            kind if doing.message.is_empty() => kind.to_owned(),
-            kind => format!("{kind} {}", doing.message),
+    pub(super) fn after_step(&mut self, label: StepLabel, guard: &ShardGuard<'_>, shared: &Shared) {
+        let Some((elapsed, cpu_time)) = self.advance().filter(|(elapsed, _)| *elapsed >= STALL_THRESHOLD)
+        else {
+            return;
         };
-        let what = if used < STALL { format!("waiting in {name}") } else { name };
-        if took >= TOLD {
-            tracing::warn!(what, millis = took.as_millis() as u64, "a slow step blocked the node's thread");
+        let name = match label.kind {
+            "timer" => format!("timer {}", guard.last_timers()),
+            kind if label.message.is_empty() => kind.to_owned(),
+            kind => format!("{kind} {}", label.message),
+        };
+        let cause = if cpu_time < STALL_THRESHOLD { format!("waiting in {name}") } else { name };
+        if elapsed >= LOG_THRESHOLD {
+            tracing::warn!(
+                cause,
+                millis = elapsed.as_millis() as u64,
+                "a slow step blocked the node's thread"
+            );
         }
-        shared.metrics.note_stall(what);
+        shared.metrics.record_stall(cause);
     }
 
     /// How much time has at least passed, and how much was used, if the coarse clock has gone on.
     fn advance(&mut self) -> Option<(Duration, Duration)> {
         let at = Some(duration(clock_gettime(ClockId::MonotonicCoarse))).filter(|at| *at != self.at)?;
         let before =
-            std::mem::replace(self, Self { at, used: duration(clock_gettime(ClockId::ThreadCPUTime)) });
+            std::mem::replace(self, Self { at, cpu_time: duration(clock_gettime(ClockId::ThreadCPUTime)) });
         let tick = duration(clock_getres(ClockId::MonotonicCoarse));
-        Some((at.saturating_sub(before.at + tick), self.used.saturating_sub(before.used)))
+        Some((at.saturating_sub(before.at + tick), self.cpu_time.saturating_sub(before.cpu_time)))
     }
 }

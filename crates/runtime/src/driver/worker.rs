@@ -11,66 +11,66 @@ use std::time::Duration;
 
 use gramme_api::{ClientRequest, Response};
 use gramme_replica::Replica;
-use gramme_step::{Effect, Input, Now, Sequence, Ticket};
-use gramme_transport::{Held, Link, LinkEvent};
+use gramme_step::{BatchSeq, ClientRequestId, Effect, Input, Now};
+use gramme_transport::{Connection, ConnectionEvent, RecvPermit};
 use gramme_wire::PeerMessage;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use super::disk::Disk;
 use super::handle::Shared;
-use super::request_queue::{Ask, Reply};
-use super::readers::{Job, Reads};
-use super::pause_detector::Standstill;
-use super::peer_snapshot::View;
-use super::watchdog::{Doing, Watchdog};
-use crate::access::Users;
+use super::pause_detector::PauseDetector;
+use super::peer_snapshot::PeerSnapshot;
+use super::readers::{ReadHandle, ReadJob};
+use super::request_queue::{QueuedRequest, Reply};
+use super::watchdog::{StepLabel, Watchdog};
+use crate::access::Authorizer;
 use crate::metrics::Operation;
 
 /// How many events are taken from a queue at once.
-const AT_ONCE: usize = 256;
+const RECV_BATCH_SIZE: usize = 256;
 /// How many messages a thread handles for another lane at once.
-const FEW: usize = 4;
+const MAX_INLINE_MESSAGES: usize = 4;
 
 /// Where the answer to a request goes.
-pub(super) enum Asker {
+pub(super) enum Requester {
     Local(Reply),
-    Native { link: Link, id: u64 },
+    Native { connection: Connection, id: u64 },
 }
 
-struct Pending {
-    asker: Asker,
+struct PendingRequest {
+    requester: Requester,
     operation: Operation,
-    began: Instant,
+    started_at: Instant,
 }
 
 /// The time in microseconds since 1970.
-pub(super) type Wall = Arc<dyn Fn() -> u64 + Send + Sync>;
+pub(super) type WallClock = Arc<dyn Fn() -> u64 + Send + Sync>;
 
 /// What one lane's thread hands to another's.
-pub(super) enum Passed {
+pub(super) enum WorkerMessage {
     Input(Input),
     /// The share of a link's receive buffer that the things before it have taken. It bounds the queue.
-    Held(Arc<Held>),
-    Ask(ClientRequest, Asker),
-    News(News),
+    Permit(Arc<RecvPermit>),
+    Request(ClientRequest, Requester),
+    Control(ControlEvent),
     /// The lane has another timer.
-    Timer,
+    TimerChanged,
     /// Many of these. A queue costs both threads something for each entry.
-    Parcel(Vec<Passed>),
+    Batch(Vec<WorkerMessage>),
 }
 
 /// What only lane 0 can handle, which holds all links together and decides for the process.
-pub(super) enum News {
-    Link(LinkEvent),
+pub(super) enum ControlEvent {
+    Connection(ConnectionEvent),
     /// A message that says who is behind its link, or came on a link that has not been accepted.
     Message {
-        link: Link,
+        connection: Connection,
         id: u64,
         message: Box<PeerMessage>,
     },
-    /// As [`Passed::Held`].
-    Held(Arc<Held>),
+    /// As [`WorkerMessage::Permit`].
+    Permit(Arc<RecvPermit>),
     /// An effect of the whole node.
     Effect(Effect),
     Fatal(&'static str),
@@ -78,93 +78,93 @@ pub(super) enum News {
 
 /// Where a lane's work comes from.
 pub(super) struct Sources {
-    links: mpsc::Receiver<LinkEvent>,
+    connection_events: mpsc::Receiver<ConnectionEvent>,
     inbox: Inbox,
     /// What was taken from them. The allocations are reused.
-    events: Vec<LinkEvent>,
-    passed: Vec<Passed>,
+    events: Vec<ConnectionEvent>,
+    messages: Vec<WorkerMessage>,
 }
 
 impl Sources {
-    pub(super) const fn new(links: mpsc::Receiver<LinkEvent>, inbox: Inbox) -> Self {
-        Self { links, inbox, events: Vec::new(), passed: Vec::new() }
+    pub(super) const fn new(connection_events: mpsc::Receiver<ConnectionEvent>, inbox: Inbox) -> Self {
+        Self { connection_events, inbox, events: Vec::new(), messages: Vec::new() }
     }
 }
 
 /// What other threads send to a lane.
 pub(super) struct Inbox {
-    pub(super) passed: mpsc::UnboundedReceiver<Passed>,
-    pub(super) asks: mpsc::Receiver<Ask>,
+    pub(super) messages: mpsc::UnboundedReceiver<WorkerMessage>,
+    pub(super) requests: mpsc::Receiver<QueuedRequest>,
 }
 
 /// What a lane remembers between two turns.
 #[derive(Default)]
-pub(super) struct Work {
+pub(super) struct ShardIoState {
     /// The last disk progress that the lane was told: batches written and synced.
-    told: (u64, u64),
+    reported_progress: (u64, u64),
     timer: Option<u64>,
-    pending: BTreeMap<Ticket, Pending>,
-    next_ticket: u64,
+    pending: BTreeMap<ClientRequestId, PendingRequest>,
+    next_request_id: u64,
 }
 
-pub(super) struct Lane {
-    pub(super) number: usize,
+pub(super) struct Worker {
+    pub(super) index: usize,
     pub(super) replica: Arc<Replica>,
     pub(super) disk: Disk,
     /// The ways of all lanes to the readers.
-    pub(super) reads: Arc<[Reads]>,
+    pub(super) reads: Arc<[ReadHandle]>,
     pub(super) shared: Arc<Shared>,
-    pub(super) view: Arc<View>,
+    pub(super) peer_snapshot: Arc<PeerSnapshot>,
     /// How many views there have been.
-    views: u64,
-    pub(super) began: Instant,
-    pub(super) wall: Wall,
+    snapshot_version: u64,
+    pub(super) started_at: Instant,
+    pub(super) wall_clock: WallClock,
     /// The open work of all lanes. Whoever steps a lane holds its own.
-    works: Arc<[Mutex<Work>]>,
+    io_states: Arc<[Mutex<ShardIoState>]>,
     /// What each lane is to get, except for this one's inputs.
-    parcels: Vec<Vec<Passed>>,
+    outboxes: Vec<Vec<WorkerMessage>>,
     inputs: VecDeque<Input>,
     effects: Vec<Effect>,
-    standstill: Standstill,
+    pause_detector: PauseDetector,
     watchdog: Watchdog,
     /// Requests that wait until the other nodes can be reached.
-    asks: Vec<Ask>,
+    deferred_requests: Vec<QueuedRequest>,
     /// The queues of all lanes.
-    pub(super) queues: Arc<[mpsc::UnboundedSender<Passed>]>,
-    pub(super) news: VecDeque<News>,
+    pub(super) queues: Arc<[mpsc::UnboundedSender<WorkerMessage>]>,
+    pub(super) control_events: VecDeque<ControlEvent>,
 }
 
-impl Lane {
+impl Worker {
     pub(super) fn new(
-        number: usize,
+        index: usize,
         replica: Arc<Replica>,
         disk: Disk,
-        reads: Arc<[Reads]>,
-        works: Arc<[Mutex<Work>]>,
+        reads: Arc<[ReadHandle]>,
+        io_states: Arc<[Mutex<ShardIoState>]>,
         shared: Arc<Shared>,
-        (began, wall): (Instant, Wall),
-        queues: Arc<[mpsc::UnboundedSender<Passed>]>,
+        (started_at, wall_clock): (Instant, WallClock),
+        queues: Arc<[mpsc::UnboundedSender<WorkerMessage>]>,
     ) -> Self {
-        let view = shared.view();
+        let peer_snapshot = shared.peer_snapshot();
         Self {
-            number,
+            index,
             replica,
             disk,
             reads,
             shared,
-            view,
-            views: 0,
-            began,
-            wall,
-            parcels: works.iter().map(|_| Vec::new()).collect(),
-            works,
+            peer_snapshot,
+            snapshot_version: 0,
+            started_at,
+            wall_clock,
+            outboxes: io_states.iter().map(|_| Vec::new()).collect(),
+            io_states,
             inputs: VecDeque::new(),
             effects: Vec::new(),
-            standstill: Standstill::new(Instant::now()),
+            pause_detector: PauseDetector::new(Instant::now()),
             watchdog: Watchdog::default(),
-            asks: Vec::new(),
+            deferred_requests: Vec::new(),
             queues,
-            news: VecDeque::new(),
+            control_events: VecDeque::new(),
         }
     }
 
@@ -172,176 +172,192 @@ impl Lane {
     pub(super) async fn run(mut self, mut sources: Sources, mut stop: watch::Receiver<bool>) {
         loop {
             tokio::select! {
-                () = self.gather(&mut sources) => {}
+                () = self.poll_sources(&mut sources) => {}
                 _ = stop.changed() => return,
             }
-            self.work();
-            while let Some(news) = self.news.pop_front() {
-                self.send_to(0, Passed::News(news));
+            self.process();
+            while let Some(control_event) = self.control_events.pop_front() {
+                self.send_to(0, WorkerMessage::Control(control_event));
             }
         }
     }
 
     /// Waits for something to do, and takes all of its kind that has gathered.
-    pub(super) async fn gather(&mut self, Sources { links, inbox, events, passed }: &mut Sources) {
-        debug_assert!(self.inputs.is_empty() && self.news.is_empty(), "a lane sleeps on its work");
-        let due = lock(&self.works[self.number]).timer;
+    pub(super) async fn poll_sources(
+        &mut self,
+        Sources { connection_events, inbox, events, messages }: &mut Sources,
+    ) {
+        debug_assert!(self.inputs.is_empty() && self.control_events.is_empty(), "a lane sleeps on its work");
+        let due = lock(&self.io_states[self.index]).timer;
         let due = due.map_or(Duration::from_secs(86_400), Duration::from_micros);
         tokio::select! {
-            _ = links.recv_many(events, AT_ONCE) => {}
-            _ = inbox.passed.recv_many(passed, AT_ONCE) => {}
+            _ = connection_events.recv_many(events, RECV_BATCH_SIZE) => {}
+            _ = inbox.messages.recv_many(messages, RECV_BATCH_SIZE) => {}
             // A turn begins with the progress.
-            () = self.disk.changed(self.number) => {}
-            () = self.reads[self.number].ready() => self.inputs.extend(self.reads[self.number].take()),
-            _ = inbox.asks.recv_many(&mut self.asks, AT_ONCE) => {}
-            () = tokio::time::sleep_until(self.began + due) => {
-                lock(&self.works[self.number]).timer = None;
+            () = self.disk.changed(self.index) => {}
+            () = self.reads[self.index].ready() => self.inputs.extend(self.reads[self.index].take()),
+            _ = inbox.requests.recv_many(&mut self.deferred_requests, RECV_BATCH_SIZE) => {}
+            () = tokio::time::sleep_until(self.started_at + due) => {
+                lock(&self.io_states[self.index]).timer = None;
                 self.inputs.push_back(Input::Timer);
             }
         }
-        self.shared.refresh(&mut self.views, &mut self.view);
-        events.drain(..).for_each(|event| self.on_link(event));
-        passed.drain(..).for_each(|passed| self.pass(self.number, passed));
-        let waits = self.standstill.turn(Instant::now(), self.shared.is_ready());
-        let is_due = |ask: &mut Ask| {
-            !waits
+        self.shared.refresh(&mut self.snapshot_version, &mut self.peer_snapshot);
+        events.drain(..).for_each(|event| self.on_connection_event(event));
+        messages.drain(..).for_each(|messages| self.dispatch(self.index, messages));
+        let should_defer = self.pause_detector.tick(Instant::now(), self.shared.is_ready());
+        let is_due = |queued: &mut QueuedRequest| {
+            !should_defer
                 || !matches!(
-                    ask.request,
-                    ClientRequest::Get(_) | ClientRequest::Put(_) | ClientRequest::Page(_)
+                    queued.request,
+                    ClientRequest::Get(_) | ClientRequest::Put(_) | ClientRequest::Range(_)
                 )
         };
-        let due = self.asks.extract_if(.., is_due);
-        let due = due.map(|Ask { request, reply }| Passed::Ask(request, Asker::Local(reply)));
-        self.parcels[self.number].extend(due);
+        let due = self.deferred_requests.extract_if(.., is_due);
+        let due = due
+            .map(|QueuedRequest { request, reply }| WorkerMessage::Request(request, Requester::Local(reply)));
+        self.outboxes[self.index].extend(due);
     }
 
     /// Has something handled by a lane, perhaps this one.
-    pub(super) fn pass(&mut self, lane: usize, passed: Passed) {
-        match passed {
-            Passed::Input(input) if lane == self.number => self.inputs.push_back(input),
-            Passed::Parcel(parcel) => parcel.into_iter().for_each(|passed| self.pass(lane, passed)),
-            passed => self.parcels[lane].push(passed),
+    pub(super) fn dispatch(&mut self, shard: usize, message: WorkerMessage) {
+        match message {
+            WorkerMessage::Input(input) if shard == self.index => self.inputs.push_back(input),
+            WorkerMessage::Batch(batch) => {
+                batch.into_iter().for_each(|message| self.dispatch(shard, message))
+            }
+            message => self.outboxes[shard].push(message),
         }
     }
 
     /// Keeps a link's share of its receive buffer until other threads have taken what was passed to them.
-    pub(super) fn hold(&mut self, held: Held) {
-        if self.parcels.len() > 1 {
-            let held = Arc::new(held);
-            let waiting = self.parcels.iter_mut().filter(|parcel| !parcel.is_empty());
-            waiting.for_each(|parcel| parcel.push(Passed::Held(Arc::clone(&held))));
-            if !self.news.is_empty() {
-                self.news.push_back(News::Held(held));
+    pub(super) fn retain_permit(&mut self, permit: RecvPermit) {
+        if self.outboxes.len() > 1 {
+            let permit = Arc::new(permit);
+            let waiting = self.outboxes.iter_mut().filter(|batch| !batch.is_empty());
+            waiting.for_each(|batch| batch.push(WorkerMessage::Permit(Arc::clone(&permit))));
+            if !self.control_events.is_empty() {
+                self.control_events.push_back(ControlEvent::Permit(permit));
             }
         }
     }
 
     /// Has an input of the whole node handled.
-    pub(super) fn input(&mut self, input: Input) {
-        self.pass(0, Passed::Input(input));
+    pub(super) fn push_global_input(&mut self, input: Input) {
+        self.dispatch(0, WorkerMessage::Input(input));
     }
 
     /// Does this lane's work, and sees to that of others which has come in here.
-    pub(super) fn work(&mut self) {
-        let works = Arc::clone(&self.works);
+    pub(super) fn process(&mut self) {
+        let io_states = Arc::clone(&self.io_states);
         loop {
             let mut inputs = std::mem::take(&mut self.inputs);
-            self.turn(self.number, &mut lock(&works[self.number]), &mut inputs);
+            self.run_once(self.index, &mut lock(&io_states[self.index]), &mut inputs);
             if self.inputs.is_empty() {
                 // All were handled. The allocation is reused.
                 self.inputs = inputs;
             }
-            let others = (0..works.len()).filter(|lane| *lane != self.number);
-            for lane in others.filter(|lane| !self.parcels[*lane].is_empty()).collect::<Vec<_>>() {
-                let is_few = self.parcels[lane]
+            let others = (0..io_states.len()).filter(|shard| *shard != self.index);
+            for shard in others.filter(|shard| !self.outboxes[*shard].is_empty()).collect::<Vec<_>>() {
+                let is_small = self.outboxes[shard]
                     .iter()
-                    .filter(|passed| !matches!(passed, Passed::Held(_)))
-                    .nth(FEW)
+                    .filter(|message| !matches!(message, WorkerMessage::Permit(_)))
+                    .nth(MAX_INLINE_MESSAGES)
                     .is_none();
-                match works[lane].try_lock().ok().filter(|_| is_few) {
-                    Some(mut work) => self.turn(lane, &mut work, &mut VecDeque::new()),
+                match io_states[shard].try_lock().ok().filter(|_| is_small) {
+                    Some(mut io_state) => self.run_once(shard, &mut io_state, &mut VecDeque::new()),
                     None => {
-                        let room = Vec::with_capacity(self.parcels[lane].len());
-                        let parcel = std::mem::replace(&mut self.parcels[lane], room);
-                        self.send_to(lane, Passed::Parcel(parcel));
+                        let next_batch = Vec::with_capacity(self.outboxes[shard].len());
+                        let batch = std::mem::replace(&mut self.outboxes[shard], next_batch);
+                        self.send_to(shard, WorkerMessage::Batch(batch));
                     }
                 }
             }
-            if self.inputs.is_empty() && self.parcels.iter().all(Vec::is_empty) {
+            if self.inputs.is_empty() && self.outboxes.iter().all(Vec::is_empty) {
                 return;
             }
         }
     }
 
-    fn send_to(&self, lane: usize, passed: Passed) {
+    fn send_to(&self, shard: usize, message: WorkerMessage) {
         // If the lane has ended, so will this one.
-        let _ = self.queues[lane].send(passed);
+        let _ = self.queues[shard].send(message);
     }
 
     /// Steps a lane through `inputs` and its parcel, and performs the effects.
-    fn turn(&mut self, lane: usize, work: &mut Work, inputs: &mut VecDeque<Input>) {
-        let began = Instant::now();
-        for passed in self.parcels[lane].drain(..) {
-            match passed {
-                Passed::Input(input) => inputs.push_back(input),
+    fn run_once(&mut self, shard: usize, io_state: &mut ShardIoState, inputs: &mut VecDeque<Input>) {
+        let started_at = Instant::now();
+        for message in self.outboxes[shard].drain(..) {
+            match message {
+                WorkerMessage::Input(input) => inputs.push_back(input),
                 // The replica's own limits apply from here on.
-                Passed::Held(held) => drop(held),
-                Passed::Ask(request, asker) => inputs.push_back(work.ask(request, asker, began)),
-                Passed::News(news) => self.news.push_back(news),
+                WorkerMessage::Permit(permit) => drop(permit),
+                WorkerMessage::Request(request, requester) => {
+                    inputs.push_back(io_state.register(request, requester, started_at))
+                }
+                WorkerMessage::Control(control_event) => self.control_events.push_back(control_event),
                 // It is set anew after the turn.
-                Passed::Timer => {}
-                Passed::Parcel(_) => unreachable!("`pass` unpacks it"),
+                WorkerMessage::TimerChanged => {}
+                WorkerMessage::Batch(_) => unreachable!("`pass` unpacks it"),
             }
         }
-        self.note_progress(lane, work, inputs);
+        self.report_commit_progress(shard, io_state, inputs);
         if inputs.is_empty() {
             return;
         }
-        let (now, replica, timer) = (self.now(began), Arc::clone(&self.replica), work.timer);
-        let (mut turn, mut effects) = (replica.turn(lane), std::mem::take(&mut self.effects));
-        self.watchdog.begin();
+        let (now, replica, timer) = (self.now(started_at), Arc::clone(&self.replica), io_state.timer);
+        let (mut guard, mut effects) = (replica.lock_shard(shard), std::mem::take(&mut self.effects));
+        self.watchdog.before_steps();
         while let Some(input) = inputs.pop_front() {
-            let doing = Doing::of(&input);
-            turn.step(now, input, &mut effects);
+            let label = StepLabel::from_input(&input);
+            guard.step(now, input, &mut effects);
             for effect in effects.drain(..) {
-                self.perform(lane, work, effect, inputs);
+                self.perform(shard, io_state, effect, inputs);
             }
-            if turn.holds_all() || inputs.is_empty() {
+            if guard.is_global() || inputs.is_empty() {
                 self.disk.flush();
             }
-            self.watchdog.done(doing, &turn, &self.shared);
+            self.watchdog.after_step(label, &guard, &self.shared);
         }
         self.effects = effects;
-        if lane != self.number && work.timer != timer {
-            self.send_to(lane, Passed::Timer);
+        if shard != self.index && io_state.timer != timer {
+            self.send_to(shard, WorkerMessage::TimerChanged);
         }
     }
 
     fn now(&self, now: Instant) -> Now {
-        Now { monotonic: gramme_step::Instant((now - self.began).as_micros() as u64), wall: (self.wall)() }
+        Now {
+            monotonic: gramme_step::Instant((now - self.started_at).as_micros() as u64),
+            wall_clock_us: (self.wall_clock)(),
+        }
     }
 
     /// Reports the disk's progress before other inputs. Otherwise, after a pause, finished writes would look as if they had
     /// timed out.
-    fn note_progress(&self, lane: usize, work: &mut Work, inputs: &mut VecDeque<Input>) {
-        let (written, synced, log) = self.disk.progress(lane);
+    fn report_commit_progress(
+        &self,
+        shard: usize,
+        io_state: &mut ShardIoState,
+        inputs: &mut VecDeque<Input>,
+    ) {
+        let (written, synced, log) = self.disk.progress(shard);
         if self.disk.has_failed() {
             inputs.push_front(Input::CommitFailed);
-        } else if std::mem::replace(&mut work.told, (written, synced)) != (written, synced) {
-            let (written, synced) = (Sequence(written), Sequence(synced));
+        } else if std::mem::replace(&mut io_state.reported_progress, (written, synced)) != (written, synced) {
+            let (written, synced) = (BatchSeq(written), BatchSeq(synced));
             inputs.push_front(Input::Committed { written, synced, log });
         }
     }
 
     /// Performs the effects of a start.
-    pub(super) fn begin(&mut self, effects: Vec<Effect>) {
-        let (works, mut inputs) = (Arc::clone(&self.works), VecDeque::new());
-        let mut work = lock(&works[self.number]);
+    pub(super) fn perform_startup_effects(&mut self, effects: Vec<Effect>) {
+        let (io_states, mut inputs) = (Arc::clone(&self.io_states), VecDeque::new());
+        let mut io_state = lock(&io_states[self.index]);
         for effect in effects {
             match effect {
                 // Needed before the first node is dialled.
-                Effect::Addresses { .. } => self.news.push_back(News::Effect(effect)),
-                effect => self.perform(self.number, &mut work, effect, &mut inputs),
+                Effect::Addresses { .. } => self.control_events.push_back(ControlEvent::Effect(effect)),
+                effect => self.perform(self.index, &mut io_state, effect, &mut inputs),
             }
         }
         self.disk.flush();
@@ -349,65 +365,72 @@ impl Lane {
     }
 
     /// Performs an effect of a lane. Its answer may be there at once.
-    fn perform(&mut self, lane: usize, work: &mut Work, effect: Effect, inputs: &mut VecDeque<Input>) {
+    fn perform(
+        &mut self,
+        shard: usize,
+        io_state: &mut ShardIoState,
+        effect: Effect,
+        inputs: &mut VecDeque<Input>,
+    ) {
         match effect {
-            Effect::Send { to, id, ttl, message } => {
-                inputs.extend(self.send(to, id.0, ttl, &message));
+            Effect::Send { to, id, ttl_us, message } => {
+                inputs.extend(self.send(to, id.0, ttl_us, &message));
             }
-            Effect::Reply { ticket, response } => {
-                if let Some((link, id, response)) = work.answer(&self.shared, ticket, response) {
-                    self.answer_native(&link, id, response);
+            Effect::Reply { request_id, response } => {
+                if let Some((connection, id, response)) = io_state.respond(&self.shared, request_id, response)
+                {
+                    self.respond_native(&connection, id, response);
                 }
             }
-            Effect::Load { load, place } => match self.disk.load_buffered(&place) {
+            Effect::Load { load, hashed_key } => match self.disk.load_buffered(&hashed_key) {
                 Some(row) => inputs.push_back(Input::Loaded { load, result: Ok(row) }),
-                None => self.reads[lane].read(Job::Load { load, place }),
+                None => self.reads[shard].read(ReadJob::Load { load, hashed_key }),
             },
-            Effect::Scan { scan, rows, after, limit } => {
-                self.reads[lane].read(Job::Scan { scan, rows, after, limit });
+            Effect::Scan { scan, rows: range, after, limit } => {
+                self.reads[shard].read(ReadJob::Scan { scan, rows: range, after, limit });
             }
-            Effect::Commit { lane, changes, sync, .. } => self.disk.commit(lane, changes, sync),
-            Effect::Pass { lane, input } => self.pass(lane, Passed::Input(*input)),
-            Effect::SetTimer(at) => work.timer = Some(at.0),
-            Effect::Damaged(partition) => self.disk.note_damage(partition),
-            Effect::Fatal(why) => self.news.push_back(News::Fatal(why)),
+            Effect::Commit { shard, changes, sync, .. } => self.disk.commit(shard, changes, sync),
+            Effect::ForwardToShard { shard, input } => self.dispatch(shard, WorkerMessage::Input(*input)),
+            Effect::SetTimer(at) => io_state.timer = Some(at.0),
+            Effect::Corruption(partition) => self.disk.report_corruption(partition),
+            Effect::Fatal(reason) => self.control_events.push_back(ControlEvent::Fatal(reason)),
             // Any thread may step lane 0, and an earlier state must not overtake a later one.
-            Effect::Accounts(accounts) => self.shared.set_users(Users::new(accounts)),
-            Effect::Addresses { .. } | Effect::Removed { .. } | Effect::ForeignLayout => {
-                self.send_to(0, Passed::News(News::Effect(effect)));
+            Effect::Users(users) => self.shared.set_users(Authorizer::new(users)),
+            Effect::Addresses { .. } | Effect::Removed { .. } | Effect::SplitBrain => {
+                self.send_to(0, WorkerMessage::Control(ControlEvent::Effect(effect)));
             }
         }
     }
 }
 
-fn lock(work: &Mutex<Work>) -> MutexGuard<'_, Work> {
-    work.lock().expect("no lane goes on after one has panicked")
+fn lock(io_state: &Mutex<ShardIoState>) -> MutexGuard<'_, ShardIoState> {
+    io_state.lock().expect("no lane goes on after one has panicked")
 }
 
-impl Work {
-    fn ask(&mut self, request: ClientRequest, asker: Asker, began: Instant) -> Input {
-        self.next_ticket += 1;
-        let ticket = Ticket(self.next_ticket);
-        let operation = Operation::of(&request);
-        self.pending.insert(ticket, Pending { asker, operation, began });
-        Input::Client { ticket, request }
+impl ShardIoState {
+    fn register(&mut self, request: ClientRequest, requester: Requester, started_at: Instant) -> Input {
+        self.next_request_id += 1;
+        let request_id = ClientRequestId(self.next_request_id);
+        let operation = Operation::from_request(&request);
+        self.pending.insert(request_id, PendingRequest { requester, operation, started_at });
+        Input::Client { request_id, request }
     }
 
     /// Answers a client of this process. Returns the answer to any other.
-    fn answer(
+    fn respond(
         &mut self,
         shared: &Shared,
-        ticket: Ticket,
+        request_id: ClientRequestId,
         response: Response,
-    ) -> Option<(Link, u64, Response)> {
-        let Pending { asker, operation, began } = self.pending.remove(&ticket)?;
-        shared.metrics.observe(operation, &response, began.elapsed());
-        match asker {
-            Asker::Local(reply) => {
+    ) -> Option<(Connection, u64, Response)> {
+        let PendingRequest { requester, operation, started_at } = self.pending.remove(&request_id)?;
+        shared.metrics.observe(operation, &response, started_at.elapsed());
+        match requester {
+            Requester::Local(reply) => {
                 reply.send(response);
                 None
             }
-            Asker::Native { link, id } => Some((link, id, response)),
+            Requester::Native { connection, id } => Some((connection, id, response)),
         }
     }
 }

@@ -2,58 +2,58 @@
 
 use bytes::Bytes;
 use gramme_api::{ClientGet, ClientPut, ClientRequest, Response};
-use gramme_object::{Change, Command, Object};
+use gramme_object::{Command, Object, WriteOp};
 use gramme_quorum::{GetError, GetOptions, PutError, PutOptions};
 use gramme_wire::ClientMessage;
-use gramme_wire::client::{self, Found, GetReply, Items, PageReply, PutReply, Stored};
+use gramme_wire::client::{self, GetReply, GetResult, PutReply, PutResult, RangeQueryReply, RangeResult};
 
 use crate::requests::clamp_timeout;
 
 /// What a client's message requests.
-pub enum Asked {
+pub enum NativeRequest {
     /// A request for the replica.
     Request(ClientRequest),
     /// The ring.
     Ring,
     /// A request that is refused without asking the replica, with the response.
-    Refused(Response),
+    Rejected(Response),
 }
 
 /// Converts a client's message. Returns `None` for replies, which clients do not send.
-pub fn asked(message: ClientMessage, max_value: usize) -> Option<Asked> {
+pub fn parse_request(message: ClientMessage, max_value: usize) -> Option<NativeRequest> {
     Some(match message {
-        ClientMessage::Ring(_) => Asked::Ring,
+        ClientMessage::GetRing(_) => NativeRequest::Ring,
         ClientMessage::Get(client::Get { key, options }) => {
-            let options = GetOptions { timeout: clamp_timeout(options.timeout), ..options };
-            Asked::Request(ClientRequest::Get(ClientGet::new(key, options)))
+            let options = GetOptions { timeout_ms: clamp_timeout(options.timeout_ms), ..options };
+            NativeRequest::Request(ClientRequest::Get(ClientGet::new(key, options)))
         }
-        ClientMessage::Page(mut page) => {
-            page.options.timeout = clamp_timeout(page.options.timeout);
-            Asked::Request(ClientRequest::Page(Box::new(page)))
+        ClientMessage::RangeQuery(mut page) => {
+            page.options.timeout_ms = clamp_timeout(page.options.timeout_ms);
+            NativeRequest::Request(ClientRequest::Range(Box::new(page)))
         }
         ClientMessage::Put(put) => {
             let largest = match &put.change {
-                Change::Put(content) => content.body().len(),
-                Change::Commands(commands) => commands.iter().map(Command::size).max().unwrap_or(0),
-                Change::Delete | Change::Touch => 0,
+                WriteOp::Put(content) => content.body().len(),
+                WriteOp::Commands(commands) => commands.iter().map(Command::size).max().unwrap_or(0),
+                WriteOp::Delete | WriteOp::Touch => 0,
             };
             if largest > max_value {
                 let error = PutError::ValueTooLarge { limit: max_value as u64 };
-                return Some(Asked::Refused(Response::Put(Err(error))));
+                return Some(NativeRequest::Rejected(Response::Put(Err(error))));
             }
-            Asked::Request(ClientRequest::Put(Box::new(ClientPut {
+            NativeRequest::Request(ClientRequest::Put(Box::new(ClientPut {
                 // Empty if the client has read nothing. Its delete then replaces nothing.
                 context: Some(put.context),
                 change: put.change,
                 expiry: put.expiry,
-                options: PutOptions { timeout: clamp_timeout(put.options.timeout), ..put.options },
-                identity: Some((put.origin, put.request)),
+                options: PutOptions { timeout_ms: clamp_timeout(put.options.timeout_ms), ..put.options },
+                put_id: Some((put.origin, put.request)),
                 ..ClientPut::new(put.key, None)
             })))
         }
         ClientMessage::RingReply(_)
         | ClientMessage::GetReply(_)
-        | ClientMessage::PageReply(_)
+        | ClientMessage::RangeQueryReply(_)
         | ClientMessage::PutReply(_)
         | ClientMessage::Unsupported(_) => return None,
     })
@@ -64,10 +64,10 @@ pub fn asked(message: ClientMessage, max_value: usize) -> Option<Asked> {
 pub fn without_value(message: ClientMessage) -> ClientMessage {
     match message {
         ClientMessage::GetReply(reply) => {
-            ClientMessage::GetReply(GetReply { outcome: Err(GetError::Busy), ..reply })
+            ClientMessage::GetReply(GetReply { outcome: Err(GetError::Overloaded), ..reply })
         }
         ClientMessage::PutReply(PutReply { ring, outcome }) => {
-            let outcome = outcome.map(|stored| Stored {
+            let outcome = outcome.map(|stored| PutResult {
                 object: None,
                 context: Bytes::new(),
                 replies: Vec::new(),
@@ -75,28 +75,29 @@ pub fn without_value(message: ClientMessage) -> ClientMessage {
             });
             ClientMessage::PutReply(PutReply { ring, outcome })
         }
-        ClientMessage::PageReply(reply) => {
-            ClientMessage::PageReply(PageReply { outcome: Err(GetError::Busy), ..reply })
+        ClientMessage::RangeQueryReply(reply) => {
+            ClientMessage::RangeQueryReply(RangeQueryReply { outcome: Err(GetError::Overloaded), ..reply })
         }
         other => other,
     }
 }
 
 /// Converts a response to a message. Returns `None` for responses that native clients cannot request.
-pub fn answer(ring: u64, response: Response) -> Option<ClientMessage> {
+pub fn to_reply(ring: u64, response: Response) -> Option<ClientMessage> {
     let encoded = |object: Object| Bytes::from(object.encode());
-    let found = |found: gramme_api::Found| Found { context: found.context, object: encoded(found.object) };
+    let found =
+        |found: gramme_api::GetResult| GetResult { context: found.context, object: encoded(found.object) };
     Some(match response {
         Response::Get(outcome) => ClientMessage::GetReply(GetReply { ring, outcome: outcome.map(found) }),
-        Response::Page(outcome) => {
-            let items = |page: gramme_api::Items| Items {
+        Response::Range(outcome) => {
+            let items = |page: gramme_api::RangeResult| RangeResult {
                 items: page.items.into_iter().map(|(key, item)| (key, found(item))).collect(),
                 next: page.next,
             };
-            ClientMessage::PageReply(PageReply { ring, outcome: outcome.map(items) })
+            ClientMessage::RangeQueryReply(RangeQueryReply { ring, outcome: outcome.map(items) })
         }
         Response::Put(outcome) => {
-            let stored = |stored: gramme_api::Stored| Stored {
+            let stored = |stored: gramme_api::PutResult| PutResult {
                 context: stored.context,
                 receipt: stored.receipt,
                 object: stored.object.map(encoded),
@@ -104,18 +105,18 @@ pub fn answer(ring: u64, response: Response) -> Option<ClientMessage> {
             };
             ClientMessage::PutReply(PutReply { ring, outcome: outcome.map(stored) })
         }
-        Response::Keys(_)
+        Response::ListKeys(_)
         | Response::Properties(_)
         | Response::SetProperties(_)
         | Response::Status(_)
-        | Response::Explained(_)
-        | Response::Losses(_)
-        | Response::Admitted
+        | Response::Explain(_)
+        | Response::RecoveryStatus(_)
+        | Response::Accepted
         | Response::Plan(_)
         | Response::Ring { .. }
-        | Response::Forfeits(_)
+        | Response::EstimateDataLoss(_)
         | Response::Leaves(_)
-        | Response::Excerpt(_)
+        | Response::ExportRange(_)
         | Response::AllProperties(_)
         | Response::Transfers(_) => {
             return None;
@@ -131,12 +132,13 @@ mod tests {
 
     /// `None` would delete whatever is there.
     #[test]
-    fn delete_without_a_context_replaces_nothing() {
+    fn delete_without_context_replaces_nothing() {
         let key = Key::new("default", "b", "k").expect("valid parts");
         let (context, options) = (Bytes::new(), PutOptions::default());
-        let (change, expiry) = (Change::Delete, Expiry::AsBucket);
+        let (change, expiry) = (WriteOp::Delete, Expiry::BucketDefault);
         let put = client::Put { origin: 1, request: 1, key, context, change, expiry, options };
-        let Some(Asked::Request(ClientRequest::Put(put))) = asked(ClientMessage::Put(put), 1) else {
+        let Some(NativeRequest::Request(ClientRequest::Put(put))) = parse_request(ClientMessage::Put(put), 1)
+        else {
             panic!("a put")
         };
         assert_eq!(put.context, Some(Bytes::new()));

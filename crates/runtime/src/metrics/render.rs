@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use gramme_base::Figure;
+use gramme_base::Metric;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, text};
 use prometheus_client::metrics::counter::ConstCounter;
@@ -23,16 +23,16 @@ pub fn render(shared: &Arc<Shared>) -> Result<String, fmt::Error> {
     all.register_collector(Box::new(Process));
     let registry = all.sub_registry_with_prefix("gramme");
     shared.metrics.register(registry);
-    registry.register_collector(Box::new(Figures(all_figures(shared))));
+    registry.register_collector(Box::new(MetricsCollector(all_metrics(shared))));
     let mut out = String::new();
     text::encode(&mut out, &all)?;
     Ok(out)
 }
 
 /// All counters and gauges by name, as JSON.
-pub fn figures(shared: &Shared) -> serde_json::Value {
-    let figures = all_figures(shared).into_iter().map(|figure| (figure.name.to_owned(), figure.value.into()));
-    serde_json::Value::Object(figures.collect())
+pub fn to_json(shared: &Shared) -> serde_json::Value {
+    let metrics = all_metrics(shared).into_iter().map(|metric| (metric.name.to_owned(), metric.value.into()));
+    serde_json::Value::Object(metrics.collect())
 }
 
 gramme_base::stats! {
@@ -52,24 +52,24 @@ gramme_base::stats! {
     }
 }
 
-fn all_figures(shared: &Shared) -> Vec<Figure> {
-    let counted = shared.figures();
+fn all_metrics(shared: &Shared) -> Vec<Metric> {
+    let snapshot = shared.stats();
     let process = ProcessStats {
         http_connections: shared.http_connections.load(Ordering::Relaxed),
-        certificate_expires: shared.certificate_expires.load(Ordering::Relaxed),
+        certificate_expires: shared.cert_expires_at.load(Ordering::Relaxed),
         ready: shared.is_ready().into(),
-        conflict: shared.conflict().is_some().into(),
+        conflict: shared.identity_conflict().is_some().into(),
     };
-    let (replica, storage) = (counted.replica.figures(), counted.storage.figures());
-    replica.into_iter().chain(storage).chain(process.figures()).collect()
+    let (replica, storage) = (snapshot.replica.metrics(), snapshot.storage.metrics());
+    replica.into_iter().chain(storage).chain(process.metrics()).collect()
 }
 
 #[derive(Debug)]
-struct Figures(Vec<Figure>);
+struct MetricsCollector(Vec<Metric>);
 
-impl Collector for Figures {
+impl Collector for MetricsCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        for Figure { name, help, is_gauge, value } in &self.0 {
+        for Metric { name, help, is_gauge, value } in &self.0 {
             if *is_gauge {
                 let gauge = ConstGauge::new(*value as f64);
                 gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)?;

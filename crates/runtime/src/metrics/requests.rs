@@ -20,25 +20,25 @@ pub enum Operation {
 }
 
 impl Operation {
-    pub fn of(request: &ClientRequest) -> Self {
+    pub fn from_request(request: &ClientRequest) -> Self {
         match request {
             ClientRequest::Get(_) => Self::get,
             ClientRequest::Put(put) if put.change.is_delete() => Self::delete,
             ClientRequest::Put(_) => Self::put,
             ClientRequest::Properties { .. }
-            | ClientRequest::Page(_)
-            | ClientRequest::Keys(_)
+            | ClientRequest::Range(_)
+            | ClientRequest::ListKeys(_)
             | ClientRequest::SetProperties { .. }
-            | ClientRequest::Losses
+            | ClientRequest::RecoveryStatus
             | ClientRequest::AcceptLoss
-            | ClientRequest::Admit { .. }
-            | ClientRequest::Describe(_)
+            | ClientRequest::AddJoinedNode { .. }
+            | ClientRequest::SetMetadata(_)
             | ClientRequest::Plan(_)
             | ClientRequest::Ring
-            | ClientRequest::HoldTransfers(_)
-            | ClientRequest::Forfeits(_)
+            | ClientRequest::PauseTransfers(_)
+            | ClientRequest::EstimateDataLoss(_)
             | ClientRequest::Leaves { .. }
-            | ClientRequest::Excerpt { .. }
+            | ClientRequest::ExportRange { .. }
             | ClientRequest::AllProperties
             | ClientRequest::Transfers
             | ClientRequest::Explain { .. }
@@ -97,31 +97,31 @@ impl Metrics {
     }
 
     /// Counts an event that held up the driver's loop.
-    pub fn note_stall(&self, what: String) {
-        self.stalls.get_or_create(&StallLabels { what }).inc();
+    pub fn record_stall(&self, cause: String) {
+        self.stalls.get_or_create(&StallLabels { what: cause }).inc();
     }
 
-    pub fn observe(&self, operation: Operation, response: &Response, took: Duration) {
+    pub fn observe(&self, operation: Operation, response: &Response, latency: Duration) {
         let failed = match response {
             Response::Get(result) => result.is_err(),
             Response::Put(result) => result.is_err(),
-            Response::Keys(result) => result.is_err(),
-            Response::Page(result) => result.is_err(),
+            Response::ListKeys(result) => result.is_err(),
+            Response::Range(result) => result.is_err(),
             Response::Properties(result) => result.is_err(),
             Response::SetProperties(result) => result.is_err(),
-            Response::Explained(result) => result.is_err(),
+            Response::Explain(result) => result.is_err(),
             Response::Plan(result) => result.is_err(),
-            Response::Forfeits(result) => result.is_err(),
+            Response::EstimateDataLoss(result) => result.is_err(),
             Response::Leaves(result) => result.is_err(),
-            Response::Excerpt(result) => result.is_err(),
+            Response::ExportRange(result) => result.is_err(),
             Response::Status(_)
-            | Response::Losses(_)
-            | Response::Admitted
+            | Response::RecoveryStatus(_)
+            | Response::Accepted
             | Response::Ring { .. }
             | Response::AllProperties(_)
             | Response::Transfers(_) => false,
         };
         let result = if failed { Result::error } else { Result::ok };
-        self.latency.get_or_create(&Labels { operation, result }).observe(took.as_secs_f64());
+        self.latency.get_or_create(&Labels { operation, result }).observe(latency.as_secs_f64());
     }
 }

@@ -2,7 +2,7 @@
 
 mod objects;
 
-pub use objects::{Failed, keys_page, page, read, write};
+pub use objects::{RequestError, keys_page, range, read, write};
 
 /// The longest timeout of a request, in milliseconds.
 pub const MAX_TIMEOUT: u32 = 600_000;

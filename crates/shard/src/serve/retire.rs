@@ -1,52 +1,53 @@
 //! Handles a peer's requests to retire actors. Anti-entropy sends these requests and documents the protocol.
 
 use gramme_ring::{NodeId, PartitionId};
-use gramme_step::{Caller, RequestId, Writer};
+use gramme_step::{ReplyTo, RequestId, WriteWaiter};
 use gramme_vclock::Actor;
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{Close, CloseReply, Status};
+use gramme_wire::peer::{ReplicaStatus, RetireActors, RetireActorsReply};
 
-use crate::shard_context::{Local, reply_header};
+use crate::shard_context::{ShardContext, reply_header};
 
 /// Tenures of one partition that are closed at once.
-pub const ACTORS: usize = 256;
+pub const MAX_ACTORS_PER_ROUND: usize = 256;
 
-impl Local<'_> {
+impl ShardContext<'_> {
     /// Whether this node keeps hints for present or former owners of a partition, or is a former owner that has not handed
     /// over its copy yet.
-    pub fn keeps_for_owners(&self, partition: PartitionId) -> bool {
-        let owned = |target: &NodeId| self.node.map.may_have_owned(partition, *target);
-        self.shard.has_left(partition) || self.shard.backlogs().keys().any(owned)
+    pub fn has_pending_handoff(&self, partition: PartitionId) -> bool {
+        let owned = |target: &NodeId| self.cluster.map.may_have_owned(partition, *target);
+        self.store.has_former_data(partition) || self.store.hint_backlogs().keys().any(owned)
     }
 
     /// Another node asks about tenures, or to close them.
-    pub fn on_close(&mut self, from: NodeId, id: RequestId, close: &Close) {
-        let (caller, partition) = (Caller { node: from, id }, close.header.partition);
-        if let Err(status) = self.admit_partition(&close.header) {
-            return self.answer_close(caller, partition, status, Vec::new());
+    pub fn on_retire_actors(&mut self, from: NodeId, id: RequestId, request: &RetireActors) {
+        let (reply_to, partition) = (ReplyTo { node: from, id }, request.header.partition);
+        if let Err(status) = self.admit_partition(&request.header) {
+            return self.respond_retire_actors(reply_to, partition, status, Vec::new());
         }
-        if !self.node.map.has(partition) {
-            return self.answer_close(caller, partition, Status::NotOwner, Vec::new());
+        if !self.cluster.map.contains(partition) {
+            return self.respond_retire_actors(reply_to, partition, ReplicaStatus::NotOwner, Vec::new());
         }
-        let alive = self.shard.alive(partition, &close.actors);
-        if !close.is_final || !alive.is_empty() || close.actors.len() > ACTORS {
-            let is_few = close.actors.len() <= ACTORS;
-            let status = if is_few { Status::DoneSynced } else { Status::Refused };
-            return self.answer_close(caller, partition, status, alive);
+        let active = self.store.active_actors(partition, &request.actors);
+        if !request.commit || !active.is_empty() || request.actors.len() > MAX_ACTORS_PER_ROUND {
+            let is_within_limit = request.actors.len() <= MAX_ACTORS_PER_ROUND;
+            let status = if is_within_limit { ReplicaStatus::DoneSynced } else { ReplicaStatus::Rejected };
+            return self.respond_retire_actors(reply_to, partition, status, active);
         }
-        let writer = Writer::Close { caller, partition };
-        self.shard.close(self.cx, partition, &close.actors, writer);
+        let writer = WriteWaiter::RetireActors { reply_to, partition };
+        self.store.retire_actors(self.cx, partition, &request.actors, writer);
     }
 
-    pub fn answer_close(
+    pub fn respond_retire_actors(
         &mut self,
-        caller: Caller,
+        reply_to: ReplyTo,
         partition: PartitionId,
-        status: Status,
-        alive: Vec<Actor>,
+        status: ReplicaStatus,
+        active: Vec<Actor>,
     ) {
-        let header = reply_header(self.node, self.shard, partition, status);
-        let reply = CloseReply { header, alive, keeps: self.keeps_for_owners(partition) };
-        self.cx.answer(caller, PeerMessage::CloseReply(reply));
+        let header = reply_header(self.cluster, self.store, partition, status);
+        let reply =
+            RetireActorsReply { header, active, has_pending_handoff: self.has_pending_handoff(partition) };
+        self.cx.respond(reply_to, PeerMessage::RetireActorsReply(reply));
     }
 }

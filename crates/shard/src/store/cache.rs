@@ -11,39 +11,39 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use foldhash::fast::FixedState;
-use gramme_api::{Place, Space};
-use gramme_step::{Instant, Operation, Ready, Sequence};
+use gramme_api::{HashedKey, Namespace};
+use gramme_step::{BatchSeq, CachedObject, Instant, KeyOp};
 
 #[derive(Debug)]
-enum Slot {
-    Loading { first: Operation, others: Vec<Operation> },
-    Ready { ready: Ready, idle: Option<u64>, is_used: bool },
+enum CacheEntry {
+    Loading { first: KeyOp, others: Vec<KeyOp> },
+    Loaded { cached: CachedObject, idle: Option<u64>, is_used: bool },
 }
 
 #[allow(clippy::disallowed_types, reason = "never gone through: its order shows nowhere")]
-type Slots = std::collections::HashMap<Place, Slot, FixedState>;
+type Entries = std::collections::HashMap<HashedKey, CacheEntry, FixedState>;
 
 #[derive(Debug)]
-pub(super) struct Overlay {
-    slots: Slots,
+pub(super) struct ObjectCache {
+    entries: Entries,
     /// Rows being read, with their start times.
-    loads: BTreeMap<u64, (Place, Instant)>,
+    loads: BTreeMap<u64, (HashedKey, Instant)>,
     /// Operations waiting for a load, the writes among them, and bytes.
     queued: usize,
     queued_writes: usize,
     queued_bytes: u64,
     next_load: u64,
     /// Idle slots, oldest first, each with the number assigned when it became idle.
-    idle: VecDeque<(u64, Place)>,
+    idle: VecDeque<(u64, HashedKey)>,
     next_idle: u64,
     idle_bytes: u64,
 }
 
-impl Overlay {
+impl ObjectCache {
     /// An empty overlay. `seed` must stay secret, or others could choose keys that collide.
     pub(super) fn new(seed: u64) -> Self {
         Self {
-            slots: Slots::with_hasher(FixedState::with_seed(seed)),
+            entries: Entries::with_hasher(FixedState::with_seed(seed)),
             loads: BTreeMap::new(),
             queued: 0,
             queued_writes: 0,
@@ -67,124 +67,128 @@ impl Overlay {
 
     /// Returns the operation if the key is loaded. Otherwise queues it, and returns the number of the load to request, or
     /// `None` if one is already in flight.
-    pub(super) fn begin(
+    pub(super) fn get_or_queue(
         &mut self,
         now: Instant,
-        place: &Place,
-        operation: Operation,
-    ) -> Result<Operation, Option<u64>> {
-        if let Some(Slot::Ready { is_used, .. }) = self.slots.get_mut(place) {
+        hashed_key: &HashedKey,
+        operation: KeyOp,
+    ) -> Result<KeyOp, Option<u64>> {
+        if let Some(CacheEntry::Loaded { is_used, .. }) = self.entries.get_mut(hashed_key) {
             *is_used = true;
             return Ok(operation);
         }
         self.queued += 1;
         self.queued_writes += usize::from(operation.bytes() > 0);
         self.queued_bytes += operation.bytes();
-        match self.slots.get_mut(place) {
-            Some(Slot::Loading { others, .. }) => {
+        match self.entries.get_mut(hashed_key) {
+            Some(CacheEntry::Loading { others, .. }) => {
                 others.push(operation);
                 Err(None)
             }
             _ => {
-                let slot = Slot::Loading { first: operation, others: Vec::new() };
-                self.slots.insert(place.clone(), slot);
+                let entry = CacheEntry::Loading { first: operation, others: Vec::new() };
+                self.entries.insert(hashed_key.clone(), entry);
                 self.next_load += 1;
-                self.loads.insert(self.next_load, (place.clone(), now));
+                self.loads.insert(self.next_load, (hashed_key.clone(), now));
                 Err(Some(self.next_load))
             }
         }
     }
 
     /// Ends a load and frees its slot. Returns the place, the load's start time, and the operations that waited.
-    pub(super) fn end_load(&mut self, load: u64) -> Option<(Place, Instant, Operation, Vec<Operation>)> {
-        let (place, began) = self.loads.remove(&load)?;
-        match self.slots.remove(&place) {
-            Some(Slot::Loading { first, others }) => {
+    pub(super) fn finish_load(&mut self, load: u64) -> Option<(HashedKey, Instant, KeyOp, Vec<KeyOp>)> {
+        let (hashed_key, started_at) = self.loads.remove(&load)?;
+        match self.entries.remove(&hashed_key) {
+            Some(CacheEntry::Loading { first, others }) => {
                 self.queued -= 1 + others.len();
-                let bytes = || std::iter::once(&first).chain(&others).map(Operation::bytes);
+                let bytes = || std::iter::once(&first).chain(&others).map(KeyOp::bytes);
                 self.queued_writes -= bytes().filter(|bytes| *bytes > 0).count();
                 self.queued_bytes -= bytes().sum::<u64>();
-                Some((place, began, first, others))
+                Some((hashed_key, started_at, first, others))
             }
-            slot => {
-                debug_assert!(false, "a load ends on {slot:?}");
+            entry => {
+                debug_assert!(false, "a load ends on {entry:?}");
                 None
             }
         }
     }
 
     /// Whether a key is neither in memory nor being loaded.
-    pub(super) fn is_free(&self, place: &Place) -> bool {
-        !self.slots.contains_key(place)
+    pub(super) fn is_absent(&self, hashed_key: &HashedKey) -> bool {
+        !self.entries.contains_key(hashed_key)
     }
 
     /// Whether a hint may be about to be stored, since its old row is being read.
     pub(super) fn is_loading_hints(&self) -> bool {
-        self.loads.values().any(|(place, _)| matches!(place.space, Space::Hints(_)))
+        self.loads.values().any(|(hashed_key, _)| matches!(hashed_key.namespace, Namespace::Hints(_)))
     }
 
-    pub(super) fn ready(&self, place: &Place) -> Option<&Ready> {
-        match self.slots.get(place) {
-            Some(Slot::Ready { ready, .. }) => Some(ready),
+    pub(super) fn cached(&self, hashed_key: &HashedKey) -> Option<&CachedObject> {
+        match self.entries.get(hashed_key) {
+            Some(CacheEntry::Loaded { cached, .. }) => Some(cached),
             _ => None,
         }
     }
 
-    /// Sets a key's state. A staged state stays until [`Self::rest`].
-    pub(super) fn set(&mut self, place: &Place, ready: Ready) {
-        let is_staged = ready.staged.is_some();
-        match self.slots.get_mut(place) {
-            Some(slot) => {
-                if let Slot::Ready { ready: old, idle: Some(_), .. } = slot {
+    /// Sets a key's state. A staged state stays until [`Self::mark_idle`].
+    pub(super) fn set(&mut self, hashed_key: &HashedKey, cached: CachedObject) {
+        let is_staged = cached.staged.is_some();
+        match self.entries.get_mut(hashed_key) {
+            Some(entry) => {
+                if let CacheEntry::Loaded { cached: old, idle: Some(_), .. } = entry {
                     self.idle_bytes -= old.stored.len() as u64;
                 }
-                *slot = Slot::Ready { ready, idle: None, is_used: true };
+                *entry = CacheEntry::Loaded { cached, idle: None, is_used: true };
             }
             None => {
-                let slot = Slot::Ready { ready, idle: None, is_used: false };
-                self.slots.insert(place.clone(), slot);
+                let entry = CacheEntry::Loaded { cached, idle: None, is_used: false };
+                self.entries.insert(hashed_key.clone(), entry);
             }
         }
         if !is_staged {
-            self.rest(place, Sequence(0));
+            self.mark_idle(hashed_key, BatchSeq(0));
         }
     }
 
     /// Marks a key as idle once batch `sequence` is durable, unless a later batch is staged.
-    pub(super) fn rest(&mut self, place: &Place, sequence: Sequence) {
-        let Some(Slot::Ready { ready, idle, is_used }) = self.slots.get_mut(place) else { return };
-        if ready.staged.is_some_and(|(staged, _)| staged > sequence) || idle.is_some() {
+    pub(super) fn mark_idle(&mut self, hashed_key: &HashedKey, sequence: BatchSeq) {
+        let Some(CacheEntry::Loaded { cached, idle, is_used }) = self.entries.get_mut(hashed_key) else {
+            return;
+        };
+        if cached.staged.is_some_and(|(staged, _)| staged > sequence) || idle.is_some() {
             return;
         }
         self.next_idle += 1;
-        ready.staged = None;
+        cached.staged = None;
         (*idle, *is_used) = (Some(self.next_idle), false);
-        self.idle_bytes += ready.stored.len() as u64;
-        self.idle.push_back((self.next_idle, place.clone()));
+        self.idle_bytes += cached.stored.len() as u64;
+        self.idle.push_back((self.next_idle, hashed_key.clone()));
     }
 
-    /// Drops idle slots until the rest have at most `most` bytes, and number at most `most / BYTES_PER_SLOT`. Called at the
+    /// Drops idle slots until the rest have at most `most` bytes, and number at most `most / ENTRY_OVERHEAD_BYTES`. Called at the
     /// end of a step, so that every object loaded in a step stays until then.
-    pub(super) fn trim(&mut self, most: u64) {
-        self.check();
-        while self.idle_bytes > most || self.idle.len() as u64 > most / BYTES_PER_SLOT {
-            let Some((number, place)) = self.idle.pop_front() else { return };
-            let Some(Slot::Ready { ready, idle, is_used }) = self.slots.get_mut(&place) else { continue };
+    pub(super) fn evict(&mut self, max_bytes: u64) {
+        self.check_invariants();
+        while self.idle_bytes > max_bytes || self.idle.len() as u64 > max_bytes / ENTRY_OVERHEAD_BYTES {
+            let Some((number, hashed_key)) = self.idle.pop_front() else { return };
+            let Some(CacheEntry::Loaded { cached, idle, is_used }) = self.entries.get_mut(&hashed_key) else {
+                continue;
+            };
             if *idle != Some(number) {
                 continue;
             }
-            if std::mem::take(is_used) && most > 0 {
+            if std::mem::take(is_used) && max_bytes > 0 {
                 self.next_idle += 1;
                 *idle = Some(self.next_idle);
-                self.idle.push_back((self.next_idle, place));
+                self.idle.push_back((self.next_idle, hashed_key));
                 continue;
             }
-            self.idle_bytes -= ready.stored.len() as u64;
-            self.slots.remove(&place);
+            self.idle_bytes -= cached.stored.len() as u64;
+            self.entries.remove(&hashed_key);
         }
     }
 
-    fn check(&self) {
+    fn check_invariants(&self) {
         debug_assert!(self.loads.len() <= self.queued, "a row is read for nobody");
         debug_assert!(self.queued_writes <= self.queued);
         debug_assert!(self.queued_writes > 0 || self.queued_bytes == 0);
@@ -197,7 +201,7 @@ impl Overlay {
 }
 
 /// Approximate size of a small object's slot, without its bytes.
-const BYTES_PER_SLOT: u64 = 512;
+const ENTRY_OVERHEAD_BYTES: u64 = 512;
 
 #[cfg(test)]
 mod tests {
@@ -205,79 +209,86 @@ mod tests {
 
     use gramme_object::{Key, Object};
     use gramme_ring::{KeyHash, PartitionId};
-    use gramme_step::{Brought, Demand, Level, RequestId, Writer};
+    use gramme_step::{DurabilityLevel, IncomingObject, RequestId, WriteOptions, WriteWaiter};
 
     use super::*;
 
-    fn place(number: u64) -> Place {
+    fn hashed_key(number: u64) -> HashedKey {
         let key = Key::new("default", "b", number.to_string()).expect("valid parts");
         let partition = PartitionId { prefix: 0, depth: 0 };
-        Place { space: Space::Data, partition, hash: KeyHash(number), key }
+        HashedKey { namespace: Namespace::Data, partition, hash: KeyHash(number), key }
     }
 
-    fn ready(bytes: usize) -> Ready {
+    fn cached(bytes: usize) -> CachedObject {
         let stored = vec![0; bytes].into();
-        Ready { object: Arc::new(Object::new()), stored, digest: None, staged: None }
+        CachedObject { object: Arc::new(Object::new()), stored, digest: None, staged: None }
     }
 
     #[test]
-    fn operations_queued_for_a_load_are_counted() {
-        let mut overlay = Overlay::new(1);
+    fn operations_queued_for_load_are_counted() {
+        let mut cache = ObjectCache::new(1);
         let loads: Vec<_> = (0..3)
-            .map(|put| overlay.begin(Instant(0), &place(1), Operation::Coordinate(RequestId(put))).err())
+            .map(|put| {
+                cache.get_or_queue(Instant(0), &hashed_key(1), KeyOp::Coordinate(RequestId(put))).err()
+            })
             .collect();
         let [Some(Some(load)), Some(None), Some(None)] = loads[..] else { panic!("one load: {loads:?}") };
         (3..5).for_each(|put| {
-            assert!(overlay.begin(Instant(0), &place(2), Operation::Coordinate(RequestId(put))).is_err());
+            assert!(
+                cache.get_or_queue(Instant(0), &hashed_key(2), KeyOp::Coordinate(RequestId(put))).is_err()
+            );
         });
-        assert_eq!(overlay.queued(), 5);
-        let (_, _, _, others) = overlay.end_load(load).expect("the load");
-        assert_eq!((others.len(), overlay.queued()), (2, 2));
-        assert!(overlay.end_load(load).is_none(), "it has ended");
+        assert_eq!(cache.queued(), 5);
+        let (_, _, _, others) = cache.finish_load(load).expect("the load");
+        assert_eq!((others.len(), cache.queued()), (2, 2));
+        assert!(cache.finish_load(load).is_none(), "it has ended");
     }
 
     #[test]
-    fn writes_queued_for_a_load_are_counted_in_bytes() {
+    fn writes_queued_for_load_are_counted_in_bytes() {
         let merge = |bytes: usize| {
-            let brought = Brought { object: Object::new(), stored: vec![0; bytes].into() };
-            let (level, class) = (Level::Written, gramme_wire::peer::Class::Foreground);
-            let demand = Demand { writer: Writer::Nobody, level, class };
-            Operation::Merge { brought: Box::new(brought), demand }
+            let incoming = IncomingObject { object: Object::new(), stored: vec![0; bytes].into() };
+            let (level, priority) = (DurabilityLevel::Written, gramme_wire::peer::Priority::Foreground);
+            let write_options = WriteOptions { writer: WriteWaiter::None, level, priority };
+            KeyOp::Merge { incoming: Box::new(incoming), write_options }
         };
-        let mut overlay = Overlay::new(1);
-        let load = overlay.begin(Instant(0), &place(1), merge(70)).err().flatten().expect("a load");
-        assert!(overlay.begin(Instant(0), &place(1), merge(30)).is_err());
-        assert!(overlay.begin(Instant(0), &place(2), merge(5)).is_err());
-        assert_eq!(overlay.queued_writes(), (3, 105));
-        overlay.end_load(load).expect("the load");
-        assert_eq!(overlay.queued_writes(), (1, 5));
+        let mut cache = ObjectCache::new(1);
+        let load = cache.get_or_queue(Instant(0), &hashed_key(1), merge(70)).err().flatten().expect("a load");
+        assert!(cache.get_or_queue(Instant(0), &hashed_key(1), merge(30)).is_err());
+        assert!(cache.get_or_queue(Instant(0), &hashed_key(2), merge(5)).is_err());
+        assert_eq!(cache.queued_writes(), (3, 105));
+        cache.finish_load(load).expect("the load");
+        assert_eq!(cache.queued_writes(), (1, 5));
     }
 
     /// The cache stays full, however many objects have passed through, and keeps used objects longer.
     #[test]
-    fn cache_keeps_recent_objects_within_its_byte_limit() {
-        const MOST: u64 = 100_000;
-        let mut overlay = Overlay::new(1);
+    fn cache_keeps_recent_objects_within_byte_limit() {
+        const MAX_BYTES: u64 = 100_000;
+        let mut cache = ObjectCache::new(1);
         for number in 0..1_000 {
-            overlay.set(&place(number), ready(1_000));
+            cache.set(&hashed_key(number), cached(1_000));
             assert!(
-                overlay.begin(Instant(0), &place(0), Operation::Coordinate(RequestId(0))).is_ok(),
+                cache.get_or_queue(Instant(0), &hashed_key(0), KeyOp::Coordinate(RequestId(0))).is_ok(),
                 "key 0 is used all the time"
             );
-            overlay.trim(MOST);
+            cache.evict(MAX_BYTES);
         }
-        let stays = (0..1_000).filter(|number| overlay.ready(&place(*number)).is_some()).count();
-        assert_eq!(stays as u64, MOST / 1_000);
-        assert_eq!(overlay.idle_bytes, MOST);
+        let retained = (0..1_000).filter(|number| cache.cached(&hashed_key(*number)).is_some()).count();
+        assert_eq!(retained as u64, MAX_BYTES / 1_000);
+        assert_eq!(cache.idle_bytes, MAX_BYTES);
         // A staged object is never evicted, and takes no room from idle ones.
-        overlay.set(&place(7), Ready { staged: Some((Sequence(9), Level::Synced)), ..ready(50_000) });
-        overlay.trim(0);
-        assert_eq!((overlay.slots.len(), overlay.idle_bytes), (1, 0));
-        overlay.rest(&place(7), Sequence(8));
-        overlay.trim(0);
-        assert_eq!(overlay.slots.len(), 1, "a later batch is under way");
-        overlay.rest(&place(7), Sequence(9));
-        overlay.trim(0);
-        assert_eq!((overlay.slots.len(), overlay.idle_bytes), (0, 0));
+        cache.set(
+            &hashed_key(7),
+            CachedObject { staged: Some((BatchSeq(9), DurabilityLevel::Synced)), ..cached(50_000) },
+        );
+        cache.evict(0);
+        assert_eq!((cache.entries.len(), cache.idle_bytes), (1, 0));
+        cache.mark_idle(&hashed_key(7), BatchSeq(8));
+        cache.evict(0);
+        assert_eq!(cache.entries.len(), 1, "a later batch is under way");
+        cache.mark_idle(&hashed_key(7), BatchSeq(9));
+        cache.evict(0);
+        assert_eq!((cache.entries.len(), cache.idle_bytes), (0, 0));
     }
 }

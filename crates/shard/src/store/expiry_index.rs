@@ -9,23 +9,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use gramme_ring::PartitionId;
 
 /// Times are rounded up to a multiple of this, in milliseconds.
-const STEP: u64 = 30_000;
+const GRANULARITY_MS: u64 = 30_000;
 
 /// Leaves at most this far apart are read together, since finding a row costs as much as reading many.
-const NEAR: u32 = 8;
+const MAX_LEAF_GAP: u32 = 8;
 
 #[derive(Debug, Default)]
-pub(super) struct Expiring {
+pub(super) struct ExpiryIndex {
     /// Next read of each leaf, in milliseconds since 1970. `due` is sorted by time.
     leaves: BTreeMap<(PartitionId, u32), u64>,
     due: BTreeSet<(u64, PartitionId, u32)>,
 }
 
-impl Expiring {
+impl ExpiryIndex {
     /// Schedules a read of a leaf after `expires`, in milliseconds since 1970. An earlier time stays, since a new value may
     /// have arrived while the leaf was being read.
-    pub(super) fn note(&mut self, leaf: (PartitionId, u32), expires: u64) {
-        let at = after(expires);
+    pub(super) fn schedule(&mut self, leaf: (PartitionId, u32), expires_at_ms: u64) {
+        let at = round_up(expires_at_ms);
         let before = self.leaves.get(&leaf).copied();
         if before.is_none_or(|before| before > at) {
             before.map(|before| self.due.remove(&(before, leaf.0, leaf.1)));
@@ -41,7 +41,7 @@ impl Expiring {
         while let Some(&due) = self.due.first()
             && let (_, _, leaf) = due
             && due == (at, partition, leaf)
-            && leaf <= last + NEAR
+            && leaf <= last + MAX_LEAF_GAP
         {
             self.due.remove(&due);
             self.leaves.remove(&(partition, leaf));
@@ -52,8 +52,8 @@ impl Expiring {
 }
 
 /// The first step after this time.
-const fn after(millis: u64) -> u64 {
-    (millis / STEP + 1).saturating_mul(STEP)
+const fn round_up(millis: u64) -> u64 {
+    (millis / GRANULARITY_MS + 1).saturating_mul(GRANULARITY_MS)
 }
 
 #[cfg(test)]
@@ -61,15 +61,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn expiry_noted_during_a_leaf_scan_is_not_forgotten() {
+    fn expiry_scheduled_during_leaf_scan_is_kept() {
         let leaf = (PartitionId { prefix: 0, depth: 0 }, 7);
-        let mut expiring = Expiring::default();
-        expiring.note(leaf, 1_000);
-        assert_eq!(expiring.take_due(STEP), Some((leaf.0, 7, 7)));
-        expiring.note(leaf, 2_000);
+        let mut index = ExpiryIndex::default();
+        index.schedule(leaf, 1_000);
+        assert_eq!(index.take_due(GRANULARITY_MS), Some((leaf.0, 7, 7)));
+        index.schedule(leaf, 2_000);
         // The reading ends, and has seen only what expires in a year.
-        expiring.note(leaf, 365 * 86_400_000);
-        assert_eq!(expiring.take_due(STEP), Some((leaf.0, 7, 7)));
-        assert_eq!((expiring.take_due(u64::MAX), expiring.leaves.len()), (None, 0));
+        index.schedule(leaf, 365 * 86_400_000);
+        assert_eq!(index.take_due(GRANULARITY_MS), Some((leaf.0, 7, 7)));
+        assert_eq!((index.take_due(u64::MAX), index.leaves.len()), (None, 0));
     }
 }

@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-use gramme_api::{Blocked, Place};
+use gramme_api::{GcBlocker, HashedKey};
 use gramme_base::planted;
 use gramme_object::Object;
 use gramme_ring::{NodeId, PartitionId};
@@ -24,42 +24,42 @@ use gramme_vclock::{Actor, Context, SeenSet};
 use super::by_partition::ByPartition;
 
 /// The most keys that wait, of all partitions together.
-const WAITING: usize = 16_384;
+const MAX_CANDIDATES: usize = 16_384;
 /// How long a key waits before it is checked, in microseconds.
-const REST: u64 = 3_000_000;
+const MIN_CANDIDATE_AGE_US: u64 = 3_000_000;
 
 /// Time in microseconds after which a key is suspected of waiting for dots that no owner will ever receive.
-const LONG: u64 = 15_000_000;
+const BLOCKED_AFTER_US: u64 = 15_000_000;
 
 /// A key with something to forget.
 #[derive(Debug)]
-struct Waiting {
+struct GcCandidate {
     context: Context,
     /// The time of the newest version, or the key's end, in milliseconds since 1970.
-    written: u64,
+    written_at_ms: u64,
     since: Instant,
 }
 
 /// Another owner's report, as of the last time that its data was taken over.
 #[derive(Debug)]
-pub struct Said {
+pub struct OwnerReport {
     pub seen: SeenSet,
     /// Time up to which all writes had reached an owner by then, in milliseconds since 1970.
-    pub settled: u64,
+    pub stable_before_ms: u64,
 }
 
 #[derive(Debug, Default)]
-struct Kept {
+struct PartitionGc {
     /// The other owners, with their last reports.
-    others: BTreeMap<NodeId, Option<Said>>,
-    waiting: BTreeMap<Place, Waiting>,
+    others: BTreeMap<NodeId, Option<OwnerReport>>,
+    candidates: BTreeMap<HashedKey, GcCandidate>,
     /// Whether there may be more keys than there was room for.
-    has_more: bool,
+    has_overflow: bool,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Reclaim {
-    partitions: ByPartition<Kept>,
+pub(super) struct TombstoneGc {
+    partitions: ByPartition<PartitionGc>,
     /// Partitions that have changed since their keys were last checked.
     changed: BTreeSet<PartitionId>,
     /// The partition checked last. The next check begins after it.
@@ -67,30 +67,30 @@ pub(super) struct Reclaim {
     count: usize,
 }
 
-impl Reclaim {
+impl TombstoneGc {
     /// The partitions of this node, each with its other owners. Which keys wait in them is not known yet.
     pub(super) fn new(partitions: impl Iterator<Item = (PartitionId, Vec<NodeId>)>) -> Self {
-        let kept = |(id, others): (PartitionId, Vec<NodeId>)| {
+        let state = |(id, others): (PartitionId, Vec<NodeId>)| {
             let others = others.into_iter().map(|node| (node, None)).collect();
-            (id, Kept { others, waiting: BTreeMap::new(), has_more: true })
+            (id, PartitionGc { others, candidates: BTreeMap::new(), has_overflow: true })
         };
-        let partitions = partitions.map(kept).collect();
+        let partitions = partitions.map(state).collect();
         Self { partitions, changed: BTreeSet::new(), last: None, count: 0 }
     }
 
     /// Sets a partition's other owners, whose seen-sets must be received again. `None` if this node no longer owns the
     /// partition.
-    pub(super) fn set_others(&mut self, partition: PartitionId, others: Option<Vec<NodeId>>) {
+    pub(super) fn set_other_owners(&mut self, partition: PartitionId, others: Option<Vec<NodeId>>) {
         let before = self.partitions.remove(&partition);
         let Some(others) = others else {
-            self.count -= before.map_or(0, |kept| kept.waiting.len());
+            self.count -= before.map_or(0, |state| state.candidates.len());
             self.changed.remove(&partition);
             return;
         };
         let others = others.into_iter().map(|node| (node, None)).collect();
-        let (waiting, has_more) =
-            before.map_or((BTreeMap::new(), true), |kept| (kept.waiting, kept.has_more));
-        self.partitions.insert(partition, Kept { others, waiting, has_more });
+        let (candidates, has_overflow) =
+            before.map_or((BTreeMap::new(), true), |state| (state.candidates, state.has_overflow));
+        self.partitions.insert(partition, PartitionGc { others, candidates, has_overflow });
         // Without other owners, keys can be reclaimed at once.
         self.changed.insert(partition);
     }
@@ -101,154 +101,164 @@ impl Reclaim {
     }
 
     /// The partitions in which keys wait, with their other owners.
-    pub(super) fn waiting(&self) -> impl Iterator<Item = (PartitionId, Vec<NodeId>)> {
-        let waiting = self.partitions.iter().filter(|(_, kept)| !kept.waiting.is_empty());
-        waiting.map(|(id, kept)| (*id, kept.others.keys().copied().collect()))
+    pub(super) fn pending_partitions(&self) -> impl Iterator<Item = (PartitionId, Vec<NodeId>)> {
+        let waiting = self.partitions.iter().filter(|(_, state)| !state.candidates.is_empty());
+        waiting.map(|(id, state)| (*id, state.others.keys().copied().collect()))
     }
 
     /// Records a key's new state.
-    pub(super) fn note(&mut self, place: &Place, object: &Object, now: Now) {
-        let Some(kept) = self.partitions.get_mut(&place.partition) else { return };
-        if !kept.is_worth(place, object, now) {
-            if !kept.waiting.is_empty() {
-                self.count -= usize::from(kept.waiting.remove(place).is_some());
+    pub(super) fn record(&mut self, hashed_key: &HashedKey, object: &Object, now: Now) {
+        let Some(state) = self.partitions.get_mut(&hashed_key.partition) else { return };
+        if !state.is_candidate(hashed_key, object, now) {
+            if !state.candidates.is_empty() {
+                self.count -= usize::from(state.candidates.remove(hashed_key).is_some());
             }
             return;
         }
-        let waiting = Waiting {
+        let candidate = GcCandidate {
             context: object.context().clone(),
-            written: last_change(place, object, now),
+            written_at_ms: last_change(hashed_key, object, now),
             since: now.monotonic,
         };
-        self.changed.insert(place.partition);
-        if let Some(before) = kept.waiting.get_mut(place) {
-            *before = waiting;
+        self.changed.insert(hashed_key.partition);
+        if let Some(before) = state.candidates.get_mut(hashed_key) {
+            *before = candidate;
             return;
         }
-        let has_room = self.make_room(place.partition);
-        let Some(kept) = self.partitions.get_mut(&place.partition) else { return };
-        if has_room {
-            kept.waiting.insert(place.clone(), waiting);
+        let has_capacity = self.reserve_capacity(hashed_key.partition);
+        let Some(state) = self.partitions.get_mut(&hashed_key.partition) else { return };
+        if has_capacity {
+            state.candidates.insert(hashed_key.clone(), candidate);
             self.count += 1;
         } else {
-            kept.has_more = true;
+            state.has_overflow = true;
         }
     }
 
     /// Whether one more key of a partition may wait. If there is no room, the partition with the most waiting keys gives up
     /// half of its places. Otherwise one partition with an absent owner could keep all others from forgetting.
-    fn make_room(&mut self, partition: PartitionId) -> bool {
-        if self.count < WAITING {
+    fn reserve_capacity(&mut self, partition: PartitionId) -> bool {
+        if self.count < MAX_CANDIDATES {
             return true;
         }
-        let most = self.partitions.iter_mut().max_by_key(|(_, kept)| kept.waiting.len());
-        let Some((_, kept)) = most.filter(|(id, _)| **id != partition) else { return false };
-        let middle = kept.waiting.keys().nth(kept.waiting.len() / 2).cloned();
+        let largest = self.partitions.iter_mut().max_by_key(|(_, state)| state.candidates.len());
+        let Some((_, state)) = largest.filter(|(id, _)| **id != partition) else { return false };
+        let middle = state.candidates.keys().nth(state.candidates.len() / 2).cloned();
         if let Some(middle) = middle {
-            self.count -= kept.waiting.split_off(&middle).len();
-            kept.has_more = true;
+            self.count -= state.candidates.split_off(&middle).len();
+            state.has_overflow = true;
         }
         true
     }
 
     /// Whether a key can be reclaimed now, and does not wait here. `ours` is this node's seen-set.
-    pub(super) fn may_forget(&self, place: &Place, object: &Object, ours: &SeenSet, now: Now) -> bool {
-        let kept = self.partitions.get(&place.partition).filter(|kept| !kept.waiting.contains_key(place));
-        kept.is_some_and(|kept| kept.is_worth(place, object, now) && kept.is_in_floor(ours, object.context()))
+    pub(super) fn can_gc(&self, hashed_key: &HashedKey, object: &Object, ours: &SeenSet, now: Now) -> bool {
+        let state = self
+            .partitions
+            .get(&hashed_key.partition)
+            .filter(|state| !state.candidates.contains_key(hashed_key));
+        state.is_some_and(|state| {
+            state.is_candidate(hashed_key, object, now) && state.is_seen_by_all(ours, object.context())
+        })
     }
 
     /// Records the state of a key read from disk. It may have changed since.
-    pub(super) fn note_found(&mut self, place: &Place, object: &Object, now: Now) {
-        let kept = self.partitions.get(&place.partition);
-        let Some(kept) = kept.filter(|kept| !kept.waiting.contains_key(place)) else { return };
-        if kept.is_worth(place, object, now) {
-            self.note(place, object, now);
+    pub(super) fn record_scanned(&mut self, hashed_key: &HashedKey, object: &Object, now: Now) {
+        let state = self.partitions.get(&hashed_key.partition);
+        let Some(state) = state.filter(|state| !state.candidates.contains_key(hashed_key)) else { return };
+        if state.is_candidate(hashed_key, object, now) {
+            self.record(hashed_key, object, now);
         }
     }
 
     /// The partitions whose rows must be read for more keys, if there is room for those, or if no key of the partition
     /// waits.
-    pub(super) fn take_unknown(&mut self) -> BTreeSet<PartitionId> {
-        // `make_room` may just have removed half of a partition's waiting keys.
-        let has_room = self.count < WAITING / 4;
-        let is_due = |kept: &Kept| kept.has_more && (has_room || kept.waiting.is_empty());
-        let unknown = self.partitions.iter_mut().filter(|(_, kept)| is_due(kept));
-        unknown
-            .map(|(id, kept)| {
-                kept.has_more = false;
+    pub(super) fn take_overflow(&mut self) -> BTreeSet<PartitionId> {
+        // `reserve_capacity` may just have removed half of a partition's waiting keys.
+        let has_capacity = self.count < MAX_CANDIDATES / 4;
+        let is_due =
+            |state: &PartitionGc| state.has_overflow && (has_capacity || state.candidates.is_empty());
+        let overflowed = self.partitions.iter_mut().filter(|(_, state)| is_due(state));
+        overflowed
+            .map(|(id, state)| {
+                state.has_overflow = false;
                 *id
             })
             .collect()
     }
 
     /// Records another owner's seen-set. Everything that it held at that time has been merged here.
-    pub(super) fn learn(&mut self, partition: PartitionId, node: NodeId, said: Said) {
-        let theirs = self.partitions.get_mut(&partition).and_then(|kept| kept.others.get_mut(&node));
+    pub(super) fn record_report(&mut self, partition: PartitionId, node: NodeId, report: OwnerReport) {
+        let theirs = self.partitions.get_mut(&partition).and_then(|state| state.others.get_mut(&node));
         if let Some(theirs) = theirs {
-            *theirs = Some(said);
+            *theirs = Some(report);
             self.changed.insert(partition);
         }
     }
 
     /// Whether every owner has seen all that a context covers. `ours` is this node's seen-set.
-    pub(super) fn is_in_floor(&self, partition: PartitionId, ours: &SeenSet, context: &Context) -> bool {
-        self.partitions.get(&partition).is_some_and(|kept| kept.is_in_floor(ours, context))
+    pub(super) fn is_seen_by_all(&self, partition: PartitionId, ours: &SeenSet, context: &Context) -> bool {
+        self.partitions.get(&partition).is_some_and(|state| state.is_seen_by_all(ours, context))
     }
 
     /// Time up to which all writes that reached other owners of a partition are here, in milliseconds since 1970.
-    pub(super) fn settled(&self, partition: PartitionId) -> u64 {
-        self.partitions.get(&partition).map_or(0, Kept::settled)
+    pub(super) fn stable_before(&self, partition: PartitionId) -> u64 {
+        self.partitions.get(&partition).map_or(0, PartitionGc::stable_before)
     }
 
     /// The owners that have not seen all that a key's context covers. `None` if the key has nothing to forget.
-    pub(super) fn blocked(
+    pub(super) fn blockers(
         &self,
-        place: &Place,
+        hashed_key: &HashedKey,
         object: &Object,
-        us: (NodeId, &SeenSet),
-    ) -> Option<Vec<Blocked>> {
-        let kept = self.partitions.get(&place.partition)?;
-        if !has_something_to_forget(object, kept.others.len()) {
+        local: (NodeId, &SeenSet),
+    ) -> Option<Vec<GcBlocker>> {
+        let state = self.partitions.get(&hashed_key.partition)?;
+        if !has_garbage(object, state.others.len()) {
             return None;
         }
-        let lacks = |seen: &SeenSet| !seen.includes_context(object.context());
-        let others = kept.others.iter().filter_map(|(&node, seen)| match seen {
-            None => Some(Blocked { node, lacks: false }),
-            Some(said) => lacks(&said.seen).then_some(Blocked { node, lacks: true }),
+        let is_missing_versions = |seen: &SeenSet| !seen.includes_context(object.context());
+        let others = state.others.iter().filter_map(|(&node, seen)| match seen {
+            None => Some(GcBlocker { node, is_missing_versions: false }),
+            Some(report) => {
+                is_missing_versions(&report.seen).then_some(GcBlocker { node, is_missing_versions: true })
+            }
         });
-        let ours = lacks(us.1).then_some(Blocked { node: us.0, lacks: true });
+        let ours =
+            is_missing_versions(local.1).then_some(GcBlocker { node: local.0, is_missing_versions: true });
         Some(ours.into_iter().chain(others).collect())
     }
 
     /// Marks a partition for another check of its keys.
-    pub(super) fn note_change(&mut self, partition: PartitionId) {
+    pub(super) fn mark_changed(&mut self, partition: PartitionId) {
         self.changed.insert(partition);
     }
 
     /// The actors whose dots have blocked a key for long: not every owner has seen them, although all have sent their
     /// seen-sets.
-    pub(super) fn obstructing(
+    pub(super) fn blocking_actors(
         &self,
         partition: PartitionId,
         ours: &SeenSet,
         now: Instant,
     ) -> BTreeSet<Actor> {
-        let Some(kept) = self.partitions.get(&partition) else { return BTreeSet::new() };
-        let Some(others) = kept.others.values().map(Option::as_ref).collect::<Option<Vec<_>>>() else {
+        let Some(state) = self.partitions.get(&partition) else { return BTreeSet::new() };
+        let Some(others) = state.others.values().map(Option::as_ref).collect::<Option<Vec<_>>>() else {
             return BTreeSet::new();
         };
-        let long = kept.waiting.values().filter(|waiting| waiting.since + LONG <= now);
+        let blocked = state.candidates.values().filter(|candidate| candidate.since + BLOCKED_AFTER_US <= now);
         let is_missing = |actor: &Actor, context: &Context| {
-            let of_actor = context.of_actor(*actor);
-            !ours.includes_context(&of_actor)
-                || others.iter().any(|said| !said.seen.includes_context(&of_actor))
+            let actor_context = context.for_actor(*actor);
+            !ours.includes_context(&actor_context)
+                || others.iter().any(|report| !report.seen.includes_context(&actor_context))
         };
-        long.flat_map(|waiting| {
-            let mut actors: BTreeSet<Actor> = waiting.context.actors().collect();
-            actors.retain(|actor| is_missing(actor, &waiting.context));
-            actors
-        })
-        .collect()
+        blocked
+            .flat_map(|candidate| {
+                let mut actors: BTreeSet<Actor> = candidate.context.actors().collect();
+                actors.retain(|actor| is_missing(actor, &candidate.context));
+                actors
+            })
+            .collect()
     }
 
     /// The next partitions to check, in rotation, with about `keys` waiting keys in total.
@@ -256,86 +266,92 @@ impl Reclaim {
         let last = self.last.unwrap_or(PartitionId { prefix: 0, depth: 0 });
         let later = self.changed.range((Bound::Excluded(last), Bound::Unbounded));
         let mut sum = 0;
-        let waiting = |id: &PartitionId| self.partitions.get(id).map_or(0, |kept| kept.waiting.len());
-        let few = later.chain(self.changed.range(..=last)).copied().take_while(|id| {
+        let waiting = |id: &PartitionId| self.partitions.get(id).map_or(0, |state| state.candidates.len());
+        let batch = later.chain(self.changed.range(..=last)).copied().take_while(|id| {
             let before = sum;
             sum += waiting(id);
             before < keys
         });
-        let few: Vec<_> = few.collect();
-        few.iter().for_each(|id| {
+        let batch: Vec<_> = batch.collect();
+        batch.iter().for_each(|id| {
             self.changed.remove(id);
         });
-        self.last = few.last().copied().or(self.last);
-        few
+        self.last = batch.last().copied().or(self.last);
+        batch
     }
 
-    /// Takes at most `most` keys of a partition that have waited for long enough and can be reclaimed. `is_by_clock` says
+    /// Takes at most `most` keys of a partition that have waited for long enough and can be reclaimed. `is_lww` says
     /// whether a key's bucket shows only the last writer.
     pub(super) fn take_ready(
         &mut self,
         partition: PartitionId,
         ours: &SeenSet,
         now: Instant,
-        most: usize,
-        is_by_clock: impl Fn(&Place) -> bool,
-    ) -> Vec<Place> {
-        let Some(kept) = self.partitions.get_mut(&partition) else { return Vec::new() };
-        let has_rested = |waiting: &Waiting| waiting.since + REST <= now;
-        let settled = kept.settled();
-        let is_ready = |(place, waiting): &(&Place, &Waiting)| {
-            has_rested(waiting)
-                && (kept.is_in_floor(ours, &waiting.context) || planted!(ReclaimEarly))
-                && (waiting.written <= settled || !is_by_clock(place))
+        max: usize,
+        is_lww: impl Fn(&HashedKey) -> bool,
+    ) -> Vec<HashedKey> {
+        let Some(state) = self.partitions.get_mut(&partition) else { return Vec::new() };
+        let is_old_enough = |candidate: &GcCandidate| candidate.since + MIN_CANDIDATE_AGE_US <= now;
+        let stable_before_ms = state.stable_before();
+        let is_ready = |(hashed_key, candidate): &(&HashedKey, &GcCandidate)| {
+            is_old_enough(candidate)
+                && (state.is_seen_by_all(ours, &candidate.context) || planted!(ReclaimEarly))
+                && (candidate.written_at_ms <= stable_before_ms || !is_lww(hashed_key))
         };
-        let ready = kept.waiting.iter().filter(is_ready);
-        let ready: Vec<Place> = ready.map(|(place, _)| place.clone()).take(most).collect();
-        for place in &ready {
-            kept.waiting.remove(place);
+        let ready = state.candidates.iter().filter(is_ready);
+        let ready: Vec<HashedKey> = ready.map(|(hashed_key, _)| hashed_key.clone()).take(max).collect();
+        for hashed_key in &ready {
+            state.candidates.remove(hashed_key);
         }
         self.count -= ready.len();
-        if ready.len() == most || kept.waiting.values().any(|waiting| !has_rested(waiting)) {
+        if ready.len() == max || state.candidates.values().any(|candidate| !is_old_enough(candidate)) {
             self.changed.insert(partition);
         }
         ready
     }
 }
 
-impl Kept {
+impl PartitionGc {
     /// Whether a key has something to forget. One with data types goes as a whole when it has ended.
-    fn is_worth(&self, place: &Place, object: &Object, now: Now) -> bool {
-        has_something_to_forget(object, self.others.len())
-            || !object.is_empty() && ended(place, object, now).is_some()
+    fn is_candidate(&self, hashed_key: &HashedKey, object: &Object, now: Now) -> bool {
+        has_garbage(object, self.others.len())
+            || !object.is_empty() && expired_at(hashed_key, object, now).is_some()
     }
 
-    fn is_in_floor(&self, ours: &SeenSet, context: &Context) -> bool {
-        let has = |said: &Option<Said>| said.as_ref().is_some_and(|said| said.seen.includes_context(context));
+    fn is_seen_by_all(&self, ours: &SeenSet, context: &Context) -> bool {
+        let has = |report: &Option<OwnerReport>| {
+            report.as_ref().is_some_and(|report| report.seen.includes_context(context))
+        };
         ours.includes_context(context) && self.others.values().all(has)
     }
 
     /// Time up to which all writes that reached other owners are here, in milliseconds since 1970.
-    fn settled(&self) -> u64 {
+    fn stable_before(&self) -> u64 {
         self.others
             .values()
-            .map(|said| said.as_ref().map_or(0, |said| said.settled))
+            .map(|report| report.as_ref().map_or(0, |report| report.stable_before_ms))
             .min()
             .unwrap_or(u64::MAX)
     }
 }
 
 /// When a key with data types has ended, if it has, in milliseconds since 1970.
-fn ended(place: &Place, object: &Object, now: Now) -> Option<u64> {
-    place.key.has_data_types().then(|| object.end())?.filter(|end| *end <= now.wall / 1_000)
+fn expired_at(hashed_key: &HashedKey, object: &Object, now: Now) -> Option<u64> {
+    hashed_key
+        .key
+        .is_crdt()
+        .then(|| object.fully_expires_at())?
+        .filter(|end| *end <= now.wall_clock_us / 1_000)
 }
 
 /// When a key was last written, or has ended, in milliseconds since 1970.
-pub(super) fn last_change(place: &Place, object: &Object, now: Now) -> u64 {
-    object.newest_stamp().millis().max(ended(place, object, now).unwrap_or(0))
+pub(super) fn last_change(hashed_key: &HashedKey, object: &Object, now: Now) -> u64 {
+    object.newest_timestamp().millis().max(expired_at(hashed_key, object, now).unwrap_or(0))
 }
 
 /// Whether a key is worth reclaiming: it has a tombstone, or nothing but a context, or a context longer than its versions
 /// and owners account for. Shorter contexts do not grow, and the next put would create them again.
-pub(super) fn has_something_to_forget(object: &Object, others: usize) -> bool {
+pub(super) fn has_garbage(object: &Object, others: usize) -> bool {
     let versions = object.versions();
     let is_long = object.context().len() > versions.len() + others + 1;
     let has_tombstone = || versions.values().any(gramme_object::Sibling::is_tombstone);
@@ -344,51 +360,58 @@ pub(super) fn has_something_to_forget(object: &Object, others: usize) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use gramme_api::Space;
-    use gramme_object::{Key, Sibling, Stamp};
+    use gramme_api::Namespace;
+    use gramme_object::{Key, Sibling, Timestamp};
     use gramme_ring::KeyHash;
     use gramme_vclock::Dot;
 
     use super::*;
 
-    const FIRST: Now = Now { monotonic: Instant(0), wall: 0 };
+    const START: Now = Now { monotonic: Instant(0), wall_clock_us: 0 };
 
     /// An owner of one partition is away, and more keys are deleted there than may wait.
     #[test]
-    fn partition_waiting_for_reclaim_leaves_room_for_others() {
+    fn blocked_partition_does_not_starve_gc_of_others() {
         let partitions = [0, 1].map(|prefix| PartitionId { prefix, depth: 1 });
-        let mut reclaim = Reclaim::new(partitions.into_iter().map(|id| (id, vec![NodeId(2)])));
-        assert_eq!(reclaim.take_unknown().len(), 2);
+        let mut gc = TombstoneGc::new(partitions.into_iter().map(|id| (id, vec![NodeId(2)])));
+        assert_eq!(gc.take_overflow().len(), 2);
         let deleted = Sibling {
-            stamp: Stamp::at_millis(1),
+            timestamp: Timestamp::from_millis(1),
             write_id: 1,
-            expires: None,
+            expires_at_ms: None,
             content: None,
-            past: Default::default(),
+            origin: Default::default(),
         };
         let object = Object::from_write(&Context::new(), Dot::new(Actor(1), 1), deleted);
-        let place = |partition, number: u64| {
+        let hashed_key = |partition, number: u64| {
             let key = Key::new("default", "b", number.to_string()).expect("valid");
-            Place { space: Space::Data, partition, hash: KeyHash(number), key }
+            HashedKey { namespace: Namespace::Data, partition, hash: KeyHash(number), key }
         };
-        (0..20_000).for_each(|number| reclaim.note(&place(partitions[0], number), &object, FIRST));
+        (0..20_000).for_each(|number| gc.record(&hashed_key(partitions[0], number), &object, START));
         // One delete elsewhere does not cause the waiting keys to be read again.
         let mut all = SeenSet::new();
         all.insert(Dot::new(Actor(1), 1));
-        reclaim.note(&place(partitions[1], 1), &object, FIRST);
-        reclaim.learn(partitions[1], NodeId(2), Said { seen: all.clone(), settled: u64::MAX });
-        assert_eq!(reclaim.take_ready(partitions[1], &all, Instant(2 * REST), 9, |_| true).len(), 1);
-        assert!(!reclaim.take_unknown().contains(&partitions[0]));
-        (0..20_000).for_each(|number| reclaim.note(&place(partitions[1], number), &object, FIRST));
-        let waiting = partitions.map(|id| reclaim.partitions.get(&id).expect("kept").waiting.len());
-        assert!(reclaim.len() == waiting[0] + waiting[1] && reclaim.len() <= WAITING, "{waiting:?}");
-        assert!(waiting.iter().all(|count| *count > WAITING / 8), "{waiting:?}");
-        // Keys that found no place are looked for once there is room, or once no other key of the partition waits.
-        assert!(reclaim.take_unknown().is_empty());
+        gc.record(&hashed_key(partitions[1], 1), &object, START);
+        gc.record_report(
+            partitions[1],
+            NodeId(2),
+            OwnerReport { seen: all.clone(), stable_before_ms: u64::MAX },
+        );
         assert_eq!(
-            reclaim.take_ready(partitions[1], &all, Instant(2 * REST), usize::MAX, |_| true).len(),
+            gc.take_ready(partitions[1], &all, Instant(2 * MIN_CANDIDATE_AGE_US), 9, |_| true).len(),
+            1
+        );
+        assert!(!gc.take_overflow().contains(&partitions[0]));
+        (0..20_000).for_each(|number| gc.record(&hashed_key(partitions[1], number), &object, START));
+        let waiting = partitions.map(|id| gc.partitions.get(&id).expect("kept").candidates.len());
+        assert!(gc.len() == waiting[0] + waiting[1] && gc.len() <= MAX_CANDIDATES, "{waiting:?}");
+        assert!(waiting.iter().all(|count| *count > MAX_CANDIDATES / 8), "{waiting:?}");
+        // Keys that found no place are looked for once there is room, or once no other key of the partition waits.
+        assert!(gc.take_overflow().is_empty());
+        assert_eq!(
+            gc.take_ready(partitions[1], &all, Instant(2 * MIN_CANDIDATE_AGE_US), usize::MAX, |_| true).len(),
             waiting[1]
         );
-        assert!(reclaim.take_unknown().contains(&partitions[1]));
+        assert!(gc.take_overflow().contains(&partitions[1]));
     }
 }

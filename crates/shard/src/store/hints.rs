@@ -16,158 +16,182 @@
 
 use std::collections::BTreeMap;
 
-use gramme_api::{Backlog, Place, sixteenth};
+use gramme_api::{HashedKey, HintBacklog, ring_slice};
 use gramme_base::{DecodeError, planted};
 use gramme_object::Object;
 use gramme_ring::{NodeId, PartitionId};
-use gramme_step::{Change, Cx, Entry, Kind, LoadFailed, Meta, Reader, Ready};
+use gramme_step::{
+    BatchOp, CachedObject, LoadFailed, MetaRecords, ReadWaiter, RecordKind, RowSummary, StepContext,
+};
 use gramme_vclock::{Actor, Dot};
 
 /// The sum of the hints for one target in one sixteenth of the ring.
-pub const HINTS: Kind<Backlog> = Kind::new("hints/", 1);
+pub const HINTS: RecordKind<HintBacklog> = RecordKind::new("hints/", 1);
 
 /// The sums of hints, by target and sixteenth of the ring.
-pub type Sums = BTreeMap<(NodeId, u8), Backlog>;
+pub type HintTotals = BTreeMap<(NodeId, u8), HintBacklog>;
 
 /// A finished read of a key's hints.
-pub(super) type Shown = (Reader, Place, Result<Ready, LoadFailed>);
+pub(super) type CompletedRead = (ReadWaiter, HashedKey, Result<CachedObject, LoadFailed>);
 
 /// This node's actor as a fallback for a partition.
 #[derive(Clone, Copy, Debug)]
-struct Fallback {
+struct FallbackActor {
     actor: Actor,
     counter: u64,
 }
 
 /// A read of all hints of one key.
 #[derive(Debug)]
-struct Reading {
-    reader: Reader,
-    place: Place,
-    left: usize,
-    found: Result<Option<Ready>, LoadFailed>,
+struct PendingRead {
+    reader: ReadWaiter,
+    hashed_key: HashedKey,
+    remaining: usize,
+    merged: Result<Option<CachedObject>, LoadFailed>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Hints {
-    sums: Sums,
+    totals: HintTotals,
     /// The same by target alone.
-    backlogs: BTreeMap<NodeId, Backlog>,
-    fallbacks: BTreeMap<PartitionId, Fallback>,
-    readings: BTreeMap<u64, Reading>,
-    next_reading: u64,
+    hint_backlogs: BTreeMap<NodeId, HintBacklog>,
+    actors: BTreeMap<PartitionId, FallbackActor>,
+    reads: BTreeMap<u64, PendingRead>,
+    next_read_id: u64,
 }
 
 impl Hints {
     /// Begins with the hints that the last start kept.
-    pub(super) fn new(sums: Sums) -> Self {
-        let mut backlogs = BTreeMap::<NodeId, Backlog>::new();
-        for ((target, _), sum) in &sums {
-            let all = backlogs.entry(*target).or_default();
-            *all = all.and(*sum);
+    pub(super) fn new(totals: HintTotals) -> Self {
+        let mut hint_backlogs = BTreeMap::<NodeId, HintBacklog>::new();
+        for ((target, _), sum) in &totals {
+            let all = hint_backlogs.entry(*target).or_default();
+            *all = all.merge(*sum);
         }
-        Self { sums, backlogs, ..Self::default() }
+        Self { totals, hint_backlogs, ..Self::default() }
     }
 
-    pub(super) const fn backlogs(&self) -> &BTreeMap<NodeId, Backlog> {
-        &self.backlogs
+    pub(super) const fn hint_backlogs(&self) -> &BTreeMap<NodeId, HintBacklog> {
+        &self.hint_backlogs
     }
 
     /// Mints a dot for a partition that this node does not own.
-    pub(super) fn mint(&mut self, cx: &mut Cx, partition: PartitionId) -> Dot {
+    pub(super) fn next_dot(&mut self, cx: &mut StepContext, partition: PartitionId) -> Dot {
         let actor = Actor(cx.random());
-        let fallback = self.fallbacks.entry(partition).or_insert(Fallback { actor, counter: 0 });
+        let fallback = self.actors.entry(partition).or_insert(FallbackActor { actor, counter: 0 });
         fallback.counter += 1;
         Dot::new(fallback.actor, fallback.counter)
     }
 
-    pub(super) fn unmint(&mut self, partition: PartitionId) {
-        self.fallbacks.entry(partition).and_modify(|fallback| fallback.counter -= 1);
+    pub(super) fn release_dot(&mut self, partition: PartitionId) {
+        self.actors.entry(partition).and_modify(|fallback| fallback.counter -= 1);
     }
 
     /// The actor under which this node writes as a fallback for a partition, if it does.
     pub(super) fn actor(&self, partition: PartitionId) -> Option<Actor> {
-        self.fallbacks.get(&partition).map(|fallback| fallback.actor)
+        self.actors.get(&partition).map(|fallback| fallback.actor)
     }
 
     /// Drops a partition's actor, since new owners mean other hints.
-    pub(super) fn forget_actor(&mut self, partition: PartitionId) {
-        self.fallbacks.remove(&partition);
+    pub(super) fn remove_actor(&mut self, partition: PartitionId) {
+        self.actors.remove(&partition);
     }
 
     /// Drops all actors. New writes draw new ones.
-    pub(super) fn forget_actors(&mut self) {
-        self.fallbacks.clear();
+    pub(super) fn clear_actors(&mut self) {
+        self.actors.clear();
     }
 
     /// Begins to read the hints of a key, if there are any, and returns the number of the read.
-    pub(super) fn begin_read(&mut self, place: &Place, reader: &Reader, copies: usize) -> Option<u64> {
-        if copies == 0 {
+    pub(super) fn start_read(
+        &mut self,
+        hashed_key: &HashedKey,
+        reader: &ReadWaiter,
+        hint_count: usize,
+    ) -> Option<u64> {
+        if hint_count == 0 {
             return None;
         }
-        self.next_reading += 1;
-        let (reader, place) = (reader.clone(), place.clone());
-        let reading = Reading { reader, place, left: copies, found: Ok(None) };
-        self.readings.insert(self.next_reading, reading);
-        Some(self.next_reading)
+        self.next_read_id += 1;
+        let (reader, hashed_key) = (reader.clone(), hashed_key.clone());
+        let pending = PendingRead { reader, hashed_key, remaining: hint_count, merged: Ok(None) };
+        self.reads.insert(self.next_read_id, pending);
+        Some(self.next_read_id)
     }
 
     /// Adds a hint to a read. The last one ends the read. If one cannot be read the whole read fails, since the versions in
     /// it must not be taken for absent.
-    pub(super) fn add(&mut self, read: u64, result: Result<Ready, LoadFailed>) -> Option<Shown> {
-        let reading = self.readings.get_mut(&read)?;
-        reading.left -= 1;
-        reading.found = match (std::mem::replace(&mut reading.found, Ok(None)), result) {
-            (Ok(None), Ok(ready)) => Ok(Some(ready)),
-            (Ok(Some(before)), Ok(ready)) if before.object == ready.object => Ok(Some(before)),
-            (Ok(Some(before)), Ok(ready)) => {
+    pub(super) fn add(
+        &mut self,
+        read: u64,
+        result: Result<CachedObject, LoadFailed>,
+    ) -> Option<CompletedRead> {
+        let pending = self.reads.get_mut(&read)?;
+        pending.remaining -= 1;
+        pending.merged = match (std::mem::replace(&mut pending.merged, Ok(None)), result) {
+            (Ok(None), Ok(cached)) => Ok(Some(cached)),
+            (Ok(Some(before)), Ok(cached)) if before.object == cached.object => Ok(Some(before)),
+            (Ok(Some(before)), Ok(cached)) => {
                 let mut object = (*before.object).clone();
-                object.merge(&ready.object);
-                Ok(Some(Ready::of(object)))
+                object.merge(&cached.object);
+                Ok(Some(CachedObject::from_object(object)))
             }
             (Err(LoadFailed), _) | (_, Err(LoadFailed)) => Err(LoadFailed),
         };
-        if reading.left > 0 {
+        if pending.remaining > 0 {
             return None;
         }
-        let Reading { reader, place, found, .. } = self.readings.remove(&read)?;
-        Some((reader, place, found.map(|found| found.unwrap_or_else(|| Ready::of(Object::new())))))
+        let PendingRead { reader, hashed_key, merged, .. } = self.reads.remove(&read)?;
+        Some((
+            reader,
+            hashed_key,
+            merged.map(|merged| merged.unwrap_or_else(|| CachedObject::from_object(Object::new()))),
+        ))
     }
 
     /// Replaces a hint's digest and size. Returns the row to commit in the same batch.
-    pub(super) fn replace(&mut self, target: NodeId, place: &Place, entries: (Entry, Entry)) -> Change {
-        let sum = (target, sixteenth(place.hash));
-        let row = HINTS.row_of(&sum, &replace(&mut self.sums, sum, entries));
-        replace(&mut self.backlogs, target, entries);
+    pub(super) fn replace(
+        &mut self,
+        target: NodeId,
+        hashed_key: &HashedKey,
+        entries: (RowSummary, RowSummary),
+    ) -> BatchOp {
+        let sum = (target, ring_slice(hashed_key.hash));
+        let row = HINTS.keyed_row(&sum, &replace(&mut self.totals, sum, entries));
+        replace(&mut self.hint_backlogs, target, entries);
         if entries.1.digest.is_none() && !planted!(KeepFallbackActor) {
-            self.fallbacks.remove(&place.partition);
+            self.actors.remove(&hashed_key.partition);
         }
         row
     }
 }
 
 /// Replaces an entry in one of the sums, and returns the new sum. Empty ones are dropped.
-fn replace<T: Ord + Copy>(sums: &mut BTreeMap<T, Backlog>, of: T, (old, new): (Entry, Entry)) -> Backlog {
-    let sum = sums.entry(of).or_default();
-    debug_assert!(old.digest.is_none() || sum.copies.count > 0, "a copy goes that was not counted");
-    sum.copies.replace(old.digest.filter(|_| sum.copies.count > 0), new.digest);
+fn replace<T: Ord + Copy>(
+    totals: &mut BTreeMap<T, HintBacklog>,
+    key: T,
+    (old, new): (RowSummary, RowSummary),
+) -> HintBacklog {
+    let sum = totals.entry(key).or_default();
+    debug_assert!(old.digest.is_none() || sum.summary.count > 0, "a copy goes that was not counted");
+    sum.summary.replace(old.digest.filter(|_| sum.summary.count > 0), new.digest);
     // The size of a damaged hint is unknown.
     sum.bytes = (sum.bytes + new.bytes).saturating_sub(old.bytes);
     let sum = *sum;
-    if sum.copies.count == 0 {
-        sums.remove(&of);
+    if sum.summary.count == 0 {
+        totals.remove(&key);
     }
     sum
 }
 
 /// The stored sums of hints.
-pub fn recovered(meta: &Meta) -> Result<Sums, DecodeError> {
-    Ok(HINTS.all(meta)?.into_iter().filter(|(_, backlog)| backlog.copies.count > 0).collect())
+pub fn load_totals(meta: &MetaRecords) -> Result<HintTotals, DecodeError> {
+    Ok(HINTS.all(meta)?.into_iter().filter(|(_, backlog)| backlog.summary.count > 0).collect())
 }
 
 #[cfg(test)]
 mod tests {
-    use gramme_api::Space;
+    use gramme_api::Namespace;
     use gramme_merkle::Digest;
     use gramme_merkle::Leaf;
     use gramme_object::Key;
@@ -178,34 +202,35 @@ mod tests {
 
     const B: NodeId = NodeId(2);
 
-    fn place() -> Place {
+    fn hashed_key() -> HashedKey {
         let key = Key::new("default", "b", "k").expect("valid parts");
         let partition = PartitionId { prefix: 0, depth: 0 };
-        Place { space: Space::Hints(B), partition, hash: KeyHash(3 << 60), key }
+        HashedKey { namespace: Namespace::Hints(B), partition, hash: KeyHash(3 << 60), key }
     }
 
     /// The entry of a row with this digest, or of none.
-    fn entry(digest: u128, bytes: u64) -> Entry {
-        Entry { digest: (digest > 0).then_some(Digest(digest)), bytes }
+    fn entry(digest: u128, bytes: u64) -> RowSummary {
+        RowSummary { digest: (digest > 0).then_some(Digest(digest)), bytes }
     }
 
     #[test]
-    fn golden() {
+    fn hint_totals_record_matches_golden() {
         let mut hints = Hints::default();
-        let row = hints.replace(B, &place(), (entry(0, 0), entry(7, 30)));
-        check_golden(&HINTS, row, &hints.backlogs()[&B], include_str!("../../tests/golden/hints-1.txt"));
+        let row = hints.replace(B, &hashed_key(), (entry(0, 0), entry(7, 30)));
+        check_golden(&HINTS, row, &hints.hint_backlogs()[&B], include_str!("../../tests/golden/hints-1.txt"));
     }
 
     #[test]
     fn delivered_hint_is_removed_from_backlog() {
         let mut hints = Hints::default();
-        hints.replace(B, &place(), (entry(0, 0), entry(7, 30)));
-        hints.replace(B, &place(), (entry(7, 30), entry(8, 20)));
-        assert_eq!(hints.backlogs()[&B], Backlog { copies: Leaf { count: 1, sum: 8 }, bytes: 20 });
-        let Change::Meta { name, value } = hints.replace(B, &place(), (entry(8, 20), entry(0, 0))) else {
+        hints.replace(B, &hashed_key(), (entry(0, 0), entry(7, 30)));
+        hints.replace(B, &hashed_key(), (entry(7, 30), entry(8, 20)));
+        assert_eq!(hints.hint_backlogs()[&B], HintBacklog { summary: Leaf { count: 1, sum: 8 }, bytes: 20 });
+        let BatchOp::Meta { name, value } = hints.replace(B, &hashed_key(), (entry(8, 20), entry(0, 0)))
+        else {
             panic!("a row")
         };
-        assert!(hints.backlogs().is_empty());
-        assert_eq!(recovered(&[(name, value)].into()), Ok(BTreeMap::new()));
+        assert!(hints.hint_backlogs().is_empty());
+        assert_eq!(load_totals(&[(name, value)].into()), Ok(BTreeMap::new()));
     }
 }

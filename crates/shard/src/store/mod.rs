@@ -4,108 +4,117 @@
 //! All writes take one path (`merge.rs`), and build on the newest staged state. A read of a key with a batch in flight waits
 //! for that batch, so that no reader sees a state that a crash could undo.
 //!
-//! The shard calls no other part. It reports finished work as [`Done`] values, which `lane.rs` passes to the waiting
+//! The shard calls no other part. It reports finished work as [`Completion`] values, which `lane.rs` passes to the waiting
 //! requests. Each lane has one shard, with the partitions of its part of the ring.
 
 mod by_partition;
-mod retired;
+mod cache;
+mod delete;
 mod eligibility;
 mod expiry_index;
-mod delete;
-mod hints;
-mod ownership;
-mod merge;
-mod cache;
-mod partition;
 mod gc;
+mod hints;
+mod merge;
+mod ownership;
+mod partition;
 mod record;
+mod retired;
 mod split;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use gramme_api::{Backlog, Place, Space, leaf_bits};
+use gramme_api::{HashedKey, HintBacklog, Namespace, leaf_bits};
 use gramme_base::planted;
 use gramme_merkle::Leaf;
 use gramme_object::Object;
-use gramme_quorum::Tenure;
+use gramme_quorum::ActorEpoch;
 use gramme_ring::{Layout, NodeId, PartitionId};
 use gramme_step::{
-    Cx, Demand, Done, Effect, Level, LoadFailed, Operation, Page, Reader, Ready, RequestId, Rows, Scanner,
-    Sequence, View, Waiter,
+    BatchSeq, CachedObject, CommitWaiter, Completion, DurabilityLevel, Effect, KeyOp, LoadFailed,
+    ObjectSnapshot, ReadWaiter, RequestId, ScanPage, ScanRange, ScanWaiter, StepContext, WriteOptions,
 };
 use gramme_vclock::Dot;
-use gramme_wire::peer::{Class, PartitionLeaves, Status, Sum, Told};
+use gramme_wire::peer::{PartitionLeaves, Priority, RangeDigest, ReadReplyExtras, ReplicaStatus};
 
 use by_partition::ByPartition;
-use expiry_index::Expiring;
+use cache::ObjectCache;
+use expiry_index::ExpiryIndex;
+use gc::TombstoneGc;
 use hints::Hints;
-use cache::Overlay;
-use gc::Reclaim;
 
-pub use delete::Changes;
-pub use hints::{HINTS, Sums, recovered as recovered_hints};
-pub use partition::{Fresh, Partition, Uncounted, sum_of};
-pub use gc::Said;
-pub use record::{BOOT, BORN_LATER, Closed, LOST, Loss, Role, closed as recovered_closed};
+pub use delete::ChangeMarker;
+pub use gc::OwnerReport;
+pub use hints::{HINTS, HintTotals, load_totals as recovered_hints};
+pub use partition::{Ineligible, NewEpoch, Partition, to_range_digest};
+pub use record::{
+    BOOT, DATA_LOSS, DataLossState, MAX_EPOCHS_PER_RUN, RetiredActors, Role,
+    load_retired_actors as recovered_closed,
+};
 
 #[derive(Debug)]
-pub struct Shard {
+pub struct ShardStore {
     /// Owned partitions, and former ones that are not dropped yet.
     partitions: ByPartition<Partition>,
     /// Bits of the hash that name a partition, and the next ones that name a leaf.
     depth: u8,
     leaf_bits: u8,
     /// What this directory has ever lost.
-    lost: Loss,
+    data_loss: DataLossState,
     /// Birth of the youngest tenure.
-    born: u64,
+    latest_epoch_start_us: u64,
     /// Why the first uncounted partition does not count.
-    uncounted: Option<Uncounted>,
+    ineligible_reason: Option<Ineligible>,
     /// The same for the other lanes' partitions.
-    uncounted_elsewhere: Option<Uncounted>,
+    ineligible_elsewhere: Option<Ineligible>,
     hints: Hints,
-    reclaim: Reclaim,
-    expiring: Expiring,
-    closed: Closed,
+    gc: TombstoneGc,
+    expiry_index: ExpiryIndex,
+    retired_actors: RetiredActors,
     /// This start's tenure as a fallback.
-    tenure: Tenure,
+    actor_epoch: ActorEpoch,
     /// Bytes of all objects in partitions. After a split some of these are guesses.
     bytes: i64,
-    overlay: Overlay,
-    scans: BTreeMap<u64, Scanner>,
+    cache: ObjectCache,
+    scans: BTreeMap<u64, ScanWaiter>,
     next_scan: u64,
 }
 
 /// The state recovered from disk.
-pub struct Found {
+pub struct RecoveredState {
     pub partitions: BTreeMap<PartitionId, Partition>,
-    pub hints: Sums,
-    pub closed: Closed,
-    pub lost: Loss,
+    pub hints: HintTotals,
+    pub retired_actors: RetiredActors,
+    pub data_loss: DataLossState,
 }
 
-impl Shard {
-    pub fn new(me: NodeId, layout: &Layout, found: Found, tenure: Tenure, seed: u64) -> Self {
-        let Found { partitions, hints, closed, lost } = found;
+impl ShardStore {
+    pub fn new(
+        local_id: NodeId,
+        layout: &Layout,
+        recovered: RecoveredState,
+        actor_epoch: ActorEpoch,
+        seed: u64,
+    ) -> Self {
+        let RecoveredState { partitions, hints, retired_actors, data_loss } = recovered;
         let owned = partitions.iter().filter(|(_, partition)| partition.is_owned());
-        let others = |id| layout.holders_but(id, me).collect();
+        let others = |id| layout.other_owners(id, local_id).collect();
         Self {
-            reclaim: Reclaim::new(owned.map(|(id, _)| (*id, others(*id)))),
+            gc: TombstoneGc::new(owned.map(|(id, _)| (*id, others(*id)))),
             partitions: partitions.into_iter().collect(),
             depth: layout.depth(),
             leaf_bits: leaf_bits(layout),
-            lost,
-            born: tenure.born,
-            uncounted: None,
-            uncounted_elsewhere: None,
-            expiring: Expiring::default(),
+            data_loss,
+            latest_epoch_start_us: actor_epoch.started_at_us,
+            ineligible_reason: None,
+            ineligible_elsewhere: None,
+            expiry_index: ExpiryIndex::default(),
             hints: Hints::new(hints),
-            closed,
-            tenure,
+            retired_actors,
+            actor_epoch,
             bytes: 0,
-            overlay: Overlay::new(seed),
+            cache: ObjectCache::new(seed),
             scans: BTreeMap::new(),
             next_scan: 0,
         }
@@ -127,18 +136,18 @@ impl Shard {
     }
 
     /// This node's tenure on a partition, and its disk's life there.
-    pub fn tenure(&self, partition: PartitionId) -> (Tenure, u64) {
+    pub fn actor_epoch(&self, partition: PartitionId) -> (ActorEpoch, u64) {
         match self.partitions.get(&partition) {
-            Some(had) if had.is_owned() => (had.tenure(), had.life()),
+            Some(entry) if entry.is_owned() => (entry.actor_epoch(), entry.disk_id()),
             // This node writes as a fallback, but its former copy has a disk life.
-            Some(had) => (self.tenure, had.life()),
-            None => (self.tenure, 0),
+            Some(entry) => (self.actor_epoch, entry.disk_id()),
+            None => (self.actor_epoch, 0),
         }
     }
 
     /// The other owners' tenures, if this node is one.
-    pub fn known_tenures(&self, partition: PartitionId) -> Option<Vec<(NodeId, Tenure)>> {
-        self.owned(partition).map(Partition::known)
+    pub fn known_actor_epochs(&self, partition: PartitionId) -> Option<Vec<(NodeId, ActorEpoch)>> {
+        self.owned(partition).map(Partition::known_epochs)
     }
 
     /// The sum over the keys of each partition that this node owns.
@@ -148,34 +157,34 @@ impl Shard {
     }
 
     /// The non-empty leaves of a partition that other nodes may read.
-    pub fn leaves(&self, partition: PartitionId) -> Vec<(u32, Sum)> {
-        self.shown(partition).map(Partition::leaves).unwrap_or_default()
+    pub fn leaves(&self, partition: PartitionId) -> Vec<(u32, RangeDigest)> {
+        self.readable(partition).map(Partition::leaves).unwrap_or_default()
     }
 
     /// The same with the disk's life there.
     pub fn leaves_of(&self, partition: PartitionId) -> Option<PartitionLeaves> {
-        let shown = self.shown(partition)?;
-        Some(PartitionLeaves { partition, life: shown.life(), leaves: shown.leaves() })
+        let readable = self.readable(partition)?;
+        Some(PartitionLeaves { partition, disk_id: readable.disk_id(), leaves: readable.leaves() })
     }
 
     /// The number of a key's leaf in its partition.
-    pub fn leaf_of(&self, place: &Place) -> u32 {
-        place.leaf(self.leaf_bits)
+    pub fn leaf_of(&self, hashed_key: &HashedKey) -> u32 {
+        hashed_key.leaf(self.leaf_bits)
     }
 
     /// How many leaves each partition has.
-    pub const fn leaves_each(&self) -> u32 {
+    pub const fn leaves_per_partition(&self) -> u32 {
         1 << self.leaf_bits
     }
 
     /// One leaf of a partition.
     pub fn leaf(&self, partition: PartitionId, number: u32) -> Option<Leaf> {
-        self.shown(partition).map(|shown| shown.leaf(number))
+        self.readable(partition).map(|readable| readable.leaf(number))
     }
 
     /// The hints for others, summed up by target.
-    pub const fn backlogs(&self) -> &BTreeMap<NodeId, Backlog> {
-        self.hints.backlogs()
+    pub const fn hint_backlogs(&self) -> &BTreeMap<NodeId, HintBacklog> {
+        self.hints.hint_backlogs()
     }
 
     /// Whether an owned partition has merged or overwritten a version.
@@ -184,65 +193,67 @@ impl Shard {
     }
 
     /// Whether too many writes wait for a row or for the disk to accept another.
-    pub fn is_full(&self, cx: &Cx, class: Class) -> bool {
-        let (writes, bytes) = self.overlay.queued_writes();
-        cx.journal.is_full(&cx.bounds, class, writes, bytes)
+    pub fn is_full(&self, cx: &StepContext, priority: Priority) -> bool {
+        let (writes, bytes) = self.cache.queued_writes();
+        cx.commits.is_full(&cx.limits, priority, writes, bytes)
     }
 
     /// Whether too many requests wait for a row or a batch to accept another.
-    pub fn is_crowded(&self, cx: &Cx) -> bool {
-        self.overlay.queued() + cx.journal.waiting() + self.scans.len() >= cx.bounds.reads
+    pub fn is_overloaded(&self, cx: &StepContext) -> bool {
+        self.cache.queued() + cx.commits.waiter_count() + self.scans.len() >= cx.limits.pending_reads
     }
 
     /// The newest state of a key that was loaded in this step.
-    pub fn ready(&self, place: &Place) -> Option<&Ready> {
-        self.overlay.ready(place)
+    pub fn cached(&self, hashed_key: &HashedKey) -> Option<&CachedObject> {
+        self.cache.cached(hashed_key)
     }
 
     /// Whether a crash could take back a key's newest state.
-    pub fn is_staged(&self, cx: &Cx, place: &Place) -> bool {
-        let staged = self.overlay.ready(place).and_then(|ready| ready.staged);
-        staged.is_some_and(|(sequence, level)| !cx.journal.is_durable(sequence, level))
+    pub fn is_staged(&self, cx: &StepContext, hashed_key: &HashedKey) -> bool {
+        let staged = self.cache.cached(hashed_key).and_then(|cached| cached.staged);
+        staged.is_some_and(|(sequence, level)| !cx.commits.is_durable(sequence, level))
     }
 
     // Events.
 
-    pub fn on_loaded(&mut self, cx: &mut Cx, load: u64, result: Result<Option<Bytes>, LoadFailed>) {
-        let Some((place, began, first, others)) = self.overlay.end_load(load) else { return };
-        let place = self.placed(place);
-        if std::iter::once(&first).chain(&others).any(Operation::is_waited_for) {
-            cx.pace.note(cx.now.monotonic.since(began));
+    pub fn on_loaded(&mut self, cx: &mut StepContext, load: u64, result: Result<Option<Bytes>, LoadFailed>) {
+        let Some((hashed_key, started_at, first, others)) = self.cache.finish_load(load) else { return };
+        let hashed_key = self.with_current_partition(hashed_key);
+        if std::iter::once(&first).chain(&others).any(KeyOp::is_foreground) {
+            cx.throttle.record_latency(cx.now.monotonic.since(started_at));
         }
         let operations = std::iter::once(first).chain(others);
-        match result.and_then(|stored| decoded(stored.unwrap_or_default())) {
-            Ok(ready) => {
-                self.overlay.set(&place, ready);
-                operations.for_each(|operation| self.run(cx, &place, operation));
+        match result.and_then(|stored| decode_cached(stored.unwrap_or_default())) {
+            Ok(cached) => {
+                self.cache.set(&hashed_key, cached);
+                operations.for_each(|operation| self.execute(cx, &hashed_key, operation));
             }
             Err(LoadFailed) => {
                 cx.stats.load_failures += 1;
-                operations.for_each(|operation| self.fail(cx, &place, operation));
+                operations.for_each(|operation| self.fail(cx, &hashed_key, operation));
             }
         }
     }
 
-    pub fn on_scanned(&mut self, cx: &mut Cx, scan: u64, result: Result<Page, LoadFailed>) {
+    pub fn on_scanned(&mut self, cx: &mut StepContext, scan: u64, result: Result<ScanPage, LoadFailed>) {
         if let Some(scanner) = self.scans.remove(&scan) {
-            cx.done.push_back(Done::Scanned { scanner, result });
+            cx.completions.push_back(Completion::Scanned { scanner, result });
         }
     }
 
-    pub fn on_committed(&mut self, cx: &mut Cx, written: Sequence, synced: Sequence) {
+    pub fn on_committed(&mut self, cx: &mut StepContext, written: BatchSeq, synced: BatchSeq) {
         cx.on_committed(written, synced);
-        while let Some(waiter) = cx.journal.next_ready() {
+        while let Some(waiter) = cx.commits.next_ready() {
             match waiter {
-                Waiter::Read(reader, place, view) => {
-                    cx.done.push_back(Done::Read { reader, place, result: Ok(view) });
+                CommitWaiter::Read(reader, hashed_key, snapshot) => {
+                    cx.completions.push_back(Completion::Read { reader, hashed_key, result: Ok(snapshot) });
                 }
-                Waiter::ReadHint(read, ready) => self.add_hint(cx, read, Ok(ready)),
-                Waiter::Write(writer, status, covered) => cx.tell_covered(writer, status, covered),
-                Waiter::Slot(place, sequence) => self.overlay.rest(&place, sequence),
-                Waiter::Scan(scan, rows, after, limit) => {
+                CommitWaiter::ReadHint(read, cached) => self.add_hint(cx, read, Ok(cached)),
+                CommitWaiter::Write(writer, status, superseded) => {
+                    cx.notify_superseded(writer, status, superseded)
+                }
+                CommitWaiter::CacheEntry(hashed_key, sequence) => self.cache.mark_idle(&hashed_key, sequence),
+                CommitWaiter::Scan(scan, rows, after, limit) => {
                     cx.out.push(Effect::Scan { scan, rows, after, limit });
                 }
             }
@@ -250,187 +261,226 @@ impl Shard {
     }
 
     /// Ends the step: idle keys may leave the overlay.
-    pub fn end_step(&mut self, cx: &Cx) {
-        self.overlay.trim(cx.bounds.cached);
-        let count_all =
-            || self.all_shown().filter_map(|id| self.shown(id)).map(|shown| shown.total().count).sum::<u64>();
+    pub fn end_step(&mut self, cx: &StepContext) {
+        self.cache.evict(cx.limits.cache_bytes);
+        let count_all = || {
+            self.readable_partitions()
+                .filter_map(|id| self.readable(id))
+                .map(|readable| readable.total().count)
+                .sum::<u64>()
+        };
         // Real clusters have thousands of partitions, and would spend most of each step on this.
         debug_assert!(self.depth > 6 || cx.stats.keys == count_all(), "keys are not counted right");
     }
 
     // Requests.
 
-    pub fn read(&mut self, cx: &mut Cx, place: &Place, reader: Reader) {
-        self.with(cx, place, Operation::Read(reader));
+    pub fn read(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, reader: ReadWaiter) {
+        self.submit(cx, hashed_key, KeyOp::Read(reader));
     }
 
     /// Reads the hints of a key whose partition this node does not own. A hint may also be for a former owner.
-    pub fn read_hints(&mut self, cx: &mut Cx, place: &Place, reader: Reader) {
-        let spaces: Vec<Space> = self.hints.backlogs().keys().copied().map(Space::Hints).collect();
-        let Some(read) = self.hints.begin_read(place, &reader, spaces.len()) else {
-            let result = Ok(View::of(Ready::of(Object::new())));
-            return cx.done.push_back(Done::Read { reader, place: place.clone(), result });
+    pub fn read_hints(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, reader: ReadWaiter) {
+        let namespaces: Vec<Namespace> =
+            self.hints.hint_backlogs().keys().copied().map(Namespace::Hints).collect();
+        let Some(read) = self.hints.start_read(hashed_key, &reader, namespaces.len()) else {
+            let result = Ok(ObjectSnapshot::from_cached(CachedObject::from_object(Object::new())));
+            return cx.completions.push_back(Completion::Read {
+                reader,
+                hashed_key: hashed_key.clone(),
+                result,
+            });
         };
-        for space in spaces {
-            self.with(cx, &Place { space, ..place.clone() }, Operation::ReadHint(read));
+        for namespace in namespaces {
+            self.submit(cx, &HashedKey { namespace, ..hashed_key.clone() }, KeyOp::ReadHint(read));
         }
     }
 
-    fn add_hint(&mut self, cx: &mut Cx, read: u64, result: Result<Ready, LoadFailed>) {
-        if let Some((reader, place, result)) = self.hints.add(read, result) {
-            cx.done.push_back(Done::Read { reader, place, result: result.map(View::of) });
+    fn add_hint(&mut self, cx: &mut StepContext, read: u64, result: Result<CachedObject, LoadFailed>) {
+        if let Some((reader, hashed_key, result)) = self.hints.add(read, result) {
+            cx.completions.push_back(Completion::Read {
+                reader,
+                hashed_key,
+                result: result.map(ObjectSnapshot::from_cached),
+            });
         }
     }
 
     /// Loads the key of a put that this node coordinates.
-    pub fn load_for_put(&mut self, cx: &mut Cx, place: &Place, put: RequestId) {
-        self.with(cx, place, Operation::Coordinate(put));
+    pub fn load_for_put(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, put: RequestId) {
+        self.submit(cx, hashed_key, KeyOp::Coordinate(put));
     }
 
     /// Reads the next rows after a place. Those of a partition include what is staged now: a staged write may be acknowledged a
     /// moment later.
-    pub fn scan(&mut self, cx: &mut Cx, rows: Rows, after: Option<Place>, scanner: Scanner) {
+    pub fn scan(
+        &mut self,
+        cx: &mut StepContext,
+        rows: ScanRange,
+        after: Option<HashedKey>,
+        scanner: ScanWaiter,
+    ) {
         self.next_scan += 1;
-        let (scan, limit) = (self.next_scan, scanner.rows());
+        let (scan, limit) = (self.next_scan, scanner.row_limit());
         self.scans.insert(scan, scanner);
-        let staged = cx.barrier(Level::Written);
-        match !matches!(rows, Rows::Range { .. }) || cx.journal.is_durable(staged, Level::Written) {
+        let staged = cx.barrier(DurabilityLevel::Written);
+        match !matches!(rows, ScanRange::Range { .. })
+            || cx.commits.is_durable(staged, DurabilityLevel::Written)
+        {
             true => cx.out.push(Effect::Scan { scan, rows, after, limit }),
-            false => cx.journal.wait(staged, Level::Written, Waiter::Scan(scan, rows, after, limit)),
+            false => cx.commits.wait(
+                staged,
+                DurabilityLevel::Written,
+                CommitWaiter::Scan(scan, rows, after, limit),
+            ),
         }
     }
 
     /// Mints a dot for a new write, as an owner or as a fallback.
-    pub fn mint(&mut self, cx: &mut Cx, partition: PartitionId) -> Dot {
+    pub fn next_dot(&mut self, cx: &mut StepContext, partition: PartitionId) -> Dot {
         match self.owned_mut(partition) {
-            Some(owned) => owned.mint(),
-            None => self.hints.mint(cx, partition),
+            Some(owned) => owned.next_dot(),
+            None => self.hints.next_dot(cx, partition),
         }
     }
 
     /// Takes back the dot that was just minted, as nothing was written. A gap would keep contexts from being forgotten.
-    pub fn unmint(&mut self, partition: PartitionId) {
+    pub fn release_dot(&mut self, partition: PartitionId) {
         match self.owned_mut(partition) {
-            Some(owned) => owned.unmint(),
-            None => self.hints.unmint(partition),
+            Some(owned) => owned.release_dot(),
+            None => self.hints.release_dot(partition),
         }
     }
 
     /// Records the sender's tenure from a reply.
-    pub fn learn(&mut self, partition: PartitionId, node: NodeId, tenure: Tenure) {
+    pub fn record_actor_epoch(&mut self, partition: PartitionId, node: NodeId, actor_epoch: ActorEpoch) {
         if let Some(owned) = self.owned_mut(partition) {
-            owned.learn(node, tenure);
+            owned.record_actor_epoch(node, actor_epoch);
         }
     }
 
     /// A key's place as it is now: its partition may have been split meanwhile.
-    fn placed(&self, place: Place) -> Place {
-        Place { partition: PartitionId::of(place.hash, self.depth), ..place }
+    fn with_current_partition(&self, hashed_key: HashedKey) -> HashedKey {
+        HashedKey { partition: PartitionId::from_hash(hashed_key.hash, self.depth), ..hashed_key }
     }
 
     /// Runs an operation on a key's object, now or once it is loaded.
-    fn with(&mut self, cx: &mut Cx, place: &Place, operation: Operation) {
-        match self.overlay.begin(cx.now.monotonic, place, operation) {
-            Ok(operation) if place.partition.depth != self.depth => {
-                self.run(cx, &self.placed(place.clone()), operation);
+    fn submit(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, operation: KeyOp) {
+        match self.cache.get_or_queue(cx.now.monotonic, hashed_key, operation) {
+            Ok(operation) if hashed_key.partition.depth != self.depth => {
+                self.execute(cx, &self.with_current_partition(hashed_key.clone()), operation);
             }
-            Ok(operation) => self.run(cx, place, operation),
-            Err(Some(load)) => cx.out.push(Effect::Load { load, place: place.clone() }),
+            Ok(operation) => self.execute(cx, hashed_key, operation),
+            Err(Some(load)) => cx.out.push(Effect::Load { load, hashed_key: hashed_key.clone() }),
             Err(None) => {}
         }
     }
 
-    fn run(&mut self, cx: &mut Cx, place: &Place, operation: Operation) {
+    fn execute(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, operation: KeyOp) {
         match operation {
-            Operation::Read(reader) => self.show(cx, place, Shown::To(reader)),
-            Operation::ReadHint(read) => self.show(cx, place, Shown::With(read)),
-            Operation::Merge { brought, demand } => self.merge_ready(cx, place, *brought, demand),
-            Operation::Coordinate(put) => cx.done.push_back(Done::Loaded { put, result: Ok(()) }),
-            Operation::Forget(stored) => self.forget(cx, place, &stored),
-            Operation::Bury(dots, writer) => self.bury_ready(cx, place, &dots, writer),
-            Operation::Reclaim(by_clock) => self.reclaim_ready(cx, place, by_clock),
-            Operation::Purge { millis, is_by_clock } => self.purge_ready(cx, place, millis, is_by_clock),
-            Operation::Drop => self.drop_ready(cx, place),
+            KeyOp::Read(reader) => self.read_loaded(cx, hashed_key, ReadTarget::Reader(reader)),
+            KeyOp::ReadHint(read) => self.read_loaded(cx, hashed_key, ReadTarget::HintRead(read)),
+            KeyOp::Merge { incoming, write_options } => {
+                self.merge_loaded(cx, hashed_key, *incoming, write_options)
+            }
+            KeyOp::Coordinate(put) => cx.completions.push_back(Completion::Loaded { put, result: Ok(()) }),
+            KeyOp::DeleteHint(stored) => self.delete_hint_loaded(cx, hashed_key, &stored),
+            KeyOp::DropSuperseded(dots, writer) => self.drop_superseded_loaded(cx, hashed_key, &dots, writer),
+            KeyOp::Gc(by_clock) => self.gc_loaded(cx, hashed_key, by_clock),
+            KeyOp::Purge { millis, is_lww } => self.purge_loaded(cx, hashed_key, millis, is_lww),
+            KeyOp::Drop => self.drop_loaded(cx, hashed_key),
         }
     }
 
     /// The disk failed. No requester may take that for an absent key.
-    fn fail(&mut self, cx: &mut Cx, place: &Place, operation: Operation) {
+    fn fail(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, operation: KeyOp) {
         match operation {
-            Operation::Read(reader) => {
-                let place = place.clone();
-                cx.done.push_back(Done::Read { reader, place, result: Err(LoadFailed) });
+            KeyOp::Read(reader) => {
+                let hashed_key = hashed_key.clone();
+                cx.completions.push_back(Completion::Read { reader, hashed_key, result: Err(LoadFailed) });
             }
-            Operation::ReadHint(read) => self.add_hint(cx, read, Err(LoadFailed)),
-            Operation::Merge { demand: Demand { writer, .. }, .. } | Operation::Bury(_, writer) => {
-                cx.tell(writer, Status::DiskError);
+            KeyOp::ReadHint(read) => self.add_hint(cx, read, Err(LoadFailed)),
+            KeyOp::Merge { write_options: WriteOptions { writer, .. }, .. }
+            | KeyOp::DropSuperseded(_, writer) => {
+                cx.notify(writer, ReplicaStatus::DiskError);
             }
-            Operation::Coordinate(put) => cx.done.push_back(Done::Loaded { put, result: Err(LoadFailed) }),
-            Operation::Purge { millis, .. } => {
-                self.expire_later(place.partition, place.leaf(self.leaf_bits), millis);
+            KeyOp::Coordinate(put) => {
+                cx.completions.push_back(Completion::Loaded { put, result: Err(LoadFailed) })
+            }
+            KeyOp::Purge { millis, .. } => {
+                self.schedule_expiry(hashed_key.partition, hashed_key.leaf(self.leaf_bits), millis);
             }
             // Handoff or the scrub will repeat it.
-            Operation::Forget(_) | Operation::Reclaim(_) => {}
+            KeyOp::DeleteHint(_) | KeyOp::Gc(_) => {}
             // The row is deleted unread, since no node needs it.
-            Operation::Drop => self.drop_unread(cx, place),
+            KeyOp::Drop => self.drop_unreadable(cx, hashed_key),
         }
     }
 
-    fn show(&mut self, cx: &mut Cx, place: &Place, shown: Shown) {
-        let Some(ready) = self.overlay.ready(place).cloned() else {
+    fn read_loaded(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, target: ReadTarget) {
+        let Some(cached) = self.cache.cached(hashed_key).cloned() else {
             debug_assert!(false, "a key is shown that is not loaded");
             return self.fail(
                 cx,
-                place,
-                match shown {
-                    Shown::To(reader) => Operation::Read(reader),
-                    Shown::With(read) => Operation::ReadHint(read),
+                hashed_key,
+                match target {
+                    ReadTarget::Reader(reader) => KeyOp::Read(reader),
+                    ReadTarget::HintRead(read) => KeyOp::ReadHint(read),
                 },
             );
         };
-        let staged = ready.staged.filter(|&(sequence, level)| !cx.journal.is_durable(sequence, level));
-        match (staged.filter(|_| !planted!(ShowStaged)), shown) {
-            (Some((sequence, level)), Shown::To(reader)) => {
-                let view = self.view(place, ready, &reader);
-                cx.journal.wait(sequence, level, Waiter::Read(reader, place.clone(), view));
+        let staged = cached.staged.filter(|&(sequence, level)| !cx.commits.is_durable(sequence, level));
+        match (staged.filter(|_| !planted!(ShowStaged)), target) {
+            (Some((sequence, level)), ReadTarget::Reader(reader)) => {
+                let snapshot = self.snapshot(hashed_key, cached, &reader);
+                cx.commits.wait(sequence, level, CommitWaiter::Read(reader, hashed_key.clone(), snapshot));
             }
-            (Some((sequence, level)), Shown::With(read)) => {
-                cx.journal.wait(sequence, level, Waiter::ReadHint(read, ready));
+            (Some((sequence, level)), ReadTarget::HintRead(read)) => {
+                cx.commits.wait(sequence, level, CommitWaiter::ReadHint(read, cached));
             }
-            (None, Shown::To(reader)) => {
-                let view = self.view(place, ready, &reader);
-                cx.done.push_back(Done::Read { reader, place: place.clone(), result: Ok(view) });
+            (None, ReadTarget::Reader(reader)) => {
+                let snapshot = self.snapshot(hashed_key, cached, &reader);
+                cx.completions.push_back(Completion::Read {
+                    reader,
+                    hashed_key: hashed_key.clone(),
+                    result: Ok(snapshot),
+                });
             }
-            (None, Shown::With(read)) => self.add_hint(cx, read, Ok(ready)),
+            (None, ReadTarget::HintRead(read)) => self.add_hint(cx, read, Ok(cached)),
         }
     }
 
     /// A key's present state, with the answers to the reader's questions about other versions.
-    fn view(&self, place: &Place, ready: Ready, reader: &Reader) -> View {
-        let told = reader.asked.as_deref().map(|asked| {
-            let versions = ready.object.versions();
-            let is_seen = |dot| self.has_seen(place.partition, dot) || versions.context().covers(dot);
-            let is_covered = |dot: &Dot| is_seen(*dot) && !versions.is_live(*dot);
-            let covered = asked.dots.iter().copied().filter(is_covered).collect();
-            let owned = self.owned(place.partition);
-            let seen = owned.map(|owned| owned.seen().part_of(&asked.session)).unwrap_or_default();
-            Box::new(Told { slice: Default::default(), covered, seen, withheld: Vec::new() })
+    fn snapshot(&self, hashed_key: &HashedKey, cached: CachedObject, reader: &ReadWaiter) -> ObjectSnapshot {
+        let extras = reader.extras.as_deref().map(|requested| {
+            let versions = cached.object.versions();
+            let is_seen = |dot| self.has_seen(hashed_key.partition, dot) || versions.context().covers(dot);
+            let is_superseded = |dot: &Dot| is_seen(*dot) && !versions.is_live(*dot);
+            let superseded = requested.dots.iter().copied().filter(is_superseded).collect();
+            let owned = self.owned(hashed_key.partition);
+            let seen = owned.map(|owned| owned.seen().intersection(&requested.session)).unwrap_or_default();
+            Box::new(ReadReplyExtras {
+                range_rows: Default::default(),
+                superseded,
+                seen,
+                omitted: Vec::new(),
+            })
         });
-        View { told, ..View::of(ready) }
+        ObjectSnapshot { extras, ..ObjectSnapshot::from_cached(cached) }
     }
 }
 
 /// The recipient of a key's state.
-enum Shown {
-    To(Reader),
+enum ReadTarget {
+    Reader(ReadWaiter),
     /// Merged with other hints.
-    With(u64),
+    HintRead(u64),
 }
 
-fn decoded(stored: Bytes) -> Result<Ready, LoadFailed> {
+fn decode_cached(stored: Bytes) -> Result<CachedObject, LoadFailed> {
     let object = match stored.is_empty() {
         true => Object::new(),
         false => Object::decode(&stored).map_err(|_| LoadFailed)?,
     };
-    Ok(Ready { object: Arc::new(object), stored, digest: None, staged: None })
+    Ok(CachedObject { object: Arc::new(object), stored, digest: None, staged: None })
 }

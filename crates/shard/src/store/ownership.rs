@@ -8,91 +8,100 @@
 //! replaced. So this copy first gets a new disk life and an empty seen-set, and is hidden from other nodes. That is durable
 //! before any row is dropped.
 
-use gramme_api::{Place, is_within};
+use gramme_api::{HashedKey, is_within};
 use gramme_base::planted;
 use gramme_ring::{Layout, NodeId, PartitionId};
-use gramme_step::{Change, Cx, Entry, Level, News, Ready, Rows, Scanner};
+use gramme_step::{
+    BatchOp, CachedObject, DurabilityLevel, NewDots, RowSummary, ScanRange, ScanWaiter, StepContext,
+};
 use gramme_vclock::Actor;
-use gramme_wire::peer::Class;
+use gramme_wire::peer::Priority;
 
-use super::Shard;
-use super::partition::{Fresh, Partition};
-use super::record::{Loss, Role};
+use super::ShardStore;
+use super::partition::{NewEpoch, Partition};
+use super::record::{DataLossState, Role};
 
-impl Shard {
+impl ShardStore {
     /// A partition that other nodes may read: an owned one, or one that is not being dropped yet.
-    pub(super) fn shown(&self, partition: PartitionId) -> Option<&Partition> {
-        self.partitions.get(&partition).filter(|had| had.role() != Role::Dropping || planted!(ShowDropping))
+    pub(super) fn readable(&self, partition: PartitionId) -> Option<&Partition> {
+        self.partitions
+            .get(&partition)
+            .filter(|entry| entry.role() != Role::Dropping || planted!(ShowDropping))
     }
 
     /// Whether this node has a partition that it may show to others.
-    pub fn shows(&self, partition: PartitionId) -> bool {
-        self.shown(partition).is_some()
+    pub fn is_readable(&self, partition: PartitionId) -> bool {
+        self.readable(partition).is_some()
     }
 
     /// The partitions whose rows may be shown to others.
-    pub fn all_shown(&self) -> impl Iterator<Item = PartitionId> {
-        self.partitions.iter().filter(|(_, had)| had.role() != Role::Dropping).map(|(id, _)| *id)
+    pub fn readable_partitions(&self) -> impl Iterator<Item = PartitionId> {
+        self.partitions.iter().filter(|(_, entry)| entry.role() != Role::Dropping).map(|(id, _)| *id)
     }
 
     /// The partitions that this node no longer owns, and has not begun to drop.
-    pub fn left(&self) -> impl Iterator<Item = PartitionId> {
-        self.of_role(Role::Former)
+    pub fn former_partitions(&self) -> impl Iterator<Item = PartitionId> {
+        self.with_role(Role::Former)
     }
 
     /// Whether this node has data of a partition that it no longer owns.
-    pub fn has_left(&self, partition: PartitionId) -> bool {
-        self.partitions.get(&partition).is_some_and(|had| !had.is_owned())
+    pub fn has_former_data(&self, partition: PartitionId) -> bool {
+        self.partitions.get(&partition).is_some_and(|entry| !entry.is_owned())
     }
 
-    fn of_role(&self, role: Role) -> impl Iterator<Item = PartitionId> {
-        self.partitions.iter().filter(move |(_, had)| had.role() == role).map(|(id, _)| *id)
+    fn with_role(&self, role: Role) -> impl Iterator<Item = PartitionId> {
+        self.partitions.iter().filter(move |(_, entry)| entry.role() == role).map(|(id, _)| *id)
     }
 
     /// Whether this node holds data for others: former partitions, hints, or hints that are about to be stored.
-    pub fn has_foreign(&self) -> bool {
-        let keeps = !self.hints.backlogs().is_empty() || self.overlay.is_loading_hints();
-        keeps || self.partitions.values().any(|had| !had.is_owned())
+    pub fn has_pending_handoff(&self) -> bool {
+        let has_hints = !self.hints.hint_backlogs().is_empty() || self.cache.is_loading_hints();
+        has_hints || self.partitions.values().any(|entry| !entry.is_owned())
     }
 
     /// Whether this node may have lost a vote on the next layout.
-    pub const fn has_lost_votes(&self) -> bool {
-        matches!(self.lost, Loss::Votes)
+    pub const fn has_lost_acceptor_state(&self) -> bool {
+        matches!(self.data_loss, DataLossState::DataAndVotes)
     }
 
     /// Whether this directory has ever lost data.
-    pub const fn has_ever_lost(&self) -> bool {
-        !matches!(self.lost, Loss::Nothing)
+    pub const fn has_ever_lost_data(&self) -> bool {
+        !matches!(self.data_loss, DataLossState::None)
     }
 
     /// No lost vote was on the next layout, or on a later one.
-    pub const fn regain_votes(&mut self) {
-        self.lost = Loss::Data;
+    pub const fn resume_voting(&mut self) {
+        self.data_loss = DataLossState::Data;
     }
 
     /// Birth of the youngest tenure.
-    pub const fn born(&self) -> u64 {
-        self.born
+    pub const fn latest_epoch_start_us(&self) -> u64 {
+        self.latest_epoch_start_us
     }
 
     /// Applies a later layout: begins the partitions that this node gains, and stops writes to those that it loses. Returns the rows
     /// to store in one batch with the layout, so that all later changes follow it in the log.
-    pub fn take_layout(&mut self, cx: &mut Cx, layout: &Layout, changed: &[PartitionId]) -> Vec<Change> {
-        let me = cx.me();
-        changed.iter().for_each(|partition| self.hints.forget_actor(*partition));
+    pub fn apply_layout(
+        &mut self,
+        cx: &mut StepContext,
+        layout: &Layout,
+        changed: &[PartitionId],
+    ) -> Vec<BatchOp> {
+        let local_id = cx.local_id();
+        changed.iter().for_each(|partition| self.hints.remove_actor(*partition));
         let mut rows = self.split(cx, layout);
-        let part = cx.part;
-        for partition in layout.partitions().filter(|partition| is_within(*partition, part)) {
-            let is_owned = layout.is_holder(partition, me);
+        let shard_range = cx.shard_range;
+        for partition in layout.partitions().filter(|partition| is_within(*partition, shard_range)) {
+            let is_owned = layout.is_any_owner(partition, local_id);
             match self.partitions.get_mut(&partition) {
-                Some(had) if is_owned && had.role() != Role::Dropping => {
-                    rows.extend(had.become_role(Role::Owner).then(|| had.record()));
+                Some(entry) if is_owned && entry.role() != Role::Dropping => {
+                    rows.extend(entry.set_role(Role::Owner).then(|| entry.record()));
                 }
-                Some(had) if !is_owned && had.is_owned() => {
-                    had.become_role(Role::Former);
-                    rows.push(had.record());
+                Some(entry) if !is_owned && entry.is_owned() => {
+                    entry.set_role(Role::Former);
+                    rows.push(entry.record());
                 }
-                None if is_owned => rows.push(self.begin(cx, partition)),
+                None if is_owned => rows.push(self.create_partition(cx, partition)),
                 _ => {}
             }
             if changed.binary_search(&partition).is_err() {
@@ -100,95 +109,104 @@ impl Shard {
                 continue;
             }
             if let Some(owned) = self.owned_mut(partition) {
-                owned.forget_others(|node| layout.is_holder(partition, node));
-                let others: Vec<NodeId> = layout.holders_but(partition, me).collect();
-                self.reclaim.set_others(partition, Some(others));
+                owned.retain_owner_epochs(|node| layout.is_any_owner(partition, node));
+                let others: Vec<NodeId> = layout.other_owners(partition, local_id).collect();
+                self.gc.set_other_owners(partition, Some(others));
             } else {
-                self.reclaim.set_others(partition, None);
+                self.gc.set_other_owners(partition, None);
             }
         }
-        self.count_uncounted(cx);
+        self.refresh_eligibility(cx);
         rows
     }
 
     /// Creates an empty partition. Returns the row to store.
-    fn begin(&mut self, cx: &mut Cx, partition: PartitionId) -> Change {
-        let fresh = self.fresh(cx);
-        let mut begun = Partition::new(partition, self.leaf_bits, fresh);
-        if self.has_lost_votes() {
+    fn create_partition(&mut self, cx: &mut StepContext, partition: PartitionId) -> BatchOp {
+        let new_epoch = self.next_actor_epoch(cx);
+        let mut created = Partition::new(partition, self.leaf_bits, new_epoch);
+        if self.has_lost_acceptor_state() {
             // The layout may predate the loss. This node may have owned the partition, and acknowledged writes that no other
             // node has.
-            begun.doubt();
+            created.start_recovery();
         }
-        let row = begun.record();
-        self.partitions.insert(partition, begun);
+        let row = created.record();
+        self.partitions.insert(partition, created);
         row
     }
 
     /// A new tenure, younger than any that this start has begun before.
-    pub(super) fn fresh(&mut self, cx: &mut Cx) -> Fresh {
-        self.born = (self.born + 1).max(cx.boot);
-        Fresh { actor: Actor(cx.random()), life: cx.random(), born: self.born }
+    pub(super) fn next_actor_epoch(&mut self, cx: &mut StepContext) -> NewEpoch {
+        self.latest_epoch_start_us = (self.latest_epoch_start_us + 1).max(cx.boot);
+        NewEpoch {
+            actor: Actor(cx.random()),
+            disk_id: cx.random(),
+            started_at_us: self.latest_epoch_start_us,
+        }
     }
 
     /// Begins to drop a former partition, once the owners have all of its data.
-    pub fn begin_dropping(&mut self, cx: &mut Cx, partition: PartitionId) {
-        let life = cx.random();
-        let had = self.partitions.get_mut(&partition).filter(|had| had.role() == Role::Former);
-        let Some(had) = had else { return };
-        let (row, keys, bytes) = (had.begin_dropping(life), had.total().count, had.bytes());
-        cx.commit(vec![row], Level::Synced, Class::Background);
+    pub fn start_dropping(&mut self, cx: &mut StepContext, partition: PartitionId) {
+        let disk_id = cx.random();
+        let entry = self.partitions.get_mut(&partition).filter(|entry| entry.role() == Role::Former);
+        let Some(entry) = entry else { return };
+        let (row, keys, bytes) = (entry.start_dropping(disk_id), entry.total().count, entry.bytes());
+        cx.commit(vec![row], DurabilityLevel::Synced, Priority::Background);
         cx.stats.keys -= keys;
         self.add_bytes(cx, -bytes);
     }
 
     /// A partition whose rows are to be dropped.
     pub fn next_to_drop(&self) -> Option<PartitionId> {
-        self.of_role(Role::Dropping).next()
+        self.with_role(Role::Dropping).next()
     }
 
     /// Reads rows of a partition that is being dropped, once everything staged is written. That includes late writes, and
     /// the removal of the rows that were read before.
-    pub fn scan_dropped(&mut self, cx: &mut Cx, partition: PartitionId, after: Option<Place>) {
+    pub fn scan_dropped(&mut self, cx: &mut StepContext, partition: PartitionId, after: Option<HashedKey>) {
         let (first, last) = partition.range();
-        self.scan(cx, Rows::Range { partition, first, last }, after, Scanner::Dropping(partition));
+        self.scan(cx, ScanRange::Range { partition, first, last }, after, ScanWaiter::Dropping(partition));
     }
 
     /// Deletes a row of a partition that is being dropped.
-    pub fn drop_row(&mut self, cx: &mut Cx, place: &Place) {
-        self.with(cx, place, super::Operation::Drop);
+    pub fn drop_row(&mut self, cx: &mut StepContext, hashed_key: &HashedKey) {
+        self.submit(cx, hashed_key, super::KeyOp::Drop);
     }
 
-    pub(super) fn drop_ready(&mut self, cx: &mut Cx, place: &Place) {
-        if let Some(old) = self.overlay.ready(place).cloned() {
-            self.drop_state(cx, place, &old);
+    pub(super) fn drop_loaded(&mut self, cx: &mut StepContext, hashed_key: &HashedKey) {
+        if let Some(old) = self.cache.cached(hashed_key).cloned() {
+            self.drop_state(cx, hashed_key, &old);
         }
     }
 
     /// Deletes a row that cannot be read. Its digest is unknown, so the leaf is corrected after the last row.
-    pub(super) fn drop_unread(&mut self, cx: &mut Cx, place: &Place) {
-        cx.commit(vec![Change::Removed { place: place.clone() }], Level::Written, Class::Background);
+    pub(super) fn drop_unreadable(&mut self, cx: &mut StepContext, hashed_key: &HashedKey) {
+        cx.commit(
+            vec![BatchOp::Removed { hashed_key: hashed_key.clone() }],
+            DurabilityLevel::Written,
+            Priority::Background,
+        );
     }
 
-    fn drop_state(&mut self, cx: &mut Cx, place: &Place, old: &Ready) {
-        let had = self.partitions.get_mut(&place.partition).filter(|had| had.role() == Role::Dropping);
-        let Some(had) = had.filter(|_| !old.stored.is_empty()) else { return };
-        let entries = (old.entry(&place.key), Entry::default());
-        let with = vec![had.replace(place, entries), had.next_entry(News::new())];
-        self.remove(cx, place, old, with);
+    fn drop_state(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, old: &CachedObject) {
+        let entry =
+            self.partitions.get_mut(&hashed_key.partition).filter(|entry| entry.role() == Role::Dropping);
+        let Some(entry) = entry.filter(|_| !old.stored.is_empty()) else { return };
+        let entries = (old.row_summary(&hashed_key.key), RowSummary::default());
+        let extra_changes = vec![entry.replace(hashed_key, entries), entry.next_row(NewDots::new())];
+        self.remove(cx, hashed_key, old, extra_changes);
     }
 
     /// Removes a partition whose rows have all been dropped. If this node owns it again by now, the partition starts empty.
-    pub fn end_dropping(&mut self, cx: &mut Cx, layout: &Layout, partition: PartitionId) {
-        let Some(had) = self.partitions.remove(&partition) else { return };
+    pub fn finish_dropping(&mut self, cx: &mut StepContext, layout: &Layout, partition: PartitionId) {
+        let Some(entry) = self.partitions.remove(&partition) else { return };
         cx.stats.partitions_dropped += 1;
-        let mut rows = had.emptied();
-        if layout.is_holder(partition, cx.me()) {
-            rows.push(self.begin(cx, partition));
-            let others = layout.holders_but(partition, cx.me()).collect();
-            self.reclaim.set_others(partition, Some(others));
+        let mut rows = entry.into_dropped_rows();
+        if layout.is_any_owner(partition, cx.local_id()) {
+            rows.push(self.create_partition(cx, partition));
+            let others = layout.other_owners(partition, cx.local_id()).collect();
+            self.gc.set_other_owners(partition, Some(others));
         }
-        cx.commit(rows, Level::Synced, Class::Background);
-        self.count_uncounted(cx);
+        cx.commit(rows, DurabilityLevel::Synced, Priority::Background);
+        self.refresh_eligibility(cx);
     }
 }

@@ -13,42 +13,42 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use gramme_base::{Codec, DecodeError};
-use gramme_quorum::Tenure;
+use gramme_quorum::ActorEpoch;
 use gramme_ring::{NodeId, PartitionId};
-use gramme_step::{Kind, Meta, News};
+use gramme_step::{MetaRecords, NewDots, RecordKind};
 use gramme_vclock::{Actor, Dot, SeenSet};
 
 const FORMAT: u8 = 2;
 
 /// This node's last start, by its `boot`.
-pub const BOOT: Kind<u64> = Kind::new("boot", 0);
+pub const BOOT: RecordKind<u64> = RecordKind::new("boot", 0);
 /// The most tenures that one start begins with later layouts, each born one later than the last. Only the birth of the start itself
 /// is remembered, here and at other nodes.
-pub const BORN_LATER: u64 = 1 << 20;
+pub const MAX_EPOCHS_PER_RUN: u64 = 1 << 20;
 
-pub const LOST: Kind<Loss> = Kind::new("lost", 1);
+pub const DATA_LOSS: RecordKind<DataLossState> = RecordKind::new("lost", 1);
 /// Closed tenures of a partition that this node does not own.
-pub const CLOSED: Kind<Vec<Actor>> = Kind::new("closed/", 1);
+pub const RETIRED_ACTORS: RecordKind<Vec<Actor>> = RecordKind::new("closed/", 1);
 
 /// What this directory has ever lost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Loss {
+pub enum DataLossState {
     #[default]
-    Nothing,
+    None,
     /// Data, and perhaps votes on the next layout.
-    Votes,
+    DataAndVotes,
     /// Data. If votes were lost with it, those decisions are over.
     Data,
 }
 
-gramme_base::enums! { Loss { Nothing = 0, Votes = 1, Data = 2 } }
+gramme_base::enums! { DataLossState { None = 0, DataAndVotes = 1, Data = 2 } }
 
 /// Closed tenures of partitions that this node does not own.
-pub type Closed = BTreeMap<PartitionId, BTreeSet<Actor>>;
+pub type RetiredActors = BTreeMap<PartitionId, BTreeSet<Actor>>;
 
 /// Restores the stored ones.
-pub fn closed(meta: &Meta) -> Result<Closed, DecodeError> {
-    let all = CLOSED.all(meta)?;
+pub fn load_retired_actors(meta: &MetaRecords) -> Result<RetiredActors, DecodeError> {
+    let all = RETIRED_ACTORS.all(meta)?;
     Ok(all.into_iter().map(|(partition, actors)| (partition, actors.into_iter().collect())).collect())
 }
 
@@ -67,49 +67,49 @@ gramme_base::enums! { Role { Owner = 1, Former = 2, Dropping = 3 } }
 
 /// A partition's record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Record {
+pub struct PartitionRecord {
     pub role: Role,
     pub actor: Actor,
-    pub born: u64,
+    pub started_at_us: u64,
     pub counter: u64,
-    pub life: u64,
-    pub changes: u64,
+    pub disk_id: u64,
+    pub change_count: u64,
     pub bytes: u64,
     pub seen: SeenSet,
-    pub is_amnesiac: bool,
-    pub closing: Vec<Actor>,
-    pub known: Vec<(NodeId, Tenure)>,
+    pub is_recovering: bool,
+    pub retiring: Vec<Actor>,
+    pub known_epochs: Vec<(NodeId, ActorEpoch)>,
 }
 
 gramme_base::structs! {
-    Record {
+    PartitionRecord {
         role: Role,
         actor: Actor,
-        born: u64,
+        started_at_us: u64,
         counter: u64,
-        life: u64,
-        changes: u64,
+        disk_id: u64,
+        change_count: u64,
         bytes: u64,
         seen: SeenSet,
-        is_amnesiac: bool,
-        closing: Vec<Actor>,
-        known: Vec<(NodeId, Tenure)>,
+        is_recovering: bool,
+        retiring: Vec<Actor>,
+        known_epochs: Vec<(NodeId, ActorEpoch)>,
     }
 }
 
 /// What a batch adds to a partition's record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Note {
+pub struct PartitionDelta {
     pub actor: Actor,
     pub counter: u64,
-    pub changes: u64,
+    pub change_count: u64,
     pub bytes: u64,
-    pub dots: News,
+    pub dots: NewDots,
 }
 
-gramme_base::structs! { Note { actor: Actor, counter: u64, changes: u64, bytes: u64, dots: News } }
+gramme_base::structs! { PartitionDelta { actor: Actor, counter: u64, change_count: u64, bytes: u64, dots: NewDots } }
 
-impl Record {
+impl PartitionRecord {
     pub fn encode(&self) -> Bytes {
         encode(self, 64)
     }
@@ -119,7 +119,7 @@ impl Record {
     }
 }
 
-impl Note {
+impl PartitionDelta {
     pub fn encode(&self) -> Bytes {
         // Each write has one. A vector of the right size becomes `Bytes` without another allocation.
         encode(self, 1 + Self::MIN_SIZE + self.dots.len() * Dot::MIN_SIZE)
@@ -138,8 +138,8 @@ fn encode(value: &impl Codec, size: usize) -> Bytes {
 }
 
 fn decode<T: Codec>(mut bytes: Bytes) -> Result<T, DecodeError> {
-    match u8::parse(&mut bytes)? {
-        FORMAT => T::parse_all(bytes),
-        format => Err(DecodeError::Version(format)),
+    match u8::decode_from(&mut bytes)? {
+        FORMAT => T::decode_exact(bytes),
+        format => Err(DecodeError::UnsupportedVersion(format)),
     }
 }

@@ -8,85 +8,94 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gramme_api::LEAF_BITS;
 use gramme_ring::PartitionId;
-use gramme_step::{Cx, Instant, Level, Writer};
+use gramme_step::{DurabilityLevel, Instant, StepContext, WriteWaiter};
 use gramme_vclock::{Actor, Dot};
-use gramme_wire::peer::Class;
+use gramme_wire::peer::Priority;
 
-use super::Shard;
-use super::record::CLOSED;
+use super::ShardStore;
+use super::record::RETIRED_ACTORS;
 
 /// Partitions searched at once for tenures to close.
-const SOME: usize = 64;
+const SEARCH_BATCH_SIZE: usize = 64;
 
-impl Shard {
+impl ShardStore {
     /// Those of `actors` under which this node still writes.
-    pub fn alive(&self, partition: PartitionId, actors: &[Actor]) -> Vec<Actor> {
-        let had = self.partitions.get(&partition).and_then(|had| had.tenure().actor);
-        let ours = [had, self.hints.actor(partition)];
+    pub fn active_actors(&self, partition: PartitionId, actors: &[Actor]) -> Vec<Actor> {
+        let entry = self.partitions.get(&partition).and_then(|entry| entry.actor_epoch().actor);
+        let ours = [entry, self.hints.actor(partition)];
         actors.iter().copied().filter(|actor| ours.contains(&Some(*actor))).collect()
     }
 
     /// Records that these tenures are closed, and tells the writer.
-    pub fn close(&mut self, cx: &mut Cx, partition: PartitionId, actors: &[Actor], writer: Writer) {
+    pub fn retire_actors(
+        &mut self,
+        cx: &mut StepContext,
+        partition: PartitionId,
+        actors: &[Actor],
+        writer: WriteWaiter,
+    ) {
         let row = match self.partitions.get_mut(&partition).filter(|partition| partition.is_owned()) {
-            Some(owned) => owned.close(actors).then(|| owned.record()),
+            Some(owned) => owned.retire(actors).then(|| owned.record()),
             None => {
-                let closed = self.closed.entry(partition).or_default();
-                let before = closed.len();
-                closed.extend(actors);
-                (closed.len() > before).then(|| CLOSED.row_of(&partition, &closed.iter().copied().collect()))
+                let retired = self.retired_actors.entry(partition).or_default();
+                let before = retired.len();
+                retired.extend(actors);
+                (retired.len() > before)
+                    .then(|| RETIRED_ACTORS.keyed_row(&partition, &retired.iter().copied().collect()))
             }
         };
-        cx.commit_and_tell(row.into_iter().collect(), Level::Synced, writer);
+        cx.commit_and_notify(row.into_iter().collect(), DurabilityLevel::Synced, writer);
     }
 
     /// Whether a write must be refused because its tenure is closed.
-    pub(super) fn is_closed(&self, partition: PartitionId, dot: Dot) -> bool {
+    pub(super) fn is_retired(&self, partition: PartitionId, dot: Dot) -> bool {
         match self.owned(partition) {
-            Some(owned) => owned.is_closed(dot),
+            Some(owned) => owned.is_retired(dot),
             // The partition may have been split since.
             None => (0..=LEAF_BITS - self.leaf_bits).any(|splits| {
-                let closed = self.closed.get(&partition.before(splits));
-                closed.is_some_and(|closed| closed.contains(&dot.actor))
+                let retired = self.retired_actors.get(&partition.ancestor(splits));
+                retired.is_some_and(|retired| retired.contains(&dot.actor))
             }),
         }
     }
 
     /// All writes of these tenures are here.
-    pub fn finish(&mut self, cx: &mut Cx, partition: PartitionId, actors: &[Actor]) {
+    pub fn finish_retirement(&mut self, cx: &mut StepContext, partition: PartitionId, actors: &[Actor]) {
         if let Some(owned) = self.owned_mut(partition) {
-            owned.finish(actors);
+            owned.finish_retirement(actors);
             let row = owned.record();
-            cx.commit(vec![row], Level::Synced, Class::Background);
-            self.reclaim.note_change(partition);
+            cx.commit(vec![row], DurabilityLevel::Synced, Priority::Background);
+            self.gc.mark_changed(partition);
         }
     }
 
-    /// The tenures that block reclaiming or are being closed, by partition. Searches `SOME` partitions from `from` on, and
+    /// The tenures that block reclaiming or are being closed, by partition. Searches `SEARCH_BATCH_SIZE` partitions from `from` on, and
     /// returns where to continue.
-    pub fn obstructing(
+    pub fn gc_blocking_actors(
         &self,
         now: Instant,
         from: Option<PartitionId>,
     ) -> (BTreeMap<PartitionId, BTreeSet<Actor>>, Option<PartitionId>) {
         let mut all: BTreeMap<PartitionId, BTreeSet<Actor>> = BTreeMap::new();
         let from = from.map_or(0, |from| from.prefix);
-        for (id, owned) in self.partitions.iter_from(from).take(SOME).filter(|(_, had)| had.is_owned()) {
-            let mut actors = self.reclaim.obstructing(*id, owned.seen(), now);
-            actors.extend(owned.closing());
-            actors.retain(|actor| !owned.is_known(*actor) && !owned.seen().is_finished(*actor));
+        for (id, owned) in
+            self.partitions.iter_from(from).take(SEARCH_BATCH_SIZE).filter(|(_, entry)| entry.is_owned())
+        {
+            let mut actors = self.gc.blocking_actors(*id, owned.seen(), now);
+            actors.extend(owned.retiring());
+            actors.retain(|actor| !owned.is_current_actor(*actor) && !owned.seen().is_retired(*actor));
             if !actors.is_empty() {
                 all.insert(*id, actors);
             }
         }
-        (all, self.partitions.iter_from(from).nth(SOME).map(|(id, _)| *id))
+        (all, self.partitions.iter_from(from).nth(SEARCH_BATCH_SIZE).map(|(id, _)| *id))
     }
 
     /// The partitions that have tenures to close.
-    pub fn closing(&self) -> impl Iterator<Item = PartitionId> {
-        let closing =
-            self.partitions.iter().filter(|(_, had)| had.is_owned() && had.closing().next().is_some());
-        closing.map(|(id, _)| *id)
+    pub fn retiring_partitions(&self) -> impl Iterator<Item = PartitionId> {
+        let retiring =
+            self.partitions.iter().filter(|(_, entry)| entry.is_owned() && entry.retiring().next().is_some());
+        retiring.map(|(id, _)| *id)
     }
 }
 
@@ -97,10 +106,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn golden() {
+    fn retired_actors_record_matches_golden() {
         let partition = PartitionId { prefix: 3, depth: 4 };
         let actors = vec![Actor(7), Actor(9)];
-        let row = CLOSED.row_of(&partition, &actors);
-        check_golden(&CLOSED, row, &actors, include_str!("../../tests/golden/closed-1.txt"));
+        let row = RETIRED_ACTORS.keyed_row(&partition, &actors);
+        check_golden(&RETIRED_ACTORS, row, &actors, include_str!("../../tests/golden/closed-1.txt"));
     }
 }

@@ -8,15 +8,15 @@
 //! come from reading rows is rebuilt. Requests in flight look up the new partitions of their keys.
 
 use gramme_ring::{Layout, PartitionId};
-use gramme_step::{Change, Cx, Scanner};
+use gramme_step::{BatchOp, ScanWaiter, StepContext};
 
-use super::Shard;
-use super::expiry_index::Expiring;
-use super::gc::Reclaim;
+use super::ShardStore;
+use super::expiry_index::ExpiryIndex;
+use super::gc::TombstoneGc;
 
-impl Shard {
+impl ShardStore {
     /// Splits partitions until they match the layout's depth. Returns the rows to store.
-    pub(super) fn split(&mut self, cx: &mut Cx, layout: &Layout) -> Vec<Change> {
+    pub(super) fn split(&mut self, cx: &mut StepContext, layout: &Layout) -> Vec<BatchOp> {
         let mut rows = Vec::new();
         if self.depth == layout.depth() {
             return rows;
@@ -25,22 +25,22 @@ impl Shard {
             // Includes dropped partitions, which left a record.
             let all = (0..1 << self.depth).map(|prefix| PartitionId { prefix, depth: self.depth });
             rows.extend(
-                all.filter(|partition| cx.has(*partition)).map(|partition| Change::Split { partition }),
+                all.filter(|partition| cx.contains(*partition)).map(|partition| BatchOp::Split { partition }),
             );
             self.depth += 1;
             self.leaf_bits -= 1;
-            for whole in std::mem::take(&mut self.partitions).into_values() {
-                for mut half in whole.halves([self.fresh(cx), self.fresh(cx)]) {
+            for parent in std::mem::take(&mut self.partitions).into_values() {
+                for mut half in parent.split([self.next_actor_epoch(cx), self.next_actor_epoch(cx)]) {
                     rows.push(half.record());
                     self.partitions.insert(half.id(), half);
                 }
             }
         }
-        self.reclaim = Reclaim::default();
-        self.expiring = Expiring::default();
-        self.hints.forget_actors();
+        self.gc = TombstoneGc::default();
+        self.expiry_index = ExpiryIndex::default();
+        self.hints.clear_actors();
         // Requests that scan a partition restart with its halves.
-        self.scans.retain(|_, scanner| matches!(scanner, Scanner::Handoff(..)));
+        self.scans.retain(|_, scanner| matches!(scanner, ScanWaiter::Handoff(..)));
         rows
     }
 }

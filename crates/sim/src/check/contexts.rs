@@ -4,24 +4,23 @@
 //! meet a replica with that write. (If a context covered too much, values would be lost, and other checkers would find
 //! that.)
 
-use super::causal_index::Story;
-use super::violation::{Promise, Violation, name, violation};
+use super::causal_index::CausalIndex;
+use super::violation::{Invariant, Violation, name, violation};
 
-pub(super) fn check(story: &Story<'_>, found: &mut Vec<Violation>) {
-    for read in story.history.reads.iter().chain(&story.history.last) {
-        for &id in read.values.iter().filter(|id| story.known(**id).is_some()) {
-            let by = story
-                .burials(id)
-                .iter()
-                .find(|burial| burial.at < read.sent && story.must_meet(burial.by, burial.copies, read));
-            if let Some(burial) = by {
-                let what = format!(
+pub(super) fn check(index: &CausalIndex<'_>, violations: &mut Vec<Violation>) {
+    for read in index.history.reads.iter().chain(&index.history.final_reads) {
+        for &id in read.values.iter().filter(|id| index.find_write(**id).is_some()) {
+            let by = index.overwrites(id).iter().find(|overwrite| {
+                overwrite.at < read.sent && index.must_overlap(overwrite.by, overwrite.acks, read)
+            });
+            if let Some(overwrite) = by {
+                let description = format!(
                     "{} was shown to a read that began {} µs after {} had replaced it",
                     name(id),
-                    read.sent - burial.at,
-                    name(burial.by)
+                    read.sent - overwrite.at,
+                    name(overwrite.by)
                 );
-                found.push(violation(Promise::Causality, read.key, read.sent, what));
+                violations.push(violation(Invariant::Causality, read.key, read.sent, description));
             }
         }
     }

@@ -1,19 +1,19 @@
 //! Each dot names one write, and each write has one dot. A write with two dots was applied twice.
 
-use super::causal_index::Story;
-use super::violation::{Promise, Violation, name, violation};
+use super::causal_index::CausalIndex;
+use super::violation::{Invariant, Violation, name, violation};
 
-pub(super) fn check(story: &Story<'_>, found: &mut Vec<Violation>) {
-    for ((partition, dot), writes) in &story.history.dots {
+pub(super) fn check(index: &CausalIndex<'_>, violations: &mut Vec<Violation>) {
+    for ((partition, dot), writes) in &index.history.dots {
         if writes.len() > 1 {
-            let what = format!("dot {dot} of partition {partition} names the write-ids {writes:x?}");
-            found.push(Violation { promise: Promise::Naming, at: None, what });
+            let description = format!("dot {dot} of partition {partition} names the write-ids {writes:x?}");
+            violations.push(Violation { invariant: Invariant::DotUniqueness, at: None, description });
         }
     }
-    for (id, dots) in &story.history.names {
-        if let Some(write) = story.known(*id).filter(|_| dots.len() > 1) {
-            let what = format!("{} was stored more than once, as {dots:?}", name(*id));
-            found.push(violation(Promise::Naming, write.key, write.sent, what));
+    for (id, dots) in &index.history.dots_by_write {
+        if let Some(write) = index.find_write(*id).filter(|_| dots.len() > 1) {
+            let description = format!("{} was stored more than once, as {dots:?}", name(*id));
+            violations.push(violation(Invariant::DotUniqueness, write.key, write.sent, description));
         }
     }
 }

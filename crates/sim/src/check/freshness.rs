@@ -6,39 +6,39 @@
 //!
 //! While owners change, the same is checked for all possible reads (`cluster/views.rs`).
 
+use super::causal_index::CausalIndex;
 use super::staleness::Staleness;
-use super::causal_index::Story;
-use super::violation::{Promise, Violation, name, violation};
-use crate::history::{Fate, Kind, ReadRecord, WriteId};
+use super::violation::{Invariant, Violation, name, violation};
+use crate::history::{BucketKind, ReadRecord, WriteId, WriteOutcome};
 
-pub(super) fn check(story: &Story<'_>, found: &mut Vec<Violation>) -> Staleness {
+pub(super) fn check(index: &CausalIndex<'_>, violations: &mut Vec<Violation>) -> Staleness {
     let mut staleness = Staleness::default();
-    for key in 0..story.history.keys.len() {
-        if story.kind(key) == Kind::Lww {
+    for key in 0..index.history.keys.len() {
+        if index.kind(key) == BucketKind::Lww {
             continue;
         }
-        let newest = acked_before(story, key, &story.history.reads);
-        newest.for_each(|(read, newest)| judge(story, read, &newest, found, &mut staleness));
-        let newest = acked_before(story, key, &story.history.views);
-        newest.for_each(|(view, newest)| judge_view(story, view, &newest, found));
+        let newest = acked_before(index, key, &index.history.reads);
+        newest.for_each(|(read, newest)| check_read(index, read, &newest, violations, &mut staleness));
+        let newest = acked_before(index, key, &index.history.views);
+        newest.for_each(|(view, newest)| check_view(index, view, &newest, violations));
     }
     staleness
 }
 
 /// An acknowledged write: the time, the write, and the number of owners that acknowledged it.
-type Acked = (u64, WriteId, u8);
+type AckedWrite = (u64, WriteId, u8);
 
 /// The reads of a key in order of time. Each comes with the writes that were acknowledged before it, without those that
 /// others of them replaced.
 fn acked_before<'a>(
-    story: &'a Story<'_>,
+    index: &'a CausalIndex<'_>,
     key: usize,
     reads: &'a [ReadRecord],
-) -> impl Iterator<Item = (&'a ReadRecord, Vec<Acked>)> {
-    let writes = (1..).zip(&story.history.writes).filter(move |(_, write)| write.key == key);
-    let mut acked: Vec<Acked> = writes
+) -> impl Iterator<Item = (&'a ReadRecord, Vec<AckedWrite>)> {
+    let writes = (1..).zip(&index.history.writes).filter(move |(_, write)| write.key == key);
+    let mut acked: Vec<AckedWrite> = writes
         .filter_map(|(id, write)| match write.fate {
-            fate @ Fate::Acked { at, .. } => Some((at, id, fate.primaries())),
+            outcome @ WriteOutcome::Acked { at, .. } => Some((at, id, outcome.primaries())),
             _ => None,
         })
         .collect();
@@ -46,13 +46,13 @@ fn acked_before<'a>(
     let mut reads: Vec<&ReadRecord> = reads.iter().filter(|read| read.key == key).collect();
     reads.sort_by_key(|read| read.sent);
     let mut acked = acked.into_iter().peekable();
-    let mut newest: Vec<Acked> = Vec::new();
+    let mut newest: Vec<AckedWrite> = Vec::new();
     reads.into_iter().map(move |read| {
         while let Some(write) = acked.next_if(|(at, ..)| *at < read.sent) {
-            let (_, id, copies) = write;
-            let replaced = &story.write(id).read;
-            newest.retain(|(_, older, weight)| *weight > copies || !replaced.contains(older));
-            if !story.write(id).is_delete {
+            let (_, id, acks) = write;
+            let replaced = &index.write(id).read;
+            newest.retain(|(_, older, weight)| *weight > acks || !replaced.contains(older));
+            if !index.write(id).is_delete {
                 newest.push(write);
             }
         }
@@ -60,44 +60,51 @@ fn acked_before<'a>(
     })
 }
 
-fn judge_view(story: &Story<'_>, view: &ReadRecord, newest: &[Acked], found: &mut Vec<Violation>) {
-    for &(at, id, copies) in newest {
-        if story.must_last(id, copies, view) && !story.is_accounted(&view.values, id, view.answered) {
-            let what = format!(
-                "{} was acknowledged by {copies} owners, and {} µs later {} of them could answer a reader with {:?}",
+fn check_view(
+    index: &CausalIndex<'_>,
+    view: &ReadRecord,
+    newest: &[AckedWrite],
+    violations: &mut Vec<Violation>,
+) {
+    for &(at, id, acks) in newest {
+        if index.must_overlap_any_quorum(id, acks, view)
+            && !index.is_visible_or_superseded(&view.values, id, view.answered)
+        {
+            let description = format!(
+                "{} was acknowledged by {acks} owners, and {} µs later {} of them could answer a reader with {:?}",
                 name(id),
                 view.sent - at,
                 view.r,
                 view.values
             );
-            found.push(violation(Promise::Freshness, view.key, view.sent, what));
+            violations.push(violation(Invariant::Freshness, view.key, view.sent, description));
         }
     }
 }
 
-fn judge(
-    story: &Story<'_>,
+fn check_read(
+    index: &CausalIndex<'_>,
     read: &ReadRecord,
-    newest: &[Acked],
-    found: &mut Vec<Violation>,
+    newest: &[AckedWrite],
+    violations: &mut Vec<Violation>,
     staleness: &mut Staleness,
 ) {
     let mut missed = Vec::new();
-    for &(at, id, copies) in newest {
-        if story.is_accounted(&read.values, id, read.answered) {
+    for &(at, id, acks) in newest {
+        if index.is_visible_or_superseded(&read.values, id, read.answered) {
             continue;
         }
         missed.push(read.sent - at);
-        if story.must_meet(id, copies, read) {
-            let what = format!(
-                "a read at r={} that began {} µs after {} was acknowledged by {copies} showed {:?}",
+        if index.must_overlap(id, acks, read) {
+            let description = format!(
+                "a read at r={} that began {} µs after {} was acknowledged by {acks} showed {:?}",
                 read.r,
                 read.sent - at,
                 name(id),
                 read.values
             );
-            found.push(violation(Promise::Freshness, read.key, read.sent, what));
+            violations.push(violation(Invariant::Freshness, read.key, read.sent, description));
         }
     }
-    staleness.note(&missed);
+    staleness.record(&missed);
 }

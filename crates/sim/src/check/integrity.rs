@@ -1,22 +1,27 @@
 //! No read shows a value that nobody wrote to the key, or whose writer was told that it was not stored.
 
-use super::causal_index::Story;
-use super::violation::{Promise, Violation, name, violation};
-use crate::history::Fate;
+use super::causal_index::CausalIndex;
+use super::violation::{Invariant, Violation, name, violation};
+use crate::history::WriteOutcome;
 
-pub(super) fn check(story: &Story<'_>, found: &mut Vec<Violation>) {
-    for read in story.history.reads.iter().chain(&story.history.last) {
+pub(super) fn check(index: &CausalIndex<'_>, violations: &mut Vec<Violation>) {
+    for read in index.history.reads.iter().chain(&index.history.final_reads) {
         for &id in &read.values {
-            let what = match story.known(id).filter(|write| write.key == read.key) {
+            let description = match index.find_write(id).filter(|write| write.key == read.key) {
                 None => "was shown, but nobody wrote it to this key",
                 Some(write) if write.is_delete => "was shown as a value, but is a delete",
                 Some(write) if write.sent > read.answered => "was shown before it was sent",
-                Some(write) if write.fate == Fate::Refused => {
+                Some(write) if write.fate == WriteOutcome::Refused => {
                     "was shown, but its writer was told that it was not stored"
                 }
                 Some(_) => continue,
             };
-            found.push(violation(Promise::Integrity, read.key, read.sent, format!("{} {what}", name(id))));
+            violations.push(violation(
+                Invariant::Integrity,
+                read.key,
+                read.sent,
+                format!("{} {description}", name(id)),
+            ));
         }
     }
 }

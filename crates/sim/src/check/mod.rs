@@ -1,49 +1,49 @@
 //! The checkers, which are pure functions of a history, and do not depend on the system's own clocks.
 //!
-//! Each has its own file. They share `Story`, which knows which write replaced which, and what data was destroyed when. A
+//! Each has its own file. They share `CausalIndex`, which knows which write replaced which, and what data was destroyed when. A
 //! lost write is excused only if the numbers of acknowledged and destroyed copies explain it, and never by a list of
 //! exceptions.
 
+mod causal_index;
 mod clocks;
 mod contexts;
 mod dots;
+mod durability;
 mod expired;
-mod stability;
 mod freshness;
 mod integrity;
-mod durability;
 mod properties;
 mod runtime;
 mod sessions;
 mod siblings;
+mod stability;
 mod staleness;
-mod causal_index;
 mod violation;
 
 use crate::history::History;
 
+use causal_index::CausalIndex;
 pub use staleness::Staleness;
-use causal_index::Story;
-pub use violation::{Promise, Violation};
+pub use violation::{Invariant, Violation};
 
 /// Returns all broken promises of a run, and how stale its reads were.
 #[must_use]
 pub fn check(history: &History) -> (Vec<Violation>, Staleness) {
-    let story = Story::new(history);
-    let mut found = Vec::new();
-    durability::check(&story, &mut found);
-    let staleness = freshness::check(&story, &mut found);
-    contexts::check(&story, &mut found);
-    integrity::check(&story, &mut found);
-    siblings::check(&story, &mut found);
-    dots::check(&story, &mut found);
-    stability::check(&story, &mut found);
-    properties::check(&story, &mut found);
-    clocks::check(&story, &mut found);
-    sessions::check(&story, &mut found);
-    expired::check(&story, &mut found);
-    runtime::check(&story, &mut found);
-    (found, staleness)
+    let index = CausalIndex::new(history);
+    let mut violations = Vec::new();
+    durability::check(&index, &mut violations);
+    let staleness = freshness::check(&index, &mut violations);
+    contexts::check(&index, &mut violations);
+    integrity::check(&index, &mut violations);
+    siblings::check(&index, &mut violations);
+    dots::check(&index, &mut violations);
+    stability::check(&index, &mut violations);
+    properties::check(&index, &mut violations);
+    clocks::check(&index, &mut violations);
+    sessions::check(&index, &mut violations);
+    expired::check(&index, &mut violations);
+    runtime::check(&index, &mut violations);
+    (violations, staleness)
 }
 
 #[cfg(test)]

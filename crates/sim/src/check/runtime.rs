@@ -1,17 +1,17 @@
 //! Reports the broken promises that the simulator itself noticed, and that no client can see.
 
-use super::causal_index::Story;
-use super::violation::{Promise, Violation};
-use crate::history::Broken;
+use super::causal_index::CausalIndex;
+use super::violation::{Invariant, Violation};
+use crate::history::RuntimeViolation;
 
-pub(super) fn check(story: &Story<'_>, found: &mut Vec<Violation>) {
-    for broken in &story.history.broken {
-        let (promise, what) = match broken {
-            Broken::Unequal(what) => (Promise::Convergence, what),
-            Broken::Unbounded(what) => (Promise::Bounds, what),
-            Broken::NoProgress(what) => (Promise::Progress, what),
-            Broken::Misbehaved(what) => (Promise::Conduct, what),
+pub(super) fn check(index: &CausalIndex<'_>, violations: &mut Vec<Violation>) {
+    for violation in &index.history.violations {
+        let (invariant, description) = match violation {
+            RuntimeViolation::Unequal(description) => (Invariant::Convergence, description),
+            RuntimeViolation::Unbounded(description) => (Invariant::Bounds, description),
+            RuntimeViolation::NoProgress(description) => (Invariant::Liveness, description),
+            RuntimeViolation::Misbehaved(description) => (Invariant::Protocol, description),
         };
-        found.push(Violation { promise, at: None, what: what.clone() });
+        violations.push(Violation { invariant, at: None, description: description.clone() });
     }
 }

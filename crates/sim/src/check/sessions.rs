@@ -1,20 +1,20 @@
 //! A read in a session shows everything that the session had read and written, or what replaced it. Versions that may have
 //! been lost with a disk or a power failure are excused.
 
-use super::causal_index::Story;
-use super::violation::{Promise, Violation, name, violation};
-use crate::history::Kind;
+use super::causal_index::CausalIndex;
+use super::violation::{Invariant, Violation, name, violation};
+use crate::history::BucketKind;
 
-pub(super) fn check(story: &Story<'_>, found: &mut Vec<Violation>) {
-    for read in &story.history.reads {
-        if story.kind(read.key) == Kind::Lww {
+pub(super) fn check(index: &CausalIndex<'_>, violations: &mut Vec<Violation>) {
+    for read in &index.history.reads {
+        if index.kind(read.key) == BucketKind::Lww {
             continue;
         }
         for &id in &read.session {
-            let is_shown = story.is_accounted(&read.values, id, read.answered);
-            if !story.write(id).is_delete && !is_shown && !story.may_be_gone(id, read.answered) {
-                let what = format!("a read whose session knows {} showed {:?}", name(id), read.values);
-                found.push(violation(Promise::Sessions, read.key, read.sent, what));
+            let is_visible = index.is_visible_or_superseded(&read.values, id, read.answered);
+            if !index.write(id).is_delete && !is_visible && !index.may_be_lost(id, read.answered) {
+                let description = format!("a read whose session knows {} showed {:?}", name(id), read.values);
+                violations.push(violation(Invariant::Sessions, read.key, read.sent, description));
             }
         }
     }

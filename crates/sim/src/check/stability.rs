@@ -6,35 +6,38 @@
 
 use std::collections::BTreeSet;
 
-use super::causal_index::Story;
-use super::violation::{Promise, Violation, name, violation};
-use crate::history::{Kind, ReadRecord};
+use super::causal_index::CausalIndex;
+use super::violation::{Invariant, Violation, name, violation};
+use crate::history::{BucketKind, ReadRecord};
 
-pub(super) fn check(story: &Story<'_>, found: &mut Vec<Violation>) {
-    for key in 0..story.history.keys.len() {
-        let mut reads = story.history.last.iter().filter(|read| read.key == key);
+pub(super) fn check(index: &CausalIndex<'_>, violations: &mut Vec<Violation>) {
+    for key in 0..index.history.keys.len() {
+        let mut reads = index.history.final_reads.iter().filter(|read| read.key == key);
         let Some(first) = reads.next() else { continue };
         if let Some(other) = reads.find(|read| read.values != first.values) {
-            let what = format!(
+            let description = format!(
                 "the key showed {:?} and then {:?}, with no write between",
                 first.values, other.values
             );
-            found.push(violation(Promise::Stability, key, first.answered, what));
+            violations.push(violation(Invariant::Stability, key, first.answered, description));
         }
-        if story.kind(key) == Kind::Fsync {
-            check_shown(story, first, found);
+        if index.kind(key) == BucketKind::Fsync {
+            check_returned_values(index, first, violations);
         }
     }
 }
 
-fn check_shown(story: &Story<'_>, last: &ReadRecord, found: &mut Vec<Violation>) {
+fn check_returned_values(index: &CausalIndex<'_>, last: &ReadRecord, violations: &mut Vec<Violation>) {
     let mut seen = BTreeSet::new();
-    for read in story.history.reads.iter().filter(|read| read.key == last.key) {
-        for &id in read.values.iter().filter(|id| story.known(**id).is_some()) {
+    for read in index.history.reads.iter().filter(|read| read.key == last.key) {
+        for &id in read.values.iter().filter(|id| index.find_write(**id).is_some()) {
             let is_new = seen.insert(id);
-            if is_new && !story.is_accounted(&last.values, id, last.answered) && !story.lost_a_disk(id) {
-                let what = format!("{} was shown, and is gone", name(id));
-                found.push(violation(Promise::Stability, last.key, read.answered, what));
+            if is_new
+                && !index.is_visible_or_superseded(&last.values, id, last.answered)
+                && !index.may_be_on_lost_disk(id)
+            {
+                let description = format!("{} was shown, and is gone", name(id));
+                violations.push(violation(Invariant::Stability, last.key, read.answered, description));
             }
         }
     }

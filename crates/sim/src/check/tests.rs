@@ -2,14 +2,20 @@
 
 use super::*;
 use crate::history::WriteId;
-use crate::history::{Broken, Damage, Fate, KeyRecord, Kind, ReadRecord, WriteRecord};
+use crate::history::{
+    BucketKind, DataLoss, KeyRecord, ReadRecord, RuntimeViolation, WriteOutcome, WriteRecord,
+};
 
-const ACKED: u8 = 2;
+const ACK_COUNT: u8 = 2;
 
 fn write(read: &[WriteId], sent: u64, acked: Option<u64>) -> WriteRecord {
-    let fate =
-        acked.map_or(Fate::Unknown, |at| Fate::Acked { at, copies: ACKED, fallbacks: 0, synced: ACKED });
-    WriteRecord { read: read.to_vec(), sent, fate, ..WriteRecord::default() }
+    let outcome = acked.map_or(WriteOutcome::Unknown, |at| WriteOutcome::Acked {
+        at,
+        copies: ACK_COUNT,
+        fallbacks: 0,
+        synced: ACK_COUNT,
+    });
+    WriteRecord { read: read.to_vec(), sent, fate: outcome, ..WriteRecord::default() }
 }
 
 fn delete(read: &[WriteId], sent: u64) -> WriteRecord {
@@ -25,147 +31,152 @@ fn history(writes: &[WriteRecord], reads: &[ReadRecord], last: &[WriteId]) -> Hi
     let last = ReadRecord { r: 3, ..read(last, 1_000) };
     History {
         replicas: 3,
-        keys: vec![KeyRecord { kind: Kind::Fsync, owners: vec![0, 1, 2], moves: Vec::new() }],
+        keys: vec![KeyRecord { kind: BucketKind::Fsync, owners: vec![0, 1, 2], moves: Vec::new() }],
         writes: writes.to_vec(),
         reads: reads.to_vec(),
-        last: vec![last],
+        final_reads: vec![last],
         ..History::default()
     }
 }
 
-fn broken(history: &History) -> Vec<Promise> {
-    let mut promises: Vec<_> = check(history).0.into_iter().map(|violation| violation.promise).collect();
-    promises.dedup();
-    promises
+fn violated(history: &History) -> Vec<Invariant> {
+    let mut invariants: Vec<_> = check(history).0.into_iter().map(|violation| violation.invariant).collect();
+    invariants.dedup();
+    invariants
 }
 
 #[test]
-fn an_acknowledged_write_is_there_or_was_replaced_by_a_reader() {
+fn acknowledged_write_must_survive_or_be_superseded() {
     let two = [write(&[], 1, Some(2)), write(&[], 3, Some(4))];
-    assert_eq!(broken(&history(&two, &[], &[1, 2])), []);
-    assert_eq!(broken(&history(&two, &[], &[2])), [Promise::Durability]);
+    assert_eq!(violated(&history(&two, &[], &[1, 2])), []);
+    assert_eq!(violated(&history(&two, &[], &[2])), [Invariant::Durability]);
     let replaced = [write(&[], 1, Some(2)), write(&[1], 3, None)];
-    assert_eq!(broken(&history(&replaced, &[], &[1])), []);
-    assert_eq!(broken(&history(&replaced, &[], &[2])), []);
-    assert_eq!(broken(&history(&replaced, &[], &[])), [Promise::Durability]);
+    assert_eq!(violated(&history(&replaced, &[], &[1])), []);
+    assert_eq!(violated(&history(&replaced, &[], &[2])), []);
+    assert_eq!(violated(&history(&replaced, &[], &[])), [Invariant::Durability]);
     let deleted = [write(&[], 1, Some(2)), delete(&[1], 3)];
-    assert_eq!(broken(&history(&deleted, &[], &[])), []);
+    assert_eq!(violated(&history(&deleted, &[], &[])), []);
 }
 
 #[test]
-fn a_loss_is_excused_by_what_was_destroyed_and_by_nothing_less() {
+fn lost_write_is_excused_only_if_all_replicas_were_destroyed() {
     let mut run = history(&[write(&[], 1, Some(2))], &[], &[]);
-    let destroyed = |node, at, synced| Damage { node, since: at, at, key: None, synced, mended: None };
-    run.damage = vec![destroyed(0, 5, true)];
-    assert_eq!(broken(&run), [Promise::Durability], "one of two copies");
-    run.damage = vec![destroyed(0, 5, false), destroyed(1, 5, false), destroyed(2, 5, false)];
-    assert_eq!(broken(&run), [Promise::Durability], "it was synced, whoever lost its power");
-    run.damage = vec![destroyed(0, 5, true), destroyed(1, 0, true)];
-    assert_eq!(broken(&run), [Promise::Durability], "the second before it was written");
-    run.damage = vec![destroyed(0, 5, true), destroyed(1, 5, true)];
-    assert_eq!(broken(&run), []);
-    run.keys[0].kind = Kind::Buffered;
-    run.writes[0].fate = Fate::Acked { at: 2, copies: 2, fallbacks: 0, synced: 0 };
-    run.damage = vec![destroyed(0, 5, false), destroyed(1, 5, false)];
-    assert_eq!(broken(&run), [], "neither copy was synced");
+    let destroyed = |node, at, synced| DataLoss { node, since: at, at, key: None, synced, mended: None };
+    run.data_losses = vec![destroyed(0, 5, true)];
+    assert_eq!(violated(&run), [Invariant::Durability], "one of two copies");
+    run.data_losses = vec![destroyed(0, 5, false), destroyed(1, 5, false), destroyed(2, 5, false)];
+    assert_eq!(violated(&run), [Invariant::Durability], "it was synced, whoever lost its power");
+    run.data_losses = vec![destroyed(0, 5, true), destroyed(1, 0, true)];
+    assert_eq!(violated(&run), [Invariant::Durability], "the second before it was written");
+    run.data_losses = vec![destroyed(0, 5, true), destroyed(1, 5, true)];
+    assert_eq!(violated(&run), []);
+    run.keys[0].kind = BucketKind::Buffered;
+    run.writes[0].fate = WriteOutcome::Acked { at: 2, copies: 2, fallbacks: 0, synced: 0 };
+    run.data_losses = vec![destroyed(0, 5, false), destroyed(1, 5, false)];
+    assert_eq!(violated(&run), [], "neither copy was synced");
 }
 
 /// Writes acknowledged before a directory was copied are in both, and the node soon counts as repaired.
 #[test]
-fn a_copied_directory_excuses_what_was_written_meanwhile() {
-    const LATE: u64 = 200_000_000;
-    let fate = |at| Fate::Acked { at, copies: 1, fallbacks: 0, synced: 1 };
-    let written = |sent, at| WriteRecord { fate: fate(at), ..write(&[], sent, Some(at)) };
-    let copied = Damage { node: 0, since: 50, at: 60, key: None, synced: true, mended: None };
+fn cloned_node_excuses_only_writes_during_clone() {
+    const LATE_US: u64 = 200_000_000;
+    let outcome = |at| WriteOutcome::Acked { at, copies: 1, fallbacks: 0, synced: 1 };
+    let written = |sent, at| WriteRecord { fate: outcome(at), ..write(&[], sent, Some(at)) };
+    let copied = DataLoss { node: 0, since: 50, at: 60, key: None, synced: true, mended: None };
     let mut run = history(&[written(1, 2)], &[], &[]);
-    run.damage = vec![copied];
-    assert_eq!(broken(&run), [Promise::Durability], "both had it");
+    run.data_losses = vec![copied];
+    assert_eq!(violated(&run), [Invariant::Durability], "both had it");
     run.writes = vec![written(1, 55)];
-    assert_eq!(broken(&run), [], "it may have come to the one that went");
+    assert_eq!(violated(&run), [], "it may have come to the one that went");
     run.writes = vec![written(61, 62)];
-    assert_eq!(broken(&run), [Promise::Durability], "there was one again");
+    assert_eq!(violated(&run), [Invariant::Durability], "there was one again");
     run.writes = vec![WriteRecord {
-        fate: Fate::Acked { at: 52, copies: 2, fallbacks: 0, synced: 2 },
+        fate: WriteOutcome::Acked { at: 52, copies: 2, fallbacks: 0, synced: 2 },
         ..written(51, 52)
     }];
-    run.last = vec![ReadRecord { r: 3, ..read(&[1], LATE) }];
+    run.final_reads = vec![ReadRecord { r: 3, ..read(&[1], LATE_US) }];
     run.reads = vec![ReadRecord { r: 2, ..read(&[], 58) }];
-    assert_eq!(broken(&run), [], "the other process may be asked");
-    run.reads = vec![ReadRecord { r: 2, ..read(&[], LATE) }];
-    assert_eq!(broken(&run), [Promise::Freshness], "long after");
+    assert_eq!(violated(&run), [], "the other process may be asked");
+    run.reads = vec![ReadRecord { r: 2, ..read(&[], LATE_US) }];
+    assert_eq!(violated(&run), [Invariant::Freshness], "long after");
 }
 
 #[test]
-fn a_read_that_must_meet_a_write_shows_it() {
+fn overlapping_read_quorum_must_return_write() {
     let one = [write(&[], 1, Some(2))];
-    assert_eq!(broken(&history(&one, &[read(&[], 2), read(&[1], 3)], &[1])), []);
-    assert_eq!(broken(&history(&one, &[read(&[], 3)], &[1])), [Promise::Freshness]);
+    assert_eq!(violated(&history(&one, &[read(&[], 2), read(&[1], 3)], &[1])), []);
+    assert_eq!(violated(&history(&one, &[read(&[], 3)], &[1])), [Invariant::Freshness]);
     let alone = ReadRecord { r: 1, ..read(&[], 3) };
-    assert_eq!(broken(&history(&one, &[alone], &[1])), [], "one of three need not have it");
+    assert_eq!(violated(&history(&one, &[alone], &[1])), [], "one of three need not have it");
 }
 
 #[test]
-fn what_was_replaced_does_not_come_back() {
+fn superseded_value_must_not_reappear() {
     let two = [write(&[], 1, Some(2)), write(&[1], 3, Some(4)), write(&[], 5, None)];
-    assert_eq!(broken(&history(&two, &[read(&[1], 4)], &[2])), [], "it began before the acknowledgement");
-    assert_eq!(broken(&history(&two, &[read(&[1], 5)], &[2])), [Promise::Freshness, Promise::Causality]);
-    assert_eq!(broken(&history(&two, &[], &[1, 2])), [Promise::Causality, Promise::Siblings]);
+    assert_eq!(violated(&history(&two, &[read(&[1], 4)], &[2])), [], "it began before the acknowledgement");
+    assert_eq!(
+        violated(&history(&two, &[read(&[1], 5)], &[2])),
+        [Invariant::Freshness, Invariant::Causality]
+    );
+    assert_eq!(violated(&history(&two, &[], &[1, 2])), [Invariant::Causality, Invariant::Siblings]);
     let through = [write(&[], 1, Some(2)), write(&[1], 3, None), write(&[2], 5, Some(6))];
-    assert_eq!(broken(&history(&through, &[], &[1, 3])), [Promise::Causality, Promise::Siblings]);
+    assert_eq!(violated(&history(&through, &[], &[1, 3])), [Invariant::Causality, Invariant::Siblings]);
 }
 
 #[test]
-fn nothing_is_invented() {
+fn read_must_return_only_written_values() {
     let one = [write(&[], 1, Some(2))];
-    assert_eq!(broken(&history(&one, &[], &[1, 9])), [Promise::Integrity]);
-    let refused = [WriteRecord { fate: Fate::Refused, ..write(&[], 1, None) }];
-    assert_eq!(broken(&history(&refused, &[], &[1])), [Promise::Integrity]);
-    assert_eq!(broken(&history(&[delete(&[], 1)], &[], &[1])), [Promise::Integrity]);
+    assert_eq!(violated(&history(&one, &[], &[1, 9])), [Invariant::Integrity]);
+    let refused = [WriteRecord { fate: WriteOutcome::Refused, ..write(&[], 1, None) }];
+    assert_eq!(violated(&history(&refused, &[], &[1])), [Invariant::Integrity]);
+    assert_eq!(violated(&history(&[delete(&[], 1)], &[], &[1])), [Invariant::Integrity]);
 }
 
 #[test]
 fn siblings_are_concurrent() {
     let two = [write(&[], 1, None), write(&[1], 3, None)];
-    assert_eq!(broken(&history(&two, &[read(&[1, 2], 4)], &[2])), [Promise::Siblings]);
+    assert_eq!(violated(&history(&two, &[read(&[1, 2], 4)], &[2])), [Invariant::Siblings]);
     let mut run = history(&[write(&[], 1, None), write(&[], 3, None)], &[read(&[1, 2], 4)], &[1, 2]);
-    assert_eq!(broken(&run), []);
-    run.keys[0].kind = Kind::Lww;
-    assert_eq!(broken(&run), [Promise::Siblings]);
+    assert_eq!(violated(&run), []);
+    run.keys[0].kind = BucketKind::Lww;
+    assert_eq!(violated(&run), [Invariant::Siblings]);
 }
 
 #[test]
-fn a_dot_names_one_write_and_a_write_has_one_dot() {
+fn dots_and_writes_must_map_one_to_one() {
     let mut run = history(&[write(&[], 1, Some(2))], &[], &[1]);
-    run.names = [(1, ["a:1".to_owned()].into())].into();
+    run.dots_by_write = [(1, ["a:1".to_owned()].into())].into();
     run.dots = [((0, "a:1".to_owned()), [77].into())].into();
-    assert_eq!(broken(&run), []);
+    assert_eq!(violated(&run), []);
     run.dots = [((0, "a:1".to_owned()), [77, 78].into())].into();
-    assert_eq!(broken(&run), [Promise::Naming]);
+    assert_eq!(violated(&run), [Invariant::DotUniqueness]);
     run.dots.clear();
-    run.names = [(1, ["a:1".to_owned(), "b:1".to_owned()].into())].into();
-    assert_eq!(broken(&run), [Promise::Naming]);
+    run.dots_by_write = [(1, ["a:1".to_owned(), "b:1".to_owned()].into())].into();
+    assert_eq!(violated(&run), [Invariant::DotUniqueness]);
 }
 
 #[test]
-fn what_was_shown_stays() {
+fn returned_value_must_not_disappear() {
     let one = [write(&[], 1, None)];
-    assert_eq!(broken(&history(&one, &[read(&[], 2), read(&[1], 4), read(&[], 6)], &[1])), []);
+    assert_eq!(violated(&history(&one, &[read(&[], 2), read(&[1], 4), read(&[], 6)], &[1])), []);
     let mut run = history(&one, &[read(&[1], 4)], &[]);
-    assert_eq!(broken(&run), [Promise::Stability]);
-    run.damage = vec![Damage { node: 1, since: 5, at: 5, key: None, synced: true, mended: None }];
-    assert_eq!(broken(&run), [], "the only copy may have been there");
+    assert_eq!(violated(&run), [Invariant::Stability]);
+    run.data_losses = vec![DataLoss { node: 1, since: 5, at: 5, key: None, synced: true, mended: None }];
+    assert_eq!(violated(&run), [], "the only copy may have been there");
     let mut twice = history(&one, &[], &[1]);
-    twice.last.push(ReadRecord { r: 3, ..read(&[], 2_000) });
-    assert_eq!(broken(&twice), [Promise::Stability]);
+    twice.final_reads.push(ReadRecord { r: 3, ..read(&[], 2_000) });
+    assert_eq!(violated(&twice), [Invariant::Stability]);
 }
 
 #[test]
-fn what_the_simulator_saw_is_told() {
+fn runtime_violations_are_reported() {
     let mut run = history(&[], &[], &[]);
-    run.broken = vec![Broken::Unequal(String::new()), Broken::Unbounded(String::new())];
-    assert_eq!(broken(&run), [Promise::Convergence, Promise::Bounds]);
-    run.broken = vec![Broken::NoProgress(String::new()), Broken::Misbehaved(String::new())];
-    assert_eq!(broken(&run), [Promise::Progress, Promise::Conduct]);
+    run.violations =
+        vec![RuntimeViolation::Unequal(String::new()), RuntimeViolation::Unbounded(String::new())];
+    assert_eq!(violated(&run), [Invariant::Convergence, Invariant::Bounds]);
+    run.violations =
+        vec![RuntimeViolation::NoProgress(String::new()), RuntimeViolation::Misbehaved(String::new())];
+    assert_eq!(violated(&run), [Invariant::Liveness, Invariant::Protocol]);
 }
 
 #[test]
@@ -174,70 +185,72 @@ fn staleness_is_measured() {
     let alone = ReadRecord { r: 1, ..read(&[], 5_000) };
     let (violations, staleness) = check(&history(&two, &[alone, read(&[1, 2], 6_000)], &[1, 2]));
     assert_eq!(violations, []);
-    let told = "1 of 2 reads missed an acknowledged write, at most 2 of them, acknowledged up to 4 ms before";
-    assert_eq!(staleness.to_string(), told);
+    let expected =
+        "1 of 2 reads missed an acknowledged write, at most 2 of them, acknowledged up to 4 ms before";
+    assert_eq!(staleness.to_string(), expected);
 }
 
 #[test]
-fn an_acknowledged_change_of_properties_stays() {
-    let change = |value, sent, ended| crate::history::ChangeRecord { kind: Kind::Fsync, value, sent, ended };
+fn acknowledged_property_change_must_persist() {
+    let change =
+        |value, sent, result| crate::history::ChangeRecord { kind: BucketKind::Fsync, value, sent, result };
     let with = |changes: &[crate::history::ChangeRecord], value| History {
         changes: changes.to_vec(),
-        properties: vec![(Kind::Fsync, Some(value))],
+        properties: vec![(BucketKind::Fsync, Some(value))],
         ..history(&[], &[], &[])
     };
     let acked = change(7, 10, Some((20, true)));
-    assert_eq!(broken(&with(std::slice::from_ref(&acked), 7)), []);
-    assert_eq!(broken(&with(std::slice::from_ref(&acked), 100)), [Promise::Properties]);
+    assert_eq!(violated(&with(std::slice::from_ref(&acked), 7)), []);
+    assert_eq!(violated(&with(std::slice::from_ref(&acked), 100)), [Invariant::Properties]);
     // Only a change that had not ended when the other began may replace it.
-    assert_eq!(broken(&with(&[change(6, 5, Some((15, false))), acked.clone()], 6)), []);
-    assert_eq!(broken(&with(&[change(6, 5, None), acked.clone()], 6)), []);
+    assert_eq!(violated(&with(&[change(6, 5, Some((15, false))), acked.clone()], 6)), []);
+    assert_eq!(violated(&with(&[change(6, 5, None), acked.clone()], 6)), []);
     let mut history = with(&[change(6, 5, Some((9, false))), acked], 6);
-    assert_eq!(broken(&history), [Promise::Properties]);
+    assert_eq!(violated(&history), [Invariant::Properties]);
     // With two processes of one node, one made the first change, and the other acknowledged the second.
-    history.damage = vec![Damage { node: 0, since: 4, at: 30, key: None, synced: true, mended: None }];
-    assert_eq!(broken(&history), []);
+    history.data_losses = vec![DataLoss { node: 0, since: 4, at: 30, key: None, synced: true, mended: None }];
+    assert_eq!(violated(&history), []);
 }
 
 #[test]
-fn a_write_of_long_ago_does_not_hide_a_later_one_in_a_last_write_wins_bucket() {
+fn old_write_must_not_hide_later_write_in_lww_bucket() {
     let lww = |writes: &[WriteRecord], last: &[WriteId]| {
         let mut history = history(writes, &[], last);
-        history.keys[0].kind = Kind::Lww;
-        (history.last[0].sent, history.last[0].answered) = (90_000_000, 90_000_001);
+        history.keys[0].kind = BucketKind::Lww;
+        (history.final_reads[0].sent, history.final_reads[0].answered) = (90_000_000, 90_000_001);
         history
     };
     let long_ago = write(&[], 1, None);
     let soon_after = write(&[], 10_000_000, Some(10_000_010));
     let much_later = write(&[], 20_000_000, Some(20_000_010));
-    assert_eq!(broken(&lww(&[long_ago.clone(), soon_after], &[1])), []);
-    assert_eq!(broken(&lww(&[long_ago.clone(), much_later.clone()], &[2])), []);
+    assert_eq!(violated(&lww(&[long_ago.clone(), soon_after], &[1])), []);
+    assert_eq!(violated(&lww(&[long_ago.clone(), much_later.clone()], &[2])), []);
     let mut hidden = lww(&[long_ago, much_later], &[1]);
-    assert_eq!(broken(&hidden), [Promise::Clocks]);
-    hidden.lasting_since = Some(10_000_000);
-    assert_eq!(broken(&hidden), [], "it may have waited in a node that froze for long");
-    hidden.lasting_since = Some(5_000_000);
-    assert_eq!(broken(&hidden), [Promise::Clocks], "all had woken long before");
+    assert_eq!(violated(&hidden), [Invariant::Clocks]);
+    hidden.permanent_fault_since = Some(10_000_000);
+    assert_eq!(violated(&hidden), [], "it may have waited in a node that froze for long");
+    hidden.permanent_fault_since = Some(5_000_000);
+    assert_eq!(violated(&hidden), [Invariant::Clocks], "all had woken long before");
 }
 
 #[test]
-fn what_has_expired_is_not_shown_and_not_missed() {
+fn expired_value_must_be_hidden_and_is_not_counted_as_lost() {
     let expiring = |expires| WriteRecord { expires: Some(expires), ..write(&[], 10, Some(20)) };
     let run = |expires, reads: &[ReadRecord], last: &[WriteId]| History {
         skew: 5,
         ..history(&[expiring(expires)], reads, last)
     };
-    assert_eq!(broken(&run(100, &[read(&[1], 90), read(&[1], 115), read(&[], 95)], &[])), []);
+    assert_eq!(violated(&run(100, &[read(&[1], 90), read(&[1], 115), read(&[], 95)], &[])), []);
     assert_eq!(
-        broken(&run(100, &[read(&[1], 116)], &[])),
-        [Promise::Expiry],
+        violated(&run(100, &[read(&[1], 116)], &[])),
+        [Invariant::Expiry],
         "it lived from 20 on at the latest"
     );
-    assert_eq!(broken(&run(100, &[read(&[], 93)], &[])), [Promise::Freshness], "too soon");
-    assert_eq!(broken(&run(2_000, &[], &[])), [Promise::Durability]);
+    assert_eq!(violated(&run(100, &[read(&[], 93)], &[])), [Invariant::Freshness], "too soon");
+    assert_eq!(violated(&run(2_000, &[], &[])), [Invariant::Durability]);
     // If the replacement has expired, nothing is left to see either.
     let mut replaced = run(100, &[], &[]);
     replaced.writes.insert(0, write(&[], 1, Some(2)));
     replaced.writes[1].read = vec![1];
-    assert_eq!(broken(&replaced), []);
+    assert_eq!(violated(&replaced), []);
 }

@@ -6,7 +6,7 @@ use crate::history::WriteId;
 
 /// The kinds of promises. Each has its own exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Promise {
+pub enum Invariant {
     /// An acknowledged write is gone, and was not replaced by a write whose writer had read it.
     Durability,
     /// A read that began after an acknowledgement showed neither that write nor its replacement.
@@ -18,7 +18,7 @@ pub enum Promise {
     /// Two values were shown as siblings, though one had replaced the other.
     Siblings,
     /// One dot named two writes, or one write had two dots.
-    Naming,
+    DotUniqueness,
     /// A value disappeared or changed without a write.
     Stability,
     /// Replicas differ after everything was healed and read.
@@ -26,9 +26,9 @@ pub enum Promise {
     /// Something grows without limit, or never ends.
     Bounds,
     /// Work is not done, though no fault prevents it.
-    Progress,
+    Liveness,
     /// A node did something forbidden.
-    Conduct,
+    Protocol,
     /// The code panicked.
     Panic,
     /// An acknowledged change of properties was lost.
@@ -41,7 +41,7 @@ pub enum Promise {
     Expiry,
 }
 
-impl Promise {
+impl Invariant {
     /// The exit code of a run that breaks this promise.
     #[must_use]
     pub const fn exit_code(self) -> u8 {
@@ -57,12 +57,12 @@ impl Promise {
             Self::Causality => "contexts",
             Self::Integrity => "invented",
             Self::Siblings => "siblings",
-            Self::Naming => "dots",
+            Self::DotUniqueness => "dots",
             Self::Stability => "flicker",
             Self::Convergence => "equal",
             Self::Bounds => "bounds",
-            Self::Progress => "progress",
-            Self::Conduct => "conduct",
+            Self::Liveness => "progress",
+            Self::Protocol => "conduct",
             Self::Panic => "panic",
             Self::Properties => "properties",
             Self::Clocks => "clocks",
@@ -75,21 +75,21 @@ impl Promise {
 /// A broken promise.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    pub promise: Promise,
+    pub invariant: Invariant,
     /// The key, if the violation is about one, and the time.
     pub at: Option<(usize, u64)>,
     /// What happened.
-    pub what: String,
+    pub description: String,
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.promise.name(), self.what)
+        write!(f, "{}: {}", self.invariant.name(), self.description)
     }
 }
 
-pub(super) fn violation(promise: Promise, key: usize, at: u64, what: String) -> Violation {
-    Violation { promise, at: Some((key, at)), what: format!("{what} (key {key})") }
+pub(super) fn violation(invariant: Invariant, key: usize, at: u64, description: String) -> Violation {
+    Violation { invariant, at: Some((key, at)), description: format!("{description} (key {key})") }
 }
 
 pub(super) fn name(id: WriteId) -> String {

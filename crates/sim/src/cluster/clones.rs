@@ -7,11 +7,11 @@
 use gramme_ring::NodeId;
 use rand::RngExt;
 
-use super::pending::Twin;
+use super::pending::ClonedNode;
 use super::{Cluster, id_of, node_of};
 use crate::event::{Event, Heal};
 use crate::fault::Fault;
-use crate::history::Damage;
+use crate::history::DataLoss;
 
 impl Cluster {
     /// The number of nodes. A copy has the next index.
@@ -31,7 +31,7 @@ impl Cluster {
     }
 
     /// The other process of the same node.
-    const fn twin(&self, process: usize) -> Option<usize> {
+    const fn other_process(&self, process: usize) -> Option<usize> {
         if process == self.settings.nodes {
             Some(self.victim)
         } else if process == self.victim {
@@ -44,76 +44,85 @@ impl Cluster {
     /// The process to which `from` is connected under this id.
     pub(super) fn process_of(&self, from: usize, to: NodeId) -> usize {
         let first = node_of(to);
-        let twin = self.twin(first).filter(|twin| self.network.is_connected(from, *twin));
-        twin.unwrap_or(first)
+        let other_process =
+            self.other_process(first).filter(|other_process| self.network.is_connected(from, *other_process));
+        other_process.unwrap_or(first)
     }
 
     /// Whether a node ignores a process, because it is connected to the other process of that node.
-    pub(super) fn is_deaf_to(&self, node: usize, from: usize) -> bool {
-        self.twin(from).is_some_and(|twin| self.network.is_connected(node, twin))
+    pub(super) fn ignores(&self, node: usize, from: usize) -> bool {
+        self.other_process(from).is_some_and(|other_process| self.network.is_connected(node, other_process))
     }
 
     /// Both processes of a node. A new connection to one of them ends the connections to either.
     pub(super) fn processes(&self, process: usize) -> impl Iterator<Item = usize> + use<> {
-        std::iter::once(process).chain(self.twin(process))
+        std::iter::once(process).chain(self.other_process(process))
     }
 
     /// The process that gets a client's request to a node.
-    pub(super) fn some_process(&mut self, node: usize) -> usize {
-        let has_copy = node == self.victim && self.copy.is_some();
-        if has_copy && self.random.clients.random_range(0..2) == 0 { self.members() } else { node }
+    pub(super) fn pick_process(&mut self, node: usize) -> usize {
+        let has_clone = node == self.victim && self.cloned_node.is_some();
+        if has_clone && self.random.clients.random_range(0..2) == 0 { self.members() } else { node }
     }
 
     /// Copies the victim's directory, starts the copy, and connects some of the other nodes to it.
-    pub(super) fn clone_directory(&mut self, lasts: u64) {
-        let (node, copy) = (self.victim, self.members());
+    pub(super) fn clone_directory(&mut self, duration: u64) {
+        let (node, clone) = (self.victim, self.members());
         let others: Vec<usize> = self.others(node).collect();
         if others.is_empty() || self.nodes[node].replica.is_none() {
-            return self.strike_later(Fault::Cloned);
+            return self.schedule_fault(Fault::Cloned);
         }
-        self.counts.note(Fault::Cloned);
+        self.counts.record(Fault::Cloned);
         let first = others[self.random.nemesis.random_range(0..others.len())];
-        let mut takes = |other: &usize| *other == first || self.random.nemesis.random_range(0..2) == 0;
-        let (takes, stays): (Vec<usize>, Vec<usize>) = others.iter().copied().partition(&mut takes);
-        self.nodes[copy].disk = self.nodes[node].disk.copied();
-        self.nodes[copy].clock_offset = self.nodes[node].clock_offset;
-        for other in &takes {
-            self.cut_between(node, *other);
+        let mut clone_peers = |other: &usize| *other == first || self.random.nemesis.random_range(0..2) == 0;
+        let (clone_peers, original_peers): (Vec<usize>, Vec<usize>) =
+            others.iter().copied().partition(&mut clone_peers);
+        self.nodes[clone].disk = self.nodes[node].disk.copied();
+        self.nodes[clone].clock_offset = self.nodes[node].clock_offset;
+        for other in &clone_peers {
+            self.block_between(node, *other);
         }
-        stays.iter().for_each(|other| self.cut_between(copy, *other));
-        self.copy = Some(Twin { since: self.now, takes });
+        original_peers.iter().for_each(|other| self.block_between(clone, *other));
+        self.cloned_node = Some(ClonedNode { since: self.now, clone_peers });
         let after = self.random.nemesis.random_range(1_000..500_000);
-        self.schedule(after, Event::Start(copy));
-        self.schedule(2 * lasts, Event::Heal(Heal::Copy));
+        self.schedule(after, Event::Start(clone));
+        self.schedule(2 * duration, Event::Heal(Heal::Clone));
     }
 
-    fn cut_between(&mut self, a: usize, b: usize) {
-        self.network.cut(a, b);
-        self.network.cut(b, a);
+    fn block_between(&mut self, a: usize, b: usize) {
+        self.network.block(a, b);
+        self.network.block(b, a);
     }
 
     /// Original and copy meet, and one of them ends.
-    pub(super) fn end_copy(&mut self) {
-        let Some(Twin { since, takes }) = self.copy.take() else { return };
-        let (node, copy) = (self.victim, self.members());
-        self.stop(copy);
-        let disk = std::mem::take(&mut self.nodes[copy].disk);
+    pub(super) fn end_clone(&mut self) {
+        let Some(ClonedNode { since, clone_peers }) = self.cloned_node.take() else { return };
+        let (node, clone) = (self.victim, self.members());
+        self.stop(clone);
+        let disk = std::mem::take(&mut self.nodes[clone].disk);
         // An administrator may keep either of them.
         if self.random.nemesis.random_range(0..2) == 0 {
             self.nodes[node].disk = disk.copied();
             self.stop(node);
             self.start_later(node, 500_000);
         }
-        for other in 0..copy {
-            self.network.open(copy, other);
+        for other in 0..clone {
+            self.network.unblock_all(clone, other);
         }
-        for other in takes {
+        for other in clone_peers {
             self.network.heal(node, other);
             self.network.heal(other, node);
             let after = self.random.nemesis.random_range(1_000..1_000_000);
             self.schedule(after, Event::Connect { between: (node, other) });
         }
         // Each process lacked the writes that the other one took in this time.
-        self.history.damage.push(Damage { node, since, at: self.now, key: None, synced: true, mended: None });
+        self.history.data_losses.push(DataLoss {
+            node,
+            since,
+            at: self.now,
+            key: None,
+            synced: true,
+            mended: None,
+        });
     }
 }

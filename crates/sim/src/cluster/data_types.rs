@@ -1,110 +1,114 @@
 //! Clients that change counters, hashes and sets at all nodes, two at the same moment, while faults strike.
 
 use gramme_api::{ClientGet, ClientPut, ClientRequest, Response};
-use gramme_object::{Change, Key, REDIS_TYPE};
-use gramme_quorum::{Blame, GetOptions, PutOptions, Receipt, Threshold};
-use gramme_step::Ticket;
+use gramme_object::{Key, REDIS_TYPE, WriteOp};
+use gramme_quorum::{GetOptions, PutOptions, Quorum, Receipt, RetryClass};
+use gramme_step::ClientRequestId;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::Cluster;
-use super::pending::Asker;
-use crate::clients::TIMEOUT;
+use super::pending::Requester;
+use crate::clients::TIMEOUT_MS;
+use crate::crdt_model::{CrdtModel, MAX_COMMANDS, OpOutcome, Workload};
 use crate::fault::Fault;
-use crate::history::Broken;
-use crate::crdt_model::{COMMANDS, Fate, Ledger, Use};
+use crate::history::RuntimeViolation;
 
-fn key_of(usage: Use) -> Key {
-    Key::new(REDIS_TYPE, "0", format!("{usage:?}")).unwrap_or_else(|_| unreachable!("a valid key"))
+fn key_of(workload: Workload) -> Key {
+    Key::new(REDIS_TYPE, "0", format!("{workload:?}")).unwrap_or_else(|_| unreachable!("a valid key"))
 }
 
 impl Cluster {
     /// Sends commands with one of 48 client operations.
-    pub(super) fn count_now_and_then(&mut self) {
-        if self.random.ledgers.random_range(0..48) > 0 {
+    pub(super) fn maybe_send_crdt_commands(&mut self) {
+        if self.random.crdts.random_range(0..48) > 0 {
             return;
         }
-        self.note_fates();
-        let at = self.random.ledgers.random_range(0..self.ledgers.len());
-        for _ in 0..(COMMANDS - self.ledgers[at].entries.len()).min(2) {
-            let (there, ticket, rng) = (self.there(), self.ticket(), &mut self.random.ledgers);
-            let Some(&node) = there.choose(rng) else { return };
-            let change = Change::Commands(self.ledgers[at].next(self.now, ticket, rng));
+        self.record_outcomes();
+        let at = self.random.crdts.random_range(0..self.crdt_models.len());
+        for _ in 0..(MAX_COMMANDS - self.crdt_models[at].entries.len()).min(2) {
+            let (live_nodes, request_id, rng) =
+                (self.live_nodes(), self.new_request_id(), &mut self.random.crdts);
+            let Some(&node) = live_nodes.choose(rng) else { return };
+            let change = WriteOp::Commands(self.crdt_models[at].next(self.now, request_id, rng));
             // At 1, both sides of a cut write.
-            let copies = if rng.random() { Threshold::Count(1) } else { Threshold::Quorum };
-            let options = PutOptions { w: copies, timeout: TIMEOUT, ..PutOptions::default() };
-            let reading = GetOptions { r: copies, ..GetOptions::default() };
+            let quorum = if rng.random() { Quorum::Count(1) } else { Quorum::Majority };
+            let options = PutOptions { w: quorum, timeout_ms: TIMEOUT_MS, ..PutOptions::default() };
+            let read_options = GetOptions { r: quorum, ..GetOptions::default() };
             let put = ClientPut {
                 change,
                 options,
-                reading,
-                ..ClientPut::new(key_of(self.ledgers[at].usage), None)
+                read_options,
+                ..ClientPut::new(key_of(self.crdt_models[at].workload), None)
             };
-            self.hand_over(Asker::Driver, node, ticket, ClientRequest::Put(Box::new(put)));
+            self.submit(Requester::Driver, node, request_id, ClientRequest::Put(Box::new(put)));
         }
-        self.timed_read = self.read_ledger(Use::Timed).map(|ticket| (self.now, ticket));
+        self.timed_read = self.read_crdt(Workload::Timed).map(|request_id| (self.now, request_id));
     }
 
-    fn read_ledger(&mut self, usage: Use) -> Option<Ticket> {
-        let node = *self.there().choose(&mut self.random.ledgers)?;
-        let options = GetOptions { timeout: TIMEOUT, ..GetOptions::default() };
-        Some(self.ask_directly(node, ClientRequest::Get(ClientGet::new(key_of(usage), options))))
+    fn read_crdt(&mut self, workload: Workload) -> Option<ClientRequestId> {
+        let node = *self.live_nodes().choose(&mut self.random.crdts)?;
+        let options = GetOptions { timeout_ms: TIMEOUT_MS, ..GetOptions::default() };
+        Some(self.send_request(node, ClientRequest::Get(ClientGet::new(key_of(workload), options))))
     }
 
     /// Whether a write with these acknowledgements survives the run's faults, which destroy the data of one node at most.
-    pub(super) fn is_safe(&self, receipt: Receipt) -> bool {
+    pub(super) fn survives_faults(&self, receipt: Receipt) -> bool {
         let loses = self.settings.faults.iter().any(Fault::is_destructive) || self.has(Fault::Gone);
         !loses || receipt.primaries > 1 && self.settings.replicas > 2
     }
 
-    fn note_fates(&mut self) {
-        let mut ledgers = std::mem::take(&mut self.ledgers);
-        for entry in ledgers.iter_mut().flat_map(|ledger| &mut ledger.entries) {
-            match self.answers.remove(&entry.ticket) {
-                Some(Response::Put(Ok(stored))) if self.is_safe(stored.receipt) => match stored
-                    .replies
-                    .first()
-                {
-                    Some(Ok(reply)) => entry.fate = Fate::Done(self.now, reply.clone()),
-                    other => self.broken(Broken::Misbehaved(format!("{entry:?} is answered with {other:?}"))),
-                },
-                Some(Response::Put(Err(error))) if error.blame() != Blame::Unsure => {
-                    entry.fate = Fate::Refused;
+    fn record_outcomes(&mut self) {
+        let mut models = std::mem::take(&mut self.crdt_models);
+        for entry in models.iter_mut().flat_map(|model| &mut model.entries) {
+            match self.responses.remove(&entry.request_id) {
+                Some(Response::Put(Ok(stored))) if self.survives_faults(stored.receipt) => {
+                    match stored.replies.first() {
+                        Some(Ok(reply)) => entry.outcome = OpOutcome::Done(self.now, reply.clone()),
+                        other => self.record_violation(RuntimeViolation::Misbehaved(format!(
+                            "{entry:?} is answered with {other:?}"
+                        ))),
+                    }
+                }
+                Some(Response::Put(Err(error))) if error.retry_class() != RetryClass::Indeterminate => {
+                    entry.outcome = OpOutcome::Rejected;
                 }
                 _ => {}
             }
         }
-        if let Some((sent, ticket)) = self.timed_read.take()
-            && let Some(Response::Get(Ok(found))) = self.answers.remove(&ticket)
+        if let Some((sent, request_id)) = self.timed_read.take()
+            && let Some(Response::Get(Ok(found))) = self.responses.remove(&request_id)
             && found.object.has_value()
-            && !ledgers
+            && !models
                 .iter()
-                .any(|ledger| ledger.usage == Use::Timed && ledger.may_live(sent, self.history.skew))
+                .any(|model| model.workload == Workload::Timed && model.may_live(sent, self.history.skew))
         {
-            self.broken(Broken::Misbehaved(format!(
+            self.record_violation(RuntimeViolation::Misbehaved(format!(
                 "a set is shown at {sent}, after its deadline: {found:?}"
             )));
         }
-        self.ledgers = ledgers;
+        self.crdt_models = models;
     }
 
     /// Demands that no command is lost or counted twice.
-    pub(super) fn demand_sums(&mut self) {
-        self.note_fates();
-        for ledger @ Ledger { usage, .. } in &std::mem::take(&mut self.ledgers) {
-            let ticket = self.read_ledger(*usage);
-            self.turn_until(self.now + 500_000);
-            let Some(Response::Get(Ok(found))) = ticket.and_then(|ticket| self.answers.remove(&ticket))
+    pub(super) fn assert_crdt_values(&mut self) {
+        self.record_outcomes();
+        for model @ CrdtModel { workload, .. } in &std::mem::take(&mut self.crdt_models) {
+            let request_id = self.read_crdt(*workload);
+            self.run_until(self.now + 500_000);
+            let Some(Response::Get(Ok(found))) =
+                request_id.and_then(|request_id| self.responses.remove(&request_id))
             else {
-                return self
-                    .broken(Broken::NoProgress(format!("{usage:?} cannot be read, though all is healed")));
+                return self.record_violation(RuntimeViolation::NoProgress(format!(
+                    "{workload:?} cannot be read, though all is healed"
+                )));
             };
             let value =
                 found.object.versions().values().find_map(|sibling| Some(sibling.content.as_ref()?.value()));
-            if let Some(number) = ledger.wrong(value.as_ref(), self.history.skew) {
-                let entry = ledger.entries.get(number);
-                self.broken(Broken::Misbehaved(format!(
-                    "command {number}, {entry:?}, is wrong in {value:?} of {ledger:?}"
+            if let Some(number) = model.first_mismatch(value.as_ref(), self.history.skew) {
+                let entry = model.entries.get(number);
+                self.record_violation(RuntimeViolation::Misbehaved(format!(
+                    "command {number}, {entry:?}, is wrong in {value:?} of {model:?}"
                 )));
             }
         }

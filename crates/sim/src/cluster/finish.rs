@@ -4,54 +4,55 @@
 use gramme_api::{
     BucketDurability, ClientGet, ClientRequest, LEAF_BITS, PlanChange, PlanCommand, PropertiesPatch, Response,
 };
-use gramme_gossip::Opinion;
+use gramme_gossip::MemberState;
 use gramme_merkle::{Digest, Leaf};
 use gramme_object::{Object, clock_bytes};
-use gramme_quorum::{GetOptions, Threshold};
+use gramme_quorum::{GetOptions, Quorum};
 use gramme_replica::Replica;
 use gramme_ring::Layout;
-use gramme_step::{Input, Ticket};
-use gramme_wire::peer::Room;
+use gramme_step::{ClientRequestId, Input};
+use gramme_wire::peer::DiskPressure;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::nemesis::{scope_of, set_properties};
 use super::{Cluster, clients, id_of};
-use crate::clients::Wish;
+use crate::clients::OpKind;
 use crate::event::Event;
 use crate::fault::Fault;
-use crate::history::{Broken, Kind, ReadRecord};
-use crate::settings::keyspace;
+use crate::history::{BucketKind, ReadRecord, RuntimeViolation};
+use crate::settings::partitioner;
 
 /// The time in which every client must complete its work while all nodes but one are healthy, in microseconds.
-const PROGRESS_WITHIN: u64 = 60_000_000;
+const PROGRESS_TIMEOUT_US: u64 = 60_000_000;
 /// The time after which no request may be under way any more.
-const DRAIN: u64 = 20_000_000;
+const DRAIN_TIMEOUT_US: u64 = 20_000_000;
 /// The time in which all replicas must become equal after everything was healed: two of the longest pauses between
 /// exchanges, since one exchange may be lost.
-pub(super) const HEALED_WITHIN: u64 = 150_000_000;
+pub(super) const CONVERGENCE_TIMEOUT_US: u64 = 150_000_000;
 /// The weight of an aborted plan.
-const UNWANTED: u32 = 7_777;
+const ABORTED_PLAN_WEIGHT: u32 = 7_777;
 /// The time in which an operator gets rid of a dead node.
-const FORGOTTEN_WITHIN: u64 = 60_000_000;
+const FORCE_REMOVE_TIMEOUT_US: u64 = 60_000_000;
 /// The number of last reads of each key, after a read that repairs.
-const PASSES: usize = 2;
+const FINAL_READ_PASSES: usize = 2;
 
 impl Cluster {
     /// Starts all nodes, and sets the properties of the buckets, before faults begin.
-    pub(crate) fn found(&mut self) {
+    pub(crate) fn bootstrap(&mut self) {
         (0..self.members()).for_each(|node| self.start(node));
-        self.turn_until(self.now + 500_000);
+        self.run_until(self.now + 500_000);
         self.admit_all();
-        for (kind, durability) in
-            [(Kind::OneOfN, BucketDurability::OneOfN), (Kind::Buffered, BucketDurability::Buffered)]
-        {
+        for (kind, durability) in [
+            (BucketKind::OneOfN, BucketDurability::OneOfN),
+            (BucketKind::Buffered, BucketDurability::Buffered),
+        ] {
             let patch = PropertiesPatch { durability: Some(durability), ..PropertiesPatch::default() };
             // Retry, since the network may already lose messages.
             for _ in 0..20 {
-                let ticket = self.ask_directly(0, set_properties(kind, patch));
-                self.turn_until(self.now + 1_500_000);
-                if matches!(self.answers.remove(&ticket), Some(Response::SetProperties(Ok(())))) {
+                let request_id = self.send_request(0, set_properties(kind, patch));
+                self.run_until(self.now + 1_500_000);
+                if matches!(self.responses.remove(&request_id), Some(Response::SetProperties(Ok(())))) {
                     break;
                 }
             }
@@ -59,45 +60,45 @@ impl Cluster {
     }
 
     /// Heals all nodes but the victim, which keeps a fault for ever, and demands that every client can read and write.
-    pub(super) fn demand_progress(&mut self) {
+    pub(super) fn assert_progress(&mut self) {
         self.end_faults((self.settings.replicas > 2).then_some(self.victim));
-        self.history.lasting_since = Some(self.now);
+        self.history.permanent_fault_since = Some(self.now);
         if self.has(Fault::ClockJump) && self.nodes[self.victim].frozen.is_some() {
             // A paused node would stamp its writes when it wakes, and the order of last writers could not be judged.
             self.wake(self.victim);
         }
         // With one or two replicas a quorum needs all of them, so nothing stays broken.
         if self.settings.replicas > 2 {
-            self.break_for_ever();
+            self.inject_permanent_fault();
         }
         if self.has(Fault::ClockJump) {
             // Wait until timestamps from clocks that ran ahead are in the past.
-            self.turn_until(self.now + 16_000_000);
-            self.wish_for_last_writers();
+            self.run_until(self.now + 16_000_000);
+            self.queue_lww_writes();
         }
         for client in 0..self.clients.len() {
-            for wish in [Wish::Read, Wish::Write { blindly: false }, Wish::Read] {
+            for op_kind in [OpKind::Read, OpKind::Write { blindly: false }, OpKind::Read] {
                 let key = self.random.clients.random_range(0..self.keys.len());
                 // The read comes first, since a key with too many siblings must be read before it is written.
-                self.clients[client].goals.push_back((key, wish));
+                self.clients[client].required_ops.push_back((key, op_kind));
             }
-            if self.clients[client].doing.is_none() {
+            if self.clients[client].pending.is_none() {
                 self.schedule(1_000, Event::Client(client));
             }
         }
-        let until = self.now + PROGRESS_WITHIN;
-        while self.clients.iter().any(|client| !client.goals.is_empty()) {
-            if self.queue.next_time().is_none_or(|at| at > until) {
-                let idle = self.clients.iter().filter(|client| !client.goals.is_empty());
-                let idle: Vec<_> = idle.map(|client| (&client.goals, &client.last_error)).collect();
-                let what =
+        let deadline = self.now + PROGRESS_TIMEOUT_US;
+        while self.clients.iter().any(|client| !client.required_ops.is_empty()) {
+            if self.queue.next_time().is_none_or(|at| at > deadline) {
+                let idle = self.clients.iter().filter(|client| !client.required_ops.is_empty());
+                let idle: Vec<_> = idle.map(|client| (&client.required_ops, &client.last_error)).collect();
+                let description =
                     format!("all nodes but {} are well, but clients get nothing done: {idle:?}", self.victim);
-                return self.broken(Broken::NoProgress(what));
+                return self.record_violation(RuntimeViolation::NoProgress(description));
             }
             if !self.has_sole_owners() {
-                self.turn();
+                self.step();
             } else {
-                self.turn_until(self.now + 1_000_000);
+                self.run_until(self.now + 1_000_000);
                 self.accept_losses();
             }
         }
@@ -109,41 +110,41 @@ impl Cluster {
             return;
         }
         for node in 0..self.members() {
-            if self.is_amnesiac(node) {
-                let ticket = self.ask_directly(node, ClientRequest::AcceptLoss);
-                self.answers.remove(&ticket);
+            if self.is_recovering(node) {
+                let request_id = self.send_request(node, ClientRequest::AcceptLoss);
+                self.responses.remove(&request_id);
             }
         }
     }
 
     /// Writes last-write-wins keys without reading them first, since a write that has read another replaces it whatever the
     /// clocks say.
-    fn wish_for_last_writers(&mut self) {
-        for key in (0..self.keys.len()).filter(|&key| self.history.keys[key].kind == Kind::Lww) {
+    fn queue_lww_writes(&mut self) {
+        for key in (0..self.keys.len()).filter(|&key| self.history.keys[key].kind == BucketKind::Lww) {
             let client = key % self.clients.len();
-            self.clients[client].goals.push_back((key, Wish::Write { blindly: true }));
+            self.clients[client].required_ops.push_back((key, OpKind::Write { blindly: true }));
         }
     }
 
     /// Stops new faults, and heals all present ones, except on node `but`.
-    fn end_faults(&mut self, but: Option<usize>) {
-        self.left = 0;
-        self.end_copy();
-        self.queue.retain(|event| !matches!(event, Event::Strike(_) | Event::Heal(_)));
-        self.network.heal_all(but);
-        for node in (0..self.members()).filter(|node| Some(*node) != but) {
+    fn end_faults(&mut self, except: Option<usize>) {
+        self.ops_left = 0;
+        self.end_clone();
+        self.queue.retain(|event| !matches!(event, Event::InjectFault(_) | Event::Heal(_)));
+        self.network.heal_all(except);
+        for node in (0..self.members()).filter(|node| Some(*node) != except) {
             let disk = &mut self.nodes[node].disk;
-            (disk.fails_reads, disk.fails_next_write, disk.fails_next_sync, disk.slowness) =
+            (disk.fails_reads, disk.fails_next_write, disk.fails_next_sync, disk.delay_us) =
                 (false, false, false, 0);
             self.nodes[node].clock_offset = 0;
-            self.make_room(node);
+            self.free_disk_space(node);
             if self.nodes[node].frozen.is_some() {
                 self.wake(node);
             }
             self.start(node);
         }
         for a in 0..self.members() {
-            for b in (0..a).filter(|b| but != Some(a) && but != Some(*b)) {
+            for b in (0..a).filter(|b| except != Some(a) && except != Some(*b)) {
                 if !self.network.is_connected(a, b) || !self.network.is_connected(b, a) {
                     self.schedule(10_000, Event::Connect { between: (a, b) });
                 }
@@ -151,15 +152,15 @@ impl Cluster {
         }
     }
 
-    fn make_room(&mut self, node: usize) {
+    fn free_disk_space(&mut self, node: usize) {
         if self.has(Fault::DiskFull) {
-            self.input(node, Input::Room(Room::Enough));
+            self.input(node, Input::DiskPressure(DiskPressure::Enough));
         }
     }
 
     /// Breaks the victim for ever by one of the run's faults.
-    fn break_for_ever(&mut self) {
-        let lasting = [
+    fn inject_permanent_fault(&mut self) {
+        let permanent_faults = [
             Fault::Crash,
             Fault::Freeze,
             Fault::OneWayCut,
@@ -171,11 +172,11 @@ impl Cluster {
         ];
         let may =
             |fault: &Fault| self.has(*fault) && !(*fault == Fault::Freeze && self.has(Fault::ClockJump));
-        let enabled: Vec<_> = lasting.into_iter().filter(may).collect();
+        let enabled: Vec<_> = permanent_faults.into_iter().filter(may).collect();
         let Some(fault) = enabled.choose(&mut self.random.nemesis).copied() else { return };
         let node = self.victim;
         let others = (0..self.members()).filter(|other| *other != node).collect::<Vec<_>>();
-        self.counts.note(fault);
+        self.counts.record(fault);
         match fault {
             Fault::Crash => {
                 self.queue.retain(|event| !matches!(event, Event::Start(started) if *started == node));
@@ -185,24 +186,24 @@ impl Cluster {
                 self.nodes[node].frozen.get_or_insert_default();
                 for other in others {
                     let after = self.random.nemesis.random_range(200_000..3_000_000);
-                    self.schedule(after, Event::Silence { between: (node, other) });
+                    self.schedule(after, Event::DetectDisconnect { between: (node, other) });
                 }
             }
             Fault::OneWayCut | Fault::PartialCut => {
                 for other in others {
-                    self.network.cut(node, other);
+                    self.network.block(node, other);
                     if fault == Fault::PartialCut {
-                        self.network.cut(other, node);
+                        self.network.block(other, node);
                     }
                     let after = self.random.nemesis.random_range(200_000..3_000_000);
-                    self.schedule(after, Event::Silence { between: (node, other) });
+                    self.schedule(after, Event::DetectDisconnect { between: (node, other) });
                 }
             }
-            Fault::SlowNode => self.network.slow(node, 300_000),
-            Fault::SlowDisk => self.nodes[node].disk.slowness = 200_000,
+            Fault::SlowNode => self.network.set_delay(node, 300_000),
+            Fault::SlowDisk => self.nodes[node].disk.delay_us = 200_000,
             Fault::ReadError => self.nodes[node].disk.fails_reads = true,
             Fault::DiskFull if self.nodes[node].replica.is_some() => {
-                self.input(node, Input::Room(Room::Low));
+                self.input(node, Input::DiskPressure(DiskPressure::Low));
             }
             _ => {}
         }
@@ -210,133 +211,137 @@ impl Cluster {
 
     /// Heals everything that can be healed, and waits until requests under way have ended.
     pub(super) fn heal_all(&mut self) {
-        self.clients.iter_mut().for_each(|client| client.goals.clear());
+        self.clients.iter_mut().for_each(|client| client.required_ops.clear());
         // One loss at a time: whatever was at two owners may rightly be gone with both.
-        let is_whole = !self.settings.faults.iter().any(Fault::is_destructive);
-        let is_gone =
-            self.has(Fault::Gone) && is_whole && self.settings.replicas > 2 && self.there().len() > 3;
-        if is_gone && !self.nodes[self.victim].is_removed {
-            self.lose_for_good(self.victim);
+        let is_lossless = !self.settings.faults.iter().any(Fault::is_destructive);
+        let loses_node =
+            self.has(Fault::Gone) && is_lossless && self.settings.replicas > 2 && self.live_nodes().len() > 3;
+        if loses_node && !self.nodes[self.victim].is_removed {
+            self.lose_permanently(self.victim);
         }
         self.end_faults(None);
-        if is_gone {
-            self.go_on_without(self.victim);
+        if loses_node {
+            self.force_remove(self.victim);
         }
         self.replace_disks();
-        if self.has(Fault::RingChange) && self.there().len() > 2 {
-            self.change_a_mind();
+        if self.has(Fault::RingChange) && self.live_nodes().len() > 2 {
+            self.abort_isolated_plan();
             if self.random.ring.random_range(0..2) == 0 {
-                self.part();
+                self.inject_split_brain();
             }
         }
-        self.turn_until(self.now + DRAIN);
-        self.demand_healing();
-        self.demand_logged_out();
-        self.demand_sums();
-        self.demand_group();
+        self.run_until(self.now + DRAIN_TIMEOUT_US);
+        self.assert_converged();
+        self.assert_logged_out();
+        self.assert_crdt_values();
+        self.assert_group_complete();
     }
 
     /// An operator commits a plan at a node that is cut off, and is told that nothing was changed, or makes sure of that. Then the
     /// node is back, and it must stay true.
-    fn change_a_mind(&mut self) {
-        let there = self.there();
-        let Some(&node) = there.choose(&mut self.random.ring) else { return };
-        self.cut_off(node);
-        let change = PlanChange::Weight(id_of(node), UNWANTED);
-        self.ask_nobody(node, ClientRequest::Plan(PlanCommand::Stage(vec![change])));
-        self.ask_nobody(node, ClientRequest::Plan(PlanCommand::Commit));
-        self.turn_until(self.now + 11_000_000);
-        let ticket = self.ask_directly(node, ClientRequest::Plan(PlanCommand::Discard));
-        let is_aborted = matches!(self.answers.remove(&ticket), Some(Response::Plan(Ok(_))));
+    fn abort_isolated_plan(&mut self) {
+        let live_nodes = self.live_nodes();
+        let Some(&node) = live_nodes.choose(&mut self.random.ring) else { return };
+        self.isolate(node);
+        let change = PlanChange::Weight(id_of(node), ABORTED_PLAN_WEIGHT);
+        self.send_and_ignore(node, ClientRequest::Plan(PlanCommand::Stage(vec![change])));
+        self.send_and_ignore(node, ClientRequest::Plan(PlanCommand::Commit));
+        self.run_until(self.now + 11_000_000);
+        let request_id = self.send_request(node, ClientRequest::Plan(PlanCommand::Discard));
+        let is_aborted = matches!(self.responses.remove(&request_id), Some(Response::Plan(Ok(_))));
         self.reconnect(node);
-        self.turn_until(self.now + 20_000_000);
-        let is_unwanted = |layout: &Layout| layout.members().iter().any(|member| member.weight == UNWANTED);
-        if is_aborted && self.layouts.values().any(is_unwanted) {
-            self.broken(Broken::Misbehaved("an aborted plan was carried out".to_owned()));
+        self.run_until(self.now + 20_000_000);
+        let has_aborted_weight =
+            |layout: &Layout| layout.members().iter().any(|member| member.weight == ABORTED_PLAN_WEIGHT);
+        if is_aborted && self.layouts.values().any(has_aborted_weight) {
+            self.record_violation(RuntimeViolation::Misbehaved("an aborted plan was carried out".to_owned()));
         }
     }
 
     /// What an operator does about a machine that never comes back. Sometimes he tries to remove it in the usual way first.
-    fn go_on_without(&mut self, gone: usize) {
-        let (id, until) = (id_of(gone), self.now + FORGOTTEN_WITHIN);
-        let mut change = PlanChange::Forget(id);
+    fn force_remove(&mut self, lost_node: usize) {
+        let (id, deadline) = (id_of(lost_node), self.now + FORCE_REMOVE_TIMEOUT_US);
+        let mut change = PlanChange::ForceRemove(id);
         if self.random.ring.random_range(0..3) == 0 {
             change = PlanChange::Remove(id);
         }
         while !self.layout.is_removed(id) {
-            if self.now > until {
-                let what =
-                    format!("the operator cannot go on without node {gone}: {:?}", self.layout.roster());
-                return self.broken(Broken::NoProgress(what));
+            if self.now > deadline {
+                let description =
+                    format!("the operator cannot go on without node {lost_node}: {:?}", self.layout.roster());
+                return self.record_violation(RuntimeViolation::NoProgress(description));
             }
-            let there = self.there();
-            let Some(&node) = there.choose(&mut self.random.ring) else { return };
+            let live_nodes = self.live_nodes();
+            let Some(&node) = live_nodes.choose(&mut self.random.ring) else { return };
             for command in [PlanCommand::Stage(vec![change]), PlanCommand::Commit] {
-                self.ask_nobody(node, ClientRequest::Plan(command));
+                self.send_and_ignore(node, ClientRequest::Plan(command));
             }
-            self.turn_until(self.now + 2_000_000);
+            self.run_until(self.now + 2_000_000);
             self.refresh_layout();
-            change = PlanChange::Forget(id);
+            change = PlanChange::ForceRemove(id);
         }
     }
 
     /// Demands that hints are delivered and replicas become equal, without any reads.
-    fn demand_healing(&mut self) {
+    fn assert_converged(&mut self) {
         // After a machine is gone, others take its place first.
-        let until = self.now + HEALED_WITHIN * (1 + u64::from(self.counts.of(Fault::Gone) > 0));
+        let deadline = self.now + CONVERGENCE_TIMEOUT_US * (1 + u64::from(self.counts.get(Fault::Gone) > 0));
         self.refresh_layout();
-        while self.unhealed().is_some() && self.now < until {
-            self.turn_until(self.now + 1_000_000);
+        while self.find_unconverged().is_some() && self.now < deadline {
+            self.run_until(self.now + 1_000_000);
             self.refresh_layout();
             // Damage may be found late.
             self.accept_losses();
         }
-        if let Some(broken) = self.unhealed() {
-            self.broken(broken);
+        if let Some(violation) = self.find_unconverged() {
+            self.record_violation(violation);
         }
     }
 
-    fn unhealed(&self) -> Option<Broken> {
-        let kept = |(node, target, kept)| {
-            Broken::NoProgress(format!("node {node} still keeps {kept} hints for node {target}"))
+    fn find_unconverged(&self) -> Option<RuntimeViolation> {
+        let hints = |(node, target, hints)| {
+            RuntimeViolation::NoProgress(format!("node {node} still keeps {hints} hints for node {target}"))
         };
         let unequal = || {
-            Some(Broken::Unequal(format!(
+            Some(RuntimeViolation::Unequal(format!(
                 "without any read: {}",
-                self.unequal().or_else(|| self.unequal_group())?
+                self.find_divergent_key().or_else(|| self.find_divergent_group())?
             )))
         };
-        let forgetful = || {
-            let node = (0..self.members()).find(|node| self.is_amnesiac(*node))?;
-            Some(Broken::NoProgress(format!("node {node} has its lost data back, but does not count")))
+        let recovering = || {
+            let node = (0..self.members()).find(|node| self.is_recovering(*node))?;
+            Some(RuntimeViolation::NoProgress(format!(
+                "node {node} has its lost data back, but does not count"
+            )))
         };
-        let expiring = || self.unpurged();
-        self.unmoved()
-            .or_else(|| self.kept().map(kept))
+        let expiring = || self.find_unpurged();
+        self.find_incomplete_transfer()
+            .or_else(|| self.find_undelivered_hints().map(hints))
             .or_else(unequal)
-            .or_else(forgetful)
+            .or_else(recovering)
             .or_else(expiring)
-            .or_else(|| self.unforgotten())
+            .or_else(|| self.find_uncollected())
     }
 
     /// Finds an owner that still has a value with an expiry, though all of them have expired by the end of a run.
-    fn unpurged(&self) -> Option<Broken> {
+    fn find_unpurged(&self) -> Option<RuntimeViolation> {
         (0..self.members()).find_map(|node| {
             let mut objects = self.nodes[node].disk.objects().iter();
-            let is_expiring =
-                |key, stored| Object::decode(stored).is_ok_and(|object| object.next_due(key, 0).is_some());
+            let is_expiring = |key, stored| {
+                Object::decode(stored).is_ok_and(|object| object.next_purge_at(key, 0).is_some())
+            };
             let (key, _) = objects.find(|(key, stored)| is_expiring(key, stored))?;
             let number = self.keys.iter().position(|known| known.key == *key);
-            Some(Broken::Unbounded(format!("node {node} keeps an expired value of key {number:?}")))
+            Some(RuntimeViolation::Unbounded(format!("node {node} keeps an expired value of key {number:?}")))
         })
     }
 
     /// Finds an owner that still has a tombstone, an empty record, or a context longer than its versions and owners require,
     /// though every owner has had the time to see the versions that they cover.
-    fn unforgotten(&self) -> Option<Broken> {
+    fn find_uncollected(&self) -> Option<RuntimeViolation> {
         // Partitions may have more owners than N, after N was lowered for a node that is gone.
         let owners =
-            self.layout.partitions().map(|id| self.layout.holders(id).count()).max().unwrap_or_default();
+            self.layout.partitions().map(|id| self.layout.all_owners(id).count()).max().unwrap_or_default();
         (0..self.members()).find_map(|node| {
             self.nodes[node].disk.objects().iter().find_map(|(key, stored)| {
                 let object = Object::decode(stored).ok()?;
@@ -344,19 +349,19 @@ impl Cluster {
                 let is_long = object.context().len() > versions.len() + owners;
                 let has_tombstone = versions.values().any(gramme_object::Sibling::is_tombstone);
                 let number = self.keys.iter().position(|known| known.key == *key);
-                let what = format!("node {node} has not cleaned up key {number:?}: {object:?}");
-                let is_left = match key.has_data_types() {
+                let description = format!("node {node} has not cleaned up key {number:?}: {object:?}");
+                let is_left = match key.is_crdt() {
                     // Concurrent tables stay until the next write.
-                    true => object.end().is_some() || is_long && versions.len() == 1,
+                    true => object.fully_expires_at().is_some() || is_long && versions.len() == 1,
                     false => versions.is_empty() || has_tombstone || is_long,
                 };
-                is_left.then_some(Broken::Unbounded(what))
+                is_left.then_some(RuntimeViolation::Unbounded(description))
             })
         })
     }
 
     /// Finds a key of which two owners hold different versions.
-    fn unequal(&self) -> Option<String> {
+    fn find_divergent_key(&self) -> Option<String> {
         let dots = |node: usize, key: &gramme_object::Key| {
             let stored = self.nodes[node].disk.objects().get(key).cloned().unwrap_or_default();
             if stored.is_empty() {
@@ -367,53 +372,54 @@ impl Cluster {
         };
         (0..self.keys.len()).find_map(|number| {
             let owners = self.owners(number).into_iter();
-            let shown: Vec<_> = owners.map(|node| (node, dots(node, &self.keys[number].key))).collect();
-            let is_equal = shown.windows(2).all(|pair| pair[0].1 == pair[1].1);
-            (!is_equal).then(|| format!("the replicas of key {number} differ: {shown:?}"))
+            let versions_by_node: Vec<_> =
+                owners.map(|node| (node, dots(node, &self.keys[number].key))).collect();
+            let is_equal = versions_by_node.windows(2).all(|pair| pair[0].1 == pair[1].1);
+            (!is_equal).then(|| format!("the replicas of key {number} differ: {versions_by_node:?}"))
         })
     }
 
     /// Finds a node that still keeps hints for another, and their number.
-    fn kept(&self) -> Option<(usize, usize, usize)> {
+    fn find_undelivered_hints(&self) -> Option<(usize, usize, usize)> {
         let nodes = 0..self.members();
         let pairs = nodes.clone().flat_map(|target| nodes.clone().map(move |node| (node, target)));
-        let kept = |(node, target): (usize, usize)| {
+        let hints = |(node, target): (usize, usize)| {
             (node, target, self.nodes[node].disk.hints_for(id_of(target)).len())
         };
-        let is_there = |(node, _): &(usize, usize)| !self.nodes[*node].is_removed;
-        pairs.filter(is_there).map(kept).find(|(.., kept)| *kept > 0)
+        let is_live = |(node, _): &(usize, usize)| !self.nodes[*node].is_removed;
+        pairs.filter(is_live).map(hints).find(|(.., hints)| *hints > 0)
     }
 
     /// Reads every key from all its replicas, several times and through different nodes.
     pub(super) fn read_all(&mut self) {
         // The first pass repairs. All later passes must show the same.
-        for pass in 0..=PASSES {
+        for pass in 0..=FINAL_READ_PASSES {
             for number in 0..self.keys.len() {
-                let there = self.there();
-                let node = there[(number + pass) % there.len()];
+                let live_nodes = self.live_nodes();
+                let node = live_nodes[(number + pass) % live_nodes.len()];
                 // After a node was forgotten, partitions may have more owners than N until the next plan.
-                let all = (self.healthy_owners(number).len() as u8).min(self.layout.replicas());
+                let all = (self.healthy_owners(number).len() as u8).min(self.layout.replication_factor());
                 let key = self.keys[number].key.clone();
-                let r = Threshold::Count(all);
+                let r = Quorum::Count(all);
                 let options = GetOptions { r, sloppy: Some(false), ..GetOptions::default() };
                 let request = ClientRequest::Get(ClientGet::new(key, options));
-                let (sent, ticket) = (self.now, self.ask_directly(node, request));
-                self.turn_until(self.now + 500_000);
+                let (sent, request_id) = (self.now, self.send_request(node, request));
+                self.run_until(self.now + 500_000);
                 if pass > 0 {
-                    self.take_last_read(number, all, sent, ticket);
+                    self.record_final_read(number, all, sent, request_id);
                 }
             }
         }
         // Long after the last deadline, no request may be under way.
-        self.turn_until(self.now + DRAIN);
-        self.demand_notice();
+        self.run_until(self.now + DRAIN_TIMEOUT_US);
+        self.assert_data_loss_detected();
         self.compare_replicas();
         self.compare_trees();
-        self.compare_tables();
+        self.compare_metadata();
         self.compare_listings();
-        self.demand_answers();
+        self.assert_all_responded();
         for node in 0..self.members() {
-            self.demand_rest(node);
+            self.assert_idle(node);
         }
     }
 
@@ -422,18 +428,18 @@ impl Cluster {
         let is_healthy = |node: &usize| {
             let this = &self.nodes[*node];
             let stored = this.disk.objects().get(&self.keys[number].key);
-            let is_amnesiac =
+            let is_recovering =
                 this.replica.as_ref().is_none_or(|replica| replica.stats().amnesiac_partitions > 0);
-            !is_amnesiac && stored.is_none_or(|stored| Object::decode(stored).is_ok())
+            !is_recovering && stored.is_none_or(|stored| Object::decode(stored).is_ok())
         };
         self.owners(number).into_iter().filter(is_healthy).collect()
     }
 
-    fn take_last_read(&mut self, key: usize, r: u8, sent: u64, ticket: Ticket) {
-        match self.answers.remove(&ticket) {
+    fn record_final_read(&mut self, key: usize, r: u8, sent: u64, request_id: ClientRequestId) {
+        match self.responses.remove(&request_id) {
             Some(Response::Get(Ok(found))) => {
-                let partition = self.founding_partition(self.keys[key].hash).prefix;
-                clients::note_dots(partition, &found.object, &mut self.history);
+                let partition = self.initial_partition(self.keys[key].hash).prefix;
+                clients::record_dots(partition, &found.object, &mut self.history);
                 let values = clients::values(&found.object);
                 let (client, by_fallbacks) = (usize::MAX, found.owners == 0);
                 let read = ReadRecord {
@@ -446,11 +452,12 @@ impl Cluster {
                     sent,
                     answered: self.now,
                 };
-                self.history.last.push(read);
+                self.history.final_reads.push(read);
             }
             other => {
-                let what = format!("key {key} cannot be read at r={r}, though all is healed: {other:?}");
-                self.broken(Broken::NoProgress(what));
+                let description =
+                    format!("key {key} cannot be read at r={r}, though all is healed: {other:?}");
+                self.record_violation(RuntimeViolation::NoProgress(description));
             }
         }
     }
@@ -460,20 +467,22 @@ impl Cluster {
         self.refresh_layout();
         for number in 0..self.keys.len() {
             let key = self.keys[number].key.clone();
-            let partition = self.founding_partition(self.keys[number].hash).prefix;
-            let mut shown = Vec::new();
+            let partition = self.initial_partition(self.keys[number].hash).prefix;
+            let mut versions_by_node = Vec::new();
             for node in self.healthy_owners(number) {
                 let stored = self.nodes[node].disk.objects().get(&key).cloned().unwrap_or_default();
                 let object = if stored.is_empty() { Ok(Object::new()) } else { Object::decode(&stored) };
                 if let Ok(object) = &object {
-                    clients::note_dots(partition, object, &mut self.history);
+                    clients::record_dots(partition, object, &mut self.history);
                 }
                 let versions = object
                     .map(|object| (object.versions().dots().collect::<Vec<_>>(), clients::values(&object)));
-                shown.push((node, versions));
+                versions_by_node.push((node, versions));
             }
-            if shown.windows(2).any(|pair| pair[0].1 != pair[1].1) {
-                self.broken(Broken::Unequal(format!("the replicas of key {number} differ: {shown:?}")));
+            if versions_by_node.windows(2).any(|pair| pair[0].1 != pair[1].1) {
+                self.record_violation(RuntimeViolation::Unequal(format!(
+                    "the replicas of key {number} differ: {versions_by_node:?}"
+                )));
             }
         }
     }
@@ -483,13 +492,13 @@ impl Cluster {
         for node in 0..self.members() {
             let mut built = std::collections::BTreeMap::<_, Leaf>::new();
             for (key, stored) in self.nodes[node].disk.objects() {
-                let hash = keyspace().hash(key.placed_by());
+                let hash = partitioner().hash(key.partition_key());
                 // Leaves are named by the partitions of the founding.
-                let partition = self.founding_partition(hash);
+                let partition = self.initial_partition(hash);
                 // Keys without versions are not in the tree.
                 let object = Object::decode(stored).ok().filter(|object| !object.versions().is_empty());
                 let Some(object) = object else { continue };
-                let digest = Digest::of(key.as_bytes(), &clock_bytes(&object));
+                let digest = Digest::new(key.as_bytes(), &clock_bytes(&object));
                 let leaf = gramme_merkle::leaf_of(hash.0 << partition.depth, LEAF_BITS);
                 built.entry((partition, leaf)).or_default().replace(None, Some(digest));
             }
@@ -497,7 +506,7 @@ impl Cluster {
             let leaves = rows.flat_map(|(id, row)| row.leaves.iter().map(|(leaf, sum)| ((*id, *leaf), *sum)));
             let leaves = leaves.filter(|(_, sum)| sum.count > 0);
             if !leaves.eq(built) {
-                self.broken(Broken::Unequal(format!(
+                self.record_violation(RuntimeViolation::Unequal(format!(
                     "node {node}: its hash tree does not match its objects"
                 )));
             }
@@ -506,46 +515,52 @@ impl Cluster {
 
     /// Checks that all nodes have the same bucket properties and the same knowledge of the members, and see all of them
     /// alive. Also records the final properties, so that a checker can find lost changes.
-    fn compare_tables(&mut self) {
+    fn compare_metadata(&mut self) {
         let (mut properties, mut members) = (Vec::new(), Vec::new());
-        let there = self.there();
-        for &node in &there {
-            let ticket = self.ask_directly(node, ClientRequest::Status);
-            if let Some(Response::Status(status)) = self.answers.remove(&ticket) {
+        let live_nodes = self.live_nodes();
+        for &node in &live_nodes {
+            let request_id = self.send_request(node, ClientRequest::Status);
+            if let Some(Response::Status(status)) = self.responses.remove(&request_id) {
                 properties.push(status.properties);
                 members.push(status.members);
-                let missed = status.nodes.iter().find(|node| node.state != Opinion::Alive);
+                let missed = status.nodes.iter().find(|node| node.state != MemberState::Alive);
                 if let Some(missed) = missed {
-                    self.broken(Broken::NoProgress(format!("node {node} does not see {missed:?}")));
+                    self.record_violation(RuntimeViolation::NoProgress(format!(
+                        "node {node} does not see {missed:?}"
+                    )));
                 }
             }
         }
-        for (what, digests) in [("bucket properties", properties), ("members", members)] {
+        for (description, digests) in [("bucket properties", properties), ("members", members)] {
             if digests.windows(2).any(|pair| pair[0] != pair[1]) {
-                self.broken(Broken::Unequal(format!("the {what} differ: {digests:?}")));
+                self.record_violation(RuntimeViolation::Unequal(format!(
+                    "the {description} differ: {digests:?}"
+                )));
             }
         }
-        for kind in Kind::ALL {
-            let ticket = self.ask_directly(there[0], ClientRequest::Properties(scope_of(kind)));
-            if let Some(Response::Properties(Ok(properties))) = self.answers.remove(&ticket) {
+        for kind in BucketKind::ALL {
+            let request_id = self.send_request(live_nodes[0], ClientRequest::Properties(scope_of(kind)));
+            if let Some(Response::Properties(Ok(properties))) = self.responses.remove(&request_id) {
                 self.history.properties.push((kind, Some(properties.max_siblings)));
             }
         }
     }
 
     /// Checks that a node whose disk was lost has noticed it, and was amnesiac for a while.
-    fn demand_notice(&mut self) {
+    fn assert_data_loss_detected(&mut self) {
         let victim = &self.nodes[self.victim];
-        if self.members() > 1 && victim.has_lost_keys && !victim.was_amnesiac {
-            let what = format!("node {} lost its disk, but never stopped counting", self.victim);
-            self.broken(Broken::Misbehaved(what));
+        if self.members() > 1 && victim.has_lost_keys && !victim.was_recovering {
+            let description = format!("node {} lost its disk, but never stopped counting", self.victim);
+            self.record_violation(RuntimeViolation::Misbehaved(description));
         }
     }
 
-    fn demand_rest(&mut self, node: usize) {
-        let left = self.nodes[node].replica.as_ref().map_or(0, Replica::requests_under_way);
+    fn assert_idle(&mut self, node: usize) {
+        let left = self.nodes[node].replica.as_ref().map_or(0, Replica::requests_in_flight);
         if left > 0 {
-            self.broken(Broken::Unbounded(format!("node {node}: {left} requests never end")));
+            self.record_violation(RuntimeViolation::Unbounded(format!(
+                "node {node}: {left} requests never end"
+            )));
         }
     }
 }

@@ -3,19 +3,19 @@
 //! A page covers the keys from where the last one ended to where it says that the next begins. Of these it must show, in order and
 //! with its value, each that exists, and none that does not. So over all pages a key that exists throughout comes exactly once.
 
-use gramme_api::{ClientPut, ClientRequest, Items, Response};
+use gramme_api::{ClientPut, ClientRequest, RangeResult, Response};
 use gramme_object::{Content, GROUPED_TYPE, Key};
-use gramme_quorum::{Blame, GetOptions, PutOptions};
-use gramme_wire::client::Page;
-use gramme_wire::peer::Span;
+use gramme_quorum::{GetOptions, PutOptions, RetryClass};
+use gramme_wire::client::RangeQuery;
+use gramme_wire::peer::KeyRange;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::Cluster;
-use super::pending::{Change, Reader};
-use crate::clients::TIMEOUT;
+use super::pending::{Reader, WriteState};
+use crate::clients::TIMEOUT_MS;
 use crate::fault::Fault;
-use crate::history::Broken;
+use crate::history::RuntimeViolation;
 
 fn key_of(name: impl std::fmt::Display) -> Key {
     Key::new(GROUPED_TYPE, "orders", format!("ann/{name}")).unwrap_or_else(|_| unreachable!("a valid key"))
@@ -23,7 +23,7 @@ fn key_of(name: impl std::fmt::Display) -> Key {
 
 impl Cluster {
     /// Writes and pages with some client operations. Large groups take long, so they are rare.
-    pub(super) fn page_now_and_then(&mut self) {
+    pub(super) fn maybe_access_group(&mut self) {
         let rng = &mut self.random.groups;
         if self.group.size == 0 {
             self.group.size = match rng.random_range(0..200) {
@@ -34,110 +34,127 @@ impl Cluster {
         }
         let is_write = rng.random_range(0..self.settings.operations) < 2 * self.group.size;
         if is_write || rng.random_range(0..64) == 0 {
-            self.note_writes();
+            self.record_group_writes();
             if is_write {
                 self.write_in_group()
             } else {
-                self.page_on(false)
+                self.advance_range_query(false)
             };
         }
     }
 
     fn write_in_group(&mut self) -> Option<()> {
-        let (there, rng) = (self.there(), &mut self.random.groups);
+        let (live_nodes, rng) = (self.live_nodes(), &mut self.random.groups);
         let key = key_of(rng.random_range(0..self.group.size));
-        let (node, changes) = (*there.choose(rng)?, self.group.keys.entry(key.clone()).or_default());
+        let (node, changes) = (*live_nodes.choose(rng)?, self.group.keys.entry(key.clone()).or_default());
         let (put, which) = match changes {
-            [Change::None, _] => (ClientPut::new(key.clone(), Some(Content::from_body(key.key()))), 0),
-            [Change::Done { context, .. }, Change::None] if rng.random() => {
+            [WriteState::None, _] => (ClientPut::new(key.clone(), Some(Content::from_body(key.key()))), 0),
+            [WriteState::Done { context, .. }, WriteState::None] if rng.random() => {
                 (ClientPut { context: Some(context.clone()), ..ClientPut::new(key.clone(), None) }, 1)
             }
             _ => return None,
         };
-        changes[which] = Change::Maybe;
-        let options = PutOptions { timeout: TIMEOUT, ..PutOptions::default() };
-        let ticket = self.ask_directly(node, ClientRequest::Put(Box::new(ClientPut { options, ..put })));
-        self.group.writes.insert(ticket, (key, which));
+        changes[which] = WriteState::Maybe;
+        let options = PutOptions { timeout_ms: TIMEOUT_MS, ..PutOptions::default() };
+        let request_id = self.send_request(node, ClientRequest::Put(Box::new(ClientPut { options, ..put })));
+        self.group.writes.insert(request_id, (key, which));
         Some(())
     }
 
-    fn note_writes(&mut self) {
-        let over: Vec<_> =
-            self.group.writes.extract_if(.., |ticket, _| !self.tickets.contains_key(ticket)).collect();
-        for (ticket, (key, which)) in over {
-            self.group.keys.entry(key).or_default()[which] = match self.answers.remove(&ticket) {
-                Some(Response::Put(Ok(stored))) if self.is_safe(stored.receipt) => Change::Done {
+    fn record_group_writes(&mut self) {
+        let finished: Vec<_> = self
+            .group
+            .writes
+            .extract_if(.., |request_id, _| !self.pending_requests.contains_key(request_id))
+            .collect();
+        for (request_id, (key, which)) in finished {
+            self.group.keys.entry(key).or_default()[which] = match self.responses.remove(&request_id) {
+                Some(Response::Put(Ok(stored))) if self.survives_faults(stored.receipt) => WriteState::Done {
                     at: self.now,
                     is_strict: stored.receipt.fallbacks == 0,
                     context: stored.context,
                 },
-                Some(Response::Put(Err(error))) if error.blame() != Blame::Unsure => Change::None,
-                _ => Change::Maybe,
+                Some(Response::Put(Err(error))) if error.retry_class() != RetryClass::Indeterminate => {
+                    WriteState::None
+                }
+                _ => WriteState::Maybe,
             };
         }
     }
 
     /// Judges the last page, and asks for the next. Returns `None` if that is the first of another reader.
-    fn page_on(&mut self, is_healed: bool) -> Option<()> {
-        if self.group.reader.as_ref().is_some_and(|reader| self.tickets.contains_key(&reader.ticket)) {
+    fn advance_range_query(&mut self, is_healed: bool) -> Option<()> {
+        if self
+            .group
+            .reader
+            .as_ref()
+            .is_some_and(|reader| self.pending_requests.contains_key(&reader.request_id))
+        {
             return Some(());
         }
         let next = self.group.reader.take().and_then(|mut reader| {
-            if let Some(Response::Page(Ok(page))) = self.answers.remove(&reader.ticket) {
-                if let Some(what) = self.why_wrong_page(&reader, &page, is_healed) {
-                    self.broken(Broken::Misbehaved(format!("{reader:?}: {what}")));
+            if let Some(Response::Range(Ok(page))) = self.responses.remove(&reader.request_id) {
+                if let Some(description) = self.check_page(&reader, &page, is_healed) {
+                    self.record_violation(RuntimeViolation::Misbehaved(format!("{reader:?}: {description}")));
                 }
-                reader.asked.span.after = Some(page.next?);
+                reader.query.key_range.after = Some(page.next?);
             }
-            Some(reader.asked)
+            Some(reader.query)
         });
-        let (there, goes_on, rng) = (self.there(), next.is_some(), &mut self.random.groups);
-        let asked = next.unwrap_or_else(|| {
+        let (live_nodes, has_more, rng) = (self.live_nodes(), next.is_some(), &mut self.random.groups);
+        let query = next.unwrap_or_else(|| {
             let limit = rng.random_range(self.group.size / 16..=self.group.size / 3) as u32;
             let options =
-                GetOptions { timeout: TIMEOUT, sloppy: Some(rng.random()), ..GetOptions::default() };
+                GetOptions { timeout_ms: TIMEOUT_MS, sloppy: Some(rng.random()), ..GetOptions::default() };
             let prefix = key_of(if is_healed || rng.random() { "" } else { "1" });
-            Page { prefix, span: Span { after: None, is_reversed: rng.random(), limit }, options }
+            RangeQuery {
+                prefix,
+                key_range: KeyRange { after: None, is_reversed: rng.random(), limit },
+                options,
+            }
         });
-        let node = *there.choose(rng)?;
-        let ticket = self.ask_directly(node, ClientRequest::Page(Box::new(asked.clone())));
-        self.group.reader = Some(Reader { ticket, sent: self.now, asked });
-        goes_on.then_some(())
+        let node = *live_nodes.choose(rng)?;
+        let request_id = self.send_request(node, ClientRequest::Range(Box::new(query.clone())));
+        self.group.reader = Some(Reader { request_id, sent: self.now, query });
+        has_more.then_some(())
     }
 
-    fn why_wrong_page(
+    fn check_page(
         &self,
-        Reader { sent, asked, .. }: &Reader,
-        page: &Items,
+        Reader { sent, query, .. }: &Reader,
+        page: &RangeResult,
         is_healed: bool,
     ) -> Option<String> {
-        let Page { prefix, span, options } = asked;
+        let RangeQuery { prefix, key_range, options } = query;
         // A page ends early after twenty rounds, and this disk may return one row in each.
         let is_early = |next: &Key| {
-            let is_after = |key: &Key| span.after.as_ref().is_none_or(|after| span.order(after, key).is_lt());
-            self.group.keys.keys().filter(|key| is_after(key) && span.order(key, next).is_le()).count() < 20
+            let is_after =
+                |key: &Key| key_range.after.as_ref().is_none_or(|after| key_range.order(after, key).is_lt());
+            self.group.keys.keys().filter(|key| is_after(key) && key_range.order(key, next).is_le()).count()
+                < 20
         };
-        if page.items.len() > span.limit as usize
-            || page.items.len() < span.limit as usize && page.next.as_ref().is_some_and(is_early)
+        if page.items.len() > key_range.limit as usize
+            || page.items.len() < key_range.limit as usize && page.next.as_ref().is_some_and(is_early)
         {
             return Some(format!("the page has {} keys", page.items.len()));
         }
         // Strict quorums meet, unless data is lost.
-        let meets = options.sloppy == Some(false) && !self.settings.faults.iter().any(Fault::is_destructive);
-        let is_known = |change: &Change| matches!(change, Change::Done { at, is_strict, .. } if is_healed || meets && *is_strict && at <= sent);
+        let overlaps =
+            options.sloppy == Some(false) && !self.settings.faults.iter().any(Fault::is_destructive);
+        let is_known = |change: &WriteState| matches!(change, WriteState::Done { at, is_strict, .. } if is_healed || overlaps && *is_strict && at <= sent);
         let is_covered = |key: &Key| {
             key.key().starts_with(prefix.key())
-                && span.after.as_ref().is_none_or(|after| span.order(key, after).is_gt())
-                && page.next.as_ref().is_none_or(|next| span.order(key, next).is_le())
+                && key_range.after.as_ref().is_none_or(|after| key_range.order(key, after).is_gt())
+                && page.next.as_ref().is_none_or(|next| key_range.order(key, next).is_le())
         };
         let mut covered: Vec<_> = self.group.keys.iter().filter(|(key, _)| is_covered(key)).collect();
-        covered.sort_by(|one, other| span.order(one.0, other.0));
+        covered.sort_by(|one, other| key_range.order(one.0, other.0));
         let mut items = page.items.iter().peekable();
         for (key, [put, delete]) in covered {
-            let item = items.next_if(|(shown, _)| shown == key);
-            let is_right = item.map_or(!is_known(put) || *delete != Change::None, |(_, found)| {
+            let item = items.next_if(|(returned, _)| returned == key);
+            let is_right = item.map_or(!is_known(put) || *delete != WriteState::None, |(_, found)| {
                 let values = found.object.versions().values().flat_map(|sibling| &sibling.content);
-                values.map(Content::as_body).eq([key.key()]) && *put != Change::None && !is_known(delete)
+                values.map(Content::as_body).eq([key.key()]) && *put != WriteState::None && !is_known(delete)
             });
             if !is_right {
                 return Some(format!("{key} is {item:?} after {put:?} and {delete:?}"));
@@ -147,29 +164,33 @@ impl Cluster {
     }
 
     /// Pages through the whole group.
-    pub(super) fn demand_group(&mut self) {
+    pub(super) fn assert_group_complete(&mut self) {
         if self.group.size == 0 {
             return;
         }
-        self.note_writes();
+        self.record_group_writes();
         self.group.reader = None;
-        self.page_on(true);
-        let is_through = (0..64).any(|_| {
-            self.turn_until(self.now + 100_000);
-            self.page_on(true).is_none()
+        self.advance_range_query(true);
+        let is_complete = (0..64).any(|_| {
+            self.run_until(self.now + 100_000);
+            self.advance_range_query(true).is_none()
         });
-        if !is_through {
-            self.broken(Broken::NoProgress(format!("{:?} does not end", self.group.reader)));
+        if !is_complete {
+            self.record_violation(RuntimeViolation::NoProgress(format!(
+                "{:?} does not end",
+                self.group.reader
+            )));
         }
     }
 
     /// Finds owners of the group that have different keys.
-    pub(super) fn unequal_group(&self) -> Option<String> {
-        let partition = self.layout.partition_of(crate::settings::keyspace().hash(key_of("").placed_by()));
+    pub(super) fn find_divergent_group(&self) -> Option<String> {
+        let partition =
+            self.layout.partition_of(crate::settings::partitioner().hash(key_of("").partition_key()));
         let keys = |owner| {
             self.nodes[super::node_of(owner)].disk.objects().keys().filter(|key| key.group().is_some())
         };
-        let owners: Vec<_> = self.layout.owners(partition).collect();
+        let owners: Vec<_> = self.layout.read_owners(partition).collect();
         let pair = owners.windows(2).find(|pair| keys(pair[0]).ne(keys(pair[1])))?;
         Some(format!("{pair:?} have different keys of the group"))
     }

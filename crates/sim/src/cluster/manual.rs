@@ -3,9 +3,9 @@
 use gramme_api::{Response, Stats};
 use gramme_replica::Replica;
 use gramme_ring::PartitionId;
-use gramme_step::Ticket;
+use gramme_step::ClientRequestId;
 
-use super::{Cluster, Hold, node_of};
+use super::{Cluster, HoldRule, node_of};
 use crate::event::Event;
 
 impl Cluster {
@@ -13,15 +13,15 @@ impl Cluster {
         self.now
     }
 
-    pub(crate) fn has_answer(&self, ticket: Ticket) -> bool {
-        self.answers.contains_key(&ticket)
+    pub(crate) fn has_response(&self, request_id: ClientRequestId) -> bool {
+        self.responses.contains_key(&request_id)
     }
 
-    pub(crate) fn take_answer(&mut self, ticket: Ticket) -> Option<Response> {
-        self.answers.remove(&ticket)
+    pub(crate) fn take_response(&mut self, request_id: ClientRequestId) -> Option<Response> {
+        self.responses.remove(&request_id)
     }
 
-    pub(crate) fn hold(&mut self, hold: Hold) {
+    pub(crate) fn hold(&mut self, hold: HoldRule) {
         self.holds.push(hold);
     }
 
@@ -40,7 +40,7 @@ impl Cluster {
         self.nodes[node].clock_offset = offset;
     }
 
-    pub(crate) fn cut_power_now(&mut self, node: usize) {
+    pub(crate) fn lose_power_now(&mut self, node: usize) {
         self.nodes[node].disk.lose_power(&mut self.random.disk);
         self.stop(node);
     }
@@ -63,7 +63,7 @@ impl Cluster {
     pub(crate) fn owners_and_others(&mut self) -> (Vec<usize>, Vec<usize>) {
         self.refresh_layout();
         let owners: Vec<usize> =
-            self.layout.owners(PartitionId { prefix: 0, depth: 0 }).map(node_of).collect();
+            self.layout.read_owners(PartitionId { prefix: 0, depth: 0 }).map(node_of).collect();
         let others = (0..self.members()).filter(|node| !owners.contains(node)).collect();
         (owners, others)
     }

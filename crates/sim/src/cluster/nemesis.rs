@@ -4,34 +4,34 @@ use std::collections::VecDeque;
 
 use gramme_api::{ClientRequest, PropertiesChange, PropertiesPatch, Scope};
 use gramme_step::Input;
-use gramme_wire::peer::Room;
+use gramme_wire::peer::DiskPressure;
 use rand::RngExt;
 use rand::seq::SliceRandom;
 
 use super::{Cluster, clients};
 use crate::event::{Event, Heal};
 use crate::fault::Fault;
-use crate::history::{ChangeRecord, Damage, KeyRecord, Kind};
+use crate::history::{BucketKind, ChangeRecord, DataLoss, KeyRecord};
 
 /// How long nodes take to notice a cut, in microseconds.
-const SILENCE: std::ops::Range<u64> = 200_000..3_000_000;
+const DETECTION_DELAY_US: std::ops::Range<u64> = 200_000..3_000_000;
 
 impl Cluster {
     /// Lets faults strike and clients work, until all operations have begun.
-    pub(super) fn break_things(&mut self) {
-        self.left = self.settings.operations;
+    pub(super) fn inject_faults(&mut self) {
+        self.ops_left = self.settings.operations;
         for client in 0..self.clients.len() {
             let after = self.random.clients.random_range(0..10_000);
             self.schedule(after, Event::Client(client));
         }
         for fault in self.settings.faults.iter() {
-            self.strike_later(fault);
+            self.schedule_fault(fault);
         }
-        while self.left > 0 && self.turn() {}
+        while self.ops_left > 0 && self.step() {}
     }
 
     /// Schedules the next strike of a fault, if it is one that strikes from time to time.
-    pub(super) fn strike_later(&mut self, fault: Fault) {
+    pub(super) fn schedule_fault(&mut self, fault: Fault) {
         let range = match fault {
             Fault::Crash | Fault::ClockJump | Fault::Disconnect => 50_000..1_500_000,
             Fault::PowerLoss | Fault::OneWayCut | Fault::PartialCut => 100_000..3_000_000,
@@ -50,109 +50,109 @@ impl Cluster {
         let after = self.random.nemesis.random_range(range);
         // Faults that strike only once, or must strike often to have an effect, are equally frequent in all runs.
         let is_frequent = fault.is_destructive() || fault == Fault::RingChange;
-        let calm = if is_frequent { 1 } else { self.settings.calm };
-        self.schedule(after * calm, Event::Strike(fault));
+        let interval_factor = if is_frequent { 1 } else { self.settings.fault_interval_factor };
+        self.schedule(after * interval_factor, Event::InjectFault(fault));
     }
 
-    pub(super) fn strike(&mut self, fault: Fault) {
+    pub(super) fn inject(&mut self, fault: Fault) {
         let node = self.random.nemesis.random_range(0..self.members());
-        let lasts = self.random.nemesis.random_range(20_000..3_000_000);
+        let duration = self.random.nemesis.random_range(20_000..3_000_000);
         let is_running = self.nodes[node].replica.is_some();
         match fault {
             Fault::Crash if is_running => self.crash(node, fault, 3_000_000),
             Fault::Away if is_running => self.crash(node, fault, 30_000_000),
             Fault::PowerLoss if is_running => self.lose_power(node, Fault::PowerLoss),
             Fault::ClusterPowerLoss => {
-                self.counts.note(fault);
+                self.counts.record(fault);
                 (0..self.members()).for_each(|node| self.lose_power(node, fault));
             }
             Fault::Disconnect if self.members() > 1 => self.disconnect(node),
-            Fault::OneWayCut if self.members() > 1 => self.cut_one_way(node, lasts),
-            Fault::PartialCut => self.cut_some(lasts),
+            Fault::OneWayCut if self.members() > 1 => self.partition_one_way(node, duration),
+            Fault::PartialCut => self.partition_random_pairs(duration),
             Fault::Swizzle => self.swizzle(),
             Fault::SlowNode => {
-                self.counts.note(fault);
+                self.counts.record(fault);
                 let micros = self.random.nemesis.random_range(1_000..100_000);
-                self.network.slow(node, micros);
-                self.schedule(lasts, Event::Heal(Heal::SlowNode(node)));
+                self.network.set_delay(node, micros);
+                self.schedule(duration, Event::Heal(Heal::SlowNode(node)));
             }
             Fault::SlowDisk => {
-                self.counts.note(fault);
-                self.nodes[node].disk.slowness = self.random.nemesis.random_range(1_000..60_000);
-                self.schedule(lasts, Event::Heal(Heal::SlowDisk(node)));
+                self.counts.record(fault);
+                self.nodes[node].disk.delay_us = self.random.nemesis.random_range(1_000..60_000);
+                self.schedule(duration, Event::Heal(Heal::SlowDisk(node)));
             }
             Fault::DiskStall => {
-                self.counts.note(fault);
-                self.nodes[node].disk.slowness = lasts;
-                self.schedule(lasts, Event::Heal(Heal::SlowDisk(node)));
+                self.counts.record(fault);
+                self.nodes[node].disk.delay_us = duration;
+                self.schedule(duration, Event::Heal(Heal::SlowDisk(node)));
             }
-            Fault::Freeze if is_running && self.nodes[node].frozen.is_none() => self.freeze(node, lasts),
+            Fault::Freeze if is_running && self.nodes[node].frozen.is_none() => self.freeze(node, duration),
             Fault::ReadError => {
                 self.nodes[node].disk.fails_reads = true;
-                self.schedule(lasts / 4, Event::Heal(Heal::ReadErrors(node)));
+                self.schedule(duration / 4, Event::Heal(Heal::ReadErrors(node)));
             }
             Fault::WriteError => self.nodes[node].disk.fails_next_write = true,
             Fault::SyncError => self.nodes[node].disk.fails_next_sync = true,
             Fault::DiskFull if is_running => {
-                self.counts.note(fault);
-                let room = if lasts % 3 == 0 { Room::None } else { Room::Low };
-                self.input(node, Input::Room(room));
-                self.schedule(lasts, Event::Heal(Heal::DiskFull(node)));
+                self.counts.record(fault);
+                let disk_pressure = if duration % 3 == 0 { DiskPressure::None } else { DiskPressure::Low };
+                self.input(node, Input::DiskPressure(disk_pressure));
+                self.schedule(duration, Event::Heal(Heal::DiskFull(node)));
             }
-            Fault::ClockJump => self.jump_clock(node, lasts),
+            Fault::ClockJump => self.jump_clock(node, duration),
             Fault::BitFlip => self.flip_bits(),
             Fault::DiskLost => return self.lose_disk(),
             Fault::RolledBack => {
                 self.nodes[self.victim].disk.take_snapshot();
-                return self.schedule(lasts, Event::Heal(Heal::RollBack(self.victim)));
+                return self.schedule(duration, Event::Heal(Heal::RollBack(self.victim)));
             }
-            Fault::Cloned => return self.clone_directory(lasts),
-            Fault::Crowd if is_running => self.crowd(node),
+            Fault::Cloned => return self.clone_directory(duration),
+            Fault::Crowd if is_running => self.flood(node),
             Fault::PropertyChange => self.change_properties(node),
             Fault::RingChange if is_running => self.change_ring(node),
             _ => {}
         }
-        self.strike_later(fault);
+        self.schedule_fault(fault);
     }
 
     pub(super) fn heal(&mut self, heal: Heal) {
         match heal {
-            Heal::Cut(directions) => {
+            Heal::NetworkPartition(directions) => {
                 for (from, to) in directions {
                     self.network.heal(from, to);
                     self.schedule(10_000, Event::Connect { between: (from, to) });
                 }
             }
-            Heal::SlowNode(node) => self.network.slow(node, 0),
-            Heal::SlowDisk(node) => self.nodes[node].disk.slowness = 0,
+            Heal::SlowNode(node) => self.network.set_delay(node, 0),
+            Heal::SlowDisk(node) => self.nodes[node].disk.delay_us = 0,
             Heal::Wake(node) => self.wake(node),
             Heal::ReadErrors(node) => self.nodes[node].disk.fails_reads = false,
-            Heal::DiskFull(node) => self.input(node, Input::Room(Room::Enough)),
+            Heal::DiskFull(node) => self.input(node, Input::DiskPressure(DiskPressure::Enough)),
             Heal::Clock(node) => self.nodes[node].clock_offset = 0,
             Heal::RollBack(node) => self.roll_back(node),
-            Heal::Copy => self.end_copy(),
+            Heal::Clone => self.end_clone(),
         }
     }
 
-    fn crash(&mut self, node: usize, fault: Fault, most: u64) {
-        self.counts.note(fault);
+    fn crash(&mut self, node: usize, fault: Fault, max_delay: u64) {
+        self.counts.record(fault);
         self.kill(node);
-        self.start_later(node, most);
+        self.start_later(node, max_delay);
     }
 
-    pub(super) fn start_later(&mut self, node: usize, most: u64) {
-        let after = self.random.nemesis.random_range(1_000..most);
+    pub(super) fn start_later(&mut self, node: usize, max_delay: u64) {
+        let after = self.random.nemesis.random_range(1_000..max_delay);
         self.schedule(after, Event::Start(node));
     }
 
     fn lose_power(&mut self, node: usize, fault: Fault) {
         if fault == Fault::PowerLoss {
-            self.counts.note(fault);
+            self.counts.record(fault);
         }
         let lost = self.nodes[node].disk.lose_power(&mut self.random.disk);
-        self.batches_destroyed += lost as u64;
+        self.batches_lost += lost as u64;
         self.stop(node);
-        self.history.damage.push(Damage {
+        self.history.data_losses.push(DataLoss {
             node,
             since: self.now,
             at: self.now,
@@ -167,21 +167,21 @@ impl Cluster {
     fn disconnect(&mut self, from: usize) {
         let to = (from + self.random.nemesis.random_range(1..self.members())) % self.members();
         if self.network.set_connected(from, to, false) {
-            self.counts.note(Fault::Disconnect);
+            self.counts.record(Fault::Disconnect);
             self.input(from, Input::PeerDown(super::id_of(to)));
             let after = self.random.nemesis.random_range(1_000..500_000);
             self.schedule(after, Event::Connect { between: (from, to) });
         }
     }
 
-    fn cut_one_way(&mut self, from: usize, lasts: u64) {
+    fn partition_one_way(&mut self, from: usize, duration: u64) {
         let to = (from + self.random.nemesis.random_range(1..self.members())) % self.members();
-        self.counts.note(Fault::OneWayCut);
-        self.cut(vec![(from, to)], lasts);
+        self.counts.record(Fault::OneWayCut);
+        self.block_directions(vec![(from, to)], duration);
     }
 
-    pub(super) fn cut_some(&mut self, lasts: u64) {
-        self.counts.note(Fault::PartialCut);
+    pub(super) fn partition_random_pairs(&mut self, duration: u64) {
+        self.counts.record(Fault::PartialCut);
         let count = self.members();
         let pairs = (0..count).flat_map(|a| (0..a).map(move |b| (a, b)));
         let mut directions = Vec::new();
@@ -190,52 +190,52 @@ impl Cluster {
                 directions.extend([(a, b), (b, a)]);
             }
         }
-        self.cut(directions, lasts);
+        self.block_directions(directions, duration);
     }
 
     /// Cuts nodes off one after the other, and reconnects them in another order.
     fn swizzle(&mut self) {
-        self.counts.note(Fault::Swizzle);
+        self.counts.record(Fault::Swizzle);
         let mut nodes: Vec<usize> = (0..self.members()).collect();
         nodes.shuffle(&mut self.random.nemesis);
         nodes.truncate(self.random.nemesis.random_range(1..=nodes.len()));
         for node in nodes {
             let others = (0..self.members()).filter(|other| *other != node);
             let directions = others.flat_map(|other| [(node, other), (other, node)]).collect();
-            let lasts = self.random.nemesis.random_range(100_000..2_000_000);
-            self.cut(directions, lasts);
+            let duration = self.random.nemesis.random_range(100_000..2_000_000);
+            self.block_directions(directions, duration);
         }
     }
 
-    fn cut(&mut self, directions: Vec<(usize, usize)>, lasts: u64) {
+    fn block_directions(&mut self, directions: Vec<(usize, usize)>, duration: u64) {
         for &(from, to) in &directions {
-            self.network.cut(from, to);
-            let after = self.random.nemesis.random_range(SILENCE);
-            self.schedule(after, Event::Silence { between: (from, to) });
+            self.network.block(from, to);
+            let after = self.random.nemesis.random_range(DETECTION_DELAY_US);
+            self.schedule(after, Event::DetectDisconnect { between: (from, to) });
         }
-        self.schedule(lasts, Event::Heal(Heal::Cut(directions)));
+        self.schedule(duration, Event::Heal(Heal::NetworkPartition(directions)));
     }
 
-    fn freeze(&mut self, node: usize, lasts: u64) {
-        self.counts.note(Fault::Freeze);
+    fn freeze(&mut self, node: usize, duration: u64) {
+        self.counts.record(Fault::Freeze);
         self.nodes[node].frozen = Some(VecDeque::new());
         for other in (0..self.members()).filter(|other| *other != node) {
-            let (suspect, silence) = (300_000, self.random.nemesis.random_range(SILENCE));
-            let life = self.nodes[other].life;
+            let (suspect, detection_delay) = (300_000, self.random.nemesis.random_range(DETECTION_DELAY_US));
+            let run_id = self.nodes[other].run_id;
             let input = Box::new(Input::PeerSuspect(super::id_of(node)));
-            self.schedule(suspect, Event::Own { node: other, life, lane: 0, input });
-            self.schedule(silence, Event::Silence { between: (node, other) });
-            self.schedule(lasts + 10_000, Event::Connect { between: (node, other) });
+            self.schedule(suspect, Event::Local { node: other, run_id, shard: 0, input });
+            self.schedule(detection_delay, Event::DetectDisconnect { between: (node, other) });
+            self.schedule(duration + 10_000, Event::Connect { between: (node, other) });
         }
-        self.schedule(lasts, Event::Heal(Heal::Wake(node)));
+        self.schedule(duration, Event::Heal(Heal::Wake(node)));
     }
 
     fn flip_bits(&mut self) {
         let node = self.victim;
         let Some(key) = self.nodes[node].disk.flip_bit(&mut self.random.disk) else { return };
-        self.counts.note(Fault::BitFlip);
+        self.counts.record(Fault::BitFlip);
         let key = self.keys.iter().position(|named| named.key == key);
-        self.history.damage.push(Damage {
+        self.history.data_losses.push(DataLoss {
             node,
             since: self.now,
             at: self.now,
@@ -246,7 +246,7 @@ impl Cluster {
     }
 
     fn lose_disk(&mut self) {
-        self.counts.note(Fault::DiskLost);
+        self.counts.record(Fault::DiskLost);
         let is_owned = |key: &KeyRecord| key.owners.contains(&self.victim);
         self.nodes[self.victim].has_lost_keys = self.history.keys.iter().any(is_owned);
         self.nodes[self.victim].disk.lose();
@@ -254,7 +254,7 @@ impl Cluster {
     }
 
     fn roll_back(&mut self, node: usize) {
-        self.counts.note(Fault::RolledBack);
+        self.counts.record(Fault::RolledBack);
         self.nodes[node].disk.roll_back();
         // In half of all cases the node commits new batches before any other connects to it.
         self.nodes[node].starts_alone = self.random.nemesis.random_range(0..2) == 0;
@@ -268,8 +268,8 @@ impl Cluster {
     }
 
     /// A machine ends and never comes back.
-    pub(super) fn lose_for_good(&mut self, node: usize) {
-        self.counts.note(Fault::Gone);
+    pub(super) fn lose_permanently(&mut self, node: usize) {
+        self.counts.record(Fault::Gone);
         self.lose_data(node);
         self.nodes[node].disk.lose();
         self.nodes[node].is_removed = true;
@@ -277,7 +277,7 @@ impl Cluster {
 
     fn lose_data(&mut self, node: usize) {
         self.stop(node);
-        self.history.damage.push(Damage {
+        self.history.data_losses.push(DataLoss {
             node,
             since: self.now,
             at: self.now,
@@ -290,8 +290,8 @@ impl Cluster {
     /// Changes a node's clock, usually by a little, and sometimes by so much that the others do not trust it. Only one clock
     /// per run gets large errors, and none if there is no majority: with two wrong clocks, the other nodes could not know
     /// which time is right.
-    fn jump_clock(&mut self, node: usize, lasts: u64) {
-        self.counts.note(Fault::ClockJump);
+    fn jump_clock(&mut self, node: usize, duration: u64) {
+        self.counts.record(Fault::ClockJump);
         let is_alone = node == self.victim && self.members() > 2;
         let rng = &mut self.random.nemesis;
         self.nodes[node].clock_offset = match rng.random_range(0..8) {
@@ -299,14 +299,14 @@ impl Cluster {
             2..5 if is_alone => rng.random_range(11_000_000..90_000_000),
             _ => rng.random_range(-2_000_000..2_000_000),
         };
-        self.schedule(lasts, Event::Heal(Heal::Clock(node)));
+        self.schedule(duration, Event::Heal(Heal::Clock(node)));
     }
 
     /// Changes the properties of some buckets, through one or more nodes at the same time. Acknowledged changes must stay.
     fn change_properties(&mut self, node: usize) {
-        self.counts.note(Fault::PropertyChange);
+        self.counts.record(Fault::PropertyChange);
         for _ in 0..self.random.nemesis.random_range(1..4) {
-            let kind = Kind::ALL[self.random.nemesis.random_range(0..Kind::ALL.len())];
+            let kind = BucketKind::ALL[self.random.nemesis.random_range(0..BucketKind::ALL.len())];
             let other = self.random.nemesis.random_range(0..self.members());
             let node = if self.random.nemesis.random_range(0..2) == 0 { node } else { other };
             if self.nodes[node].replica.is_none() {
@@ -315,20 +315,20 @@ impl Cluster {
             // Each value is used only once, so it identifies its change.
             let value = 5 + self.history.changes.len() as u32;
             let change = self.history.changes.len();
-            self.history.changes.push(ChangeRecord { kind, value, sent: self.now, ended: None });
+            self.history.changes.push(ChangeRecord { kind, value, sent: self.now, result: None });
             let patch = PropertiesPatch { max_siblings: Some(value), ..PropertiesPatch::default() };
-            self.ask_change(node, set_properties(kind, patch), change);
+            self.send_property_change(node, set_properties(kind, patch), change);
         }
     }
 }
 
-pub(super) fn scope_of(kind: Kind) -> Scope {
+pub(super) fn scope_of(kind: BucketKind) -> Scope {
     let (bucket_type, bucket) = clients::bucket_of(kind);
     let bucket = Some(bytes::Bytes::from_static(bucket.as_bytes()));
     Scope { bucket_type: bucket_type.to_owned(), bucket }
 }
 
-pub(super) fn set_properties(kind: Kind, patch: PropertiesPatch) -> ClientRequest {
+pub(super) fn set_properties(kind: BucketKind, patch: PropertiesPatch) -> ClientRequest {
     let (scope, change) = (scope_of(kind), PropertiesChange::Set(patch));
-    ClientRequest::SetProperties { scope, change, timeout: clients::TIMEOUT }
+    ClientRequest::SetProperties { scope, change, timeout_ms: clients::TIMEOUT_MS }
 }

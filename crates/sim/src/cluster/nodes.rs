@@ -1,53 +1,53 @@
 //! Starts and stops nodes, hands inputs to their replicas, and carries out the effects.
 
-use gramme_admission::Limits;
-use gramme_api::Secrets;
+use gramme_admission::ThrottleConfig;
+use gramme_api::SigningKeys;
 use gramme_base::planted;
 use gramme_replica::Replica;
 use gramme_ring::NodeId;
-use gramme_step::{Bounds, Config, Effect, Input, Instant, Now, RequestId, Sequence};
+use gramme_step::{BatchSeq, Config, Effect, Input, Instant, Limits, Now, RequestId};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::Status;
+use gramme_wire::peer::ReplicaStatus;
 use rand::RngExt;
 
-use super::{Cluster, Hold, LANES, id_of};
+use super::{Cluster, HoldRule, MAX_SHARDS, id_of};
 use crate::event::Event;
 use crate::fault::Fault;
-use crate::history::{Broken, Damage};
-use crate::network::{Fate, Packet};
-use crate::settings::{EPOCH, Settings, keyspace};
+use crate::history::{DataLoss, RuntimeViolation};
+use crate::network::{Delivery, Packet};
+use crate::settings::{START_TIME_US, Settings, partitioner};
 
 /// The longest time until a lane takes up what another one passes to it, in microseconds.
-const BETWEEN_LANES: u64 = 300;
+const MAX_CROSS_SHARD_DELAY_US: u64 = 300;
 /// The time between two scrubs, in microseconds.
-const SCRUB_EVERY: u64 = 20_000_000;
+const SCRUB_INTERVAL_US: u64 = 20_000_000;
 
 impl Cluster {
     fn time(&self, node: usize) -> Now {
-        let wall = (EPOCH + self.now).saturating_add_signed(self.nodes[node].clock_offset);
-        Now { monotonic: Instant(self.now), wall }
+        let wall_clock_us = (START_TIME_US + self.now).saturating_add_signed(self.nodes[node].clock_offset);
+        Now { monotonic: Instant(self.now), wall_clock_us }
     }
 
     /// Starts a node with the data on its disk, if it is not running.
     pub(crate) fn start(&mut self, node: usize) {
         // Removed nodes are only started by mistake, and not at the end of a run.
-        let is_removed = self.nodes[node].is_removed && self.left == 0;
-        let is_gone = node == self.members() && self.copy.is_none() || is_removed;
-        if self.nodes[node].replica.is_some() || is_gone {
+        let is_removed = self.nodes[node].is_removed && self.ops_left == 0;
+        let is_absent = node == self.members() && self.cloned_node.is_none() || is_removed;
+        if self.nodes[node].replica.is_some() || is_absent {
             return;
         }
         let config = Config {
             node: self.id(node),
-            layout: self.founding.clone(),
-            keyspace: keyspace(),
-            lanes: 1 << self.random.lanes.random_range(0..=LANES.ilog2()),
-            secrets: Secrets { current: (1, [1; 32]), previous: None },
+            layout: self.initial_layout.clone(),
+            partitioner: partitioner(),
+            shard_count: 1 << self.random.shards.random_range(0..=MAX_SHARDS.ilog2()),
+            signing_keys: SigningKeys { current: (1, [1; 32]), previous: None },
             addresses: (0..self.members()).map(|node| (id_of(node), vec![address_of(node)])).collect(),
-            max_requests: self.most_requests(),
-            bounds: self.bounds(),
-            background: Limits::USUAL,
-            scrub_every: SCRUB_EVERY,
-            details: Default::default(),
+            max_requests: self.max_requests(),
+            limits: self.limits(),
+            background: ThrottleConfig::DEFAULT,
+            scrub_interval_us: SCRUB_INTERVAL_US,
+            metadata: Default::default(),
             is_lost: self.nodes[node].is_new_disk,
         };
         let mut seed = [0; 32];
@@ -57,45 +57,53 @@ impl Cluster {
         }
         let now = self.time(node);
         let mut effects = Vec::new();
-        let has_copies = self.settings.replicas > 1;
+        let has_replicas = self.settings.replicas > 1;
         let this = &mut self.nodes[node];
-        this.life += 1;
+        this.run_id += 1;
         self.starts += 1;
-        this.timers = [None; LANES];
+        this.timers = [None; MAX_SHARDS];
         this.has_failed = false;
-        let recovered = this.disk.recover(has_copies);
+        let recovered = this.disk.recover(has_replicas);
         match Replica::start(config, recovered, seed, now, &mut effects) {
             Ok(replica) => this.replica = Some(replica),
             Err(error) => {
-                return self.broken(Broken::Misbehaved(format!("node {node} does not start: {error}")));
+                return self.record_violation(RuntimeViolation::Misbehaved(format!(
+                    "node {node} does not start: {error}"
+                )));
             }
         }
         self.run_effects(node, 0, &mut effects);
-        let most = if std::mem::take(&mut self.nodes[node].starts_alone) { 5_000_000 } else { 50_000 };
+        let max_delay = if std::mem::take(&mut self.nodes[node].starts_alone) { 5_000_000 } else { 50_000 };
         for other in self.others(node) {
-            let after = self.random.nemesis.random_range(100..most);
+            let after = self.random.nemesis.random_range(100..max_delay);
             self.schedule(after, Event::Connect { between: (node, other) });
         }
     }
 
     /// The limits of a node's memory and hints.
-    const fn bounds(&self) -> Bounds {
-        let Settings { staged: batches, cached, hints, large, .. } = self.settings;
-        Bounds { batches, cached, hints, large, ..Bounds::USUAL }
+    const fn limits(&self) -> Limits {
+        let Settings {
+            staged: staged_batches,
+            cached: cache_bytes,
+            hints: hint_bytes,
+            large_value_bytes,
+            ..
+        } = self.settings;
+        Limits { staged_batches, cache_bytes, hint_bytes, large_value_bytes, ..Limits::DEFAULT }
     }
 
     /// Adds up a node's counters before its process ends.
-    pub(super) fn note_forgotten(&mut self, node: usize) {
+    pub(super) fn accumulate_stats(&mut self, node: usize) {
         if let Some(stats) = self.nodes[node].replica.as_ref().map(Replica::stats) {
-            self.healed.forgotten += stats.reclaimed;
-            self.healed.closed += stats.tenures_closed;
-            self.healed.buried += stats.versions_buried;
-            self.healed.damaged += stats.partitions_damaged;
-            self.healed.purged += stats.values_purged;
-            self.healed.late += stats.pulls_late;
-            self.healed.dropped += stats.partitions_dropped;
-            self.healed.restarted += stats.puts_restarted + stats.gets_restarted;
-            self.healed.early += stats.requests_early;
+            self.recovery.keys_collected += stats.reclaimed;
+            self.recovery.actors_retired += stats.tenures_closed;
+            self.recovery.versions_dropped += stats.versions_buried;
+            self.recovery.corrupt_partitions += stats.partitions_damaged;
+            self.recovery.purged += stats.values_purged;
+            self.recovery.late_full_syncs += stats.pulls_late;
+            self.recovery.dropped += stats.partitions_dropped;
+            self.recovery.restarted += stats.puts_restarted + stats.gets_restarted;
+            self.recovery.deferred += stats.requests_early;
         }
     }
 
@@ -107,23 +115,23 @@ impl Cluster {
 
     /// Ends a process without touching its disk.
     pub(super) fn stop(&mut self, node: usize) {
-        self.note_forgotten(node);
+        self.accumulate_stats(node);
         let this = &mut self.nodes[node];
         this.replica = None;
         this.frozen = None;
         this.fatal = None;
-        this.life += 1;
-        self.tickets.retain(|_, asked| !asked.is_at(node));
+        this.run_id += 1;
+        self.pending_requests.retain(|_, pending| !pending.is_at(node));
         for other in (0..self.members()).filter(|other| *other != node) {
             self.network.set_connected(node, other, false);
             // The others notice it later, or when the node is back.
             let after = self.random.nemesis.random_range(1_000..3_000_000);
-            self.schedule(after, Event::Silence { between: (node, other) });
+            self.schedule(after, Event::DetectDisconnect { between: (node, other) });
         }
     }
 
     /// Two nodes notice that they cannot hear each other.
-    pub(super) fn silence(&mut self, a: usize, b: usize) {
+    pub(super) fn detect_disconnect(&mut self, a: usize, b: usize) {
         let alive = |node: usize| self.nodes[node].replica.is_some() && self.nodes[node].frozen.is_none();
         if alive(a) && alive(b) && self.network.is_open(a, b) {
             return;
@@ -159,49 +167,51 @@ impl Cluster {
     }
 
     pub(super) fn arrive(&mut self, packet: Packet) {
-        let Packet { from, to, life, id, method, body } = packet;
+        let Packet { from, to, run_id, id, method, body } = packet;
         // A checksum of each message is enough to distinguish two runs, at a sixth of the cost.
         let mut line = [0; 16];
         line[..8].copy_from_slice(&id.0.to_le_bytes());
         line[8..12].copy_from_slice(&crc32fast::hash(&body).to_le_bytes());
         line[12..].copy_from_slice(&(from as u32 ^ (to as u32) << 16).to_le_bytes());
         self.trace.update(&line);
-        if !self.is_alive(to, life) || self.is_deaf_to(to, from) {
+        if !self.is_alive(to, run_id) || self.ignores(to, from) {
             return;
         }
         match PeerMessage::decode(method, body) {
             Ok(mut message) => {
-                if let PeerMessage::Hello(hello) = &mut message
+                if let PeerMessage::Heartbeat(heartbeat) = &mut message
                     && planted!(BelieveOld)
                 {
-                    hello.heard = None;
+                    heartbeat.recipient_position = None;
                 }
                 self.input(to, Input::Message { from: self.id(from), id, message });
             }
-            Err(error) => self.broken(Broken::Misbehaved(format!("a message does not decode: {error}"))),
+            Err(error) => self.record_violation(RuntimeViolation::Misbehaved(format!(
+                "a message does not decode: {error}"
+            ))),
         }
     }
 
-    pub(super) fn timer(&mut self, node: usize, life: u64, lane: usize) {
-        if self.is_alive(node, life) && self.nodes[node].timers[lane] == Some(self.now) {
-            self.nodes[node].timers[lane] = None;
-            self.input_at(node, lane, Input::Timer);
+    pub(super) fn timer(&mut self, node: usize, run_id: u64, shard: usize) {
+        if self.is_alive(node, run_id) && self.nodes[node].timers[shard] == Some(self.now) {
+            self.nodes[node].timers[shard] = None;
+            self.input_at(node, shard, Input::Timer);
         }
     }
 
     /// Hands an input to a node. Messages come in at any lane.
     pub(super) fn input(&mut self, node: usize, input: Input) {
-        let lanes = self.nodes[node].replica.as_ref().map_or(1, Replica::lanes);
-        let lane = match (&input, &self.nodes[node].replica) {
-            (Input::Client { request, .. }, Some(replica)) => replica.lane_of(request),
-            (Input::Message { .. }, _) if lanes > 1 => self.random.lanes.random_range(0..lanes),
+        let shard_count = self.nodes[node].replica.as_ref().map_or(1, Replica::shards);
+        let shard = match (&input, &self.nodes[node].replica) {
+            (Input::Client { request, .. }, Some(replica)) => replica.shard_of(request),
+            (Input::Message { .. }, _) if shard_count > 1 => self.random.shards.random_range(0..shard_count),
             _ => 0,
         };
-        self.input_at(node, lane, input);
+        self.input_at(node, shard, input);
     }
 
     /// Hands an input to a lane, and then all inputs that result from it immediately, in order.
-    pub(super) fn input_at(&mut self, node: usize, lane: usize, mut input: Input) {
+    pub(super) fn input_at(&mut self, node: usize, shard: usize, mut input: Input) {
         if planted!(RetrySync) && matches!(input, Input::CommitFailed) {
             return;
         }
@@ -211,70 +221,82 @@ impl Cluster {
             *result = Ok(result.clone().unwrap_or_default());
         }
         if let Some(waiting) = &mut self.nodes[node].frozen {
-            return waiting.push_back((lane, input));
+            return waiting.push_back((shard, input));
         }
-        self.inputs.push_back((node, lane, input));
+        self.inputs.push_back((node, shard, input));
         if self.is_stepping {
             return;
         }
         self.is_stepping = true;
         let mut effects = Vec::new();
-        while let Some((node, lane, input)) = self.inputs.pop_front() {
+        while let Some((node, shard, input)) = self.inputs.pop_front() {
             let now = self.time(node);
             if let Some(replica) = &self.nodes[node].replica {
-                replica.turn(lane).step(now, input, &mut effects);
+                replica.lock_shard(shard).step(now, input, &mut effects);
             }
-            self.run_effects(node, lane, &mut effects);
+            self.run_effects(node, shard, &mut effects);
             self.check_bounds(node);
         }
         self.is_stepping = false;
-        self.end_doomed();
+        self.stop_exiting_nodes();
     }
 
     /// Checks that a node never stages more batches than allowed, whatever its disk does. Apart from that it may stage a few
     /// records of its own, one of each partition, and as many keys of the group as it reclaims at once.
     fn check_bounds(&mut self, node: usize) {
-        const RECORDS: u64 = 200;
+        const MAX_METADATA_BATCHES: u64 = 200;
         let Some(stats) = self.nodes[node].replica.as_ref().map(Replica::stats) else { return };
-        let is_amnesiac = stats.amnesiac_partitions > 0;
-        if self.nodes[node].is_amnesiac && !is_amnesiac {
-            self.healed.remembered += 1;
-            let is_lost = |damage: &Damage| damage.node == node && damage.synced;
-            let lost = |damage: &&mut Damage| is_lost(damage) && damage.mended.is_none();
-            self.history.damage.iter_mut().filter(lost).for_each(|damage| damage.mended = Some(self.now));
+        let is_recovering = stats.amnesiac_partitions > 0;
+        if self.nodes[node].is_recovering && !is_recovering {
+            self.recovery.recoveries += 1;
+            let is_lost = |loss: &DataLoss| loss.node == node && loss.synced;
+            let lost = |loss: &&mut DataLoss| is_lost(loss) && loss.mended.is_none();
+            self.history.data_losses.iter_mut().filter(lost).for_each(|loss| loss.mended = Some(self.now));
         }
-        if is_amnesiac && !self.nodes[node].is_amnesiac {
+        if is_recovering && !self.nodes[node].is_recovering {
             self.probe(node);
         }
-        self.nodes[node].is_amnesiac = is_amnesiac;
+        self.nodes[node].is_recovering = is_recovering;
         self.check_layout(node);
-        self.nodes[node].was_amnesiac |= is_amnesiac;
+        self.nodes[node].was_recovering |= is_recovering;
         let Some(replica) = &self.nodes[node].replica else { return };
         let (staged, partitions) = (stats.staged_batches, replica.layout().partitions().len());
         // Each lane may use twice its part of the bound.
-        if staged > 2 * self.settings.staged as u64 + RECORDS + partitions as u64 + self.group.size.min(256) {
-            self.broken(Broken::Unbounded(format!("node {node} has {staged} batches staged")));
+        if staged
+            > 2 * self.settings.staged as u64
+                + MAX_METADATA_BATCHES
+                + partitions as u64
+                + self.group.size.min(256)
+        {
+            self.record_violation(RuntimeViolation::Unbounded(format!(
+                "node {node} has {staged} batches staged"
+            )));
         }
     }
 
-    pub(super) fn is_amnesiac(&self, node: usize) -> bool {
-        self.amnesiac(node) > 0
+    pub(super) fn is_recovering(&self, node: usize) -> bool {
+        self.recovering_partitions(node) > 0
     }
 
-    pub(super) fn amnesiac(&self, node: usize) -> u64 {
+    pub(super) fn recovering_partitions(&self, node: usize) -> u64 {
         self.nodes[node].replica.as_ref().map_or(0, |replica| replica.stats().amnesiac_partitions)
     }
 
     /// Ends the processes that have reported a fatal error or were removed.
-    fn end_doomed(&mut self) {
+    fn stop_exiting_nodes(&mut self) {
         for node in 0..self.nodes.len() {
-            if self.nodes[node].is_removed && self.nodes[node].replica.is_some() && self.nodes[node].is_told {
-                self.nodes[node].is_told = false;
+            if self.nodes[node].is_removed
+                && self.nodes[node].replica.is_some()
+                && self.nodes[node].saw_removal
+            {
+                self.nodes[node].saw_removal = false;
                 self.stop(node);
             }
-            if let Some(why) = self.nodes[node].fatal.take() {
+            if let Some(reason) = self.nodes[node].fatal.take() {
                 if !self.nodes[node].has_failed {
-                    self.broken(Broken::Misbehaved(format!("node {node} ended without reason: {why}")));
+                    self.record_violation(RuntimeViolation::Misbehaved(format!(
+                        "node {node} ended without reason: {reason}"
+                    )));
                 }
                 self.kill(node);
                 let after = self.random.nemesis.random_range(1_000..1_000_000);
@@ -284,108 +306,108 @@ impl Cluster {
     }
 
     pub(super) fn wake(&mut self, node: usize) {
-        self.nodes[node].woke = self.now;
+        self.nodes[node].resumed_at = self.now;
         let waiting = self.nodes[node].frozen.take().unwrap_or_default();
-        for (lane, input) in waiting {
-            self.input_at(node, lane, input);
+        for (shard, input) in waiting {
+            self.input_at(node, shard, input);
         }
     }
 
-    fn run_effects(&mut self, node: usize, lane: usize, effects: &mut Vec<Effect>) {
-        let life = self.nodes[node].life;
+    fn run_effects(&mut self, node: usize, shard: usize, effects: &mut Vec<Effect>) {
+        let run_id = self.nodes[node].run_id;
         for effect in effects.drain(..) {
             match effect {
                 Effect::Send { to, id, message, .. } => {
                     self.check_receiver(node, to, &message);
-                    self.send((node, lane), to, id, message);
+                    self.send((node, shard), to, id, message);
                 }
-                Effect::Reply { ticket, response } => self.reply(ticket, response),
-                Effect::Load { load, place } => {
-                    let result = self.nodes[node].disk.load(&place);
-                    self.note_read(node, result.is_err());
-                    let after = self.random.disk.random_range(5..200) + self.nodes[node].disk.slowness;
+                Effect::Reply { request_id, response } => self.reply(request_id, response),
+                Effect::Load { load, hashed_key } => {
+                    let result = self.nodes[node].disk.load(&hashed_key);
+                    self.on_disk_read(node, result.is_err());
+                    let after = self.random.disk.random_range(5..200) + self.nodes[node].disk.delay_us;
                     let input = Box::new(Input::Loaded { load, result });
-                    self.schedule(after, Event::Own { node, life, lane, input });
+                    self.schedule(after, Event::Local { node, run_id, shard, input });
                 }
                 Effect::Scan { scan, rows, after, limit } => {
                     let result = self.read_page(node, rows, after.as_ref(), limit);
-                    self.note_read(node, result.is_err());
-                    let after = self.random.listings.random_range(5..200) + self.nodes[node].disk.slowness;
+                    self.on_disk_read(node, result.is_err());
+                    let after = self.random.listings.random_range(5..200) + self.nodes[node].disk.delay_us;
                     let input = Box::new(Input::Scanned { scan, result });
-                    self.schedule(after, Event::Own { node, life, lane, input });
+                    self.schedule(after, Event::Local { node, run_id, shard, input });
                 }
-                Effect::Commit { lane, sequence, changes, sync, .. } => {
-                    self.commit((node, lane), life, changes, sync);
+                Effect::Commit { shard, sequence, changes, sync, .. } => {
+                    self.commit((node, shard), run_id, changes, sync);
                     if planted!(AckBeforeDurable) {
                         let (written, synced, log) = (sequence, sequence, sequence.0);
                         let input = Box::new(Input::Committed { written, synced, log });
-                        self.schedule(0, Event::Own { node, life, lane, input });
+                        self.schedule(0, Event::Local { node, run_id, shard, input });
                     }
                 }
                 Effect::SetTimer(at) => {
                     let at = at.0.max(self.now);
-                    self.nodes[node].timers[lane] = Some(at);
-                    self.queue.push(at, Event::Timer { node, life, lane });
+                    self.nodes[node].timers[shard] = Some(at);
+                    self.queue.push(at, Event::Timer { node, run_id, shard });
                 }
                 // Another thread takes it up some time later.
-                Effect::Pass { lane, input } => {
+                Effect::ForwardToShard { shard, input } => {
                     // Now and then a lane's thread gets no processor for long.
-                    let rng = &mut self.random.lanes;
+                    let rng = &mut self.random.shards;
                     let stall = if rng.random_range(0..200) == 0 { 100 } else { 1 };
-                    let after = rng.random_range(0..stall * BETWEEN_LANES);
-                    self.schedule(after, Event::Own { node, life, lane, input });
+                    let after = rng.random_range(0..stall * MAX_CROSS_SHARD_DELAY_US);
+                    self.schedule(after, Event::Local { node, run_id, shard, input });
                 }
-                Effect::Addresses { .. } | Effect::Accounts(_) => {}
+                Effect::Addresses { .. } | Effect::Users(_) => {}
                 Effect::Removed { .. } => {
-                    self.healed.removed += u64::from(!self.nodes[node].is_removed);
-                    (self.nodes[node].is_removed, self.nodes[node].is_told) = (true, true);
+                    self.recovery.removed += u64::from(!self.nodes[node].is_removed);
+                    (self.nodes[node].is_removed, self.nodes[node].saw_removal) = (true, true);
                 }
-                Effect::ForeignLayout if self.parted.is_some() => {}
-                Effect::ForeignLayout => {
-                    self.broken(Broken::Misbehaved(
+                Effect::SplitBrain if self.split_brain_node.is_some() => {}
+                Effect::SplitBrain => {
+                    self.record_violation(RuntimeViolation::Misbehaved(
                         "two layouts have met that do not follow each other".to_owned(),
                     ));
                 }
-                Effect::Damaged(partition) => {
-                    self.broken(Broken::Misbehaved(format!(
+                Effect::Corruption(partition) => {
+                    self.record_violation(RuntimeViolation::Misbehaved(format!(
                         "node {node} lacks nothing in {partition}, but says so"
                     )));
                 }
-                Effect::Fatal(why) => self.nodes[node].fatal = Some(why),
+                Effect::Fatal(reason) => self.nodes[node].fatal = Some(reason),
             }
         }
     }
 
     /// A passing error is of no consequence. A damaged row ends the process, and the next start mends the disk.
-    fn note_read(&mut self, node: usize, has_failed: bool) {
+    fn on_disk_read(&mut self, node: usize, has_failed: bool) {
         let this = &mut self.nodes[node];
         if !has_failed {
         } else if this.disk.fails_reads {
-            self.counts.note(Fault::ReadError);
+            self.counts.record(Fault::ReadError);
         } else if !planted!(PassingDamage) {
-            this.disk.doubt();
+            this.disk.mark_corrupt();
             (this.fatal, this.has_failed) = (Some("a row is damaged"), true);
         }
     }
 
     fn commit(
         &mut self,
-        (node, lane): (usize, usize),
-        life: u64,
-        changes: Vec<gramme_step::Change>,
+        (node, shard): (usize, usize),
+        run_id: u64,
+        changes: Vec<gramme_step::BatchOp>,
         sync: bool,
     ) {
         let disk = &mut self.nodes[node].disk;
-        disk.submit(lane, changes, sync);
+        disk.submit(shard, changes, sync);
         if !disk.is_writing {
             disk.is_writing = true;
-            let after = self.random.disk.random_range(10..200) + disk.slowness;
-            self.schedule(after, Event::Written { node, life });
+            let after = self.random.disk.random_range(10..200) + disk.delay_us;
+            self.schedule(after, Event::Written { node, run_id });
         }
     }
 
-    pub(super) fn written(&mut self, node: usize, life: u64) {
-        if !self.is_alive(node, life) {
+    pub(super) fn written(&mut self, node: usize, run_id: u64) {
+        if !self.is_alive(node, run_id) {
             return;
         }
         let disk = &mut self.nodes[node].disk;
@@ -393,17 +415,17 @@ impl Cluster {
         match disk.write() {
             Ok(()) => self.report_commits(node),
             Err(_) => {
-                self.counts.note(Fault::WriteError);
+                self.counts.record(Fault::WriteError);
                 self.nodes[node].has_failed = true;
                 self.input(node, Input::CommitFailed);
             }
         }
-        self.sync_next(node, life);
+        self.sync_next(node, run_id);
     }
 
     /// Begins a sync if one is needed and none is under way.
-    fn sync_next(&mut self, node: usize, life: u64) {
-        if !self.is_alive(node, life) {
+    fn sync_next(&mut self, node: usize, run_id: u64) {
+        if !self.is_alive(node, run_id) {
             return;
         }
         let disk = &mut self.nodes[node].disk;
@@ -413,86 +435,93 @@ impl Cluster {
         // Batches that nobody waits for are synced within a second, or with the next urgent sync.
         let is_urgent = disk.begin_sync();
         let range = if is_urgent { 200..3_000 } else { 300_000..1_000_000 };
-        let after = self.random.disk.random_range(range) + disk.slowness * 4;
+        let after = self.random.disk.random_range(range) + disk.delay_us * 4;
         let sync = self.nodes[node].disk.sync;
-        self.schedule(after, Event::Synced { node, life, sync });
+        self.schedule(after, Event::Synced { node, run_id, sync });
     }
 
-    pub(super) fn synced(&mut self, node: usize, life: u64, sync: u64) {
-        if !self.is_alive(node, life) || self.nodes[node].disk.sync != sync {
+    pub(super) fn synced(&mut self, node: usize, run_id: u64, sync: u64) {
+        if !self.is_alive(node, run_id) || self.nodes[node].disk.sync != sync {
             return;
         }
         match self.nodes[node].disk.end_sync() {
             Ok(()) => self.report_commits(node),
             Err(_) => {
-                self.counts.note(Fault::SyncError);
+                self.counts.record(Fault::SyncError);
                 self.nodes[node].has_failed = true;
                 self.input(node, Input::CommitFailed);
             }
         }
-        self.sync_next(node, life);
+        self.sync_next(node, run_id);
     }
 
     fn report_commits(&mut self, node: usize) {
-        let life = self.nodes[node].life;
-        for lane in 0..self.nodes[node].replica.as_ref().map_or(1, Replica::lanes) {
-            let (written, synced, log) = self.nodes[node].disk.progress(lane);
-            let input = Input::Committed { written: Sequence(written), synced: Sequence(synced), log };
-            match lane {
-                0 => self.input_at(node, lane, input),
+        let run_id = self.nodes[node].run_id;
+        for shard in 0..self.nodes[node].replica.as_ref().map_or(1, Replica::shards) {
+            let (written, synced, log) = self.nodes[node].disk.progress(shard);
+            let input = Input::Committed { written: BatchSeq(written), synced: BatchSeq(synced), log };
+            match shard {
+                0 => self.input_at(node, shard, input),
                 _ => {
-                    let after = self.random.lanes.random_range(0..BETWEEN_LANES);
-                    self.schedule(after, Event::Own { node, life, lane, input: Box::new(input) });
+                    let after = self.random.shards.random_range(0..MAX_CROSS_SHARD_DELAY_US);
+                    self.schedule(after, Event::Local { node, run_id, shard, input: Box::new(input) });
                 }
             }
         }
     }
 
-    fn send(&mut self, (from, lane): (usize, usize), to: NodeId, id: RequestId, message: PeerMessage) {
+    fn send(&mut self, (from, shard): (usize, usize), to: NodeId, id: RequestId, message: PeerMessage) {
         let to_node = self.process_of(from, to);
-        self.note_healing(&message);
+        self.record_repair_message(&message);
         match self.network.send(from, to_node, self.now, &mut self.counts) {
-            Fate::Undelivered { busy } => self.tell_undelivered((from, lane), to_node, id, busy),
-            Fate::Lost => {
+            Delivery::Undelivered { busy } => self.notify_undelivered((from, shard), to_node, id, busy),
+            Delivery::Lost => {
                 if planted!(SendAgain) && matches!(message, PeerMessage::ForwardReply(_)) {
-                    self.tell_undelivered((to_node, 0), from, id, false);
+                    self.notify_undelivered((to_node, 0), from, id, false);
                 }
             }
-            Fate::Arrives(first, again) => {
-                let packet = Packet::new(from, to_node, self.nodes[to_node].life, id, &message);
-                if self.holds.contains(&Hold { name: message.name(), from, to: to_node }) {
+            Delivery::Arrives(first, duplicate_at) => {
+                let packet = Packet::new(from, to_node, self.nodes[to_node].run_id, id, &message);
+                if self.holds.contains(&HoldRule { name: message.name(), from, to: to_node }) {
                     return self.held.push(packet);
                 }
-                if let Some(again) = again {
+                if let Some(duplicate_at) = duplicate_at {
                     let copy = if planted!(ApplyTwice) {
-                        Packet::new(from, to_node, self.nodes[to_node].life, id, &renamed(message))
+                        Packet::new(
+                            from,
+                            to_node,
+                            self.nodes[to_node].run_id,
+                            id,
+                            &with_new_request_id(message),
+                        )
                     } else {
                         packet.clone()
                     };
-                    self.queue.push(again, Event::Arrive(copy));
+                    self.queue.push(duplicate_at, Event::Arrive(copy));
                 }
                 self.queue.push(first, Event::Arrive(packet));
             }
         }
     }
 
-    fn note_healing(&mut self, message: &PeerMessage) {
+    fn record_repair_message(&mut self, message: &PeerMessage) {
         match message {
             PeerMessage::HintReply(reply) => {
-                let is_done = matches!(reply.header.status, Status::DoneSynced | Status::Covered);
-                self.healed.handed_on += u64::from(is_done);
+                let is_done =
+                    matches!(reply.header.status, ReplicaStatus::DoneSynced | ReplicaStatus::Superseded);
+                self.recovery.hints_delivered += u64::from(is_done);
             }
-            PeerMessage::RangeReply(reply) => {
-                self.healed.exchanges += 1;
-                self.healed.brought += reply.objects.len() as u64;
+            PeerMessage::CompareRangeReply(reply) => {
+                self.recovery.exchanges += 1;
+                self.recovery.objects_transferred += reply.objects.len() as u64;
             }
             _ => {}
         }
     }
 
-    fn tell_undelivered(&mut self, (from, lane): (usize, usize), to: usize, id: RequestId, busy: bool) {
+    fn notify_undelivered(&mut self, (from, shard): (usize, usize), to: usize, id: RequestId, busy: bool) {
         let input = Box::new(Input::Undelivered { to: self.id(to), id, busy });
-        self.schedule(5, Event::Own { node: from, life: self.nodes[from].life, lane, input });
+        self.schedule(5, Event::Local { node: from, run_id: self.nodes[from].run_id, shard, input });
     }
 }
 
@@ -502,7 +531,7 @@ pub(super) fn address_of(node: usize) -> String {
 }
 
 /// A duplicate that the receiver cannot recognise.
-fn renamed(mut message: PeerMessage) -> PeerMessage {
+fn with_new_request_id(mut message: PeerMessage) -> PeerMessage {
     if let PeerMessage::Forward(forward) = &mut message {
         forward.request ^= 1 << 40;
     }

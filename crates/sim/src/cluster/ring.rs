@@ -2,7 +2,7 @@
 
 use gramme_api::{ClientRequest, PlanChange, PlanCommand};
 use gramme_replica::Replica;
-use gramme_ring::change::Entry;
+use gramme_ring::change::Assignment;
 use gramme_ring::{KeyHash, Layout, Member, NodeId, PartitionId};
 use gramme_wire::PeerMessage;
 use rand::RngExt;
@@ -10,8 +10,8 @@ use rand::seq::IndexedRandom;
 
 use super::{Cluster, id_of, node_of};
 use crate::fault::Fault;
-use crate::history::{Broken, CountRecord};
-use crate::settings::keyspace;
+use crate::history::{ReplicaCountRecord, RuntimeViolation};
+use crate::settings::partitioner;
 
 /// The weights of members.
 const WEIGHTS: [u32; 5] = [0, 0, 50, 100, 300];
@@ -19,39 +19,39 @@ const WEIGHTS: [u32; 5] = [0, 0, 50, 100, 300];
 impl Cluster {
     /// An administrator stages and commits changes at one node, or sometimes cancels a change under way.
     pub(super) fn change_ring(&mut self, node: usize) {
-        self.counts.note(Fault::RingChange);
-        let gone = (0..self.members()).find(|node| self.nodes[*node].is_removed);
-        if let Some(gone) = gone.filter(|_| self.random.ring.random_range(0..6) == 0) {
+        self.counts.record(Fault::RingChange);
+        let removed = (0..self.members()).find(|node| self.nodes[*node].is_removed);
+        if let Some(removed) = removed.filter(|_| self.random.ring.random_range(0..6) == 0) {
             // Somebody restarts a removed node by mistake.
-            return self.start(gone);
+            return self.start(removed);
         }
         if self.random.ring.random_range(0..8) == 0 {
-            self.ask_nobody(node, ClientRequest::Plan(PlanCommand::Cancel));
+            self.send_and_ignore(node, ClientRequest::Plan(PlanCommand::Cancel));
             return;
         }
         let Some(replica) = &self.nodes[node].replica else { return };
         let layout = replica.layout().clone();
         if self.has(Fault::PartialCut) && self.random.counts.random_range(0..2) == 0 {
             // A new owner that can only reach some old owners must not take their data as complete.
-            let lasts = self.random.counts.random_range(2_000_000..20_000_000);
-            self.cut_some(lasts);
+            let duration = self.random.counts.random_range(2_000_000..20_000_000);
+            self.partition_random_pairs(duration);
         }
         let mut changes = Vec::new();
         for _ in 0..self.random.ring.random_range(1..4) {
-            changes.extend(self.some_change(&layout));
+            changes.extend(self.random_change(&layout));
         }
         if self.random.counts.random_range(0..4) == 0 {
             // At least three if N began with three or more. With fewer, one node that is broken for ever would stop all
             // writes.
-            let fewest = self.settings.replicas.min(3);
-            changes.push(PlanChange::Replicas(self.random.counts.random_range(fewest..=5)));
+            let min = self.settings.replicas.min(3);
+            changes.push(PlanChange::Replicas(self.random.counts.random_range(min..=5)));
         }
         if self.random.splits.random_range(0..8) == 0 {
-            self.ask_nobody(node, ClientRequest::Plan(PlanCommand::Discard));
+            self.send_and_ignore(node, ClientRequest::Plan(PlanCommand::Discard));
             changes = vec![PlanChange::Split];
         }
-        self.ask_nobody(node, ClientRequest::Plan(PlanCommand::Stage(changes)));
-        self.ask_nobody(node, ClientRequest::Plan(PlanCommand::Commit));
+        self.send_and_ignore(node, ClientRequest::Plan(PlanCommand::Stage(changes)));
+        self.send_and_ignore(node, ClientRequest::Plan(PlanCommand::Commit));
     }
 
     /// Lets the nodes join that own nothing yet.
@@ -59,11 +59,11 @@ impl Cluster {
         let outside = (0..self.members()).filter(|node| !self.layout.is_member(id_of(*node)));
         for node in outside.collect::<Vec<_>>() {
             let addresses = vec![super::nodes::address_of(node)];
-            self.ask_nobody(0, ClientRequest::Admit { node: id_of(node), addresses });
+            self.send_and_ignore(0, ClientRequest::AddJoinedNode { node: id_of(node), addresses });
         }
     }
 
-    fn some_change(&mut self, layout: &Layout) -> Option<PlanChange> {
+    fn random_change(&mut self, layout: &Layout) -> Option<PlanChange> {
         let is_outside = |id: &NodeId| !layout.is_member(*id) && !layout.is_removed(*id);
         let outside = (0..self.members()).map(id_of).filter(is_outside);
         let outside: Vec<_> = outside.collect();
@@ -83,53 +83,53 @@ impl Cluster {
     /// Looks up the latest layout of any node.
     pub(super) fn refresh_layout(&mut self) {
         let layouts = self.nodes.iter().filter_map(|node| Some(node.replica.as_ref()?.layout()));
-        let latest = layouts.max_by_key(|layout| layout.rank());
-        let Some(latest) = latest.filter(|latest| latest.rank() > self.layout.rank()) else {
+        let latest = layouts.max_by_key(|layout| layout.id());
+        let Some(latest) = latest.filter(|latest| latest.id() > self.layout.id()) else {
             return;
         };
         self.layout = Layout::clone(&latest);
     }
 
     /// Now and then, gives a client the layout of one node.
-    pub(super) fn tell_of_ring(&mut self, client: usize) {
+    pub(super) fn maybe_update_client_layout(&mut self, client: usize) {
         if !self.has(Fault::RingChange) || self.random.ring.random_range(0..50) != 0 {
             return;
         }
-        let there: Vec<usize> =
+        let live_nodes: Vec<usize> =
             (0..self.members()).filter(|node| self.nodes[*node].replica.is_some()).collect();
-        let Some(node) = there.choose(&mut self.random.ring) else { return };
+        let Some(node) = live_nodes.choose(&mut self.random.ring) else { return };
         if let Some(replica) = &self.nodes[*node].replica {
-            self.clients[client].learn(&replica.layout());
+            self.clients[client].set_layout(&replica.layout());
         }
     }
 
     /// The nodes that were not removed.
-    pub(super) fn there(&self) -> Vec<usize> {
+    pub(super) fn live_nodes(&self) -> Vec<usize> {
         (0..self.members()).filter(|node| !self.nodes[*node].is_removed).collect()
     }
 
     /// The partition of a key when the cluster was founded.
-    pub(super) fn founding_partition(&self, hash: KeyHash) -> PartitionId {
-        PartitionId::of(hash, self.settings.depth)
+    pub(super) fn initial_partition(&self, hash: KeyHash) -> PartitionId {
+        PartitionId::from_hash(hash, self.settings.depth)
     }
 
     /// The nodes that own a key now.
     pub(super) fn owners(&self, key: usize) -> Vec<usize> {
-        self.layout.owners(self.layout.partition_of(self.keys[key].hash)).map(node_of).collect()
+        self.layout.read_owners(self.layout.partition_of(self.keys[key].hash)).map(node_of).collect()
     }
 
     /// Finds a partition that still moves, a node without the latest layout, or data of a partition that its node no longer
     /// owns.
-    pub(super) fn unmoved(&self) -> Option<Broken> {
-        let moving = self.layout.moving().count();
+    pub(super) fn find_incomplete_transfer(&self) -> Option<RuntimeViolation> {
+        let moving = self.layout.transferring().count();
         if moving > 0 {
-            return Some(Broken::NoProgress(format!(
+            return Some(RuntimeViolation::NoProgress(format!(
                 "{moving} partitions still move: {:?}",
-                self.layout.moving().next()
+                self.layout.transferring().next()
             )));
         }
-        if self.layout.lacks_owners() {
-            return Some(Broken::NoProgress(
+        if self.layout.is_under_replicated() {
+            return Some(RuntimeViolation::NoProgress(
                 "nobody takes the places of nodes that are gone for good".to_owned(),
             ));
         }
@@ -137,39 +137,45 @@ impl Cluster {
             self.nodes[*node].replica.as_ref().is_some_and(|replica| *replica.layout() != self.layout)
         };
         if let Some(node) = (0..self.members()).find(behind) {
-            return Some(Broken::NoProgress(format!("node {node} does not have the latest layout")));
+            return Some(RuntimeViolation::NoProgress(format!(
+                "node {node} does not have the latest layout"
+            )));
         }
         let foreign = |node: usize| {
             let partition = |key: &gramme_object::Key| -> PartitionId {
-                self.layout.partition_of(keyspace().hash(key.placed_by()))
+                self.layout.partition_of(partitioner().hash(key.partition_key()))
             };
             let mut keys = self.nodes[node].disk.objects().keys();
-            let key = keys.find(|key| !self.layout.is_holder(partition(key), id_of(node)))?;
-            Some(Broken::Unbounded(format!("node {node} still has {key:?}, but no longer owns it")))
+            let key = keys.find(|key| !self.layout.is_any_owner(partition(key), id_of(node)))?;
+            Some(RuntimeViolation::Unbounded(format!("node {node} still has {key:?}, but no longer owns it")))
         };
         (0..self.members()).find_map(foreign)
     }
 
     /// Checks that no node sends hellos to a node that it knows to be removed.
     pub(super) fn check_receiver(&mut self, node: usize, to: NodeId, message: &PeerMessage) {
-        let knows = |replica: &Replica| replica.layout().is_removed(to);
-        if matches!(message, PeerMessage::Hello(_)) && self.nodes[node].replica.as_ref().is_some_and(knows) {
-            self.broken(Broken::Misbehaved(format!("node {node} sends a hello to {to}, which was removed")));
+        let is_removed = |replica: &Replica| replica.layout().is_removed(to);
+        if matches!(message, PeerMessage::Heartbeat(_))
+            && self.nodes[node].replica.as_ref().is_some_and(is_removed)
+        {
+            self.record_violation(RuntimeViolation::Misbehaved(format!(
+                "node {node} sends a hello to {to}, which was removed"
+            )));
         }
     }
 
     /// Checks that all nodes have the same layout for each rank.
     pub(super) fn check_layout(&mut self, node: usize) {
-        if self.parted == Some(node) {
+        if self.split_brain_node == Some(node) {
             return;
         }
         let this = &mut self.nodes[node];
         let Some(layout) = this.replica.as_ref().map(Replica::layout) else { return };
-        let rank = layout.rank();
-        if std::mem::replace(&mut this.rank, rank) == rank {
+        let layout_id = layout.id();
+        if std::mem::replace(&mut this.layout_id, layout_id) == layout_id {
             return;
         }
-        let known = match self.layouts.get(&rank) {
+        let known = match self.layouts.get(&layout_id) {
             Some(known) => *known == *layout,
             None => {
                 // A split moves nothing.
@@ -178,43 +184,45 @@ impl Cluster {
                 // Record all owners that a key ever had, since damage to any of them may affect it.
                 for (named, record) in self.keys.iter().zip(&mut self.history.keys) {
                     let partition = layout.partition_of(named.hash);
-                    if layout.epoch(partition) == layout.rank() && !is_split {
+                    if layout.epoch(partition) == layout.id() && !is_split {
                         record.moves.push((self.now, u64::MAX));
                     }
-                    let owners = layout.holders_but(partition, NodeId(0)).map(node_of);
+                    let owners = layout.other_owners(partition, NodeId(0)).map(node_of);
                     let new: Vec<usize> = owners.filter(|owner| !record.owners.contains(owner)).collect();
                     record.owners.extend(new);
                 }
-                self.layouts.insert(rank, Layout::clone(&layout));
+                self.layouts.insert(layout_id, Layout::clone(&layout));
                 true
             }
         };
         if !known {
-            self.broken(Broken::Unequal(format!("node {node} has a different layout {rank:?} than others")));
+            self.record_violation(RuntimeViolation::Unequal(format!(
+                "node {node} has a different layout {layout_id:?} than others"
+            )));
         }
-        if self.nodes[..self.members()].iter().all(|node| node.is_removed || node.rank == rank) {
+        if self.nodes[..self.members()].iter().all(|node| node.is_removed || node.layout_id == layout_id) {
             let moves = self.history.keys.iter_mut().flat_map(|key| &mut key.moves);
-            moves.for_each(|(_, until)| *until = self.now.min(*until));
+            moves.for_each(|(_, end)| *end = self.now.min(*end));
         }
-        self.note_count();
-        self.view_all();
+        self.record_replica_count();
+        self.record_possible_reads();
     }
 
     /// Records N if it has changed at any node. Nodes that are not running still have theirs on disk.
-    fn note_count(&mut self) {
-        let there = self.nodes.iter().filter(|node| !node.is_removed);
-        let layouts = there.filter_map(|node| self.layouts.get(&node.rank));
+    fn record_replica_count(&mut self) {
+        let live_nodes = self.nodes.iter().filter(|node| !node.is_removed);
+        let layouts = live_nodes.filter_map(|node| self.layouts.get(&node.layout_id));
         // While a partition moves, old and new owners are counted separately.
         let counts = layouts.flat_map(|layout| {
             let sets = layout
                 .partitions()
-                .filter_map(|partition| layout.entry(partition))
-                .flat_map(Entry::write_sets);
-            sets.map(|owners| owners.len() as u8).chain([layout.replicas()])
+                .filter_map(|partition| layout.assignment(partition))
+                .flat_map(Assignment::write_sets);
+            sets.map(|owners| owners.len() as u8).chain([layout.replication_factor()])
         });
-        let (fewest, most) = counts.fold((u8::MAX, 0), |(fewest, most), n| (n.min(fewest), n.max(most)));
-        if self.history.replicas_between(self.now, self.now) != (fewest, most) {
-            self.history.counts.push(CountRecord { at: self.now, fewest, most });
+        let (min, max) = counts.fold((u8::MAX, 0), |(min, max), n| (n.min(min), n.max(max)));
+        if self.history.replicas_between(self.now, self.now) != (min, max) {
+            self.history.replica_counts.push(ReplicaCountRecord { at: self.now, fewest: min, most: max });
         }
     }
 
@@ -224,6 +232,6 @@ impl Cluster {
             return false;
         }
         self.refresh_layout();
-        self.layout.partitions().any(|partition| self.layout.owners(partition).count() == 1)
+        self.layout.partitions().any(|partition| self.layout.read_owners(partition).count() == 1)
     }
 }

@@ -4,82 +4,84 @@
 //! delete it. If the delete is acknowledged, the session must be gone at the end, whatever became of the touch.
 
 use gramme_api::{ClientGet, ClientPut, ClientRequest, Response};
-use gramme_object::{Change, Content, Expiry, Key};
-use gramme_quorum::{GetOptions, PutOptions, Threshold};
-use gramme_step::Ticket;
+use gramme_object::{Content, Expiry, Key, WriteOp};
+use gramme_quorum::{GetOptions, PutOptions, Quorum};
+use gramme_step::ClientRequestId;
 use rand::RngExt;
 use rand::seq::SliceRandom;
 
 use super::Cluster;
-use super::pending::SESSIONS;
-use crate::clients::TIMEOUT;
-use crate::history::Broken;
+use super::pending::SESSIONS_BUCKET;
+use crate::clients::TIMEOUT_MS;
+use crate::history::RuntimeViolation;
 
 /// How many there are in a run. More would only take longer.
-const MOST: u64 = 12;
+const MAX_SESSIONS: u64 = 12;
 
 impl Cluster {
     /// Goes on with a session, or begins one.
     pub(super) fn log_in_or_out(&mut self) {
-        let mut nodes = self.there();
+        let mut nodes = self.live_nodes();
         nodes.shuffle(&mut self.random.sessions);
-        let Some((key, ticket, is_leaving)) = self.sessions.present.take() else {
-            if self.sessions.count == MOST || self.random.sessions.random_range(0..256) > 0 {
+        let Some((key, request_id, is_logout)) = self.sessions.current.take() else {
+            if self.sessions.count == MAX_SESSIONS || self.random.sessions.random_range(0..256) > 0 {
                 return;
             }
             self.sessions.count += 1;
             let bucket_type = ["default", "lww"][self.random.sessions.random_range(0..2)];
             let name = self.sessions.count.to_string();
             // Cannot fail: the parts are short and not empty.
-            let key = Key::new(bucket_type, SESSIONS, name).unwrap_or_else(|_| unreachable!("a valid key"));
-            let ticket = self.change_session(nodes[0], &key, Change::Put(Content::from_body(b"user")));
-            self.sessions.present = Some((key, ticket, false));
+            let key =
+                Key::new(bucket_type, SESSIONS_BUCKET, name).unwrap_or_else(|_| unreachable!("a valid key"));
+            let request_id = self.change_session(nodes[0], &key, WriteOp::Put(Content::from_body(b"user")));
+            self.sessions.current = Some((key, request_id, false));
             return;
         };
-        match self.answers.remove(&ticket) {
-            Some(Response::Put(Ok(_))) if is_leaving => self.sessions.logged_out.push(key),
+        match self.responses.remove(&request_id) {
+            Some(Response::Put(Ok(_))) if is_logout => self.sessions.logged_out.push(key),
             Some(Response::Put(Ok(_))) => {
-                self.change_session(nodes[0], &key, Change::Touch);
-                let ticket = self.change_session(nodes[1 % nodes.len()], &key, Change::Delete);
-                self.sessions.present = Some((key, ticket, true));
+                self.change_session(nodes[0], &key, WriteOp::Touch);
+                let request_id = self.change_session(nodes[1 % nodes.len()], &key, WriteOp::Delete);
+                self.sessions.current = Some((key, request_id, true));
             }
             Some(_) => {}
             // If the node has ended, there will be no answer.
-            None if self.tickets.contains_key(&ticket) => {
-                self.sessions.present = Some((key, ticket, is_leaving));
+            None if self.pending_requests.contains_key(&request_id) => {
+                self.sessions.current = Some((key, request_id, is_logout));
             }
             None => {}
         }
     }
 
-    fn change_session(&mut self, node: usize, key: &Key, change: Change) -> Ticket {
+    fn change_session(&mut self, node: usize, key: &Key, change: WriteOp) -> ClientRequestId {
         // Strict quorums: what is acknowledged is known to whoever reads or writes later.
-        let (quorum, sloppy) = (Threshold::Quorum, Some(false));
-        let reading = GetOptions { r: quorum, pr: quorum, sloppy, ..GetOptions::default() };
-        let options = PutOptions { w: quorum, pw: quorum, sloppy, timeout: TIMEOUT, ..PutOptions::default() };
+        let (quorum, sloppy) = (Quorum::Majority, Some(false));
+        let read_options = GetOptions { r: quorum, pr: quorum, sloppy, ..GetOptions::default() };
+        let options =
+            PutOptions { w: quorum, pw: quorum, sloppy, timeout_ms: TIMEOUT_MS, ..PutOptions::default() };
         // All that expires must be gone by the end of a run.
         let expiry = Expiry::Never;
-        let put = ClientPut { change, expiry, reading, options, ..ClientPut::new(key.clone(), None) };
-        self.ask_directly(node, ClientRequest::Put(Box::new(put)))
+        let put = ClientPut { change, expiry, read_options, options, ..ClientPut::new(key.clone(), None) };
+        self.send_request(node, ClientRequest::Put(Box::new(put)))
     }
 
     /// Demands that nobody is logged in who has logged out.
-    pub(super) fn demand_logged_out(&mut self) {
+    pub(super) fn assert_logged_out(&mut self) {
         if self.settings.faults.iter().any(crate::fault::Fault::is_destructive) {
             // A second loss may rightly take an acknowledged delete.
             return;
         }
         for key in std::mem::take(&mut self.sessions.logged_out) {
-            let Some(&node) = self.there().first() else { return };
-            let options = GetOptions { r: Threshold::Quorum, timeout: TIMEOUT, ..GetOptions::default() };
+            let Some(&node) = self.live_nodes().first() else { return };
+            let options = GetOptions { r: Quorum::Majority, timeout_ms: TIMEOUT_MS, ..GetOptions::default() };
             let get = ClientRequest::Get(ClientGet::new(key.clone(), options));
-            let ticket = self.ask_directly(node, get);
-            self.turn_until(self.now + 2_000_000);
-            match self.answers.remove(&ticket) {
+            let request_id = self.send_request(node, get);
+            self.run_until(self.now + 2_000_000);
+            match self.responses.remove(&request_id) {
                 Some(Response::Get(Ok(found))) if !found.object.has_value() => {}
                 other => {
-                    let what = format!("{key} was deleted, and shows {other:?}");
-                    self.broken(Broken::Misbehaved(what));
+                    let description = format!("{key} was deleted, and shows {other:?}");
+                    self.record_violation(RuntimeViolation::Misbehaved(description));
                 }
             }
         }

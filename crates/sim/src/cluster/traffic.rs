@@ -3,23 +3,23 @@
 use gramme_api::{ClientGet, ClientRequest, LWW_TYPE, Response};
 use gramme_base::planted;
 use gramme_object::limits;
-use gramme_quorum::{GetOptions, PutError, Threshold};
+use gramme_quorum::{GetOptions, PutError, Quorum};
 use gramme_ring::{NodeId, PartitionId};
-use gramme_router::Step;
-use gramme_step::{Input, Ticket};
+use gramme_router::Action;
+use gramme_step::{ClientRequestId, Input};
 use rand::RngExt;
 
-use super::pending::{Asked, Asker};
+use super::pending::{PendingRequest, Requester};
 use super::{Cluster, node_of};
-use crate::clients::{self, Wish};
+use crate::clients::{self, OpKind};
 use crate::event::Event;
 use crate::fault::Fault;
-use crate::history::Broken;
+use crate::history::RuntimeViolation;
 
 /// How much later than its timeout a request may be answered, in microseconds. Simulated timers are exact.
-const SLACK: u64 = 1_000;
+const TIMEOUT_SLACK_US: u64 = 1_000;
 
-impl Asked {
+impl PendingRequest {
     pub(super) const fn is_at(&self, node: usize) -> bool {
         self.node == node
     }
@@ -28,122 +28,125 @@ impl Asked {
 impl Cluster {
     /// A client begins its next operation, if there is one.
     pub(super) fn client(&mut self, client: usize) {
-        if let Some(&(number, wish)) = self.clients[client].goals.front() {
-            self.begin(client, number, wish);
-        } else if self.left > 0 {
-            self.left -= 1;
-            self.list_now_and_then();
+        if let Some(&(number, op_kind)) = self.clients[client].required_ops.front() {
+            self.start_op(client, number, op_kind);
+        } else if self.ops_left > 0 {
+            self.ops_left -= 1;
+            self.maybe_start_listing();
             self.log_in_or_out();
-            self.page_now_and_then();
-            self.count_now_and_then();
-            let (number, wish) = self.clients[client].wish(self.keys.len(), &mut self.random.clients);
-            self.begin(client, number, wish);
+            self.maybe_access_group();
+            self.maybe_send_crdt_commands();
+            let (number, op_kind) = self.clients[client].next_op(self.keys.len(), &mut self.random.clients);
+            self.start_op(client, number, op_kind);
         }
     }
 
-    fn begin(&mut self, client: usize, number: usize, wish: Wish) {
-        let name = self.ticket();
-        let wanted = (number, self.keys[number].clone(), wish);
+    fn start_op(&mut self, client: usize, number: usize, op_kind: OpKind) {
+        let op_id = self.new_request_id();
+        let wanted = (number, self.keys[number].clone(), op_kind);
         let (history, rng) = (&mut self.history, &mut self.random.clients);
-        let doing = self.clients[client].begin(
-            name,
+        let pending = self.clients[client].start_op(
+            op_id,
             wanted.0,
             wanted.1,
             wanted.2,
             self.now,
-            self.settings.largest,
+            self.settings.max_value_bytes,
             history,
             rng,
         );
-        let patience = doing.patience();
-        self.schedule(patience, Event::Patience { client, operation: name });
-        self.go_on(client, name);
+        let timeout = pending.deadline_us();
+        self.schedule(timeout, Event::ClientTimeout { client, operation: op_id });
+        self.advance_op(client, op_id);
     }
 
     /// Carries out the next steps of a client's operation.
-    pub(super) fn go_on(&mut self, client: usize, operation: Ticket) {
+    pub(super) fn advance_op(&mut self, client: usize, operation: ClientRequestId) {
         loop {
             match self.clients[client].next(operation, self.now) {
-                Some(Step::Ask(node)) => self.ask(client, node),
-                Some(Step::Wait { until: Some(until) }) => {
-                    return self.queue.push(until, Event::Hedge { client, operation });
+                Some(Action::Send(node)) => self.send_client_request(client, node),
+                Some(Action::Wait { deadline: Some(deadline) }) => {
+                    return self.queue.push(deadline, Event::Hedge { client, operation });
                 }
-                Some(Step::Wait { until: None }) | None => return,
-                Some(Step::Done(verdict)) => {
+                Some(Action::Wait { deadline: None }) | None => return,
+                Some(Action::Done(result)) => {
                     let depth = self.settings.depth;
-                    let partition_of = |key: usize| PartitionId::of(self.keys[key].hash, depth).prefix;
+                    let partition_of = |key: usize| PartitionId::from_hash(self.keys[key].hash, depth).prefix;
                     let this = &mut self.clients[client];
-                    if this.end(self.now, verdict, partition_of, &mut self.history) {
+                    if this.finish_op(self.now, result, partition_of, &mut self.history) {
                         self.succeeded += 1;
-                        self.clients[client].goals.pop_front();
+                        self.clients[client].required_ops.pop_front();
                     }
-                    return self.rest(client);
+                    return self.schedule_next_op(client);
                 }
             }
         }
     }
 
     /// Sends a client's request to a node.
-    fn ask(&mut self, client: usize, node: NodeId) {
-        let ticket = self.ticket();
-        let Some(doing) = &mut self.clients[client].doing else { return };
-        self.asked_again += u64::from(doing.note_asked(ticket, node, self.now));
-        let (request, node) = (doing.request.clone(), node_of(node));
+    fn send_client_request(&mut self, client: usize, node: NodeId) {
+        let request_id = self.new_request_id();
+        let Some(pending) = &mut self.clients[client].pending else { return };
+        self.retries += u64::from(pending.record_request(request_id, node, self.now));
+        let (request, node) = (pending.request.clone(), node_of(node));
         if self.happens(Fault::LostRequest, 30) {
             return;
         }
-        let node = self.some_process(node);
+        let node = self.pick_process(node);
         let after = self.random.clients.random_range(10..200);
-        let is_named = matches!(&request, ClientRequest::Put(put) if put.identity.is_some());
+        let is_named = matches!(&request, ClientRequest::Put(put) if put.put_id.is_some());
         if is_named && self.happens(Fault::RepeatedRequest, 50) {
             let later = after + self.random.clients.random_range(0..20_000);
-            let (ticket, mut copy) = (self.ticket(), request.clone());
+            let (request_id, mut copy) = (self.new_request_id(), request.clone());
             if let ClientRequest::Put(put) = &mut copy
                 && planted!(ApplyTwice)
             {
-                put.identity = put.identity.map(|(origin, request)| (origin, request ^ 1 << 40));
+                put.put_id = put.put_id.map(|(origin, request)| (origin, request ^ 1 << 40));
             }
             // A duplicate uses the same connection, so it never reaches a later process.
-            let life = Some(self.nodes[node].life);
+            let run_id = Some(self.nodes[node].run_id);
             let request = Box::new(copy);
-            self.schedule(later, Event::Request { client: None, node, life, ticket, request });
+            self.schedule(later, Event::Request { client: None, node, run_id, request_id, request });
         }
         let request = Box::new(request);
-        self.schedule(after, Event::Request { client: Some(client), node, life: None, ticket, request });
+        self.schedule(
+            after,
+            Event::Request { client: Some(client), node, run_id: None, request_id, request },
+        );
     }
 
-    fn happens(&mut self, fault: Fault, thousandths: u32) -> bool {
-        let may = self.has(fault) && self.left > 0;
-        let happens = may && self.random.clients.random_range(0..1_000) < thousandths;
+    fn happens(&mut self, fault: Fault, per_mille: u32) -> bool {
+        let may = self.has(fault) && self.ops_left > 0;
+        let happens = may && self.random.clients.random_range(0..1_000) < per_mille;
         if happens {
-            self.counts.note(fault);
+            self.counts.record(fault);
         }
         happens
     }
 
-    pub(super) fn ticket(&mut self) -> Ticket {
-        self.next_ticket += 1;
-        Ticket(self.next_ticket)
+    pub(super) fn new_request_id(&mut self) -> ClientRequestId {
+        self.next_request_id += 1;
+        ClientRequestId(self.next_request_id)
     }
 
     /// Sends a change of properties that is in the history.
-    pub(super) fn ask_change(&mut self, node: usize, request: ClientRequest, change: usize) {
-        let ticket = self.ticket();
-        self.changes.insert(ticket, change);
-        self.hand_over(Asker::Nobody, node, ticket, request);
+    pub(super) fn send_property_change(&mut self, node: usize, request: ClientRequest, change: usize) {
+        let request_id = self.new_request_id();
+        self.changes.insert(request_id, change);
+        self.submit(Requester::None, node, request_id, request);
     }
 
     /// Sends a request and ignores its answer.
-    pub(super) fn ask_nobody(&mut self, node: usize, request: ClientRequest) {
-        let ticket = self.ticket();
-        self.hand_over(Asker::Nobody, node, ticket, request);
+    pub(super) fn send_and_ignore(&mut self, node: usize, request: ClientRequest) {
+        let request_id = self.new_request_id();
+        self.submit(Requester::None, node, request_id, request);
     }
 
     /// Sends a request of the simulator itself, and keeps its answer.
-    pub(crate) fn ask_directly(&mut self, node: usize, request: ClientRequest) -> Ticket {
-        let ticket = self.ticket();
-        self.hand_over(Asker::Driver, node, ticket, request);
-        ticket
+    pub(crate) fn send_request(&mut self, node: usize, request: ClientRequest) -> ClientRequestId {
+        let request_id = self.new_request_id();
+        self.submit(Requester::Driver, node, request_id, request);
+        request_id
     }
 
     /// Sends a read that needs all owners of a key, one of which has just lost its data, so it must fail.
@@ -152,21 +155,22 @@ impl Cluster {
             // The owners change, and only the nodes know the present ones.
             return;
         }
-        let owned = self.layout.partitions().filter(|id| self.layout.slot_of(*id, self.id(node)).is_some());
-        let amnesiac = self.nodes[node].replica.as_ref().map(|replica| replica.stats().amnesiac_partitions);
-        if amnesiac != Some(owned.count() as u64) {
+        let owned =
+            self.layout.partitions().filter(|id| self.layout.replica_index(*id, self.id(node)).is_some());
+        let recovering = self.nodes[node].replica.as_ref().map(|replica| replica.stats().amnesiac_partitions);
+        if recovering != Some(owned.count() as u64) {
             // Only some partitions are affected, as by a damaged row.
             return;
         }
         let Some(number) = self.history.keys.iter().position(|key| key.owners.contains(&node)) else {
             return;
         };
-        let (key, ticket) = (self.keys[number].key.clone(), self.ticket());
-        let (r, pr, sloppy) = (Threshold::All, Threshold::All, Some(false));
-        let options = GetOptions { r, pr, timeout: 500, sloppy, ..GetOptions::default() };
+        let (key, request_id) = (self.keys[number].key.clone(), self.new_request_id());
+        let (r, pr, sloppy) = (Quorum::All, Quorum::All, Some(false));
+        let options = GetOptions { r, pr, timeout_ms: 500, sloppy, ..GetOptions::default() };
         let request = ClientRequest::Get(ClientGet::new(key, options));
-        self.probes.insert(ticket, (node, self.amnesiac(node)));
-        self.hand_over(Asker::Nobody, (node + 1) % self.members(), ticket, request);
+        self.probes.insert(request_id, (node, self.recovering_partitions(node)));
+        self.submit(Requester::None, (node + 1) % self.members(), request_id, request);
     }
 
     /// A request reaches its node.
@@ -174,113 +178,127 @@ impl Cluster {
         &mut self,
         client: Option<usize>,
         node: usize,
-        ticket: Ticket,
+        request_id: ClientRequestId,
         request: ClientRequest,
     ) {
-        self.hand_over(client.map_or(Asker::Nobody, Asker::Client), node, ticket, request);
+        self.submit(client.map_or(Requester::None, Requester::Client), node, request_id, request);
     }
 
-    pub(super) fn hand_over(&mut self, asker: Asker, node: usize, ticket: Ticket, request: ClientRequest) {
+    pub(super) fn submit(
+        &mut self,
+        requester: Requester,
+        node: usize,
+        request_id: ClientRequestId,
+        request: ClientRequest,
+    ) {
         if self.nodes[node].replica.is_some() {
-            let asked = Asked { asker, node, at: self.now, request: request.clone() };
-            self.tickets.insert(ticket, asked);
-            self.input(node, Input::Client { ticket, request });
+            let pending = PendingRequest { requester, node, at: self.now, request: request.clone() };
+            self.pending_requests.insert(request_id, pending);
+            self.input(node, Input::Client { request_id, request });
         }
     }
 
     /// Sends a node more requests than it accepts at the same time, and checks that it keeps its limit.
-    pub(super) fn crowd(&mut self, node: usize) {
-        self.counts.note(Fault::Crowd);
-        for _ in 0..3 * self.most_requests() {
+    pub(super) fn flood(&mut self, node: usize) {
+        self.counts.record(Fault::Crowd);
+        for _ in 0..3 * self.max_requests() {
             let key = self.keys[self.random.nemesis.random_range(0..self.keys.len())].key.clone();
             let options =
-                GetOptions { r: Threshold::All, timeout: clients::TIMEOUT, ..GetOptions::default() };
+                GetOptions { r: Quorum::All, timeout_ms: clients::TIMEOUT_MS, ..GetOptions::default() };
             let request = ClientRequest::Get(ClientGet::new(key, options));
-            let ticket = self.ticket();
-            self.hand_over(Asker::Nobody, node, ticket, request);
+            let request_id = self.new_request_id();
+            self.submit(Requester::None, node, request_id, request);
         }
-        let is_limited = |asked: &Asked| {
-            !matches!(asked.request, ClientRequest::SetProperties { .. } | ClientRequest::Plan(_))
+        let is_limited = |pending: &PendingRequest| {
+            !matches!(pending.request, ClientRequest::SetProperties { .. } | ClientRequest::Plan(_))
         };
-        let open = self.tickets.values().filter(|asked| asked.is_at(node) && is_limited(asked)).count();
+        let open = self
+            .pending_requests
+            .values()
+            .filter(|pending| pending.is_at(node) && is_limited(pending))
+            .count();
         let Some(replica) = self.nodes[node].replica.as_ref().filter(|_| self.nodes[node].frozen.is_none())
         else {
             return;
         };
         // Each lane may use twice its part of the limit.
-        let most = self.most_requests() * replica.lanes().min(2);
-        let under_way = replica.requests_under_way();
-        if open > most || under_way > 4 * most {
-            let what = format!("node {node} may hold {most} requests: {open} open, {under_way} under way");
-            self.broken(Broken::Unbounded(what));
+        let max = self.max_requests() * replica.shards().min(2);
+        let in_flight = replica.requests_in_flight();
+        if open > max || in_flight > 4 * max {
+            let description =
+                format!("node {node} may hold {max} requests: {open} open, {in_flight} under way");
+            self.record_violation(RuntimeViolation::Unbounded(description));
         }
     }
 
     /// A node answers.
-    pub(super) fn reply(&mut self, ticket: Ticket, mut response: Response) {
+    pub(super) fn reply(&mut self, request_id: ClientRequestId, mut response: Response) {
         if let Response::Put(Err(error @ PutError::Unavailable(_))) = &mut response
             && planted!(DenyChange)
         {
             *error = PutError::Disk;
         }
-        let Some(asked) = self.tickets.remove(&ticket) else {
-            return self.broken(Broken::Misbehaved(format!("{ticket:?} was answered twice")));
+        let Some(pending) = self.pending_requests.remove(&request_id) else {
+            return self.record_violation(RuntimeViolation::Misbehaved(format!(
+                "{request_id:?} was answered twice"
+            )));
         };
-        self.check_answer(&asked, &response);
-        if let Some((node, partitions)) = self.probes.remove(&ticket)
+        self.check_response(&pending, &response);
+        if let Some((node, partitions)) = self.probes.remove(&request_id)
             && matches!(response, Response::Get(Ok(_)))
-            && self.amnesiac(node) == partitions
+            && self.recovering_partitions(node) == partitions
         {
-            let what = format!("node {node} lost data, but still counts");
-            self.broken(Broken::Misbehaved(what));
+            let description = format!("node {node} lost data, but still counts");
+            self.record_violation(RuntimeViolation::Misbehaved(description));
         }
         if let Response::Put(Ok(stored)) = &response {
             let receipt = stored.receipt;
-            self.healed.stood_in += u64::from(receipt.fallbacks > 0);
-            self.healed.alone += u64::from(receipt.fallbacks > 0 && receipt.primaries == 0);
+            self.recovery.fallback_writes += u64::from(receipt.fallbacks > 0);
+            self.recovery.fallback_only_writes += u64::from(receipt.fallbacks > 0 && receipt.primaries == 0);
         }
-        if let Some(change) = self.changes.remove(&ticket) {
+        if let Some(change) = self.changes.remove(&request_id) {
             let is_done = matches!(response, Response::SetProperties(Ok(())));
-            self.history.changes[change].ended = Some((self.now, is_done));
+            self.history.changes[change].result = Some((self.now, is_done));
         }
-        self.take_page(ticket, &response);
-        match asked.asker {
-            Asker::Nobody => {}
-            Asker::Driver => drop(self.answers.insert(ticket, response)),
-            Asker::Client(_) if self.happens(Fault::LostReply, 20) => {}
-            Asker::Client(client) => {
+        self.on_listing_page(request_id, &response);
+        match pending.requester {
+            Requester::None => {}
+            Requester::Driver => drop(self.responses.insert(request_id, response)),
+            Requester::Client(_) if self.happens(Fault::LostReply, 20) => {}
+            Requester::Client(client) => {
                 let after = self.random.clients.random_range(10..200);
                 let response = Box::new(response);
-                self.schedule(after, Event::Answer { client, ticket, response });
+                self.schedule(after, Event::Response { client, request_id, response });
             }
         }
     }
 
     /// Checks what holds in spite of all faults: an answer fits its request, and comes in time, unless the node was paused.
-    fn check_answer(&mut self, asked: &Asked, response: &Response) {
+    fn check_response(&mut self, pending: &PendingRequest, response: &Response) {
         // A repeated put gets the receipt of the first one.
-        let first = match &asked.request {
-            ClientRequest::Put(put) => put.identity.and_then(|(_, write)| self.history.write(write)),
+        let first = match &pending.request {
+            ClientRequest::Put(put) => put.put_id.and_then(|(_, write)| self.history.write(write)),
             _ => None,
         };
-        let since = first.map_or(asked.at, |write| write.sent);
-        let (fewest, _) = self.history.replicas_between(since, self.now);
-        if let Some(what) = clients::misconduct(&asked.request, response, fewest) {
-            self.broken(Broken::Misbehaved(what));
+        let since = first.map_or(pending.at, |write| write.sent);
+        let (min, _) = self.history.replicas_between(since, self.now);
+        if let Some(description) = clients::protocol_violation(&pending.request, response, min) {
+            self.record_violation(RuntimeViolation::Misbehaved(description));
         }
-        self.check_context(&asked.request, response);
-        let (took, may_take) = (self.now - asked.at, u64::from(clients::timeout_of(&asked.request)) * 1_000);
-        if took > may_take + SLACK && self.nodes[asked.node].woke < asked.at {
-            let what = format!("{:?} took {took} µs, and had {may_take}", asked.request);
-            self.broken(Broken::Unbounded(what));
+        self.check_context(&pending.request, response);
+        let (elapsed, timeout) =
+            (self.now - pending.at, u64::from(clients::timeout_of(&pending.request)) * 1_000);
+        if elapsed > timeout + TIMEOUT_SLACK_US && self.nodes[pending.node].resumed_at < pending.at {
+            let description = format!("{:?} took {elapsed} µs, and had {timeout}", pending.request);
+            self.record_violation(RuntimeViolation::Unbounded(description));
         }
     }
 
     /// An answer reaches its client.
-    pub(super) fn answer(&mut self, client: usize, ticket: Ticket, response: &Response) {
-        self.tell_of_ring(client);
-        if let Some(operation) = self.clients[client].take(self.now, ticket, response) {
-            self.go_on(client, operation);
+    pub(super) fn on_response(&mut self, client: usize, request_id: ClientRequestId, response: &Response) {
+        self.maybe_update_client_layout(client);
+        if let Some(operation) = self.clients[client].on_response(self.now, request_id, response) {
+            self.advance_op(client, operation);
         }
     }
 
@@ -293,7 +311,7 @@ impl Cluster {
             }
             // A put's context may also cover siblings that its writer had read, and that the answer does not show.
             (ClientRequest::Put(put), Response::Put(Ok(stored))) => {
-                (&put.key, stored.context.len(), limits::SIBLINGS as usize)
+                (&put.key, stored.context.len(), limits::DEFAULT_MAX_SIBLINGS as usize)
             }
             _ => return,
         };
@@ -303,34 +321,35 @@ impl Cluster {
         }
         // There is an entry for each start that ever wrote, and a dot for each sibling. Beside large siblings, each
         // coordinator may leave some more dots before it hears of those of the others.
-        const FEW: u64 = 64;
+        const EXTRA_DOTS_PER_REPLICA: u64 = 64;
         let (_, replicas) = self.history.replicas_between(0, self.now);
-        let few = FEW * u64::from(replicas.max(3));
-        let (entries, most) = (length as u64 / 16, self.starts + siblings as u64 + few);
-        if entries > most {
-            let what = format!("a context has {length} bytes, though only {} starts wrote", self.starts);
-            self.broken(Broken::Unbounded(what));
+        let extra_dots = EXTRA_DOTS_PER_REPLICA * u64::from(replicas.max(3));
+        let (entries, max) = (length as u64 / 16, self.starts + siblings as u64 + extra_dots);
+        if entries > max {
+            let description =
+                format!("a context has {length} bytes, though only {} starts wrote", self.starts);
+            self.record_violation(RuntimeViolation::Unbounded(description));
         }
     }
 
     /// A client gives up an operation.
-    pub(super) fn patience(&mut self, client: usize, operation: Ticket) {
-        self.tell_of_ring(client);
-        if self.clients[client].give_up(operation, self.now) {
-            self.rest(client);
+    pub(super) fn on_client_timeout(&mut self, client: usize, operation: ClientRequestId) {
+        self.maybe_update_client_layout(client);
+        if self.clients[client].abandon(operation, self.now) {
+            self.schedule_next_op(client);
         }
     }
 
-    fn rest(&mut self, client: usize) {
+    fn schedule_next_op(&mut self, client: usize) {
         let after = self.random.clients.random_range(0..5_000);
         self.schedule(after, Event::Client(client));
     }
 
     /// Checks that running nodes have answered all requests.
-    pub(super) fn demand_answers(&mut self) {
-        if !self.tickets.is_empty() {
-            let what = format!("requests of clients were never answered: {:?}", self.tickets);
-            self.broken(Broken::Unbounded(what));
+    pub(super) fn assert_all_responded(&mut self) {
+        if !self.pending_requests.is_empty() {
+            let description = format!("requests of clients were never answered: {:?}", self.pending_requests);
+            self.record_violation(RuntimeViolation::Unbounded(description));
         }
     }
 }

@@ -8,18 +8,18 @@ use gramme_object::Object;
 use gramme_ring::Layout;
 
 use super::{Cluster, clients, node_of};
-use crate::history::{Kind, ReadRecord, WriteId};
+use crate::history::{BucketKind, ReadRecord, WriteId};
 
 /// Partitions that have not changed in this number of layouts are left out.
-const RECENT: u64 = 3;
+const RECENT_LAYOUTS: u64 = 3;
 
 impl Cluster {
     /// Records the answers of quorums that lack values of other owners.
-    pub(super) fn view_all(&mut self) {
-        let there = self.nodes.iter().filter(|node| !node.is_removed);
-        let ranks: std::collections::BTreeSet<_> = there.map(|node| node.rank).collect();
-        let layouts = ranks.iter().filter_map(|rank| self.layouts.get(rank));
-        let keys = || (0..self.keys.len()).filter(|&key| self.history.keys[key].kind != Kind::Lww);
+    pub(super) fn record_possible_reads(&mut self) {
+        let live_nodes = self.nodes.iter().filter(|node| !node.is_removed);
+        let layout_ids: std::collections::BTreeSet<_> = live_nodes.map(|node| node.layout_id).collect();
+        let layouts = layout_ids.iter().filter_map(|layout_id| self.layouts.get(layout_id));
+        let keys = || (0..self.keys.len()).filter(|&key| self.history.keys[key].kind != BucketKind::Lww);
         let views: Vec<ReadRecord> =
             layouts.flat_map(|layout| keys().flat_map(|key| self.view(layout, key))).collect();
         self.history.views.extend(views);
@@ -28,35 +28,35 @@ impl Cluster {
     fn view(&self, layout: &Layout, key: usize) -> Vec<ReadRecord> {
         let partition = layout.partition_of(self.keys[key].hash);
         let epoch = layout.epoch(partition);
-        if epoch.version + RECENT <= layout.version() {
+        if epoch.version + RECENT_LAYOUTS <= layout.version() {
             return Vec::new();
         }
         // Nodes that know a later epoch refuse the read, and a node whose disk may be damaged may not count.
-        let would_answer = |node: &usize| {
-            let known = self.layouts.get(&self.nodes[*node].rank);
+        let would_respond = |node: &usize| {
+            let known = self.layouts.get(&self.nodes[*node].layout_id);
             let is_sound =
                 *node != self.victim || !self.settings.faults.iter().any(crate::Fault::is_destructive);
             is_sound
                 && known
                     .is_some_and(|known| known.depth() <= partition.depth && known.epoch(partition) <= epoch)
         };
-        let owners = layout.owners(partition);
+        let owners = layout.read_owners(partition);
         // Those that are gone for good included.
-        let count = layout.entry(partition).map_or(0, |entry| entry.read_set().len());
-        let beyond = count.saturating_sub(layout.replicas().into());
+        let count = layout.assignment(partition).map_or(0, |entry| entry.read_set().len());
+        let beyond = count.saturating_sub(layout.replication_factor().into());
         let r = ((count - beyond) / 2 + 1 + beyond).min(owners.clone().count());
-        let held: Vec<Vec<WriteId>> =
-            owners.map(node_of).filter(would_answer).map(|node| self.held_by(node, key)).collect();
-        let of = |quorum: u32| {
-            let some = held.iter().enumerate().filter(|(at, _)| quorum & 1 << at != 0);
+        let stored: Vec<Vec<WriteId>> =
+            owners.map(node_of).filter(would_respond).map(|node| self.stored_values(node, key)).collect();
+        let values_of = |quorum: u32| {
+            let some = stored.iter().enumerate().filter(|(at, _)| quorum & 1 << at != 0);
             let mut values: Vec<WriteId> = some.flat_map(|(_, values)| values).copied().collect();
             values.sort_unstable();
             values.dedup();
             values
         };
-        let all = of(u32::MAX);
-        let quorums = (0..1_u32 << held.len()).filter(|quorum| quorum.count_ones() as usize == r);
-        let views = quorums.map(of).filter(|values| *values != all);
+        let all = values_of(u32::MAX);
+        let quorums = (0..1_u32 << stored.len()).filter(|quorum| quorum.count_ones() as usize == r);
+        let views = quorums.map(values_of).filter(|values| *values != all);
         let read = |values| ReadRecord {
             key,
             r: r as u8,
@@ -68,7 +68,7 @@ impl Cluster {
         views.map(read).collect()
     }
 
-    fn held_by(&self, node: usize, key: usize) -> Vec<WriteId> {
+    fn stored_values(&self, node: usize, key: usize) -> Vec<WriteId> {
         let stored = self.nodes[node].disk.objects().get(&self.keys[key].key);
         let object = stored.and_then(|stored| Object::decode(stored).ok());
         object.map(|object| clients::values(&object)).unwrap_or_default()

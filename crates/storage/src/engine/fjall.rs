@@ -10,22 +10,22 @@ use std::{fmt, thread};
 
 use bytes::Bytes;
 use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions, LsmError, PersistMode};
-use gramme_log::raw::{is_nearly_full, make_private, sync_directory};
+use gramme_log::raw::{create_private_dir, is_nearly_full, sync_directory};
 
-use super::NICE;
-use super::{Engine, EngineError, EngineOp, is_damage};
+use super::BACKGROUND_NICE;
+use super::{Engine, EngineError, EngineOp, is_corruption};
 
 const CACHE_BYTES: u64 = 64 << 20;
 /// How many runs may wait to be merged.
-const RUNS: usize = 20;
+const MAX_PENDING_RUNS: usize = 20;
 /// How long a checkpoint waits for that.
-const PATIENCE: Duration = Duration::from_secs(30);
+const MERGE_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The same on a disk that has little room: fjall merges from this number on.
-const FEW_RUNS: usize = 4;
+const MAX_PENDING_RUNS_LOW_DISK: usize = 4;
 /// How many runs there may be at all. With 256 of them, fjall does not open its files any more.
-const MOST_RUNS: usize = 200;
+const MAX_RUNS: usize = 200;
 /// The most that a merge below the first two levels writes: fifteen tables of each.
-const DEEP_MERGE: u64 = 2 << 30;
+const MAX_DEEP_MERGE_BYTES: u64 = 2 << 30;
 
 pub(crate) struct FjallEngine {
     rows: Keyspace,
@@ -44,23 +44,23 @@ impl FjallEngine {
         let open = || {
             // On Linux, this only affects the current thread, and those that it starts. So fjall merges its tables with the
             // priority of the checkpointer, and threads on which clients wait come first.
-            let _ = rustix::process::setpriority_process(None, NICE);
-            make_private(directory)?;
+            let _ = rustix::process::setpriority_process(None, BACKGROUND_NICE);
+            create_private_dir(directory)?;
             let db = Database::builder(directory).cache_size(CACHE_BYTES).worker_threads(1).open()?;
             let rows = db.keyspace("rows", KeyspaceCreateOptions::default)?;
             // fjall does not, and a loss of power would take the trees.
             sync_directory(&directory.join("keyspaces"))?;
             Ok(Self { rows, db })
         };
-        let opened = thread::scope(|scope| scope.spawn(|| guarded("open", open)).join());
+        let opened = thread::scope(|scope| scope.spawn(|| catch_panic("open", open)).join());
         opened.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
     /// Waits while fjall has many runs to merge. They would make reads slow and fill the disk, and nothing else holds new ones
     /// back.
     fn wait_for_merging(&self, runs: usize) {
-        let until = Instant::now() + PATIENCE;
-        while self.rows.l0_table_count() > runs && Instant::now() < until {
+        let deadline = Instant::now() + MERGE_WAIT_TIMEOUT;
+        while self.rows.l0_table_count() > runs && Instant::now() < deadline {
             thread::sleep(Duration::from_millis(10));
         }
     }
@@ -80,12 +80,12 @@ impl FjallEngine {
         let levels: Vec<u64> =
             version.iter_levels().filter_map(|level| Some(level.size()).filter(|size| *size > 0)).collect();
         let (first, deeper) = levels.split_at(levels.len().min(2));
-        first.iter().sum::<u64>().max(deeper.iter().sum::<u64>().min(DEEP_MERGE))
+        first.iter().sum::<u64>().max(deeper.iter().sum::<u64>().min(MAX_DEEP_MERGE_BYTES))
     }
 
     /// Deletes the tables that merges have replaced. fjall does that after the next merge, and the disk would have to hold them
     /// until then. Readers keep those that they use.
-    fn free_replaced(&self) -> fjall::Result<()> {
+    fn delete_obsolete_tables(&self) -> fjall::Result<()> {
         Ok(self.rows.tree.get_version_history_lock().maintenance(self.rows.path(), u64::MAX)?)
     }
 }
@@ -96,19 +96,19 @@ impl Engine for FjallEngine {
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        guarded("read", || Ok(self.rows.get(key)?.map(|value| Bytes::copy_from_slice(&value))))
+        catch_panic("read", || Ok(self.rows.get(key)?.map(|value| Bytes::copy_from_slice(&value))))
     }
 
-    fn proves_itself(&self) -> bool {
+    fn verifies_checksums(&self) -> bool {
         true
     }
 
     fn apply(&self, mut ops: Vec<EngineOp>) -> Result<(), EngineError> {
         // The sort is stable, so the last of several changes of a key counts.
         ops.sort_by(|a, b| a.key().cmp(b.key()));
-        guarded("write", || {
-            self.wait_for_merging(RUNS);
-            if self.rows.l0_table_count() >= MOST_RUNS {
+        catch_panic("write", || {
+            self.wait_for_merging(MAX_PENDING_RUNS);
+            if self.rows.l0_table_count() >= MAX_RUNS {
                 return Err(fjall::Error::Poisoned);
             }
             let mut run = self.rows.start_ingestion()?;
@@ -126,15 +126,15 @@ impl Engine for FjallEngine {
         })
     }
 
-    fn range_back(
+    fn range_rev(
         &self,
         from: &[u8],
         to: &[u8],
         visit: &mut dyn FnMut(&[u8], Bytes) -> bool,
     ) -> Result<(), EngineError> {
-        let mut rows = guarded("scan", || Ok(self.rows.range(from..to)))?;
+        let mut rows = catch_panic("scan", || Ok(self.rows.range(from..to)))?;
         while let Some((key, value)) =
-            guarded("scan", || rows.next_back().map(fjall::Guard::into_inner).transpose())?
+            catch_panic("scan", || rows.next_back().map(fjall::Guard::into_inner).transpose())?
             && visit(&key, Bytes::copy_from_slice(&value))
         {}
         Ok(())
@@ -146,9 +146,9 @@ impl Engine for FjallEngine {
         to: Option<&[u8]>,
         visit: &mut dyn FnMut(&[u8], Bytes) -> bool,
     ) -> Result<(), EngineError> {
-        let mut rows = guarded("scan", || Ok(self.rows.range(from..)))?;
+        let mut rows = catch_panic("scan", || Ok(self.rows.range(from..)))?;
         while let Some((key, value)) =
-            guarded("scan", || rows.next().map(fjall::Guard::into_inner).transpose())?
+            catch_panic("scan", || rows.next().map(fjall::Guard::into_inner).transpose())?
         {
             if to.is_some_and(|to| &key[..] >= to) || !visit(&key, Bytes::copy_from_slice(&value)) {
                 break;
@@ -159,25 +159,25 @@ impl Engine for FjallEngine {
 
     /// A finished run is durable. This fails if fjall's own thread has failed, which would otherwise go unnoticed.
     fn sync(&self) -> Result<(), EngineError> {
-        guarded("sync", || self.check_merging())
+        catch_panic("sync", || self.check_merging())
     }
 
-    fn tend(&self) -> Result<u64, EngineError> {
-        guarded("merge", || {
+    fn maintain(&self) -> Result<u64, EngineError> {
+        catch_panic("merge", || {
             self.check_merging()?;
-            self.free_replaced()?;
+            self.delete_obsolete_tables()?;
             if is_nearly_full(self.rows.path(), 2 * self.merge_bytes()) {
-                self.wait_for_merging(FEW_RUNS);
-                self.free_replaced()?;
+                self.wait_for_merging(MAX_PENDING_RUNS_LOW_DISK);
+                self.delete_obsolete_tables()?;
             }
             Ok(self.merge_bytes())
         })
     }
 
     fn shrink(&self) -> Result<(), EngineError> {
-        guarded("merge", || {
+        catch_panic("merge", || {
             self.rows.major_compact()?;
-            self.free_replaced()
+            self.delete_obsolete_tables()
         })
     }
 
@@ -186,9 +186,9 @@ impl Engine for FjallEngine {
     }
 }
 
-fn guarded<T>(action: &'static str, call: impl FnOnce() -> fjall::Result<T>) -> Result<T, EngineError> {
-    let is_damage = |error: &fjall::Error| match error {
-        fjall::Error::Io(error) | fjall::Error::Storage(LsmError::Io(error)) => is_damage(error),
+fn catch_panic<T>(action: &'static str, call: impl FnOnce() -> fjall::Result<T>) -> Result<T, EngineError> {
+    let is_corruption = |error: &fjall::Error| match error {
+        fjall::Error::Io(error) | fjall::Error::Storage(LsmError::Io(error)) => is_corruption(error),
         // Another process uses it, or another version has written it. Or one of its threads has failed for any reason, also a full
         // disk; if that was damage, reading the keys meets it again.
         fjall::Error::Locked
@@ -197,5 +197,5 @@ fn guarded<T>(action: &'static str, call: impl FnOnce() -> fjall::Result<T>) -> 
         | fjall::Error::Storage(LsmError::InvalidVersion(_)) => false,
         _ => true,
     };
-    super::guarded("fjall", action, is_damage, call)
+    super::catch_panic("fjall", action, is_corruption, call)
 }

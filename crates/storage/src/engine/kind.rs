@@ -62,7 +62,7 @@ impl EngineKind {
 
     /// Fails if the files in `directory` have held rows that the engine would lose by opening them.
     #[cfg_attr(not(feature = "fjall"), expect(unused_variables, reason = "the others refuse by themselves"))]
-    pub(crate) fn check(self, directory: &Path) -> Result<(), EngineError> {
+    pub(crate) fn check_files(self, directory: &Path) -> Result<(), EngineError> {
         match self {
             #[cfg(feature = "fjall")]
             Self::Fjall => super::fjall_files::check(directory),

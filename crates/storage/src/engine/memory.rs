@@ -33,7 +33,7 @@ impl Engine for MemoryEngine {
         Ok(())
     }
 
-    fn range_back(
+    fn range_rev(
         &self,
         from: &[u8],
         to: &[u8],

@@ -13,12 +13,12 @@ use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::Bytes;
-pub(crate) use gramme_log::raw::is_damage;
+pub(crate) use gramme_log::raw::is_corruption;
 
 pub use kind::EngineKind;
 
 /// The nice value of threads on which no client waits.
-pub(crate) const NICE: i32 = 10;
+pub(crate) const BACKGROUND_NICE: i32 = 10;
 
 /// A change of a row.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,12 +49,12 @@ pub struct EngineError {
     pub message: String,
     /// Whether its files are damaged, as far as can be told. Otherwise the operating system refused something, such as space
     /// or an open file.
-    pub is_damage: bool,
+    pub is_corruption: bool,
 }
 
 impl EngineError {
-    pub(crate) fn damage(engine: &'static str, action: &'static str, message: impl Into<String>) -> Self {
-        Self { engine, action, message: message.into(), is_damage: true }
+    pub(crate) fn corruption(engine: &'static str, action: &'static str, message: impl Into<String>) -> Self {
+        Self { engine, action, message: message.into(), is_corruption: true }
     }
 }
 
@@ -74,7 +74,7 @@ pub trait Engine: Send + Sync + fmt::Debug {
 
     /// Whether the engine checks all that it reads by checksums, and notices missing files when it is opened. If not, the
     /// store reads all rows at every start. Such an engine also takes a whole checkpoint at once.
-    fn proves_itself(&self) -> bool {
+    fn verifies_checksums(&self) -> bool {
         false
     }
 
@@ -99,7 +99,7 @@ pub trait Engine: Send + Sync + fmt::Debug {
     ///
     /// # Errors
     /// As there.
-    fn range_back(
+    fn range_rev(
         &self,
         from: &[u8],
         to: &[u8],
@@ -117,7 +117,7 @@ pub trait Engine: Send + Sync + fmt::Debug {
     ///
     /// # Errors
     /// [`EngineError`], if a thread has failed.
-    fn tend(&self) -> Result<u64, EngineError> {
+    fn maintain(&self) -> Result<u64, EngineError> {
         Ok(0)
     }
 
@@ -135,27 +135,27 @@ pub trait Engine: Send + Sync + fmt::Debug {
 
 /// Calls an engine. A panic is an error like any other: damaged files can make engines panic.
 #[cfg_attr(not(any(feature = "fjall", feature = "sled")), expect(dead_code, reason = "memory cannot fail"))]
-fn guarded<T, E: fmt::Display>(
+fn catch_panic<T, E: fmt::Display>(
     engine: &'static str,
     action: &'static str,
-    is_damage: impl Fn(&E) -> bool,
+    is_corruption: impl Fn(&E) -> bool,
     call: impl FnOnce() -> Result<T, E>,
 ) -> Result<T, EngineError> {
-    let (message, is_damage) = match catch_unwind(AssertUnwindSafe(call)) {
+    let (message, is_corruption) = match catch_unwind(AssertUnwindSafe(call)) {
         Ok(Ok(value)) => return Ok(value),
-        Ok(Err(error)) => (error.to_string(), is_damage(&error)),
+        Ok(Err(error)) => (error.to_string(), is_corruption(&error)),
         Err(_) => ("it panicked".to_owned(), true),
     };
-    Err(EngineError { engine, action, message, is_damage })
+    Err(EngineError { engine, action, message, is_corruption })
 }
 
 /// Visits the rows whose keys begin with `prefix`.
-pub(crate) fn scan(
+pub(crate) fn scan_prefix(
     engine: &dyn Engine,
     prefix: &[u8],
     visit: &mut dyn FnMut(&[u8], Bytes),
 ) -> Result<(), EngineError> {
-    engine.range(prefix, end_of(prefix).as_deref(), &mut |name, value| {
+    engine.range(prefix, prefix_end(prefix).as_deref(), &mut |name, value| {
         visit(name, value);
         true
     })
@@ -174,8 +174,8 @@ pub(crate) fn disk_bytes(directory: &std::path::Path) -> std::io::Result<u64> {
     Ok(bytes)
 }
 
-/// The first key after all keys with this prefix, or `None` if there is none.
-pub(crate) fn end_of(prefix: &[u8]) -> Option<Vec<u8>> {
+/// The first key after all keys with this prefix, or `Full` if there is none.
+pub(crate) fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     let last = prefix.iter().rposition(|byte| *byte < u8::MAX)?;
     let mut end = prefix[..=last].to_vec();
     end[last] += 1;

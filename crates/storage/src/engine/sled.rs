@@ -12,14 +12,14 @@ use std::{fs, io, thread};
 
 use bytes::Bytes;
 
-use super::{Engine, EngineError, EngineOp, is_damage};
+use super::{Engine, EngineError, EngineOp, is_corruption};
 
 const CACHE_BYTES: u64 = 128 << 20;
 /// sled writes pages larger than a quarter of this to separate files. It does not sync these files, and deletes replaced
 /// ones before the next sync. Our largest page has 26 rows of one chunk each.
 const SEGMENT_BYTES: usize = 2 << 20;
 /// How long a drop waits for sled's threads. Only a hanging disk takes this long.
-const PATIENCE: Duration = Duration::from_secs(10);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(crate) struct SledEngine {
@@ -36,8 +36,8 @@ struct LockFile(PathBuf);
 impl Drop for LockFile {
     fn drop(&mut self) {
         let Ok(file) = File::open(&self.0) else { return };
-        let until = Instant::now() + PATIENCE;
-        while file.try_lock().is_err() && Instant::now() < until {
+        let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
+        while file.try_lock().is_err() && Instant::now() < deadline {
             thread::sleep(Duration::from_millis(1));
         }
     }
@@ -51,7 +51,7 @@ impl SledEngine {
             .cache_capacity(CACHE_BYTES)
             .segment_size(SEGMENT_BYTES)
             .flush_every_ms(None);
-        let db = guarded("open", || config.open())?;
+        let db = catch_panic("open", || config.open())?;
         Ok(Self { db, directory: directory.to_owned(), _lock: LockFile(directory.join("db")) })
     }
 }
@@ -62,7 +62,7 @@ impl Engine for SledEngine {
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        let value = guarded("read", || self.db.get(key))?;
+        let value = catch_panic("read", || self.db.get(key))?;
         Ok(value.map(|value| Bytes::copy_from_slice(&value)))
     }
 
@@ -74,17 +74,17 @@ impl Engine for SledEngine {
                 EngineOp::Remove(key) => batch.remove(key),
             }
         }
-        guarded("write", || self.db.apply_batch(batch))
+        catch_panic("write", || self.db.apply_batch(batch))
     }
 
-    fn range_back(
+    fn range_rev(
         &self,
         from: &[u8],
         to: &[u8],
         visit: &mut dyn FnMut(&[u8], Bytes) -> bool,
     ) -> Result<(), EngineError> {
         let mut rows = self.db.range(from..to);
-        while let Some((key, value)) = guarded("scan", || rows.next_back().transpose())?
+        while let Some((key, value)) = catch_panic("scan", || rows.next_back().transpose())?
             && visit(&key, Bytes::copy_from_slice(&value))
         {}
         Ok(())
@@ -100,7 +100,7 @@ impl Engine for SledEngine {
             Some(to) => self.db.range(from..to),
             None => self.db.range(from..),
         };
-        while let Some((key, value)) = guarded("scan", || rows.next().transpose())? {
+        while let Some((key, value)) = catch_panic("scan", || rows.next().transpose())? {
             if !visit(&key, Bytes::copy_from_slice(&value)) {
                 break;
             }
@@ -109,8 +109,8 @@ impl Engine for SledEngine {
     }
 
     fn sync(&self) -> Result<(), EngineError> {
-        guarded("flush", || self.db.flush())?;
-        guarded("sync", || Ok(sync_tree(&self.directory)?))
+        catch_panic("flush", || self.db.flush())?;
+        catch_panic("sync", || Ok(sync_tree(&self.directory)?))
     }
 
     fn is_persistent(&self) -> bool {
@@ -119,12 +119,12 @@ impl Engine for SledEngine {
 }
 
 /// How often a directory is read again because a file was renamed.
-const PASSES: usize = 16;
+const MAX_SYNC_PASSES: usize = 16;
 
 /// Syncs every file and directory below `directory`. sled may rename its snapshots at the same time, so if a file has
 /// disappeared, the directory is read again.
 fn sync_tree(directory: &Path) -> io::Result<()> {
-    for _ in 1..PASSES {
+    for _ in 1..MAX_SYNC_PASSES {
         match sync_pass(directory) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             result => return result,
@@ -145,14 +145,14 @@ fn sync_pass(directory: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
-fn guarded<T>(action: &'static str, call: impl FnOnce() -> sled::Result<T>) -> Result<T, EngineError> {
-    let is_damage = |error: &sled::Error| match error {
+fn catch_panic<T>(action: &'static str, call: impl FnOnce() -> sled::Result<T>) -> Result<T, EngineError> {
+    let is_corruption = |error: &sled::Error| match error {
         // The lock is taken.
         sled::Error::Io(error) if error.kind() == io::ErrorKind::Other => false,
-        sled::Error::Io(error) => is_damage(error),
+        sled::Error::Io(error) => is_corruption(error),
         _ => true,
     };
-    super::guarded("sled", action, is_damage, call)
+    super::catch_panic("sled", action, is_corruption, call)
 }
 
 #[cfg(test)]
@@ -163,7 +163,7 @@ mod tests {
 
     /// With more threads than processors, sled's threads are often interrupted at a bad moment.
     #[test]
-    fn what_was_dropped_opens_again_at_once() {
+    fn dropped_engine_reopens_immediately() {
         let directory = tempfile::tempdir().expect("a directory");
         let done = AtomicBool::new(false);
         thread::scope(|scope| {

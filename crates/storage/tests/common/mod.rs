@@ -10,7 +10,8 @@ use bytes::Bytes;
 use gramme_merkle::{Digest, Leaf, leaf_of};
 use gramme_ring::{KeyHash, PartitionId};
 use gramme_storage::{
-    Batch, Commit, CommitError, EngineKind, Event, Hooks, Name, OpenError, Opened, Options, Row, Space, Store,
+    BatchOp, CommitError, CommitEvent, EngineKind, Event, Hooks, Namespace, OpenError, OpenedStore, Options,
+    RowKey, Store, WriteBatch,
 };
 
 pub const DEPTH: u8 = 4;
@@ -20,13 +21,13 @@ pub const fn partition(prefix: u32) -> PartitionId {
     PartitionId { prefix, depth: DEPTH }
 }
 
-pub fn name(hash: u64, key: &Bytes) -> Name {
-    Name { space: Space::Data, hash, key: key.clone() }
+pub fn name(hash: u64, key: &Bytes) -> RowKey {
+    RowKey { namespace: Namespace::Data, hash, key: key.clone() }
 }
 
 /// The partition and the leaf of a hash.
 pub fn leaf_at(hash: u64) -> (PartitionId, u32) {
-    (PartitionId::of(KeyHash(hash), DEPTH), leaf_of(hash << DEPTH, LEAF_BITS))
+    (PartitionId::from_hash(KeyHash(hash), DEPTH), leaf_of(hash << DEPTH, LEAF_BITS))
 }
 
 /// The hash and key of an object.
@@ -54,7 +55,7 @@ pub fn value(hash: u64, size: usize, generation: u64) -> Bytes {
 }
 
 pub fn digest(key: &[u8], value: &[u8]) -> Digest {
-    Digest::of(key, value)
+    Digest::new(key, value)
 }
 
 #[derive(Default)]
@@ -66,21 +67,23 @@ struct Progress {
 
 /// Waits for the committer's reports.
 #[derive(Clone, Default)]
-pub struct Watch {
+pub struct CommitWatcher {
     progress: Arc<(Mutex<Progress>, Condvar)>,
 }
 
-impl Watch {
+impl CommitWatcher {
     pub fn hooks(&self, on_event: impl Fn(Event) + Send + Sync + 'static) -> Hooks {
         let progress = Arc::clone(&self.progress);
         let on_commit = move |commit| {
             let mut progress_now = progress.0.lock().expect("no panic");
             match commit {
-                Commit::Written { through } => progress_now.written = through,
-                Commit::Synced { through } => {
+                CommitEvent::Written { through } => progress_now.written = through,
+                CommitEvent::Synced { through } => {
                     (progress_now.written, progress_now.synced) = (through, through);
                 }
-                Commit::Failed { from, through, error } => progress_now.failed = Some((from, through, error)),
+                CommitEvent::Failed { from, through, error } => {
+                    progress_now.failed = Some((from, through, error))
+                }
             }
             progress.1.notify_all();
         };
@@ -103,11 +106,11 @@ impl Watch {
     }
 }
 
-pub struct Bench {
+pub struct TestStore {
     directory: tempfile::TempDir,
     pub options: Options,
     store: Option<Store>,
-    watch: Watch,
+    watcher: CommitWatcher,
     leaves: BTreeMap<(PartitionId, u32), Leaf>,
     expected: BTreeMap<Bytes, (u64, Bytes)>,
     generation: u64,
@@ -120,7 +123,7 @@ pub fn options(engine: EngineKind) -> Options {
     options
 }
 
-impl Bench {
+impl TestStore {
     pub fn new(engine: EngineKind) -> Self {
         Self::with_id(engine, [7; 16])
     }
@@ -129,17 +132,17 @@ impl Bench {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let options = options(engine);
         Store::create(&directory.path().join("data"), id, &options).expect("a new store");
-        let mut bench = Self {
+        let mut fixture = Self {
             directory,
             options,
             store: None,
-            watch: Watch::default(),
+            watcher: CommitWatcher::default(),
             leaves: BTreeMap::new(),
             expected: BTreeMap::new(),
             generation: 0,
         };
-        bench.reopen();
-        bench
+        fixture.reopen();
+        fixture
     }
 
     pub fn path(&self) -> PathBuf {
@@ -158,12 +161,12 @@ impl Bench {
         Store::create(&self.path(), [8; 16], &self.options)
     }
 
-    pub fn try_open(&self) -> Result<Opened, OpenError> {
-        Store::open(&self.path(), self.options, self.watch.hooks(|_| ()))
+    pub fn try_open(&self) -> Result<OpenedStore, OpenError> {
+        Store::open(&self.path(), self.options, self.watcher.hooks(|_| ()))
     }
 
     /// Closes the store without a checkpoint.
-    pub fn abandon(&mut self) {
+    pub fn crash(&mut self) {
         self.store = None;
     }
 
@@ -171,19 +174,19 @@ impl Bench {
         self.store.take().expect("an open store").close();
     }
 
-    pub fn reopen_and_look(&mut self) -> Opened {
-        self.abandon();
-        self.watch = Watch::default();
+    pub fn reopen_unchecked(&mut self) -> OpenedStore {
+        self.crash();
+        self.watcher = CommitWatcher::default();
         self.try_open().expect("a store that opens")
     }
 
-    pub fn adopt(&mut self, opened: Opened) {
+    pub fn adopt(&mut self, opened: OpenedStore) {
         self.store = Some(opened.store);
     }
 
     pub fn reopen(&mut self) {
-        let opened = self.reopen_and_look();
-        assert!(opened.damaged.is_empty(), "{:?}", opened.damaged);
+        let opened = self.reopen_unchecked();
+        assert!(opened.corrupt_partitions.is_empty(), "{:?}", opened.corrupt_partitions);
         let rows = opened.partitions.iter();
         let found =
             rows.flat_map(|(id, row)| row.leaves.iter().map(|(number, leaf)| ((*id, *number), *leaf)));
@@ -199,35 +202,35 @@ impl Bench {
         self.reopen();
     }
 
-    pub fn try_commit(&self, rows: Vec<Row>, sync: bool) -> Result<(), CommitError> {
-        let sequence = self.store().submit(Batch { rows }, sync);
-        self.watch.wait(sequence, sync)
+    pub fn try_commit(&self, ops: Vec<BatchOp>, sync: bool) -> Result<(), CommitError> {
+        let sequence = self.store().submit(WriteBatch { ops }, sync);
+        self.watcher.wait(sequence, sync)
     }
 
-    pub fn commit(&self, rows: Vec<Row>, sync: bool) {
+    pub fn commit(&self, rows: Vec<BatchOp>, sync: bool) {
         self.try_commit(rows, sync).expect("a commit");
     }
 
     pub fn wait_synced(&self, sequence: u64) {
-        self.watch.wait(sequence, true).expect("a commit");
+        self.watcher.wait(sequence, true).expect("a commit");
     }
 
-    pub fn row(&self, hash: u64, key: &Bytes, value: Bytes) -> Row {
-        Row::Data { name: name(hash, key), digest: digest(key, &value), value }
+    pub fn row(&self, hash: u64, key: &Bytes, value: Bytes) -> BatchOp {
+        BatchOp::PutObject { name: name(hash, key), digest: digest(key, &value), value }
     }
 
     /// The leaf of `hash` with an additional object, which is not stored.
-    pub fn leaf_with(&self, hash: u64, key: &Bytes) -> Row {
+    pub fn leaf_with(&self, hash: u64, key: &Bytes) -> BatchOp {
         let (partition, number) = leaf_at(hash);
         let mut leaf = self.leaves.get(&(partition, number)).copied().unwrap_or_default();
         leaf.replace(None, Some(digest(key, b"")));
-        Row::Leaf { partition, number, leaf }
+        BatchOp::Leaf { partition, number, leaf }
     }
 
     pub fn total(&self, partition: PartitionId) -> Leaf {
         let mut total = Leaf::default();
-        for ((of, _), leaf) in &self.leaves {
-            if *of == partition {
+        for ((id, _), leaf) in &self.leaves {
+            if *id == partition {
                 total.add(*leaf);
             }
         }
@@ -250,7 +253,13 @@ impl Bench {
         self.commit(rows, true);
     }
 
-    fn change(&mut self, hash: u64, key: &Bytes, old: Option<(u64, Bytes)>, new: Option<Bytes>) -> Vec<Row> {
+    fn change(
+        &mut self,
+        hash: u64,
+        key: &Bytes,
+        old: Option<(u64, Bytes)>,
+        new: Option<Bytes>,
+    ) -> Vec<BatchOp> {
         let (partition, number) = leaf_at(hash);
         let leaf = self.leaves.entry((partition, number)).or_default();
         let digest_of = |value: &Bytes| digest(key, value);
@@ -258,13 +267,13 @@ impl Bench {
         let leaf = *leaf;
         let data = match new {
             Some(value) => self.row(hash, key, value),
-            None => Row::Removed { name: name(hash, key) },
+            None => BatchOp::DeleteObject { name: name(hash, key) },
         };
-        let note = Bytes::copy_from_slice(&self.generation.to_le_bytes());
+        let delta = Bytes::copy_from_slice(&self.generation.to_le_bytes());
         vec![
             data,
-            Row::Leaf { partition, number, leaf },
-            Row::Note { partition, total: self.total(partition), note },
+            BatchOp::Leaf { partition, number, leaf },
+            BatchOp::PartitionDelta { partition, total: self.total(partition), delta },
         ]
     }
 
@@ -284,14 +293,14 @@ impl Bench {
 }
 
 /// Copies a directory recursively.
-pub fn copy(from: &Path, to: &Path) {
+pub fn copy_dir(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).expect("a directory");
     std::fs::set_permissions(to, PermissionsExt::from_mode(0o700)).expect("its mode");
     for entry in std::fs::read_dir(from).expect("a directory") {
         let entry = entry.expect("an entry");
         let target = to.join(entry.file_name());
         if entry.path().is_dir() {
-            copy(&entry.path(), &target);
+            copy_dir(&entry.path(), &target);
         } else {
             std::fs::copy(entry.path(), target).expect("a copy");
         }

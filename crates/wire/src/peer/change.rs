@@ -2,7 +2,7 @@
 
 use gramme_ring::{
     Layout, PartitionId,
-    change::{Rank, Step},
+    change::{LayoutDelta, LayoutId},
 };
 
 use super::header::{ReplyHeader, RequestHeader};
@@ -10,9 +10,9 @@ use crate::message::messages;
 
 messages! {
     /// Asks for the recipient's layout, if that is later than the sender's.
-    pub struct AskLayout {
+    pub struct GetLayout {
         /// The rank of the sender's layout.
-        pub known: Rank,
+        pub known: LayoutId,
     }
 
     /// The sender's layout. Never answered.
@@ -21,37 +21,37 @@ messages! {
     }
 
     /// The latest steps to the sender's layout, for a node that has missed only these. Never answered.
-    pub struct NewSteps {
+    pub struct LayoutDeltas {
         /// In order.
-        pub steps: Vec<Step>,
+        pub deltas: Vec<LayoutDelta>,
         /// The digest of the resulting layout, since the steps would also fit another layout of the same rank.
         pub digest: u64,
     }
 
     /// A message of the vote on the next layout.
-    pub struct Ballot {
+    pub struct PaxosMessage {
         /// The rank of the layout that is to be decided.
-        pub of: Rank,
-        pub said: gramme_paxos::Message,
+        pub layout_id: LayoutId,
+        pub message: gramme_paxos::Message,
     }
 
     /// Asks for a node's progress with the partitions that move.
-    pub struct AskProgress {
-        pub layout: Rank,
+    pub struct GetProgress {
+        pub layout: LayoutId,
         /// Whether the answer waits for the puts under way, which the node may have the only copy of.
         pub awaits_puts: bool,
     }
 
-    /// Answers [`AskProgress`].
+    /// Answers [`GetProgress`].
     pub struct Progress {
         /// The layout that the node has durably adopted. It refuses requests of earlier ones.
-        pub layout: Rank,
+        pub layout: LayoutId,
         /// Partitions that it is to own, with all data durable there.
         pub complete: Vec<PartitionId>,
         /// Partitions whose copies there do not count.
-        pub uncounted: Vec<PartitionId>,
+        pub ineligible: Vec<PartitionId>,
         /// Whether it still has hints, or data as a former owner.
-        pub keeps: bool,
+        pub has_pending_handoff: bool,
         pub health: Health,
     }
 
@@ -59,19 +59,19 @@ messages! {
     #[derive(Default)]
     pub struct Health {
         /// Whether the sender must still compare its data with a member, since one was away or has lost data.
-        pub is_behind: bool,
+        pub needs_anti_entropy: bool,
         /// Whether it is connected to a node of another history of the cluster.
-        pub has_rival: bool,
+        pub sees_split_brain: bool,
         /// Whether its clients get no answers.
-        pub is_mute: bool,
+        pub is_unresponsive: bool,
         /// How full its disk is, in percent.
-        pub disk_used: u8,
+        pub disk_used_percent: u8,
         /// Some of its groups that are too large.
-        pub large_groups: Vec<Group>,
+        pub large_groups: Vec<GroupSize>,
     }
 
     /// The size of a group.
-    pub struct Group {
+    pub struct GroupSize {
         /// One of its keys.
         pub key: gramme_object::Key,
         pub keys: u64,
@@ -80,12 +80,12 @@ messages! {
 
     /// Asks an owner to take over the sender's data and seen-set of a partition. Either the sender no longer owns it, or the
     /// owner has missed something.
-    pub struct TakeOver {
+    pub struct Drain {
         pub header: RequestHeader,
     }
 
-    /// Answers [`TakeOver`], once all of that is durable there.
-    pub struct TakeOverReply {
+    /// Answers [`Drain`], once all of that is durable there.
+    pub struct DrainReply {
         pub header: ReplyHeader,
     }
 }

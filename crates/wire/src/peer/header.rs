@@ -1,7 +1,7 @@
 //! The headers of requests to replicas and of their replies, and the outcomes.
 
-use gramme_quorum::Tenure;
-use gramme_ring::{NodeId, PartitionId, change::Rank};
+use gramme_quorum::ActorEpoch;
+use gramme_ring::{NodeId, PartitionId, change::LayoutId};
 
 use crate::message::messages;
 
@@ -9,72 +9,72 @@ messages! {
     /// The header of every request about a partition.
     pub struct RequestHeader {
         /// The partition's epoch as the sender knows it.
-        pub epoch: Rank,
+        pub epoch: LayoutId,
         pub partition: PartitionId,
-        /// The present point of the sender's directory. The recipient records it, see [`Standing`](crate::peer::Standing).
-        pub point: Point,
+        /// The present point of the sender's directory. The recipient records it, see [`SignedPosition`](crate::peer::SignedPosition).
+        pub log_position: LogPosition,
     }
 
     /// The header of every reply about a partition.
     pub struct ReplyHeader {
-        pub status: Status,
+        pub status: ReplicaStatus,
         /// The partition's epoch as the replica knows it.
-        pub epoch: Rank,
+        pub epoch: LayoutId,
         /// The replica's tenure on the partition.
-        pub tenure: Tenure,
+        pub actor_epoch: ActorEpoch,
         /// The replica's disk life: a random number that changes when data was lost or rolled back.
-        pub life: u64,
+        pub disk_id: u64,
         /// In the reply to a write: the other members' tenures, as far as the replica knows them.
-        pub known: Vec<(NodeId, Tenure)>,
-        /// The present point of the replica's directory. The recipient records it, see [`Standing`](crate::peer::Standing).
-        pub point: Point,
+        pub known_epochs: Vec<(NodeId, ActorEpoch)>,
+        /// The present point of the replica's directory. The recipient records it, see [`SignedPosition`](crate::peer::SignedPosition).
+        pub log_position: LogPosition,
     }
 
     /// A point in a directory's history.
-    pub struct Point {
+    pub struct LogPosition {
         /// The name of the directory's start. 0 until that is stored.
-        pub start: u64,
+        pub timeline: u64,
         /// The synced end of its log.
-        pub position: u64,
+        pub sequence: u64,
     }
 }
 
 /// The number of keys, and the sum of their clocks' digests modulo 2^128.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Sum {
+pub struct RangeDigest {
     pub count: u64,
     pub sum: u128,
 }
 
-gramme_base::structs! { Sum { count: u64, sum: u128 } }
+gramme_base::structs! { RangeDigest { count: u64, sum: u128 } }
 
 /// How a request to a replica went.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Status {
+pub enum ReplicaStatus {
     /// Done, and it will survive a loss of power.
     DoneSynced,
     /// Done, and it will survive the end of the process.
     DoneBuffered,
     /// Nothing to do: the replica has seen the version and what replaced it.
-    Covered,
+    Superseded,
     /// Refused: the tenure of the version's writer is closed.
-    Closed,
+    ActorRetired,
     /// The replica has too much to do. Nothing was done.
-    Busy,
+    Overloaded,
     /// The replica may lack acknowledged writes.
-    Amnesiac,
+    Recovering,
     /// The replica takes no writes: its disk is nearly full.
-    WriteStopped,
+    DiskFull,
     /// The sender's epoch is outdated.
-    Stale,
+    StaleEpoch,
     /// The replica does not own the partition.
     NotOwner,
     /// The replica's disk failed.
     DiskError,
     /// The version's stamp is too far ahead of the replica's clock.
-    Refused,
+    Rejected,
     /// Other members have not yet confirmed that the replica's data is not outdated.
-    Unproven,
+    Unverified,
     /// The key's versions together are too large to be stored or sent.
     TooLarge,
     /// The fallback's limit of hints for the owner is reached.
@@ -94,7 +94,7 @@ pub enum Durability {
 
 /// Whether a client waits for a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Class {
+pub enum Priority {
     /// A client does.
     #[default]
     Foreground,
@@ -104,7 +104,7 @@ pub enum Class {
 
 /// What a node's disk has room for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Room {
+pub enum DiskPressure {
     /// Everything.
     #[default]
     Enough,
@@ -115,24 +115,24 @@ pub enum Room {
 }
 
 gramme_base::enums! {
-    Status {
+    ReplicaStatus {
         DoneSynced = 1,
         DoneBuffered = 2,
-        Covered = 3,
-        Closed = 4,
-        Busy = 5,
-        Amnesiac = 6,
-        WriteStopped = 7,
-        Stale = 8,
+        Superseded = 3,
+        ActorRetired = 4,
+        Overloaded = 5,
+        Recovering = 6,
+        DiskFull = 7,
+        StaleEpoch = 8,
         NotOwner = 9,
         DiskError = 10,
-        Refused = 11,
-        Unproven = 12,
+        Rejected = 11,
+        Unverified = 12,
         TooLarge = 13,
         HintsFull = 14,
         Failed = 255,
     } | Failed
     Durability { Synced = 1, Buffered = 2 }
-    Class { Foreground = 1, Background = 2 } | Background
-    Room { Enough = 1, Low = 2, None = 3 } | Low
+    Priority { Foreground = 1, Background = 2 } | Background
+    DiskPressure { Enough = 1, Low = 2, None = 3 } | Low
 }

@@ -7,33 +7,33 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
-use super::history::{KEYS, Notes};
-use crate::cluster::http::{Answer, Http};
+use super::history::{HistoryRecorder, KEYS};
+use crate::cluster::http::{HttpClient, HttpResponse};
 
 /// A client that records what it does.
 pub(super) struct Client {
     number: usize,
-    nodes: Vec<Http>,
-    notes: Arc<Notes>,
+    nodes: Vec<HttpClient>,
+    history: Arc<HistoryRecorder>,
     pub(super) rng: StdRng,
     /// For each key, the client's context and the writes that it covers.
-    held: BTreeMap<usize, (Option<String>, BTreeSet<u64>)>,
+    contexts: BTreeMap<usize, (Option<String>, BTreeSet<u64>)>,
 }
 
 impl Client {
-    pub(super) fn new(number: usize, nodes: Vec<Http>, notes: Arc<Notes>) -> Self {
+    pub(super) fn new(number: usize, nodes: Vec<HttpClient>, history: Arc<HistoryRecorder>) -> Self {
         let rng = StdRng::seed_from_u64(number as u64);
-        Self { number, nodes, notes, rng, held: BTreeMap::new() }
+        Self { number, nodes, history, rng, contexts: BTreeMap::new() }
     }
 
     /// Reads, writes or deletes a key.
-    pub(super) fn act(&mut self) {
-        let key = self.notes.key(self.rng.random_range(0..KEYS));
+    pub(super) fn run_op(&mut self) {
+        let key = self.history.key(self.rng.random_range(0..KEYS));
         let node = self.nodes[self.rng.random_range(0..self.nodes.len())].clone();
         match self.rng.random_range(0..12) {
             0..6 => self.read(&node, key),
             6 => {
-                self.held.remove(&key);
+                self.contexts.remove(&key);
                 self.write(&node, key, false, None);
             }
             7 => self.write(&node, key, true, None),
@@ -42,31 +42,33 @@ impl Client {
         }
     }
 
-    fn read(&mut self, node: &Http, key: usize) {
+    fn read(&mut self, node: &HttpClient, key: usize) {
         let r = if self.rng.random_range(0..8) == 0 { 1 } else { 2 };
-        let sent = self.notes.now();
-        let answer = node.send(
+        let sent = self.history.now();
+        let response = node.send(
             "GET",
             &path(key, &format!("r={r}&sloppy=false&timeout=1500")),
             &[("accept", "multipart/mixed")],
             b"",
         );
-        let answered = self.notes.now();
-        let Some((values, context)) = answer.ok().and_then(|answer| shown(&answer)) else { return };
-        self.notes.read(json!({
-            "client": self.number, "key": key, "r": r, "values": values, "sent": sent, "answered": answered
+        let responded_at = self.history.now();
+        let Some((values, context)) = response.ok().and_then(|response| parse_values(&response)) else {
+            return;
+        };
+        self.history.read(json!({
+            "client": self.number, "key": key, "r": r, "values": values, "sent": sent, "answered": responded_at
         }));
-        self.held.insert(key, (context, values));
+        self.contexts.insert(key, (context, values));
     }
 
     /// Writes a value, which may expire after some seconds, or deletes it.
-    fn write(&mut self, node: &Http, key: usize, is_delete: bool, expires: Option<u64>) {
-        let (context, read) = self.held.get(&key).cloned().unwrap_or_default();
+    fn write(&mut self, node: &HttpClient, key: usize, is_delete: bool, expires: Option<u64>) {
+        let (context, read) = self.contexts.get(&key).cloned().unwrap_or_default();
         // Without a context, a delete would read first, and delete values that we have not seen.
         if is_delete && context.is_none() {
             return;
         }
-        let id = self.notes.begin_write(json!({
+        let id = self.history.begin_write(json!({
             "client": self.number, "key": key, "read": read, "is_delete": is_delete,
             "expires": expires.map(|seconds| seconds * 1_000_000),
         }));
@@ -75,21 +77,21 @@ impl Client {
         headers.extend(context.as_deref().map(|context| ("x-gramme-context", context)));
         headers.extend(expires.as_deref().map(|expires| ("x-gramme-expires", expires)));
         let (method, body) = if is_delete { ("DELETE", String::new()) } else { ("PUT", id.to_string()) };
-        let answer = node.send(method, &path(key, "timeout=1500"), &headers, body.as_bytes());
-        let Ok(answer) = answer else { return };
-        match answer.status {
+        let response = node.send(method, &path(key, "timeout=1500"), &headers, body.as_bytes());
+        let Ok(response) = response else { return };
+        match response.status {
             204 => {
-                let count = |name| receipt(&answer, name);
-                let (copies, fallbacks, synced) = (count("acks"), count("fallbacks"), count("synced"));
-                let acked = json!({ "at": self.notes.now(), "copies": copies, "fallbacks": fallbacks, "synced": synced });
-                self.notes.end_write(id, json!({ "acked": acked }));
-                if let Some(context) = answer.header("x-gramme-context") {
-                    let held = self.held.entry(key).or_default();
-                    held.0 = Some(context.to_owned());
-                    held.1.insert(id);
+                let count = |name| receipt(&response, name);
+                let (acks, fallbacks, synced) = (count("acks"), count("fallbacks"), count("synced"));
+                let acked = json!({ "at": self.history.now(), "copies": acks, "fallbacks": fallbacks, "synced": synced });
+                self.history.end_write(id, json!({ "acked": acked }));
+                if let Some(context) = response.header("x-gramme-context") {
+                    let saved = self.contexts.entry(key).or_default();
+                    saved.0 = Some(context.to_owned());
+                    saved.1.insert(id);
                 }
             }
-            400..500 => self.notes.end_write(id, json!("refused")),
+            400..500 => self.history.end_write(id, json!("refused")),
             _ => {}
         }
     }
@@ -100,23 +102,23 @@ pub(super) fn path(key: usize, query: &str) -> String {
 }
 
 /// A number in the receipt, or 0 if it is missing.
-fn receipt(answer: &Answer, name: &str) -> u8 {
-    let fields = answer.header("x-gramme-receipt").unwrap_or_default().split("; ");
+fn receipt(response: &HttpResponse, name: &str) -> u8 {
+    let fields = response.header("x-gramme-receipt").unwrap_or_default().split("; ");
     let field = fields.filter_map(|field| field.split_once('=')).find(|(found, _)| *found == name);
     field.and_then(|(_, number)| number.parse().ok()).unwrap_or(0)
 }
 
 /// The values and the context of a response; nothing if it failed.
-pub(super) fn shown(answer: &Answer) -> Option<(BTreeSet<u64>, Option<String>)> {
-    let context = answer.header("x-gramme-context").map(str::to_owned);
+pub(super) fn parse_values(response: &HttpResponse) -> Option<(BTreeSet<u64>, Option<String>)> {
+    let context = response.header("x-gramme-context").map(str::to_owned);
     let number = |bytes: &[u8]| std::str::from_utf8(bytes).ok()?.parse::<u64>().ok();
-    let values = match answer.status {
-        200 => [number(&answer.body)?].into(),
+    let values = match response.status {
+        200 => [number(&response.body)?].into(),
         404 => BTreeSet::new(),
         300 => {
-            let boundary = answer.header("content-type")?.split_once("boundary=")?.1;
+            let boundary = response.header("content-type")?.split_once("boundary=")?.1;
             let boundary = format!("--{boundary}");
-            let text = String::from_utf8(answer.body.clone()).ok()?;
+            let text = String::from_utf8(response.body.clone()).ok()?;
             let parts = text.split(&boundary).filter_map(|part| part.split_once("\r\n\r\n"));
             // Tombstones are parts without a body.
             parts.filter_map(|(_, body)| number(body.trim_end_matches("\r\n").as_bytes())).collect()

@@ -15,46 +15,46 @@ use crate::cluster::programs::Programs;
 /// The keys that clients use at the same time.
 pub(super) const KEYS: usize = 6;
 /// How long they use the same keys. A longer history of one key would take too long to judge.
-const ROUND: Duration = Duration::from_secs(60);
+const KEY_ROTATION_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The common history of all clients.
-pub(super) struct Notes {
-    began: Instant,
+pub(super) struct HistoryRecorder {
+    started_at: Instant,
     writes: Mutex<Vec<Value>>,
     reads: Mutex<Vec<Value>>,
 }
 
-impl Default for Notes {
+impl Default for HistoryRecorder {
     fn default() -> Self {
-        Self { began: Instant::now(), writes: Mutex::default(), reads: Mutex::default() }
+        Self { started_at: Instant::now(), writes: Mutex::default(), reads: Mutex::default() }
     }
 }
 
-impl Notes {
+impl HistoryRecorder {
     pub(super) fn now(&self) -> u64 {
-        self.began.elapsed().as_micros() as u64
+        self.started_at.elapsed().as_micros() as u64
     }
 
     /// The number of one of the keys that are in use now.
     pub(super) fn key(&self, number: usize) -> usize {
-        (self.began.elapsed().as_secs() / ROUND.as_secs()) as usize * KEYS + number
+        (self.started_at.elapsed().as_secs() / KEY_ROTATION_INTERVAL.as_secs()) as usize * KEYS + number
     }
 
     /// Records a write before it is sent. Returns its number, which is also its value.
     pub(super) fn begin_write(&self, mut write: Value) -> u64 {
         let mut writes = self.writes.lock().unwrap_or_else(PoisonError::into_inner);
         let sent = self.now();
-        if let Some(lives) = write["expires"].as_u64() {
+        if let Some(ttl) = write["expires"].as_u64() {
             // Instants have milliseconds.
-            write["expires"] = (sent + lives - 1_000).into();
+            write["expires"] = (sent + ttl - 1_000).into();
         }
         (write["sent"], write["fate"]) = (sent.into(), "unknown".into());
         writes.push(write);
         writes.len() as u64
     }
 
-    pub(super) fn end_write(&self, id: u64, fate: Value) {
-        self.writes.lock().unwrap_or_else(PoisonError::into_inner)[id as usize - 1]["fate"] = fate;
+    pub(super) fn end_write(&self, id: u64, outcome: Value) {
+        self.writes.lock().unwrap_or_else(PoisonError::into_inner)[id as usize - 1]["fate"] = outcome;
     }
 
     pub(super) fn read(&self, line: Value) {
@@ -62,21 +62,25 @@ impl Notes {
     }
 }
 
-pub(super) fn judge(programs: &Programs, notes: &Notes, keep: Option<&Path>) -> anyhow::Result<()> {
+pub(super) fn check_history(
+    programs: &Programs,
+    history: &HistoryRecorder,
+    keep: Option<&Path>,
+) -> anyhow::Result<()> {
     let temporary = tempfile::tempdir()?;
     let path = keep.map_or_else(|| temporary.path().join("history"), Path::to_owned);
     let mut file = File::create(&path)?;
     writeln!(file, "{}", json!({ "cluster": { "replicas": 3 } }))?;
-    for _ in 0..notes.key(KEYS) {
+    for _ in 0..history.key(KEYS) {
         writeln!(file, "{}", json!({ "key": { "kind": "fsync", "owners": [] } }))?;
     }
-    let writes = notes.writes.lock().unwrap_or_else(PoisonError::into_inner);
+    let writes = history.writes.lock().unwrap_or_else(PoisonError::into_inner);
     let acked = writes.iter().filter(|write| write["fate"].is_object()).count();
     ensure!(acked > 50, "only {acked} of {} writes were acknowledged", writes.len());
     for write in writes.iter() {
         writeln!(file, "{}", json!({ "write": write }))?;
     }
-    for read in notes.reads.lock().unwrap_or_else(PoisonError::into_inner).iter() {
+    for read in history.reads.lock().unwrap_or_else(PoisonError::into_inner).iter() {
         let line = if read.get("last").is_some() { read.clone() } else { json!({ "read": read }) };
         writeln!(file, "{line}")?;
     }

@@ -6,8 +6,8 @@
 
 mod client;
 mod growth;
-mod nemesis;
 mod history;
+mod nemesis;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,16 +19,16 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
-use super::http::Http;
-use super::processes::Processes;
+use super::http::HttpClient;
+use super::processes::ProxiedCluster;
 use super::programs::Programs;
-use client::{Client, path, shown};
+use client::{Client, parse_values, path};
 use growth::Growth;
-use history::{KEYS, Notes, judge};
+use history::{HistoryRecorder, KEYS, check_history};
 
 const CLIENTS: usize = 8;
 /// From this length on, a run has a quiet second half. In a shorter one, caches are still filling.
-const LONG: Duration = Duration::from_secs(3_600);
+const LONG_RUN_DURATION: Duration = Duration::from_secs(3_600);
 
 /// The short run among the cluster tests.
 pub(crate) fn short(programs: &Programs) -> anyhow::Result<()> {
@@ -40,72 +40,75 @@ pub(crate) fn run(
     programs: &Programs,
     nodes: usize,
     engine: &str,
-    lasts: Duration,
+    duration: Duration,
     rate: u32,
     keep: Option<&Path>,
 ) -> anyhow::Result<()> {
-    let mut cluster = Processes::start_with(&programs.gramme, nodes, engine)?;
-    let notes = Arc::new(Notes::default());
+    let mut cluster = ProxiedCluster::start_with(&programs.gramme, nodes, engine)?;
+    let history = Arc::new(HistoryRecorder::default());
     let stop = Arc::new(AtomicBool::new(false));
-    let pause = Duration::from_secs(1) * CLIENTS as u32 / rate.max(1);
-    let all: Vec<Http> = (0..nodes).map(|at| cluster.http(at)).collect();
+    let interval = Duration::from_secs(1) * CLIENTS as u32 / rate.max(1);
+    let all: Vec<HttpClient> = (0..nodes).map(|at| cluster.http(at)).collect();
     let recording = (0..CLIENTS).map(|number| {
-        let mut client = Client::new(number, all.clone(), Arc::clone(&notes));
+        let mut client = Client::new(number, all.clone(), Arc::clone(&history));
         let stop = Arc::clone(&stop);
         std::thread::spawn(move || {
             while !stop.load(Ordering::Relaxed) {
-                client.act();
-                std::thread::sleep(pause.mul_f64(client.rng.random_range(0.5..1.5)));
+                client.run_op();
+                std::thread::sleep(interval.mul_f64(client.rng.random_range(0.5..1.5)));
             }
         })
     });
     let mut clients: Vec<_> = recording.collect();
-    clients.push(growth::load(all, pause, Arc::clone(&stop)));
+    clients.push(growth::load(all, interval, Arc::clone(&stop)));
     let seed = rand::random();
     println!("nemesis seed {seed}");
     let mut rng = StdRng::seed_from_u64(seed);
     let mut growth = Growth::default();
-    let disturbed = if lasts < LONG {
-        nemesis::disturb(&mut cluster, lasts, true, &mut rng, &mut Growth::default())
+    let disturbed = if duration < LONG_RUN_DURATION {
+        nemesis::inject_faults(&mut cluster, duration, true, &mut rng, &mut Growth::default())
     } else {
-        nemesis::disturb(&mut cluster, lasts / 2, true, &mut rng, &mut Growth::default()).and_then(|first| {
-            let second = nemesis::disturb(&mut cluster, lasts / 2, false, &mut rng, &mut growth)?;
-            Ok(format!("{first}; then {second}"))
-        })
+        nemesis::inject_faults(&mut cluster, duration / 2, true, &mut rng, &mut Growth::default()).and_then(
+            |first| {
+                let second =
+                    nemesis::inject_faults(&mut cluster, duration / 2, false, &mut rng, &mut growth)?;
+                Ok(format!("{first}; then {second}"))
+            },
+        )
     };
     stop.store(true, Ordering::Relaxed);
     for client in clients {
         client.join().map_err(|_| anyhow::anyhow!("a client panicked"))?;
     }
     println!("{}", disturbed?);
-    cluster.wait_until_whole()?;
-    last_reads(&cluster, &notes)?;
+    cluster.wait_until_ready()?;
+    last_reads(&cluster, &history)?;
     // The history first: it has taken long to make.
-    judge(programs, &notes, keep)?;
-    if lasts >= LONG {
-        println!("{}", growth.judge()?);
+    check_history(programs, &history, keep)?;
+    if duration >= LONG_RUN_DURATION {
+        println!("{}", growth.check()?);
     }
     Ok(())
 }
 
 /// After a read that repairs, reads every key from all its replicas through each node.
-fn last_reads(cluster: &Processes, notes: &Notes) -> anyhow::Result<()> {
+fn last_reads(cluster: &ProxiedCluster, history: &HistoryRecorder) -> anyhow::Result<()> {
     for (pass, at) in [0, 0, 1, 2].into_iter().enumerate() {
-        for key in 0..notes.key(KEYS) {
-            let sent = notes.now();
+        for key in 0..history.key(KEYS) {
+            let sent = history.now();
             let http = cluster.http(at);
-            let answer = http.send(
+            let response = http.send(
                 "GET",
                 &path(key, "r=3&sloppy=false&timeout=10000"),
                 &[("accept", "multipart/mixed")],
                 b"",
             )?;
-            let (values, _) =
-                shown(&answer).with_context(|| format!("the last read of key {key}: {answer:?}"))?;
+            let (values, _) = parse_values(&response)
+                .with_context(|| format!("the last read of key {key}: {response:?}"))?;
             if pass > 0 {
-                let answered = notes.now();
-                let read = json!({ "client": at, "key": key, "r": 3, "values": values, "sent": sent, "answered": answered });
-                notes.read(json!({ "last": read }));
+                let responded_at = history.now();
+                let read = json!({ "client": at, "key": key, "r": 3, "values": values, "sent": sent, "answered": responded_at });
+                history.read(json!({ "last": read }));
             }
         }
     }

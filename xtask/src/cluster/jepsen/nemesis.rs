@@ -7,27 +7,27 @@ use rand::rngs::StdRng;
 use rustix::process::Signal;
 
 use super::growth::Growth;
-use crate::cluster::processes::Processes;
-use crate::cluster::proxy::Way;
+use crate::cluster::processes::ProxiedCluster;
+use crate::cluster::proxy::PathFaults;
 
 /// Causes a fault every few seconds, and heals it before the next. Processes end only if it `kills`.
-pub(super) fn disturb(
-    cluster: &mut Processes,
-    lasts: Duration,
+pub(super) fn inject_faults(
+    cluster: &mut ProxiedCluster,
+    duration: Duration,
     kills: bool,
     rng: &mut StdRng,
     growth: &mut Growth,
 ) -> anyhow::Result<String> {
-    let (began, nodes) = (Instant::now(), cluster.count());
+    let (started_at, nodes) = (Instant::now(), cluster.count());
     let mut counts = [0_u32; 6];
-    while began.elapsed() < lasts {
-        growth.note(cluster, began.elapsed().as_secs_f64() / lasts.as_secs_f64())?;
+    while started_at.elapsed() < duration {
+        growth.record(cluster, started_at.elapsed().as_secs_f64() / duration.as_secs_f64())?;
         let kind = rng.random_range(if kills { 0 } else { 2 }..counts.len());
         counts[kind] += 1;
         let victim = rng.random_range(0..nodes);
         let others = (0..nodes).filter(|other| *other != victim);
         let pause = Duration::from_millis(rng.random_range(500..3_000));
-        let way = |is_cut, loss, delay| Way { is_cut, loss, delay };
+        let faults = |is_blocked, loss, delay| PathFaults { is_blocked, loss, delay };
         match kind {
             0 => {
                 cluster.kill(victim)?;
@@ -46,20 +46,20 @@ pub(super) fn disturb(
             }
             3 => {
                 let other = (victim + 1) % nodes;
-                cluster.proxy.set(victim, other, way(true, 0, 0));
+                cluster.proxy.set(victim, other, faults(true, 0, 0));
                 std::thread::sleep(pause);
             }
             4 => {
                 for other in others {
-                    cluster.proxy.set(victim, other, way(true, 0, 0));
-                    cluster.proxy.set(other, victim, way(true, 0, 0));
+                    cluster.proxy.set(victim, other, faults(true, 0, 0));
+                    cluster.proxy.set(other, victim, faults(true, 0, 0));
                 }
                 std::thread::sleep(pause);
             }
             _ => {
                 for other in others {
-                    cluster.proxy.set(victim, other, way(false, 20, 40));
-                    cluster.proxy.set(other, victim, way(false, 20, 40));
+                    cluster.proxy.set(victim, other, faults(false, 20, 40));
+                    cluster.proxy.set(other, victim, faults(false, 20, 40));
                 }
                 std::thread::sleep(pause);
             }
@@ -67,9 +67,9 @@ pub(super) fn disturb(
         cluster.proxy.heal();
         std::thread::sleep(Duration::from_millis(rng.random_range(200..1_500)));
     }
-    let [kills, all, pauses, one_way, cuts, rough] = counts;
+    let [kills, all, pauses, one_way, isolations, rough] = counts;
     Ok(format!(
-        "{kills} kills, {all} of all nodes at once, {pauses} pauses, {one_way} one-way cuts, {cuts} nodes cut off, \
+        "{kills} kills, {all} of all nodes at once, {pauses} pauses, {one_way} one-way cuts, {isolations} nodes cut off, \
          {rough} times of loss and delay"
     ))
 }

@@ -5,13 +5,13 @@ use std::net::TcpStream;
 
 use anyhow::{Context, ensure};
 
-use super::raw::Raw;
-use crate::cluster::dev::Dev;
+use super::raw::RawClient;
+use crate::cluster::dev::DevCluster;
 use crate::cluster::programs::Programs;
 use crate::run::{output, text};
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let mut dev = Dev::found(&programs.gramme, 3)?;
+    let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
     sizes(&dev)?;
     let mut client = users(programs, &dev)?;
     // Only what has changed nothing may be repeated by a client.
@@ -22,8 +22,8 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     client.expect("GET k\nINCR n", "-UNAVAILABLE ")
 }
 
-fn sizes(dev: &Dev) -> anyhow::Result<()> {
-    let (mut client, half) = (Raw::connect(dev.redis(0))?, "x".repeat(1 << 19));
+fn sizes(dev: &DevCluster) -> anyhow::Result<()> {
+    let (mut client, half) = (RawClient::connect(dev.redis(0))?, "x".repeat(1 << 19));
     client.expect(&format!("SET k {half}{half}x\nPING"), "-ERR a value has at most 1048576 bytes|+PONG|")?;
     client
         .expect(&format!("SET {half:.1025} v\nSET k {half}{half}"), "-ERR a key has 1 to 1024 bytes|+OK|")?;
@@ -33,18 +33,18 @@ fn sizes(dev: &Dev) -> anyhow::Result<()> {
     // Only the write that is too large fails, and all of its MULTI, however many writes came before that.
     client.expect(&format!("HSET t f {}", "x".repeat(1_047_288)), ":1|")?;
     client.expect(&format!("HSET t a 1\nHSET t g {half:.2000}"), ":1|-ERR ")?;
-    client.ask(&format!("{}MULTI\nHSET t b 1\nHSET t g {half:.2000}\nEXEC", "HSET t a 1\n".repeat(63)))?;
+    client.query(&format!("{}MULTI\nHSET t b 1\nHSET t g {half:.2000}\nEXEC", "HSET t a 1\n".repeat(63)))?;
     client.expect("HEXISTS t b", ":0|")?;
     for pipeline in [
         format!("MULTI\n{}EXEC", "HGET t a\n".repeat(200)),
         format!("INCR c\n{}HMGET h{}", "GET no\n".repeat(32), " f".repeat(1_000)),
     ] {
-        ensure!(!client.ask(&pipeline)?.contains("TRYAGAIN"), "{pipeline:.40}");
+        ensure!(!client.query(&pipeline)?.contains("TRYAGAIN"), "{pipeline:.40}");
     }
     client.expect(&format!("HSET full f {}", "x".repeat(1_048_525)), ":1|")?;
     client.expect("RENAME full moved", "+OK|")?;
     // More than all buffers of the system hold, in both directions, before anything is read.
-    let replies = client.ask(&format!("ECHO {half}\n").repeat(40))?;
+    let replies = client.query(&format!("ECHO {half}\n").repeat(40))?;
     ensure!(replies.len() > 40 << 19, "{replies:.200}");
     let mut browser = TcpStream::connect(dev.redis(0))?;
     browser.write_all(b"POST / HTTP/1.1\r\nHost: localhost\r\n\r\nDEL h\r\nQUIT\r\n")?;
@@ -53,7 +53,7 @@ fn sizes(dev: &Dev) -> anyhow::Result<()> {
 }
 
 /// Returns a client that is logged in.
-fn users(programs: &Programs, dev: &Dev) -> anyhow::Result<Raw> {
+fn users(programs: &Programs, dev: &DevCluster) -> anyhow::Result<RawClient> {
     let config = dev.node_dir(0).join("gramme.toml");
     let user = |args: &[&str]| {
         output(text(&programs.gramme)?, &[&["user"], args, &["--config", text(&config)?]].concat())
@@ -61,7 +61,7 @@ fn users(programs: &Programs, dev: &Dev) -> anyhow::Result<Raw> {
     let add = |args: &[&str]| {
         user(&[&["add"], args].concat())?.lines().next().map(str::to_owned).context("a secret")
     };
-    let mut client = Raw::connect(dev.redis(0))?;
+    let mut client = RawClient::connect(dev.redis(0))?;
     client.expect("PING", "+PONG|")?;
     let (root, web) =
         (add(&["root", "--role", "admin"])?, add(&["web", "--role", "write", "--bucket", "1"])?);
@@ -79,7 +79,7 @@ fn users(programs: &Programs, dev: &Dev) -> anyhow::Result<Raw> {
     client.expect("RENAME s t\nHMGET t creationTime data\nEXPIRE t 60\nDEL t", "+OK|*2|$1|1|$-1|:1|:1|")?;
     user(&["remove", "web"])?;
     client.expect("SELECT 1", "-NOAUTH ")?;
-    Raw::connect(dev.redis(0))?
+    RawClient::connect(dev.redis(0))?
         .expect("MGET 1 2 3 4 5 6 7 8 9 10", "-ERR Protocol error: unauthenticated multibulk length|")?;
     client.expect(&format!("HELLO 2 AUTH default {root}"), "*14|")?;
     Ok(client)

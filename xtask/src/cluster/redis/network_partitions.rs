@@ -6,17 +6,17 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use redis::{Client, Value};
 
-use super::raw::Raw;
+use super::raw::RawClient;
 use crate::cluster::dev::wait_for;
-use crate::cluster::processes::Processes;
+use crate::cluster::processes::ProxiedCluster;
 use crate::cluster::programs::Programs;
-use crate::cluster::proxy::Way;
+use crate::cluster::proxy::PathFaults;
 use crate::run::{output, text};
 
 const LINES: &str = include_str!("../../../../crates/sim/histories/cuts.txt");
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    let mut cluster = Processes::start_with(&programs.gramme, 3, "fjall")?;
+    let mut cluster = ProxiedCluster::start_with(&programs.gramme, 3, "fjall")?;
     let clients =
         (0..3).map(|at| Client::open(format!("redis://{}/?protocol={}", cluster.redis(at), 2 + at % 2)));
     let clients: Vec<Client> = clients.collect::<Result<_, _>>()?;
@@ -27,14 +27,14 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     play(&clients, |side, _| side == "first")?;
     gramme(&["props", "--type", "redis", "0", "r=1", "w=1"])?;
     for (from, to) in [(0, 1), (1, 0), (0, 2), (2, 0)] {
-        cluster.proxy.set(from, to, Way { is_cut: true, ..Way::default() });
+        cluster.proxy.set(from, to, PathFaults { is_blocked: true, ..PathFaults::default() });
     }
     play(&clients, |side, _| matches!(side, "A" | "B"))?;
     cluster.kill(0)?;
     output("cp", &["-a", text(&data)?, text(&old)?])?;
     cluster.proxy.heal();
     cluster.restart(0, &[])?;
-    cluster.wait_until_whole()?;
+    cluster.wait_until_ready()?;
     gramme(&["status", "--wait"])?;
     play(&clients, |side, _| side == "then")?;
     for is_empty in [false, true] {
@@ -46,7 +46,7 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
             std::fs::rename(&old, &data)?;
         }
         cluster.restart_with(0, &[], if is_empty { &["--lost-disk"] } else { &[] })?;
-        cluster.wait_until_whole()?;
+        cluster.wait_until_ready()?;
         play(&clients, |_, step| assertion(step).is_some())?;
     }
     Ok(())
@@ -54,21 +54,22 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
 
 /// A connection counts on, while the only node that has its last increments is dead. It must not begin anew at another one.
 pub(crate) fn own_writes(programs: &Programs) -> anyhow::Result<()> {
-    let mut cluster = Processes::start_with(&programs.gramme, 4, "fjall")?;
+    let mut cluster = ProxiedCluster::start_with(&programs.gramme, 4, "fjall")?;
     let props = ["props", "--type", "redis", "0", "r=1", "w=1", "sloppy=false", "--node", cluster.address(0)];
     output(text(&programs.gramme)?, &props)?;
     for (from, to) in [(1, 2), (1, 3), (2, 1), (3, 1)] {
-        cluster.proxy.set(from, to, Way { is_cut: true, ..Way::default() });
+        cluster.proxy.set(from, to, PathFaults { is_blocked: true, ..PathFaults::default() });
     }
     // A connection remembers 64 writes. Node 1 coordinates about a twelfth of the keys.
     let count = |client: usize| (0..60).map(|key| format!("INCR {client}-{key}\n")).collect::<String>();
-    let mut clients = (0..3).map(|_| Raw::connect(cluster.redis(0))).collect::<anyhow::Result<Vec<_>>>()?;
+    let mut clients =
+        (0..3).map(|_| RawClient::connect(cluster.redis(0))).collect::<anyhow::Result<Vec<_>>>()?;
     clients
         .iter_mut()
         .enumerate()
         .try_for_each(|(at, client)| client.expect(&count(at), &":1|".repeat(60)))?;
     cluster.kill(1)?;
-    cluster.wait_until_missed(0)?;
+    cluster.wait_until_peer_down(0)?;
     clients.iter_mut().enumerate().try_for_each(|(at, client)| client.send(&count(at)))?;
     for client in &mut clients {
         let replies = (0..60).map(|_| client.reply()).collect::<anyhow::Result<String>>()?;
@@ -86,7 +87,7 @@ fn play(clients: &[Client], is_due: fn(&str, &str) -> bool) -> anyhow::Result<()
             .filter(|(side, step)| is_due(side, step));
         steps
             .try_for_each(|(side, step)| {
-                take_step(clients, side, &step.replacen(" k", &format!(" k{number}"), 1))
+                run_step(clients, side, &step.replacen(" k", &format!(" k{number}"), 1))
             })
             .context(line)
     };
@@ -99,46 +100,51 @@ fn play(clients: &[Client], is_due: fn(&str, &str) -> bool) -> anyhow::Result<()
 
 /// A read, and what it must answer: `None` for a number above 0.
 fn assertion(step: &str) -> Option<(&str, Option<&str>)> {
-    let equal = step.split_once(" = ").map(|(read, wanted)| (read, Some(wanted)));
+    let equal = step.split_once(" = ").map(|(read, expected)| (read, Some(expected)));
     equal.or_else(|| Some((step.strip_suffix(" > 0")?, None)))
 }
 
-fn take_step(clients: &[Client], side: &str, step: &str) -> anyhow::Result<()> {
+fn run_step(clients: &[Client], side: &str, step: &str) -> anyhow::Result<()> {
     if let Some(seconds) = step.strip_prefix("wait ") {
         std::thread::sleep(Duration::from_secs(seconds.parse()?));
-    } else if let Some((read, wanted)) = assertion(step) {
-        let is_right = |said: &String| {
-            wanted.map_or_else(|| said.parse().is_ok_and(|left: i64| left > 0), |wanted| said == wanted)
+    } else if let Some((read, expected)) = assertion(step) {
+        let is_right = |replies: &String| {
+            expected.map_or_else(
+                || replies.parse().is_ok_and(|left: i64| left > 0),
+                |expected| replies == expected,
+            )
         };
-        let mut said = Vec::new();
+        let mut replies = Vec::new();
         // At W = 1, the last write may still be on its way.
         let agreed = wait_for("all nodes answer alike", || {
-            said = clients
+            replies = clients
                 .iter()
-                .map(|client| ask(client, read).unwrap_or_else(|error| error.to_string()))
+                .map(|client| query(client, read).unwrap_or_else(|error| error.to_string()))
                 .collect();
-            said.iter().all(|one| *one == said[0] && !one.contains("TryAgain"))
+            replies.iter().all(|one| *one == replies[0] && !one.contains("TryAgain"))
         });
-        ensure!(agreed.is_ok() && said.iter().all(is_right), "{step}, but the nodes answer {said:?}");
+        ensure!(agreed.is_ok() && replies.iter().all(is_right), "{step}, but the nodes answer {replies:?}");
     } else {
-        ask(&clients[usize::from(side == "B")], step)?;
+        query(&clients[usize::from(side == "B")], step)?;
         // The next step is later, also by a stamp's milliseconds.
         std::thread::sleep(Duration::from_millis(2));
     }
     Ok(())
 }
 
-fn ask(client: &Client, command: &str) -> anyhow::Result<String> {
+fn query(client: &Client, command: &str) -> anyhow::Result<String> {
     let words: Vec<&str> = command.split(' ').collect();
-    Ok(shown(redis::cmd(words[0]).arg(&words[1..]).query(&mut client.get_connection()?)?))
+    Ok(format_value(redis::cmd(words[0]).arg(&words[1..]).query(&mut client.get_connection()?)?))
 }
 
-fn shown(value: Value) -> String {
+fn format_value(value: Value) -> String {
     match value {
         Value::Int(number) => number.to_string(),
         Value::BulkString(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
-        Value::Array(items) | Value::Set(items) => items.into_iter().map(shown).collect::<Vec<_>>().join(" "),
-        Value::Map(pairs) => shown(Value::Array(pairs.into_iter().flat_map(<[_; 2]>::from).collect())),
+        Value::Array(items) | Value::Set(items) => {
+            items.into_iter().map(format_value).collect::<Vec<_>>().join(" ")
+        }
+        Value::Map(pairs) => format_value(Value::Array(pairs.into_iter().flat_map(<[_; 2]>::from).collect())),
         other => format!("{other:?}"),
     }
 }

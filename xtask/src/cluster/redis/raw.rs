@@ -5,15 +5,15 @@ use std::net::TcpStream;
 
 use anyhow::ensure;
 
-use crate::cluster::dev::PATIENCE;
+use crate::cluster::dev::WAIT_TIMEOUT;
 
-pub(super) struct Raw(BufReader<TcpStream>);
+pub(super) struct RawClient(BufReader<TcpStream>);
 
-impl Raw {
+impl RawClient {
     pub(super) fn connect(address: &str) -> anyhow::Result<Self> {
         let stream = TcpStream::connect(address)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
-        stream.set_write_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
+        stream.set_write_timeout(Some(WAIT_TIMEOUT))?;
         Ok(Self(BufReader::new(stream)))
     }
 
@@ -46,15 +46,15 @@ impl Raw {
     }
 
     /// Sends commands, and returns all their replies.
-    pub(super) fn ask(&mut self, commands: &str) -> anyhow::Result<String> {
+    pub(super) fn query(&mut self, commands: &str) -> anyhow::Result<String> {
         self.send(commands)?;
         commands.lines().map(|_| self.reply()).collect()
     }
 
     /// Demands that the replies begin with this.
-    pub(super) fn expect(&mut self, commands: &str, wanted: &str) -> anyhow::Result<()> {
-        let replies = self.ask(commands)?;
-        ensure!(replies.starts_with(wanted), "{commands:.200}: {replies:.400}, and not {wanted:.200}");
+    pub(super) fn expect(&mut self, commands: &str, expected: &str) -> anyhow::Result<()> {
+        let replies = self.query(commands)?;
+        ensure!(replies.starts_with(expected), "{commands:.200}: {replies:.400}, and not {expected:.200}");
         Ok(())
     }
 }

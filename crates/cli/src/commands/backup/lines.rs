@@ -18,15 +18,15 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use gramme_admin::collection::Collection;
 use gramme_admin::rows::Row;
-use gramme_admin::sanitize::escaped;
-use gramme_config::exit::{USAGE, failure};
-use gramme_config::time::since_1970;
-use gramme_object::{Content, Key, Object, Resolution, Sibling, Stamp, Time};
+use gramme_admin::sanitize::escape_json;
+use gramme_config::exit::{USAGE, exit_error};
+use gramme_config::time::unix_time;
+use gramme_object::{ConflictResolution, Content, Key, Object, Sibling, TimeBounds, Timestamp};
 use gramme_vclock::{Actor, Context as Causes, Dot};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::restore::{Batch, Target, check_refused};
+use super::restore::{Batch, Target, check_rejected};
 use super::source::Source;
 use crate::cli::{ExportArgs, ImportArgs};
 
@@ -74,30 +74,30 @@ fn text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
     }
 }
 
-fn bytes_of(text: Option<&str>, base64: Option<&str>, what: &str) -> anyhow::Result<Vec<u8>> {
+fn decode_field(text: Option<&str>, base64: Option<&str>, field: &str) -> anyhow::Result<Vec<u8>> {
     match (text, base64) {
         (Some(text), None) => Ok(text.as_bytes().to_vec()),
-        (None, Some(base64)) => STANDARD.decode(base64).map_err(|error| anyhow!("{what}_base64: {error}")),
-        _ => bail!("expected either {what} or {what}_base64"),
+        (None, Some(base64)) => STANDARD.decode(base64).map_err(|error| anyhow!("{field}_base64: {error}")),
+        _ => bail!("expected either {field} or {field}_base64"),
     }
 }
 
-fn instant(millis: u64) -> String {
+fn format_rfc3339(millis: u64) -> String {
     humantime::format_rfc3339_millis(SystemTime::UNIX_EPOCH + Duration::from_millis(millis)).to_string()
 }
 
-fn millis(text: &str) -> anyhow::Result<u64> {
+fn parse_rfc3339_millis(text: &str) -> anyhow::Result<u64> {
     let time = humantime::parse_rfc3339(text)
         .with_context(|| format!("'{text}' is not a time like 2030-01-31T12:00:00Z"))?;
     Ok(time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis() as u64)
 }
 
 impl Line {
-    fn of(key: &Key, sibling: &Sibling) -> Option<Self> {
+    fn from_sibling(key: &Key, sibling: &Sibling) -> Option<Self> {
         let content = sibling.content.as_ref()?;
         let ((bucket, bucket_base64), (key_text, key_base64)) =
             (text_or_base64(key.bucket()), text_or_base64(key.key()));
-        let collection = Collection::of(content);
+        let collection = Collection::from_content(content);
         let (value, value_base64) =
             if collection.is_some() { (None, None) } else { text_or_base64(&content.body()) };
         let (mut headers, mut content_type) = (Map::new(), None);
@@ -119,35 +119,39 @@ impl Line {
             collection,
             content_type,
             headers,
-            expires: sibling.expires.map(instant),
-            modified: Some(instant(sibling.stamp.millis())),
+            expires: sibling.expires_at_ms.map(format_rfc3339),
+            modified: Some(format_rfc3339(sibling.timestamp.millis())),
         })
     }
 
     fn parse(&self, now: u64) -> anyhow::Result<(Key, Sibling)> {
-        let bucket = bytes_of(self.bucket.as_deref(), self.bucket_base64.as_deref(), "bucket")?;
-        let key = bytes_of(self.key.as_deref(), self.key_base64.as_deref(), "key")?;
+        let bucket = decode_field(self.bucket.as_deref(), self.bucket_base64.as_deref(), "bucket")?;
+        let key = decode_field(self.key.as_deref(), self.key_base64.as_deref(), "key")?;
         let key = Key::new(self.bucket_type.as_deref().unwrap_or("default"), bucket, key)?;
-        let stamp = Stamp::at_millis(self.modified.as_deref().map(millis).transpose()?.unwrap_or(now));
-        let expires = self.expires.as_deref().map(millis).transpose()?;
+        let timestamp = Timestamp::from_millis(
+            self.modified.as_deref().map(parse_rfc3339_millis).transpose()?.unwrap_or(now),
+        );
+        let expires_at_ms = self.expires.as_deref().map(parse_rfc3339_millis).transpose()?;
         let content = match &self.collection {
             Some(_) if self.value.is_some() || self.value_base64.is_some() => {
                 bail!("expected either value or collection")
             }
-            Some(collection) => collection.value()?.into_content(Actor(rand::random()), stamp, expires),
+            Some(collection) => {
+                collection.to_value()?.into_content(Actor(rand::random()), timestamp, expires_at_ms)
+            }
             None => Some(self.content()?),
         };
-        Ok((key, Sibling { stamp, write_id: rand::random(), expires, content, past: None }))
+        Ok((key, Sibling { timestamp, write_id: rand::random(), expires_at_ms, content, origin: None }))
     }
 
     fn content(&self) -> anyhow::Result<Content> {
-        let (json, usual) = match &self.value {
+        let (json, default_content_type) = match &self.value {
             Some(Value::String(_)) | None => (None, BINARY),
             Some(value) => (Some(value.to_string()), JSON),
         };
         let text = json.as_deref().or_else(|| self.value.as_ref()?.as_str());
-        let body = bytes_of(text, self.value_base64.as_deref(), "value")?;
-        let content_type = self.content_type.as_deref().unwrap_or(usual);
+        let body = decode_field(text, self.value_base64.as_deref(), "value")?;
+        let content_type = self.content_type.as_deref().unwrap_or(default_content_type);
         let mut headers = vec![(CONTENT_TYPE.as_bytes(), content_type.as_bytes())];
         for (name, value) in &self.headers {
             let value =
@@ -166,7 +170,7 @@ pub(crate) fn export(args: &ExportArgs) -> anyhow::Result<()> {
             .as_ref()
             .is_none_or(|bucket| key.bucket() == bucket.as_bytes() && key.bucket_type() == args.bucket_type)
     };
-    let (now, mut count) = (since_1970().as_millis() as u64, 0);
+    let (now, mut count) = (unix_time().as_millis() as u64, 0);
     let mut buckets: BTreeMap<(String, Vec<u8>), bool> = BTreeMap::new();
     for partition in 0..source.partitions {
         if source.leaves_if_any(partition)?.is_none() {
@@ -187,10 +191,13 @@ pub(crate) fn export(args: &ExportArgs) -> anyhow::Result<()> {
             };
             let object = Object::decode(&row.object)?;
             // Where siblings are not kept, clients see only the last write. If that is a delete, there is nothing to export.
-            let object =
-                object.shown(Resolution::of(&row.key, keeps_siblings), Time::at(now)).unwrap_or_default();
-            for line in object.siblings().iter().filter_map(|(_, sibling)| Line::of(&row.key, sibling)) {
-                out.write_all(escaped(&serde_json::to_string(&line)?).as_bytes())?;
+            let object = object
+                .visible(ConflictResolution::for_key(&row.key, keeps_siblings), TimeBounds::exact(now))
+                .unwrap_or_default();
+            for line in
+                object.siblings().iter().filter_map(|(_, sibling)| Line::from_sibling(&row.key, sibling))
+            {
+                out.write_all(escape_json(&serde_json::to_string(&line)?).as_bytes())?;
                 out.write_all(b"\n")?;
                 count += 1;
             }
@@ -200,19 +207,19 @@ pub(crate) fn export(args: &ExportArgs) -> anyhow::Result<()> {
     if count == 0 {
         eprintln!("gramme: there was nothing to export");
     }
-    source.check_all_answered()
+    source.check_all_responded()
 }
 
 pub(crate) fn import(args: &ImportArgs) -> anyhow::Result<()> {
-    let input: Box<dyn BufRead> = match args.file.to_str() {
-        Some("-") => Box::new(std::io::stdin().lock()),
-        _ => Box::new(BufReader::new(
-            File::open(&args.file)
-                .map_err(|error| failure(USAGE, format!("cannot read {}: {error}", args.file.display())))?,
-        )),
-    };
+    let input: Box<dyn BufRead> =
+        match args.file.to_str() {
+            Some("-") => Box::new(std::io::stdin().lock()),
+            _ => Box::new(BufReader::new(File::open(&args.file).map_err(|error| {
+                exit_error(USAGE, format!("cannot read {}: {error}", args.file.display()))
+            })?)),
+        };
     let (target, mut batch) = (Target::new(&args.endpoint)?, Batch::default());
-    let now = since_1970().as_millis() as u64;
+    let now = unix_time().as_millis() as u64;
     let mut last: Option<(Key, Object)> = None;
     for (number, text) in input.lines().enumerate() {
         let text = text?;
@@ -225,7 +232,7 @@ pub(crate) fn import(args: &ImportArgs) -> anyhow::Result<()> {
             Ok(parsed) => parsed,
             Err(error) => {
                 eprintln!("gramme: line {}: {error:#}", number + 1);
-                batch.refused += 1;
+                batch.rejected += 1;
                 continue;
             }
         };
@@ -234,24 +241,24 @@ pub(crate) fn import(args: &ImportArgs) -> anyhow::Result<()> {
             Some((before, object)) if *before == key => object.merge(&write),
             _ => {
                 if let Some((key, object)) = last.replace((key, write)) {
-                    target.add(&mut batch, &row_of(key, object))?;
+                    target.add(&mut batch, &to_row(key, object))?;
                 }
             }
         }
     }
     if let Some((key, object)) = last {
-        target.add(&mut batch, &row_of(key, object))?;
+        target.add(&mut batch, &to_row(key, object))?;
     }
     target.send(&mut batch)?;
-    let Batch { written, there, refused, .. } = batch;
-    crate::commands::get::write_out(
-        format!("{written} values written, {there} skipped as present or replaced\n").as_bytes(),
+    let Batch { written, skipped, rejected, .. } = batch;
+    crate::commands::get::write_stdout(
+        format!("{written} values written, {skipped} skipped as present or replaced\n").as_bytes(),
     )?;
-    check_refused(refused)
+    check_rejected(rejected)
 }
 
-fn row_of(key: Key, object: Object) -> Row {
-    Row { place: 0, key, object: object.encode().into() }
+fn to_row(key: Key, object: Object) -> Row {
+    Row { hash: 0, key, object: object.encode().into() }
 }
 
 #[cfg(test)]
@@ -259,34 +266,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_comes_back_as_it_went() {
+    fn line_round_trips_value_and_metadata() {
         let key = Key::new("lww", b"b\xff", "k").expect("a key");
         let headers: [(&[u8], &[u8]); 2] =
             [(b"content-type", b"text/plain"), (b"x-riak-meta-colour", b"red")];
         for body in [&b"text"[..], b"\x00\xff"] {
             let content = Some(Content::new(&headers, body).expect("small headers"));
             let sibling = Sibling {
-                stamp: Stamp::at_millis(1_234),
+                timestamp: Timestamp::from_millis(1_234),
                 write_id: 1,
-                expires: Some(99_000),
+                expires_at_ms: Some(99_000),
                 content,
-                past: Default::default(),
+                origin: Default::default(),
             };
-            let line = Line::of(&key, &sibling).expect("a value");
+            let line = Line::from_sibling(&key, &sibling).expect("a value");
             let text = serde_json::to_string(&line).expect("JSON");
-            let (again, other) =
+            let (parsed_key, other) =
                 serde_json::from_str::<Line>(&text).expect("its own").parse(0).expect("valid");
             assert_eq!(
-                (again, &other.content, other.expires),
-                (key.clone(), &sibling.content, sibling.expires),
+                (parsed_key, &other.content, other.expires_at_ms),
+                (key.clone(), &sibling.content, sibling.expires_at_ms),
                 "{text}"
             );
-            assert_eq!(other.stamp, sibling.stamp);
+            assert_eq!(other.timestamp, sibling.timestamp);
         }
     }
 
     #[test]
-    fn a_line_needs_a_bucket_a_key_and_a_value() {
+    fn line_requires_bucket_key_and_value() {
         let parse = |text: &str| serde_json::from_str::<Line>(text).map_err(anyhow::Error::from)?.parse(5);
         let (key, sibling) = parse(r#"{"bucket":"b","key":"k","value":{"a":1}}"#).expect("valid");
         assert_eq!(key.to_string(), "b/k");
@@ -295,7 +302,7 @@ mod tests {
             (&content.body()[..], content.header(b"content-type")),
             (&br#"{"a":1}"#[..], Some(JSON.as_bytes()))
         );
-        for wrong in [
+        for invalid in [
             r#"{"bucket":"b","key":"k"}"#,
             r#"{"bucket":"b","value":"v"}"#,
             r#"{"bucket":"","key":"k","value":"v"}"#,
@@ -304,7 +311,7 @@ mod tests {
             r#"{"bucket":"b","key":"k","value":"v","expires":"soon"}"#,
             "[]",
         ] {
-            assert!(parse(wrong).is_err(), "{wrong}");
+            assert!(parse(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -14,9 +14,9 @@ use serde_json::Value;
 use super::source::Source;
 
 const VERSION: u32 = 1;
-const FILE: &str = "manifest.json";
+const FILE_NAME: &str = "manifest.json";
 /// The directory of the partitions' files.
-pub(super) const ROWS: &str = "rows";
+pub(super) const ROWS_DIR: &str = "rows";
 
 /// The content of `manifest.json`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -48,12 +48,12 @@ pub(super) struct Segment {
 }
 
 impl Manifest {
-    pub(super) fn begin(source: &Source, before: Option<&Self>) -> anyhow::Result<Self> {
+    pub(super) fn new(source: &Source, previous: Option<&Self>) -> anyhow::Result<Self> {
         Ok(Self {
             version: VERSION,
             cluster: source.cluster.clone(),
             cluster_id: source.cluster_id.clone(),
-            run: before.map_or(0, |before| before.run) + 1,
+            run: previous.map_or(0, |previous| previous.run) + 1,
             began: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
             partitions: source.partitions,
             properties: source.properties()?,
@@ -63,7 +63,7 @@ impl Manifest {
 
     /// The backup in a directory, if there is one.
     pub(super) fn read(directory: &Path) -> anyhow::Result<Option<Self>> {
-        let path = directory.join(FILE);
+        let path = directory.join(FILE_NAME);
         let text = match fs::read(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             text => text.with_context(|| format!("cannot read {}", path.display()))?,
@@ -71,8 +71,12 @@ impl Manifest {
         // Check the version first: other versions may have other fields.
         let version =
             serde_json::from_slice::<Value>(&text).ok().and_then(|manifest| manifest["version"].as_u64());
-        let known = u64::from(VERSION);
-        ensure!(version == Some(known), "{} is not a backup manifest of version {known}", path.display());
+        let supported = u64::from(VERSION);
+        ensure!(
+            version == Some(supported),
+            "{} is not a backup manifest of version {supported}",
+            path.display()
+        );
         Ok(Some(serde_json::from_slice(&text).with_context(|| format!("{}", path.display()))?))
     }
 
@@ -82,18 +86,18 @@ impl Manifest {
 
     /// Makes this the directory's current backup.
     pub(super) fn write(&self, directory: &Path) -> anyhow::Result<()> {
-        write_private(&directory.join(FILE), &serde_json::to_vec_pretty(self)?)
+        write_private(&directory.join(FILE_NAME), &serde_json::to_vec_pretty(self)?)
     }
 
     /// Deletes files of earlier backups that this one does not use.
-    pub(super) fn remove_others(&self, directory: &Path) -> anyhow::Result<()> {
-        let kept: BTreeSet<&str> = self.segments.iter().map(|segment| segment.file.as_str()).collect();
-        let files = match fs::read_dir(directory.join(ROWS)) {
+    pub(super) fn remove_unreferenced_files(&self, directory: &Path) -> anyhow::Result<()> {
+        let referenced: BTreeSet<&str> = self.segments.iter().map(|segment| segment.file.as_str()).collect();
+        let files = match fs::read_dir(directory.join(ROWS_DIR)) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
             files => files?,
         };
         for file in files.flatten() {
-            if file.file_name().to_str().is_some_and(|name| !kept.contains(name)) {
+            if file.file_name().to_str().is_some_and(|name| !referenced.contains(name)) {
                 fs::remove_file(file.path())?;
             }
         }

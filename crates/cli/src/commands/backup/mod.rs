@@ -32,58 +32,60 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 use anyhow::{Context, bail};
-use gramme_config::files::make_private;
+use gramme_config::files::create_private_dir;
 use indicatif::{ProgressBar, ProgressStyle};
 use rustix::fs::FlockOperation;
 
 use crate::cli::BackupArgs;
 use crate::commands::dev::lock;
-use crate::commands::get::write_out;
+use crate::commands::get::write_stdout;
 use manifest::Manifest;
-use segment::Copied;
+use segment::PartitionBackupResult;
 use source::Source;
 
 /// How many partitions are copied or restored at the same time.
-const AT_ONCE: usize = 4;
+const MAX_CONCURRENT_PARTITIONS: usize = 4;
 
 pub(crate) fn run(args: &BackupArgs) -> anyhow::Result<()> {
-    let began = Instant::now();
-    make_private(&args.dir)?;
+    let started_at = Instant::now();
+    create_private_dir(&args.dir)?;
     let _lock = lock(&args.dir.join("LOCK"), FlockOperation::NonBlockingLockExclusive)
         .with_context(|| format!("another backup is writing to {}", args.dir.display()))?;
     let mut source = Source::new(&args.endpoint, args.partial)?;
-    let before = Manifest::read(&args.dir)?;
-    let is_other = |before: &&Manifest| before.cluster_id != source.cluster_id;
-    if let Some(before) = before.as_ref().filter(is_other) {
-        let (directory, cluster) = (args.dir.display(), &before.cluster);
+    let previous = Manifest::read(&args.dir)?;
+    let is_other_cluster = |previous: &&Manifest| previous.cluster_id != source.cluster_id;
+    if let Some(previous) = previous.as_ref().filter(is_other_cluster) {
+        let (directory, cluster) = (args.dir.display(), &previous.cluster);
         bail!("{directory} contains a backup of another cluster, '{cluster}'; choose another directory");
     }
-    if args.partial && before.is_some() {
+    if args.partial && previous.is_some() {
         let directory = args.dir.display();
         bail!(
             "{directory} contains a backup, which may have more; choose another directory for a partial one"
         );
     }
-    let mut copied = copy_all(&source, &args.dir, before.as_ref());
+    let mut copied = copy_all(&source, &args.dir, previous.as_ref());
     if copied.is_err() && source.is_split() {
         eprintln!("gramme: partitions were split during the backup; starting again");
         source = Source::new(&args.endpoint, args.partial)?;
-        copied = copy_all(&source, &args.dir, before.as_ref());
+        copied = copy_all(&source, &args.dir, previous.as_ref());
     }
-    let (manifest, new, bytes) = copied.context(
+    let (manifest, changed, bytes) = copied.context(
         "the last backup in this directory, if any, stays as it is; `--partial` into another one copies what can be read",
     )?;
     // One call instead of an fsync for each of a thousand files.
     rustix::fs::syncfs(File::open(&args.dir)?).context("cannot sync the backup to disk")?;
     manifest.write(&args.dir)?;
-    manifest.remove_others(&args.dir)?;
+    manifest.remove_unreferenced_files(&args.dir)?;
     let keys: u64 = manifest.segments.iter().map(|segment| segment.keys).sum();
-    let seconds = began.elapsed().as_secs_f64();
-    write_out(
-        format!("{keys} keys; {new} partitions had changed, {bytes} bytes were copied in {seconds:.1} s\n")
-            .as_bytes(),
+    let seconds = started_at.elapsed().as_secs_f64();
+    write_stdout(
+        format!(
+            "{keys} keys; {changed} partitions had changed, {bytes} bytes were copied in {seconds:.1} s\n"
+        )
+        .as_bytes(),
     )?;
-    source.check_all_answered()
+    source.check_all_responded()
 }
 
 /// Copies what has changed since the previous backup. Returns the manifest, the number of changed partitions, and the bytes
@@ -91,23 +93,23 @@ pub(crate) fn run(args: &BackupArgs) -> anyhow::Result<()> {
 fn copy_all(
     source: &Source,
     directory: &Path,
-    before: Option<&Manifest>,
+    previous: Option<&Manifest>,
 ) -> anyhow::Result<(Manifest, usize, u64)> {
-    let mut manifest = Manifest::begin(source, before)?;
+    let mut manifest = Manifest::new(source, previous)?;
     let number = manifest.run;
     // After a split, the files of the previous backup do not match the partitions any more.
-    let before = before.filter(|before| before.partitions == source.partitions);
+    let previous = previous.filter(|previous| previous.partitions == source.partitions);
     let copied = in_parallel(source.partitions, |partition| {
-        let before = before.and_then(|before| before.segment(partition));
-        segment::copy(source, directory, partition, number, before)
+        let previous = previous.and_then(|previous| previous.segment(partition));
+        segment::copy(source, directory, partition, number, previous)
     })?;
-    let (mut new, mut bytes) = (0, 0);
-    for Copied { segment, read } in copied {
-        new += usize::from(read > 0);
-        bytes += read;
+    let (mut changed, mut bytes) = (0, 0);
+    for PartitionBackupResult { segment, bytes_read } in copied {
+        changed += usize::from(bytes_read > 0);
+        bytes += bytes_read;
         manifest.segments.extend(segment);
     }
-    Ok((manifest, new, bytes))
+    Ok((manifest, changed, bytes))
 }
 
 /// Runs `work` for each partition, a few at a time, with a progress bar. Stops at the first error.
@@ -139,7 +141,7 @@ fn in_parallel<T: Send>(
         }
     };
     std::thread::scope(|scope| {
-        for _ in 0..AT_ONCE {
+        for _ in 0..MAX_CONCURRENT_PARTITIONS {
             scope.spawn(worker);
         }
     });

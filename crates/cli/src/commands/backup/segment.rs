@@ -19,38 +19,38 @@ use bytes::Bytes;
 use gramme_admin::rows::Row;
 use gramme_api::digest_of;
 use gramme_base::Codec;
-use gramme_config::files::make_private;
-use gramme_config::time::since_1970;
+use gramme_config::files::create_private_dir;
+use gramme_config::time::unix_time;
 use gramme_object::Object;
 
-use super::manifest::{ROWS, Segment};
+use super::manifest::{ROWS_DIR, Segment};
 use super::source::{Leaves, Source};
 
 const MAGIC: &[u8; 8] = b"GRMROWS1";
 /// Bytes per write to the file.
-const BUFFER: usize = 1 << 20;
+const WRITE_BUFFER_BYTES: usize = 1 << 20;
 
 /// The result of copying a partition.
-pub(super) struct Copied {
+pub(super) struct PartitionBackupResult {
     /// `None` if the partition is empty.
     pub(super) segment: Option<Segment>,
     /// Bytes that were read from the cluster.
-    pub(super) read: u64,
+    pub(super) bytes_read: u64,
 }
 
 /// Rows of a file, in order.
 type Rows = Box<dyn Iterator<Item = std::io::Result<Row>>>;
 
 /// An open backup file.
-pub(super) struct Opened {
+pub(super) struct SegmentReader {
     leaves: Leaves,
     pub(super) rows: Rows,
 }
 
 /// Opens the file of a partition after checking its checksum.
-pub(super) fn open(directory: &Path, segment: &Segment) -> anyhow::Result<Opened> {
-    let path = directory.join(ROWS).join(&segment.file);
-    let open = || -> anyhow::Result<Opened> {
+pub(super) fn open(directory: &Path, segment: &Segment) -> anyhow::Result<SegmentReader> {
+    let path = directory.join(ROWS_DIR).join(&segment.file);
+    let open = || -> anyhow::Result<SegmentReader> {
         let mut hasher = blake3::Hasher::new();
         let mut file = File::open(&path)?;
         let size = std::io::copy(&mut file, &mut hasher)?;
@@ -64,27 +64,30 @@ pub(super) fn open(directory: &Path, segment: &Segment) -> anyhow::Result<Opened
 }
 
 /// Parses a file of `size` bytes. The rows are read lazily.
-fn read(mut file: impl Read + Seek + 'static, size: u64) -> anyhow::Result<Opened> {
-    let unknown = "this is not a backup file that this version can read";
+fn read(mut file: impl Read + Seek + 'static, size: u64) -> anyhow::Result<SegmentReader> {
+    let unsupported = "this is not a backup file that this version can read";
     let (mut magic, mut length) = ([0; MAGIC.len()], [0; 4]);
-    let end = size.checked_sub(length.len() as u64).context(unknown)?;
+    let end = size.checked_sub(length.len() as u64).context(unsupported)?;
     file.seek(SeekFrom::Start(end))?;
     file.read_exact(&mut length)?;
     let length = u32::from_le_bytes(length);
-    let rows_end = end.checked_sub(length.into()).context(unknown)?;
+    let rows_end = end.checked_sub(length.into()).context(unsupported)?;
     file.seek(SeekFrom::Start(rows_end))?;
     let mut leaves = Vec::new();
     file.by_ref().take(length.into()).read_to_end(&mut leaves)?;
-    let leaves = Vec::<(u32, Option<String>)>::parse_all(Bytes::from(leaves))?.into_iter().collect();
+    let leaves = Vec::<(u32, Option<String>)>::decode_exact(Bytes::from(leaves))?.into_iter().collect();
     file.seek(SeekFrom::Start(0))?;
     file.read_exact(&mut magic)?;
-    let rows = rows_end.checked_sub(MAGIC.len() as u64).filter(|_| magic == *MAGIC).context(unknown)?;
+    let rows = rows_end.checked_sub(MAGIC.len() as u64).filter(|_| magic == *MAGIC).context(unsupported)?;
     let mut rows = BufReader::new(file).take(rows);
-    Ok(Opened { leaves, rows: Box::new(std::iter::from_fn(move || Row::read_from(&mut rows).transpose())) })
+    Ok(SegmentReader {
+        leaves,
+        rows: Box::new(std::iter::from_fn(move || Row::read_from(&mut rows).transpose())),
+    })
 }
 
 /// A file that is being written.
-struct Writer<W> {
+struct SegmentWriter<W> {
     out: W,
     hasher: blake3::Hasher,
     buffer: Vec<u8>,
@@ -93,19 +96,19 @@ struct Writer<W> {
     now: u64,
 }
 
-impl<W: Write> Writer<W> {
+impl<W: Write> SegmentWriter<W> {
     fn new(out: W) -> Self {
         let (hasher, buffer) = (blake3::Hasher::new(), MAGIC.to_vec());
-        Self { out, hasher, buffer, keys: 0, bytes: 0, now: since_1970().as_millis() as u64 }
+        Self { out, hasher, buffer, keys: 0, bytes: 0, now: unix_time().as_millis() as u64 }
     }
 
     /// Adds a row, unless all its versions are deleted or expired.
     fn add(&mut self, row: &Row, object: Object) -> anyhow::Result<()> {
-        if object.at_time(self.now).has_value() {
+        if object.visible_at(self.now).has_value() {
             row.write_to(&mut self.buffer);
             self.keys += 1;
         }
-        if self.buffer.len() >= BUFFER { self.flush() } else { Ok(()) }
+        if self.buffer.len() >= WRITE_BUFFER_BYTES { self.flush() } else { Ok(()) }
     }
 
     fn flush(&mut self) -> anyhow::Result<()> {
@@ -133,70 +136,77 @@ pub(super) fn copy(
     directory: &Path,
     partition: u32,
     run: u64,
-    before: Option<&Segment>,
-) -> anyhow::Result<Copied> {
+    previous: Option<&Segment>,
+) -> anyhow::Result<PartitionBackupResult> {
     let Some(leaves) = source.leaves_if_any(partition)? else {
-        return Ok(Copied { segment: None, read: 0 });
+        return Ok(PartitionBackupResult { segment: None, bytes_read: 0 });
     };
-    let before = before.and_then(|segment| match open(directory, segment) {
-        Ok(opened) => Some((segment, opened)),
+    let previous = previous.and_then(|segment| match open(directory, segment) {
+        Ok(reader) => Some((segment, reader)),
         Err(error) => {
             eprintln!("gramme: {error:#}; reading this partition from the cluster instead");
             None
         }
     });
-    if let Some((segment, opened)) = &before
-        && opened.leaves == leaves
+    if let Some((segment, reader)) = &previous
+        && reader.leaves == leaves
         && leaves.values().all(Option::is_some)
     {
-        return Ok(Copied { segment: Some((*segment).clone()), read: 0 });
+        return Ok(PartitionBackupResult { segment: Some((*segment).clone()), bytes_read: 0 });
     }
-    let (known, rows) = before.map_or_else(
+    let (previous_leaves, rows) = previous.map_or_else(
         || (Leaves::new(), Box::new(std::iter::empty()) as Rows),
-        |(_, opened)| (opened.leaves, opened.rows),
+        |(_, reader)| (reader.leaves, reader.rows),
     );
-    make_private(&directory.join(ROWS))?;
+    create_private_dir(&directory.join(ROWS_DIR))?;
     let file = format!("{partition:05}-{run}.rows");
-    let path = directory.join(ROWS).join(&file);
+    let path = directory.join(ROWS_DIR).join(&file);
     let out = File::create(&path).with_context(|| format!("cannot make {}", path.display()))?;
-    let mut copying = Copying { source, partition, known, leaves, read: 0, writer: Writer::new(out) };
-    copying.copy_leaves(rows.peekable())?;
-    let Copying { leaves, read, writer, .. } = copying;
-    Ok(Copied { segment: Some(writer.finish(leaves, partition, file)?), read })
+    let mut backup = PartitionBackup {
+        source,
+        partition,
+        previous_leaves,
+        leaves,
+        bytes_read: 0,
+        writer: SegmentWriter::new(out),
+    };
+    backup.copy_leaves(rows.peekable())?;
+    let PartitionBackup { leaves, bytes_read, writer, .. } = backup;
+    Ok(PartitionBackupResult { segment: Some(writer.finish(leaves, partition, file)?), bytes_read })
 }
 
 /// A partition that is being copied.
-struct Copying<'a, W> {
+struct PartitionBackup<'a, W> {
     source: &'a Source,
     partition: u32,
     /// The leaves in the previous backup, and as the owners have them now.
-    known: Leaves,
+    previous_leaves: Leaves,
     leaves: Leaves,
     /// Bytes that were read from the cluster.
-    read: u64,
-    writer: Writer<W>,
+    bytes_read: u64,
+    writer: SegmentWriter<W>,
 }
 
-impl<W: Write> Copying<'_, W> {
-    fn is_same(&self, leaf: u32) -> bool {
+impl<W: Write> PartitionBackup<'_, W> {
+    fn is_unchanged(&self, leaf: u32) -> bool {
         let now = self.leaves.get(&leaf);
-        now == self.known.get(&leaf) && now != Some(&None)
+        now == self.previous_leaves.get(&leaf) && now != Some(&None)
     }
 
     /// Goes through the leaves in order. Runs of changed leaves are read from the cluster, the others from the previous
     /// file.
     fn copy_leaves(&mut self, mut rows: Peekable<Rows>) -> anyhow::Result<()> {
-        let mut left = self.source.all_leaves().peekable();
-        while let Some(leaf) = left.next() {
-            let (same, mut end) = (self.is_same(leaf), leaf);
-            while let Some(next) = left.next_if(|next| self.is_same(*next) == same) {
+        let mut remaining = self.source.all_leaves().peekable();
+        while let Some(leaf) = remaining.next() {
+            let (unchanged, mut end) = (self.is_unchanged(leaf), leaf);
+            while let Some(next) = remaining.next_if(|next| self.is_unchanged(*next) == unchanged) {
                 end = next;
             }
             let range = |leaf| self.source.leaf_range(self.partition, leaf);
             let (first, last) = (range(leaf).0, range(end).1);
-            while let Some(row) = rows.next_if(|row| row.as_ref().is_ok_and(|row| row.place <= last)) {
+            while let Some(row) = rows.next_if(|row| row.as_ref().is_ok_and(|row| row.hash <= last)) {
                 let row = row?;
-                if same {
+                if unchanged {
                     self.writer.add(&row, Object::decode(&row.object)?)?;
                 }
             }
@@ -204,7 +214,7 @@ impl<W: Write> Copying<'_, W> {
             if let Some(Err(_)) = rows.peek() {
                 rows.next().transpose()?;
             }
-            if !same {
+            if !unchanged {
                 self.read_leaves(leaf, end, (first, last))?;
             }
         }
@@ -213,22 +223,22 @@ impl<W: Write> Copying<'_, W> {
 
     fn read_leaves(&mut self, from: u32, to: u32, range: (u64, u64)) -> anyhow::Result<()> {
         let Self { source, partition, leaves, writer, .. } = self;
-        let mut sums = Sums::default();
-        self.read += source.rows(*partition, Some(range), |row| {
+        let mut digests = LeafDigests::default();
+        self.bytes_read += source.rows(*partition, Some(range), |row| {
             let object = Object::decode(&row.object)?;
-            sums.add(source.leaf_of(row.place), &row, &object);
+            digests.add(source.leaf_of(row.hash), &row, &object);
             writer.add(&row, object)
         })?;
-        sums.confirm(leaves.range_mut(from..=to));
+        digests.clear_mismatched(leaves.range_mut(from..=to));
         Ok(())
     }
 }
 
 /// Digests of the rows that were read, summed per leaf as the owners do.
 #[derive(Default)]
-struct Sums(BTreeMap<u32, (u64, u128)>);
+struct LeafDigests(BTreeMap<u32, (u64, u128)>);
 
-impl Sums {
+impl LeafDigests {
     fn add(&mut self, leaf: u32, row: &Row, object: &Object) {
         let digest = digest_of(&row.key, object).0;
         if digest != 0 {
@@ -238,10 +248,10 @@ impl Sums {
     }
 
     /// Clears the digests that do not match the rows that were read.
-    fn confirm<'a>(&self, said: impl Iterator<Item = (&'a u32, &'a mut Option<String>)>) {
-        for (leaf, said) in said {
+    fn clear_mismatched<'a>(&self, reported: impl Iterator<Item = (&'a u32, &'a mut Option<String>)>) {
+        for (leaf, reported) in reported {
             let (count, sum) = self.0.get(leaf).copied().unwrap_or_default();
-            *said = said.take().filter(|said| *said == format!("{count:x}-{sum:x}"));
+            *reported = reported.take().filter(|reported| *reported == format!("{count:x}-{sum:x}"));
         }
     }
 }
@@ -250,7 +260,7 @@ impl Sums {
 mod tests {
     use std::io::Cursor;
 
-    use gramme_object::{Content, Key, Sibling, Stamp};
+    use gramme_object::{Content, Key, Sibling, Timestamp};
     use gramme_vclock::{Actor, Context, Dot};
 
     use super::*;
@@ -258,53 +268,55 @@ mod tests {
     fn row(key: &str) -> (Row, Object) {
         let content = Some(Content::from_body(b"v"));
         let sibling = Sibling {
-            stamp: Stamp::at_millis(1),
+            timestamp: Timestamp::from_millis(1),
             write_id: 2,
-            expires: None,
+            expires_at_ms: None,
             content,
-            past: Default::default(),
+            origin: Default::default(),
         };
         let object = Object::from_write(&Context::new(), Dot::new(Actor(3), 4), sibling);
         let key = Key::new("default", "b", key).expect("a key");
-        (Row { place: 7, key, object: object.encode().into() }, object)
+        (Row { hash: 7, key, object: object.encode().into() }, object)
     }
 
     /// If a key arrives after the digests were requested, storing them would keep that key for ever once it is deleted.
     #[test]
-    fn a_digest_that_is_not_of_the_rows_that_were_read_is_not_kept() {
-        let ((row, object), (late, of_late)) = (self::row("k"), self::row("late"));
+    fn digest_is_dropped_if_rows_do_not_match() {
+        let ((row, object), (late, late_object)) = (self::row("k"), self::row("late"));
         let digest = digest_of(&row.key, &object).0;
-        let said = || Leaves::from([(0, Some(format!("1-{digest:x}"))), (1, None)]);
-        let (mut sums, mut leaves) = (Sums::default(), said());
-        sums.add(0, &row, &object);
-        sums.confirm(leaves.iter_mut());
-        assert_eq!(leaves, said());
-        sums.add(0, &late, &of_late);
-        sums.confirm(leaves.iter_mut());
+        let reported = || Leaves::from([(0, Some(format!("1-{digest:x}"))), (1, None)]);
+        let (mut digests, mut leaves) = (LeafDigests::default(), reported());
+        digests.add(0, &row, &object);
+        digests.clear_mismatched(leaves.iter_mut());
+        assert_eq!(leaves, reported());
+        digests.add(0, &late, &late_object);
+        digests.clear_mismatched(leaves.iter_mut());
         assert_eq!(leaves, Leaves::from([(0, None), (1, None)]));
     }
 
     /// The format of backup files.
     #[test]
-    fn golden() {
+    fn format_matches_golden_file() {
         let (row, object) = row("k");
         let mut bytes = Vec::new();
-        let mut writer = Writer::new(&mut bytes);
+        let mut writer = SegmentWriter::new(&mut bytes);
         writer.add(&row, object.clone()).expect("a row");
         writer.add(&row, Object::new()).expect("a key without a value is left out");
         let leaves = Leaves::from([(5, Some("1-2".to_owned())), (6, None)]);
         let segment = writer.finish(leaves.clone(), 0, "f".to_owned()).expect("a file");
         assert_eq!((segment.keys, segment.bytes), (1, bytes.len() as u64));
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        let golden = include_str!("../../../tests/golden/rows-1.hex").trim();
-        assert!(hex == golden, "the format has changed; it is now\n{hex}");
-        let opened = read(Cursor::new(bytes.clone()), bytes.len() as u64).expect("its own bytes");
-        assert_eq!(opened.leaves, leaves);
-        assert_eq!(opened.rows.map(|row| row.expect("a row")).collect::<Vec<_>>(), [row]);
+        let format_matches_golden_file = include_str!("../../../tests/golden/rows-1.hex").trim();
+        assert!(hex == format_matches_golden_file, "the format has changed; it is now\n{hex}");
+        let reader = read(Cursor::new(bytes.clone()), bytes.len() as u64).expect("its own bytes");
+        assert_eq!(reader.leaves, leaves);
+        assert_eq!(reader.rows.map(|row| row.expect("a row")).collect::<Vec<_>>(), [row]);
         for end in 0..bytes.len() {
-            let cut = read(Cursor::new(bytes[..end].to_vec()), end as u64);
+            let truncated = read(Cursor::new(bytes[..end].to_vec()), end as u64);
             assert!(
-                cut.is_err() || cut.is_ok_and(|cut| cut.rows.map(Result::ok).any(|row| row.is_none())),
+                truncated.is_err()
+                    || truncated
+                        .is_ok_and(|truncated| truncated.rows.map(Result::ok).any(|row| row.is_none())),
                 "{end}"
             );
         }

@@ -13,13 +13,13 @@ const PRECISION: f64 = 0.05;
 
 /// A promise on latency.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Promise {
+pub(crate) struct LatencySlo {
     text: String,
     pub(super) quantile: f64,
     pub(super) limit: Duration,
 }
 
-impl FromStr for Promise {
+impl FromStr for LatencySlo {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -27,13 +27,13 @@ impl FromStr for Promise {
     }
 }
 
-impl std::fmt::Display for Promise {
+impl std::fmt::Display for LatencySlo {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.text)
     }
 }
 
-fn parse(text: &str) -> Option<Promise> {
+fn parse(text: &str) -> Option<LatencySlo> {
     let (percentile, limit) = text.split_once('<')?;
     let percentile: f64 = percentile.trim().strip_prefix('p')?.parse().ok()?;
     let limit = limit.trim();
@@ -47,16 +47,19 @@ fn parse(text: &str) -> Option<Promise> {
     let limit = limit[..digits].trim().parse::<f64>().ok()? * unit;
     let is_valid = (0.0..100.0).contains(&percentile) && (1e-6..60.0).contains(&limit);
     let limit = Duration::from_secs_f64(if is_valid { limit } else { 0.0 });
-    is_valid.then(|| Promise { text: text.to_owned(), quantile: percentile / 100.0, limit })
+    is_valid.then(|| LatencySlo { text: text.to_owned(), quantile: percentile / 100.0, limit })
 }
 
 /// Searches between no load and `most`. `keeps` tries a rate.
-pub(super) fn search(most: f64, mut keeps: impl FnMut(u32) -> anyhow::Result<bool>) -> anyhow::Result<u32> {
-    let (mut good, mut bad) = (0.0, most);
+pub(super) fn search(
+    max_rate: f64,
+    mut meets_slo: impl FnMut(u32) -> anyhow::Result<bool>,
+) -> anyhow::Result<u32> {
+    let (mut good, mut bad) = (0.0, max_rate);
     while bad - good > PRECISION * bad {
         let middle = f64::midpoint(good, bad);
         ensure!(middle >= 1.0, "no rate keeps the promise");
-        if keeps(middle as u32)? { good = middle } else { bad = middle }
+        if meets_slo(middle as u32)? { good = middle } else { bad = middle }
     }
     Some(good as u32).filter(|rate| *rate > 0).context("no rate keeps the promise")
 }
@@ -66,20 +69,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_promise_is_a_percentile_and_a_limit() {
-        let promise =
-            |text: &str| text.parse().map(|promise: Promise| (promise.quantile, promise.limit)).ok();
-        assert_eq!(promise("p50<2s"), Some((0.5, Duration::from_secs(2))));
-        assert_eq!(promise("p99.9 < 20ms").map(|(_, limit)| limit), Some(Duration::from_millis(20)));
-        for wrong in
+    fn slo_parses_percentile_and_limit() {
+        let slo = |text: &str| text.parse().map(|slo: LatencySlo| (slo.quantile, slo.limit)).ok();
+        assert_eq!(slo("p50<2s"), Some((0.5, Duration::from_secs(2))));
+        assert_eq!(slo("p99.9 < 20ms").map(|(_, limit)| limit), Some(Duration::from_millis(20)));
+        for invalid in
             ["", "p99", "99<2ms", "p99<2", "p99<ms", "p100<2ms", "p99<0ms", "p99<-1s", "pNaN<1s", "p9<infs"]
         {
-            assert_eq!(promise(wrong), None, "{wrong}");
+            assert_eq!(slo(invalid), None, "{invalid}");
         }
     }
 
     #[test]
-    fn the_highest_rate_that_keeps_it_is_found() {
+    fn search_finds_highest_rate_meeting_slo() {
         for limit in [30, 7_000, 9_900] {
             let rate = search(10_000.0, |rate| Ok(rate <= limit)).expect("a rate");
             assert!(rate <= limit && f64::from(rate) > 0.94 * f64::from(limit), "{rate} of {limit}");

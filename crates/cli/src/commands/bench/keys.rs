@@ -10,34 +10,36 @@ use crate::cli::{BenchArgs, Workload};
 pub(super) struct Keys {
     worker: u64,
     workers: u64,
-    all: u64,
+    key_count: u64,
 }
 
 impl Keys {
-    pub(super) fn of(worker: u64, args: &BenchArgs) -> Self {
-        Self { worker, workers: u64::from(args.in_flight), all: args.keys }
+    pub(super) fn for_worker(worker: u64, args: &BenchArgs) -> Self {
+        Self { worker, workers: u64::from(args.in_flight), key_count: args.keys }
     }
 
     /// Each key once, in order.
-    pub(super) fn each(&self) -> impl Iterator<Item = u64> + use<> {
-        (self.worker..self.all).step_by(self.workers as usize)
+    pub(super) fn iter(&self) -> impl Iterator<Item = u64> + use<> {
+        (self.worker..self.key_count).step_by(self.workers as usize)
     }
 
     /// The keys in the order of the workload: each key once with `--once`, otherwise an endless sequence.
     pub(super) fn order(self, args: &BenchArgs) -> Box<dyn Iterator<Item = u64> + Send> {
-        let Self { worker, workers, all } = self;
-        let own = self.each().count() as u64;
+        let Self { worker, workers, key_count } = self;
+        let own_count = self.iter().count() as u64;
         match (args.workload, args.once) {
-            (Workload::Insert, true) => Box::new(self.each()),
+            (Workload::Insert, true) => Box::new(self.iter()),
             (Workload::Insert, false) => Box::new((worker..).step_by(workers as usize)),
             (_, true) => {
-                let mut keys: Vec<u64> = self.each().collect();
+                let mut keys: Vec<u64> = self.iter().collect();
                 keys.shuffle(&mut rand::rng());
                 Box::new(keys.into_iter())
             }
-            (Workload::Get, false) => Box::new(std::iter::repeat_with(move || rand::random_range(0..all))),
+            (Workload::Get, false) => {
+                Box::new(std::iter::repeat_with(move || rand::random_range(0..key_count)))
+            }
             (Workload::Put, false) => {
-                Box::new(std::iter::repeat_with(move || worker + workers * rand::random_range(0..own)))
+                Box::new(std::iter::repeat_with(move || worker + workers * rand::random_range(0..own_count)))
             }
         }
     }

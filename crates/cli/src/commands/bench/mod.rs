@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use gramme_client::{Client, Config};
-use gramme_config::exit::{UNREACHABLE, failure};
+use gramme_config::exit::{UNREACHABLE, exit_error};
 use gramme_object::limits;
 use hdrhistogram::Histogram;
 use serde_json::json;
@@ -22,24 +22,28 @@ use tokio::task::JoinSet;
 
 use crate::cli::{BenchArgs, Endpoint, Interface, Workload};
 use crate::commands::cluster_file::ClusterFile;
-use crate::commands::get::write_out;
-use crate::commands::http_client::{Call, Remote};
+use crate::commands::get::write_stdout;
+use crate::commands::http_client::{HttpClient, HttpRequest};
 
-pub(crate) use self::find_rate::Promise;
+pub(crate) use self::find_rate::LatencySlo;
 use self::keys::Keys;
-use self::worker::{Common, Worker};
+use self::worker::{LoadWorker, SharedConfig};
 
 /// The longest latency that the histogram can record, in microseconds.
-const LONGEST: u64 = 60_000_000;
+const MAX_LATENCY_US: u64 = 60_000_000;
 /// The first second is not measured, while connections and caches warm up.
 const WARM_UP: Duration = Duration::from_secs(1);
 /// A request that is overdue by this much is skipped.
-const TOO_LATE: Duration = Duration::from_secs(1);
+const MAX_SEND_DELAY: Duration = Duration::from_secs(1);
 
 pub(crate) fn run(args: &BenchArgs) -> anyhow::Result<()> {
     let path = args.cluster.clone().map_or_else(ClusterFile::last_path, Ok)?;
     let cluster = ClusterFile::read(&path)?;
-    ensure!(args.value_size <= limits::VALUE, "--value-size: at most {} bytes", limits::VALUE);
+    ensure!(
+        args.value_size <= limits::DEFAULT_MAX_VALUE_BYTES,
+        "--value-size: at most {} bytes",
+        limits::DEFAULT_MAX_VALUE_BYTES
+    );
     ensure!(args.keys >= u64::from(args.in_flight), "--keys: must be at least --in-flight");
     // A new process does not have the contexts that are needed to replace the values of an earlier run.
     ensure!(args.workload != Workload::Put || args.prefix.is_none(), "--prefix: only with insert and get");
@@ -52,35 +56,35 @@ pub(crate) fn run(args: &BenchArgs) -> anyhow::Result<()> {
     set_durability(&cluster, &bucket, &args.durability)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let measure = |args: &BenchArgs| runtime.block_on(measure(args, &path, &cluster, bucket.clone()));
-    let Some(promise) = &args.find_rate else { return report(args, &measure(args)?) };
-    let most = measure(args)?;
-    eprintln!("{}", summary(&most)?);
+    let Some(slo) = &args.find_rate else { return report(args, &measure(args)?) };
+    let peak = measure(args)?;
+    eprintln!("{}", format_summary(&peak)?);
     let mut best = None;
-    let most = most.done.latencies.len() as f64 / most.seconds;
-    let rate = find_rate::search(most, |rate| {
-        let measured = measure(&BenchArgs { rate: Some(rate), ..args.clone() })?;
-        eprintln!("at {rate}: {}", summary(&measured)?);
-        let Done { latencies, errors, unsent, .. } = &measured.done;
-        let latency = Duration::from_micros(latencies.value_at_quantile(promise.quantile));
-        let is_kept = latency < promise.limit && *errors == 0 && *unsent == 0;
-        best = if is_kept { Some(measured) } else { best.take() };
-        Ok(is_kept)
+    let peak = peak.stats.latencies.len() as f64 / peak.seconds;
+    let rate = find_rate::search(peak, |rate| {
+        let measurement = measure(&BenchArgs { rate: Some(rate), ..args.clone() })?;
+        eprintln!("at {rate}: {}", format_summary(&measurement)?);
+        let RequestStats { latencies, errors, unsent, .. } = &measurement.stats;
+        let latency = Duration::from_micros(latencies.value_at_quantile(slo.quantile));
+        let meets_slo = latency < slo.limit && *errors == 0 && *unsent == 0;
+        best = if meets_slo { Some(measurement) } else { best.take() };
+        Ok(meets_slo)
     })?;
     if !args.json {
-        write_out(format!("{promise} up to {rate} operations/s\n").as_bytes())?;
+        write_stdout(format!("{slo} up to {rate} operations/s\n").as_bytes())?;
     }
     best.map_or(Ok(()), |best| report(args, &best))
 }
 
-struct Measured {
-    done: Done,
+struct Measurement {
+    stats: RequestStats,
     seconds: f64,
     /// Processor time that all nodes used.
     server_cpu: Duration,
 }
 
 /// The results of requests.
-struct Done {
+struct RequestStats {
     latencies: Histogram<u64>,
     /// Successful requests, by the second in which they were due.
     by_second: Vec<u64>,
@@ -89,21 +93,21 @@ struct Done {
     unsent: u64,
 }
 
-impl Done {
+impl RequestStats {
     fn new() -> anyhow::Result<Self> {
-        let latencies = Histogram::new_with_bounds(1, LONGEST, 3)?;
+        let latencies = Histogram::new_with_bounds(1, MAX_LATENCY_US, 3)?;
         Ok(Self { latencies, by_second: Vec::new(), errors: 0, unsent: 0 })
     }
 
-    fn note(&mut self, second: usize, took: Duration) {
-        self.latencies.saturating_record(took.as_micros() as u64);
+    fn record(&mut self, second: usize, latency: Duration) {
+        self.latencies.saturating_record(latency.as_micros() as u64);
         if self.by_second.len() <= second {
             self.by_second.resize(second + 1, 0);
         }
         self.by_second[second] += 1;
     }
 
-    fn add(&mut self, other: Self) -> anyhow::Result<()> {
+    fn merge(&mut self, other: Self) -> anyhow::Result<()> {
         self.latencies.add(other.latencies)?;
         self.by_second.resize(self.by_second.len().max(other.by_second.len()), 0);
         self.by_second.iter_mut().zip(other.by_second).for_each(|(all, more)| *all += more);
@@ -115,11 +119,11 @@ impl Done {
 
 fn set_durability(cluster: &ClusterFile, bucket: &str, durability: &str) -> anyhow::Result<()> {
     let nodes = cluster.nodes.iter().map(|node| node.http.clone()).collect();
-    let remote = Remote::new(&Endpoint { nodes, ..Endpoint::default() }, Duration::from_secs(5))?;
+    let client = HttpClient::new(&Endpoint { nodes, ..Endpoint::default() }, Duration::from_secs(5))?;
     let body = json!({ "props": { "durability": durability } }).to_string().into_bytes();
     let path = format!("/buckets/{bucket}/props");
-    let answer = remote.call(&Call { method: "PUT", path, headers: Vec::new(), body })?;
-    if answer.status == 204 { Ok(()) } else { Err(answer.error()) }
+    let response = client.send(&HttpRequest { method: "PUT", path, headers: Vec::new(), body })?;
+    if response.status == 204 { Ok(()) } else { Err(response.error()) }
 }
 
 async fn measure(
@@ -127,34 +131,34 @@ async fn measure(
     path: &Path,
     cluster: &ClusterFile,
     bucket: String,
-) -> anyhow::Result<Measured> {
+) -> anyhow::Result<Measurement> {
     let mut clients = Vec::new();
     while args.interface == Interface::Native && clients.len() < args.clients.into() {
         let connected = Client::connect(Config::from_cluster_json(path)?).await;
-        clients.push(connected.map_err(|error| failure(UNREACHABLE, error.to_string()))?);
+        clients.push(connected.map_err(|error| exit_error(UNREACHABLE, error.to_string()))?);
     }
     // A random prefix keeps this run apart from the keys of earlier runs.
     let prefix = args.prefix.clone().unwrap_or_else(|| format!("{:016x}", rand::random::<u64>()));
     let prefix = Arc::from(prefix);
-    let common = Common { cluster, clients, bucket, prefix, value_size: args.value_size };
+    let common = SharedConfig { cluster, clients, bucket, prefix, value_size: args.value_size };
     let mut workers = Vec::new();
     for number in 0..u64::from(args.in_flight) {
-        workers.push(Worker::connect(&common, number).await?);
+        workers.push(LoadWorker::connect(&common, number).await?);
     }
     // With `--prefix`, an earlier run has written the keys.
     if args.workload != Workload::Insert && args.prefix.is_none() {
         workers = prepare(args, workers).await?;
     }
-    loop_through(args, cluster, workers).await
+    run_workers(args, cluster, workers).await
 }
 
 /// Writes every key once, so that reads find a value and writes replace one.
-async fn prepare(args: &BenchArgs, workers: Vec<Worker>) -> anyhow::Result<Vec<Worker>> {
+async fn prepare(args: &BenchArgs, workers: Vec<LoadWorker>) -> anyhow::Result<Vec<LoadWorker>> {
     let mut writers = Vec::new();
     for (number, mut worker) in (0..).zip(workers) {
-        let keys = Keys::of(number, args);
+        let keys = Keys::for_worker(number, args);
         writers.push(tokio::spawn(async move {
-            for key in keys.each() {
+            for key in keys.iter() {
                 worker.put(key).await?;
             }
             anyhow::Ok(worker)
@@ -167,45 +171,45 @@ async fn prepare(args: &BenchArgs, workers: Vec<Worker>) -> anyhow::Result<Vec<W
     Ok(workers)
 }
 
-async fn loop_through(
+async fn run_workers(
     args: &BenchArgs,
     cluster: &ClusterFile,
-    workers: Vec<Worker>,
-) -> anyhow::Result<Measured> {
-    let idle = cpu_of(cluster).await?;
+    workers: Vec<LoadWorker>,
+) -> anyhow::Result<Measurement> {
+    let idle = cluster_cpu_time(cluster).await?;
     let start = Instant::now() + if args.once { Duration::ZERO } else { WARM_UP };
     let end = (!args.once).then(|| start + args.time);
-    let mut driven = JoinSet::new();
+    let mut tasks = JoinSet::new();
     for (number, worker) in (0..).zip(workers) {
-        let pace = args.rate.map(|rate| Pace::of(number, rate, args.in_flight, start));
-        let order = Keys::of(number, args).order(args);
-        driven.spawn(drive(worker, args.workload, order, start, end, pace));
+        let schedule = args.rate.map(|rate| Schedule::for_worker(number, rate, args.in_flight, start));
+        let order = Keys::for_worker(number, args).order(args);
+        tasks.spawn(drive(worker, args.workload, order, start, end, schedule));
     }
     tokio::time::sleep_until(start.into()).await;
-    let before = if args.once { idle } else { cpu_of(cluster).await? };
-    let (done, seconds, after) = if let Some(end) = end {
+    let before = if args.once { idle } else { cluster_cpu_time(cluster).await? };
+    let (results, seconds, after) = if let Some(end) = end {
         tokio::time::sleep_until(end.into()).await;
-        let (seconds, after) = (start.elapsed(), cpu_of(cluster).await?);
-        (driven.join_all().await, seconds, after)
+        let (seconds, after) = (start.elapsed(), cluster_cpu_time(cluster).await?);
+        (tasks.join_all().await, seconds, after)
     } else {
-        let done = driven.join_all().await;
-        (done, start.elapsed(), cpu_of(cluster).await?)
+        let results = tasks.join_all().await;
+        (results, start.elapsed(), cluster_cpu_time(cluster).await?)
     };
-    let mut all = Done::new()?;
-    done.into_iter().try_for_each(|worker| all.add(worker?))?;
+    let mut all = RequestStats::new()?;
+    results.into_iter().try_for_each(|worker| all.merge(worker?))?;
     let server_cpu = after.saturating_sub(before);
-    Ok(Measured { done: all, seconds: seconds.as_secs_f64(), server_cpu })
+    Ok(Measurement { stats: all, seconds: seconds.as_secs_f64(), server_cpu })
 }
 
 /// The schedule of a worker's requests with `--rate`.
-struct Pace {
+struct Schedule {
     next: Instant,
     period: Duration,
 }
 
-impl Pace {
+impl Schedule {
     /// Workers take turns, evenly spaced.
-    fn of(worker: u64, rate: u32, workers: u16, start: Instant) -> Self {
+    fn for_worker(worker: u64, rate: u32, workers: u16, start: Instant) -> Self {
         let period = Duration::from_secs_f64(f64::from(workers) / f64::from(rate));
         let first = start.checked_sub(WARM_UP).unwrap_or(start);
         Self { next: first + period.mul_f64(worker as f64 / f64::from(workers)), period }
@@ -213,7 +217,7 @@ impl Pace {
 
     /// Waits until the next request is due. Returns when it was due, and how many overdue requests were skipped.
     async fn wait(&mut self, end: Option<Instant>) -> (Instant, u64) {
-        let late = Instant::now().saturating_duration_since(self.next + TOO_LATE);
+        let late = Instant::now().saturating_duration_since(self.next + MAX_SEND_DELAY);
         let skipped = (late.as_secs_f64() / self.period.as_secs_f64()).ceil() as u64;
         let due = self.next + self.period.mul_f64(skipped as f64);
         self.next = due + self.period;
@@ -227,33 +231,33 @@ impl Pace {
 
 /// Sends requests until the end of the measurement, or until the keys run out.
 async fn drive(
-    mut worker: Worker,
+    mut worker: LoadWorker,
     workload: Workload,
     order: impl Iterator<Item = u64> + Send,
     start: Instant,
     end: Option<Instant>,
-    mut pace: Option<Pace>,
-) -> anyhow::Result<Done> {
-    let mut all = Done::new()?;
+    mut schedule: Option<Schedule>,
+) -> anyhow::Result<RequestStats> {
+    let mut all = RequestStats::new()?;
     for key in order {
-        let (began, skipped) = match &mut pace {
-            Some(pace) => pace.wait(end).await,
+        let (started_at, skipped) = match &mut schedule {
+            Some(schedule) => schedule.wait(end).await,
             None => (Instant::now(), 0),
         };
-        if began >= start {
+        if started_at >= start {
             all.unsent += skipped;
         }
-        if end.is_some_and(|end| began >= end) {
+        if end.is_some_and(|end| started_at >= end) {
             break;
         }
-        let done = match workload {
+        let result = match workload {
             Workload::Put => worker.put(key).await,
             Workload::Insert => worker.insert(key).await,
             Workload::Get => worker.get(key).await,
         };
-        let Some(since) = began.checked_duration_since(start) else { continue };
-        match done {
-            Ok(()) => all.note(since.as_secs() as usize, began.elapsed()),
+        let Some(since) = started_at.checked_duration_since(start) else { continue };
+        match result {
+            Ok(()) => all.record(since.as_secs() as usize, started_at.elapsed()),
             Err(_) => all.errors += 1,
         }
     }
@@ -261,64 +265,64 @@ async fn drive(
 }
 
 /// The processor time that all nodes have used so far.
-async fn cpu_of(cluster: &ClusterFile) -> anyhow::Result<Duration> {
+async fn cluster_cpu_time(cluster: &ClusterFile) -> anyhow::Result<Duration> {
     let addresses: Vec<String> = cluster.nodes.iter().map(|node| node.http.clone()).collect();
     // These are blocking requests, which must not delay the workers.
-    let ask = move || addresses.into_iter().map(cpu_of_node).sum::<anyhow::Result<f64>>();
-    let asked = tokio::task::spawn_blocking(ask);
-    Ok(Duration::from_secs_f64(asked.await??))
+    let query = move || addresses.into_iter().map(node_cpu_secs).sum::<anyhow::Result<f64>>();
+    let task = tokio::task::spawn_blocking(query);
+    Ok(Duration::from_secs_f64(task.await??))
 }
 
 /// The processor time of one node in seconds.
-fn cpu_of_node(http: String) -> anyhow::Result<f64> {
-    let remote = Remote::new(&Endpoint::of(&http), Duration::from_secs(5))?;
-    let call = Call { method: "GET", path: "/metrics".to_owned(), ..Call::default() };
-    let metrics = String::from_utf8(remote.call(&call)?.body)?;
+fn node_cpu_secs(http: String) -> anyhow::Result<f64> {
+    let client = HttpClient::new(&Endpoint::from_address(&http), Duration::from_secs(5))?;
+    let request = HttpRequest { method: "GET", path: "/metrics".to_owned(), ..HttpRequest::default() };
+    let metrics = String::from_utf8(client.send(&request)?.body)?;
     let line = metrics.lines().find_map(|line| line.strip_prefix("process_cpu_seconds_total "));
     let seconds = line.with_context(|| format!("{http} does not report its processor time"))?;
     Ok(seconds.trim().parse()?)
 }
 
 /// What was measured of the requests.
-struct Figures {
+struct BenchSummary {
     per_second: f64,
     p50: u64,
     p99: u64,
     p999: u64,
     /// Processor time for each operation over all nodes, in microseconds.
-    cpu: f64,
+    cpu_us_per_op: f64,
 }
 
-fn figures(measured: &Measured) -> anyhow::Result<Figures> {
-    let latencies = &measured.done.latencies;
+fn summarize(measurement: &Measurement) -> anyhow::Result<BenchSummary> {
+    let latencies = &measurement.stats.latencies;
     let operations = latencies.len();
-    ensure!(operations > 0, "no operation succeeded; {} failed", measured.done.errors);
+    ensure!(operations > 0, "no operation succeeded; {} failed", measurement.stats.errors);
     let at = |quantile| latencies.value_at_quantile(quantile);
-    let cpu = measured.server_cpu.as_micros() as f64 / operations as f64;
-    let per_second = operations as f64 / measured.seconds;
-    Ok(Figures { per_second, p50: at(0.5), p99: at(0.99), p999: at(0.999), cpu })
+    let cpu_us_per_op = measurement.server_cpu.as_micros() as f64 / operations as f64;
+    let per_second = operations as f64 / measurement.seconds;
+    Ok(BenchSummary { per_second, p50: at(0.5), p99: at(0.99), p999: at(0.999), cpu_us_per_op })
 }
 
-fn summary(measured: &Measured) -> anyhow::Result<String> {
-    let Figures { per_second, p50, p99, p999, cpu } = figures(measured)?;
-    let Done { latencies, errors, unsent, .. } = &measured.done;
+fn format_summary(measurement: &Measurement) -> anyhow::Result<String> {
+    let BenchSummary { per_second, p50, p99, p999, cpu_us_per_op } = summarize(measurement)?;
+    let RequestStats { latencies, errors, unsent, .. } = &measurement.stats;
     Ok(format!(
-        "{per_second:.0} operations/s; latency p50 {p50} µs, p99 {p99} µs, p99.9 {p999} µs; {cpu:.0} µs of processor time \
+        "{per_second:.0} operations/s; latency p50 {p50} µs, p99 {p99} µs, p99.9 {p999} µs; {cpu_us_per_op:.0} µs of processor time \
          per operation over all nodes; {} operations, {errors} errors, {unsent} not sent",
         latencies.len()
     ))
 }
 
-fn report(args: &BenchArgs, measured: &Measured) -> anyhow::Result<()> {
+fn report(args: &BenchArgs, measurement: &Measurement) -> anyhow::Result<()> {
     if !args.json {
-        return write_out((summary(measured)? + "\n").as_bytes());
+        return write_stdout((format_summary(measurement)? + "\n").as_bytes());
     }
-    let Figures { per_second, p50, p99, p999, cpu } = figures(measured)?;
-    let Done { latencies, by_second, errors, unsent } = &measured.done;
+    let BenchSummary { per_second, p50, p99, p999, cpu_us_per_op } = summarize(measurement)?;
+    let RequestStats { latencies, by_second, errors, unsent } = &measurement.stats;
     let json = json!({
         "operations_per_second": per_second, "mean_us": latencies.mean(), "p50_us": p50, "p99_us": p99, "p999_us": p999,
-        "server_cpu_us_per_operation": cpu, "operations": latencies.len(), "errors": errors,
+        "server_cpu_us_per_operation": cpu_us_per_op, "operations": latencies.len(), "errors": errors,
         "unsent": unsent, "by_second": by_second,
     });
-    write_out(format!("{json}\n").as_bytes())
+    write_stdout(format!("{json}\n").as_bytes())
 }

@@ -14,29 +14,29 @@ use tokio::net::TcpStream;
 
 use crate::commands::cluster_file::ClusterFile;
 
-pub(super) struct Worker {
-    way: Way,
+pub(super) struct LoadWorker {
+    client: BenchClient,
     bucket: String,
     /// The prefix of this run's keys.
     prefix: Arc<str>,
     value_size: usize,
     /// The context that the last put of each key returned.
-    contexts: BTreeMap<u64, Held>,
+    contexts: BTreeMap<u64, SavedContext>,
 }
 
 /// The protocol to the cluster.
-enum Way {
+enum BenchClient {
     Native(Client),
     Http { sender: http1::SendRequest<Full<Bytes>>, host: String },
 }
 
-enum Held {
+enum SavedContext {
     Native(gramme_client::Context),
     Http(String),
 }
 
 /// What all workers share.
-pub(super) struct Common<'a> {
+pub(super) struct SharedConfig<'a> {
     pub(super) cluster: &'a ClusterFile,
     /// None for HTTP.
     pub(super) clients: Vec<Client>,
@@ -45,15 +45,15 @@ pub(super) struct Common<'a> {
     pub(super) value_size: usize,
 }
 
-impl Worker {
-    pub(super) async fn connect(common: &Common<'_>, number: u64) -> anyhow::Result<Self> {
-        let Common { cluster, clients, bucket, prefix, value_size } = common;
-        let way = match clients.iter().cycle().nth(number as usize) {
-            Some(client) => Way::Native(client.clone()),
+impl LoadWorker {
+    pub(super) async fn connect(shared: &SharedConfig<'_>, number: u64) -> anyhow::Result<Self> {
+        let SharedConfig { cluster, clients, bucket, prefix, value_size } = shared;
+        let bench_client = match clients.iter().cycle().nth(number as usize) {
+            Some(client) => BenchClient::Native(client.clone()),
             None => connect_http(cluster, number).await?,
         };
         let (bucket, prefix) = (bucket.clone(), Arc::clone(prefix));
-        Ok(Self { way, bucket, prefix, value_size: *value_size, contexts: BTreeMap::new() })
+        Ok(Self { client: bench_client, bucket, prefix, value_size: *value_size, contexts: BTreeMap::new() })
     }
 
     /// Writes a new key, and does not keep its context.
@@ -63,34 +63,34 @@ impl Worker {
 
     /// Writes a key, replacing this worker's previous write.
     pub(super) async fn put(&mut self, key: u64) -> anyhow::Result<()> {
-        let held = self.write(key).await?;
-        self.contexts.insert(key, held);
+        let saved = self.write(key).await?;
+        self.contexts.insert(key, saved);
         Ok(())
     }
 
-    async fn write(&mut self, key: u64) -> anyhow::Result<Held> {
+    async fn write(&mut self, key: u64) -> anyhow::Result<SavedContext> {
         let value: Vec<u8> = (0..self.value_size).map(|at| (key as usize + at) as u8).collect();
         let name = self.name(key);
-        let held = self.contexts.get(&key);
-        match &mut self.way {
-            Way::Native(client) => {
+        let saved = self.contexts.get(&key);
+        match &mut self.client {
+            BenchClient::Native(client) => {
                 let mut put = client.bucket(&self.bucket).put(name, value);
-                if let Some(Held::Native(context)) = held {
+                if let Some(SavedContext::Native(context)) = saved {
                     put = put.context(context);
                 }
-                Ok(Held::Native(put.await?.context().clone()))
+                Ok(SavedContext::Native(put.await?.context().clone()))
             }
-            Way::Http { sender, host } => {
+            BenchClient::Http { sender, host } => {
                 let mut request = Request::put(format!("/buckets/{}/keys/{name}", self.bucket))
                     .header(header::HOST, &*host)
                     .header(header::CONTENT_TYPE, "application/octet-stream");
-                if let Some(Held::Http(context)) = held {
+                if let Some(SavedContext::Http(context)) = saved {
                     request = request.header("x-gramme-context", context);
                 }
                 let response = send(sender, request.body(Full::new(value.into()))?).await?;
                 ensure!(response.status() == 204, "HTTP {}", response.status());
                 let context = response.headers().get("x-gramme-context").context("no context")?;
-                Ok(Held::Http(context.to_str()?.to_owned()))
+                Ok(SavedContext::Http(context.to_str()?.to_owned()))
             }
         }
     }
@@ -98,12 +98,12 @@ impl Worker {
     /// Reads a key. Fails if it does not exist.
     pub(super) async fn get(&mut self, key: u64) -> anyhow::Result<()> {
         let name = self.name(key);
-        match &mut self.way {
-            Way::Native(client) => {
+        match &mut self.client {
+            BenchClient::Native(client) => {
                 let read = client.bucket(&self.bucket).get(name.as_str()).await?;
                 ensure!(read.values().next().is_some(), "{name} was not found");
             }
-            Way::Http { sender, host } => {
+            BenchClient::Http { sender, host } => {
                 let path = format!("/buckets/{}/keys/{name}", self.bucket);
                 let request = Request::get(path).header(header::HOST, &*host).body(Full::default())?;
                 let response = send(sender, request).await?;
@@ -118,7 +118,7 @@ impl Worker {
     }
 }
 
-async fn connect_http(cluster: &ClusterFile, number: u64) -> anyhow::Result<Way> {
+async fn connect_http(cluster: &ClusterFile, number: u64) -> anyhow::Result<BenchClient> {
     let node = &cluster.nodes[number as usize % cluster.nodes.len()];
     let stream = TcpStream::connect(&node.http).await?;
     stream.set_nodelay(true)?;
@@ -127,7 +127,7 @@ async fn connect_http(cluster: &ClusterFile, number: u64) -> anyhow::Result<Way>
         // If the connection fails, the requests on it fail too.
         let _ = connection.await;
     });
-    Ok(Way::Http { sender, host: node.http.clone() })
+    Ok(BenchClient::Http { sender, host: node.http.clone() })
 }
 
 async fn send(

@@ -7,175 +7,180 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use gramme_config::network_partition::{self, Cut};
-use gramme_config::exit::{NOT_FOUND, REFUSED, UNREACHABLE, failure};
+use gramme_config::exit::{NOT_FOUND, REJECTED, UNREACHABLE, exit_error};
+use gramme_config::network_partition::{self, NetworkPartition};
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, test_kill_process};
 use serde_json::Value;
 
-use super::directory::{ASKED, LOCK, last_words, lock};
+use super::directory::{LOCK_FILE, REQUEST_EXTENSION, lock, log_tail};
 use crate::cli::Endpoint;
 use crate::commands::cluster_file::{ClusterFile, NodeEntry};
-use crate::commands::http_client::Remote;
+use crate::commands::http_client::HttpClient;
 
 /// Timeout for a node to start or exit.
-pub(super) const START: Duration = Duration::from_secs(30);
+pub(super) const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait until a start is proven. That takes two seconds if some owners are down.
-const PROVEN: Duration = Duration::from_secs(10);
-pub(super) const POLL: Duration = Duration::from_millis(100);
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Committing a plan may take ten seconds.
-pub(super) const PATIENCE: Duration = Duration::from_secs(12);
+pub(super) const COMMIT_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// A running cluster of `gramme dev`.
-pub(super) struct Dev {
+pub(super) struct DevCluster {
     pub(super) path: PathBuf,
     pub(super) directory: PathBuf,
     pub(super) cluster: ClusterFile,
-    pub(super) cut: Cut,
+    pub(super) network_partition: NetworkPartition,
 }
 
-impl Dev {
+impl DevCluster {
     pub(super) fn open(directory: Option<&Path>) -> anyhow::Result<Self> {
-        let none =
-            |_| failure(UNREACHABLE, "no `gramme dev` runs: start one, or name its directory with --dir");
+        let not_found =
+            |_| exit_error(UNREACHABLE, "no `gramme dev` runs: start one, or name its directory with --dir");
         let path = directory.map_or_else(
-            || ClusterFile::last_path().map_err(none),
+            || ClusterFile::last_path().map_err(not_found),
             |directory| Ok(directory.join("cluster.json")),
         )?;
         let directory = path.parent().context("a file lies in a directory")?.to_owned();
         // The description in a copy of the directory names the processes and files of the original.
-        let is_held = |file: File| flock(file, FlockOperation::NonBlockingLockShared).is_err();
-        if !File::open(directory.join(LOCK)).is_ok_and(is_held) {
-            let what = format!(
+        let is_locked = |file: File| flock(file, FlockOperation::NonBlockingLockShared).is_err();
+        if !File::open(directory.join(LOCK_FILE)).is_ok_and(is_locked) {
+            let message = format!(
                 "no `gramme dev` runs in {0}: `gramme dev --dir {0}` starts one",
                 directory.display()
             );
-            return Err(failure(UNREACHABLE, what));
+            return Err(exit_error(UNREACHABLE, message));
         }
         let cluster = ClusterFile::read(&path).context("`gramme dev` is not ready yet")?;
-        let cut = Cut::read(&directory.join(network_partition::FILE));
-        Ok(Self { path, directory, cluster, cut })
+        let network_partition = NetworkPartition::read(&directory.join(network_partition::FILE_NAME));
+        Ok(Self { path, directory, cluster, network_partition })
     }
 
     /// The same, and nobody else adds a node or changes the cut until the file is dropped.
     pub(super) fn lock(directory: Option<&Path>) -> anyhow::Result<(Self, File)> {
         let directory = Self::open(directory)?.directory;
-        let take = || lock(&directory.join("CHANGING"), FlockOperation::NonBlockingLockExclusive).ok();
-        let held = wait_for("another `gramme dev add`, `cut` or `heal` to end", 4 * START, take)?;
-        Ok((Self::open(Some(&directory))?, held))
+        let try_lock = || lock(&directory.join("CHANGING"), FlockOperation::NonBlockingLockExclusive).ok();
+        let guard =
+            wait_for("another `gramme dev add`, `cut` or `heal` to end", 4 * START_TIMEOUT, try_lock)?;
+        Ok((Self::open(Some(&directory))?, guard))
     }
 
-    pub(super) fn check_whole(&self) -> anyhow::Result<()> {
-        match self.cut.sides.is_empty() {
+    pub(super) fn check_not_partitioned(&self) -> anyhow::Result<()> {
+        match self.network_partition.sides.is_empty() {
             true => Ok(()),
-            false => Err(failure(REFUSED, "the network is cut: `gramme dev heal` first")),
+            false => Err(exit_error(REJECTED, "the network is cut: `gramme dev heal` first")),
         }
     }
 
     /// Whether no cut is between two nodes.
-    pub(super) fn reaches(&self, one: &NodeEntry, other: &NodeEntry) -> bool {
-        address(one).zip(address(other)).is_none_or(|(one, other)| !self.cut.beyond(one).contains(&other))
+    pub(super) fn can_reach(&self, one: &NodeEntry, other: &NodeEntry) -> bool {
+        address(one)
+            .zip(address(other))
+            .is_none_or(|(one, other)| !self.network_partition.unreachable_from(one).contains(&other))
     }
 
     /// The ids that a node takes for alive in the list `among`: those that have `joined`, or the members (`nodes`). `None` if it
     /// does not answer.
-    pub(super) fn seen_by(&self, node: &NodeEntry, among: &str) -> Option<Vec<String>> {
-        let status = self.remote(node).and_then(|remote| remote.admin("GET", "/admin/status")).ok()?;
+    pub(super) fn alive_according_to(&self, node: &NodeEntry, list: &str) -> Option<Vec<String>> {
+        let status = self.client(node).and_then(|client| client.admin("GET", "/admin/status")).ok()?;
         let status: Value = serde_json::from_slice(&status).ok()?;
-        let alive = status[among].as_array().into_iter().flatten().filter(|node| node["state"] == "alive");
+        let alive = status[list].as_array().into_iter().flatten().filter(|node| node["state"] == "alive");
         Some(alive.filter_map(|node| node["id"].as_str().map(str::to_owned)).collect())
     }
 
-    pub(super) fn remote(&self, entry: &NodeEntry) -> anyhow::Result<Remote> {
-        Remote::new(&Endpoint::operated(entry.dir.join("gramme.toml")), PATIENCE)
+    pub(super) fn client(&self, entry: &NodeEntry) -> anyhow::Result<HttpClient> {
+        HttpClient::new(&Endpoint::local_admin(entry.dir.join("gramme.toml")), COMMIT_TIMEOUT)
     }
 
-    pub(super) fn find(&self, wanted: &str) -> anyhow::Result<&NodeEntry> {
-        let is_it = |node: &&NodeEntry| node.id == wanted || name(node) == wanted;
-        let none = || failure(NOT_FOUND, format!("no node of this cluster is called {wanted}"));
-        self.cluster.nodes.iter().find(is_it).ok_or_else(none)
+    pub(super) fn find(&self, name_or_id: &str) -> anyhow::Result<&NodeEntry> {
+        let is_match = |node: &&NodeEntry| node.id == name_or_id || name(node) == name_or_id;
+        let not_found = || exit_error(NOT_FOUND, format!("no node of this cluster is called {name_or_id}"));
+        self.cluster.nodes.iter().find(is_match).ok_or_else(not_found)
     }
 
-    pub(super) fn answers(&self, node: &NodeEntry) -> bool {
-        self.remote(node).and_then(|remote| remote.admin("GET", "/livez")).is_ok()
+    pub(super) fn is_responding(&self, node: &NodeEntry) -> bool {
+        self.client(node).and_then(|client| client.admin("GET", "/livez")).is_ok()
     }
 
     /// Has the node with this directory and id started, and waits until it answers.
     pub(super) fn launch(&self, directory: &Path, id: &str) -> anyhow::Result<()> {
         let before = self.find(id).ok().map(|node| node.pid);
-        fs::write(directory.with_extension(ASKED), "")?;
-        wait_for("the node to start", START, || {
+        fs::write(directory.with_extension(REQUEST_EXTENSION), "")?;
+        wait_for("the node to start", START_TIMEOUT, || {
             let node = ClusterFile::read(&self.path).ok()?.nodes.into_iter().find(|node| node.id == id)?;
             if Some(node.pid) != before && pid(&node).is_none_or(|pid| test_kill_process(pid).is_err()) {
-                return Some(Err(failure(
-                    REFUSED,
-                    format!("{} has ended; {}", name(&node), last_words(directory)),
+                return Some(Err(exit_error(
+                    REJECTED,
+                    format!("{} has ended; {}", name(&node), log_tail(directory)),
                 )));
             }
-            self.answers(&node).then_some(Ok(()))
+            self.is_responding(&node).then_some(Ok(()))
         })?
     }
 
     /// Waits until all other nodes on its side see this one as alive. Nodes send no requests to one that they consider down.
-    pub(super) fn wait_until_seen(&self, id: &str, among: &str) -> anyhow::Result<()> {
-        let is_near = |other: &NodeEntry| self.find(id).ok().is_none_or(|node| self.reaches(node, other));
-        wait_for("the other nodes to see it", START, || {
-            let others = self.cluster.nodes.iter().filter(|other| other.id != id && is_near(other));
+    pub(super) fn wait_until_seen(&self, id: &str, list: &str) -> anyhow::Result<()> {
+        let is_reachable =
+            |other: &NodeEntry| self.find(id).ok().is_none_or(|node| self.can_reach(node, other));
+        wait_for("the other nodes to see it", START_TIMEOUT, || {
+            let others = self.cluster.nodes.iter().filter(|other| other.id != id && is_reachable(other));
             // Skip nodes that are down themselves.
-            let mut seen = others.filter_map(|other| self.seen_by(other, among));
+            let mut seen = others.filter_map(|other| self.alive_according_to(other, list));
             seen.all(|alive| alive.iter().any(|alive| alive == id)).then_some(())
         })
     }
 
     /// Waits a moment until the copies of all running nodes count. Returns whether they do.
-    pub(super) fn wait_until_proven(&self) -> bool {
-        let unproven = |entry: &NodeEntry| {
-            let stats = self.remote(entry).and_then(|remote| remote.admin("GET", "/stats")).ok()?;
+    pub(super) fn wait_until_verified(&self) -> bool {
+        let unverified = |entry: &NodeEntry| {
+            let stats = self.client(entry).and_then(|client| client.admin("GET", "/stats")).ok()?;
             serde_json::from_slice::<Value>(&stats).ok()?["unproven_partitions"].as_u64()
         };
         let mut running = Vec::new();
-        let is_proven = |running: &[u64]| running.iter().all(|unproven| *unproven == 0);
-        let _ = wait_for("copies to count", PROVEN, || {
-            running = self.cluster.nodes.iter().filter_map(unproven).collect();
+        let is_verified = |running: &[u64]| running.iter().all(|unverified| *unverified == 0);
+        let _ = wait_for("copies to count", VERIFY_TIMEOUT, || {
+            running = self.cluster.nodes.iter().filter_map(unverified).collect();
             // A node that is alone has nobody to prove its start.
-            (running.len() < 2 || is_proven(&running)).then_some(())
+            (running.len() < 2 || is_verified(&running)).then_some(())
         });
-        is_proven(&running)
+        is_verified(&running)
     }
 
     /// The zone of each member, by its id.
     pub(super) fn zones(&self) -> anyhow::Result<BTreeMap<String, String>> {
-        let ring: Value = serde_json::from_slice(&self.another("")?.admin("GET", "/admin/ring")?)?;
+        let ring: Value =
+            serde_json::from_slice(&self.client_for_other_node("")?.admin("GET", "/admin/ring")?)?;
         let zone =
             |member: &Value| Some((member["id"].as_str()?.to_owned(), member["zone"].as_str()?.to_owned()));
         Ok(ring["members"].as_array().into_iter().flatten().filter_map(zone).collect())
     }
 
     /// Any node that answers, except `but`.
-    pub(super) fn another(&self, but: &str) -> anyhow::Result<Remote> {
-        let others = self.cluster.nodes.iter().filter(|node| node.id != but);
-        let answers = |node: &&NodeEntry| {
-            self.remote(node).and_then(|remote| remote.admin("GET", "/admin/ring")).is_ok()
+    pub(super) fn client_for_other_node(&self, excluded: &str) -> anyhow::Result<HttpClient> {
+        let others = self.cluster.nodes.iter().filter(|node| node.id != excluded);
+        let responds = |node: &&NodeEntry| {
+            self.client(node).and_then(|client| client.admin("GET", "/admin/ring")).is_ok()
         };
-        let node = others.into_iter().find(answers).context("no other node answers")?;
-        self.remote(node)
+        let node = others.into_iter().find(responds).context("no other node answers")?;
+        self.client(node)
     }
 }
 
 pub(super) fn wait_for<T>(
-    what: &str,
-    patience: Duration,
-    mut look: impl FnMut() -> Option<T>,
+    description: &str,
+    timeout: Duration,
+    mut check: impl FnMut() -> Option<T>,
 ) -> anyhow::Result<T> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = check() {
             return Ok(found);
         }
-        if began.elapsed() > patience {
-            bail!("timed out after {} seconds waiting for {what}", patience.as_secs());
+        if started_at.elapsed() > timeout {
+            bail!("timed out after {} seconds waiting for {description}", timeout.as_secs());
         }
-        std::thread::sleep(POLL);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 

@@ -8,16 +8,16 @@ use rustix::fs::{FlockOperation, flock};
 
 /// A file `n3.asked` asks `gramme dev` to start n3, or to forget it if its directory is gone. It lies beside the node's directory,
 /// so that no snapshot has it.
-pub(crate) const ASKED: &str = "asked";
+pub(crate) const REQUEST_EXTENSION: &str = "asked";
 
 /// Holds R and W of a new cluster with two zones until the nodes have them, so that an interrupted founding is finished.
-pub(crate) const QUORUM: &str = "quorum";
+pub(crate) const QUORUM_FILE: &str = "quorum";
 
 /// A running `gramme dev` holds this file.
-pub(crate) const LOCK: &str = "LOCK";
+pub(crate) const LOCK_FILE: &str = "LOCK";
 
 /// The end of the log of a node that has ended, and how to do what that may advise.
-pub(crate) fn last_words(node: &Path) -> String {
+pub(crate) fn log_tail(node: &Path) -> String {
     let log = fs::read_to_string(node.join("node.log")).unwrap_or_default();
     let lines: Vec<_> = log.lines().collect();
     let (end, config) = (lines[lines.len().saturating_sub(10)..].join("\n"), node.join("gramme.toml"));
@@ -28,9 +28,9 @@ pub(crate) fn last_words(node: &Path) -> String {
 }
 
 /// Locks a file, and creates it if it does not exist.
-pub(crate) fn lock(path: &Path, how: FlockOperation) -> anyhow::Result<File> {
+pub(crate) fn lock(path: &Path, operation: FlockOperation) -> anyhow::Result<File> {
     let file = File::options().create(true).truncate(false).write(true).open(path)?;
-    flock(&file, how)?;
+    flock(&file, operation)?;
     Ok(file)
 }
 
@@ -43,7 +43,7 @@ pub(crate) fn node_directories(directory: &Path) -> anyhow::Result<Vec<PathBuf>>
         let number = path.file_name().and_then(|name| name.to_str()?.strip_prefix('n')?.parse::<u16>().ok());
         match number {
             Some(number) if path.join("gramme.toml").is_file() => numbered.push((number, path)),
-            _ if path.file_name().is_some_and(|name| name == LOCK) => {}
+            _ if path.file_name().is_some_and(|name| name == LOCK_FILE) => {}
             _ => others += 1,
         }
     }

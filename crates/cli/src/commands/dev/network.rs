@@ -4,69 +4,69 @@
 
 use std::path::Path;
 
-use gramme_config::network_partition::{Cut, FILE};
-use gramme_config::exit::{NOT_FOUND, USAGE, failure};
+use gramme_config::exit::{NOT_FOUND, USAGE, exit_error};
+use gramme_config::network_partition::{FILE_NAME, NetworkPartition};
 
-use super::cluster::{Dev, START, address, name, wait_for};
+use super::cluster::{DevCluster, START_TIMEOUT, address, name, wait_for};
 use crate::commands::cluster_file::NodeEntry;
-use crate::commands::get::write_out;
+use crate::commands::get::write_stdout;
 
-pub(super) fn cut(directory: Option<&Path>, names: &[String]) -> anyhow::Result<()> {
-    let (mut dev, _held) = Dev::lock(directory)?;
+pub(super) fn isolate(directory: Option<&Path>, names: &[String]) -> anyhow::Result<()> {
+    let (mut dev, _guard) = DevCluster::lock(directory)?;
     let zones = dev.zones()?;
     let zone = |node: &NodeEntry| zones.get(&node.id).map(String::as_str).filter(|zone| !zone.is_empty());
     let nodes = &dev.cluster.nodes;
     let mut named = Vec::new();
-    for wanted in names.iter().flat_map(|names| names.split(',')) {
-        let is_it =
-            |node: &&NodeEntry| node.id == wanted || name(node) == wanted || zone(node) == Some(wanted);
-        if !nodes.iter().any(|node| is_it(&node)) {
+    for target in names.iter().flat_map(|names| names.split(',')) {
+        let is_match =
+            |node: &&NodeEntry| node.id == target || name(node) == target || zone(node) == Some(target);
+        if !nodes.iter().any(|node| is_match(&node)) {
             let mut known: Vec<_> = nodes.iter().map(name).chain(nodes.iter().filter_map(zone)).collect();
             known.dedup();
             let known = known.join(", ");
-            return Err(failure(
+            return Err(exit_error(
                 NOT_FOUND,
-                format!("no node or zone is called '{wanted}'; there are {known}"),
+                format!("no node or zone is called '{target}'; there are {known}"),
             ));
         }
-        named.extend(nodes.iter().filter(is_it).filter_map(address));
+        named.extend(nodes.iter().filter(is_match).filter_map(address));
     }
     let all: Vec<_> = nodes.iter().filter_map(address).collect();
     if all.iter().all(|node| named.contains(node)) {
-        return Err(failure(USAGE, "these are all the nodes: name those on one side of the cut"));
+        return Err(exit_error(USAGE, "these are all the nodes: name those on one side of the cut"));
     }
-    dev.cut = dev.cut.and(&named, all);
-    enforce(&dev)?;
+    dev.network_partition = dev.network_partition.with_isolated(&named, all);
+    apply_and_wait(&dev)?;
     let is_on = |side: &[_], node: &NodeEntry| address(node).is_some_and(|node| side.contains(&node));
     let on =
         |side: &Vec<_>| nodes.iter().filter(|node| is_on(side, node)).map(name).collect::<Vec<_>>().join(" ");
-    let mut sides: Vec<_> = dev.cut.sides.iter().map(on).collect();
+    let mut sides: Vec<_> = dev.network_partition.sides.iter().map(on).collect();
     sides.sort();
-    write_out(format!("cut: {}; `gramme dev heal` ends it\n", sides.join(" | ")).as_bytes())
+    write_stdout(format!("cut: {}; `gramme dev heal` ends it\n", sides.join(" | ")).as_bytes())
 }
 
 pub(super) fn heal(directory: Option<&Path>) -> anyhow::Result<()> {
-    let (mut dev, _held) = Dev::lock(directory)?;
-    let said = match std::mem::take(&mut dev.cut) == Cut::default() {
+    let (mut dev, _guard) = DevCluster::lock(directory)?;
+    let output = match std::mem::take(&mut dev.network_partition) == NetworkPartition::default() {
         true => "there is no cut\n",
         false => "healed; `gramme status --wait` waits until each side has what it missed\n",
     };
-    enforce(&dev)?;
-    write_out(said.as_bytes())
+    apply_and_wait(&dev)?;
+    write_stdout(output.as_bytes())
 }
 
 /// Tells the nodes of the cut, and waits until each that runs sees those of its side that run, and none of another side.
-fn enforce(dev: &Dev) -> anyhow::Result<()> {
-    dev.cut.write(&dev.directory.join(FILE))?;
+fn apply_and_wait(dev: &DevCluster) -> anyhow::Result<()> {
+    dev.network_partition.write(&dev.directory.join(FILE_NAME))?;
     let nodes = &dev.cluster.nodes;
-    wait_for("the nodes to notice; see `gramme status`", START, || {
-        let seen = nodes.iter().filter_map(|node| Some((node, dev.seen_by(node, "nodes")?)));
+    wait_for("the nodes to notice; see `gramme status`", START_TIMEOUT, || {
+        let seen = nodes.iter().filter_map(|node| Some((node, dev.alive_according_to(node, "nodes")?)));
         let running: Vec<_> = seen.collect();
         // One that does not list itself has joined, but is no member.
         let members = || running.iter().filter(|(node, alive)| alive.contains(&node.id));
-        let has_noticed = |(node, alive): &(&NodeEntry, Vec<String>)| {
-            members().all(|(other, _)| alive.contains(&other.id) == dev.reaches(node, other))
+        let has_converged = |(node, alive): &(&NodeEntry, Vec<String>)| {
+            members().all(|(other, _)| alive.contains(&other.id) == dev.can_reach(node, other))
         };
-        members().all(has_noticed).then_some(())
+        members().all(has_converged).then_some(())
     })
 }

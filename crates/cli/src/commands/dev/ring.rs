@@ -11,62 +11,63 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use gramme_admin::ring_change::Change;
+use gramme_config::bootstrap::{NodeSpec, create_node_dir};
 use gramme_config::config::Config;
-use gramme_config::exit::{REFUSED, USAGE, failure};
-use gramme_config::bootstrap::{Plot, make_node};
+use gramme_config::exit::{REJECTED, USAGE, exit_error};
 use gramme_config::joining::client::join;
-use gramme_config::joining::token::Token;
+use gramme_config::joining::token::JoinToken;
 use gramme_config::ports;
 use gramme_ring::NodeId;
 use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 
-use super::cluster::{Dev, PATIENCE, POLL, START, pid, wait_for};
-use super::directory::{ASKED, node_directories};
-use super::topology::is_zone;
+use super::cluster::{COMMIT_TIMEOUT, DevCluster, POLL_INTERVAL, START_TIMEOUT, pid, wait_for};
+use super::directory::{REQUEST_EXTENSION, node_directories};
+use super::topology::is_valid_zone;
 use crate::cli::DevNode;
 use crate::commands::cluster_file::ClusterFile;
-use crate::commands::get::write_out;
+use crate::commands::get::write_stdout;
+use crate::commands::http_client::{HttpClient, HttpRequest};
 use crate::commands::join::make_token;
-use crate::commands::http_client::{Call, Remote};
 use crate::commands::{names, plan};
 
 /// How often a change is retried when other changes are committed first.
-const ATTEMPTS: u32 = 100;
+const MAX_COMMIT_ATTEMPTS: u32 = 100;
 
 pub(crate) fn add(directory: Option<&Path>, zone: &str, weight: u32) -> anyhow::Result<()> {
     // Add one node at a time, because its name and its ports are those that no other has.
-    let (dev, adding) = Dev::lock(directory)?;
-    dev.check_whole()?;
-    check_addition(&dev, zone)?;
-    let remote = dev.another("")?;
-    check_free(&remote)?;
-    let (node, plot) = join_new(&dev)?;
+    let (dev, guard) = DevCluster::lock(directory)?;
+    dev.check_not_partitioned()?;
+    check_can_add(&dev, zone)?;
+    let client = dev.client_for_other_node("")?;
+    check_no_staged_plan(&client)?;
+    let (node, spec) = join_new(&dev)?;
     let id = node.to_string();
-    dev.launch(&dev.directory.join(&plot.name), &id)?;
-    drop(adding);
-    write_out(
-        format!("{} is {id}, at {}, for Redis clients at {}\n", plot.name, plot.http, plot.redis).as_bytes(),
+    dev.launch(&dev.directory.join(&spec.name), &id)?;
+    drop(guard);
+    write_stdout(
+        format!("{} is {id}, at {}, for Redis clients at {}\n", spec.name, spec.http, spec.redis).as_bytes(),
     )?;
     dev.wait_until_seen(&id, "joined")?;
-    change(&remote, &Change::Add { node: id, zone: zone.to_owned(), weight })?;
-    wait_until_settled(&remote)?;
-    write_out(format!("{} has received its partitions\n", plot.name).as_bytes())
+    change(&client, &Change::Add { node: id, zone: zone.to_owned(), weight })?;
+    wait_until_stable(&client)?;
+    write_stdout(format!("{} has received its partitions\n", spec.name).as_bytes())
 }
 
 /// Refuses what would leave a node that has joined, and cannot be added as it should.
-fn check_addition(dev: &Dev, zone: &str) -> anyhow::Result<()> {
+fn check_can_add(dev: &DevCluster, zone: &str) -> anyhow::Result<()> {
     let members = dev.zones()?;
-    let alive = dev.cluster.nodes.iter().find_map(|node| dev.seen_by(node, "nodes")).unwrap_or_default();
+    let alive =
+        dev.cluster.nodes.iter().find_map(|node| dev.alive_according_to(node, "nodes")).unwrap_or_default();
     if let Some(id) = members.keys().find(|id| dev.find(id).is_err() && !alive.contains(id)) {
-        let what =
+        let message =
             format!("the member {id} is not here: if it is gone for good, `gramme plan forget {id}` first");
-        return Err(failure(REFUSED, what));
+        return Err(exit_error(REJECTED, message));
     }
     let zones: BTreeSet<_> = members.into_values().collect();
-    match is_zone(zone) || zones.contains(zone) {
+    match is_valid_zone(zone) || zones.contains(zone) {
         true => Ok(()),
-        false => Err(failure(
+        false => Err(exit_error(
             USAGE,
             format!("give the node a --zone: one of {zones:?}, or a new name (no spaces, not like n1)"),
         )),
@@ -74,10 +75,10 @@ fn check_addition(dev: &Dev, zone: &str) -> anyhow::Result<()> {
 }
 
 /// Creates the directory of a new node and joins it to the cluster.
-fn join_new(dev: &Dev) -> anyhow::Result<(NodeId, Plot)> {
-    let host = dev.cluster.nodes.iter().find(|node| dev.answers(node)).context("no node answers")?;
+fn join_new(dev: &DevCluster) -> anyhow::Result<(NodeId, NodeSpec)> {
+    let host = dev.cluster.nodes.iter().find(|node| dev.is_responding(node)).context("no node answers")?;
     let host = Config::load(&host.dir.join("gramme.toml"), &[], |_| None)?;
-    let token = Token::from_text(&make_token(&host, START, 1, false)?)?;
+    let token = JoinToken::from_text(&make_token(&host, START_TIMEOUT, 1, false)?)?;
     let number = |path: PathBuf| path.file_name()?.to_str()?.strip_prefix('n')?.parse::<u32>().ok();
     let listed = dev.cluster.nodes.iter().map(|node| node.dir.clone());
     let next = listed.chain(node_directories(&dev.directory)?).filter_map(number).max().unwrap_or(0) + 1;
@@ -86,106 +87,110 @@ fn join_new(dev: &Dev) -> anyhow::Result<(NodeId, Plot)> {
     let taken: Vec<u16> = addresses.filter_map(|address| address.rsplit_once(':')?.1.parse().ok()).collect();
     let ports = ports::pick(3, &taken)?;
     let local = |at: usize| SocketAddr::from(([127, 0, 0, 1], ports[at]));
-    let plot = Plot { name: format!("n{next}"), http: local(0), quic: local(1), redis: local(2) };
-    let node =
-        make_node(&dev.directory, &plot, host.engine.unwrap_or_default(), |config| join(config, &token))?;
-    Ok((node, plot))
+    let spec = NodeSpec { name: format!("n{next}"), http: local(0), quic: local(1), redis: local(2) };
+    let node = create_node_dir(&dev.directory, &spec, host.engine.unwrap_or_default(), |config| {
+        join(config, &token)
+    })?;
+    Ok((node, spec))
 }
 
 pub(crate) fn remove(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()> {
-    let dev = Dev::open(dir.as_deref())?;
+    let dev = DevCluster::open(dir.as_deref())?;
     let node = dev.find(name)?;
-    dev.check_whole()?;
-    let remote = dev.another(&node.id)?;
-    if is_in_force(&remote, &Change::Remove { node: node.id.clone() })? {
+    dev.check_not_partitioned()?;
+    let client = dev.client_for_other_node(&node.id)?;
+    if is_applied(&client, &Change::Remove { node: node.id.clone() })? {
         eprintln!("gramme: {name} is no member any more, or is about to leave");
     } else {
-        check_free(&remote)?;
-        change(&remote, &Change::Remove { node: node.id.clone() })?;
+        check_no_staged_plan(&client)?;
+        change(&client, &Change::Remove { node: node.id.clone() })?;
     }
-    wait_until_settled(&remote)?;
-    wait_for("the node to end", START, || (!dev.answers(node)).then_some(()))?;
+    wait_until_stable(&client)?;
+    wait_for("the node to end", START_TIMEOUT, || (!dev.is_responding(node)).then_some(()))?;
     // The others may have ended waiting because it does not answer.
-    let ring: Value = serde_json::from_slice(&remote.admin("GET", "/admin/ring")?)?;
+    let ring: Value = serde_json::from_slice(&client.admin("GET", "/admin/ring")?)?;
     if ring["members"].as_array().into_iter().flatten().any(|member| member["id"] == *node.id) {
-        let what = format!(
+        let message = format!(
             "{name} does not answer, and still has to hand over data: `gramme dev start {name}`, or continue without it (`gramme plan forget {}`)",
             node.id
         );
-        return Err(failure(REFUSED, what));
+        return Err(exit_error(REJECTED, message));
     }
     fs::remove_dir_all(&node.dir).with_context(|| format!("cannot remove {}", node.dir.display()))?;
-    fs::write(node.dir.with_extension(ASKED), "")?;
-    wait_for("`gramme dev` to notice", START, || {
+    fs::write(node.dir.with_extension(REQUEST_EXTENSION), "")?;
+    wait_for("`gramme dev` to notice", START_TIMEOUT, || {
         let cluster = ClusterFile::read(&dev.path).ok()?;
         cluster.nodes.iter().all(|entry| entry.id != node.id).then_some(())
     })?;
-    write_out(format!("{name} has handed over its partitions and is removed\n").as_bytes())
+    write_stdout(format!("{name} has handed over its partitions and is removed\n").as_bytes())
 }
 
 pub(crate) fn stop(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()> {
-    let dev = Dev::open(dir.as_deref())?;
+    let dev = DevCluster::open(dir.as_deref())?;
     let node = dev.find(name)?;
-    let _ = fs::remove_file(node.dir.with_extension(ASKED));
+    let _ = fs::remove_file(node.dir.with_extension(REQUEST_EXTENSION));
     let pid = pid(node).context("cluster.json lists no valid process id")?;
-    if !dev.answers(node) || kill_process(pid, Signal::KILL).is_err() {
-        return Err(failure(REFUSED, format!("{name} is not running, or `gramme dev` has not started it")));
+    if !dev.is_responding(node) || kill_process(pid, Signal::KILL).is_err() {
+        return Err(exit_error(
+            REJECTED,
+            format!("{name} is not running, or `gramme dev` has not started it"),
+        ));
     }
-    wait_for("the node to end", START, || (!dev.answers(node)).then_some(()))?;
-    write_out(format!("{name} has stopped; `gramme dev start {name}` restarts it\n").as_bytes())
+    wait_for("the node to end", START_TIMEOUT, || (!dev.is_responding(node)).then_some(()))?;
+    write_stdout(format!("{name} has stopped; `gramme dev start {name}` restarts it\n").as_bytes())
 }
 
 pub(crate) fn start(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()> {
-    let dev = Dev::open(dir.as_deref())?;
+    let dev = DevCluster::open(dir.as_deref())?;
     let node = dev.find(name)?;
-    if dev.answers(node) {
-        return Err(failure(REFUSED, format!("{name} is already running")));
+    if dev.is_responding(node) {
+        return Err(exit_error(REJECTED, format!("{name} is already running")));
     }
     let config = Config::load(&node.dir.join("gramme.toml"), &[], |_| None)?;
     gramme_config::removal::check(&config.ring)?;
-    gramme_config::certificates::node(&config)?;
+    gramme_config::certificates::node_id(&config)?;
     dev.launch(&node.dir, &node.id)?;
     dev.wait_until_seen(&node.id, "nodes")?;
-    let but = match (dev.wait_until_proven(), dev.cut.sides.is_empty()) {
+    let caveat = match (dev.wait_until_verified(), dev.network_partition.sides.is_empty()) {
         (true, _) => "",
         (false, true) => "; until you start another node, too, reads of some keys may fail",
         (false, false) => "; until it reaches another node, requests may fail: `gramme dev heal`",
     };
-    write_out(format!("{name} is running again{but}\n").as_bytes())
+    write_stdout(format!("{name} is running again{caveat}\n").as_bytes())
 }
 
 /// Fails if something is staged already: it would be committed, too. It may be another `gramme dev`, and soon over.
-fn check_free(remote: &Remote) -> anyhow::Result<()> {
-    let is_free = || remote.admin("GET", "/admin/plan").is_err().then_some(());
-    wait_for("the staged plan", PATIENCE, is_free).map_err(|_| {
-        failure(REFUSED, "there is a staged plan: `gramme plan commit` or `gramme plan abort` it first")
+fn check_no_staged_plan(client: &HttpClient) -> anyhow::Result<()> {
+    let is_free = || client.admin("GET", "/admin/plan").is_err().then_some(());
+    wait_for("the staged plan", COMMIT_TIMEOUT, is_free).map_err(|_| {
+        exit_error(REJECTED, "there is a staged plan: `gramme plan commit` or `gramme plan abort` it first")
     })
 }
 
 /// Stages a change, shows its effect, and commits it.
-fn change(remote: &Remote, change: &Change) -> anyhow::Result<()> {
+fn change(client: &HttpClient, change: &Change) -> anyhow::Result<()> {
     for attempt in 1.. {
-        let view = plan::post(remote, change.clone())?;
-        let answer = remote.call(&Call::json("/admin/plan/commit", Vec::new()))?;
-        let is_done = answer.status == 200 || is_in_force(remote, change)?;
+        let view = plan::stage(client, change.clone())?;
+        let response = client.send(&HttpRequest::json("/admin/plan/commit", Vec::new()))?;
+        let is_done = response.status == 200 || is_applied(client, change)?;
         // Another change was committed first, or the outcome is unknown: stage the change anew.
-        if !is_done && matches!(answer.status, 409 | 503) && attempt < ATTEMPTS {
-            eprintln!("gramme: {}; trying again", answer.error());
-            remote.admin("DELETE", "/admin/plan").ok();
-            std::thread::sleep(POLL);
+        if !is_done && matches!(response.status, 409 | 503) && attempt < MAX_COMMIT_ATTEMPTS {
+            eprintln!("gramme: {}; trying again", response.error());
+            client.admin("DELETE", "/admin/plan").ok();
+            std::thread::sleep(POLL_INTERVAL);
             continue;
         }
-        ensure!(is_done, answer.error());
-        let view = names::ask(remote)?.told(serde_json::from_slice(&view)?);
-        write_out(gramme_admin::plan::render(&view).as_bytes())?;
-        return write_out(b"committed\n");
+        ensure!(is_done, response.error());
+        let view = names::fetch(client)?.replace_ids_in_json(serde_json::from_slice(&view)?);
+        write_stdout(gramme_admin::plan::render(&view).as_bytes())?;
+        return write_stdout(b"committed\n");
     }
     Ok(())
 }
 
 /// Whether the change has taken effect: the added node is a member, or the removed one is leaving or gone.
-fn is_in_force(remote: &Remote, change: &Change) -> anyhow::Result<bool> {
-    let ring: Value = serde_json::from_slice(&remote.admin("GET", "/admin/ring")?)?;
+fn is_applied(client: &HttpClient, change: &Change) -> anyhow::Result<bool> {
+    let ring: Value = serde_json::from_slice(&client.admin("GET", "/admin/ring")?)?;
     let mut members = ring["members"].as_array().into_iter().flatten();
     Ok(match change {
         Change::Add { node, .. } => members.any(|member| member["id"] == **node),
@@ -195,17 +200,17 @@ fn is_in_force(remote: &Remote, change: &Change) -> anyhow::Result<bool> {
 }
 
 /// Waits until nothing moves, and prints the progress when it changes.
-fn wait_until_settled(remote: &Remote) -> anyhow::Result<()> {
-    let mut said = String::new();
+fn wait_until_stable(client: &HttpClient) -> anyhow::Result<()> {
+    let mut output = String::new();
     loop {
-        let view: Value = serde_json::from_slice(&remote.admin("GET", "/admin/transfers")?)?;
-        if plan::is_settled(&view) {
+        let view: Value = serde_json::from_slice(&client.admin("GET", "/admin/transfers")?)?;
+        if plan::is_stable(&view) {
             return Ok(());
         }
         let line = plan::summary(&view);
-        if line != said {
-            write_out(line.as_bytes())?;
-            said = line;
+        if line != output {
+            write_stdout(line.as_bytes())?;
+            output = line;
         }
         std::thread::sleep(Duration::from_millis(500));
     }

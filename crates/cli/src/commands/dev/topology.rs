@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use gramme_config::exit::{USAGE, failure};
+use gramme_config::exit::{USAGE, exit_error};
 
 /// The number of nodes, and of replicas (N), if nothing else is said.
-const USUAL: u16 = 3;
-const MOST_NODES: usize = 200;
+const DEFAULT_NODES: u16 = 3;
+const MAX_NODES: usize = 200;
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Shape {
+pub(super) struct Topology {
     /// The zone of each node.
     pub(super) zones: Vec<String>,
     pub(super) replicas: u8,
@@ -17,33 +17,34 @@ pub(super) struct Shape {
     pub(super) quorum: Option<u8>,
 }
 
-impl Shape {
+impl Topology {
     pub(super) fn new(nodes: Option<u16>, zones: &[String]) -> anyhow::Result<Self> {
-        let refuse = |what: String| Err(failure(USAGE, what));
-        let usual = if zones.is_empty() { USUAL.into() } else { 2 * zones.len() };
-        let nodes = nodes.map_or(usual, usize::from);
+        let reject = |message: String| Err(exit_error(USAGE, message));
+        let default_nodes = if zones.is_empty() { DEFAULT_NODES.into() } else { 2 * zones.len() };
+        let nodes = nodes.map_or(default_nodes, usize::from);
         if zones.len() == 1
-            || zones.iter().filter(|zone| is_zone(zone)).collect::<BTreeSet<_>>().len() < zones.len()
+            || zones.iter().filter(|zone| is_valid_zone(zone)).collect::<BTreeSet<_>>().len() < zones.len()
         {
-            let what = "--zones takes two or more different names (no spaces, not like n1): north,south";
-            return refuse(what.to_owned());
+            let message = "--zones takes two or more different names (no spaces, not like n1): north,south";
+            return reject(message.to_owned());
         }
         let count = zones.len().max(1);
-        if !nodes.is_multiple_of(count) || nodes > MOST_NODES {
-            return refuse(format!(
-                "--nodes must be a multiple of the {count} zones, and at most {MOST_NODES}"
+        if !nodes.is_multiple_of(count) || nodes > MAX_NODES {
+            return reject(format!(
+                "--nodes must be a multiple of the {count} zones, and at most {MAX_NODES}"
             ));
         }
-        let each = nodes / count;
-        let quorum = (count == 2).then_some(each.min(2) as u8);
-        let replicas = quorum.map_or_else(|| nodes.min(USUAL.into()) as u8, |quorum| 2 * quorum);
-        let zones = (0..nodes).map(|at| zones.get(at / each).cloned().unwrap_or_default()).collect();
+        let nodes_per_zone = nodes / count;
+        let quorum = (count == 2).then_some(nodes_per_zone.min(2) as u8);
+        let replicas = quorum.map_or_else(|| nodes.min(DEFAULT_NODES.into()) as u8, |quorum| 2 * quorum);
+        let zones =
+            (0..nodes).map(|at| zones.get(at / nodes_per_zone).cloned().unwrap_or_default()).collect();
         Ok(Self { zones, replicas, quorum })
     }
 }
 
 /// Whether a zone may have this name. `gramme dev cut` takes zones and nodes alike.
-pub(super) fn is_zone(name: &str) -> bool {
+pub(super) fn is_valid_zone(name: &str) -> bool {
     let is_node = name.strip_prefix('n').is_some_and(|number| number.parse::<u16>().is_ok());
     !name.is_empty() && !name.contains([' ', ',']) && !is_node
 }
@@ -53,10 +54,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_two_zones_go_without_a_majority() {
-        let shape = |nodes, zones: &str| {
-            let shape = Shape::new(nodes, &zones.chars().map(String::from).collect::<Vec<_>>()).ok()?;
-            Some(format!("{} {} {:?}", shape.zones.join(","), shape.replicas, shape.quorum))
+    fn only_two_zone_topology_uses_non_majority_quorum() {
+        let topology = |nodes, zones: &str| {
+            let topology = Topology::new(nodes, &zones.chars().map(String::from).collect::<Vec<_>>()).ok()?;
+            Some(format!("{} {} {:?}", topology.zones.join(","), topology.replicas, topology.quorum))
         };
         for (nodes, zones, expected) in [
             (None, "", Some(",, 3 None")),
@@ -71,8 +72,8 @@ mod tests {
             (None, "aa", None),
             (None, "a ", None),
         ] {
-            assert_eq!(shape(nodes, zones).as_deref(), expected, "{nodes:?} in {zones}");
+            assert_eq!(topology(nodes, zones).as_deref(), expected, "{nodes:?} in {zones}");
         }
-        assert!(Shape::new(None, &["n".to_owned(), "n1".to_owned()]).is_err());
+        assert!(Topology::new(None, &["n".to_owned(), "n1".to_owned()]).is_err());
     }
 }
