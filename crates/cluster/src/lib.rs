@@ -13,7 +13,7 @@ mod peers;
 mod rollback;
 
 use gramme_api::{BucketProperties, HashedKey};
-use gramme_gossip::Input as Heard;
+use gramme_gossip::Input as GossipInput;
 use gramme_object::Key;
 use gramme_ring::NodeId;
 use gramme_ring::change::LayoutId;
@@ -108,7 +108,7 @@ impl ClusterState {
     }
 
     /// Passes an event to gossip.
-    pub fn gossip(&mut self, cx: &mut StepContext, input: Heard) {
+    pub fn gossip(&mut self, cx: &mut StepContext, input: GossipInput) {
         self.members.gossip(cx, &mut self.peers, input);
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum_core::body::Body;
 use axum_core::response::Response;
 use gramme_admin::health;
-use gramme_api::{ClientRequest, ClusterStatus, NodeStatus, RecoveringPartition, Response as Answer};
+use gramme_api::{ClientRequest, ClusterStatus, NodeStatus, RecoveringPartition, Response as NodeResponse};
 use gramme_config::time::unix_time;
 use gramme_gossip::MemberState;
 use gramme_ring::NodeId;
@@ -76,7 +76,7 @@ pub(crate) async fn losses(handle: &Handle, is_accepted: bool) -> Result<Respons
     let request = if is_accepted { ClientRequest::AcceptLoss } else { ClientRequest::RecoveryStatus };
     let lacks_users = handle.shared.users().is_none();
     match handle.request(request).await {
-        Some(Answer::RecoveryStatus(losses)) => {
+        Some(NodeResponse::RecoveryStatus(losses)) => {
             let mut rendered = render_losses(&losses);
             rendered["lacks_users"] = lacks_users.into();
             Ok(json_response(&rendered))
@@ -109,7 +109,7 @@ pub(crate) async fn status(handle: &Handle) -> Result<Value, HttpError> {
         handle.request(ClientRequest::Status).await
     };
     match tokio::time::timeout(STATUS_TIMEOUT, request).await {
-        Ok(Some(Answer::Status(status))) => Ok(render(&status, handle)),
+        Ok(Some(NodeResponse::Status(status))) => Ok(render(&status, handle)),
         Ok(_) => Err(HttpError::shutting_down(false)),
         Err(_) => Err(timeout_error()),
     }

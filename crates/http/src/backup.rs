@@ -6,7 +6,7 @@ use axum_core::body::Body;
 use axum_core::response::Response;
 use gramme_admin::rows::{LAST_HASH_HEADER, MISSING_REPLICAS_HEADER, NEXT_AFTER_HEADER, Row};
 use gramme_admin::sanitize::encode_segment;
-use gramme_api::{ClientRequest, PropertiesPatch, Response as Answer, Scope};
+use gramme_api::{ClientRequest, PropertiesPatch, Response as NodeResponse, Scope};
 use gramme_config::time::unix_time;
 use gramme_object::{Key, limits};
 use gramme_ring::{MAX_DEPTH, NodeId, PartitionId};
@@ -125,7 +125,7 @@ pub(crate) async fn restore(handle: &Handle, parts: &Parts, body: Body) -> Resul
 
 /// The properties that were set for buckets and types, each with the path and the body to set it again.
 pub(crate) async fn properties(handle: &Handle) -> Result<Response, HttpError> {
-    let Some(Answer::AllProperties(all)) = handle.request(ClientRequest::AllProperties).await else {
+    let Some(NodeResponse::AllProperties(all)) = handle.request(ClientRequest::AllProperties).await else {
         return Err(HttpError::shutting_down(false));
     };
     let render = |(scope, patch): &(Scope, PropertiesPatch)| -> Value {

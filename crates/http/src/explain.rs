@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use axum_core::response::Response;
-use gramme_api::{ClientRequest, ExplainResult, GcBlocker, ReplicaContent, ReplicaInfo, Response as Answer};
+use gramme_api::{
+    ClientRequest, ExplainResult, GcBlocker, ReplicaContent, ReplicaInfo, Response as NodeResponse,
+};
 use gramme_object::{Key, Object};
 use gramme_runtime::driver::Handle;
 use serde_json::{Value, json};
@@ -26,7 +28,7 @@ pub(crate) async fn explain(handle: &Handle, key: Key) -> Result<Value, HttpErro
     let name = key.clone();
     let request = handle.request(ClientRequest::Explain { key, timeout_ms: REPLICA_TIMEOUT_MS });
     match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
-        Ok(Some(Answer::Explain(result))) => Ok(render(&name, &result?)),
+        Ok(Some(NodeResponse::Explain(result))) => Ok(render(&name, &result?)),
         Ok(_) => Err(HttpError::shutting_down(false)),
         Err(_) => Err(timeout_error()),
     }

@@ -4,7 +4,7 @@ use axum_core::body::Body;
 use axum_core::response::Response;
 use gramme_api::{
     BucketProperties, ClientRequest, PropertiesChange, PropertiesError, PropertiesPatch, PropertyValue,
-    Response as Answer, Scope, USERS,
+    Response as NodeResponse, Scope, USERS,
 };
 use gramme_object::Key;
 use gramme_runtime::driver::Handle;
@@ -34,11 +34,12 @@ pub(crate) fn type_scope(bucket_type: String) -> Scope {
 }
 
 pub(crate) async fn get(handle: &Handle, scope: Scope) -> Result<Response, HttpError> {
-    let Some(Answer::Properties(result)) = handle.request(ClientRequest::Properties(scope.clone())).await
+    let Some(NodeResponse::Properties(result)) =
+        handle.request(ClientRequest::Properties(scope.clone())).await
     else {
         return Err(HttpError::shutting_down(false));
     };
-    let Some(Answer::Status(status)) = handle.request(ClientRequest::Status).await else {
+    let Some(NodeResponse::Status(status)) = handle.request(ClientRequest::Status).await else {
         return Err(HttpError::shutting_down(false));
     };
     let body = render(&result?, status.replicas, &scope);
@@ -98,7 +99,7 @@ async fn change(
     }
     let timeout_ms = Params::parse(&parts.uri)?.put.timeout_ms;
     match handle.request(ClientRequest::SetProperties { scope, change, timeout_ms }).await {
-        Some(Answer::SetProperties(result)) => result?,
+        Some(NodeResponse::SetProperties(result)) => result?,
         _ => return Err(HttpError::shutting_down(true)),
     }
     Ok(empty(StatusCode::NO_CONTENT))

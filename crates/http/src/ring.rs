@@ -4,8 +4,8 @@ use axum_core::body::Body;
 use axum_core::response::Response;
 use gramme_admin::ring_change::{Change, Changes};
 use gramme_api::{
-    ClientRequest, PlanChange, PlanCommand, PlanError, PlanNode, PlanView, Response as Answer, TransferNode,
-    TransfersView,
+    ClientRequest, PlanChange, PlanCommand, PlanError, PlanNode, PlanView, Response as NodeResponse,
+    TransferNode, TransfersView,
 };
 use gramme_config::config::AUDIT_TARGET;
 use gramme_ring::{Layout, Member, NodeId};
@@ -68,14 +68,14 @@ pub(crate) async fn plan(handle: &Handle, command: PlanCommand) -> Result<Respon
         PlanCommand::UnsafeRecover(_) => Some("forced"),
     };
     match handle.request(ClientRequest::Plan(command)).await {
-        Some(Answer::Plan(Ok(view))) => {
+        Some(NodeResponse::Plan(Ok(view))) => {
             if let Some(action) = action {
                 let changes: Vec<String> = view.changes.iter().map(render_change).collect();
                 tracing::info!(target: AUDIT_TARGET, changes = changes.join("; "), "audit: {action}");
             }
             Ok(json_response(&render_plan(&view)))
         }
-        Some(Answer::Plan(Err(error))) => Err(plan_error(&error)),
+        Some(NodeResponse::Plan(Err(error))) => Err(plan_error(&error)),
         _ => Err(HttpError::shutting_down(action.is_some())),
     }
 }
@@ -129,21 +129,23 @@ pub(crate) async fn unsafe_recover(
         return plan(handle, PlanCommand::UnsafeRecover(lost)).await;
     }
     match handle.request(ClientRequest::EstimateDataLoss(lost)).await {
-        Some(Answer::EstimateDataLoss(Ok(report))) => Ok(json_response(&json!({
+        Some(NodeResponse::EstimateDataLoss(Ok(report))) => Ok(json_response(&json!({
             "partitions": report.partitions,
             "gone": report.lost,
             "thinned": report.quorum_lost,
             "n": report.replicas,
             "members": report.members,
         }))),
-        Some(Answer::EstimateDataLoss(Err(error))) => Err(plan_error(&error)),
+        Some(NodeResponse::EstimateDataLoss(Err(error))) => Err(plan_error(&error)),
         _ => Err(HttpError::shutting_down(false)),
     }
 }
 
 pub(crate) async fn get(handle: &Handle) -> Result<Response, HttpError> {
     match handle.request(ClientRequest::Ring).await {
-        Some(Answer::Ring { layout, addresses }) => Ok(json_response(&render_ring(&layout, &addresses))),
+        Some(NodeResponse::Ring { layout, addresses }) => {
+            Ok(json_response(&render_ring(&layout, &addresses)))
+        }
         _ => Err(HttpError::shutting_down(false)),
     }
 }
@@ -162,7 +164,7 @@ pub(crate) async fn hold(handle: &Handle, parts: &Parts, body: Body) -> Result<R
 
 pub(crate) async fn transfers(handle: &Handle, request: ClientRequest) -> Result<Response, HttpError> {
     match handle.request(request).await {
-        Some(Answer::Transfers(view)) => Ok(json_response(&render_transfers(&view))),
+        Some(NodeResponse::Transfers(view)) => Ok(json_response(&render_transfers(&view))),
         _ => Err(HttpError::shutting_down(false)),
     }
 }

@@ -2,7 +2,7 @@
 
 use axum_core::body::Body;
 use axum_core::response::Response;
-use gramme_api::{ClientRequest, PropertiesChange, Response as Answer, Role, Scope, USERS, User};
+use gramme_api::{ClientRequest, PropertiesChange, Response as NodeResponse, Role, Scope, USERS, User};
 use gramme_object::limits;
 use http_body_util::{BodyExt, Limited};
 use hyper::http::StatusCode;
@@ -80,7 +80,7 @@ async fn change(context: &RequestContext, name: String, change: PropertiesChange
         .request(ClientRequest::SetProperties { scope, change, timeout_ms: UPDATE_TIMEOUT_MS })
         .await
     {
-        Some(Answer::SetProperties(result)) => Ok(result?),
+        Some(NodeResponse::SetProperties(result)) => Ok(result?),
         _ => Err(HttpError::shutting_down(true)),
     }
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use gramme_api::{ClientRequest, PlanCommand, PropertiesError, Response, Stats, shard_of};
 use gramme_base::planted;
 use gramme_cluster::{ClusterState, NodeTotals};
-use gramme_gossip::{Input as Heard, MemberRecord};
+use gramme_gossip::{Input as GossipInput, MemberRecord};
 use gramme_ring::change::LayoutDelta;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{BOOT, DATA_LOSS, DataLossState, MAX_EPOCHS_PER_RUN};
@@ -205,7 +205,7 @@ impl GlobalStep<'_> {
             Input::ShardEvent(event) => self.on_shard_event(event),
             Input::PeerUp(peer) => self.on_peer_up(peer),
             Input::PeerSuspect(peer) => {
-                self.cluster.gossip(&mut self.shard.cx, Heard::RequestFailed(peer));
+                self.cluster.gossip(&mut self.shard.cx, GossipInput::RequestFailed(peer));
                 self.for_each_shard(|cluster, shard| shard.on_peer_suspect(cluster, peer));
             }
             Input::PeerDown(peer) => self.on_peer_down(peer),
@@ -295,12 +295,12 @@ impl GlobalStep<'_> {
                 self.shard.cx.reply(request_id, Response::RecoveryStatus(losses));
             }
             ClientRequest::AddJoinedNode { node: joined, addresses } => {
-                cluster.gossip(cx, Heard::AddMember(MemberRecord::joined(joined, 0, addresses)));
+                cluster.gossip(cx, GossipInput::AddMember(MemberRecord::joined(joined, 0, addresses)));
                 cx.reply(request_id, Response::Accepted);
             }
             ClientRequest::SetMetadata(metadata) => {
                 let addresses = cx.config.addresses.get(&cx.local_id()).cloned().unwrap_or_default();
-                cluster.gossip(cx, Heard::Publish { addresses, metadata });
+                cluster.gossip(cx, GossipInput::Publish { addresses, metadata });
                 cx.reply(request_id, Response::Accepted);
             }
             ClientRequest::Ring => {
@@ -341,7 +341,7 @@ impl GlobalStep<'_> {
                 self.for_each_shard(|cluster, shard| shard.on_heartbeat(cluster));
             }
             PeerMessage::Gossip(gossip) => {
-                cluster.gossip(&mut shard.cx, Heard::Message { from, message: gossip.message });
+                cluster.gossip(&mut shard.cx, GossipInput::Message { from, message: gossip.message });
             }
             PeerMessage::Properties(properties) => cluster.on_properties(&mut shard.cx, from, id, properties),
             PeerMessage::PropertiesReply(reply) => cluster.on_properties_reply(&mut shard.cx, from, reply),
@@ -390,7 +390,7 @@ impl GlobalStep<'_> {
         let Self { cluster, shard, .. } = self;
         cluster.peers.set_connected(peer, false, shard.cx.now.monotonic);
         cluster.clock.on_peer_down(peer);
-        cluster.gossip(&mut shard.cx, Heard::RequestFailed(peer));
+        cluster.gossip(&mut shard.cx, GossipInput::RequestFailed(peer));
         self.for_each_shard(|cluster, shard| shard.on_peer_down(cluster, peer));
     }
 
@@ -405,7 +405,7 @@ impl GlobalStep<'_> {
                 );
             }
             Timer::VerifyDeadline => self.on_verify_deadline(),
-            Timer::Gossip => cluster.gossip(&mut shard.cx, Heard::Timer),
+            Timer::Gossip => cluster.gossip(&mut shard.cx, GossipInput::Timer),
             Timer::Properties(id) => cluster.on_property_change_deadline(&mut shard.cx, id),
             Timer::Plan => {
                 let delta = plan_manager.on_timer(&mut shard.context(cluster), consensus);

@@ -5,7 +5,7 @@
 
 use gramme_base::planted;
 use gramme_cluster::{HEARTBEAT_TTL_US, RollbackCheck, VERIFY_TIMEOUT_US};
-use gramme_gossip::{Input as Heard, MemberState};
+use gramme_gossip::{Input as GossipInput, MemberState};
 use gramme_ring::NodeId;
 use gramme_step::{DurabilityLevel, Effect, ShardEvent, Timer, WriteWaiter};
 use gramme_wire::peer::{Heartbeat, Priority, SignedPosition};
@@ -27,14 +27,14 @@ impl GlobalStep<'_> {
     pub(crate) fn on_peer_connected(&mut self, node: NodeId) {
         self.cluster.peers.set_connected(node, true, self.shard.cx.now.monotonic);
         self.on_peer_responded(node);
-        self.cluster.gossip(&mut self.shard.cx, Heard::Connected(node));
+        self.cluster.gossip(&mut self.shard.cx, GossipInput::Connected(node));
         self.send_heartbeat(node);
     }
 
     /// A node has answered a request, so it is alive, whatever the opinion of it was.
     pub(crate) fn on_peer_responded(&mut self, from: NodeId) {
         if self.cluster.members.state(from) != MemberState::Alive {
-            self.cluster.gossip(&mut self.shard.cx, Heard::RequestSucceeded(from));
+            self.cluster.gossip(&mut self.shard.cx, GossipInput::RequestSucceeded(from));
         }
     }
 

@@ -12,10 +12,8 @@ use gramme_config::certificates::{self, CertRenewer};
 use gramme_config::config::Config;
 use gramme_config::exit::{REJECTED, USAGE, exit_error};
 use gramme_config::files::{create_private_dir, write_private};
-use gramme_config::joining::client as join;
+use gramme_config::joining::client;
 use gramme_config::network_partition::{DEV_PARENT_ENV, NetworkPartition};
-use gramme_http as http;
-use gramme_redis as redis;
 use gramme_runtime::driver::{self, ExitReason};
 use gramme_runtime::interfaces::connections::{Connections, max_connections, raise_fd_limit};
 use gramme_runtime::interfaces::sockets;
@@ -64,7 +62,7 @@ impl Server {
         // As the replica does, so that the log and the threads for clients agree with it.
         config.worker_threads = 1 << config.worker_threads.ilog2();
         if let Some(token) = &config.join {
-            join::wait_for_cluster(&config, token)?;
+            client::wait_for_cluster(&config, token)?;
         }
         if !config.ring.exists() {
             let ring = config.ring.display();
@@ -227,22 +225,22 @@ fn listen(
     let stopped = |mut stop: watch::Receiver<()>| async move { stop.changed().await.unwrap_or(()) };
     if let Some(address) = config.redis {
         let (listener, tls) = (sockets::bind("redis", address)?, tls.filter(|_| config.redis_tls).cloned());
-        let server = Arc::new(redis::Server::new(handle.clone(), config));
-        serving.spawn(redis::serve(listener, tls, server, clients.clone(), stopped(stop.subscribe())));
+        let server = Arc::new(gramme_redis::Server::new(handle.clone(), config));
+        serving.spawn(gramme_redis::serve(listener, tls, server, clients.clone(), stopped(stop.subscribe())));
     }
     let (http, quic, redis) =
         (listener.local_addr()?, driver.address()?, config.redis.map(tracing::field::display));
     tracing::info!(name = %config.name, %http, %quic, redis, lanes = config.worker_threads, "serving");
-    let context = http::RequestContext {
+    let context = gramme_http::RequestContext {
         handle,
-        origin_check: Arc::new(http::OriginCheck::new(config)),
+        origin_check: Arc::new(gramme_http::OriginCheck::new(config)),
         is_insecure: config.insecure_http,
         peer: config.http.ip(),
         is_local: false,
         local_admin: Arc::new(LocalAdminAuth::new(local_admin_key(config)?)),
     };
     let tls = tls.filter(|_| config.http_tls).cloned();
-    serving.spawn(http::serve(listener, tls, context, clients, stopped(stop.subscribe())));
+    serving.spawn(gramme_http::serve(listener, tls, context, clients, stopped(stop.subscribe())));
     Ok(serving)
 }
 

@@ -1,7 +1,7 @@
 //! Requests about the ring and their responses: who owns what, and plans that change it.
 
 use gramme_gossip::MemberState;
-use gramme_ring::{Member, NodeId, PlanError as Impossible, change::LayoutId};
+use gramme_ring::{Member, NodeId, PlanError as PlacementError, change::LayoutId};
 
 /// The most changes in one plan.
 pub const MAX_PLAN_CHANGES: usize = 4_096;
@@ -142,7 +142,7 @@ pub enum PlanError {
     Removed(NodeId),
     /// There is no such placement. Nothing was changed.
     #[error("{0}")]
-    Impossible(Impossible),
+    Impossible(PlacementError),
     /// The plan has more changes than it may have. Nothing was changed.
     #[error("a plan may have at most {MAX_PLAN_CHANGES} changes")]
     TooMany,

@@ -10,7 +10,7 @@ mod strip;
 
 use axum_core::body::Body;
 use axum_core::response::Response;
-use gramme_api::{ClientRequest, PlanCommand, Response as Answer, Role};
+use gramme_api::{ClientRequest, PlanCommand, Response as NodeResponse, Role};
 use gramme_object::Key;
 use gramme_runtime::access::Permission;
 use hyper::http::request::Parts;
@@ -37,11 +37,11 @@ pub(crate) async fn get(context: &RequestContext, parts: &Parts) -> Result<Respo
     let handle = &context.handle;
     let status = admin::status(handle).await?;
     let ring = match handle.request(ClientRequest::Ring).await {
-        Some(Answer::Ring { layout, .. }) => strip::ring_health(&layout, &status),
+        Some(NodeResponse::Ring { layout, .. }) => strip::ring_health(&layout, &status),
         _ => return Err(HttpError::shutting_down(false)),
     };
     let plan = match handle.request(ClientRequest::Plan(PlanCommand::Show)).await {
-        Some(Answer::Plan(Ok(view))) => Some(ring::render_plan(&view)),
+        Some(NodeResponse::Plan(Ok(view))) => Some(ring::render_plan(&view)),
         _ => None,
     };
     let key_input = Params::parse(&parts.uri)?.key.unwrap_or_default();

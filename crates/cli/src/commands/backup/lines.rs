@@ -22,7 +22,7 @@ use gramme_admin::sanitize::escape_json;
 use gramme_config::exit::{USAGE, exit_error};
 use gramme_config::time::unix_time;
 use gramme_object::{ConflictResolution, Content, Key, Object, Sibling, TimeBounds, Timestamp};
-use gramme_vclock::{Actor, Context as Causes, Dot};
+use gramme_vclock::{Actor, Context as CausalContext, Dot};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -236,7 +236,7 @@ pub(crate) fn import(args: &ImportArgs) -> anyhow::Result<()> {
                 continue;
             }
         };
-        let write = Object::from_write(&Causes::new(), Dot::new(Actor(number as u64), 1), sibling);
+        let write = Object::from_write(&CausalContext::new(), Dot::new(Actor(number as u64), 1), sibling);
         match &mut last {
             Some((before, object)) if *before == key => object.merge(&write),
             _ => {
