@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use gramme_base::DecodeError;
 use gramme_gossip::{
-    Config as GossipConfig, Effect as Said, Gossip, Input as Heard, MemberRecord, MemberState,
+    Config as GossipConfig, Effect as GossipEffect, Gossip, Input as GossipInput, MemberRecord, MemberState,
 };
 use gramme_ring::{Layout, NodeId};
 use gramme_step::{
@@ -31,7 +31,7 @@ const MESSAGE_TTL_US: u64 = 1_000_000;
 pub struct Members {
     gossip: Gossip,
     /// Gossip's effects. The allocation is reused.
-    effects: Vec<Said>,
+    effects: Vec<GossipEffect>,
     /// When the present timer is due.
     timer: Option<Instant>,
 }
@@ -108,7 +108,7 @@ impl Members {
             cx.out.push(Effect::Addresses { node, addresses });
         }
         let addresses = cx.config.addresses.get(&local_id).cloned().unwrap_or_default();
-        self.step_gossip(cx, peers, Heard::Publish { addresses, metadata: cx.config.metadata.clone() })
+        self.step_gossip(cx, peers, GossipInput::Publish { addresses, metadata: cx.config.metadata.clone() })
     }
 
     /// Adds the members of a layout to gossip if it lacks them, and removes the nodes that the layout has removed.
@@ -119,10 +119,10 @@ impl Members {
         let is_member = |node: &NodeId| self.gossip.record(*node).is_none_or(MemberRecord::is_member);
         let removed: Vec<NodeId> = layout.roster().removed.iter().copied().filter(is_member).collect();
         for node in new {
-            self.gossip(cx, peers, Heard::AddMember(MemberRecord::joined(node, 0, Vec::new())));
+            self.gossip(cx, peers, GossipInput::AddMember(MemberRecord::joined(node, 0, Vec::new())));
         }
         for node in removed {
-            self.gossip(cx, peers, Heard::Remove { node, at: layout.version() });
+            self.gossip(cx, peers, GossipInput::Remove { node, at: layout.version() });
         }
         for member in layout.members().iter().filter(|member| member.id != local_id) {
             let (node, addresses) = (member.id, self.addresses(member.id).to_vec());
@@ -130,7 +130,7 @@ impl Members {
         }
     }
 
-    pub(crate) fn gossip(&mut self, cx: &mut StepContext, peers: &mut Peers, input: Heard) {
+    pub(crate) fn gossip(&mut self, cx: &mut StepContext, peers: &mut Peers, input: GossipInput) {
         let rows = self.step_gossip(cx, peers, input);
         if !rows.is_empty() {
             cx.commit_and_notify(rows, DurabilityLevel::Written, WriteWaiter::None);
@@ -138,8 +138,8 @@ impl Members {
     }
 
     /// Performs gossip's effects. Returns the rows to store.
-    fn step_gossip(&mut self, cx: &mut StepContext, peers: &mut Peers, input: Heard) -> Vec<BatchOp> {
-        if matches!(input, Heard::Timer) {
+    fn step_gossip(&mut self, cx: &mut StepContext, peers: &mut Peers, input: GossipInput) -> Vec<BatchOp> {
+        if matches!(input, GossipInput::Timer) {
             self.timer = None;
         }
         let mut effects = std::mem::take(&mut self.effects);
@@ -151,20 +151,20 @@ impl Members {
     }
 }
 
-fn perform(cx: &mut StepContext, peers: &mut Peers, effect: Said) -> Option<BatchOp> {
+fn perform(cx: &mut StepContext, peers: &mut Peers, effect: GossipEffect) -> Option<BatchOp> {
     match effect {
         // Not as background work: a ping behind a transfer would make a busy node look dead.
-        Said::Send { to, message } => {
+        GossipEffect::Send { to, message } => {
             let id = cx.next_request_id();
             let gossip = peer::Gossip { message };
             cx.send(to, id, MESSAGE_TTL_US, PeerMessage::Gossip(gossip));
         }
-        Said::Store(record) => {
+        GossipEffect::Store(record) => {
             let (node, addresses) = (record.node, record.metadata.addresses.clone());
             cx.out.push(Effect::Addresses { node, addresses });
             return Some(MEMBER.keyed_row(&node, &record));
         }
-        Said::StateChanged { node, state } => peers.set_state(node, state, cx.now.monotonic),
+        GossipEffect::StateChanged { node, state } => peers.set_state(node, state, cx.now.monotonic),
     }
     None
 }

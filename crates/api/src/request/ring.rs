@@ -185,9 +185,9 @@ pub enum PlanError {
     Busy,
 }
 
-impl From<Impossible> for PlanError {
-    fn from(impossible: Impossible) -> Self {
-        Self::Impossible(impossible)
+impl From<PlacementError> for PlanError {
+    fn from(error: PlacementError) -> Self {
+        Self::Impossible(error)
     }
 }
 
