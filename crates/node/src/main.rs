@@ -7,7 +7,7 @@ use std::process::Command;
 use gramme_cli::{NodeArgs, logging};
 use gramme_config::config::Config;
 use gramme_config::exit::{USAGE, exit_error};
-use gramme_server::{Control, Server, StartOptions, is_reopen_request};
+use gramme_server::server::{Control, Server, StartOptions, is_reopen_request};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 

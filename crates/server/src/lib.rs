@@ -1,7 +1,12 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
-mod server;
-
+mod local_cluster;
+// Only the `gramme` binary uses this module. It is not part of the stable API.
 #[doc(hidden)]
-pub use server::{Control, Server, StartOptions, is_reopen_request};
+pub mod server;
+
+pub use local_cluster::{Error, LocalCluster, LocalNode};
+
+// Public signatures use types of this crate.
+pub use gramme_client;

@@ -48,7 +48,7 @@ pub enum Control {
 /// A node whose store is open and whose worker threads run.
 pub struct Server {
     config: Config,
-    keeper: CertRenewer,
+    renewer: CertRenewer,
     driver: driver::Driver,
     threads: Arc<ClientThreads>,
 }
@@ -84,7 +84,12 @@ impl Server {
         let threads = Arc::new(ClientThreads::start(config.worker_threads)?);
         let driver = driver::start(&config, options.memory_bytes)
             .map_err(|error| add_recovery_hint(error, &config))?;
-        Ok(Self { config, keeper: renewer, driver, threads })
+        Ok(Self { config, renewer, driver, threads })
+    }
+
+    /// Returns a handle that sends requests to this node.
+    pub(crate) fn handle(&self) -> driver::Handle {
+        self.driver.handle.clone()
     }
 
     /// Serves clients until `controls` delivers [`Control::Stop`] or closes. Calls `on_ready` once all ports accept requests.
@@ -96,7 +101,7 @@ impl Server {
         mut controls: mpsc::Receiver<Control>,
         on_ready: impl FnOnce(),
     ) -> anyhow::Result<()> {
-        let Self { ref config, keeper: mut renewer, mut driver, threads } = self;
+        let Self { ref config, mut renewer, mut driver, threads } = self;
         let tls = (config.http_tls || config.redis_tls)
             .then(|| certificates::https_server(config))
             .transpose()?

@@ -1,0 +1,296 @@
+//! A cluster that runs inside the calling process, for an application's own tests.
+//!
+//! Each node is the same [`Server`] that `gramme node` runs, with real files and loopback sockets. It has its own threads and
+//! tokio runtime, so it keeps serving while the test blocks its own thread, for example in a synchronous Redis client.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, anyhow, ensure};
+use gramme_api::{ClientRequest, Response};
+use gramme_client::{Client, Credentials, NodeId};
+use gramme_config::bootstrap::{NodeSpec, bootstrap};
+use gramme_config::config::Config;
+use gramme_config::files::create_private_dir;
+use gramme_config::{certificates, ports};
+use gramme_gossip::MemberState;
+use gramme_runtime::driver::Handle;
+use gramme_storage::EngineKind;
+use tokio::sync::{mpsc, oneshot};
+
+use crate::server::{Control, Server, StartOptions};
+
+const MAX_NODES: usize = 16;
+const MAX_REPLICAS: usize = 3;
+/// The memory from which each node sizes its buffers. By default, every node would plan with the whole machine's memory.
+const NODE_MEMORY_BYTES: u64 = 256 << 20;
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Error returned by the methods of [`LocalCluster`]. Its message names the operation that failed and the cause.
+#[derive(Debug, thiserror::Error)]
+#[error("{0:#}")]
+pub struct Error(anyhow::Error);
+
+/// A Gramme cluster that runs in the current process and listens on free loopback ports.
+///
+/// Every key has three replicas, or one on each node if there are fewer nodes. Reads and writes use majority quorums.
+/// Authentication and TLS are off for HTTP and Redis. Nodes are identified by their index, starting at 0.
+///
+/// Dropping the cluster stops all nodes and blocks until they have closed their files. See the
+/// [crate documentation](crate) for an example.
+#[derive(Debug)]
+pub struct LocalCluster {
+    directory: PathBuf,
+    nodes: Vec<LocalNode>,
+}
+
+impl LocalCluster {
+    /// Creates a cluster of `nodes` nodes in `directory`, and waits until all of them serve requests.
+    ///
+    /// The directory is created if it does not exist. It must outlive the cluster, and is not deleted afterwards.
+    ///
+    /// # Errors
+    /// Fails if `nodes` is not between 1 and 16, if the directory is not empty, or if the nodes are not ready within
+    /// 60 seconds. No node keeps running after an error.
+    ///
+    /// # Panics
+    /// Panics if it is not called on a tokio runtime with the time driver enabled.
+    pub async fn start(directory: impl AsRef<Path>, nodes: usize) -> Result<Self, Error> {
+        let directory = directory.as_ref();
+        let start = async {
+            let mut cluster = Self::create(directory, nodes)?;
+            for node in &mut cluster.nodes {
+                node.start().await?;
+            }
+            cluster.wait_until_ready().await?;
+            anyhow::Ok(cluster)
+        };
+        start
+            .await
+            .with_context(|| format!("cannot start a cluster in {}", directory.display()))
+            .map_err(Error)
+    }
+
+    /// Returns the node with the given index.
+    ///
+    /// # Panics
+    /// Panics if `index` is out of bounds.
+    #[must_use]
+    pub fn node(&self, index: usize) -> &LocalNode {
+        &self.nodes[index]
+    }
+
+    /// Returns all nodes in index order, including stopped ones.
+    #[must_use]
+    pub fn nodes(&self) -> &[LocalNode] {
+        &self.nodes
+    }
+
+    /// Connects a native client, which discovers all nodes and sends each request to an owner of its key.
+    ///
+    /// # Errors
+    /// Fails if no node is running.
+    pub async fn client(&self) -> Result<Client, Error> {
+        let connect = async {
+            let seeds: Vec<_> = self.running().map(|(node, _)| node.config.quic).collect();
+            ensure!(!seeds.is_empty(), "all nodes are stopped; call `start_node` first");
+            let read = |name| std::fs::read(self.directory.join(name)).context(name);
+            let credentials =
+                Credentials::from_pem(&read("ca.pem")?, &read("client.pem")?, &read("client.key")?)?;
+            Ok(Client::connect(gramme_client::Config::new(credentials, seeds)).await?)
+        };
+        connect.await.context("cannot connect a client").map_err(Error)
+    }
+
+    /// Shuts a node down cleanly, and waits until it has closed its ports and files. Does nothing if it is already stopped.
+    ///
+    /// # Errors
+    /// Returns the error with which the node failed, if it did. The node is stopped in either case.
+    ///
+    /// # Panics
+    /// Panics if `index` is out of bounds.
+    pub async fn stop_node(&mut self, index: usize) -> Result<(), Error> {
+        let Some(running) = self.nodes[index].running.take() else { return Ok(()) };
+        running.stop().await.with_context(|| format!("node {index} failed")).map_err(Error)
+    }
+
+    /// Restarts a stopped node with its data and ports, and waits until the running nodes are connected to each other.
+    ///
+    /// The node receives the writes that it missed in the background. If it is already running, this method only waits.
+    ///
+    /// # Errors
+    /// Fails if another process has taken one of the node's ports, or if the nodes are not ready within 60 seconds.
+    ///
+    /// # Panics
+    /// Panics if `index` is out of bounds.
+    pub async fn start_node(&mut self, index: usize) -> Result<(), Error> {
+        let start = async {
+            self.nodes[index].start().await?;
+            self.wait_until_ready().await
+        };
+        start.await.with_context(|| format!("cannot start node {index}")).map_err(Error)
+    }
+
+    /// Writes the files of a new cluster. Starts no node.
+    fn create(directory: &Path, count: usize) -> anyhow::Result<Self> {
+        ensure!((1..=MAX_NODES).contains(&count), "expected 1 to {MAX_NODES} nodes, not {count}");
+        // Tests may change the working directory while the nodes run.
+        let directory = std::path::absolute(directory)?;
+        create_private_dir(&directory)?;
+        ensure!(directory.read_dir()?.next().is_none(), "the directory is not empty; use a new one");
+        let address = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+        let spec = |(ports, number): (&[u16], usize)| NodeSpec {
+            name: format!("n{number}"),
+            http: address(ports[0]),
+            redis: address(ports[1]),
+            quic: address(ports[2]),
+        };
+        let specs: Vec<_> = ports::pick(3 * count, &[])?.chunks(3).zip(0..).map(spec).collect();
+        let (zones, replicas) = (vec![String::new(); count], count.min(MAX_REPLICAS) as u8);
+        bootstrap(&directory, "local", &specs, &zones, replicas, EngineKind::default())?;
+        let load = |spec: &NodeSpec| {
+            // The application's own `GRAMME_*` variables must not reconfigure the nodes.
+            let mut config = Config::load(&directory.join(&spec.name).join("gramme.toml"), &[], |_| None)?;
+            config.worker_threads = 1;
+            Ok(LocalNode {
+                id: certificates::node_id(&config)?,
+                config,
+                redis_addr: spec.redis,
+                running: None,
+            })
+        };
+        let nodes = specs.iter().map(load).collect::<anyhow::Result<_>>()?;
+        Ok(Self { directory, nodes })
+    }
+
+    fn running(&self) -> impl Iterator<Item = (&LocalNode, &RunningNode)> {
+        self.nodes.iter().filter_map(|node| Some((node, node.running.as_ref()?)))
+    }
+
+    /// Waits until every running node considers every running node alive and quorum-eligible.
+    async fn wait_until_ready(&self) -> anyhow::Result<()> {
+        let deadline = Instant::now() + READY_TIMEOUT;
+        for (node, running) in self.running() {
+            let name = &node.config.name;
+            loop {
+                let Some(Response::Status(status)) = running.handle.request(ClientRequest::Status).await
+                else {
+                    return Err(anyhow!("{name} has exited; `stop_node` returns the cause"));
+                };
+                let is_ready = |id| {
+                    let peer = status.nodes.iter().find(|peer| peer.id == id);
+                    peer.is_some_and(|peer| peer.state == MemberState::Alive && peer.is_quorum_eligible)
+                };
+                if self.running().all(|(peer, _)| is_ready(peer.id)) {
+                    break;
+                }
+                ensure!(Instant::now() < deadline, "{name} was not ready within {READY_TIMEOUT:?}");
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// One node of a [`LocalCluster`]. Its addresses stay the same across restarts.
+#[derive(Debug)]
+pub struct LocalNode {
+    id: NodeId,
+    config: Config,
+    redis_addr: SocketAddr,
+    running: Option<RunningNode>,
+}
+
+impl LocalNode {
+    /// Returns the node's ID, as it appears in [`Client::route`].
+    #[must_use]
+    pub const fn id(&self) -> NodeId {
+        self.id
+    }
+
+    /// Returns the URL for Redis clients, such as `redis://127.0.0.1:16379`.
+    #[must_use]
+    pub fn redis_url(&self) -> String {
+        format!("redis://{}", self.redis_addr)
+    }
+
+    /// Returns the base URL of the HTTP API, such as `http://127.0.0.1:18098`.
+    #[must_use]
+    pub fn http_url(&self) -> String {
+        format!("http://{}", self.config.http)
+    }
+
+    /// Starts the node unless it is running, and waits until its ports accept connections.
+    async fn start(&mut self) -> anyhow::Result<()> {
+        if self.running.is_some() {
+            return Ok(());
+        }
+        let config = self.config.clone();
+        let (controls, control_rx) = mpsc::channel(1);
+        let ((ready_tx, ready), (result_tx, result)) = (oneshot::channel(), oneshot::channel());
+        let run = move || {
+            let options = StartOptions { lost_disk: false, memory_bytes: Some(NODE_MEMORY_BYTES) };
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            let server = Server::open(config, options)?;
+            let handle = server.handle();
+            runtime.block_on(server.serve(control_rx, || drop(ready_tx.send(handle))))
+        };
+        let name = format!("gramme-{}", self.config.name);
+        let join = std::thread::Builder::new().name(name).spawn(move || drop(result_tx.send(run())))?;
+        let thread = NodeThread { controls, result, join: Some(join) };
+        match ready.await {
+            Ok(handle) => self.running = Some(RunningNode { handle, thread }),
+            Err(_) => return thread.stop().await.and(Err(anyhow!("the node exited while it started"))),
+        }
+        Ok(())
+    }
+}
+
+struct RunningNode {
+    handle: Handle,
+    thread: NodeThread,
+}
+
+impl RunningNode {
+    async fn stop(self) -> anyhow::Result<()> {
+        drop(self.handle);
+        self.thread.stop().await
+    }
+}
+
+impl std::fmt::Debug for RunningNode {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("RunningNode").finish_non_exhaustive()
+    }
+}
+
+/// The thread that runs a node's [`Server`]. Dropping it stops the node and joins the thread.
+struct NodeThread {
+    controls: mpsc::Sender<Control>,
+    result: oneshot::Receiver<anyhow::Result<()>>,
+    join: Option<JoinHandle<()>>,
+}
+
+impl NodeThread {
+    /// Stops the node without blocking the caller's runtime.
+    async fn stop(mut self) -> anyhow::Result<()> {
+        self.request_stop();
+        (&mut self.result).await.context("the node's thread panicked")?
+    }
+
+    fn request_stop(&self) {
+        // This fails only if the node has exited or a stop is already pending.
+        let _ = self.controls.try_send(Control::Stop("stopped by the test"));
+    }
+}
+
+impl Drop for NodeThread {
+    fn drop(&mut self) {
+        self.request_stop();
+        // The panic hook has already reported a panic of the thread.
+        let _ = self.join.take().map(JoinHandle::join);
+    }
+}

@@ -1,0 +1,74 @@
+//! Tests of the in-process cluster through its public API.
+#![allow(clippy::unwrap_used, reason = "test helpers")]
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use gramme_server::{LocalCluster, LocalNode};
+use redis::Commands;
+
+fn redis(node: &LocalNode) -> redis::RedisResult<redis::Connection> {
+    redis::Client::open(node.redis_url())?.get_connection()
+}
+
+#[tokio::test]
+async fn restarted_node_serves_write_that_it_missed() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = LocalCluster::start(dir.path(), 3).await.unwrap();
+    cluster.stop_node(2).await.unwrap();
+    assert!(redis(cluster.node(2)).is_err());
+    let () = redis(cluster.node(0)).unwrap().set("key", "value").unwrap();
+
+    cluster.start_node(2).await.unwrap();
+    cluster.stop_node(0).await.unwrap();
+    let value: String = redis(cluster.node(2)).unwrap().get("key").unwrap();
+    assert_eq!(value, "value");
+}
+
+#[tokio::test]
+async fn data_survives_restart_of_all_nodes() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = LocalCluster::start(dir.path(), 3).await.unwrap();
+    cluster.client().await.unwrap().bucket("fruit").put("apple", "red").await.unwrap();
+    for index in [0, 1, 2, 2] {
+        cluster.stop_node(index).await.unwrap();
+    }
+    let error = cluster.client().await.unwrap_err().to_string();
+    assert!(error.contains("`start_node`"), "{error}");
+
+    for index in [0, 0, 1] {
+        cluster.start_node(index).await.unwrap();
+    }
+    let response = cluster.client().await.unwrap().bucket("fruit").get("apple").await.unwrap();
+    assert_eq!(response.values().collect::<Vec<_>>(), ["red"]);
+}
+
+#[tokio::test]
+async fn drop_closes_ports_and_leaves_other_cluster_running() {
+    let dir = tempfile::tempdir().unwrap();
+    let first = LocalCluster::start(dir.path().join("first"), 1).await.unwrap();
+    let second = LocalCluster::start(dir.path().join("second"), 1).await.unwrap();
+    let http = |cluster: &LocalCluster| cluster.node(0).http_url().replace("http://", "");
+    let first_addr = http(&first);
+    drop(first);
+    assert!(TcpStream::connect(first_addr).is_err());
+
+    let mut stream = TcpStream::connect(http(&second)).unwrap();
+    stream.write_all(b"GET /ping HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+}
+
+#[tokio::test]
+async fn start_rejects_used_directory_and_invalid_size() {
+    let dir = tempfile::tempdir().unwrap();
+    for nodes in [0, 17] {
+        let error = LocalCluster::start(dir.path(), nodes).await.unwrap_err().to_string();
+        assert!(error.contains("1 to 16 nodes"), "{error}");
+    }
+    std::fs::write(dir.path().join("file"), "").unwrap();
+    let error = LocalCluster::start(dir.path(), 1).await.unwrap_err().to_string();
+    assert!(error.contains("not empty"), "{error}");
+    assert_eq!(dir.path().read_dir().unwrap().count(), 1);
+}
