@@ -37,8 +37,9 @@ pub(crate) fn run() -> anyhow::Result<()> {
     let head = "[package]\nname = \"stranger\"\nedition = \"2024\"\n[dependencies]\n";
     // As in the workspace, so that macros are not compiled again.
     let profile = "[profile.dev.build-override]\noverflow-checks = false\n";
-    let tokio = "tokio = { version = \"1\", features = [\"rt-multi-thread\"] }\n";
-    fs::write(&manifest, format!("{head}{tokio}{used}[patch.crates-io]\n{patches}{profile}"))?;
+    let others = "tokio = { version = \"1\", features = [\"rt-multi-thread\"] }\ntempfile = \"3\"\n\
+                  redis = { version = \"1\", default-features = false }\n";
+    fs::write(&manifest, format!("{head}{others}{used}[patch.crates-io]\n{patches}{profile}"))?;
     fs::copy(root().join("Cargo.lock"), outside.join("Cargo.lock"))?;
     cargo(&[
         "check",

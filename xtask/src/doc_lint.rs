@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{bail, ensure};
 
+use crate::layers::STABLE;
 use crate::run::{output, root};
 
 /// The list of all pages.
@@ -36,12 +37,15 @@ pub(crate) fn run() -> anyhow::Result<()> {
 fn check_crate(directory: &Path, errors: &mut Vec<String>) -> anyhow::Result<()> {
     let name = directory.file_name().unwrap_or_default().to_string_lossy();
     let readme = fs::read_to_string(directory.join("README.md")).unwrap_or_default();
-    if !readme.starts_with(&format!("# gramme-{name}\n")) || !readme.contains("\n## When to use it\n") {
-        errors
-            .push(format!("crates/{name}/README.md needs its name as title, and a section 'When to use it'"));
+    if !readme.starts_with(&format!("# gramme-{name}\n")) {
+        errors.push(format!("crates/{name}/README.md needs the crate's name as its title"));
     }
-    if !fs::read_to_string(directory.join("src/lib.rs"))?.starts_with(INCLUDES) {
-        errors.push(format!("crates/{name}/src/lib.rs does not begin with {INCLUDES}"));
+    if STABLE.contains(&&*name) && !readme.contains("\n## When to use it\n") {
+        errors.push(format!("crates/{name}/README.md needs a section 'When to use it'"));
+    }
+    let crate_root = if name == "node" { "src/main.rs" } else { "src/lib.rs" };
+    if !fs::read_to_string(directory.join(crate_root))?.starts_with(INCLUDES) {
+        errors.push(format!("crates/{name}/{crate_root} does not begin with {INCLUDES}"));
     }
     Ok(())
 }

@@ -1,36 +1,42 @@
-//! Checks the dependencies between crates: a crate may only depend on crates in lower rows.
+//! Checks the rules between crates that Cargo cannot express: layers, IO dependencies, size and API stability.
+//!
+//! Cargo rejects dependency cycles, but accepts any other new edge. `docs/architecture.md` explains the rules.
 
-use std::collections::BTreeMap;
 use std::fs;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use toml::de::DeTable;
 
-use crate::imports::{find_cycle, imports};
-use crate::run::root;
+use crate::run::{output, root};
 
-/// Each crate's row. A dependency on the same or a higher row is an error.
-const ROWS: [(&str, u8); 19] = [
-    ("base", 0),
-    ("vclock", 1),
-    ("ring", 1),
-    ("merkle", 1),
-    ("admission", 1),
-    ("resp", 1),
-    ("log", 1),
-    ("object", 2),
-    ("storage", 2),
-    ("gossip", 3),
-    ("paxos", 3),
-    ("quorum", 3),
-    ("router", 3),
-    ("wire", 4),
-    ("replica", 5),
-    ("transport", 5),
-    ("client", 6),
-    ("sim", 6),
-    ("node", 7),
+/// The crates by layer, lowest first. A crate may depend only on crates in lower layers.
+const LAYERS: [&[&str]; 15] = [
+    &["base"],
+    &["vclock", "ring", "merkle", "admission", "resp", "log"],
+    &["object", "storage"],
+    &["gossip", "paxos", "quorum", "router"],
+    &["wire"],
+    &["api", "transport"],
+    &["step", "client", "config"],
+    &["cluster", "admin"],
+    &["shard", "cli"],
+    &["coordinator", "repair"],
+    &["replica"],
+    &["runtime", "sim"],
+    &["http", "redis"],
+    &["server"],
+    &["node"],
 ];
+
+/// The crates whose APIs follow semantic versioning. All other libraries are internal.
+pub(crate) const STABLE: [&str; 8] =
+    ["client", "gossip", "log", "merkle", "ring", "server", "transport", "vclock"];
+
+/// The sentence that marks a crate as internal in its README.
+const INTERNAL_NOTICE: &str = "This crate is internal to Gramme.";
+
+/// The maximum size of a product crate in lines, without tests.
+const MAX_CRATE_LINES: usize = 6_000;
 
 /// Dependencies that only one crate may have.
 const EXCLUSIVE_DEPENDENCIES: [(&str, &str); 7] = [
@@ -43,119 +49,92 @@ const EXCLUSIVE_DEPENDENCIES: [(&str, &str); 7] = [
     ("fjall", "storage"),
 ];
 
-/// Crates without IO: no runtime, no sockets, no files.
-const SANS_IO: [&str; 13] = [
-    "base",
-    "vclock",
-    "ring",
-    "merkle",
-    "admission",
-    "object",
-    "gossip",
-    "paxos",
-    "resp",
-    "quorum",
-    "router",
-    "wire",
-    "replica",
+/// The only crates that may depend on one of [`IO_DEPENDENCIES`]. All others are sans-IO.
+const IO_CRATES: [&str; 13] = [
+    "log",
+    "storage",
+    "transport",
+    "client",
+    "config",
+    "admin",
+    "cli",
+    "runtime",
+    "sim",
+    "http",
+    "redis",
+    "server",
+    "node",
 ];
-const IO: [&str; 6] = ["tokio", "socket2", "rustix", "hyper", "ureq", "tempfile"];
-
-/// The modules of `gramme-replica`, lowest row first: a module imports only from lower rows. So a node does not know the
-/// shard, and a request can change neither behind its back.
-const REPLICA: [&[&str]; 17] = [
-    &["account", "number"],
-    &["place", "properties", "seal", "stats", "timers"],
-    &["config", "request"],
-    &["io"],
-    &["meta", "work"],
-    &["journal"],
-    &["cx"],
-    &["node", "shard"],
-    &["local", "fuzz"],
-    &["pace", "serve"],
-    &["antientropy", "coordinator", "handoff", "scrub"],
-    &["ring"],
-    &["lane"],
-    &["ring::transfers"],
-    &["whole"],
-    &["replica"],
-    &["start", "hello", "roots", "status", "ring::adopt", "ring::force", "ring::progress"],
-];
+const IO_DEPENDENCIES: [&str; 6] = ["tokio", "socket2", "rustix", "hyper", "ureq", "tempfile"];
 
 pub(crate) fn run() -> anyhow::Result<()> {
     let mut errors = Vec::new();
-    let rows: BTreeMap<_, _> = ROWS.into_iter().collect();
-    for (name, row) in ROWS {
-        for dependency in dependencies(name)? {
-            if let Some(other) = dependency.strip_prefix("gramme-") {
-                let other_row = rows.get(other).with_context(|| format!("crate {other} has no row"))?;
-                if *other_row >= row {
-                    errors.push(format!("{name} (row {row}) depends on {other} (row {other_row})"));
-                }
-            }
-            if EXCLUSIVE_DEPENDENCIES.iter().any(|(only, owner)| *only == dependency && *owner != name) {
-                errors.push(format!("{name} depends on {dependency}, which only one other crate may use"));
-            }
-            // A feature that the store does not use.
-            let is_optional = (name, dependency.as_str()) == ("gossip", "tokio");
-            if SANS_IO.contains(&name) && !is_optional && IO.contains(&dependency.as_str()) {
-                errors.push(format!("{name} must not do IO, but depends on {dependency}"));
-            }
-        }
-    }
-    let found = fs::read_dir(root().join("crates"))?;
-    for entry in found {
+    for entry in fs::read_dir(root().join("crates"))? {
         let name = entry?.file_name().to_string_lossy().into_owned();
-        ensure!(rows.contains_key(name.as_str()), "crate {name} has no row in xtask/src/layers.rs");
-    }
-    ensure!(
-        dependencies_of("xtask/Cargo.toml")?.iter().all(|name| !name.starts_with("gramme-")),
-        "xtask must not link a product crate"
-    );
-    for source in sources()? {
-        if let Some(cycle) = find_cycle(&imports(&root().join(&source))?) {
-            errors.push(format!("files of {source} import each other: {}", cycle.join(" -> ")));
+        check_dependencies(&name, &mut errors)?;
+        check_internal(&name, &mut errors)?;
+        let lines = product_lines(&name)?;
+        // The simulator is test code.
+        if lines > MAX_CRATE_LINES && name != "sim" {
+            errors.push(format!("{name} has {lines} lines without tests; the limit is {MAX_CRATE_LINES}"));
         }
     }
-    check_replica(&mut errors)?;
-    if errors.is_empty() {
-        return Ok(());
+    if dependencies_of("xtask/Cargo.toml")?.iter().any(|name| name.starts_with("gramme-")) {
+        errors.push("xtask must not link a product crate".to_owned());
     }
-    bail!("the crate layers are violated:\n  {}", errors.join("\n  "))
+    ensure!(errors.is_empty(), "the rules for crates are violated:\n  {}", errors.join("\n  "));
+    Ok(())
 }
 
-fn sources() -> anyhow::Result<Vec<String>> {
-    let crates = fs::read_dir(root().join("crates"))?;
-    let crates = crates.map(|entry| Ok(format!("crates/{}/src", entry?.file_name().to_string_lossy())));
-    crates.chain([Ok("xtask/src".to_owned())]).collect()
+fn layer_of(name: &str) -> anyhow::Result<usize> {
+    let layer = LAYERS.iter().position(|layer| layer.contains(&name));
+    layer.with_context(|| format!("crate {name} has no layer; add it to xtask/src/layers.rs"))
 }
 
-fn check_replica(errors: &mut Vec<String>) -> anyhow::Result<()> {
-    for (module, others) in imports(&root().join("crates/replica/src"))? {
-        let Some((row, name)) = row_in_replica(&module) else {
-            errors.push(format!("module {} of replica has no row in xtask/src/layers.rs", module.join("::")));
-            continue;
-        };
-        let rows = others.iter().filter_map(|other| row_in_replica(other));
-        for (_, other) in rows.filter(|(other_row, other)| *other_row >= row && *other != name) {
-            errors
-                .push(format!("replica: {} imports {other}, which is not in a lower row", module.join("::")));
+fn check_dependencies(name: &str, errors: &mut Vec<String>) -> anyhow::Result<()> {
+    let layer = layer_of(name)?;
+    for dependency in dependencies(name)? {
+        if let Some(other) = dependency.strip_prefix("gramme-")
+            && layer_of(other)? >= layer
+        {
+            errors.push(format!("{name} depends on {other}, which is not in a lower layer"));
+        }
+        if EXCLUSIVE_DEPENDENCIES.iter().any(|(only, owner)| *only == dependency && *owner != name) {
+            errors.push(format!("{name} depends on {dependency}, which only one other crate may use"));
+        }
+        // This dependency is optional, and a node does not enable it.
+        let is_optional = (name, dependency.as_str()) == ("gossip", "tokio");
+        if !IO_CRATES.contains(&name) && !is_optional && IO_DEPENDENCIES.contains(&dependency.as_str()) {
+            errors.push(format!("{name} must not do IO, but depends on {dependency}"));
         }
     }
     Ok(())
 }
 
-/// The row of a module, and under which name it stands there. The root re-exports, and may import everything.
-fn row_in_replica(module: &[String]) -> Option<(usize, &'static str)> {
-    let path = module.join("::");
-    let is_in =
-        |name: &str| path.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with("::"));
-    let found = (0..).zip(REPLICA).flat_map(|(row, names)| names.iter().map(move |name| (row, *name)));
-    match module {
-        [] => Some((REPLICA.len(), "the root")),
-        _ => found.filter(|(_, name)| is_in(name)).max_by_key(|(_, name)| name.len()),
+/// Checks that exactly the internal crates say so in their README, and that they are pinned to one version.
+fn check_internal(name: &str, errors: &mut Vec<String>) -> anyhow::Result<()> {
+    let is_internal = !STABLE.contains(&name) && name != "node";
+    let readme = fs::read_to_string(root().join(format!("crates/{name}/README.md")))?;
+    if readme.contains(INTERNAL_NOTICE) != is_internal {
+        errors.push(format!(
+            "crates/{name}/README.md must say \"{INTERNAL_NOTICE}\" if and only if that is true"
+        ));
     }
+    let workspace = fs::read_to_string(root().join("Cargo.toml"))?;
+    let entry = workspace.lines().find(|line| line.contains(&format!("path = \"crates/{name}\"")));
+    if is_internal && entry.is_some_and(|entry| !entry.contains("version = \"=")) {
+        errors.push(format!("Cargo.toml must pin the internal crate {name} with `=`"));
+    }
+    Ok(())
+}
+
+/// Counts the lines of a crate's sources, including comments and excluding unit tests.
+fn product_lines(name: &str) -> anyhow::Result<usize> {
+    let pattern = format!("crates/{name}/src/*.rs");
+    let files = output("git", &["ls-files", "--cached", "--others", "--exclude-standard", &pattern])?;
+    let sources = files.lines().filter(|path| !path.ends_with("/tests.rs"));
+    let texts = sources.filter_map(|path| fs::read_to_string(root().join(path)).ok());
+    Ok(texts.map(|text| text.lines().take_while(|line| *line != "mod tests {").count()).sum())
 }
 
 pub(crate) fn dependencies(name: &str) -> anyhow::Result<Vec<String>> {

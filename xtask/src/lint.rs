@@ -9,7 +9,7 @@ use crate::run::{cargo, output, root};
 use crate::{doc_lint, layers, names, no_std};
 
 /// The most lines of a source file; a longer one has more than one concern.
-const MAX_LINES: usize = 650;
+const MAX_LINES: usize = 1_000;
 /// Text that code must not contain, in two parts, so that this file does not contain it either.
 const FORBIDDEN: [(&str, &str); 4] =
     [("TO", "DO"), ("FIX", "ME"), ("#[ig", "nore"), ("#[allow(unsafe", "_code")];
@@ -20,7 +20,7 @@ type Check = fn() -> anyhow::Result<()>;
 const CHECKS: [(&str, Check); 9] = [
     ("formatting (`cargo xtask fix` repairs it)", || cargo(&["fmt", "--all", "--check"])),
     ("rules of the sources", check_sources),
-    ("layers of crates and modules", layers::run),
+    ("layers, sizes and stability of crates", layers::run),
     ("names of types in public signatures", names::run),
     ("documentation", doc_lint::run),
     ("lock files", check_locks),

@@ -10,10 +10,8 @@ mod cluster;
 mod doc_lint;
 mod figures;
 mod fuzz;
-mod imports;
 mod layers;
 mod lint;
-mod mutants;
 mod names;
 mod no_std;
 mod package;
@@ -38,15 +36,13 @@ enum Command {
     Lint,
     /// Format the code, and apply clippy's suggestions
     Fix,
-    /// Check that crates only depend on crates in lower layers
+    /// Check the layers, sizes and stability markers of the crates
     Layers,
     /// Test real processes: store files, kill nodes, cause every error
     Cluster(cluster::Args),
     Sim(sim::Args),
     /// Measure a three-node cluster, and print the tables of docs/performance.md
     Bench(bench::Args),
-    /// Make small changes to the code, and see whether the tests or the simulator notice (needs cargo-mutants)
-    Mutants(mutants::Args),
     /// Fuzz every decoder (needs a C++ compiler)
     Fuzz(fuzz::Args),
     /// Look at the console in Chromium while things go wrong (needs Chromium and Node.js)
@@ -70,7 +66,6 @@ fn main() -> anyhow::Result<()> {
         Command::Cluster(args) => cluster::run(&args),
         Command::Sim(args) => sim::run(&args),
         Command::Bench(args) => bench::run(&args),
-        Command::Mutants(args) => mutants::run(&args),
         Command::Fuzz(args) => fuzz::run(&args),
         Command::Browser => browser::run(),
         Command::Figures => figures::run(),

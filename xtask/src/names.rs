@@ -1,4 +1,4 @@
-//! Whoever depends on one crate must be able to name every type in its public signatures.
+//! A user of a stable crate must be able to name every type in its public signatures.
 //!
 //! The lint `unnameable_types` sees to a crate's own types. For those of others, a crate re-exports each dependency that its
 //! signatures mention. Because of the lint `unreachable_pub`, whatever says `pub` is public.
@@ -8,16 +8,23 @@ use std::fs;
 
 use anyhow::ensure;
 
-use crate::layers::dependencies;
+use crate::layers::{STABLE, dependencies};
 use crate::run::{output, root};
 
 pub(crate) fn run() -> anyhow::Result<()> {
     let mut errors = BTreeSet::new();
     for path in output("git", &["ls-files", "crates/*/src/*.rs"])?.lines() {
         let name = path.split('/').nth(1).unwrap_or_default();
+        if !STABLE.contains(&name) {
+            continue;
+        }
         let lib = format!("crates/{name}/src/lib.rs");
         let Ok(text) = fs::read_to_string(root().join(path)) else { continue };
         let (exports, public) = (fs::read_to_string(root().join(&lib))?, public_text(&text));
+        let module = path.rsplit('/').next().unwrap_or_default().trim_end_matches(".rs");
+        if exports.contains(&format!("#[doc(hidden)]\npub mod {module};")) {
+            continue;
+        }
         for dependency in dependencies(name)?.iter().map(|name| name.replace('-', "_")) {
             let (import, export) = (format!("\nuse {dependency}::"), format!("pub use {dependency};"));
             let imported = text.split(&import).skip(1).filter_map(|rest| rest.split(';').next());

@@ -86,9 +86,9 @@ pub(crate) fn output(program: &str, args: &[&str]) -> anyhow::Result<String> {
 /// The builds that this process has made.
 static BUILT: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
-/// Builds a binary and returns its path.
-pub(crate) fn build(package: &str, selector: &[&str], release: bool) -> anyhow::Result<PathBuf> {
-    build_as(package, selector, if release { "release" } else { "dev" })
+/// Builds a binary and returns its path. An optimized build uses the `dist` profile, as the packages do.
+pub(crate) fn build(package: &str, selector: &[&str], is_optimized: bool) -> anyhow::Result<PathBuf> {
+    build_as(package, selector, if is_optimized { "dist" } else { "dev" })
 }
 
 /// Builds a binary with a profile of `Cargo.toml`.

@@ -85,7 +85,10 @@ impl ScanBound {
     }
 
     pub fn at(hashed_key: &HashedKey) -> Self {
-        Self { hash: hashed_key.hash.0, key: Some(hashed_key.key.clone()).filter(|_| !planted!(CutAtHash)) }
+        Self {
+            hash: hashed_key.hash.0,
+            key: Some(hashed_key.key.clone()).filter(|_| !planted!(EndPageAtHash)),
+        }
     }
 
     /// Whether a row lies before it, or is the last one.

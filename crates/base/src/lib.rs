@@ -5,6 +5,7 @@
 extern crate alloc;
 
 mod macros;
+#[doc(hidden)]
 pub mod plant;
 mod primitives;
 mod stats;

@@ -3,7 +3,7 @@
 //! If a simulator finds no bugs, either there are none or it cannot see them. The only way to find out is to add a bug that it
 //! must find. But code behind a `#[cfg]` is normally not compiled, so it soon stops working.
 //!
-//! So `if planted!(ShowStaged) { … }` is ordinary code, which is always compiled and linted. Without `--cfg gramme_planted`,
+//! So `if planted!(ReturnStaged) { … }` is ordinary code, which is always compiled and linted. Without `--cfg gramme_planted`,
 //! the macro is the constant `false`, and the compiler removes the bug. Only one bug is active at a time. Bugs that can be
 //! simulated from outside a state machine, for example by dropping an input, are in the simulator instead.
 
@@ -38,13 +38,13 @@ bugs! {
     /// reuse a dot after a crash
     ReuseDot,
     /// keep the tenure after a rolled-back directory
-    KeepTenure,
+    KeepActorEpoch,
     /// answer a put with the full context
     FullContext,
     /// take a read error for "not found"
     ReadErrorIsAbsent,
     /// show a staged write before it is durable
-    ShowStaged,
+    ReturnStaged,
     /// apply a duplicated message twice
     ApplyTwice,
     /// send a put again after a lost reply
@@ -54,27 +54,27 @@ bugs! {
     /// retry a failed fsync
     RetrySync,
     /// take damage for a passing error of the disk
-    PassingDamage,
+    CorruptionAsTransient,
     /// raise an entry without what replaced the older versions
-    RaiseAlone,
+    AdvanceWithoutSuccessors,
     /// hand a copy of a put on to another owner
-    HandOnCopy,
+    ForwardDuplicate,
     /// count an acknowledgement of one node twice
     CountTwice,
     /// ask another node after a put's outcome is unknown
     RetryUnknown,
     /// count what an amnesiac replica acknowledges
-    CountAmnesiac,
+    CountRecovering,
     /// believe a directory that is older than what was acknowledged
-    BelieveOld,
+    IgnoreRollback,
     /// take what a vector entry covers for seen
     SeenFromVector,
     /// say that nothing was changed when too few acknowledged
     DenyChange,
     /// raise a context to a dot that is added to it
-    RaiseToDot,
+    AdvanceToDot,
     /// forget a put as soon as it is answered
-    ForgetPut,
+    EvictDedupEarly,
     /// raise no entry where the stored object is large
     DecideByStoredSize,
     /// believe every clock and every stamp
@@ -82,41 +82,41 @@ bugs! {
     /// leave out of a put's answer what one owner may still hold
     ShortenAtQuorum,
     /// delete a hinted copy as soon as it is sent
-    HintGone,
+    DeleteHintEarly,
     /// keep a fallback's actor after its copy was handed on
     KeepFallbackActor,
     /// count an owner and whoever stands in for it as two
-    SeatTwice,
+    CountPositionTwice,
     /// say in every exchange that all is the same
-    AllTheSame,
+    AlwaysInSync,
     /// forget a tombstone before every owner has seen it
-    ReclaimEarly,
+    GcEarly,
     /// forget the last writer's delete while fallbacks may hold older writes
-    ForgetLastWriter,
+    GcLwwEarly,
     /// take a version that was seen and replaced for a new one
-    TakeOld,
+    AcceptSuperseded,
     /// answer a read without asking what became of a version
     ReadUncovered,
     /// show a value that has expired
-    ShowExpired,
+    ReturnExpired,
     /// a touch undoes a concurrent delete
     TouchUndoesDelete,
     /// check a condition on the coordinator's copy alone
-    TrustOwnCopy,
+    TrustLocalReplica,
     /// purge a value by one node's clock
     PurgeByOneClock,
     /// show or store a value that was left out of an answer
-    ShowHollow,
+    ReturnOmitted,
     /// answer a read with less than its session has seen
-    ForgetSession,
+    IgnoreSession,
     /// count again after a loss before everything was pulled
-    RememberEarly,
+    FinishRecoveryEarly,
     /// hear a node that was removed
-    HearRemoved,
+    AcceptRemovedNode,
     /// drop a partition before its owners have it
     DropUnconfirmed,
     /// show a partition to others while it is dropped
-    ShowDropping,
+    ServeWhileDropping,
     /// take a page of removed rows for the end of a partition that is dropped
     StopAtGap,
     /// let readers ask new owners before they have everything
@@ -130,67 +130,67 @@ bugs! {
     /// count a layout before it is on the disk
     FenceEarly,
     /// keep what was copied under a change that was taken back
-    KeepTaken,
+    KeepCancelledTransfer,
     /// carry acknowledgements over from an earlier epoch
     CarryAcks,
     /// take over what another has seen without comparing
-    PullUncompared,
+    MergeSeenUncompared,
     /// decide on a layout without a majority
-    DecideAlone,
+    DecideWithoutMajority,
     /// let both halves of a split partition go on with its tenure
-    SplitTenure,
+    ShareEpochAfterSplit,
     /// wait for owners that are gone for good
-    WaitForTheDead,
+    WaitForLostOwners,
     /// only forget a plan that is aborted
-    AbortByForgetting,
+    AbortLocally,
     /// let a node vote that may have lost its vote
     VoteTwice,
     /// serve by an old ring file after the disk was lost
     ServeOldRing,
     /// believe a restored node that remembers a start from before a loss
-    OldWitness,
+    TrustStaleTimeline,
     /// say that all is well while copies do not count
-    WellTooSoon,
+    HealthyTooSoon,
     /// take any later layout
     TakeAnyLayout,
     /// adopt a layout in one lane alone
-    HalfLayout,
+    LayoutInOneShard,
     /// notice a loss in one lane alone
-    HalfLoss,
+    DataLossInOneShard,
     /// take a reply to the wrong lane
-    WrongLane,
+    WrongShard,
     /// cut a page of an exchange at a hash
-    CutAtHash,
+    EndPageAtHash,
     /// show a page of a group as one owner has it
-    PageOfOne,
+    RangeFromOneOwner,
     /// data types: keep an element that the other side has removed
-    TableUnheard,
+    CrdtKeepRemoved,
     /// data types: let a delete end only what it has heard of
-    TableNoFloor,
+    CrdtDeleteObservedOnly,
     /// data types: let a deadline end only what its node has heard of
-    TableNoLapse,
+    CrdtExpireObservedOnly,
     /// data types: keep the deadline of a key that has become empty
-    TableKeepDeadline,
+    CrdtKeepDeadline,
     /// data types: show one of concurrent versions
-    TableNoJoin,
+    CrdtNoMerge,
     /// data types: let a delete leave no deadline
-    TableDropDeadline,
+    CrdtDropDeadline,
     /// data types: give a count the stamp of its last increment
-    TableRestamp,
+    CrdtCounterTimestamp,
     /// data types: count a lifetime from the clock, not from the stamp
-    TableByClock,
+    CrdtTtlFromClock,
     /// data types: remove or renew without a read at R
-    TableUnread,
+    CrdtSkipQuorumRead,
     /// data types: begin an expired key anew without a read at R
-    TableTrustLapse,
+    CrdtTrustLocalExpiry,
     /// data types: collect a counter by overwriting it
-    TableReset,
+    CrdtOverwriteCounter,
     /// data types: forget versions one by one
-    TableForgetPart,
+    CrdtPartialGc,
     /// data types: purge a version when it has expired
-    TablePurge,
+    CrdtPurgeVersion,
     /// data types: begin a forgotten key without a floor
-    TableNoEnd,
+    CrdtNoClearAfterGc,
 }
 
 impl Bug {
@@ -199,25 +199,25 @@ impl Bug {
     pub const fn affects_ring(self) -> bool {
         matches!(
             self,
-            Self::HearRemoved
+            Self::AcceptRemovedNode
                 | Self::DropUnconfirmed
-                | Self::ShowDropping
+                | Self::ServeWhileDropping
                 | Self::StopAtGap
                 | Self::ReadNewEarly
                 | Self::CompleteEarly
                 | Self::OneSource
                 | Self::CountUnfenced
                 | Self::FenceEarly
-                | Self::KeepTaken
+                | Self::KeepCancelledTransfer
                 | Self::CarryAcks
-                | Self::DecideAlone
-                | Self::SplitTenure
-                | Self::WaitForTheDead
-                | Self::AbortByForgetting
+                | Self::DecideWithoutMajority
+                | Self::ShareEpochAfterSplit
+                | Self::WaitForLostOwners
+                | Self::AbortLocally
                 | Self::VoteTwice
                 | Self::ServeOldRing
                 | Self::TakeAnyLayout
-                | Self::HalfLayout
+                | Self::LayoutInOneShard
         )
     }
 }

@@ -15,7 +15,7 @@ impl ClusterState {
     /// The time, in milliseconds since 1970, up to which every write to a partition has reached at least one of its owners.
     /// Later ones may be only at fallbacks and former owners.
     pub fn stable_before(&self, local_id: NodeId, partition: PartitionId) -> u64 {
-        if planted!(ForgetLastWriter) {
+        if planted!(GcLwwEarly) {
             return u64::MAX;
         }
         let until = |reported: Option<&HandoffWatermark>| {

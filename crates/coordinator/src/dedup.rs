@@ -156,7 +156,7 @@ impl DedupTable {
         let State::InFlight { writer_context, requesters } = state else { return Requesters::new() };
         let (writer_context, requesters) = (std::mem::take(writer_context), std::mem::take(requesters));
         *state = State::Done(outcome.clone().and_then(|done| outcome_for_duplicates(done, writer_context)));
-        if planted!(ForgetPut) {
+        if planted!(EvictDedupEarly) {
             self.index.remove(&put_id);
         }
         requesters

@@ -135,7 +135,7 @@ impl Coordinator {
             Err(error) => return local.cx.reply(request_id, Response::Put(Err(error.into()))),
         };
         let hashed_key = local.cluster.map.hash_key(put.key.clone());
-        if planted!(HandOnCopy) && !local.store.owns(hashed_key.partition) {
+        if planted!(ForwardDuplicate) && !local.store.owns(hashed_key.partition) {
             let _ = self.register_put(local.cx, put_id, &put, requester);
             return self.start_forward(local, put_id, hashed_key, put);
         }
@@ -513,7 +513,7 @@ fn apply_mutation(local: &mut ShardContext<'_>, put: &mut PendingPut) -> Result<
         return Err(PutError::Overloaded);
     }
     let (partition, local_id, is_read) = (put.hashed_key.partition, cx.local_id(), put.current.is_some());
-    if let Some(found) = put.current.take().filter(|_| !planted!(TrustOwnCopy)) {
+    if let Some(found) = put.current.take().filter(|_| !planted!(TrustLocalReplica)) {
         // What was seen here and is not live here was replaced, whoever still shows it.
         let is_new = |dot: &_| object.versions().is_live(*dot) || !store.has_seen(partition, *dot);
         let found = found.filter_versions(is_new);

@@ -174,7 +174,7 @@ impl PendingRange {
         mut replica_rows: Vec<ReplicaRows>,
         owners: u8,
     ) -> Result<(), GetError> {
-        replica_rows.truncate(if planted!(PageOfOne) { 1 } else { usize::MAX });
+        replica_rows.truncate(if planted!(RangeFromOneOwner) { 1 } else { usize::MAX });
         let (key_range, owner_count) = (
             &self.query.key_range,
             replica_rows.iter().filter(|(_, is_eligible_owner)| *is_eligible_owner).count(),

@@ -154,7 +154,7 @@ impl Command {
                 | Self::SetFields(_)
                 | Self::AddMembers(_)
         );
-        !is_blind && !planted!(TableUnread)
+        !is_blind && !planted!(CrdtSkipQuorumRead)
     }
 
     /// Whether it may make a hash or a set larger.
@@ -314,7 +314,7 @@ impl CommandExecutor {
 
     /// Leaves the deadline of a key that has ended to concurrent writes. Otherwise a rate limit that is reset would never expire.
     fn retain_deadline(&mut self, deadline: u64) {
-        if (self.now + 1..NEVER).contains(&deadline) && !planted!(TableDropDeadline) {
+        if (self.now + 1..NEVER).contains(&deadline) && !planted!(CrdtDropDeadline) {
             self.state.write(ElementKey::Deadline, ElementValue::Instant(deadline), self.origin);
         }
     }
@@ -330,7 +330,9 @@ impl CommandExecutor {
 
     /// Brings a counter to 0 by subtracting what is known here. Returns whether the string is a number.
     fn drain_counter(&mut self) -> bool {
-        let Some(number) = self.state.number(None).filter(|_| !planted!(TableReset)) else { return false };
+        let Some(number) = self.state.number(None).filter(|_| !planted!(CrdtOverwriteCounter)) else {
+            return false;
+        };
         self.state.remove(&ElementKey::CounterReset);
         self.state.add(None, -i128::from(number), self.origin);
         true

@@ -73,15 +73,18 @@ impl Object {
             .first()
             .is_some_and(|first| matches!(first, Command::Set { .. }) && !first.depends_on_value());
         // Where no version is, all older writes have ended. Another owner may not have forgotten them yet.
-        let cleared_at =
-            Timestamp::from_millis(if planted!(TableNoEnd) { 0 } else { stable_before_ms.min(time.now) });
+        let cleared_at = Timestamp::from_millis(if planted!(CrdtNoClearAfterGc) {
+            0
+        } else {
+            stable_before_ms.min(time.now)
+        });
         let mut crdt = if overwrites { None } else { self.merged_crdt() }
             .unwrap_or_else(|| CrdtState::with_cleared_at(cleared_at));
         crdt.clamp_timestamps(timestamp);
         // Another owner may have given the key more time.
-        let has_expired = crdt.has_expired(timestamp.millis()) && !planted!(TableTrustLapse);
+        let has_expired = crdt.has_expired(timestamp.millis()) && !planted!(CrdtTrustLocalExpiry);
         // By a slow clock, a deadline could lie before elements that it is meant to end.
-        let now = if planted!(TableByClock) { time.now } else { timestamp.millis() };
+        let now = if planted!(CrdtTtlFromClock) { time.now } else { timestamp.millis() };
         let mut executor = CommandExecutor { state: crdt, origin, ttl, now, is_changed: false };
         let replies: Replies = commands.iter().map(|command| executor.run(command)).collect();
         if mutation.has_expiry_for_commands() && replies.iter().any(Result::is_ok) {

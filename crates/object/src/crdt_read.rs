@@ -16,7 +16,7 @@ impl Object {
     /// The join of all versions. `None` if there are none.
     pub(crate) fn merged_crdt(&self) -> Option<CrdtState> {
         let states = self.siblings().iter().map(|(dot, sibling)| CrdtState::from_sibling(dot.actor, sibling));
-        states.reduce(|one, other| if planted!(TableNoJoin) { other } else { one.merge(other) })
+        states.reduce(|one, other| if planted!(CrdtNoMerge) { other } else { one.merge(other) })
     }
 
     /// Whether it has at most one version, and that is a string or a tombstone as in any bucket.
@@ -31,7 +31,7 @@ impl Object {
     /// versions become tombstones that end nothing: tags and conditions need their dots.
     pub(crate) fn crdt_value_at(mut self, earliest: u64, latest: u64) -> Option<Self> {
         let mut state = self.merged_crdt().unwrap_or_default();
-        state.expire(if planted!(ShowExpired) { 0 } else { earliest });
+        state.expire(if planted!(ReturnExpired) { 0 } else { earliest });
         let kind = state.kind();
         if kind.is_some() && earliest < latest && state.has_expired(latest) {
             return None;
@@ -67,7 +67,7 @@ impl Object {
     #[must_use]
     pub fn purgeable_at(&self, key: &Key) -> Option<u64> {
         let expires = self.next_expiry()?;
-        let is_retained = key.is_crdt() && !planted!(TablePurge);
+        let is_retained = key.is_crdt() && !planted!(CrdtPurgeVersion);
         if is_retained {
             self.is_plain().then_some(expires.saturating_add(EXPIRED_VALUE_RETENTION_MS))
         } else {
@@ -93,7 +93,7 @@ impl Object {
     /// versions that matter stay as they are, until the next write makes one of them.
     #[must_use]
     pub fn gc_crdt(&self, stable_before: u64) -> Self {
-        if planted!(TableForgetPart) {
+        if planted!(CrdtPartialGc) {
             return self.clone().visible_at(stable_before).after_gc();
         }
         if self.fully_expires_at().is_some_and(|end| end <= stable_before) {

@@ -127,7 +127,8 @@ impl CrdtState {
     /// taken from the side that has heard more of its actor.
     pub(crate) fn merge(mut self, mut other: Self) -> Self {
         let is_unobserved = |observed: &BTreeMap<Actor, Timestamp>, actor: &Actor, element: &Element| {
-            observed.get(actor).is_none_or(|observed| *observed < element.timestamp) || planted!(TableUnheard)
+            observed.get(actor).is_none_or(|observed| *observed < element.timestamp)
+                || planted!(CrdtKeepRemoved)
         };
         self.elements.retain(|id, ours| match other.elements.remove(id) {
             Some(theirs) => {
@@ -146,7 +147,8 @@ impl CrdtState {
             *ours = theirs.max(*ours);
         }
         self.cleared_at = self.cleared_at.max(other.cleared_at);
-        self.elements.retain(|_, element| element.timestamp > self.cleared_at || planted!(TableNoFloor));
+        self.elements
+            .retain(|_, element| element.timestamp > self.cleared_at || planted!(CrdtDeleteObservedOnly));
         self
     }
 
@@ -157,10 +159,11 @@ impl CrdtState {
             let end = Timestamp::from_millis(self.deadline()).prev();
             self.elements
                 .retain(|(name, _), element| *name != ElementKey::Deadline && element.timestamp > end);
-            self.cleared_at = if planted!(TableNoLapse) { self.cleared_at } else { self.cleared_at.max(end) };
+            self.cleared_at =
+                if planted!(CrdtExpireObservedOnly) { self.cleared_at } else { self.cleared_at.max(end) };
         }
         // Only concurrent writes leave several kinds.
-        let (newest, exists) = (self.newest_kind(), self.kind().is_some() || planted!(TableKeepDeadline));
+        let (newest, exists) = (self.newest_kind(), self.kind().is_some() || planted!(CrdtKeepDeadline));
         self.elements.retain(|(name, _), _| name.kind().map_or(exists, |kind| Some(kind) == newest));
     }
 
@@ -311,7 +314,7 @@ impl CrdtState {
         if let ElementValue::Total(total) = &mut count.value {
             *total = total.saturating_add(delta);
         }
-        if planted!(TableRestamp) {
+        if planted!(CrdtCounterTimestamp) {
             count.timestamp = origin.timestamp;
         }
     }
@@ -351,7 +354,7 @@ impl CrdtState {
     /// The content and the expiry of the author's version. It is plain if it can be, and otherwise expires at [`Self::end`].
     pub(crate) fn into_version(mut self, origin: WriteOrigin) -> (Option<Content>, Option<u64>) {
         self.observed.insert(origin.actor, origin.timestamp);
-        self.observed.retain(|_, observed| *observed > self.cleared_at || planted!(TableNoFloor));
+        self.observed.retain(|_, observed| *observed > self.cleared_at || planted!(CrdtDeleteObservedOnly));
         let is_plain =
             |(name, _): &(ElementKey, Actor)| matches!(name, ElementKey::Value | ElementKey::Deadline);
         if self.cleared_at == origin.timestamp.prev()

@@ -252,7 +252,7 @@ impl Object {
             ConflictResolution::Siblings | ConflictResolution::CrdtMerge => self,
             ConflictResolution::LastWriteWins => self.resolve_lww(time.now),
         };
-        if visible.next_expiry().is_some() && !planted!(ShowExpired) {
+        if visible.next_expiry().is_some() && !planted!(ReturnExpired) {
             visible.purge(time.earliest);
             if visible.purge(time.latest) > 0 {
                 return None;
@@ -384,7 +384,7 @@ impl Object {
         if !send_full_state {
             return (state, Some(Self::from_write(read, dot, sibling)));
         }
-        let delta = planted!(RaiseAlone).then(|| {
+        let delta = planted!(AdvanceWithoutSuccessors).then(|| {
             let mut delta = Self::from_write(read, dot, sibling);
             delta.versions_mut().advance_own_entry(dot);
             delta

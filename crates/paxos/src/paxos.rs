@@ -164,7 +164,7 @@ impl<R: Rng> Paxos<R> {
     }
 
     fn majority(&self) -> usize {
-        if planted!(DecideAlone) {
+        if planted!(DecideWithoutMajority) {
             return 1;
         }
         self.config.acceptors.len() / 2 + 1

@@ -297,7 +297,7 @@ impl GetFsm {
             covered.join(&response.object.context().intersection(&self.session));
             response.seen.iter().for_each(|seen| covered.join(seen));
         }
-        covered.includes(&self.session) || planted!(ForgetSession)
+        covered.includes(&self.session) || planted!(IgnoreSession)
     }
 
     /// Whether a question about versions has no answer yet.

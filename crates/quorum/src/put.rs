@@ -230,7 +230,7 @@ impl PutFsm {
         let is_reached = if planted!(CountTwice) {
             // Each acknowledgement counts for two.
             2 * self.acks().count() >= usize::from(self.quorum_not_met().required)
-        } else if planted!(SeatTwice) {
+        } else if planted!(CountPositionTwice) {
             self.acks().count() >= usize::from(self.quorum_not_met().required)
         } else {
             self.tracker.is_quorum_reached(|participant| self.is_eligible(participant))

@@ -286,7 +286,7 @@ impl HintedHandoff {
             true => Vec::new(),
             false => cluster.map.all_owners(hashed_key.partition).collect(),
         };
-        if planted!(HintGone) && !owners.is_empty() {
+        if planted!(DeleteHintEarly) && !owners.is_empty() {
             store.delete_hint(cx, &hashed_key, stored.clone());
         }
         let (number, deadline) = (cx.next_id(), cx.now.monotonic + DELIVERY_TIMEOUT_US);

@@ -164,7 +164,7 @@ impl GlobalStep<'_> {
         self.shard.cx.stats.losses += 1;
         let mut rows = vec![record, BOOT.row(&boot), DATA_LOSS.row(&DataLossState::DataAndVotes)];
         self.for_each_shard(|_, shard| {
-            if shard.cx.shard_index() == 0 || !planted!(HalfLoss) {
+            if shard.cx.shard_index() == 0 || !planted!(DataLossInOneShard) {
                 rows.extend(shard.store.on_data_loss(&mut shard.cx, boot));
             }
         });
@@ -347,7 +347,7 @@ impl GlobalStep<'_> {
             PeerMessage::PropertiesReply(reply) => cluster.on_properties_reply(&mut shard.cx, from, reply),
             PeerMessage::NewLayout(new) => {
                 let is_known = self.check_split_brain(from, &new.layout);
-                if !self.cluster.map.layout().is_removed(from) || planted!(HearRemoved) {
+                if !self.cluster.map.layout().is_removed(from) || planted!(AcceptRemovedNode) {
                     self.adopt_layout(new.layout);
                 } else if !is_known {
                     // The removed node may not know that it was removed.

@@ -228,7 +228,7 @@ impl GlobalStep<'_> {
                 false
             }
             // While amnesia lasts, a copy of this directory may still have acknowledged writes to that node.
-            RollbackCheck::StalePeer if cluster.totals.recovering == 0 && !planted!(OldWitness) => {
+            RollbackCheck::StalePeer if cluster.totals.recovering == 0 && !planted!(TrustStaleTimeline) => {
                 cluster.rollback_detector.mark_timeline_lost(position);
                 cx.commit(
                     vec![cluster.rollback_detector.record()],

@@ -24,7 +24,7 @@ impl GlobalStep<'_> {
             ineligible.extend(local.ineligible_shared_with(from));
         });
         shared.retain(|(partition, _)| is_within(*partition, request.shard_range));
-        let is_same = combined_digest(&shared) == request.digest || planted!(AllTheSame);
+        let is_same = combined_digest(&shared) == request.digest || planted!(AlwaysInSync);
         let roots = if is_same { Vec::new() } else { shared };
         let (reply_to, fenced) = (ReplyTo { node: from, id }, self.cluster.layouts.fenced());
         let seen = self.seen_sets_for(from, &request.seen_set_partitions);

@@ -189,7 +189,7 @@ impl Shard {
     }
 
     fn on_message(&mut self, cluster: &ClusterState, from: NodeId, id: RequestId, message: PeerMessage) {
-        let is_removed = cluster.map.layout().is_removed(from) && !planted!(HearRemoved);
+        let is_removed = cluster.map.layout().is_removed(from) && !planted!(AcceptRemovedNode);
         if is_removed && !matches!(message, PeerMessage::NewLayout(_)) {
             // The removed node may not know that it was removed.
             return self.cx.notify_global(ShardEvent::SendLayout(from));

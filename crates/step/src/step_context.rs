@@ -81,7 +81,7 @@ pub fn shard_for(bits: u8, id: RequestId, message: &PeerMessage) -> usize {
         // Answers to the whole node. Any other lane would pass them to lane 0, and get them back for ever.
         None if matches!(message, PeerMessage::PropertiesReply(_) | PeerMessage::Progress(_)) => 0,
         // An earlier start may have had more lanes.
-        None if message.is_reply() => ((id.0 + u64::from(planted!(WrongLane))) % (1 << bits)) as usize,
+        None if message.is_reply() => ((id.0 + u64::from(planted!(WrongShard))) % (1 << bits)) as usize,
         None => 0,
     }
 }

@@ -95,7 +95,7 @@ impl Context {
 
     /// Adds one dot, exactly. Closes no gap.
     pub fn insert(&mut self, dot: Dot) {
-        if planted!(RaiseToDot) {
+        if planted!(AdvanceToDot) {
             return self.advance(dot.actor, dot.counter);
         }
         if self.vector.covers(dot) {

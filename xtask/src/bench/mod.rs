@@ -34,7 +34,7 @@ pub(crate) struct Args {
 enum BenchCommand {
     /// Count the allocations and instructions of a put and a get, and compare them with docs/performance.md
     Path {
-        /// Count in the build of the tests instead of a release build; the recorded counts need the variables of .ci/run
+        /// Count in the build of the tests instead of the `dist` profile; the recorded counts need the variables of .ci/run
         #[arg(long)]
         test_build: bool,
     },

@@ -50,7 +50,7 @@ use crate::run::build;
 
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Args {
-    /// Test release builds
+    /// Test optimized builds (the `dist` profile)
     #[arg(long)]
     release: bool,
     /// Run only tests with this in their name

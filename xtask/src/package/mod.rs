@@ -15,10 +15,10 @@ use crate::run::{build, cargo, output, root, text};
 pub(crate) fn run() -> anyhow::Result<()> {
     let into = root().join("target/package");
     fs::create_dir_all(&into)?;
-    let gramme = ["rustc", "--locked", "--release", "--package", "gramme-node", "--bin", "gramme"];
+    let gramme = ["rustc", "--locked", "--profile", "dist", "--package", "gramme-node", "--bin", "gramme"];
     // An image has no libraries.
     cargo(&[&gramme[..], &["--", "-C", "target-feature=+crt-static"]].concat())?;
-    let image = image::make(&root().join("target/release/gramme"), &into)?;
+    let image = image::make(&root().join("target/dist/gramme"), &into)?;
     let dynamic = build("gramme-node", &["--bin", "gramme"], true)?;
     let made = [deb::make(&dynamic, &into)?, image, chart(&into)?, compose(&into)?];
     made.iter().for_each(|made| println!("{}", made.display()));

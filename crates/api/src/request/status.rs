@@ -67,7 +67,7 @@ impl ClusterStatus {
     #[must_use]
     pub fn is_healthy(&self) -> bool {
         let is_healthy = |node: &NodeStatus| {
-            let is_eligible = node.is_quorum_eligible || planted!(WellTooSoon);
+            let is_eligible = node.is_quorum_eligible || planted!(HealthyTooSoon);
             node.has_reported
                 && is_eligible
                 && !node.lost_acceptor_state

@@ -45,7 +45,7 @@ impl GetFsm {
 
     /// Whether no merged version lacks its value.
     pub(super) fn has_values(&self) -> bool {
-        planted!(ShowHollow)
+        planted!(ReturnOmitted)
             || self.responses().all(|(_, response)| response.omitted.is_empty())
             || self.missing_values().is_empty()
     }

@@ -83,7 +83,7 @@ impl FullSync {
         self.seen = Some(seen.clone());
         self.is_eligible = !reply.ineligible.contains(&seen.partition);
         self.fenced = reply.fenced;
-        if !is_differing || planted!(PullUncompared) {
+        if !is_differing || planted!(MergeSeenUncompared) {
             self.progress = SyncProgress::LeavesLeft(0);
         }
     }

@@ -96,7 +96,7 @@ impl RecoveryProgress {
         };
         let recovered: Vec<PartitionId> = store
             .recovering_partitions()
-            .filter(|partition| planted!(RememberEarly) || is_recovered(partition))
+            .filter(|partition| planted!(FinishRecoveryEarly) || is_recovered(partition))
             .collect();
         if !recovered.is_empty() {
             self.synced_at.retain(|(partition, _), _| !recovered.contains(partition));

@@ -60,8 +60,7 @@ impl LayoutConsensus {
 
     /// Stops proposing a step. Returns whether it is certain that this step will not be decided.
     pub(crate) fn withdraw(&mut self, delta: &LayoutDelta) -> bool {
-        planted!(AbortByForgetting)
-            || self.paxos.as_mut().is_some_and(|paxos| paxos.withdraw(&delta.to_bytes()))
+        planted!(AbortLocally) || self.paxos.as_mut().is_some_and(|paxos| paxos.withdraw(&delta.to_bytes()))
     }
 
     /// Whether this node has taken part in the decision on the layout after this one.

@@ -14,7 +14,7 @@ use gramme_api::{MAX_PLAN_CHANGES, PlanChange, PlanCommand, PlanError, PlanNode,
 use gramme_gossip::MemberState;
 use gramme_ring::change::{Assignment, LayoutDelta, MAX_SPLITS, PartitionChange, Roster};
 use gramme_ring::{
-    Layout, LayoutError, MAX_DEPTH, Member, NodeId, PartitionId, PlanError as Impossible, PlanOutput,
+    Layout, LayoutError, MAX_DEPTH, Member, NodeId, PartitionId, PlanError as PlacementError, PlanOutput,
     PlanRequest, plan,
 };
 use gramme_shard::ShardContext;
@@ -412,7 +412,7 @@ fn check_split(local: &ShardContext<'_>, changes: &[PlanChange]) -> Result<(), P
     }
     let layout = local.cluster.map.layout();
     if layout.depth() == MAX_DEPTH || layout.splits() == MAX_SPLITS {
-        return Err(Impossible::Layout(LayoutError::Depth).into());
+        return Err(PlacementError::Layout(LayoutError::Depth).into());
     }
     // Nodes that have joined and are not members yet must answer, too.
     let peers = &local.cluster.peers;

@@ -3,9 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use gramme_api::{
-    ClientPut, ClientRequest, ClusterStatus as Nodes, HashedKey, Namespace, Response, ring_slice,
-};
+use gramme_api::{ClientPut, ClientRequest, ClusterStatus, HashedKey, Namespace, Response, ring_slice};
 use gramme_object::{Content, Key, Object, Sibling, Timestamp};
 use gramme_quorum::{ActorEpoch, PutError, Quorum, ReplicaError, ReplicaPosition};
 use gramme_ring::NodeId;
@@ -75,7 +73,7 @@ impl Harness {
         self.step(Input::Message { from, id, message: PeerMessage::HintReply(reply) });
     }
 
-    fn status(&mut self) -> Nodes {
+    fn status(&mut self) -> ClusterStatus {
         self.replies.clear();
         self.step(Input::Client { request_id: ClientRequestId(90), request: ClientRequest::Status });
         let Response::Status(status) = self.take_response() else { panic!("a status") };

@@ -53,7 +53,8 @@ impl InboundTransfers {
             let epoch = layout.epoch(partition);
             if to.contains(&local_id) {
                 let before = before.remove(&partition);
-                let same = before.filter(|transfer| transfer.epoch == epoch || planted!(KeepTaken));
+                let same =
+                    before.filter(|transfer| transfer.epoch == epoch || planted!(KeepCancelledTransfer));
                 // Of those that are gone for good, nothing can be taken.
                 let surviving = from.iter().filter(|node| !layout.is_removed(**node)).count();
                 let required_sources =

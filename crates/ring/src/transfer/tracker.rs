@@ -65,7 +65,7 @@ impl TransferTracker {
             let complete = fenced.iter().copied().filter(is_complete).collect();
             let lost = assignment
                 .all_owners()
-                .filter(|node| layout.is_removed(*node) && !planted!(WaitForTheDead))
+                .filter(|node| layout.is_removed(*node) && !planted!(WaitForLostOwners))
                 .collect();
             let progress = TransferProgress { fenced, complete, lost };
             if cannot_complete(assignment, &progress.lost) {

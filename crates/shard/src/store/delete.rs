@@ -316,7 +316,7 @@ impl ShardStore {
         let Some(old) = self.cache.cached(hashed_key).cloned() else { return };
         let Some(owned) = self.owned(hashed_key.partition) else { return };
         let is_seen_by_all = self.gc.is_seen_by_all(hashed_key.partition, owned.seen(), old.object.context());
-        if !is_seen_by_all && !planted!(ReclaimEarly) {
+        if !is_seen_by_all && !planted!(GcEarly) {
             return self.gc.record(hashed_key, &old.object, cx.now);
         }
         let lww_stable_before = lww_stable_before

@@ -18,7 +18,7 @@ impl ShardStore {
         let own = self.owned(partition).map(Partition::check_eligible);
         let any = || self.ineligible_reason.or(self.ineligible_elsewhere);
         let result = own.unwrap_or_else(|| any().map_or(Ok(()), Err));
-        if planted!(CountAmnesiac) { Ok(()) } else { result }
+        if planted!(CountRecovering) { Ok(()) } else { result }
     }
 
     /// Why the first uncounted partition of this lane does not count, if there is one.

@@ -295,7 +295,7 @@ impl TombstoneGc {
         let stable_before_ms = state.stable_before();
         let is_ready = |(hashed_key, candidate): &(&HashedKey, &GcCandidate)| {
             is_old_enough(candidate)
-                && (state.is_seen_by_all(ours, &candidate.context) || planted!(ReclaimEarly))
+                && (state.is_seen_by_all(ours, &candidate.context) || planted!(GcEarly))
                 && (candidate.written_at_ms <= stable_before_ms || !is_lww(hashed_key))
         };
         let ready = state.candidates.iter().filter(is_ready);

@@ -84,7 +84,7 @@ impl ShardStore {
             && had_versions
             && old.object.siblings().iter().all(|(_, sibling)| sibling.needs_no_tombstone());
         object.versions_mut().retain(|dot, sibling| {
-            let is_seen = owned.is_some_and(|owned| owned.has_seen(dot)) && !planted!(TakeOld);
+            let is_seen = owned.is_some_and(|owned| owned.has_seen(dot)) && !planted!(AcceptSuperseded);
             let was_seen = is_seen || old.object.context().covers(dot);
             let is_superseded = was_seen && !old.object.versions().is_live(dot);
             if is_superseded {

@@ -430,7 +430,7 @@ impl ShardStore {
             );
         };
         let staged = cached.staged.filter(|&(sequence, level)| !cx.commits.is_durable(sequence, level));
-        match (staged.filter(|_| !planted!(ShowStaged)), target) {
+        match (staged.filter(|_| !planted!(ReturnStaged)), target) {
             (Some((sequence, level)), ReadTarget::Reader(reader)) => {
                 let snapshot = self.snapshot(hashed_key, cached, &reader);
                 cx.commits.wait(sequence, level, CommitWaiter::Read(reader, hashed_key.clone(), snapshot));

@@ -26,7 +26,7 @@ impl ShardStore {
     pub(super) fn readable(&self, partition: PartitionId) -> Option<&Partition> {
         self.partitions
             .get(&partition)
-            .filter(|entry| entry.role() != Role::Dropping || planted!(ShowDropping))
+            .filter(|entry| entry.role() != Role::Dropping || planted!(ServeWhileDropping))
     }
 
     /// Whether this node has a partition that it may show to others.

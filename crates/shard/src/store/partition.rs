@@ -89,7 +89,7 @@ impl Partition {
             false => PartitionRecord::decode(stored.record.clone())?,
         };
         let (mut actor, mut counter) = (new_epoch.actor, 0);
-        if planted!(KeepTenure) {
+        if planted!(KeepActorEpoch) {
             (actor, counter) = (record.actor, record.counter);
         }
         for delta in &stored.deltas {
@@ -97,12 +97,12 @@ impl Partition {
             if delta.change_count > record.change_count {
                 (record.change_count, record.bytes) = (delta.change_count, delta.bytes);
             }
-            counter = if planted!(KeepTenure) { counter.max(delta.counter) } else { counter };
+            counter = if planted!(KeepActorEpoch) { counter.max(delta.counter) } else { counter };
             for dot in delta.dots {
                 record.seen.insert(dot);
             }
         }
-        if planted!(KeepTenure) && !stored.record.is_empty() {
+        if planted!(KeepActorEpoch) && !stored.record.is_empty() {
             // A margin for what a crash may have taken.
             counter += 64;
         }
@@ -131,9 +131,9 @@ impl Partition {
         let bytes = [share as i64, self.bytes - share as i64];
         let half = |at: usize, tree: Tree| Self {
             id: ids[at],
-            actor: if planted!(SplitTenure) { self.actor } else { new_epoch[at].actor },
+            actor: if planted!(ShareEpochAfterSplit) { self.actor } else { new_epoch[at].actor },
             started_at_us: new_epoch[at].started_at_us.max(self.started_at_us + 1),
-            counter: if planted!(SplitTenure) { self.counter } else { 0 },
+            counter: if planted!(ShareEpochAfterSplit) { self.counter } else { 0 },
             total: tree.total(0, 0),
             tree,
             bytes: bytes[at],
@@ -193,7 +193,7 @@ impl Partition {
     /// Marks the partition as being dropped. Its rows no longer match its seen-set, so that is emptied. Pulls from the old
     /// disk life fail.
     pub fn start_dropping(&mut self, disk_id: u64) -> BatchOp {
-        if planted!(ShowDropping) {
+        if planted!(ServeWhileDropping) {
             self.role = Role::Dropping;
             return self.record();
         }
@@ -455,7 +455,7 @@ impl Partition {
         debug_assert!(
             self.role != Role::Dropping
                 || self.retiring.is_empty() && self.seen.is_empty()
-                || planted!(ShowDropping),
+                || planted!(ServeWhileDropping),
             "a partition that is dropped has seen nothing"
         );
     }

@@ -180,7 +180,7 @@ impl Cluster {
         match PeerMessage::decode(method, body) {
             Ok(mut message) => {
                 if let PeerMessage::Heartbeat(heartbeat) = &mut message
-                    && planted!(BelieveOld)
+                    && planted!(IgnoreRollback)
                 {
                     heartbeat.recipient_position = None;
                 }
@@ -384,7 +384,7 @@ impl Cluster {
         if !has_failed {
         } else if this.disk.fails_reads {
             self.counts.record(Fault::ReadError);
-        } else if !planted!(PassingDamage) {
+        } else if !planted!(CorruptionAsTransient) {
             this.disk.mark_corrupt();
             (this.fatal, this.has_failed) = (Some("a row is damaged"), true);
         }
