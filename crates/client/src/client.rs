@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,12 +14,14 @@ use gramme_object::Key;
 use gramme_quorum::RetryClass;
 use gramme_ring::{Layout, NodeId, Partitioner};
 use gramme_router::{Action, AttemptResult, Operation, RequestResult, RequestState, Router};
-use gramme_transport::{CallError, Credentials, Role, RpcClient};
+use gramme_transport::{CallError, CredentialError, Credentials, Role, RpcClient};
 use gramme_wire::ClientMessage;
 use gramme_wire::client::{GetRing, RingReply};
+use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use crate::bucket::Bucket;
 use crate::connections::Connections;
 use crate::error::{ConnectError, Error};
 
@@ -58,6 +61,45 @@ impl Config {
         self.timeout = timeout;
         self
     }
+
+    /// Configures a client for the cluster that `path` describes.
+    ///
+    /// # Errors
+    /// [`ConfigError`] if a file cannot be read or has the wrong content.
+    pub fn from_cluster_json(path: &Path) -> Result<Self, ConfigError> {
+        let invalid =
+            |reason: &str| ConfigError::Invalid { path: path.to_owned(), reason: reason.to_owned() };
+        let cluster: Value =
+            serde_json::from_slice(&read(path)?).map_err(|error| invalid(&error.to_string()))?;
+        let file = |name: &str| {
+            let file =
+                cluster["client"][name].as_str().ok_or_else(|| invalid("the client's files are missing"))?;
+            read(Path::new(file))
+        };
+        let credentials = Credentials::from_pem(&file("ca")?, &file("cert")?, &file("key")?)?;
+        let nodes = cluster["nodes"].as_array().ok_or_else(|| invalid("the list of nodes is missing"))?;
+        let addresses = nodes.iter().filter_map(|node| node["quic"].as_array()).flatten();
+        let seeds: Vec<SocketAddr> = addresses.filter_map(|text| text.as_str()?.parse().ok()).collect();
+        if seeds.is_empty() {
+            return Err(invalid("there are no addresses of nodes"));
+        }
+        Ok(Self::new(credentials, seeds))
+    }
+}
+
+/// Why a client cannot be configured from a `cluster.json`.
+#[derive(Debug, thiserror::Error)]
+pub enum ConfigError {
+    #[error("cannot read {path}: {error}")]
+    Read { path: PathBuf, error: std::io::Error },
+    #[error("{path} does not describe a cluster: {reason}")]
+    Invalid { path: PathBuf, reason: String },
+    #[error(transparent)]
+    Credentials(#[from] CredentialError),
+}
+
+fn read(path: &Path) -> Result<Vec<u8>, ConfigError> {
+    std::fs::read(path).map_err(|error| ConfigError::Read { path: path.to_owned(), error })
 }
 
 /// A connection to a cluster. Cheap to clone; all clones share their links.
@@ -113,6 +155,18 @@ impl Client {
             started_at: Instant::now(),
         };
         Ok(Self { inner: Arc::new(inner) })
+    }
+
+    /// A bucket of the type `default`, which keeps siblings.
+    #[must_use]
+    pub fn bucket(&self, name: impl AsRef<[u8]>) -> Bucket {
+        self.typed_bucket("default", name)
+    }
+
+    /// A bucket of another type, such as `lww`.
+    #[must_use]
+    pub fn typed_bucket(&self, bucket_type: &str, name: impl AsRef<[u8]>) -> Bucket {
+        Bucket::new(self.clone(), bucket_type.to_owned(), Bytes::copy_from_slice(name.as_ref()))
     }
 
     /// The cluster's name.

@@ -3,17 +3,14 @@
 
 mod bucket;
 mod client;
-mod cluster_json;
 mod connections;
-mod data_types;
 mod error;
 mod range;
 mod response;
 mod session;
 
 pub use bucket::{Bucket, Get, Put};
-pub use client::{Client, Config};
-pub use cluster_json::ConfigError;
+pub use client::{Client, Config, ConfigError};
 pub use error::{ConnectError, Error};
 pub use gramme_object::{Command, CommandError, Content, Expiry, Key, KeyError, MutationError, Reply};
 pub use gramme_quorum::{GetError, PutError, Quorum, Receipt};

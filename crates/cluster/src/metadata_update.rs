@@ -4,19 +4,18 @@
 //! it. It builds on the newest record, even if that is not durable yet. Built on the stored one, it would undo a change that is
 //! acknowledged a moment later. A node that was away receives the records after its next hello.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use gramme_api::{PropertiesChange, PropertiesError, Response, Scope, USERS};
 use gramme_base::Codec;
 use gramme_ring::NodeId;
-use gramme_step::{ClientRequestId, DurabilityLevel, RequestId, StepContext, Timer, WriteWaiter};
+use gramme_step::{ClientRequestId, DurabilityLevel, Instant, RequestId, StepContext, Timer, WriteWaiter};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{self, DiskPressure, Priority, PropertiesReply, PropertiesVersion};
 
 use crate::ClusterState;
 use crate::buckets::{Buckets, MetadataRecord, PROPERTIES};
-use crate::metadata_pending::{PendingUpdate, UnsyncedRecord};
 
 /// Records in one message.
 const MAX_RECORDS_PER_MESSAGE: usize = 256;
@@ -27,6 +26,31 @@ const MAX_CONCURRENT_UPDATES: usize = 64;
 /// Limit of buckets with properties of their own. Every node keeps all of them in memory. A bucket that was reset to the
 /// defaults still counts, since its record is kept.
 const MAX_CUSTOM_BUCKETS: usize = 65_536;
+
+/// A change that this node makes.
+#[derive(Debug)]
+struct PendingUpdate {
+    request_id: ClientRequestId,
+    precedence: (u64, u64),
+    scope: Scope,
+    /// Nodes, this one included, that have not acknowledged the record yet.
+    missing: BTreeSet<NodeId>,
+    deadline: Instant,
+}
+
+/// A record that is not durable yet, and the requests to answer then.
+#[derive(Debug)]
+struct UnsyncedRecord {
+    record: MetadataRecord,
+    waiters: Vec<(NodeId, RequestId)>,
+}
+
+/// The changes of properties that are under way.
+#[derive(Debug, Default)]
+pub(crate) struct PendingUpdates {
+    updates: BTreeMap<RequestId, PendingUpdate>,
+    unsynced: BTreeMap<Scope, UnsyncedRecord>,
+}
 
 impl ClusterState {
     pub fn start_property_change(

@@ -6,21 +6,33 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use gramme_api::{ExplainResult, ReplicaContent, ReplicaInfo, Response};
+use gramme_api::{ExplainResult, GcBlocker, HashedKey, ReplicaContent, ReplicaInfo, Response};
 use gramme_gossip::MemberState;
 use gramme_object::Key;
 use gramme_quorum::{GetError, GetReply, ReplicaError};
 use gramme_ring::NodeId;
 use gramme_shard::{ShardContext, request_header};
-use gramme_step::{ClientRequestId, RequestId, Timer};
+use gramme_step::{ClientRequestId, Instant, RequestId, Timer};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Read, ReadReply};
 
+use crate::Coordinator;
 use crate::get::to_get_reply;
-use crate::pending::{Coordinator, PendingExplain};
 
 /// Limit of concurrent explanations.
 const MAX_CONCURRENT_EXPLAINS: usize = 64;
+
+/// An explanation under way.
+#[derive(Debug)]
+pub(crate) struct PendingExplain {
+    request_id: ClientRequestId,
+    pub(crate) hashed_key: HashedKey,
+    /// The nodes asked, in the order of the preference list, and what they have answered.
+    queried: Vec<NodeId>,
+    contents: BTreeMap<NodeId, ReplicaContent>,
+    gc_blockers: Option<Vec<GcBlocker>>,
+    deadline: Instant,
+}
 
 impl Coordinator {
     pub fn start_explain(

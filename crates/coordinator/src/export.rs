@@ -10,7 +10,7 @@
 //! The leaves of the owners' hash trees can be requested first. Those that have not changed since the last backup need not
 //! be read.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use gramme_api::{ExportPage, LeafDigests, Response, ScanBound};
@@ -19,17 +19,39 @@ use gramme_object::Key;
 use gramme_quorum::{GetError, QuorumNotMet, ReplicaError};
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{ShardContext, digest, request_header, to_replica_error};
-use gramme_step::{ClientRequestId, RequestId, Timer};
+use gramme_step::{ClientRequestId, Instant, RequestId, Timer};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{CompareRange, CompareRangeReply, Leaves, LeavesReply, RangeDigest};
 
-use crate::pending::{ClientExport, Coordinator, ExportKind, ExportPart, PendingExport};
+use crate::Coordinator;
 
 /// Limit of concurrent excerpts.
 const MAX_CONCURRENT_EXPORTS: usize = 64;
 
 /// An owner's copy of a key, with the digest of its versions.
 type ReplicaRow = (Option<u128>, Bytes);
+
+/// A client's request for an excerpt.
+#[derive(Clone, Debug)]
+pub struct ClientExport {
+    /// Of the first hash, only the keys after this one.
+    pub after: Option<Key>,
+    pub partition: PartitionId,
+    pub kind: ExportKind,
+    /// Whether one owner is enough, instead of a quorum.
+    pub is_partial: bool,
+    /// How long the client waits, in milliseconds.
+    pub timeout_ms: u32,
+}
+
+/// What an excerpt asks of each owner.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ExportKind {
+    /// The leaves of its hash tree.
+    Leaves,
+    /// Its rows between two hashes, both included.
+    Rows(u64, u64),
+}
 
 impl Coordinator {
     pub fn start_export(
@@ -191,6 +213,13 @@ impl Coordinator {
     }
 }
 
+/// An owner's part of an excerpt.
+#[derive(Debug)]
+enum ExportPart {
+    Leaves(Vec<(u32, RangeDigest)>),
+    Rows { objects: Vec<(Key, Bytes)>, through: ScanBound },
+}
+
 impl ExportPart {
     fn bytes(&self) -> usize {
         match self {
@@ -200,6 +229,22 @@ impl ExportPart {
             }
         }
     }
+}
+
+/// An excerpt under way.
+#[derive(Debug)]
+pub(crate) struct PendingExport {
+    request_id: ClientRequestId,
+    partition: PartitionId,
+    kind: ExportKind,
+    /// Whether one owner is enough, instead of a quorum.
+    is_partial: bool,
+    pub(crate) waiting: BTreeSet<NodeId>,
+    parts: BTreeMap<NodeId, ExportPart>,
+    failed: Vec<(NodeId, ReplicaError)>,
+    deadline: Instant,
+    /// The response, while the pace of background work holds it back.
+    throttled_response: Option<Response>,
 }
 
 impl PendingExport {

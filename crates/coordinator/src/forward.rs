@@ -10,12 +10,28 @@ use gramme_gossip::MemberState;
 use gramme_quorum::{PutError, QuorumNotMet, ReplicaError, ReplicaPosition};
 use gramme_ring::NodeId;
 use gramme_shard::{Ineligible, ShardContext, request_header};
-use gramme_step::{RequestId, StepContext, Timer};
+use gramme_step::{Instant, RequestId, StepContext, Timer};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{self, ForwardReply};
 
+use crate::Coordinator;
 use crate::dedup::{PutId, PutRequester};
-use crate::pending::{Coordinator, PendingForward};
+use crate::memory::MemoryPermit;
+
+/// A put that this node has forwarded.
+#[derive(Debug)]
+pub(crate) struct PendingForward {
+    pub(crate) hashed_key: HashedKey,
+    put_id: PutId,
+    put: peer::Put,
+    /// Owners not yet tried, the next one last.
+    candidates: Vec<NodeId>,
+    failed: Vec<(NodeId, ReplicaError)>,
+    /// The owner that has it now.
+    sent_to: Option<NodeId>,
+    deadline: Instant,
+    _memory: MemoryPermit,
+}
 
 /// Whether fallbacks may stand in for a put's owners.
 fn is_sloppy(cluster: &ClusterState, put: &peer::Put) -> bool {

@@ -4,22 +4,23 @@
 //! answered at R, and owners are repaired that late replies show to lack something.
 
 use bytes::Bytes;
-use gramme_api::{BucketProperties, ClientGet, GetResult, Response};
+use gramme_api::{BucketProperties, ClientGet, GetResult, HashedKey, Response};
 use gramme_cluster::{ClusterState, QuorumSpec};
 use gramme_gossip::MemberState;
 use gramme_object::{Key, Object, StoredObject, limits};
 use gramme_quorum::{DotQuery, GetAction, GetError, GetFsm, GetOptions, GetReply, ReplicaError, ReplyExtras};
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::{ShardContext, request_header, to_replica_error};
-use gramme_step::{ClientRequestId, RequestId, StepContext, Timer};
+use gramme_step::{ClientRequestId, Instant, RequestId, StepContext, Timer};
 use gramme_vclock::{Context, Dot};
 use gramme_wire::PeerMessage;
-use gramme_wire::peer::{self, Read, ReadReply, Repair, ReplicaStatus, ReplyHeader};
+use gramme_wire::peer::{self, KeyRange, Read, ReadReply, Repair, ReplicaStatus, ReplyHeader};
 
 use crate::fallback::{assign_fallback, assign_fallbacks_for_unreachable, max_fallbacks};
-use crate::pending::{Coordinator, GetRequester, LINGER_US, PendingGet, Reading};
+use crate::memory::MemoryPermit;
 use crate::put::PutEvent;
-use crate::range::{RangeEvent, rows_bytes};
+use crate::range::{RangeEvent, ReplicaRows, rows_bytes};
+use crate::{Coordinator, LINGER_US};
 
 /// How long a repair is worth sending, in microseconds.
 const READ_REPAIR_TTL_US: u64 = 5_000_000;
@@ -36,6 +37,15 @@ const MAX_SESSION_DOTS: usize = 4_096;
 
 /// From how many bytes on a value may be left out (0 for never), and what else is asked of a replica.
 type ReadParams = (u32, Option<Box<peer::ReadExtras>>);
+
+/// A question of a get about versions.
+#[derive(Debug)]
+pub(crate) struct Reading {
+    get: RequestId,
+    pub(crate) query: DotQuery,
+    /// Whether it was asked for values, not for the fate of versions.
+    is_value_fetch: bool,
+}
 
 impl Reading {
     /// Tells the get of the answer.
@@ -54,6 +64,43 @@ struct GetParams {
     allow_mult: bool,
     sloppy: bool,
     session: Context,
+}
+
+/// Who waits for a get.
+#[derive(Clone, Copy, Debug)]
+pub enum GetRequester {
+    Client(ClientRequestId),
+    /// A put that depends on the present value.
+    PendingPut(RequestId),
+    /// A page, for the replicas' rows.
+    Range(RequestId),
+    /// A page, for a key on which they differ.
+    Item(RequestId),
+}
+
+/// A get under way.
+#[derive(Debug)]
+pub(crate) struct PendingGet {
+    requester: GetRequester,
+    pub(crate) hashed_key: HashedKey,
+    /// Whether a reader sees siblings, or the last writer among them.
+    allow_mult: bool,
+    /// What the client's session has read or written.
+    session: Context,
+    r: QuorumSpec,
+    pr: u8,
+    sloppy: bool,
+    /// Whether nodes that may keep hints are asked as well.
+    includes_fallbacks: bool,
+    /// Pause before all are asked again for versions that the session needs, in microseconds.
+    backoff_us: u64,
+    pub(crate) fsm: GetFsm,
+    /// The last state that a replica has sent.
+    last: StoredObject,
+    /// For a page: the rows that are asked for in place of the key, and each replica's reply.
+    key_range: Option<Box<(KeyRange, Vec<ReplicaRows>)>>,
+    deadline: Instant,
+    memory: MemoryPermit,
 }
 
 impl PendingGet {

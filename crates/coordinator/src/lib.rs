@@ -9,19 +9,51 @@ mod forward;
 mod get;
 mod list;
 mod memory;
-mod pending;
 mod put;
 mod range;
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use gramme_quorum::ReplicaError;
 use gramme_ring::{Layout, NodeId, PartitionId};
 use gramme_shard::ShardContext;
-use gramme_step::{RequestId, StepContext};
+use gramme_step::{Instant, ReplyTo, RequestId, StepContext};
 
-pub use export::hash_range_in;
+use crate::dedup::{DedupTable, PutId};
+use crate::explain::PendingExplain;
+use crate::export::PendingExport;
+use crate::forward::PendingForward;
+use crate::get::{PendingGet, Reading};
+use crate::list::PendingList;
+use crate::put::PendingPut;
+use crate::range::PendingRange;
+
+pub use export::{ClientExport, ExportKind, hash_range_in};
 pub use memory::RequestMemory;
-pub use pending::{ClientExport, Coordinator, ExportKind};
 pub use put::PutEvent;
+
+/// Time for which a request waits for late replies after its quorum, in microseconds.
+const LINGER_US: u64 = 2_000_000;
+
+/// All requests that this node coordinates or forwards, by number.
+#[derive(Debug, Default)]
+pub struct Coordinator {
+    gets: BTreeMap<RequestId, Box<PendingGet>>,
+    /// Open questions of gets about versions, by number.
+    queries: BTreeMap<RequestId, Reading>,
+    puts: BTreeMap<RequestId, Box<PendingPut>>,
+    forwards: BTreeMap<RequestId, PendingForward>,
+    lists: BTreeMap<RequestId, PendingList>,
+    ranges: BTreeMap<RequestId, PendingRange>,
+    explains: BTreeMap<RequestId, PendingExplain>,
+    exports: BTreeMap<RequestId, PendingExport>,
+    /// When the pace of background work allows the next excerpt.
+    next_export_at: Instant,
+    dedup: DedupTable,
+    /// Nodes that have asked for this node's progress, each with the puts that must end first.
+    progress_waiters: Vec<(ReplyTo, BTreeSet<PutId>)>,
+    memory: RequestMemory,
+}
 
 impl Coordinator {
     /// Counts the bytes of its requests with those of other lanes.

@@ -7,20 +7,39 @@
 //! Each page is requested under a new number, which becomes the listing's number. Under one number for all pages, a late or
 //! repeated reply would pass for the next page, and keys would show twice.
 
+use bytes::Bytes;
 use gramme_api::{ClientListKeys, Cursor, HashedKey, KeysPage, Response};
 use gramme_cluster::ClusterState;
 use gramme_gossip::MemberState;
+use gramme_object::Key;
 use gramme_quorum::{GetError, QuorumNotMet, ReplicaError};
 use gramme_ring::{KeyHash, NodeId, PartitionId};
 use gramme_shard::{ShardContext, request_header, to_replica_error};
-use gramme_step::{ClientRequestId, PAGE_ROWS, RequestId, StepContext, Timer};
+use gramme_step::{ClientRequestId, Instant, PAGE_ROWS, RequestId, StepContext, Timer};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{ListKeys, ListKeysReply, ReplicaStatus};
 
-use crate::pending::{Coordinator, PendingList};
+use crate::Coordinator;
 
 /// Rows after which a page of keys is returned, however few of them match.
 const MAX_ROWS_PER_RESPONSE: usize = 8 * PAGE_ROWS;
+
+/// A page of a listing under way.
+#[derive(Debug)]
+pub(crate) struct PendingList {
+    request_id: ClientRequestId,
+    bucket_type: String,
+    bucket: Option<Bytes>,
+    /// Where the listing stands.
+    cursor: Cursor,
+    /// Owners of the present partition that have not been asked, the next one last.
+    candidates: Vec<NodeId>,
+    pub(crate) sent_to: Option<NodeId>,
+    failed: Vec<(NodeId, ReplicaError)>,
+    keys: Vec<Key>,
+    rows: usize,
+    deadline: Instant,
+}
 
 impl PendingList {
     fn partition(&self, cluster: &ClusterState) -> PartitionId {

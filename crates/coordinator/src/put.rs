@@ -2,46 +2,70 @@
 //!
 //! [`Coordinator::on_put`] is the life of a put from top to bottom: read the present value if the write depends on it, decide
 //! ([`gramme_object::Object::apply`]), store here and at the other owners, answer at W, and go on until all have been heard.
-
-mod admit;
-mod response;
-mod retry;
+//!
+//! # Admission
+//!
+//! Whether this node may take a put, and what the put needs. What it cannot do soon and well is left to another owner.
+//!
+//! # Response
+//!
+//! When a put is answered, and with which context.
+//!
+//! A writer's new context covers what it had read and its own write, no more. If its version is the only live one, it gets
+//! the object's context, which means the same and does not grow. If another version remains beside its own, and the writer
+//! goes on from its own answers, the versions that it has replaced are left out of the context once every owner has merged
+//! and synced the write. Until then a loss of power could bring them back, so they must be named.
+//!
+//! # Layout changes
+//!
+//! Puts that are under way when their partitions get other owners.
+//!
+//! What the old owners acknowledged says nothing about the new ones. So a put counts from zero, with the same dot, under a
+//! new number, so that late replies do not count. A put that has written nothing begins from the start, because even the
+//! place to store it may have changed.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use gramme_api::{BucketProperties, ClientPut, HashedKey, Response};
+use gramme_api::{BucketDurability, BucketProperties, ClientPut, HashedKey, PutResult, Response};
 use gramme_base::planted;
-use gramme_cluster::{ClusterState, QuorumSpec};
+use gramme_cluster::{ClusterState, PartitionMap, QuorumSpec};
 use gramme_object::{
-    CommandContext, CommandOutcome, Freshness, Mutation, MutationError, MutationResult, NewVersion, Object,
-    Replies,
+    CommandContext, CommandOutcome, ConflictResolution, Freshness, Key, Mutation, MutationError,
+    MutationResult, NewVersion, Object, Replies, TimeBounds,
 };
 use gramme_quorum::{
-    Ack, ActorEpoch, GetError, GetOptions, PutAction, PutError, PutFsm, PutRequirements, ReplicaError,
-    ReplicaPosition,
+    Ack, ActorEpoch, GetError, GetOptions, PutAction, PutError, PutFsm, PutOptions, PutRequirements, Quorum,
+    QuorumNotMet, Receipt, ReplicaError, ReplicaPosition,
 };
 use gramme_ring::{NodeId, PartitionId};
-use gramme_shard::{ShardContext, request_header, to_replica_error};
+use gramme_shard::{Ineligible, ShardContext, empty_header, request_header, to_replica_error};
 use gramme_step::{
-    CachedObject, ClientRequestId, DurabilityLevel, LoadFailed, ReplyTo, RequestId, ShardEvent, StepContext,
-    Timer, WriteOptions, WriteWaiter,
+    CachedObject, ClientRequestId, DurabilityLevel, Instant, LoadFailed, ReplyTo, RequestId, ShardEvent,
+    StepContext, Timer, WriteOptions, WriteWaiter,
 };
+use gramme_vclock::{Context, Dot};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{
-    self, Durability, ForwardResult, Priority, ReplicaStatus, ReplyHeader, Write, WriteReply,
+    self, Durability, ForwardReply, ForwardResult, Priority, ReplicaStatus, ReplyHeader, Write, WriteReply,
 };
 
 use crate::dedup::{DedupResult, DedupWindow, PutId, PutRequester};
 use crate::fallback::{assign_fallback, assign_fallbacks_for_unreachable, max_fallbacks};
-use crate::pending::{Coordinator, GetRequester, LINGER_US, PendingPut, PreparedWrite, PutDurability};
-use admit::put_requirements;
-use response::{build_result, send_outcome, should_shorten_context};
+use crate::get::GetRequester;
+use crate::memory::MemoryPermit;
+use crate::{Coordinator, LINGER_US};
 
 /// How long a put is remembered after its deadline, in microseconds: a duplicate may be late.
 const DEDUP_GRACE_US: u64 = 5_000_000;
 /// How long a put waits for owners beyond its quorum so that its context gets shorter, in microseconds.
 const SHORT_CONTEXT_TIMEOUT_US: u64 = 100_000;
+/// How long a batch that somebody waits for may take before new puts are refused, in microseconds.
+const MAX_DISK_LAG_US: u64 = 1_000_000;
+/// How long the answer to a forwarded put is worth sending, in microseconds.
+const REPLY_TTL_US: u64 = 5_000_000;
+/// A writer whose context has at most this many dots does not wait for a shorter one.
+const SHORT_CONTEXT_DOTS: usize = 16;
 
 /// What a put hears.
 pub enum PutEvent {
@@ -53,6 +77,121 @@ pub enum PutEvent {
     Loaded(Result<(), LoadFailed>),
     /// A replica has answered, or will not.
     ReplicaResponded(PutAction),
+}
+
+/// A put under way.
+#[derive(Debug)]
+pub(crate) struct PendingPut {
+    put_id: PutId,
+    pub(crate) hashed_key: HashedKey,
+    /// The requested change, until it is decided.
+    mutation: Option<Mutation>,
+    /// The value read from R owners, if the mutation depends on it.
+    current: Option<Object>,
+    properties: BucketProperties,
+    /// Whether fallbacks may stand in.
+    sloppy: bool,
+    quorum: QuorumSpec,
+    options: PutOptions,
+    /// How the present value is read.
+    read_options: GetOptions,
+    pub(crate) fsm: PutFsm,
+    durability: PutDurability,
+    deadline: Instant,
+    /// Earliest possible time of the write, in milliseconds since 1970.
+    applied_at_ms: u64,
+    /// The write as it was sent. `None` before that.
+    pub(crate) write: Option<PreparedWrite>,
+    /// The acknowledgements known at the quorum, until the answer is sent.
+    receipt: Option<Receipt>,
+    memory: MemoryPermit,
+}
+
+impl PendingPut {
+    /// Notes that owners which have not answered may lack the write.
+    fn mark_pending_stale(&self, cx: &mut StepContext) {
+        let unresponsive = self.fsm.participants().filter(|node| self.fsm.is_pending(*node));
+        unresponsive.for_each(|node| cx.mark_stale(node));
+    }
+
+    /// Has fallbacks, perhaps this node, take the seats of owners that have not answered lately.
+    fn assign_initial_fallbacks(&mut self, local: &mut ShardContext<'_>) {
+        if !self.sloppy {
+            return;
+        }
+        let (partition, local_id) = (self.hashed_key.partition, local.cx.local_id());
+        self.fsm.allow_fallbacks(max_fallbacks(local.cluster, partition));
+        let own_position = (!local.store.owns(partition)).then(ReplicaPosition::default);
+        if let Some(position) = own_position {
+            self.fsm.assign_fallback(position, local_id);
+        }
+        assign_fallbacks_for_unreachable(local, partition, &mut self.fsm, own_position);
+    }
+
+    /// Whether the put's own version is the only live one.
+    fn is_only_version(&self) -> bool {
+        self.write.as_ref().is_some_and(|prepared| prepared.state.versions().len() == 1)
+    }
+
+    fn should_shorten_context(&self) -> bool {
+        self.write.as_ref().is_some_and(|prepared| {
+            should_shorten_context(&prepared.writer_context, self.options.return_body)
+        })
+    }
+
+    /// Whether the answer must wait although the quorum is reached.
+    fn must_wait(&self) -> bool {
+        let is_stored = self.write.as_ref().is_some_and(|prepared| prepared.is_stored);
+        match self.options.return_body || self.should_shorten_context() && self.is_only_version() {
+            true => !is_stored,
+            false => self.should_shorten_context() && !self.fsm.is_complete() && !planted!(ShortenAtQuorum),
+        }
+    }
+}
+
+/// A write, kept to be sent again with the same dot: in a later epoch, or to a fallback.
+#[derive(Debug)]
+pub(crate) struct PreparedWrite {
+    dot: Dot,
+    /// The writer's context.
+    writer_context: Context,
+    object: Bytes,
+    /// The state that is stored here.
+    state: Arc<Object>,
+    /// Whether it is as durable here as requested.
+    is_stored: bool,
+    replies: Replies,
+}
+
+/// How durable the copies of a put must be before they are acknowledged.
+#[derive(Clone, Copy, Debug)]
+struct PutDurability {
+    own: DurabilityLevel,
+    others: DurabilityLevel,
+}
+
+impl PutDurability {
+    const SYNCED: Self = Self { own: DurabilityLevel::Synced, others: DurabilityLevel::Synced };
+
+    const fn for_node(self, is_own: bool) -> DurabilityLevel {
+        if is_own { self.own } else { self.others }
+    }
+
+    /// The bucket's durability, raised if the request wants `synced` acknowledgements. The first of these is the
+    /// coordinator's own, if its copy `counts`.
+    const fn for_bucket(durability: BucketDurability, synced: u8, is_eligible: bool) -> Self {
+        let others = synced > if is_eligible { 1 } else { 0 };
+        let (own, others) = match durability {
+            BucketDurability::Fsync => (true, true),
+            BucketDurability::OneOfN => (true, others),
+            BucketDurability::Buffered => (synced > 0, others),
+        };
+        Self { own: level(own), others: level(others) }
+    }
+}
+
+const fn level(synced: bool) -> DurabilityLevel {
+    if synced { DurabilityLevel::Synced } else { DurabilityLevel::Written }
 }
 
 impl Coordinator {
@@ -180,6 +319,52 @@ impl Coordinator {
         false
     }
 
+    /// Whether this node may coordinate a put, or why another owner should.
+    pub fn check_can_coordinate(
+        &self,
+        local: &ShardContext<'_>,
+        hashed_key: &HashedKey,
+        put: &peer::Put,
+    ) -> Result<(), PutError> {
+        let ShardContext { cx, store, .. } = local;
+        let no_coordinator = |failure| {
+            let failed = vec![(cx.local_id(), failure)];
+            PutError::NoCoordinator(QuorumNotMet { required: 1, responded: Vec::new(), failed })
+        };
+        if !store.owns(hashed_key.partition) {
+            return Err(no_coordinator(ReplicaError::NotOwner));
+        }
+        if store.check_eligible(hashed_key.partition) == Err(Ineligible::Recovering) {
+            return Err(no_coordinator(ReplicaError::Recovering));
+        }
+        self.check_can_write(local, put)
+    }
+
+    /// Whether this node's disk and clock allow it to coordinate a put.
+    pub fn check_can_write(&self, local: &ShardContext<'_>, put: &peer::Put) -> Result<(), PutError> {
+        let ShardContext { cx, cluster, store } = local;
+        let has_value = !put.mutation.op.is_delete();
+        if !cx.has_disk_space_for(has_value) {
+            return Err(PutError::DiskFull);
+        }
+        // If the disk is more than a second behind, refuse now with `Overloaded`, so that another owner or a retry can serve the
+        // put.
+        let is_disk_lagging =
+            cx.oldest_unsynced_at.is_some_and(|since| since + MAX_DISK_LAG_US <= cx.now.monotonic);
+        if is_disk_lagging || store.is_full(cx, Priority::Foreground) {
+            return Err(PutError::Overloaded);
+        }
+        let properties = cluster.properties(&put.key);
+        let depends_on_clock = properties.is_some_and(|properties| {
+            !properties.allow_mult || has_value && put.mutation.expiry.expires_at(properties.ttl, 0).is_some()
+        });
+        // A start that has met nobody cannot know. Its copy does not count anyway.
+        if depends_on_clock && (!cluster.clock.has_samples() || cluster.clock.skew(cx.now).is_some()) {
+            return Err(PutError::ClockSkew);
+        }
+        Ok(())
+    }
+
     /// Coordinates a put.
     pub(crate) fn start_put(
         &mut self,
@@ -269,50 +454,6 @@ impl Coordinator {
         self.start_get(local, GetRequester::PendingPut(id), key, &read_options);
     }
 
-    /// Ends a put that was answered.
-    fn finish_put(&mut self, cx: &mut StepContext, id: RequestId) {
-        let Some(put) = self.puts.remove(&id) else { return };
-        cx.timers.cancel(put.deadline, Timer::Put(id));
-        put.mark_pending_stale(cx);
-        for (_, puts) in &mut self.progress_waiters {
-            puts.remove(&put.put_id);
-        }
-        self.notify_puts_ended(cx);
-    }
-
-    /// A node asks for this node's progress. The answer waits for the writes that not all owners have acknowledged: this node may
-    /// have their only copy, and an owner that lacks them is known only when they end.
-    pub fn on_get_progress(&mut self, cx: &mut StepContext, reply_to: ReplyTo) {
-        let pending = self.puts.values().filter(|put| put.write.is_some() && !put.fsm.is_complete());
-        let pending = pending.map(|put| put.put_id).collect();
-        self.progress_waiters.retain(|(other, _)| other.node != reply_to.node);
-        self.progress_waiters.push((reply_to, pending));
-        self.notify_puts_ended(cx);
-    }
-
-    fn notify_puts_ended(&mut self, cx: &mut StepContext) {
-        let ended = self.progress_waiters.extract_if(.., |(_, puts)| puts.is_empty());
-        ended.for_each(|(reply_to, _)| cx.notify_global(ShardEvent::PutsEnded(reply_to.node, reply_to.id)));
-    }
-
-    fn abandon_put(&mut self, cx: &mut StepContext, id: RequestId, error: PutError) {
-        cx.stats.puts_too_many_siblings += u64::from(error.code() == "too-many-siblings");
-        self.complete_unwritten(cx, id, Err(error));
-    }
-
-    /// Ends a put of which nothing was written.
-    fn complete_unwritten(
-        &mut self,
-        cx: &mut StepContext,
-        id: RequestId,
-        outcome: Result<ForwardResult, PutError>,
-    ) {
-        if let Some(put) = self.puts.remove(&id) {
-            cx.timers.cancel(put.deadline, Timer::Put(id));
-            self.complete(cx, put.put_id, outcome);
-        }
-    }
-
     pub fn on_write_reply(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -352,45 +493,6 @@ impl Coordinator {
         let is_old = !self.puts.contains_key(&id);
         let other = self.puts.iter().find(|(_, put)| is_old && put.fsm.is_pending(from));
         other.map_or(id, |(other, _)| *other)
-    }
-
-    /// Answers a put whose quorum is reached, once the state that the answer shows is durable.
-    fn respond_put(&mut self, cx: &mut StepContext, id: RequestId) {
-        let Some(put) = self.puts.get_mut(&id) else { return };
-        let Some(receipt) = put.receipt else { return };
-        if put.write.is_none() || put.must_wait() {
-            return;
-        }
-        let response = build_result(put, receipt);
-        let put_id = put.put_id;
-        put.receipt = None;
-        put.memory.release();
-        reschedule(cx, id, put, LINGER_US);
-        if let Some(done) = response {
-            self.complete(cx, put_id, Ok(done));
-        }
-    }
-
-    pub fn on_put_deadline(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
-        let Some(put) = self.puts.get_mut(&id) else { return };
-        if put.write.is_none() {
-            // The key was never loaded, so nothing was written.
-            return self.abandon_put(local.cx, id, PutError::Disk);
-        }
-        // The quorum was reached, but the state that the answer shows did not become durable in time.
-        let (late, put_id) = (put.receipt.take(), put.put_id);
-        if let Some(receipt) = late {
-            let outcome = match put.options.return_body {
-                true => Err(PutError::OutcomeUnknown(local.cx.local_id())),
-                false => build_result(put, receipt).ok_or(PutError::OutcomeUnknown(local.cx.local_id())),
-            };
-            self.complete(local.cx, put_id, outcome);
-        }
-        if let Some(put) = self.puts.get_mut(&id) {
-            put.mark_pending_stale(local.cx);
-            let action = put.fsm.on_deadline();
-            self.on_put(local, id, PutEvent::ReplicaResponded(action));
-        }
     }
 
     /// Has fallbacks write in place of owners that cannot.
@@ -446,6 +548,63 @@ impl Coordinator {
         }
     }
 
+    /// Answers a put whose quorum is reached, once the state that the answer shows is durable.
+    fn respond_put(&mut self, cx: &mut StepContext, id: RequestId) {
+        let Some(put) = self.puts.get_mut(&id) else { return };
+        let Some(receipt) = put.receipt else { return };
+        if put.write.is_none() || put.must_wait() {
+            return;
+        }
+        let response = build_result(put, receipt);
+        let put_id = put.put_id;
+        put.receipt = None;
+        put.memory.release();
+        reschedule(cx, id, put, LINGER_US);
+        if let Some(done) = response {
+            self.complete(cx, put_id, Ok(done));
+        }
+    }
+
+    pub fn on_put_deadline(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
+        let Some(put) = self.puts.get_mut(&id) else { return };
+        if put.write.is_none() {
+            // The key was never loaded, so nothing was written.
+            return self.abandon_put(local.cx, id, PutError::Disk);
+        }
+        // The quorum was reached, but the state that the answer shows did not become durable in time.
+        let (late, put_id) = (put.receipt.take(), put.put_id);
+        if let Some(receipt) = late {
+            let outcome = match put.options.return_body {
+                true => Err(PutError::OutcomeUnknown(local.cx.local_id())),
+                false => build_result(put, receipt).ok_or(PutError::OutcomeUnknown(local.cx.local_id())),
+            };
+            self.complete(local.cx, put_id, outcome);
+        }
+        if let Some(put) = self.puts.get_mut(&id) {
+            put.mark_pending_stale(local.cx);
+            let action = put.fsm.on_deadline();
+            self.on_put(local, id, PutEvent::ReplicaResponded(action));
+        }
+    }
+
+    fn abandon_put(&mut self, cx: &mut StepContext, id: RequestId, error: PutError) {
+        cx.stats.puts_too_many_siblings += u64::from(error.code() == "too-many-siblings");
+        self.complete_unwritten(cx, id, Err(error));
+    }
+
+    /// Ends a put of which nothing was written.
+    fn complete_unwritten(
+        &mut self,
+        cx: &mut StepContext,
+        id: RequestId,
+        outcome: Result<ForwardResult, PutError>,
+    ) {
+        if let Some(put) = self.puts.remove(&id) {
+            cx.timers.cancel(put.deadline, Timer::Put(id));
+            self.complete(cx, put.put_id, outcome);
+        }
+    }
+
     /// Tells everybody who waits for this put its outcome, and remembers it for duplicates.
     pub(crate) fn complete(
         &mut self,
@@ -460,28 +619,111 @@ impl Coordinator {
             send_outcome(cx, requester, outcome);
         }
     }
+
+    /// Ends a put that was answered.
+    fn finish_put(&mut self, cx: &mut StepContext, id: RequestId) {
+        let Some(put) = self.puts.remove(&id) else { return };
+        cx.timers.cancel(put.deadline, Timer::Put(id));
+        put.mark_pending_stale(cx);
+        for (_, puts) in &mut self.progress_waiters {
+            puts.remove(&put.put_id);
+        }
+        self.notify_puts_ended(cx);
+    }
+
+    /// A node asks for this node's progress. The answer waits for the writes that not all owners have acknowledged: this node may
+    /// have their only copy, and an owner that lacks them is known only when they end.
+    pub fn on_get_progress(&mut self, cx: &mut StepContext, reply_to: ReplyTo) {
+        let pending = self.puts.values().filter(|put| put.write.is_some() && !put.fsm.is_complete());
+        let pending = pending.map(|put| put.put_id).collect();
+        self.progress_waiters.retain(|(other, _)| other.node != reply_to.node);
+        self.progress_waiters.push((reply_to, pending));
+        self.notify_puts_ended(cx);
+    }
+
+    fn notify_puts_ended(&mut self, cx: &mut StepContext) {
+        let ended = self.progress_waiters.extract_if(.., |(_, puts)| puts.is_empty());
+        ended.for_each(|(reply_to, _)| cx.notify_global(ShardEvent::PutsEnded(reply_to.node, reply_to.id)));
+    }
+
+    /// Partitions have other owners: puts of their keys begin again.
+    pub fn on_put_layout(&mut self, local: &mut ShardContext<'_>, changed: &[PartitionId]) {
+        let is_changed = |put: &PendingPut| changed.binary_search(&put.hashed_key.partition).is_ok();
+        let affected: Vec<RequestId> =
+            self.puts.iter().filter(|(_, put)| is_changed(put)).map(|(id, _)| *id).collect();
+        for old in affected {
+            if planted!(CarryAcks) {
+                continue;
+            }
+            let is_finished =
+                self.puts.get(&old).is_none_or(|put| put.fsm.has_responded() && put.receipt.is_none());
+            match self.puts.get(&old) {
+                Some(put) if put.write.is_none() && !is_finished => self.retry_from_start(local, old),
+                _ => self.restart_put(local, old, is_finished),
+            }
+        }
+    }
+
+    /// Begins a put again from the start. Nothing of it was written, and the place to store it may have changed.
+    fn retry_from_start(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
+        let Some(put) = self.puts.remove(&id) else { return };
+        local.cx.timers.cancel(put.deadline, Timer::Put(id));
+        let PendingPut {
+            put_id, hashed_key, mutation: Some(mutation), options, read_options, deadline, ..
+        } = *put
+        else {
+            return;
+        };
+        let timeout_ms = (deadline.since(local.cx.now.monotonic) / 1_000) as u32;
+        let (key, options) = (hashed_key.key.clone(), PutOptions { timeout_ms, ..options });
+        let put = peer::Put { key, mutation, options, read_options };
+        let hashed_key = local.cluster.map.hash_key(hashed_key.key);
+        match self.check_can_coordinate(local, &hashed_key, &put) {
+            Ok(()) => self.start_put(local, put_id, hashed_key, put),
+            // The node that forwarded the put tries another owner. Forwarded from here, the put could return to that node,
+            // which waits for it.
+            Err(error) if put_id.origin != local.cx.local_id().0 => {
+                self.complete(local.cx, put_id, Err(error));
+            }
+            Err(_) => self.start_forward(local, put_id, hashed_key, put),
+        }
+    }
+
+    fn restart_put(&mut self, local: &mut ShardContext<'_>, old: RequestId, is_finished: bool) {
+        if is_finished {
+            return self.finish_put(local.cx, old);
+        }
+        let Some(mut put) = self.puts.remove(&old) else { return };
+        local.cx.timers.cancel(put.deadline, Timer::Put(old));
+        local.cx.stats.puts_restarted += 1;
+        let id = local.cx.next_request_id();
+        local.cx.timers.set(put.deadline, Timer::Put(id));
+        let has_responded = put.fsm.has_responded();
+        if !has_responded {
+            reset_quorum(local, &mut put);
+            put.fsm.participants().for_each(|to| send_write(local.cx, local.cluster, id, &put, to));
+        }
+        // If the quorum is reached, only this node's own copy was waited for. If that no longer counts, it is not either.
+        let is_waiting = !has_responded && put.fsm.is_pending(local.cx.local_id());
+        put.write.iter_mut().for_each(|prepared| prepared.is_stored = !is_waiting);
+        self.puts.insert(id, put);
+        self.respond_put(local.cx, id);
+        self.assign_put_fallbacks(local, id);
+    }
 }
 
-impl PendingPut {
-    /// Notes that owners which have not answered may lack the write.
-    fn mark_pending_stale(&self, cx: &mut StepContext) {
-        let unresponsive = self.fsm.participants().filter(|node| self.fsm.is_pending(*node));
-        unresponsive.for_each(|node| cx.mark_stale(node));
-    }
-
-    /// Has fallbacks, perhaps this node, take the seats of owners that have not answered lately.
-    fn assign_initial_fallbacks(&mut self, local: &mut ShardContext<'_>) {
-        if !self.sloppy {
-            return;
-        }
-        let (partition, local_id) = (self.hashed_key.partition, local.cx.local_id());
-        self.fsm.allow_fallbacks(max_fallbacks(local.cluster, partition));
-        let own_position = (!local.store.owns(partition)).then(ReplicaPosition::default);
-        if let Some(position) = own_position {
-            self.fsm.assign_fallback(position, local_id);
-        }
-        assign_fallbacks_for_unreachable(local, partition, &mut self.fsm, own_position);
-    }
+fn put_requirements(
+    put: &peer::Put,
+    properties: &BucketProperties,
+    map: &PartitionMap,
+    partition: PartitionId,
+) -> Result<PutRequirements, PutError> {
+    let replicas = map.replication_factor();
+    put.options.w.resolve_positive(replicas, properties.w)?;
+    let pw = map.write_primaries(partition, put.options.pw.resolve(replicas, properties.pw)?);
+    let synced = put.options.dw.resolve(replicas, Quorum::Count(0))?;
+    let min = u8::from(properties.durability == BucketDurability::OneOfN);
+    Ok(PutRequirements { pw, dw: synced.max(min) })
 }
 
 /// Moves a put's deadline to `within` microseconds from now, unless it is earlier.
@@ -621,4 +863,82 @@ fn to_ack(from: NodeId, zone: u16, requested: DurabilityLevel, header: ReplyHead
     };
     let actor_epoch: ActorEpoch = header.actor_epoch;
     Ack { node: from, zone, synced, actor_epoch, known_epochs: header.known_epochs }
+}
+
+/// Whether a writer that had read this should get a shorter context than that and its own write.
+fn should_shorten_context(read: &Context, return_body: bool) -> bool {
+    !return_body && read.extra_dots().len() > SHORT_CONTEXT_DOTS
+}
+
+/// The answer to a put. `None` before it was written.
+fn build_result(put: &PendingPut, receipt: Receipt) -> Option<ForwardResult> {
+    let prepared = put.write.as_ref()?;
+    let visible = (put.options.return_body && prepared.is_stored).then(|| {
+        let state = (*prepared.state).clone();
+        state
+            .visible(
+                ConflictResolution::for_key(&put.hashed_key.key, put.properties.allow_mult),
+                TimeBounds::exact(put.applied_at_ms),
+            )
+            .unwrap_or_default()
+    });
+    let is_only_version = put.is_only_version() && prepared.is_stored || planted!(FullContext);
+    let context = match &visible {
+        Some(object) => object.context().clone(),
+        None if is_only_version => prepared.state.context().clone(),
+        None => {
+            let mut context = prepared.writer_context.clone();
+            context.insert(prepared.dot);
+            // Versions that this put has replaced at every owner need not be named again. If one owner has not merged the
+            // put, a replaced version may still be live there, and the writer's next put would become its sibling.
+            if put.should_shorten_context() && (put.fsm.is_unanimous() || planted!(ShortenAtQuorum)) {
+                context.retain_extra_dots(|dot| prepared.state.versions().is_live(dot));
+            }
+            context
+        }
+    };
+    let object = visible.map(|object| object.encode().into());
+    Some(ForwardResult {
+        context,
+        receipt,
+        object,
+        dot: Some(prepared.dot),
+        replies: prepared.replies.clone(),
+    })
+}
+
+/// Tells one asker the outcome of a put.
+fn send_outcome(cx: &mut StepContext, requester: PutRequester, outcome: Result<ForwardResult, PutError>) {
+    match requester {
+        PutRequester::Client(request_id, key) => {
+            let response = put_response(cx, &key, outcome);
+            cx.reply(request_id, response);
+        }
+        PutRequester::Peer(node, id) => {
+            let status = if outcome.is_ok() { ReplicaStatus::DoneBuffered } else { ReplicaStatus::Rejected };
+            // What the owner knows of the partition goes with its replies to reads and writes.
+            let header = empty_header(status);
+            let message = PeerMessage::ForwardReply(Box::new(ForwardReply { header, outcome }));
+            cx.send(node, id, REPLY_TTL_US, message);
+        }
+    }
+}
+
+fn put_response(cx: &StepContext, key: &Key, outcome: Result<ForwardResult, PutError>) -> Response {
+    Response::Put(outcome.and_then(|done| {
+        let context = done.dot.map(|_| cx.config.signing_keys.sign(key, &done.context)).unwrap_or_default();
+        let object = done.object.map(|object| Object::decode(&object)).transpose();
+        let object = object.map_err(|_| PutError::Disk)?;
+        Ok(PutResult { context, receipt: done.receipt, object, replies: done.replies })
+    }))
+}
+
+/// Counts from zero over the present owners.
+fn reset_quorum(local: &mut ShardContext<'_>, put: &mut PendingPut) {
+    let (map, partition) = (&local.cluster.map, put.hashed_key.partition);
+    put.fsm.restart(&map.write_sets(partition, put.quorum));
+    if put.durability.own == DurabilityLevel::Synced && !map.is_in_all_sets(partition, local.cx.local_id()) {
+        put.durability = PutDurability::SYNCED;
+    }
+    put.assign_initial_fallbacks(local);
 }

@@ -12,17 +12,127 @@ use gramme_base::planted;
 use gramme_object::{Key, Object, limits};
 use gramme_quorum::{GetError, GetOptions};
 use gramme_shard::ShardContext;
-use gramme_step::{ClientRequestId, RequestId};
+use gramme_step::{ClientRequestId, Instant, RequestId};
 use gramme_wire::client::RangeQuery;
 use gramme_wire::peer::{KeyRange, RangeRows};
 
-use crate::pending::{Coordinator, GetRequester, PendingRange, RangeRowState, ReplicaRows};
+use crate::Coordinator;
+use crate::get::GetRequester;
+use crate::memory::MemoryPermit;
 
 /// A page ends early after so many bytes, or so many rounds through deleted keys.
 const MAX_PAGE_BYTES: usize = 1 << 20;
 const MAX_ROUNDS: u32 = 20;
 /// The most gets of one page at the same time.
 const MAX_CONCURRENT_GETS: usize = 16;
+
+/// A page of a group under way.
+#[derive(Debug)]
+pub(crate) struct PendingRange {
+    request_id: ClientRequestId,
+    /// The request. Its span begins after the last key that was dealt with.
+    query: RangeQuery,
+    items: Vec<(Key, GetResult)>,
+    /// The bytes of `items`, and how many keys were looked at for them.
+    bytes: usize,
+    rounds: u32,
+    /// The next keys, and the key up to which these are all.
+    rows: VecDeque<(Key, RangeRowState)>,
+    through: Option<Key>,
+    deadline: Instant,
+    memory: MemoryPermit,
+}
+
+impl PendingRange {
+    fn on_event(&mut self, local: &ShardContext<'_>, event: RangeEvent) -> Result<(), GetError> {
+        let more = match &event {
+            RangeEvent::Rows(replica_rows, _) => {
+                replica_rows.iter().map(|(range_rows, _)| rows_bytes(range_rows)).sum()
+            }
+            RangeEvent::Item(_, result) => bytes(result),
+        };
+        if !self.memory.try_grow(more, local.cx.limits.in_flight_bytes) {
+            return Err(GetError::Overloaded);
+        }
+        match event {
+            RangeEvent::Rows(replica_rows, owners) => self.compare(local, replica_rows, owners)?,
+            RangeEvent::Item(key, result) => {
+                if let Some((_, row)) = self.rows.iter_mut().find(|(query, _)| *query == key) {
+                    *row = RangeRowState::Resolved(result);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Lines up the replicas' rows, as far as all have sent theirs.
+    fn compare(
+        &mut self,
+        local: &ShardContext<'_>,
+        mut replica_rows: Vec<ReplicaRows>,
+        owners: u8,
+    ) -> Result<(), GetError> {
+        replica_rows.truncate(if planted!(RangeFromOneOwner) { 1 } else { usize::MAX });
+        let (key_range, owner_count) = (
+            &self.query.key_range,
+            replica_rows.iter().filter(|(_, is_eligible_owner)| *is_eligible_owner).count(),
+        );
+        debug_assert!(owners > 0, "fallbacks cannot know which keys are missing");
+        self.through = replica_rows
+            .iter()
+            .filter_map(|(range_rows, _)| range_rows.through.clone())
+            .min_by(|one, other| key_range.order(one, other));
+        let replicas = replica_rows.iter().flat_map(|(range_rows, is_eligible_owner)| {
+            range_rows.rows.iter().map(|(key, stored)| (key, stored, *is_eligible_owner))
+        });
+        let is_within =
+            |key| self.through.as_ref().is_none_or(|through| key_range.order(key, through).is_le());
+        let mut replicas: Vec<_> = replicas.filter(|(key, ..)| is_within(key)).collect();
+        replicas.sort_by(|one, other| key_range.order(one.0, other.0));
+        let allow_mult =
+            local.cluster.properties(&self.query.prefix).is_none_or(|properties| properties.allow_mult);
+        for replicas in replicas.chunk_by(|one, other| one.0 == other.0) {
+            // If a fallback lacks a key, that says nothing.
+            let (key, is_everywhere) = (
+                replicas[0].0,
+                replicas.iter().filter(|(.., is_eligible_owner)| *is_eligible_owner).count() == owner_count,
+            );
+            let object =
+                agreed_object(replicas.iter().map(|(_, stored, _)| *stored)).filter(|_| is_everywhere);
+            let result =
+                object.map(|object| local.get_result(key, object, allow_mult, owners)).transpose()?;
+            self.rows
+                .push_back((key.clone(), result.map_or(RangeRowState::Divergent, RangeRowState::Resolved)));
+        }
+        Ok(())
+    }
+
+    /// The keys that are to be read now.
+    fn take_divergent(&mut self) -> Vec<Key> {
+        let unresolved = self
+            .rows
+            .iter_mut()
+            .filter(|(_, row)| !matches!(row, RangeRowState::Resolved(_)))
+            .take(MAX_CONCURRENT_GETS);
+        unresolved
+            .filter_map(|(key, row)| {
+                matches!(std::mem::replace(row, RangeRowState::Reading), RangeRowState::Divergent)
+                    .then(|| key.clone())
+            })
+            .collect()
+    }
+}
+
+/// What is known of a key of a page.
+#[derive(Debug)]
+enum RangeRowState {
+    Divergent,
+    Reading,
+    Resolved(GetResult),
+}
+
+/// A replica's rows, and whether it is an owner whose copy counts.
+pub(crate) type ReplicaRows = (RangeRows, bool);
 
 pub(crate) enum RangeEvent {
     /// R replicas have sent their rows, so many owners among them.
@@ -142,86 +252,6 @@ impl Coordinator {
         if let Some(PendingRange { request_id, items, .. }) = self.ranges.remove(&id) {
             local.cx.reply(request_id, Response::Range(next.map(|next| RangeResult { items, next })));
         }
-    }
-}
-
-impl PendingRange {
-    fn on_event(&mut self, local: &ShardContext<'_>, event: RangeEvent) -> Result<(), GetError> {
-        let more = match &event {
-            RangeEvent::Rows(replica_rows, _) => {
-                replica_rows.iter().map(|(range_rows, _)| rows_bytes(range_rows)).sum()
-            }
-            RangeEvent::Item(_, result) => bytes(result),
-        };
-        if !self.memory.try_grow(more, local.cx.limits.in_flight_bytes) {
-            return Err(GetError::Overloaded);
-        }
-        match event {
-            RangeEvent::Rows(replica_rows, owners) => self.compare(local, replica_rows, owners)?,
-            RangeEvent::Item(key, result) => {
-                if let Some((_, row)) = self.rows.iter_mut().find(|(query, _)| *query == key) {
-                    *row = RangeRowState::Resolved(result);
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Lines up the replicas' rows, as far as all have sent theirs.
-    fn compare(
-        &mut self,
-        local: &ShardContext<'_>,
-        mut replica_rows: Vec<ReplicaRows>,
-        owners: u8,
-    ) -> Result<(), GetError> {
-        replica_rows.truncate(if planted!(RangeFromOneOwner) { 1 } else { usize::MAX });
-        let (key_range, owner_count) = (
-            &self.query.key_range,
-            replica_rows.iter().filter(|(_, is_eligible_owner)| *is_eligible_owner).count(),
-        );
-        debug_assert!(owners > 0, "fallbacks cannot know which keys are missing");
-        self.through = replica_rows
-            .iter()
-            .filter_map(|(range_rows, _)| range_rows.through.clone())
-            .min_by(|one, other| key_range.order(one, other));
-        let replicas = replica_rows.iter().flat_map(|(range_rows, is_eligible_owner)| {
-            range_rows.rows.iter().map(|(key, stored)| (key, stored, *is_eligible_owner))
-        });
-        let is_within =
-            |key| self.through.as_ref().is_none_or(|through| key_range.order(key, through).is_le());
-        let mut replicas: Vec<_> = replicas.filter(|(key, ..)| is_within(key)).collect();
-        replicas.sort_by(|one, other| key_range.order(one.0, other.0));
-        let allow_mult =
-            local.cluster.properties(&self.query.prefix).is_none_or(|properties| properties.allow_mult);
-        for replicas in replicas.chunk_by(|one, other| one.0 == other.0) {
-            // If a fallback lacks a key, that says nothing.
-            let (key, is_everywhere) = (
-                replicas[0].0,
-                replicas.iter().filter(|(.., is_eligible_owner)| *is_eligible_owner).count() == owner_count,
-            );
-            let object =
-                agreed_object(replicas.iter().map(|(_, stored, _)| *stored)).filter(|_| is_everywhere);
-            let result =
-                object.map(|object| local.get_result(key, object, allow_mult, owners)).transpose()?;
-            self.rows
-                .push_back((key.clone(), result.map_or(RangeRowState::Divergent, RangeRowState::Resolved)));
-        }
-        Ok(())
-    }
-
-    /// The keys that are to be read now.
-    fn take_divergent(&mut self) -> Vec<Key> {
-        let unresolved = self
-            .rows
-            .iter_mut()
-            .filter(|(_, row)| !matches!(row, RangeRowState::Resolved(_)))
-            .take(MAX_CONCURRENT_GETS);
-        unresolved
-            .filter_map(|(key, row)| {
-                matches!(std::mem::replace(row, RangeRowState::Reading), RangeRowState::Divergent)
-                    .then(|| key.clone())
-            })
-            .collect()
     }
 }
 

@@ -13,8 +13,9 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::io::MemberState;
-use crate::membership::{Event, Membership, MetadataTooLongError, UnknownMemberError, validate_address};
-use crate::peer::MemberInfo;
+use crate::membership::{
+    Event, MemberInfo, Membership, MetadataTooLongError, UnknownMemberError, validate_address,
+};
 
 /// How many datagrams may wait for a name to be looked up. More are dropped.
 const MAX_PENDING_LOOKUPS: usize = 64;

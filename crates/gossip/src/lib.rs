@@ -8,7 +8,6 @@ mod handle;
 mod io;
 mod membership;
 mod message;
-mod peer;
 mod record;
 mod sync;
 mod table;
@@ -19,10 +18,9 @@ pub use gramme_ring::NodeId;
 pub use handle::GossipHandle;
 pub use io::{Config, Effect, Input, MemberState};
 pub use membership::{
-    Event, InvalidDatagramError, Membership, MetadataTooLongError, StartError, UnknownMemberError,
+    Event, InvalidDatagramError, MemberInfo, Membership, MetadataTooLongError, StartError, UnknownMemberError,
 };
 pub use message::Message;
-pub use peer::MemberInfo;
 pub use record::{MAX_ADDRESS_BYTES, MAX_ADDRESSES, MAX_METADATA_BYTES, MemberRecord, NodeMetadata};
 
 // Public signatures have types of these.

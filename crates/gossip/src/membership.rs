@@ -7,7 +7,10 @@
 //! ```text
 //! datagram  16 bytes of the keyed hash of the rest | u8 version = 2 | u64 sender | u8 kind: 1 message, 2 join, 3 record | body
 //! ```
+//!
+//! The machine knows ids, and passes details on without reading them. So a member's name travels in its details.
 
+use std::fmt;
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
 
@@ -18,9 +21,8 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use crate::gossip::Gossip;
-use crate::io::{Config, Effect, Input};
+use crate::io::{Config, Effect, Input, MemberState};
 use crate::message::Message;
-use crate::peer::MemberInfo;
 use crate::record::{MAX_ADDRESS_BYTES, MAX_METADATA_BYTES, MemberRecord};
 
 const VERSION: u8 = 2;
@@ -43,6 +45,46 @@ enum Datagram {
 }
 
 gramme_base::enums! { Datagram { Message(message) = 1, Join(record) = 2, Record(record) = 3 } }
+
+/// What is known of a member. Prints as `worker1 at 10.0.0.1:7000 is alive`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MemberInfo {
+    pub name: String,
+    /// Where it takes gossip.
+    pub address: String,
+    /// What it has said about itself. Empty until that has arrived.
+    pub metadata: String,
+    /// Alive until a ping has failed. So a member that has just started takes those that died long ago for alive, until it has
+    /// pinged them, one after the other. Remove those that are gone for good.
+    pub state: MemberState,
+}
+
+impl MemberInfo {
+    /// A record without a name gets its id for one.
+    fn new(record: &MemberRecord, state: MemberState) -> Self {
+        let decoded = <(String, String)>::decode_exact(record.metadata.user_data.clone());
+        let (name, metadata) = decoded.unwrap_or_else(|_| (record.node.to_string(), String::new()));
+        let address = record.metadata.addresses.first().cloned().unwrap_or_default();
+        Self { name, address, metadata, state }
+    }
+
+    /// The details of a record, from which [`Self::new`] reads these two.
+    fn encode_metadata(name: &str, metadata: &str) -> Bytes {
+        (name.to_owned(), metadata.to_owned()).to_bytes()
+    }
+}
+
+impl fmt::Display for MemberInfo {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let state = match self.state {
+            MemberState::Alive => "alive",
+            MemberState::Suspect => "suspect",
+            MemberState::Down => "down",
+        };
+        write!(f, "{} at {} is {state}", self.name, self.address)
+    }
+}
 
 /// What the caller should do, or may want to know.
 #[derive(Clone, Debug, PartialEq, Eq)]

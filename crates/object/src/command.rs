@@ -2,6 +2,8 @@
 //!
 //! A command runs at the key's coordinator, on the join of all versions there. Its reply is what that node knows.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use bytes::Bytes;
 use gramme_base::planted;
 use gramme_vclock::Actor;
@@ -9,7 +11,7 @@ use gramme_vclock::Actor;
 use crate::crdt_state::{
     CrdtState, ElementKey, ElementValue, Kind, NEVER, WriteOrigin, value_and_count_keys,
 };
-use crate::{Content, Expiry, Timestamp, Value};
+use crate::{Content, Expiry, Timestamp};
 
 /// How long the counts of a collected counter are kept, in milliseconds: a node that is cut off may still add to its own.
 const DRAINED_COUNTER_TTL_MS: u64 = 7 * 86_400_000;
@@ -184,6 +186,17 @@ impl Command {
     }
 }
 
+/// The value of a key in a bucket of the type `redis`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Value {
+    /// Any bytes. A counter is a string of decimal digits.
+    String(Content),
+    /// Fields with their values. Never empty.
+    Hash(BTreeMap<Bytes, Bytes>),
+    /// Members. Never empty.
+    Set(BTreeSet<Bytes>),
+}
+
 impl Value {
     /// The content of a version that holds this value alone. `expires` is in milliseconds since 1970. `None` if nothing is left.
     #[must_use]
@@ -200,6 +213,23 @@ impl Value {
             executor.run(&command).ok()?;
         }
         executor.state.into_version(origin).0
+    }
+}
+
+/// The number that these bytes spell, in the only way that Redis accepts.
+///
+/// ```
+/// use gramme_object::parse_integer;
+/// assert_eq!(parse_integer(b"-12"), Some(-12));
+/// assert_eq!([parse_integer(b"+1"), parse_integer(b"01"), parse_integer(b"-0"), parse_integer(b" 1")], [None; 4]);
+/// ```
+#[must_use]
+pub fn parse_integer(bytes: &[u8]) -> Option<i64> {
+    match bytes {
+        [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..] if bytes.len() <= 20 => {
+            std::str::from_utf8(bytes).ok()?.parse().ok()
+        }
+        _ => None,
     }
 }
 

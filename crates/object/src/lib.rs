@@ -18,10 +18,9 @@ mod precondition;
 mod sibling;
 mod stored;
 mod timestamp;
-mod value;
 
 pub use codec::{DecodeError, FORMAT_VERSION};
-pub use command::{Command, CommandError, Replies, Reply};
+pub use command::{Command, CommandError, Replies, Reply, Value, parse_integer};
 pub use crdt_apply::{CommandContext, CommandOutcome, Freshness};
 pub use expiry::Expiry;
 pub use key::{DEFAULT_TYPE, GROUPED_TYPE, Key, KeyError, REDIS_TYPE};
@@ -34,7 +33,6 @@ pub use precondition::{ETag, Precondition, PreconditionFailed, object_etag, vers
 pub use sibling::{Content, ContentError, Sibling, write_id};
 pub use stored::StoredObject;
 pub use timestamp::Timestamp;
-pub use value::{Value, parse_integer};
 
 // Public signatures have types of these.
 pub use bytes;

@@ -13,9 +13,6 @@
 //! Only one owner has to send a large value. The others may withhold it, and only list their versions. If no reply contains
 //! the value, it is requested from one of them, for the client or for a repair.
 
-mod types;
-mod values;
-
 use std::sync::Arc;
 
 use gramme_base::planted;
@@ -25,10 +22,160 @@ use gramme_vclock::{Context, Dot};
 
 use crate::tracker::{Participant, QuorumTracker, ResponseState};
 use crate::{QuorumNotMet, QuorumSets, ReplicaError, ReplicaPosition};
-use types::{ReplicaResponse, ValueWait};
-use values::has_omitted_values;
 
-pub use types::{DotQuery, GetAction, GetFsm, GetReply, ReadRepair, ReplyExtras};
+/// One replica's reply.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum GetReply {
+    /// All versions that it holds. An empty object if there are none.
+    Object(Arc<Object>),
+    /// The versions of a copy that does not count, and why. They are merged into the answer.
+    Ineligible(Arc<Object>, ReplicaError),
+    /// A failure. A disk error belongs here, and is never an empty object.
+    Failed(ReplicaError),
+}
+
+/// Next action after a reply.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum GetAction {
+    /// Wait for more.
+    Wait,
+    /// Ask these owners for the fate of versions that they do not hold, see [`GetFsm::on_dots_checked`].
+    CheckDots(Vec<DotQuery>),
+    /// Ask these replicas for values that they withheld, see [`GetFsm::on_values`]. Call
+    /// [`GetFsm::on_value_timeout`] a little later, since others may have them.
+    FetchValues(Vec<DotQuery>),
+    /// All replies so far withhold a value that another replica may still send. Call [`GetFsm::on_value_timeout`] a
+    /// little later.
+    WaitForValue,
+    /// Answer the client with the merged replies.
+    ReplicaResponse(Object),
+    /// All replicas have answered, and a version that the client's session needs is missing. Ask others, or ask again later.
+    SessionNotSatisfied,
+    /// Answer the client that the get has failed.
+    Fail(QuorumNotMet),
+    /// Every replica answered or failed. Take [`GetFsm::read_repairs`], and forget the request.
+    Finished,
+}
+
+/// The additional parts of a replica's reply.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ReplyExtras {
+    /// The part of the session that it has merged or overwritten.
+    pub seen: Context,
+    /// Versions whose values were left out.
+    pub omitted: Vec<Dot>,
+}
+
+/// A question to a replica: the fate of versions that it lacks, or the values that it withheld.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DotQuery {
+    pub node: NodeId,
+    pub dots: Vec<Dot>,
+}
+
+/// A repair for a replica that lacks versions.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReadRepair {
+    pub node: NodeId,
+    /// The seat that it was asked for.
+    pub position: ReplicaPosition,
+    /// The state to merge.
+    pub object: Object,
+}
+
+#[derive(Clone, Debug)]
+struct ReplicaResponse {
+    object: Arc<Object>,
+    /// Why the copy does not count towards R, if it does not.
+    ineligible: Option<ReplicaError>,
+    /// The part of the session that this replica has merged or overwritten.
+    seen: Option<Box<Context>>,
+    /// Versions that it holds, and sent without their values.
+    omitted: Vec<Dot>,
+    /// The versions that it was asked about.
+    queried: Vec<Dot>,
+    /// How many questions it has not answered yet: about the fate of versions, and for values.
+    pending_queries: u8,
+    pending_fetches: u8,
+    /// Versions that it has seen replaced. They are dropped with the answer if the replica fails later.
+    superseded: Vec<Dot>,
+}
+
+impl ReplicaResponse {
+    fn new(object: Arc<Object>, ineligible: Option<ReplicaError>, extras: ReplyExtras) -> Self {
+        let ReplyExtras { seen, omitted } = extras;
+        let seen = (!seen.is_empty()).then(|| Box::new(seen));
+        Self {
+            object,
+            ineligible,
+            seen,
+            omitted,
+            queried: Vec::new(),
+            pending_queries: 0,
+            pending_fetches: 0,
+            superseded: Vec::new(),
+        }
+    }
+
+    /// Whether a question to it has no answer yet.
+    const fn has_pending(&self, is_value_fetch: bool) -> bool {
+        if is_value_fetch { self.pending_fetches > 0 } else { self.pending_queries > 0 }
+    }
+
+    /// Takes the answer to an open question: what the replica holds now, with all values, and what it has seen replaced.
+    fn merge_reply(
+        &mut self,
+        object: &Object,
+        superseded: &[Dot],
+        ineligible: Option<ReplicaError>,
+        is_value_fetch: bool,
+    ) {
+        *(if is_value_fetch { &mut self.pending_fetches } else { &mut self.pending_queries }) -= 1;
+        self.superseded.extend(superseded);
+        self.ineligible = self.ineligible.or(ineligible);
+        let ours = Arc::make_mut(&mut self.object);
+        ours.merge(object);
+        ours.versions_mut().retain(|dot, _| !superseded.contains(&dot));
+        let versions = (self.object.versions(), object.versions());
+        self.omitted.retain(|dot| versions.0.is_live(*dot) && !versions.1.is_live(*dot));
+    }
+}
+
+/// Whether to wait for a value that others have withheld.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ValueWait {
+    /// The wait has not begun.
+    NotStarted,
+    /// It may come unasked.
+    Waiting,
+    /// The wait is over: the value is requested.
+    Expired,
+}
+
+/// One get in progress.
+///
+/// ```
+/// use gramme_object::Object;
+/// use gramme_quorum::{GetReply, GetFsm, GetAction, QuorumSets};
+/// use gramme_ring::NodeId;
+/// let mut get = GetFsm::new(&QuorumSets::single(vec![NodeId(1), NodeId(2), NodeId(3)], 2), 0);
+/// assert_eq!(get.on_reply(NodeId(1), GetReply::Object(Object::new().into())), GetAction::Wait);
+/// let verdict = get.on_reply(NodeId(3), GetReply::Object(Object::new().into()));
+/// assert_eq!(verdict, GetAction::ReplicaResponse(Object::new()));
+/// ```
+#[derive(Clone, Debug)]
+pub struct GetFsm {
+    /// How many owners must answer.
+    pr: u8,
+    tracker: QuorumTracker<ReplicaResponse>,
+    /// What the client's session has read or written.
+    session: Context,
+    /// Versions that came with the answer to a question. No replica is asked about them.
+    from_queries: Vec<Dot>,
+    value_wait: ValueWait,
+    /// Whether it is too late for questions.
+    deadline_passed: bool,
+}
 
 impl GetFsm {
     /// A get over these sets. Each must reach its own R, and `primaries` owners must answer.
@@ -404,45 +551,88 @@ impl GetFsm {
         not_met.required = not_met.required.max(self.pr);
         not_met
     }
-}
 
-impl ReplicaResponse {
-    fn new(object: Arc<Object>, ineligible: Option<ReplicaError>, extras: ReplyExtras) -> Self {
-        let ReplyExtras { seen, omitted } = extras;
-        let seen = (!seen.is_empty()).then(|| Box::new(seen));
-        Self {
-            object,
-            ineligible,
-            seen,
-            omitted,
-            queried: Vec::new(),
-            pending_queries: 0,
-            pending_fetches: 0,
-            superseded: Vec::new(),
+    /// A replica's answer to a request for values: its present versions, with all values.
+    pub fn on_values(&mut self, from: NodeId, reply: GetReply, superseded: &[Dot]) -> GetAction {
+        self.on_extras(from, reply, superseded, true)
+    }
+
+    /// Ends the wait for a value, requested or not, and requests it from another replica.
+    pub fn on_value_timeout(&mut self) -> GetAction {
+        self.value_wait = ValueWait::Expired;
+        if self.deadline_passed || self.is_complete() {
+            return GetAction::Wait;
+        }
+        if !self.is_fetching() {
+            return self.next_action();
+        }
+        match self.value_queries() {
+            queries if queries.is_empty() => GetAction::Wait,
+            queries => GetAction::FetchValues(queries),
         }
     }
 
-    /// Whether a question to it has no answer yet.
-    const fn has_pending(&self, is_value_fetch: bool) -> bool {
-        if is_value_fetch { self.pending_fetches > 0 } else { self.pending_queries > 0 }
+    /// Whether to wait for a value that may come unasked.
+    fn wait_for_value(&mut self) -> Option<GetAction> {
+        let may_arrive = !self.deadline_passed && !self.tracker.is_complete();
+        let action = match self.value_wait {
+            ValueWait::NotStarted => GetAction::WaitForValue,
+            ValueWait::Waiting => GetAction::Wait,
+            ValueWait::Expired => return None,
+        };
+        if may_arrive {
+            self.value_wait = ValueWait::Waiting;
+        }
+        may_arrive.then_some(action)
     }
 
-    /// Takes the answer to an open question: what the replica holds now, with all values, and what it has seen replaced.
-    fn merge_reply(
-        &mut self,
-        object: &Object,
-        superseded: &[Dot],
-        ineligible: Option<ReplicaError>,
-        is_value_fetch: bool,
-    ) {
-        *(if is_value_fetch { &mut self.pending_fetches } else { &mut self.pending_queries }) -= 1;
-        self.superseded.extend(superseded);
-        self.ineligible = self.ineligible.or(ineligible);
-        let ours = Arc::make_mut(&mut self.object);
-        ours.merge(object);
-        ours.versions_mut().retain(|dot, _| !superseded.contains(&dot));
-        let versions = (self.object.versions(), object.versions());
-        self.omitted.retain(|dot| versions.0.is_live(*dot) && !versions.1.is_live(*dot));
+    /// Whether no merged version lacks its value.
+    fn has_values(&self) -> bool {
+        planted!(ReturnOmitted)
+            || self.responses().all(|(_, response)| response.omitted.is_empty())
+            || self.missing_values().is_empty()
+    }
+
+    /// Versions whose value was withheld by every replica that holds them.
+    fn missing_values(&self) -> Vec<Dot> {
+        let has_value = |response: &ReplicaResponse, dot| {
+            response.object.versions().is_live(dot) && !response.omitted.contains(&dot)
+        };
+        let is_missing = |dot: &Dot| !self.responses().any(|(_, response)| has_value(response, *dot));
+        self.merged().versions().dots().filter(is_missing).collect()
+    }
+
+    /// Requests each missing value from one replica that withheld it and was not asked yet.
+    fn value_queries(&mut self) -> Vec<DotQuery> {
+        let mut missing = self.missing_values();
+        let mut queries = Vec::new();
+        for participant in &mut self.tracker.participants {
+            let Some(ResponseState::Ok(response)) = &mut participant.response else { continue };
+            let (dots, rest) = missing
+                .into_iter()
+                .partition(|dot| response.omitted.contains(dot) && !response.queried.contains(dot));
+            missing = rest;
+            if !Vec::is_empty(&dots) {
+                response.queried.extend(&dots);
+                response.pending_fetches = response.pending_fetches.saturating_add(1);
+                queries.push(DotQuery { node: participant.node, dots });
+            }
+        }
+        queries
+    }
+
+    /// Drops the reply of a replica that has lost a withheld value, and has no replacement for it.
+    fn fail_if_value_lost(&mut self, node: NodeId) {
+        let participants =
+            self.tracker.participants.iter_mut().filter(|participant| participant.node == node);
+        for participant in participants.filter(|participant| has_omitted_values(participant)) {
+            participant.response = Some(ResponseState::Failed(ReplicaError::Disk));
+        }
+    }
+
+    /// Whether a request for values has no answer yet.
+    fn is_fetching(&self) -> bool {
+        self.responses().any(|(_, response)| response.pending_fetches > 0)
     }
 }
 
@@ -469,4 +659,9 @@ fn needs_fallback(state: &ResponseState<ReplicaResponse>) -> bool {
 
 fn is_eligible(state: Option<&ResponseState<ReplicaResponse>>) -> bool {
     matches!(state, Some(ResponseState::Ok(response)) if response.ineligible.is_none())
+}
+
+/// Whether a replica holds a version whose value it has not sent.
+fn has_omitted_values(participant: &Participant<ReplicaResponse>) -> bool {
+    matches!(&participant.response, Some(ResponseState::Ok(response)) if !response.omitted.is_empty())
 }

@@ -6,7 +6,6 @@
 pub mod fuzz;
 mod global;
 mod heartbeat;
-mod merkle_roots;
 mod rebalance;
 mod replica;
 mod shard;

@@ -12,14 +12,12 @@ mod delta;
 mod force;
 mod ids;
 mod layout;
-mod moves;
 mod partitioner;
 mod plan;
 pub mod strategies;
 pub mod transfer;
 
 pub use ids::{NodeId, ParseNodeIdError};
-pub use layout::{Layout, LayoutError, Member};
-pub use moves::ReplicaMove;
+pub use layout::{Layout, LayoutError, Member, ReplicaMove};
 pub use partitioner::{KeyHash, MAX_DEPTH, PartitionId, Partitioner};
 pub use plan::{PlanError, PlanOutput, PlanRequest, plan};

@@ -5,8 +5,7 @@ mod serve;
 mod shard_context;
 mod store;
 
-pub use serve::compare::{MAX_PARTITIONS_PER_REQUEST, MAX_REPLY_BYTES, digest, through};
-pub use serve::retire::MAX_ACTORS_PER_ROUND;
+pub use serve::{MAX_ACTORS_PER_ROUND, MAX_PARTITIONS_PER_REQUEST, MAX_REPLY_BYTES, digest, through};
 pub use shard_context::{
     ShardContext, empty_header, repair_durability, reply_header, request_header, to_replica_error,
 };

@@ -15,12 +15,12 @@ use gramme_ring::PartitionId;
 
 use crate::batch::RowKey;
 use crate::buffer::{Memtable, PartitionState};
-use crate::commands::{CheckpointRequest, CommitterCommand};
+use crate::committer::CommitterCommand;
 use crate::defrag::{self, Defrag, DefragPolicy, ObsoleteEngine};
 use crate::engine::{BACKGROUND_NICE, EngineError, EngineOp, disk_bytes};
 use crate::error::CommitError;
 use crate::events::{CommitEvent, Event};
-use crate::filter_builder::FilterBuilder;
+use crate::filter::FilterBuilder;
 use crate::manifest::Manifest;
 use crate::object_map::BufferedRow;
 use crate::rows;
@@ -39,6 +39,16 @@ const FILTER_BUILD_BACKOFF: Duration = Duration::from_secs(60);
 const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How often to check whether a replaced engine still has readers.
 const OBSOLETE_ENGINE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Requests to the checkpointer.
+#[derive(Debug)]
+pub(crate) enum CheckpointRequest {
+    /// Begin a checkpoint if the buffer is still large.
+    IfNeeded,
+    /// Begin a checkpoint now, and reply when it is done.
+    Now(Sender<()>),
+    Stop,
+}
 
 /// Why a checkpoint failed. The log still contains all data.
 #[derive(Debug, thiserror::Error)]

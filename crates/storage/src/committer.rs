@@ -19,7 +19,7 @@ use gramme_log::AppendError;
 use gramme_log::raw::{LogWriter, encode_frame};
 
 use crate::batch::WriteBatch;
-use crate::commands::{CheckpointRequest, CommitterCommand};
+use crate::checkpoint::CheckpointRequest;
 use crate::directory::RESERVE_BYTES;
 use crate::error::CommitError;
 use crate::events::CommitEvent;
@@ -44,6 +44,31 @@ const THROTTLE_LAG_THRESHOLD: f64 = 0.25;
 fn throttle_delay(lag: f64, bytes: usize) -> Duration {
     let over = (lag - THROTTLE_LAG_THRESHOLD).clamp(0.0, 1.0);
     Duration::from_secs_f64(0.067 * ((6.2 * over).exp() - 1.0) * bytes as f64 / 1e6)
+}
+
+/// Requests to the committer.
+#[derive(Debug)]
+pub(crate) enum CommitterCommand {
+    Submit {
+        sequence: u64,
+        batch: WriteBatch,
+        sync: bool,
+    },
+    /// Replies when everything that was submitted before is committed and synced.
+    Barrier(Sender<()>),
+    /// Syncs everything that is written, then replies. Urgent.
+    Sync(Sender<()>),
+    /// Replies with the first segment that contains a batch after this sequence. Urgent.
+    FirstNeededSegment {
+        sequence: u64,
+        reply: Sender<u64>,
+    },
+    /// Deletes the segments before this one, then replies. Urgent.
+    DeleteSegmentsBefore {
+        segment: u64,
+        reply: Sender<()>,
+    },
+    Stop,
 }
 
 pub(crate) struct Committer {

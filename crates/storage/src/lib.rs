@@ -4,7 +4,6 @@
 mod batch;
 mod buffer;
 mod checkpoint;
-mod commands;
 mod committer;
 mod corruption_marker;
 mod defrag;
@@ -13,13 +12,11 @@ mod engine;
 mod error;
 mod events;
 mod filter;
-mod filter_builder;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
 pub mod fuzz;
 mod manifest;
 mod object_map;
-mod open;
 mod options;
 mod recovery;
 mod rows;
@@ -34,11 +31,10 @@ pub use batch::{BatchOp, Namespace, RowKey, WriteBatch};
 pub use engine::{Engine, EngineError, EngineKind, EngineOp};
 pub use error::{CommitError, OpenError, ReadError};
 pub use events::{CommitEvent, DiskPressure, Event, Hooks};
-pub use open::{OpenedStore, PartitionRow};
 pub use options::Options;
 pub use scan::{Page, Range};
 pub use stats::Stats;
-pub use store::{ReopenReason, Store};
+pub use store::{OpenedStore, PartitionRow, ReopenReason, Store};
 pub use verify::Corruption;
 
 // Public signatures have types of these.

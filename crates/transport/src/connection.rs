@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use crate::client_limits::{BytePermit, ByteSemaphore, ClientLimits};
 use crate::error::{ConnectError, SendError};
 use crate::frame::{Decoder, Frame, FrameHeader, Kind, MAX_FRAME_BYTES};
-use crate::role::Role;
+use crate::identity::Role;
 use crate::send_buffer::SendBuffer;
 use crate::settings::{
     HANDSHAKE_TIMEOUT, IDLE_TICKS, LARGE_FRAME_THRESHOLD_BYTES, LARGE_FRAME_TIMEOUT, LIVENESS_CHECK_INTERVAL,

@@ -1,9 +1,10 @@
 //! An endpoint: a socket that accepts and dials links.
 
+use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
 use gramme_ring::NodeId;
@@ -17,11 +18,9 @@ use crate::connection::{CLOSED, Connection, EventSink, Side, establish};
 use crate::error::{BindError, ConnectError};
 use crate::fault_socket::FaultSocket;
 use crate::frame::MAX_FRAME_BYTES;
-use crate::identity::{CredentialError, Credentials, negotiated_protocol, peer_identity};
-use crate::ip_limit::PerIpLimiter;
+use crate::identity::{CredentialError, Credentials, Role, SERVER_NAME, negotiated_protocol, peer_identity};
 use crate::join::{self, JoinRequest};
 use crate::pki::unix_time;
-use crate::role::{Role, SERVER_NAME};
 use crate::runtime_pool::RuntimePool;
 use crate::settings::{
     self, ADDRESS_VALIDATION_THRESHOLD, HANDSHAKE_PERMIT_TIMEOUT, HANDSHAKE_TIMEOUT,
@@ -369,4 +368,41 @@ async fn accept_connection(
     let connection = establish(quic, Side::Acceptor, peer, max_frame, Some(client_limits), sink).await?;
     connection.hold_permit(permit, valid_for);
     Ok(())
+}
+
+/// Counts connections by address.
+#[derive(Debug, Default)]
+struct PerIpLimiter {
+    counts: Mutex<BTreeMap<IpAddr, usize>>,
+}
+
+impl PerIpLimiter {
+    /// Counts a connection from `address`, unless there are already `most`. Dropping the returned guard uncounts it.
+    fn try_acquire(self: &Arc<Self>, address: IpAddr, max: usize) -> Option<IpPermit> {
+        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let count = counts.entry(address).or_default();
+        if *count >= max {
+            return None;
+        }
+        *count += 1;
+        Some(IpPermit { limiter: Arc::clone(self), address })
+    }
+}
+
+/// A counted connection.
+struct IpPermit {
+    limiter: Arc<PerIpLimiter>,
+    address: IpAddr,
+}
+
+impl Drop for IpPermit {
+    fn drop(&mut self) {
+        let mut counts = self.limiter.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(count) = counts.get_mut(&self.address) {
+            *count -= 1;
+            if *count == 0 {
+                counts.remove(&self.address);
+            }
+        }
+    }
 }

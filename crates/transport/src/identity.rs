@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use gramme_ring::NodeId;
 use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
 use rustls::RootCertStore;
 use rustls::crypto::CryptoProvider;
@@ -15,8 +16,47 @@ use yasna::tags::TAG_UTCTIME;
 use yasna::{ASN1Error, ASN1ErrorKind, ASN1Result, parse_der};
 
 use crate::pki::{CertificateAuthority, TrustAnchor, node_id_of};
-use crate::role::Role;
 use crate::settings::Protocol;
+
+/// The TLS server name in every node's certificate. The URI tells nodes apart.
+pub(crate) const SERVER_NAME: &str = "node.gramme";
+
+/// The role that a certificate gives to its holder.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// A node, by its id.
+    Node(NodeId),
+    /// A client, by its name.
+    Client(String),
+}
+
+impl Role {
+    /// The id under which a cluster refuses this role for ever: the node's own, or one that is made from the client's name.
+    #[must_use]
+    pub fn id(&self) -> NodeId {
+        match self {
+            Self::Node(id) => *id,
+            Self::Client(name) => NodeId::from_name(&format!("client/{name}")),
+        }
+    }
+
+    pub(crate) fn uri(&self, cluster: &str) -> String {
+        match self {
+            Self::Node(id) => format!("gramme://{cluster}/node/{id}"),
+            Self::Client(name) => format!("gramme://{cluster}/client/{name}"),
+        }
+    }
+
+    pub(crate) fn parse(uri: &str) -> Option<(&str, Self)> {
+        let (cluster, role) = uri.strip_prefix("gramme://")?.split_once('/')?;
+        let role = match role.split_once('/')? {
+            ("node", id) => Self::Node(id.parse().ok()?),
+            ("client", name) => Self::Client(name.to_owned()),
+            _ => return None,
+        };
+        Some((cluster, role))
+    }
+}
 
 /// Why credentials are invalid.
 #[derive(Debug, thiserror::Error)]

@@ -25,9 +25,8 @@ use quinn::{Connection, TokioRuntime};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::error::ConnectError;
-use crate::identity::peer_identity;
+use crate::identity::{Role, SERVER_NAME, peer_identity};
 use crate::pki::TrustAnchor;
-use crate::role::{Role, SERVER_NAME};
 use crate::settings::{self, HANDSHAKE_TIMEOUT, PROTOCOL_VIOLATION, bind_socket};
 
 /// The largest question, in bytes.

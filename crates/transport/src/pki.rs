@@ -10,7 +10,7 @@ use rcgen::{
     SignatureAlgorithm, date_time_ymd,
 };
 
-use crate::role::{Role, SERVER_NAME};
+use crate::identity::{Role, SERVER_NAME};
 
 /// How long the certificate of a node or a client is valid. Nodes renew theirs before they expire.
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(365 * 86_400);

@@ -19,8 +19,7 @@ use crate::connection::{Connection, ConnectionEvent, ConnectionId};
 use crate::endpoint::Endpoint;
 use crate::error::{BindError, SendError};
 use crate::frame::{Frame, Kind, MAX_FRAME_BYTES};
-use crate::identity::{CredentialError, Credentials};
-use crate::role::Role;
+use crate::identity::{CredentialError, Credentials, Role};
 
 /// The most requests under way at a server, and their most bytes.
 const MAX_CONCURRENT_REQUESTS: usize = 4_096;

@@ -6,7 +6,7 @@
 //! Two replicas first compare one digest of all the partitions that they share. If it differs, they compare the sums of
 //! partitions, then the leaves of differing partitions (this file), and finally the keys of differing leaves (`leaf.rs`). So
 //! only keys in differing leaves are read. There is one exchange with each peer at a time, and `peer.rs` says when the next one
-//! begins. All exchanges share a budget of bytes. The peer that is asked keeps no state (`serve/compare.rs`). Rows are read once
+//! begins. All exchanges share a budget of bytes. The peer that is asked keeps no state (`shard/src/serve.rs`). Rows are read once
 //! everything staged is written, because a staged write may be acknowledged a moment later.
 
 mod full_sync;

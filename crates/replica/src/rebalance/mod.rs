@@ -11,14 +11,13 @@
 //! | `force` | going on without a majority |
 //!
 //! Anti-entropy copies the partitions that move (`antientropy/moving.rs`). The shard takes, splits and drops partitions
-//! (`shard/holding.rs`, `splitting.rs`).
+//! (`shard/src/store/ownership.rs`).
 
 pub(crate) mod adopt;
 pub(crate) mod cleanup;
 pub(crate) mod consensus;
 pub(crate) mod deferred;
 pub(crate) mod plan;
-mod progress;
 pub(crate) mod status_poll;
 pub(crate) mod transfers;
 pub(crate) mod unsafe_recovery;

@@ -13,7 +13,7 @@ use gramme_wire::client::RingReply;
 use tokio::sync::mpsc;
 
 use super::disk::Commits;
-use super::peer_snapshot::PeerSnapshot;
+use super::peers::PeerSnapshot;
 use super::request_queue::{self, QueuedRequest};
 use crate::access::Authorizer;
 use crate::history::History;

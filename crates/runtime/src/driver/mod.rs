@@ -4,13 +4,11 @@
 //! thread collects all pending events, steps the lane through them, and then lets the links send the results. So one wake-up
 //! serves many requests.
 
-mod connections;
 mod disk;
 mod frames;
 mod handle;
 mod main_worker;
 mod pause_detector;
-mod peer_snapshot;
 mod peers;
 mod readers;
 mod reconnect;

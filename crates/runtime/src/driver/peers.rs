@@ -16,13 +16,12 @@
 //! copy, because that is permanent.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
-use gramme_ring::NodeId;
+use gramme_ring::{Layout, NodeId};
 use gramme_transport::{Connection, ConnectionId};
 use tokio::time::Instant;
-
-use super::peer_snapshot::PeerConnections;
 
 /// A rival replaces the current link if that has been silent for this long.
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(450);
@@ -276,5 +275,47 @@ impl Peer {
         let ActiveConnection { connection, process } = self.duplicate.take()?.candidate;
         connection.close(DUPLICATE_IDENTITY_REASON);
         Some(PeerEvent::IdentityConflict(IdentityConflict { node, rejected: process, is_replaced: false }))
+    }
+}
+
+/// The links to a node.
+#[derive(Clone, Debug)]
+pub(super) struct PeerConnections {
+    pub(super) connection: Connection,
+    /// A second link, while it is undecided which one to keep.
+    pub(super) duplicate: Option<Connection>,
+    /// Whether the same process is behind both.
+    is_same_process: bool,
+}
+
+/// What all lanes' threads see of the links to other nodes. Lane 0 decides about them, and publishes this.
+#[derive(Clone, Debug)]
+pub struct PeerSnapshot {
+    /// The layout in force, a moment ago.
+    pub(super) layout: Arc<Layout>,
+    pub(super) nodes: BTreeMap<NodeId, PeerConnections>,
+    /// The addresses of all nodes, for clients.
+    pub(super) addresses: Vec<(NodeId, Vec<String>)>,
+}
+
+impl PeerSnapshot {
+    /// The current link to a node.
+    pub(super) fn connection(&self, node: NodeId) -> Option<&Connection> {
+        self.nodes.get(&node).map(|connections| &connections.connection)
+    }
+
+    /// The second link to a node.
+    pub(super) fn duplicate(&self, node: NodeId) -> Option<&Connection> {
+        self.nodes.get(&node)?.duplicate.as_ref()
+    }
+
+    /// Whether the connected process is behind a link: the current one, or a second one of that process. The two ends may
+    /// disagree for a moment about which of them is current.
+    pub(super) fn is_accepted(&self, node: NodeId, connection: ConnectionId) -> bool {
+        self.nodes.get(&node).is_some_and(|connections| {
+            let duplicate = connections.duplicate.as_ref().filter(|_| connections.is_same_process);
+            connections.connection.id() == connection
+                || duplicate.is_some_and(|duplicate| duplicate.id() == connection)
+        })
     }
 }

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use super::disk::Disk;
 use super::handle::Shared;
 use super::pause_detector::PauseDetector;
-use super::peer_snapshot::PeerSnapshot;
+use super::peers::PeerSnapshot;
 use super::readers::{ReadHandle, ReadJob};
 use super::request_queue::{QueuedRequest, Reply};
 use super::watchdog::{StepLabel, Watchdog};

@@ -19,7 +19,6 @@ mod ownership;
 mod partition;
 mod record;
 mod retired;
-mod split;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

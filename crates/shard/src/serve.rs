@@ -1,0 +1,599 @@
+//! Requests of coordinators to this node as a replica. It may be the coordinator itself.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use gramme_api::{HashedKey, Namespace, ScanBound, digest_of};
+use gramme_cluster::ClusterState;
+use gramme_object::{ConflictResolution, DecodeError, Key, Object, StoredObject, TimeBounds, limits};
+use gramme_ring::{KeyHash, NodeId, PartitionId};
+use gramme_step::{
+    CompareScan, DurabilityLevel, IncomingObject, KeyScan, LoadFailed, Now, ObjectSnapshot, RangeReadScan,
+    ReadWaiter, ReplyTo, RequestId, ScanPage, ScanRange, ScanWaiter, Superseded, WriteOptions, WriteWaiter,
+};
+use gramme_vclock::Actor;
+use gramme_wire::PeerMessage;
+use gramme_wire::peer::{
+    CompareRange, CompareRangeReply, DrainReply, Durability, Hint, HintReply, KeyRange, ListKeys,
+    ListKeysReply, Priority, RangeDigest, RangeRows, Read, ReadReply, ReadReplyExtras, Repair, ReplicaStatus,
+    ReplyHeader, RequestHeader, RetireActors, RetireActorsReply, Write, WriteReply,
+};
+
+use crate::shard_context::{
+    ShardContext, known_actor_epochs, repair_durability, reply_header, status_if_eligible, to_replica_error,
+};
+use crate::store::to_range_digest;
+
+/// How many partitions' leaves are compared at the same time.
+pub const MAX_PARTITIONS_PER_REQUEST: usize = 16;
+/// Bytes of objects in one reply. A single object may be larger.
+pub const MAX_REPLY_BYTES: usize = 1 << 20;
+/// Tenures of one partition that are closed at once.
+pub const MAX_ACTORS_PER_ROUND: usize = 256;
+
+impl ShardContext<'_> {
+    pub fn on_read(&mut self, from: NodeId, id: RequestId, read: Read) {
+        let Read { header, key, omit_above_bytes, extras } = read;
+        let (reply_to, hashed_key) = (ReplyTo { node: from, id }, self.cluster.map.hash_key(key));
+        let admitted =
+            self.admit(&header, &hashed_key).and_then(|()| match self.store.is_overloaded(self.cx) {
+                true => Err(ReplicaStatus::Overloaded),
+                false => Ok(()),
+            });
+        match (admitted, extras.as_ref().and_then(|extras| extras.key_range.clone())) {
+            (Ok(()), Some(key_range)) => self.on_range_read(reply_to, header, hashed_key, key_range),
+            (Ok(()), None) => {
+                self.cx.stats.replica_reads += u64::from(from != self.cx.local_id());
+                let Self { cx, store, .. } = self;
+                let reader = ReadWaiter { reply_to, omit_above_bytes, extras };
+                match store.owns(hashed_key.partition) {
+                    true => store.read(cx, &hashed_key, reader),
+                    false => store.read_hints(cx, &hashed_key, reader),
+                }
+            }
+            (Err(status), _) => self.send_read_reply(reply_to, &hashed_key, status, None),
+        }
+    }
+
+    pub fn on_write(&mut self, from: NodeId, id: RequestId, write: Write) {
+        let hashed_key = self.cluster.map.hash_key(write.key.clone());
+        let (reply_to, partition) = (ReplyTo { node: from, id }, hashed_key.partition);
+        let writer =
+            WriteWaiter::Peer { reply_to, partition, position: write.position, dot: Some(write.dot) };
+        match self.admit_write(&hashed_key, &write) {
+            Ok((hashed_key, object, level)) => {
+                self.cx.stats.replica_writes +=
+                    u64::from(hashed_key.namespace == Namespace::Data && from != self.cx.local_id());
+                let incoming = IncomingObject { object, stored: write.object };
+                let write_options = WriteOptions { writer, level, priority: Priority::Foreground };
+                self.store.merge(self.cx, &hashed_key, incoming, write_options);
+            }
+            Err(status) => self.respond_write(writer, status, Superseded::default()),
+        }
+    }
+
+    /// Another node delivers a hint, and drops it after the reply. So this node only replies once the hint is synced.
+    pub fn on_hint(&mut self, from: NodeId, id: RequestId, hint: Hint) {
+        let Hint { header, key, object: stored } = hint;
+        let hashed_key = self.cluster.map.hash_key(key);
+        let writer =
+            WriteWaiter::Hint { reply_to: ReplyTo { node: from, id }, partition: hashed_key.partition };
+        match self.admit_state(&header, &hashed_key, &stored) {
+            Ok(object) => {
+                self.cx.stats.hints_received += 1;
+                let incoming = IncomingObject { object, stored };
+                let write_options =
+                    WriteOptions { writer, level: DurabilityLevel::Synced, priority: Priority::Background };
+                self.store.merge(self.cx, &hashed_key, incoming, write_options);
+            }
+            Err(status) => self.respond_write(writer, status, Superseded::default()),
+        }
+    }
+
+    /// The state in a repair or a hint, if this node may take it.
+    fn admit_state(
+        &mut self,
+        header: &RequestHeader,
+        hashed_key: &HashedKey,
+        stored: &Bytes,
+    ) -> Result<Object, ReplicaStatus> {
+        self.admit(header, hashed_key)?;
+        if !self.store.owns(hashed_key.partition) {
+            return Err(ReplicaStatus::NotOwner);
+        }
+        let object = Object::decode(stored).map_err(|_| ReplicaStatus::Rejected)?;
+        self.admit_bytes(object.has_value(), Priority::Background)?;
+        Ok(object)
+    }
+
+    pub fn on_repair(&mut self, from: NodeId, id: RequestId, repair: Repair) {
+        let Repair { header, key, position, object: stored } = repair;
+        let hashed_key = self.cluster.map.hash_key(key);
+        let (reply_to, partition) = (ReplyTo { node: from, id }, hashed_key.partition);
+        let writer = WriteWaiter::Peer { reply_to, partition, position, dot: None };
+        match self.admit_state(&header, &hashed_key, &stored) {
+            Ok(object) => {
+                let level = repair_durability(self.cluster, &hashed_key.key);
+                let incoming = IncomingObject { object, stored };
+                let write_options = WriteOptions { writer, level, priority: Priority::Background };
+                self.store.merge(self.cx, &hashed_key, incoming, write_options);
+            }
+            Err(status) => self.respond_write(writer, status, Superseded::default()),
+        }
+    }
+
+    /// Whether this node may act on a request at all.
+    fn admit(&self, header: &RequestHeader, hashed_key: &HashedKey) -> Result<(), ReplicaStatus> {
+        self.admit_partition(header)?;
+        if header.partition == hashed_key.partition { Ok(()) } else { Err(ReplicaStatus::NotOwner) }
+    }
+
+    /// The same for a request that is not about a single key. Requests of a later epoch wait until the layout is here.
+    pub fn admit_partition(&self, header: &RequestHeader) -> Result<(), ReplicaStatus> {
+        let partition = header.partition;
+        if header.epoch < self.cluster.map.epoch(partition) {
+            // A coordinator with an old layout must not act on data that this replica has left behind. A fallback obeys too.
+            return Err(ReplicaStatus::StaleEpoch);
+        }
+        if !self.store.owns(partition)
+            && self.cluster.map.layout().is_any_owner(partition, self.cx.local_id())
+        {
+            // Its old copy of the partition is still being dropped.
+            return Err(ReplicaStatus::Overloaded);
+        }
+        Ok(())
+    }
+
+    /// Whether the disk can take more.
+    fn admit_bytes(&mut self, has_value: bool, priority: Priority) -> Result<(), ReplicaStatus> {
+        if !self.cx.has_disk_space_for(has_value) {
+            return Err(ReplicaStatus::DiskFull);
+        }
+        if self.store.is_full(self.cx, priority) || self.store.is_overloaded(self.cx) {
+            self.cx.stats.replica_busy += 1;
+            return Err(ReplicaStatus::Overloaded);
+        }
+        Ok(())
+    }
+
+    /// The place where a write is stored, its state, and the durability needed to acknowledge it.
+    fn admit_write(
+        &mut self,
+        hashed_key: &HashedKey,
+        write: &Write,
+    ) -> Result<(HashedKey, Object, DurabilityLevel), ReplicaStatus> {
+        self.admit(&write.header, hashed_key)?;
+        let hashed_key = match self.store.owns(hashed_key.partition) {
+            true => hashed_key.clone(),
+            false => self.cluster.map.hint_key(hashed_key, write.position).ok_or(ReplicaStatus::NotOwner)?,
+        };
+        self.admit_hint(&hashed_key, write.object.len() as u64)?;
+        let incoming = Object::decode(&write.object).map_err(|_| ReplicaStatus::Rejected)?;
+        let mut siblings = incoming.siblings().iter();
+        let Some((_, sibling)) = siblings.find(|(dot, _)| *dot == write.dot) else {
+            return Err(ReplicaStatus::Rejected);
+        };
+        self.admit_bytes(!sibling.is_tombstone(), Priority::Foreground)?;
+        let millis = self.cluster.clock.now_ms(self.cx.now);
+        if sibling.timestamp.exceeds_max_skew(millis) {
+            return Err(ReplicaStatus::Rejected);
+        }
+        self.cx.observe_timestamp(sibling.timestamp, millis);
+        let level = match write.durability {
+            Durability::Synced => DurabilityLevel::Synced,
+            Durability::Buffered => DurabilityLevel::Written,
+        };
+        Ok((hashed_key, incoming, level))
+    }
+
+    /// Whether `bytes` more may be kept as a hint, if the write is for another node.
+    pub fn admit_hint(&mut self, hashed_key: &HashedKey, bytes: u64) -> Result<(), ReplicaStatus> {
+        let Namespace::Hints(target) = hashed_key.namespace else { return Ok(()) };
+        let hint_bytes = self.store.hint_backlogs().get(&target).map_or(0, |backlog| backlog.bytes);
+        if hint_bytes + bytes > self.cx.limits.hint_bytes || self.cluster.map.is_leaving(self.cx.local_id()) {
+            self.cx.stats.hints_refused += 1;
+            return Err(ReplicaStatus::HintsFull);
+        }
+        Ok(())
+    }
+
+    /// Answers a coordinator's read.
+    pub fn respond_read(
+        &mut self,
+        reader: &ReadWaiter,
+        hashed_key: &HashedKey,
+        result: Result<ObjectSnapshot, LoadFailed>,
+    ) {
+        let ReadWaiter { reply_to, omit_above_bytes, .. } = *reader;
+        let Ok(mut snapshot) = result else {
+            return self.send_read_reply(reply_to, hashed_key, ReplicaStatus::DiskError, None);
+        };
+        if omit_above_bytes > 0 {
+            self.cx.stats.values_withheld += snapshot.omit_large_values(omit_above_bytes as usize);
+        }
+        let status = status_if_eligible(self.store, hashed_key.partition, ReplicaStatus::DoneSynced);
+        self.send_read_reply(reply_to, hashed_key, status, Some(snapshot));
+    }
+
+    fn send_read_reply(
+        &mut self,
+        reply_to: ReplyTo,
+        hashed_key: &HashedKey,
+        status: ReplicaStatus,
+        snapshot: Option<ObjectSnapshot>,
+    ) {
+        let header = reply_header(self.cluster, self.store, hashed_key.partition, status);
+        let (object, extras) = match snapshot {
+            Some(ObjectSnapshot { object, stored, extras }) => (StoredObject::new(object, stored), extras),
+            None => Default::default(),
+        };
+        self.cx.respond(reply_to, PeerMessage::ReadReply(ReadReply { header, object, extras }));
+    }
+
+    /// Answers a coordinator's write or repair.
+    pub fn respond_write(&mut self, writer: WriteWaiter, status: ReplicaStatus, superseded: Superseded) {
+        let (reply_to, partition, position, is_repair) = match writer {
+            WriteWaiter::Peer { reply_to, partition, position, dot } => {
+                (reply_to, partition, position, dot.is_none())
+            }
+            WriteWaiter::Hint { reply_to, partition } => {
+                // It may have been the only copy, and is dropped there now.
+                if status == ReplicaStatus::DoneSynced {
+                    self.cluster.map.all_owners(partition).for_each(|owner| self.cx.mark_stale(owner));
+                }
+                let header = reply_header(self.cluster, self.store, partition, status);
+                return self.cx.respond(reply_to, PeerMessage::HintReply(HintReply { header }));
+            }
+            WriteWaiter::Roots { reply_to, reply } => {
+                return self.cx.respond(reply_to, PeerMessage::RootsReply(*reply));
+            }
+            WriteWaiter::RetireActors { reply_to, partition } => {
+                return self.respond_retire_actors(reply_to, partition, status, Vec::new());
+            }
+            WriteWaiter::Exchange(..)
+            | WriteWaiter::Properties(..)
+            | WriteWaiter::Layout(_)
+            | WriteWaiter::Vote
+            | WriteWaiter::Progress { .. }
+            | WriteWaiter::Drain { .. }
+            | WriteWaiter::None => return,
+        };
+        // A copy that does not count says so, even if the write succeeded.
+        let status = if to_replica_error(status).is_none() {
+            status_if_eligible(self.store, partition, status)
+        } else {
+            status
+        };
+        let known_epochs = known_actor_epochs(self.cluster, self.store, partition);
+        let header =
+            ReplyHeader { known_epochs, ..reply_header(self.cluster, self.store, partition, status) };
+        let Superseded { dots: superseded, object } = superseded;
+        // A put's coordinator does not need it, since it drops no versions.
+        let object = if is_repair { object } else { Bytes::new() };
+        let reply = WriteReply { header, position, superseded, object };
+        self.cx.respond(reply_to, PeerMessage::WriteReply(reply));
+    }
+
+    pub fn respond_drain(&mut self, reply_to: ReplyTo, partition: PartitionId, status: ReplicaStatus) {
+        let header = reply_header(self.cluster, self.store, partition, status);
+        self.cx.respond(reply_to, PeerMessage::DrainReply(DrainReply { header }));
+    }
+}
+
+/// A replica's rows for a page of a group. A fallback answers from its hints.
+impl ShardContext<'_> {
+    fn on_range_read(
+        &mut self,
+        reply_to: ReplyTo,
+        header: RequestHeader,
+        prefix: HashedKey,
+        key_range: KeyRange,
+    ) {
+        let namespaces = match self.store.owns(prefix.partition) {
+            true => vec![Namespace::Data],
+            false => self.store.hint_backlogs().keys().copied().map(Namespace::Hints).collect(),
+        };
+        let key_range = KeyRange { limit: key_range.limit.min(limits::MAX_PAGE_KEYS + 1), ..key_range };
+        let scan =
+            RangeReadScan { reply_to, header, prefix, key_range, namespaces, rows: RangeRows::default() };
+        self.on_range_read_page(Box::new(scan), Ok(ScanPage { rows: Vec::new(), next: None }));
+    }
+
+    /// Takes the rows of one space, and reads the next space or answers.
+    pub fn on_range_read_page(&mut self, mut scan: Box<RangeReadScan>, result: Result<ScanPage, LoadFailed>) {
+        // The partition may have been given up meanwhile.
+        let page = match self
+            .admit_partition(&scan.header)
+            .and(result.map_err(|LoadFailed| ReplicaStatus::DiskError))
+        {
+            Ok(page) => page,
+            Err(status) => return self.respond_range(*scan, status),
+        };
+        let (mut through, mut bytes) = (page.next.map(|hashed_key| hashed_key.key), 0);
+        for (hashed_key, stored) in page.rows {
+            if bytes >= MAX_REPLY_BYTES {
+                through = scan.rows.rows.last().map(|(key, _)| key.clone());
+                break;
+            }
+            bytes += stored.len();
+            // The coordinator asks for these with a get, which waits for the disk, and fetches large values once.
+            let is_inline = stored.len() < MAX_REPLY_BYTES && !self.store.is_staged(self.cx, &hashed_key);
+            scan.rows.rows.push((hashed_key.key, if is_inline { stored } else { Default::default() }));
+        }
+        let ends = through.into_iter().chain(scan.rows.through.take());
+        scan.rows.through = ends.min_by(|one, other| scan.key_range.order(one, other));
+        let Some(namespace) = scan.namespaces.pop() else {
+            let status = status_if_eligible(self.store, scan.prefix.partition, ReplicaStatus::DoneSynced);
+            return self.respond_range(*scan, status);
+        };
+        let prefix = HashedKey { namespace, ..scan.prefix.clone() };
+        let after = scan.key_range.after.clone().map(|key| HashedKey { key, ..prefix.clone() });
+        let rows = ScanRange::Group { prefix: Box::new(prefix), is_reversed: scan.key_range.is_reversed };
+        self.store.scan(self.cx, rows, after, ScanWaiter::RangeRead(scan));
+    }
+
+    fn respond_range(&mut self, scan: RangeReadScan, status: ReplicaStatus) {
+        let header = reply_header(self.cluster, self.store, scan.prefix.partition, status);
+        let extras = Some(Box::new(ReadReplyExtras { range_rows: scan.rows, ..ReadReplyExtras::default() }));
+        self.cx.respond(
+            scan.reply_to,
+            PeerMessage::ReadReply(ReadReply { header, object: StoredObject::default(), extras }),
+        );
+    }
+}
+
+/// A page of a partition's keys, for a listing.
+impl ShardContext<'_> {
+    pub fn on_list_keys(&mut self, from: NodeId, id: RequestId, keys: ListKeys) {
+        let ListKeys { header, bucket_type, bucket, first, after } = keys;
+        let partition = header.partition;
+        let scan = KeyScan { reply_to: ReplyTo { node: from, id }, partition, bucket_type, bucket };
+        let after = after.map(|key| self.cluster.map.hash_key(key));
+        let is_known = self.store.owns(partition) && after.iter().all(|after| after.partition == partition);
+        let rejection = match self.admit_partition(&header) {
+            Err(status) => Some(status),
+            Ok(()) if !is_known => Some(ReplicaStatus::NotOwner),
+            Ok(()) => self.store.is_overloaded(self.cx).then_some(ReplicaStatus::Overloaded),
+        };
+        if let Some(status) = rejection {
+            return self.send_keys(&scan, status, Vec::new(), None);
+        }
+        let (min, last) = partition.range();
+        let rows = ScanRange::Range { partition, first: first.clamp(min, last), last };
+        self.store.scan(self.cx, rows, after, ScanWaiter::ListKeys(Box::new(scan)));
+    }
+
+    /// Answers a coordinator's request for keys.
+    pub fn respond_list_keys(&mut self, scan: &KeyScan, result: Result<ScanPage, LoadFailed>) {
+        let (status, keys, next) = match result {
+            // The partition may have been dropped meanwhile.
+            Ok(_) if !self.store.owns(scan.partition) => (ReplicaStatus::NotOwner, Vec::new(), None),
+            Ok(page) => {
+                let keys = matching_keys(self.cluster, self.cx.now, &page, scan);
+                let next = page.next.map(|hashed_key| hashed_key.key);
+                (status_if_eligible(self.store, scan.partition, ReplicaStatus::DoneSynced), keys, next)
+            }
+            Err(LoadFailed) => (ReplicaStatus::DiskError, Vec::new(), None),
+        };
+        self.send_keys(scan, status, keys, next);
+    }
+
+    fn send_keys(&mut self, scan: &KeyScan, status: ReplicaStatus, keys: Vec<Key>, next: Option<Key>) {
+        let header = reply_header(self.cluster, self.store, scan.partition, status);
+        self.cx.respond(scan.reply_to, PeerMessage::ListKeysReply(ListKeysReply { header, keys, next }));
+    }
+}
+
+/// The keys of a page that match, and have a value at present.
+fn matching_keys(cluster: &ClusterState, now: Now, page: &ScanPage, scan: &KeyScan) -> Vec<Key> {
+    // In doubt, a key counts as not expired yet.
+    let (millis, _) = cluster.clock.range(now);
+    let is_match = |key: &Key| {
+        key.bucket_type() == scan.bucket_type
+            && scan.bucket.as_ref().is_none_or(|bucket| key.bucket() == &bucket[..])
+    };
+    let has_value = |key: &Key, stored: &Bytes| {
+        let allow_mult = cluster.properties(key).is_none_or(|properties| properties.allow_mult);
+        let visible = Object::decode(stored).ok().and_then(|object| {
+            object.visible(ConflictResolution::for_key(key, allow_mult), TimeBounds::exact(millis))
+        });
+        // A damaged object counts as a value here. A read of the key will report the damage.
+        visible.is_none_or(|visible| visible.has_value())
+    };
+    let rows = page.rows.iter().filter(|(hashed_key, _)| is_match(&hashed_key.key));
+    rows.filter(|(hashed_key, stored)| has_value(&hashed_key.key, stored))
+        .map(|(hashed_key, _)| hashed_key.key.clone())
+        .collect()
+}
+
+/// Replies to replicas that compare with this one. No state is kept between two requests.
+impl ShardContext<'_> {
+    /// The sums of the partitions that this node and another both own, without the empty ones.
+    pub fn shared_with(&self, peer: NodeId) -> Vec<(PartitionId, RangeDigest)> {
+        let layout = self.cluster.map.layout();
+        let owned =
+            self.store.totals().filter(|(id, total)| total.count > 0 && layout.is_any_owner(*id, peer));
+        owned.map(|(id, total)| (id, to_range_digest(total))).collect()
+    }
+
+    /// The partitions that this node and another both own, and whose copies here do not count.
+    pub fn ineligible_shared_with(&self, peer: NodeId) -> Vec<PartitionId> {
+        if self.store.all_eligible() {
+            return Vec::new();
+        }
+        let layout = self.cluster.map.layout();
+        let owned = self.store.totals().map(|(id, _)| id);
+        owned.filter(|id| layout.is_any_owner(*id, peer) && self.store.check_eligible(*id).is_err()).collect()
+    }
+
+    /// Another node asks to compare its keys between two hashes.
+    pub fn on_compare_range(&mut self, from: NodeId, id: RequestId, range: CompareRange) {
+        let CompareRange { header, first, last, after, last_key, keys } = range;
+        let after = after.map(|key| self.cluster.map.hash_key(key));
+        let partition = header.partition;
+        let admitted = self.admit_partition(&header).and_then(|()| {
+            let is_overloaded = self.store.is_overloaded(self.cx);
+            let is_within = |hash| self.cluster.map.layout().partition_of(KeyHash(hash)) == partition;
+            if !self.store.is_readable(partition) {
+                Err(ReplicaStatus::NotOwner)
+            } else if first > last
+                || !is_within(first)
+                || !is_within(last)
+                || after.iter().any(|after| after.hash.0 != first)
+            {
+                Err(ReplicaStatus::Rejected)
+            } else if is_overloaded {
+                Err(ReplicaStatus::Overloaded)
+            } else {
+                Ok(())
+            }
+        });
+        let scan = CompareScan {
+            reply_to: ReplyTo { node: from, id },
+            partition,
+            last: ScanBound { hash: last, key: last_key },
+            keys,
+        };
+        match admitted {
+            Ok(()) => {
+                let rows = ScanRange::Range { partition, first, last };
+                self.store.scan(self.cx, rows, after, ScanWaiter::CompareRange(Box::new(scan)));
+            }
+            Err(status) => self.respond_compare_range(&scan, status, ComparisonResult::default()),
+        }
+    }
+
+    /// The rows to compare with another node's keys were read.
+    pub fn on_compare_page(&mut self, scan: &CompareScan, result: Result<ScanPage, LoadFailed>) {
+        match result {
+            // This node may have begun to drop the partition.
+            Ok(_) if !self.store.is_readable(scan.partition) => {
+                self.respond_compare_range(scan, ReplicaStatus::NotOwner, ComparisonResult::default());
+            }
+            Ok(page) => {
+                let comparison = self.compare(scan, &page);
+                self.respond_compare_range(scan, ReplicaStatus::DoneSynced, comparison);
+            }
+            Err(LoadFailed) => {
+                self.respond_compare_range(scan, ReplicaStatus::DiskError, ComparisonResult::default())
+            }
+        }
+    }
+
+    pub fn compare(&self, scan: &CompareScan, page: &ScanPage) -> ComparisonResult {
+        let theirs: BTreeMap<&Key, u128> = scan.keys.iter().map(|(key, digest)| (key, *digest)).collect();
+        let is_owned = self.store.owns(scan.partition);
+        let mut is_corrupt = is_owned && self.store.check_eligible(scan.partition).is_err();
+        let mut through = through(page, scan.last.hash).min(scan.last.clone());
+        let (mut ours, mut objects, mut bytes, mut last) = (BTreeMap::new(), Vec::new(), 0, None);
+        for (hashed_key, stored) in
+            page.rows.iter().take_while(|(hashed_key, _)| scan.last.covers(hashed_key))
+        {
+            let digest = digest(hashed_key, stored);
+            is_corrupt |= digest.is_err();
+            let Ok(Some(digest)) = digest else { continue };
+            ours.insert(&hashed_key.key, digest);
+            if theirs.get(&hashed_key.key) == Some(&digest) {
+                continue;
+            }
+            if let Some(last) = last.filter(|_| bytes + stored.len() > MAX_REPLY_BYTES) {
+                // The rest is compared in a later request.
+                through = ScanBound::at(last);
+                break;
+            }
+            last = Some(hashed_key);
+            bytes += stored.len();
+            objects.push((hashed_key.key.clone(), stored.clone()));
+        }
+        // A former owner only gives its data away.
+        let is_missing = |(key, digest): &(&Key, u128)| {
+            is_owned
+                && ours.get(key) != Some(digest)
+                && through.covers(&self.cluster.map.hash_key((*key).clone()))
+        };
+        let missing_keys = theirs.into_iter().filter(is_missing).map(|(key, _)| key.clone()).collect();
+        ComparisonResult { objects, missing_keys, through, is_corrupt }
+    }
+
+    fn respond_compare_range(
+        &mut self,
+        scan: &CompareScan,
+        status: ReplicaStatus,
+        comparison: ComparisonResult,
+    ) {
+        let header = reply_header(self.cluster, self.store, scan.partition, status);
+        let ComparisonResult { objects, missing_keys, through, is_corrupt } = comparison;
+        let reply = CompareRangeReply {
+            header,
+            objects,
+            missing_keys,
+            through: through.hash,
+            last_key: through.key,
+            is_corrupt,
+        };
+        self.cx.respond(scan.reply_to, PeerMessage::CompareRangeReply(reply));
+    }
+}
+
+/// The result of comparing a page.
+#[derive(Default)]
+pub struct ComparisonResult {
+    pub objects: Vec<(Key, Bytes)>,
+    missing_keys: Vec<Key>,
+    pub through: ScanBound,
+    pub is_corrupt: bool,
+}
+
+/// The digest of a row's clock; none if it has no version.
+pub fn digest(hashed_key: &HashedKey, stored: &Bytes) -> Result<Option<u128>, DecodeError> {
+    let object = Object::decode(stored)?;
+    Ok((!object.versions().is_empty()).then(|| digest_of(&hashed_key.key, &object).0))
+}
+
+/// The mark up to which a page has all rows.
+pub fn through(page: &ScanPage, last: u64) -> ScanBound {
+    // The last row that was looked at, whether it still exists or not.
+    page.next.as_ref().map_or(ScanBound::end_of(last), ScanBound::at)
+}
+
+/// Handles a peer's requests to retire actors. Anti-entropy sends these requests and documents the protocol.
+impl ShardContext<'_> {
+    /// Whether this node keeps hints for present or former owners of a partition, or is a former owner that has not handed
+    /// over its copy yet.
+    pub fn has_pending_handoff(&self, partition: PartitionId) -> bool {
+        let owned = |target: &NodeId| self.cluster.map.may_have_owned(partition, *target);
+        self.store.has_former_data(partition) || self.store.hint_backlogs().keys().any(owned)
+    }
+
+    /// Another node asks about tenures, or to close them.
+    pub fn on_retire_actors(&mut self, from: NodeId, id: RequestId, request: &RetireActors) {
+        let (reply_to, partition) = (ReplyTo { node: from, id }, request.header.partition);
+        if let Err(status) = self.admit_partition(&request.header) {
+            return self.respond_retire_actors(reply_to, partition, status, Vec::new());
+        }
+        if !self.cluster.map.contains(partition) {
+            return self.respond_retire_actors(reply_to, partition, ReplicaStatus::NotOwner, Vec::new());
+        }
+        let active = self.store.active_actors(partition, &request.actors);
+        if !request.commit || !active.is_empty() || request.actors.len() > MAX_ACTORS_PER_ROUND {
+            let is_within_limit = request.actors.len() <= MAX_ACTORS_PER_ROUND;
+            let status = if is_within_limit { ReplicaStatus::DoneSynced } else { ReplicaStatus::Rejected };
+            return self.respond_retire_actors(reply_to, partition, status, active);
+        }
+        let writer = WriteWaiter::RetireActors { reply_to, partition };
+        self.store.retire_actors(self.cx, partition, &request.actors, writer);
+    }
+
+    pub fn respond_retire_actors(
+        &mut self,
+        reply_to: ReplyTo,
+        partition: PartitionId,
+        status: ReplicaStatus,
+        active: Vec<Actor>,
+    ) {
+        let header = reply_header(self.cluster, self.store, partition, status);
+        let reply =
+            RetireActorsReply { header, active, has_pending_handoff: self.has_pending_handoff(partition) };
+        self.cx.respond(reply_to, PeerMessage::RetireActorsReply(reply));
+    }
+}
