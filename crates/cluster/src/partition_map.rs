@@ -1,7 +1,7 @@
 //! The layout in force, as requests need it: each partition's owners and epoch.
 //!
 //! Every request about a partition carries its epoch. A replica that knows a later epoch refuses the request as stale. One
-//! that knows an earlier epoch first asks for the layout that it has missed (`node/layouts.rs`).
+//! that knows an earlier epoch first asks for the layout that it has missed (`layout_sync.rs`).
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};

@@ -1,7 +1,7 @@
 //! Sends this node's hellos, and handles those of other nodes.
 //!
 //! A node sends a hello every second, or less often in a large cluster, and at once on a new connection. It also returns the last point that the recipient has
-//! sent. If that is not in the recipient's history, the recipient's directory has lost data (`node/lineage.rs`).
+//! sent. If that is not in the recipient's history, the recipient's directory has lost data (`cluster/src/rollback.rs`).
 
 use gramme_base::planted;
 use gramme_cluster::{HEARTBEAT_TTL_US, RollbackCheck, VERIFY_TIMEOUT_US};
@@ -250,7 +250,7 @@ impl GlobalStep<'_> {
     /// So it votes again only when every other member has reported, since the loss, that it has taken no part in that decision:
     /// then no member has asked for this node's vote. Members that have lost votes themselves cannot know this. At least one
     /// member of every majority must still have its vote. Alternatively, an operator has forced this layout since the loss
-    /// (`ring/force.rs`).
+    /// (`rebalance/unsafe_recovery.rs`).
     fn try_resume_voting(&mut self) {
         let Self { cluster, shard: Shard { cx, store, .. }, .. } = self;
         let layout_id = cluster.map.layout().id();

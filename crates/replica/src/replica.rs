@@ -1,8 +1,8 @@
 //! A node as its driver sees it: lanes, each with its own part of the keys, and what they leave for the whole node.
 //!
-//! One thread cannot use a machine of sixteen cores. So the ring is cut into equal parts, and each lane (`lane.rs`) does everything
+//! One thread cannot use a machine of sixteen cores. So the ring is cut into equal parts, and each lane (`shard.rs`) does everything
 //! for the keys of one part, on a thread of its own. What a node decides, such as its layout, exists once ([`GlobalState`]). Lanes read it,
-//! and it changes only while no lane works (`whole.rs`). So a step of the whole node is one step for all lanes, and none ever sees
+//! and it changes only while no lane works (`global.rs`). So a step of the whole node is one step for all lanes, and none ever sees
 //! half a layout or half a loss. Such steps are rare: hellos, gossip, layouts, and questions of operators.
 
 use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};

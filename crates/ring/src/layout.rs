@@ -1,7 +1,7 @@
 //! Who owns what: the record that nodes agree on.
 //!
 //! A layout is data that is decided once and passed on to everybody, never computed by each node for itself. It says at
-//! which stage each partition is ([`Assignment`]), and which version decided that last: the partition's epoch. `step.rs` says how
+//! which stage each partition is ([`Assignment`]), and which version decided that last: the partition's epoch. `delta.rs` says how
 //! one layout follows from another.
 
 use alloc::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! Reads what a directory contains: its engine, its log, and whether they fit each other.
 //!
 //! If the store is in doubt, all of it is read, what is damaged is left out, and what is missing is noted. Otherwise damage is
-//! an error, and the caller notes the doubt (`verdict.rs`).
+//! an error, and the caller notes the doubt (`corruption_marker.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

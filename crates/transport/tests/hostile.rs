@@ -1,7 +1,7 @@
 //! Hostile or broken peers: each is rejected, memory stays bounded, and other clients are served as usual.
 //!
 //! The tests use raw QUIC over loopback. Certificates of other clusters, and clients that use the nodes' protocol, are
-//! tested in `links.rs`.
+//! tested in `connections.rs`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

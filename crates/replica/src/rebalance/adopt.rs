@@ -2,7 +2,7 @@
 //!
 //! The layout is committed before any write of the new epoch is staged. So a node that has such a write on its disk has the
 //! layout there, too. Requests under way are restarted, and count from zero, if the owners of their partitions have changed.
-//! Requests that arrived before the layout have waited here (`early.rs`), and are handled now.
+//! Requests that arrived before the layout have waited here (`deferred.rs`), and are handled now.
 
 use gramme_base::planted;
 use gramme_cluster::LAYOUT;

@@ -3,7 +3,7 @@
 //! Two administrators may compete, or a commit and a cancel, or the two halves of a partitioned network. Other data can be
 //! merged, but two layouts cannot. So each version of the layout is one decision, and the members of the previous layout vote.
 //! A node stores its vote before it sends it. A node that has lost data may have lost a vote. It takes no part until the other
-//! members have reported that its lost vote cannot matter (`hello.rs`). After a start, a node takes no part until other members
+//! members have reported that its lost vote cannot matter (`heartbeat.rs`). After a start, a node takes no part until other members
 //! have confirmed that its directory is not outdated.
 
 use std::collections::VecDeque;

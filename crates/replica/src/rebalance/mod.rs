@@ -10,7 +10,7 @@
 //! | `survey` | asks all members how far they are, for clients |
 //! | `force` | going on without a majority |
 //!
-//! Anti-entropy copies the partitions that move (`antientropy/moving.rs`). The shard takes, splits and drops partitions
+//! Anti-entropy copies the partitions that move (`repair/src/antientropy/transfer.rs`). The shard takes, splits and drops partitions
 //! (`shard/src/store/ownership.rs`).
 
 pub(crate) mod adopt;

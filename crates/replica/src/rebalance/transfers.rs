@@ -1,5 +1,5 @@
 //! Moves partitions from old owners to new ones (`docs/ring-change.md`), except for the copying, which exchanges do, and for what
-//! happens to the old owners' copies (`leave.rs`).
+//! happens to the old owners' copies (`cleanup.rs`).
 //!
 //! While partitions move, the members take turns. Whose turn it is asks all others for their progress a few times a second, and
 //! proposes the next step. After each decision the turn begins with the lowest id. After [`TURN_DURATION_US`] it passes to the next member,

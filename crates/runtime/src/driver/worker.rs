@@ -3,7 +3,7 @@
 //! A thread gets the messages of its own links, and those may be for any lane. To wake another thread costs more than to handle a
 //! message. So a thread with a few messages for another lane steps that lane itself, if it is free. With more of them, it passes them
 //! to the lane's own thread, so that all processors have something to do. What concerns the whole process is news for lane 0
-//! (`core.rs`).
+//! (`main_worker.rs`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};

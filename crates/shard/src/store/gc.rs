@@ -5,7 +5,7 @@
 //! not live. Once every owner has seen all that a key's context covers, no message and no disk can bring any of it back. Then
 //! the key may forget the whole context at once. Forgotten entry by entry, the context would cover too little in between.
 //!
-//! So each owner needs the durable seen-sets of the others. It receives them in exchanges (`antientropy/pull.rs`), and keeps
+//! So each owner needs the durable seen-sets of the others. It receives them in exchanges (`repair/src/antientropy/full_sync.rs`), and keeps
 //! them in memory only, since they are sent again.
 //!
 //! A limited number of keys wait here to be reclaimed. The others are found when the partition's rows are next read. Each key

@@ -4,7 +4,7 @@
 //! All writes take one path (`merge.rs`), and build on the newest staged state. A read of a key with a batch in flight waits
 //! for that batch, so that no reader sees a state that a crash could undo.
 //!
-//! The shard calls no other part. It reports finished work as [`Completion`] values, which `lane.rs` passes to the waiting
+//! The shard calls no other part. It reports finished work as [`Completion`] values, which `replica/src/shard.rs` passes to the waiting
 //! requests. Each lane has one shard, with the partitions of its part of the ring.
 
 mod by_partition;

@@ -7,7 +7,7 @@
 //! note    u8 format = 2 | actor | counter | changes | bytes | dots
 //! ```
 //!
-//! The partition's owners and its epoch are in the layout's own row (`node/layouts.rs`).
+//! The partition's owners and its epoch are in the layout's own row (`cluster/src/layout_sync.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -120,7 +120,7 @@ pub(crate) struct Cluster {
     queue: Queue,
     /// The first layout, which every start gets. The node's own records have the later ones.
     initial_layout: Layout,
-    /// The node that takes itself for the whole cluster (`histories.rs`).
+    /// The node that takes itself for the whole cluster (`split_brain.rs`).
     split_brain_node: Option<usize>,
     /// The latest layout that the simulator has looked at.
     layout: Layout,
