@@ -12,22 +12,22 @@ groups:
         for: 1m
         annotations:
           summary: "{{ $labels.instance }} cannot serve some keys"
-      - alert: GrammeCopiesDoNotCount
-        expr: gramme_amnesiac_partitions > 0 and delta(gramme_amnesiac_partitions[30m]) >= 0
+      - alert: GrammeRecoveryStalled
+        expr: gramme_partitions_recovering > 0 and delta(gramme_partitions_recovering[30m]) >= 0
         for: 30m
         annotations:
           summary: "{{ $labels.instance }} has lost data, and does not get it back"
-      - alert: GrammeConflict
-        expr: gramme_conflict > 0
+      - alert: GrammeIdentityConflict
+        expr: gramme_identity_conflict > 0
         annotations:
           summary: "{{ $labels.instance }} has met a second process with the identity of a node, or another history of the cluster"
-      - alert: GrammeClockOff
-        expr: gramme_clock_off_microseconds > 0
+      - alert: GrammeClockSkew
+        expr: gramme_clock_skew_seconds > 0
         for: 5m
         annotations:
           summary: "the clock of {{ $labels.instance }} is off"
-      - alert: GrammeCertificateEnds
-        expr: gramme_certificate_expires > 0 and gramme_certificate_expires - time() < 30 * 86400
+      - alert: GrammeCertificateExpiring
+        expr: gramme_certificate_expiry_timestamp_seconds > 0 and gramme_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         for: 1h
         annotations:
           summary: "a certificate of {{ $labels.instance }} ends within a month"
@@ -36,13 +36,13 @@ groups:
         for: 1m
         annotations:
           summary: "the disk of {{ $labels.instance }} is too full to take values"
-      - alert: GrammeDiskFillsUp
-        expr: gramme_disk_free_bytes < 0.15 * gramme_disk_bytes or predict_linear(gramme_disk_free_bytes[1d], 14 * 86400) < 0
+      - alert: GrammeDiskFillingUp
+        expr: gramme_disk_free_bytes < 0.15 * gramme_disk_size_bytes or predict_linear(gramme_disk_free_bytes[1d], 14 * 86400) < 0
         for: 1h
         annotations:
           summary: "the disk of {{ $labels.instance }} will be full soon"
-      - alert: GrammeHintsPileUp
-        expr: gramme_hint_bytes > 5e8
+      - alert: GrammeHintBacklogHigh
+        expr: gramme_hints_pending_bytes > 5e8
         for: 10m
         annotations:
           summary: "{{ $labels.instance }} keeps much for nodes that do not take it"

@@ -18,19 +18,19 @@ services:
   n1:
     <<: *node
     hostname: n1
-    environment: { GRAMME_ADVERTISE: "n1:7098" }
+    environment: { GRAMME_ADVERTISE_ADDR: "n1:7098" }
     ports: ["127.0.0.1:8098:8098"]
     volumes: ["n1:/data", "./join:/join:ro"]
   n2:
     <<: *node
     hostname: n2
-    environment: { GRAMME_ADVERTISE: "n2:7098" }
+    environment: { GRAMME_ADVERTISE_ADDR: "n2:7098" }
     ports: ["127.0.0.1:8198:8098"]
     volumes: ["n2:/data", "./join:/join:ro"]
   n3:
     <<: *node
     hostname: n3
-    environment: { GRAMME_ADVERTISE: "n3:7098" }
+    environment: { GRAMME_ADVERTISE_ADDR: "n3:7098" }
     ports: ["127.0.0.1:8298:8098"]
     volumes: ["n3:/data", "./join:/join:ro"]
 

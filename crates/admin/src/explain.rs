@@ -1,65 +1,127 @@
-//! Renders the replicas of a key for `gramme explain` and the console.
+//! The response body of `/admin/explain`, and its text form for `gramme explain` and the console.
 
 use std::time::{Duration, UNIX_EPOCH};
 
 use comfy_table::{Table, presets};
 use gramme_object::limits::MAX_EXPIRY_MS;
-use serde_json::Value;
+use serde::{Deserialize, Serialize};
 
-pub fn render(result: &Value) -> String {
+use crate::names::NodeNames;
+use crate::status::NodeState;
+
+/// The versions of a key on each node of its preference list.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ExplainResponse {
+    #[serde(rename = "type")]
+    pub bucket_type: String,
+    pub bucket: String,
+    pub key: String,
+    pub partition: String,
+    /// The partition epoch.
+    pub epoch: u64,
+    pub preference_list: Vec<ReplicaVersions>,
+    /// Whether all owners have the same versions, or `None` if an owner did not respond.
+    pub in_sync: Option<bool>,
+    /// The owners that tombstone GC is waiting for, or `None` if there is nothing to collect.
+    pub gc_blocked_by: Option<Vec<BlockingOwner>>,
+}
+
+/// The versions of a key on one node.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ReplicaVersions {
+    pub node: String,
+    /// The replica index of an owner, or `None` for a fallback.
+    pub replica_index: Option<u8>,
+    pub state: NodeState,
+    /// The stored versions, or `None` if they could not be read.
+    pub versions: Option<Vec<VersionInfo>>,
+    /// The reason why the replica does not count toward quorums.
+    pub ineligible_reason: Option<String>,
+    /// The reason why the versions could not be read.
+    pub error: Option<String>,
+}
+
+/// The metadata of one version of a key.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct VersionInfo {
+    pub dot: String,
+    /// The time of the write, as Unix time in milliseconds.
+    pub written_ms: u64,
+    pub write_id: String,
+    pub deleted: bool,
+    /// The expiry, as Unix time in milliseconds.
+    pub expires_ms: Option<u64>,
+    /// The size of the value, or `None` if it was deleted or has expired.
+    pub bytes: Option<usize>,
+}
+
+/// An owner that blocks tombstone GC for a key.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct BlockingOwner {
+    pub node: String,
+    /// Whether the owner is known to be missing versions. If `false`, the owner has not reported.
+    pub missing_versions: bool,
+}
+
+/// Formats the response as text, with node names in place of IDs.
+pub fn render(result: &ExplainResponse, names: &NodeNames) -> String {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_header(["node", "role", "state", "holds"]);
-    for replica in result["preference_list"].as_array().into_iter().flatten() {
-        let text = |name: &str| replica[name].as_str().unwrap_or_default().to_owned();
-        let role = match replica["slot"].as_u64() {
-            Some(slot) => format!("owner {slot}"),
+    for replica in &result.preference_list {
+        let role = match replica.replica_index {
+            Some(index) => format!("owner {index}"),
             None => "fallback".to_owned(),
         };
         let mut contents = describe_contents(replica);
-        if let Some(reason) = replica["uncounted"].as_str() {
+        if let Some(reason) = &replica.ineligible_reason {
             contents += &format!(" (does not count towards quorums: {reason})");
         }
-        table.add_row([text("node"), role, text("state"), contents]);
+        table.add_row([
+            names.replace_ids(&replica.node),
+            role,
+            replica.state.to_string(),
+            names.replace_ids(&contents),
+        ]);
     }
     format!(
         "partition {}, epoch {}\n{}\n\n{}\n{}",
-        result["partition"].as_str().unwrap_or_default(),
-        result["epoch"],
+        result.partition,
+        result.epoch,
         table.trim_fmt(),
         consistency_summary(result),
-        gc_summary(result)
+        names.replace_ids(&gc_summary(result))
     )
 }
 
 /// Explains which owners the removal of replaced versions waits for.
-fn gc_summary(result: &Value) -> String {
-    let Some(blocked) = result["reclaim_blocked_by"].as_array() else { return String::new() };
+fn gc_summary(result: &ExplainResponse) -> String {
+    let Some(blocked) = &result.gc_blocked_by else { return String::new() };
     if blocked.is_empty() {
         return "Every owner has seen what replaced the older versions. They will be forgotten shortly; in a \
                 last-write-wins bucket, once all members are up.\n"
             .to_owned();
     }
-    let owner = |blocked: &Value| {
-        let node = blocked["node"].as_str().unwrap_or_default();
-        let reason = if blocked["lacks"] == true { "has not seen it" } else { "has not reported" };
+    let owner = |blocked: &BlockingOwner| {
+        let node = &blocked.node;
+        let reason = if blocked.missing_versions { "has not seen it" } else { "has not reported" };
         format!("{node} {reason}")
     };
     let owners = blocked.iter().map(owner).collect::<Vec<_>>().join("; ");
     format!("Replaced versions are forgotten once every owner has seen their replacement: {owners}.\n")
 }
 
-fn describe_contents(replica: &Value) -> String {
-    if let Some(reason) = replica["unknown"].as_str() {
+fn describe_contents(replica: &ReplicaVersions) -> String {
+    if let Some(reason) = &replica.error {
         return format!("unknown: {reason}");
     }
-    let versions = replica["versions"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let is_owner = replica["slot"].is_u64();
+    let versions = replica.versions.as_deref().unwrap_or_default();
+    let is_owner = replica.replica_index.is_some();
     if versions.is_empty() {
         return "nothing".to_owned();
     }
-    let version = |version: &Value| {
-        let dot = version["dot"].as_str().unwrap_or_default();
-        match (version["bytes"].as_u64(), version["expires_ms"].as_u64()) {
+    let version = |version: &VersionInfo| {
+        let dot = &version.dot;
+        match (version.bytes, version.expires_ms) {
             (Some(bytes), None) => format!("{dot} ({bytes} bytes)"),
             (Some(bytes), Some(at)) => format!("{dot} ({bytes} bytes, expires {})", format_rfc3339(at)),
             (None, Some(at)) if Duration::from_millis(at) <= UNIX_EPOCH.elapsed().unwrap_or_default() => {
@@ -77,14 +139,13 @@ fn format_rfc3339(millis: u64) -> humantime::Rfc3339Timestamp {
 }
 
 /// Whether the copies agree, and what will repair them.
-fn consistency_summary(result: &Value) -> &'static str {
-    let replicas = result["preference_list"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let has_hints = |replica: &&Value| {
-        replica["slot"].is_null()
-            && replica["versions"].as_array().is_some_and(|versions| !versions.is_empty())
+fn consistency_summary(result: &ExplainResponse) -> &'static str {
+    let has_hints = |replica: &ReplicaVersions| {
+        replica.replica_index.is_none()
+            && replica.versions.as_ref().is_some_and(|versions| !versions.is_empty())
     };
-    match result["equal"].as_bool() {
-        _ if replicas.iter().any(|replica| has_hints(&replica)) => {
+    match result.in_sync {
+        _ if result.preference_list.iter().any(has_hints) => {
             "Fallbacks keep copies for owners, and deliver them when those owners are back."
         }
         Some(true) => "All owners have the same versions.",

@@ -29,7 +29,7 @@ pub struct LocalAdminKey([u8; 32]);
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ChallengeResponse {
     /// What the request must be signed with.
-    number: String,
+    nonce: String,
     /// That the node has the key.
     mac: String,
 }
@@ -57,7 +57,7 @@ impl LocalAdminKey {
         target: &str,
         body: &[u8],
     ) -> Option<String> {
-        let ChallengeResponse { number: nonce, mac } = proof;
+        let ChallengeResponse { nonce, mac } = proof;
         let (is_authentic, body) =
             (constant_time_eq(mac, &self.mac(&["node", nonce, client_nonce])), blake3::hash(body).to_hex());
         is_authentic.then(|| {
@@ -88,7 +88,7 @@ impl LocalAdminAuth {
 
     pub fn respond_to_challenge(&self, client_nonce: &str) -> ChallengeResponse {
         let nonce = format!("{}-{}-{}", self.run_id, self.started_at.elapsed().as_secs(), random_nonce());
-        ChallengeResponse { mac: self.key.mac(&["node", &nonce, client_nonce]), number: nonce }
+        ChallengeResponse { mac: self.key.mac(&["node", &nonce, client_nonce]), nonce }
     }
 
     /// The hash that the body must have, if the operator has signed this request.
@@ -111,7 +111,7 @@ impl LocalAdminAuth {
 
 /// What makes an admin of whoever can read the node's key, at that node.
 pub fn local_admin_key(config: &Config) -> anyhow::Result<LocalAdminKey> {
-    Ok(LocalAdminKey::from_node_key(&read_file(&config.key)?))
+    Ok(LocalAdminKey::from_node_key(&read_file(&config.key_file)?))
 }
 
 #[cfg(test)]

@@ -3,7 +3,8 @@
 
 use gramme_config::exit::{NOT_FOUND, USAGE, exit_error};
 use gramme_transport::Role;
-use serde_json::Value;
+
+use crate::status::StatusResponse;
 
 /// The shortest beginning of an id that is accepted.
 const MIN_ID_PREFIX_LEN: usize = 4;
@@ -15,18 +16,20 @@ struct NodeName {
 }
 
 /// All nodes that a status names.
+#[derive(Default)]
 pub struct NodeNames(Vec<NodeName>);
 
 impl NodeNames {
-    pub fn from_status(status: &Value) -> Self {
-        let nodes =
-            ["nodes", "joined"].iter().flat_map(|name| status[*name].as_array().into_iter().flatten());
-        let entry = |node: &Value| {
-            let [id, name, http] =
-                ["id", "name", "http"].map(|name| node[name].as_str().unwrap_or_default().to_owned());
-            NodeName { id, name, http }
+    /// Collects the names of the members and the unassigned nodes.
+    pub fn from_status(status: &StatusResponse) -> Self {
+        let members = status.nodes.iter().map(|node| [&node.id, &node.name, &node.http]);
+        let unassigned = status.unassigned_nodes.iter().map(|node| [&node.id, &node.name, &node.http]);
+        let entry = |[id, name, http]: [&String; 3]| NodeName {
+            id: id.clone(),
+            name: name.clone(),
+            http: http.clone(),
         };
-        Self(nodes.map(entry).collect())
+        Self(members.chain(unassigned).map(entry).collect())
     }
 
     /// Knows a native client by its name, too.
@@ -62,21 +65,6 @@ impl NodeNames {
         }
     }
 
-    /// The same answer with names in place of ids, for people.
-    pub fn replace_ids_in_json(&self, mut value: Value) -> Value {
-        match &mut value {
-            Value::String(text) => *text = self.replace_ids(text),
-            Value::Array(parts) => {
-                parts.iter_mut().for_each(|part| *part = self.replace_ids_in_json(part.take()))
-            }
-            Value::Object(parts) => {
-                parts.values_mut().for_each(|part| *part = self.replace_ids_in_json(part.take()))
-            }
-            _ => {}
-        }
-        value
-    }
-
     /// Replaces ids where a name means one node only.
     pub fn replace_ids(&self, text: &str) -> String {
         let mut text = text.to_owned();
@@ -93,19 +81,23 @@ impl NodeNames {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
+    use crate::status::MemberStatus;
 
     #[test]
     fn node_resolves_by_name_address_or_id_prefix() {
-        let node = |id: &str, name: &str, http: &str| json!({ "id": id, "name": name, "http": http });
-        let nodes = [
+        let node = |id: &str, name: &str, http: &str| MemberStatus {
+            id: id.to_owned(),
+            name: name.to_owned(),
+            http: http.to_owned(),
+            ..MemberStatus::default()
+        };
+        let nodes = vec![
             node("00aa11bb22cc33dd", "n1", "h:1"),
             node("00aa99bb22cc33dd", "x", "h:2"),
             node("ff", "x", "h:3"),
         ];
-        let names = NodeNames::from_status(&json!({ "nodes": nodes }));
+        let names = NodeNames::from_status(&StatusResponse { nodes, ..StatusResponse::default() });
         let id = |input: &str| names.resolve_id(input).map_err(|error| error.to_string());
         for input in ["n1", "h:1", "00aa1", "00aa11bb22cc33dd"] {
             assert_eq!(id(input).as_deref(), Ok("00aa11bb22cc33dd"), "{input}");

@@ -1,88 +1,156 @@
-//! Renders a plan for `gramme plan` and the console.
+//! Request and response bodies of `/admin/plan`, and their text form for `gramme plan` and the console.
 
 use comfy_table::{Table, presets};
-use serde_json::Value;
+use serde::{Deserialize, Serialize};
 
 use crate::health::DEFAULT_N;
+use crate::names::NodeNames;
+use crate::ring::LayoutVersion;
+use crate::status::NodeState;
+
+/// A list of changes and their effect on the layout.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct PlanResponse {
+    pub layout: LayoutVersion,
+    /// A description of each change.
+    pub changes: Vec<String>,
+    pub n: BeforeAfter<u8>,
+    pub partition_count: BeforeAfter<u32>,
+    pub nodes: Vec<PlannedNode>,
+    /// The number of partitions whose owners change.
+    pub partitions_moved: usize,
+    pub replicas_moved: usize,
+    /// The estimated amount of data to transfer.
+    pub estimated_bytes: u64,
+    /// The number of partitions that have more replicas in one zone than an even spread would give them.
+    pub zone_imbalanced: usize,
+    /// The number of partitions that an earlier plan is still transferring.
+    pub partitions_transferring: usize,
+    /// The number of partitions that lose all replicas.
+    pub partitions_lost: usize,
+    /// The number of other partitions that lose a majority of their replicas.
+    pub partitions_quorum_lost: usize,
+}
+
+/// A value before and after a plan is committed.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct BeforeAfter<T> {
+    pub before: T,
+    pub after: T,
+}
+
+/// The effect of a plan on one node.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct PlannedNode {
+    pub id: String,
+    pub state: NodeState,
+    pub zone: String,
+    pub weight: u32,
+    /// The number of partitions that the node owns before the commit.
+    pub before: usize,
+    /// The number of partitions that the node owns after the commit.
+    pub after: usize,
+}
+
+/// The body of `POST /admin/plan/unsafe-recover`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct UnsafeRecoverRequest {
+    /// The IDs of the members that are permanently lost.
+    pub lost: Vec<String>,
+    /// Whether to perform the recovery. If `false`, nothing changes and the response is a [`DataLossResponse`].
+    #[serde(default)]
+    pub accept_data_loss: bool,
+}
+
+/// The data loss that an unsafe recovery would cause.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct DataLossResponse {
+    /// The total number of partitions.
+    pub partitions: usize,
+    /// The number of partitions that lose all replicas.
+    pub partitions_lost: usize,
+    /// The number of other partitions that lose a majority of their replicas.
+    pub partitions_quorum_lost: usize,
+    /// The replication factor after the recovery.
+    pub n: u8,
+    /// The number of remaining members.
+    pub members: usize,
+}
+
+/// The start of the description of a change that force-removes a node.
+pub const FORCE_REMOVE_PREFIX: &str = "force-remove ";
 
 pub const FORCE_REMOVE_WARNING: &str = "Do this only if these nodes are off for good: the cluster refuses them for ever. If they are only cut \
     off, wait: they go on, and both sides get each other's writes when they meet.";
 
 /// Says what is lost with nodes that are gone for good.
-pub fn render_data_loss(partitions: u64, lost_partitions: u64, quorum_lost: u64) -> String {
+pub fn render_data_loss(partitions: usize, lost_partitions: usize, quorum_lost: usize) -> String {
     format!(
         "of {partitions} partitions, {lost_partitions} are lost completely; {quorum_lost} more lose most of their replicas, and may lack \
          writes\n"
     )
 }
 
-pub fn number(value: &Value) -> u64 {
-    value.as_u64().unwrap_or_default()
-}
-
-pub fn render(view: &Value) -> String {
-    let mut output = String::new();
-    for change in view["changes"].as_array().into_iter().flatten() {
-        output += &format!("{}\n", change.as_str().unwrap_or_default());
-    }
+/// Formats a plan as text, with node names in place of IDs.
+pub fn render(view: &PlanResponse, names: &NodeNames) -> String {
+    let mut output: String = view.changes.iter().map(|change| names.replace_ids(change) + "\n").collect();
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_header(["node", "state", "zone", "weight", "partitions", "then"]);
-    for node in view["nodes"].as_array().into_iter().flatten() {
-        let text = |name: &str| node[name].as_str().unwrap_or_default().to_owned();
-        let count = |name: &str| number(&node[name]).to_string();
+    for node in &view.nodes {
         table.add_row([
-            text("id"),
-            text("state"),
-            text("zone"),
-            count("weight"),
-            count("before"),
-            count("after"),
+            names.replace_ids(&node.id),
+            node.state.to_string(),
+            node.zone.clone(),
+            node.weight.to_string(),
+            node.before.to_string(),
+            node.after.to_string(),
         ]);
     }
     output += &format!("{}\n", table.trim_fmt());
-    let (before, after) = (number(&view["n"]["before"]), number(&view["n"]["after"]));
+    let BeforeAfter { before, after } = view.n;
     if before != after {
         output += &format!("N goes from {before} to {after}\n");
     }
-    let (before, total) = (number(&view["q"]["before"]), number(&view["q"]["after"]));
+    let BeforeAfter { before, after: total } = view.partition_count;
     if before != total {
         output +=
             &format!("each partition is split in two with the same owners: {total} instead of {before}\n");
     }
-    let weighted_nodes =
-        view["nodes"].as_array().into_iter().flatten().filter(|node| number(&node["weight"]) > 0).count();
-    if after < DEFAULT_N && weighted_nodes as u64 >= DEFAULT_N {
+    let weighted_nodes = view.nodes.iter().filter(|node| node.weight > 0).count();
+    if after < DEFAULT_N && weighted_nodes >= usize::from(DEFAULT_N) {
         output += &format!(
-            "N = {after}: `gramme plan replicas {DEFAULT_N}` would keep every key on {DEFAULT_N} of these nodes\n"
+            "N = {after}: `gramme plan set-replicas {DEFAULT_N}` would keep every key on {DEFAULT_N} of these nodes\n"
         );
     }
-    let replicas = number(&view["copies"]);
+    let replicas = view.replicas_moved;
     output += &format!(
         "{} partitions change owners; {replicas} copies move, about {}\n",
-        number(&view["partitions"]),
-        format_size(number(&view["bytes"]))
+        view.partitions_moved,
+        format_size(view.estimated_bytes)
     );
-    let (lost_partitions, quorum_lost) = (number(&view["gone"]), number(&view["thinned"]));
+    let (lost_partitions, quorum_lost) = (view.partitions_lost, view.partitions_quorum_lost);
     if lost_partitions + quorum_lost > 0 {
-        output += &render_data_loss(total, lost_partitions, quorum_lost);
+        output += &render_data_loss(total as usize, lost_partitions, quorum_lost);
     }
-    let mut changes = view["changes"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    if changes.any(|change| change.starts_with("forget ")) {
+    if view.changes.iter().any(|change| change.starts_with(FORCE_REMOVE_PREFIX)) {
         output += &format!("{FORCE_REMOVE_WARNING}\n");
     }
-    let owners = view["nodes"].as_array().into_iter().flatten().filter(|node| number(&node["after"]) > 0);
-    let (without, with): (Vec<_>, Vec<_>) = owners.partition(|node| node["zone"] == "");
-    if let Some(id) = without.first().and_then(|node| node["id"].as_str()).filter(|_| !with.is_empty()) {
+    let owners = view.nodes.iter().filter(|node| node.after > 0);
+    let (without, with): (Vec<_>, Vec<_>) = owners.partition(|node| node.zone.is_empty());
+    if let Some(node) = without.first().filter(|_| !with.is_empty()) {
+        let id = names.replace_ids(&node.id);
         output += &format!(
-            "nodes without a zone count as one more zone: `gramme plan zone {id} ZONE` gives {id} one\n"
+            "nodes without a zone count as one more zone: `gramme plan set-zone {id} ZONE` gives {id} one\n"
         );
     }
-    let crowded = number(&view["crowded"]);
-    if crowded > 0 {
-        output +=
-            &format!("{crowded} partitions have more replicas in one zone than an even spread would give\n");
+    let imbalanced = view.zone_imbalanced;
+    if imbalanced > 0 {
+        output += &format!(
+            "{imbalanced} partitions have more replicas in one zone than an even spread would give\n"
+        );
     }
-    let moving = number(&view["moving"]);
+    let moving = view.partitions_transferring;
     if moving > 0 {
         output += &format!(
             "{moving} partitions are still moving; the plan can be committed once they have arrived\n"
@@ -102,26 +170,42 @@ fn format_size(bytes: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
     fn plan_output_shows_changes_and_effects() {
-        let node = |id: &str, before, after| json!({ "id": id, "zone": "", "weight": 100, "before": before, "after": after });
-        let mut view = json!({
-            "changes": ["add b, weight 100"], "nodes": [node("a", 8, 4), node("b", 0, 4)], "n": { "before": 1, "after": 1 },
-            "partitions": 4, "copies": 4, "bytes": 20_000_000, "crowded": 0, "moving": 0,
-        });
-        let output = render(&view);
+        let node = |id: &str, before, after| PlannedNode {
+            id: id.to_owned(),
+            state: NodeState::Alive,
+            zone: String::new(),
+            weight: 100,
+            before,
+            after,
+        };
+        let mut view = PlanResponse {
+            changes: vec!["add b, weight 100".to_owned()],
+            nodes: vec![node("a", 8, 4), node("b", 0, 4)],
+            n: BeforeAfter { before: 1, after: 1 },
+            partitions_moved: 4,
+            replicas_moved: 4,
+            estimated_bytes: 20_000_000,
+            ..PlanResponse::default()
+        };
+        let names = NodeNames::default();
+        let output = render(&view, &names);
         for part in ["add b, weight 100\n", "4 partitions change owners; 4 copies move, about 20 MB\n"] {
             assert!(output.contains(part), "{output}");
         }
         assert!(
-            !output.contains("still moving") && !output.contains("N goes") && !output.contains("plan zone"),
+            !output.contains("still moving")
+                && !output.contains("N goes")
+                && !output.contains("plan set-zone"),
             "{output}"
         );
-        view["nodes"][0]["zone"] = "north".into();
-        assert!(render(&view).contains("`gramme plan zone b ZONE`"));
+        view.nodes[0].zone = "north".to_owned();
+        assert!(render(&view, &names).contains("`gramme plan set-zone b ZONE`"));
+        assert!(!output.contains(FORCE_REMOVE_WARNING), "{output}");
+        view.changes.push(format!("{FORCE_REMOVE_PREFIX}a"));
+        assert!(render(&view, &names).contains(FORCE_REMOVE_WARNING));
     }
 }

@@ -41,13 +41,13 @@ pub enum Change {
         node: String,
     },
     /// Continue without a node that does not answer and will never come back: other nodes take its place
-    Forget {
+    ForceRemove {
         /// The node's name, address or id
         node: String,
     },
     /// Refuse all certificates of a native client, now and for ever. Issue new ones under another name
-    Revoke {
-        /// The client's name, as in `gramme certificate client NAME`
+    RevokeClient {
+        /// The client's name, as in `gramme certificate issue-client NAME`
         client: String,
     },
     /// Replace a node with another, which takes over its partitions; nothing else moves
@@ -58,21 +58,21 @@ pub enum Change {
         new: String,
     },
     /// Change a node's weight
-    Weight {
+    SetWeight {
         /// The node's name, address or id
         node: String,
         /// The node's capacity relative to the other nodes
         weight: u32,
     },
     /// Change a node's failure zone
-    Zone {
+    SetZone {
         /// The node's name, address or id
         node: String,
         /// The zone's name
         zone: String,
     },
     /// Change how many copies of each key are kept
-    Replicas {
+    SetReplicas {
         /// The number of copies (N)
         n: u8,
     },
@@ -86,11 +86,11 @@ impl Change {
         match self {
             Self::Add { node, .. }
             | Self::Remove { node }
-            | Self::Forget { node }
-            | Self::Weight { node, .. }
-            | Self::Zone { node, .. } => vec![node],
+            | Self::ForceRemove { node }
+            | Self::SetWeight { node, .. }
+            | Self::SetZone { node, .. } => vec![node],
             Self::Replace { old, new } => vec![old, new],
-            Self::Revoke { .. } | Self::Replicas { .. } | Self::Split => Vec::new(),
+            Self::RevokeClient { .. } | Self::SetReplicas { .. } | Self::Split => Vec::new(),
         }
     }
 }

@@ -61,13 +61,13 @@ impl Row {
 }
 
 /// The last place that a response covers.
-pub const LAST_HASH_HEADER: &str = "x-gramme-through";
+pub const LAST_HASH_HEADER: &str = "x-gramme-last-hash";
 
 /// The last key of that place that it covers, unless it covers all. The next request names it as `after`.
-pub const NEXT_AFTER_HEADER: &str = "x-gramme-until";
+pub const NEXT_AFTER_HEADER: &str = "x-gramme-next-after";
 
 /// The owners that did not answer.
-pub const MISSING_REPLICAS_HEADER: &str = "x-gramme-missing";
+pub const MISSING_REPLICAS_HEADER: &str = "x-gramme-missing-replicas";
 
 #[cfg(test)]
 mod tests {

@@ -1,169 +1,169 @@
-//! What a replica counts. A field's name is its metric's name, and its documentation the metric's help text.
+//! The metrics of a replica.
+//!
+//! A field's name is the name of its metric, and its doc comment is the help text. See [`gramme_base::stats!`] for the conventions.
 
 gramme_base::stats! {
-    /// Counters since the start, and gauges.
+    /// A replica's gauges, and its counters since the node started.
     pub struct Stats {
         counters {
-            /// Gets that this node coordinated.
+            /// Client gets that this node coordinated.
             gets_coordinated,
-            /// Pages of groups that this node coordinated.
-            pages_coordinated,
-            /// Gets that too few replicas answered.
+            /// Range queries on key groups that this node coordinated.
+            range_queries_coordinated,
+            /// Client gets that failed after they had started, for example because the read quorum was not met.
             gets_failed,
-            /// Gets in which the owners' answers differed, and a second question was needed.
-            gets_asked_again,
-            /// Gets that started again because the partition's owners changed.
+            /// Additional rounds of requests that gets needed because replicas disagreed or lacked a session's writes.
+            gets_second_round,
+            /// Gets that were restarted because the partition's owners changed.
             gets_restarted,
-            /// Large values left out of answers to coordinators.
-            values_withheld,
-            /// Requests to owners for a missing value, or for what became of a version.
-            versions_asked,
+            /// Large values that this node omitted from read responses to coordinators.
+            values_omitted,
+            /// Queries sent to replicas to fetch an omitted value or to check whether a version was superseded.
+            version_queries,
             /// Puts and deletes that this node coordinated.
             puts_coordinated,
-            /// Puts that too few replicas acknowledged.
+            /// Puts and deletes that failed because the write quorum was not met.
             puts_failed,
-            /// Puts forwarded to an owner.
+            /// Puts and deletes that this node forwarded to an owner of the key.
             puts_forwarded,
-            /// Forwarded puts whose outcome is unknown.
+            /// Forwarded puts and deletes whose outcome is unknown.
             puts_forwarded_unknown,
-            /// Puts refused because the key has too many siblings.
+            /// Puts that were rejected because the key has too many siblings.
             puts_too_many_siblings,
-            /// Puts that continued with new owners, because the partition's owners changed.
+            /// Puts and deletes that were restarted because the partition's owners changed.
             puts_restarted,
-            /// Repeated puts, answered like the first.
-            put_duplicates,
-            /// Client requests refused because too many were under way.
-            requests_busy,
-            /// Requests that waited for this node to learn the layout of their sender.
-            requests_early,
-            /// Reads answered for other coordinators.
+            /// Retried puts and deletes that received the result of the original request and were not applied again.
+            puts_deduplicated,
+            /// Client requests that were rejected because this node or the key's owners were overloaded.
+            requests_overloaded,
+            /// Requests from other nodes that were deferred until this node had the sender's layout.
+            requests_deferred,
+            /// Replica reads that this node accepted from other coordinators.
             replica_reads,
-            /// Writes taken from other coordinators.
+            /// Replica writes that this node accepted from other coordinators, excluding writes stored as hints.
             replica_writes,
-            /// Requests of other nodes refused because too much was waiting for the disk.
-            replica_busy,
-            /// Versions refused because they had been seen here and replaced.
-            versions_refused,
-            /// Versions dropped here because another owner had seen them replaced.
-            versions_buried,
-            /// Expired values dropped.
-            values_purged,
-            /// Read repairs sent, or made here.
+            /// Replica writes that were rejected because too much work was waiting for the disk.
+            replica_requests_overloaded,
+            /// Incoming versions that were rejected because they had already been superseded on this node.
+            superseded_versions_rejected,
+            /// Local versions that were dropped because they had been superseded on another owner.
+            superseded_versions_dropped,
+            /// Expired values that were purged.
+            values_expired,
+            /// Read repairs that this node sent to other replicas or applied locally.
             read_repairs,
-            /// Repairs given up because the versions of the key are too large together.
-            too_large,
-            /// Records about this node, kept by others, that were damaged or forged.
-            standings_refused,
-            /// Hints stored.
+            /// Read repairs and replica merges that were abandoned because the object would exceed the size limit.
+            repairs_too_large,
+            /// Signed log positions returned by peers that were rejected because their MAC was invalid.
+            peer_positions_rejected,
+            /// Hints that this node stored for other nodes.
             hints_stored,
-            /// Hints refused because the limit was reached.
-            hints_refused,
-            /// Hints that were damaged or gone.
+            /// Hints that were rejected because the target's backlog was at its limit or this node was leaving the cluster.
+            hints_over_limit,
+            /// Hints that were found to be corrupt or missing at startup.
             hints_lost,
-            /// Hints delivered, and durable on the node they were for.
-            hints_handed_on,
-            /// Hints that the node they were for refused.
-            hints_unwanted,
-            /// Deliveries of hints that failed and will be retried.
-            hints_failed,
-            /// Hints delivered to this node.
+            /// Hints that this node delivered and that the recipients stored durably.
+            hints_delivered,
+            /// Hint deliveries that the recipient rejected.
+            hints_rejected_by_owner,
+            /// Hint deliveries that failed and will be retried.
+            hint_delivery_failures,
+            /// Hints that other nodes delivered to this node.
             hints_received,
-            /// Anti-entropy exchanges completed.
-            exchanges,
-            /// Anti-entropy exchanges that failed.
-            exchanges_failed,
-            /// Bytes that anti-entropy exchanges sent and received as objects.
-            exchange_bytes,
-            /// Bytes of the sums that anti-entropy exchanges received, and of the rows that they read, to find differences.
-            exchange_compared_bytes,
-            /// Merkle leaves whose keys were compared.
-            leaves_compared,
-            /// Keys that anti-entropy repaired, here or on another replica.
-            keys_mended,
-            /// Partitions copied in full from another replica.
-            pulls,
-            /// Partition copies during which a write arrived late by another way.
-            pulls_late,
-            /// Layouts that took effect on this node.
-            layouts,
-            /// Partitions handed over to new owners and dropped here.
+            /// Anti-entropy exchanges that this node started and completed.
+            anti_entropy_exchanges,
+            /// Anti-entropy exchanges that this node started and aborted.
+            anti_entropy_exchange_failures,
+            /// Bytes sent and received to reconcile differing Merkle leaves in exchanges that this node started.
+            anti_entropy_transferred_bytes,
+            /// Bytes of Merkle digests received and of local rows read by anti-entropy to find differences.
+            anti_entropy_compared_bytes,
+            /// Merkle leaves whose keys anti-entropy compared.
+            anti_entropy_leaves_compared,
+            /// Keys that anti-entropy repaired on this node or on the peer.
+            anti_entropy_keys_repaired,
+            /// Full syncs of a partition from another replica that completed.
+            anti_entropy_full_syncs,
+            /// Full syncs whose result was postponed because a write that the peer had not seen arrived during the sync.
+            anti_entropy_full_syncs_raced,
+            /// Layout changes that took effect on this node.
+            layout_changes,
+            /// Partitions that this node deleted after transferring them to their new owners.
             partitions_dropped,
-            /// Keys whose tombstone or old context was dropped.
-            reclaimed,
-            /// Dead tenures that were closed.
-            tenures_closed,
-            /// Scrubs completed.
+            /// Keys whose tombstone or obsolete context was garbage-collected.
+            gc_keys_collected,
+            /// Actor epochs that this node retired.
+            actors_retired,
+            /// Full scrubs that completed on all shards.
             scrubs,
-            /// Rows that scrubs have read.
-            rows_scrubbed,
-            /// Partitions of which the last start found something missing, to be restored from other replicas.
-            partitions_damaged,
-            /// Rows that could not be read.
-            load_failures,
-            /// Times that this node found data of its own missing.
-            losses,
-            /// Seconds in which background work was slowed down.
-            background_slowed,
-            /// Gossip messages sent.
-            gossip_messages,
-            /// Bytes of gossip sent.
-            gossip_bytes,
-            /// Gets that found no version.
-            reads_without_version,
-            /// Gets that found one version.
-            reads_one_version,
-            /// Gets that found two versions.
-            reads_two_versions,
-            /// Gets that found three versions.
-            reads_three_versions,
-            /// Gets that found more than three versions.
-            reads_more_versions,
+            /// Rows that scrubs read.
+            scrub_rows,
+            /// Partitions that were found to be corrupt at startup and had to be restored from other replicas.
+            partitions_corrupt,
+            /// Object reads that failed because the row could not be read or decoded.
+            storage_read_errors,
+            /// Times that this node detected that it had lost data, for example after a disk replacement or a rollback.
+            data_loss_events,
+            /// Time during which the rate limit for background work was below half of its maximum.
+            background_throttled_seconds,
+            /// Gossip messages that this node sent.
+            gossip_sent_messages,
+            /// Bytes of gossip messages that this node sent.
+            gossip_sent_bytes,
+            /// Successful quorum reads of a single key, by the number of siblings found.
+            gets_by_siblings { siblings: ["0", "1", "2", "3", "4+"] },
         }
         gauges {
-            /// Keys stored on this node.
+            /// Keys stored on this node, including tombstones and excluding hints.
             keys,
-            /// Bytes of objects stored on this node.
+            /// Size of the objects stored on this node, excluding hints.
             object_bytes,
-            /// Partitions that may lack writes they acknowledged.
-            amnesiac_partitions,
-            /// Partitions not yet checked against what the other owners remember.
-            unproven_partitions,
-            /// Hints stored now.
-            hints,
-            /// Bytes of hints stored now.
-            hint_bytes,
-            /// Keys whose tombstone or old context can be dropped once every owner has seen it.
-            reclaim_waiting,
-            /// Partitions in which dead tenures are being closed.
-            partitions_closing,
-            /// Other members that are suspect.
+            /// Partitions that may lack acknowledged writes and do not count toward quorums until they have recovered.
+            partitions_recovering,
+            /// Partitions for which the rollback check after a restart has not finished.
+            partitions_unverified,
+            /// Hints stored on this node that are waiting for delivery.
+            hints_pending,
+            /// Size of the hints stored on this node that are waiting for delivery.
+            hints_pending_bytes,
+            /// Keys queued in memory whose tombstone or obsolete context can be collected once every owner has it.
+            gc_keys_pending,
+            /// Partitions in which actor epochs are being retired.
+            partitions_retiring_actors,
+            /// Other members that this node suspects to be down.
             members_suspect,
-            /// Other members that are down.
+            /// Other members that this node considers down.
             members_down,
-            /// Limit of background work now.
-            background_bytes_per_second,
-            /// 99th percentile of disk reads and writes in the last second; 0 if there were none.
-            foreground_p99_microseconds,
-            /// Bytes waiting for the disk.
-            staged_bytes,
-            /// Batches waiting for the disk.
-            staged_batches,
-            /// Difference between this clock and the median of the other nodes' clocks; 0 while it is small.
-            clock_off_microseconds,
+            /// Current rate limit for hinted handoff, anti-entropy and scrubs combined.
+            background_rate_limit_bytes_per_second,
+            /// 99th percentile of foreground disk latency on the slowest shard in the last second, or 0 if there was no I/O.
+            disk_latency_p99_us,
+            /// Size of the write batches that are waiting for the commit log.
+            commitlog_pending_bytes,
+            /// Write batches that are waiting for the commit log.
+            commitlog_pending_batches,
+            /// Absolute offset of this node's clock from the median of its peers' clocks, or 0 if it is within tolerance.
+            clock_skew_us,
         }
     }
 }
 
 impl Stats {
-    /// Counts a get by how many versions it found (the paper's section 6.3).
-    pub const fn count_versions(&mut self, versions: usize) {
-        let count = match versions {
-            0 => &mut self.reads_without_version,
-            1 => &mut self.reads_one_version,
-            2 => &mut self.reads_two_versions,
-            3 => &mut self.reads_three_versions,
-            _ => &mut self.reads_more_versions,
-        };
-        *count += 1;
+    /// Records a quorum read that found `siblings` siblings, as measured in section 6.3 of the Dynamo paper.
+    pub fn record_siblings(&mut self, siblings: usize) {
+        let last = self.gets_by_siblings.len() - 1;
+        self.gets_by_siblings[siblings.min(last)] += 1;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn record_siblings_groups_counts_above_three() {
+        let mut stats = Stats::default();
+        [0, 1, 1, 3, 4, 100].into_iter().for_each(|siblings| stats.record_siblings(siblings));
+        assert_eq!(stats.gets_by_siblings, [1, 2, 0, 1, 2]);
     }
 }

@@ -103,4 +103,6 @@ pub mod private {
     pub use alloc::vec::Vec;
 
     pub use bytes::Bytes;
+
+    pub use crate::stats::StatsField;
 }

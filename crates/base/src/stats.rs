@@ -1,82 +1,152 @@
-//! Counters and gauges, each declared once.
+//! Declares counters and gauges together with their metric names and help texts.
 //!
-//! A figure that a program counts has a field, a name in the metrics and a help text. Written in three places, they drift
-//! apart, and a field that nobody lists is counted for nothing. So one declaration makes the struct and the table: a field's
-//! name is the metric's name, and its documentation is the metric's help text.
+//! A metric needs a struct field, an exported name and a help text. If they are written in three places, they drift apart, and a
+//! field can be counted without ever being exported. [`stats!`](crate::stats!) derives all three from one declaration.
 
-/// A counter or a gauge, and what it stands at.
+use alloc::vec::Vec;
+
+/// The current value of one time series of a counter or gauge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Metric {
-    /// The field's name, which is the metric's name.
+    /// The name of the field.
     pub name: &'static str,
-    /// One sentence, for people.
+    /// The doc comment of the field.
     pub help: &'static str,
-    /// Whether it can fall. A counter only grows.
+    /// `true` for a gauge, `false` for a counter. A counter never decreases.
     pub is_gauge: bool,
-    /// What it stands at.
+    /// The name and value of the label, if the field has one.
+    pub label: Option<(&'static str, &'static str)>,
+    /// The value, in the unit of the field.
     pub value: u64,
 }
 
-/// Declares a struct of counters and gauges, all `u64`, with a method `metrics` that lists them.
+/// A field of a `stats!` struct: one value, or one value for each value of a label.
+pub trait StatsField {
+    /// Returns the field's values.
+    fn values(&self) -> &[u64];
+
+    /// Adds the values of `other` to this field.
+    fn accumulate(&mut self, other: &Self);
+
+    /// Appends one [`Metric`] for each of the field's values to `out`.
+    fn collect_into(
+        &self,
+        out: &mut Vec<Metric>,
+        name: &'static str,
+        help: &'static str,
+        is_gauge: bool,
+        labels: &[Option<(&'static str, &'static str)>],
+    ) {
+        let help = help.trim_ascii();
+        let series = labels.iter().zip(self.values());
+        out.extend(series.map(|(&label, &value)| Metric { name, help, is_gauge, label, value }));
+    }
+}
+
+impl StatsField for u64 {
+    fn values(&self) -> &[u64] {
+        core::slice::from_ref(self)
+    }
+
+    fn accumulate(&mut self, other: &Self) {
+        *self += other;
+    }
+}
+
+impl<const N: usize> StatsField for [u64; N] {
+    fn values(&self) -> &[u64] {
+        self
+    }
+
+    fn accumulate(&mut self, other: &Self) {
+        self.iter_mut().zip(other).for_each(|(sum, value)| *sum += value);
+    }
+}
+
+/// Declares a struct of counters and gauges, with a `metrics` method that lists them.
+///
+/// Each field is a `u64`, and its doc comment, which must be a single line, is the metric's help text. A field that is followed
+/// by a label and its values is an array with one `u64` for each value.
+///
+/// A field's name ends in its unit, if it has one. The exporter appends `_total` to the names of counters. It exports a field
+/// whose name ends in `_us` (microseconds) in seconds, with the suffix `_seconds`.
+///
+/// # Examples
 ///
 /// ```
 /// gramme_base::stats! {
-///     /// What a door counts.
+///     /// The metrics of a cache.
 ///     pub struct Stats {
 ///         counters {
-///             /// People who came in.
-///             entered,
+///             /// Lookups, by result.
+///             lookups { result: ["hit", "miss"] },
 ///         }
 ///         gauges {
-///             /// People inside now.
-///             inside,
+///             /// Entries in the cache.
+///             entries,
 ///         }
 ///     }
 /// }
-/// let [entered, inside] = Stats { entered: 3, inside: 1 }.metrics();
-/// assert_eq!((entered.name, entered.help, entered.value), ("entered", "People who came in.", 3));
-/// assert!(inside.is_gauge);
+///
+/// let mut stats = Stats { lookups: [3, 1], entries: 1 };
+/// stats.add(&Stats { lookups: [0, 1], entries: 4 });
+///
+/// let [_hits, misses, entries] = stats.metrics()[..] else { panic!("expected three series") };
+/// assert_eq!((misses.name, misses.label, misses.value), ("lookups", Some(("result", "miss")), 2));
+/// assert_eq!((entries.help, entries.is_gauge, entries.value), ("Entries in the cache.", true, 5));
 /// ```
 #[macro_export]
 macro_rules! stats {
+    (@type) => { u64 };
+    (@type $($value:expr),+) => { [u64; [$($value),+].len()] };
+    (@labels) => { [None] };
+    (@labels $label:ident: $($value:expr),+) => { [$(Some((stringify!($label), $value))),+] };
     (
         $(#[$meta:meta])*
         $vis:vis struct $name:ident {
-            counters { $(#[doc = $counter_help:literal] $counter:ident,)* }
-            gauges { $(#[doc = $gauge_help:literal] $gauge:ident,)* }
+            counters {
+                $(#[doc = $counter_help:literal] $counter:ident $({ $counter_label:ident: [$($counter_value:expr),+] })?,)*
+            }
+            gauges {
+                $(#[doc = $gauge_help:literal] $gauge:ident $({ $gauge_label:ident: [$($gauge_value:expr),+] })?,)*
+            }
         }
     ) => {
         $(#[$meta])*
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         $vis struct $name {
-            $(#[doc = $counter_help] pub $counter: u64,)*
-            $(#[doc = $gauge_help] pub $gauge: u64,)*
+            $(#[doc = $counter_help] pub $counter: $crate::stats!(@type $($($counter_value),+)?),)*
+            $(#[doc = $gauge_help] pub $gauge: $crate::stats!(@type $($($gauge_value),+)?),)*
         }
 
         impl $name {
-            /// Adds the figures of another part to these.
-            pub const fn add(&mut self, other: &Self) {
-                $(self.$counter += other.$counter;)*
-                $(self.$gauge += other.$gauge;)*
+            /// Adds each value of `other` to the corresponding value of `self`.
+            pub fn add(&mut self, other: &Self) {
+                $($crate::private::StatsField::accumulate(&mut self.$counter, &other.$counter);)*
+                $($crate::private::StatsField::accumulate(&mut self.$gauge, &other.$gauge);)*
             }
 
-            /// All figures, in the order of their declaration.
+            /// Returns all time series in declaration order.
             #[must_use]
-            pub const fn metrics(&self) -> [$crate::Metric; [$(stringify!($counter),)* $(stringify!($gauge),)*].len()] {
-                [
-                    $($crate::Metric {
-                        name: stringify!($counter),
-                        help: $counter_help.trim_ascii(),
-                        is_gauge: false,
-                        value: self.$counter,
-                    },)*
-                    $($crate::Metric {
-                        name: stringify!($gauge),
-                        help: $gauge_help.trim_ascii(),
-                        is_gauge: true,
-                        value: self.$gauge,
-                    },)*
-                ]
+            pub fn metrics(&self) -> $crate::private::Vec<$crate::Metric> {
+                let mut metrics = $crate::private::Vec::new();
+                $($crate::private::StatsField::collect_into(
+                    &self.$counter,
+                    &mut metrics,
+                    stringify!($counter),
+                    $counter_help,
+                    false,
+                    &$crate::stats!(@labels $($counter_label: $($counter_value),+)?),
+                );)*
+                $($crate::private::StatsField::collect_into(
+                    &self.$gauge,
+                    &mut metrics,
+                    stringify!($gauge),
+                    $gauge_help,
+                    true,
+                    &$crate::stats!(@labels $($gauge_label: $($gauge_value),+)?),
+                );)*
+                metrics
             }
         }
     };

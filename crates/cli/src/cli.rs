@@ -23,7 +23,15 @@ pub(crate) struct Cli {
     pub(crate) command: Command,
 }
 
-const EXIT_CODES: &str = "Exit codes: 0 done, 1 not found, 2 usage, 3 no node reachable, 4 refused or outcome unknown, 5 the cluster is not well.";
+const EXIT_CODES: &str = "\
+Exit codes:
+  0  success
+  1  not found
+  2  usage error
+  3  no node is reachable; nothing was changed
+  4  rejected; nothing was changed
+  5  the cluster is unhealthy
+  6  outcome unknown; the command may have taken effect, fully or in part";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -37,7 +45,7 @@ pub(crate) enum Command {
     Join(JoinArgs),
     /// Run one node
     Node(NodeArgs),
-    /// Show or renew a node's certificate, or issue one for a client
+    /// Show, renew or issue certificates, or rotate the certificate authority
     Certificate(CertificateArgs),
     /// Read a key
     Get(GetArgs),
@@ -58,15 +66,9 @@ pub(crate) enum Command {
     /// Show what each node stores for a key
     Explain(ExplainArgs),
     /// Accept the loss of a node's data, so that the node counts towards quorums again
-    AcceptLoss(AcceptLossArgs),
+    AcceptDataLoss(AcceptDataLossArgs),
     /// Add, list and remove users of the cluster
     User(UserArgs),
-    /// Print the certificate with which clients check the nodes'
-    Ca {
-        /// The configuration file of any node
-        #[arg(long, default_value = "gramme.toml")]
-        config: PathBuf,
-    },
     /// Stage a change of members or replicas, review it, and commit it
     Plan(PlanArgs),
     /// Show partitions that are moving to new owners
@@ -113,9 +115,9 @@ pub(crate) struct DevArgs {
     /// The storage engine of a new cluster: fjall, sled or memory
     #[arg(long, default_value = "fjall")]
     pub(crate) engine: String,
-    /// How many lanes each node has (default: the nodes share the processors)
+    /// The number of worker threads of each node (default: the nodes share the cores)
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=16))]
-    pub(crate) lanes: Option<u8>,
+    pub(crate) worker_threads: Option<u8>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -135,11 +137,11 @@ pub(crate) enum DevCommand {
     /// Move all partitions away from a node, then remove it
     Remove(DevNode),
     /// Kill a node's process, as if its machine had lost power
-    Stop(DevNode),
+    Kill(DevNode),
     /// Start a node's process again
     Start(DevNode),
     /// Cut the network between these nodes and all others. Clients still reach every node
-    Cut {
+    Isolate {
         /// Nodes or zones, for example n3 n4, or south
         #[arg(required = true)]
         names: Vec<String>,
@@ -178,7 +180,7 @@ pub(crate) enum UserCommand {
     Add {
         name: String,
         /// What the user may do: read, write, or everything
-        #[arg(long, value_parser = ["read", "write", "admin"], required_unless_present = "replace")]
+        #[arg(long, value_parser = ["read", "write", "admin"], required = true)]
         role: Option<String>,
         /// Only for this bucket, or for all whose names begin like this: 'session*'. May be repeated
         #[arg(long = "bucket", value_name = "NAME")]
@@ -186,9 +188,19 @@ pub(crate) enum UserCommand {
         /// How long the secret is valid, for example 90d (default: for ever)
         #[arg(long, value_parser = parse_duration)]
         ttl: Option<Duration>,
-        /// Give a known user another secret, and refuse the old one. What is not given stays as it is
-        #[arg(long)]
-        replace: bool,
+    },
+    /// Replace a user's secret, and print the new one. The old secret is rejected from now on
+    RotateSecret {
+        name: String,
+        /// The user's new role (default: unchanged)
+        #[arg(long, value_parser = ["read", "write", "admin"])]
+        role: Option<String>,
+        /// Restrict the user to this bucket, or to a prefix such as 'session*'. May be repeated (default: unchanged)
+        #[arg(long = "bucket", value_name = "NAME")]
+        buckets: Vec<String>,
+        /// How long the new secret is valid, for example 90d (default: it expires when the old one would have)
+        #[arg(long, value_parser = parse_duration)]
+        ttl: Option<Duration>,
     },
     /// List all users
     List,
@@ -219,12 +231,12 @@ pub(crate) enum PlanCommand {
     Abort,
     /// Continue without members that are lost for good, when the remaining members are no majority, or have lost their votes
     /// with their disks
-    Force {
+    UnsafeRecover {
         /// The lost members, if any, by name, address or id
         lost: Vec<String>,
         /// Accept the loss of data that only these members had; without this option, only show what would be lost
         #[arg(long)]
-        accept_loss: bool,
+        accept_data_loss: bool,
     },
 }
 
@@ -283,10 +295,10 @@ pub(crate) enum TokenCommand {
         ttl: Duration,
         /// How many nodes may join with it
         #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
-        nodes: u32,
+        max_uses: u32,
         /// Keep the key of the cluster's authority from the new node, so that it cannot let others join
         #[arg(long)]
-        keep_authority: bool,
+        no_ca_key: bool,
         /// The running node's configuration file
         #[arg(long, default_value = "gramme.toml")]
         config: PathBuf,
@@ -316,6 +328,12 @@ pub(crate) enum CertificateCommand {
         #[arg(long, default_value = "gramme.toml")]
         config: PathBuf,
     },
+    /// Print the CA certificate that clients use to verify the nodes
+    ShowCa {
+        /// The configuration file of any node
+        #[arg(long, default_value = "gramme.toml")]
+        config: PathBuf,
+    },
     /// Renew a node's certificate now; running nodes renew theirs automatically before it expires
     Renew {
         /// Let the node that made this token sign the certificate, because this node lacks the authority's key
@@ -326,7 +344,7 @@ pub(crate) enum CertificateCommand {
         config: PathBuf,
     },
     /// Give the cluster another certificate authority, because the old one's key may be in the wrong hands
-    Authority {
+    RotateCa {
         /// The node's configuration file
         #[arg(long, default_value = "gramme.toml")]
         config: PathBuf,
@@ -335,7 +353,7 @@ pub(crate) enum CertificateCommand {
         finish: bool,
     },
     /// Issue a certificate for a native client
-    Client {
+    IssueClient {
         /// The client's name
         name: String,
         /// How long the certificate is valid, for example 30d
@@ -366,10 +384,10 @@ pub struct NodeArgs {
     pub lost_disk: bool,
     /// Run although the cluster has given this node up, so that `gramme backup --partial` can save what only it has
     #[arg(long)]
-    pub apart: bool,
+    pub rescue: bool,
     /// Also look for the other nodes at this address, if they have moved since this one last heard of them; may be repeated
-    #[arg(long = "peer", value_name = "HOST:PORT")]
-    pub peers: Vec<String>,
+    #[arg(long = "seed", value_name = "HOST:PORT")]
+    pub seeds: Vec<String>,
 }
 
 #[derive(Debug, Args)]
@@ -391,7 +409,7 @@ pub(crate) struct StatusArgs {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct AcceptLossArgs {
+pub(crate) struct AcceptDataLossArgs {
     #[command(flatten)]
     pub(crate) endpoint: Endpoint,
     /// Show what would be lost, and change nothing

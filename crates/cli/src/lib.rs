@@ -42,9 +42,8 @@ pub fn main(run_node: fn(&NodeArgs) -> anyhow::Result<()>) -> ExitCode {
         Command::Props(args) => commands::buckets::props(&args),
         Command::Status(args) => commands::status::run(&args),
         Command::Explain(args) => commands::explain::run(&args),
-        Command::AcceptLoss(args) => commands::accept_loss::run(&args),
+        Command::AcceptDataLoss(args) => commands::accept_data_loss::run(&args),
         Command::User(args) => commands::user::run(&args),
-        Command::Ca { config } => commands::certificate::print_ca(&config),
         Command::Plan(args) => commands::plan::run(&args),
         Command::Transfers(args) => commands::plan::transfers(&args),
         Command::Backup(args) => commands::backup::run(&args),
@@ -76,5 +75,5 @@ fn report(error: &anyhow::Error) -> ExitCode {
         logging::print_stderr(&format!("gramme: {message}"));
     }
     logging::flush();
-    ExitCode::from(exit::code(error))
+    ExitCode::from(exit::code(error, commands::http_client::may_have_written()))
 }

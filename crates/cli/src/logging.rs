@@ -160,7 +160,11 @@ impl<S: Subscriber> Layer<S> for RateLimiter {
         if suppressed > 0 {
             let mut message = Message::default();
             event.record(&mut message);
-            tracing::info!(lines = suppressed, like = message.0, "lines were left out: too many of one kind");
+            tracing::info!(
+                lines = suppressed,
+                example = message.0,
+                "lines were left out: too many of one kind"
+            );
         }
         true
     }

@@ -114,7 +114,7 @@ impl Peers {
     /// A node's last hello, if it answers this start and its latest loss.
     pub fn current_heartbeat(&self, node: NodeId, cx: &StepContext) -> Option<&Heartbeat> {
         let is_current = |heartbeat: &&Heartbeat| {
-            (heartbeat.acked_boot, heartbeat.acked_data_loss_count) == (cx.boot, cx.stats.losses)
+            (heartbeat.acked_boot, heartbeat.acked_data_loss_count) == (cx.boot, cx.stats.data_loss_events)
         };
         self.heartbeat(node).filter(is_current)
     }

@@ -107,7 +107,7 @@ pub fn create_node_dir<T>(
     create_private_dir(&unfinished)?;
     let settings = format!(
         "# The settings of one Gramme node, explained in docs/configuration.md.\n\
-         name = \"{name}\"\nhttp = \"{http}\"\nredis = \"{redis}\"\nquic = \"{quic}\"\nengine = \"{engine}\"\n"
+         name = \"{name}\"\nhttp_addr = \"{http}\"\nredis_addr = \"{redis}\"\nquic_addr = \"{quic}\"\nengine = \"{engine}\"\n"
     );
     let file = unfinished.join("gramme.toml");
     write_private(&file, settings.as_bytes())?;
@@ -128,12 +128,12 @@ pub fn ensure_uninitialized(config: &Config) -> anyhow::Result<()> {
             moved_to.display()
         );
     }
-    if config.ring.exists() {
-        let cluster = RingFile::read(&config.ring)?.ring.cluster;
+    if config.ring_file.exists() {
+        let cluster = RingFile::read(&config.ring_file)?.ring.cluster;
         return reject(format!(
             "this node already belongs to the cluster '{cluster}'; start it with `gramme node`. To take it out of that cluster, \
              stop it, and move {} and {} away",
-            config.ring.display(),
+            config.ring_file.display(),
             config.data_dir.display()
         ));
     }
@@ -167,18 +167,18 @@ pub fn has_unknown_files(directory: &Path) -> anyhow::Result<bool> {
 /// Writes a node's files where its settings say, and creates an empty store.
 pub fn write_node_files(config: &Config, identity: &Identity<'_>, ring: &RingFile) -> anyhow::Result<()> {
     let texts = [
-        (&config.ca, identity.ca),
-        (&config.ca_key, identity.ca_key),
-        (&config.cert, identity.certificate),
-        (&config.key, identity.key),
+        (&config.ca_file, identity.ca),
+        (&config.ca_key_file, identity.ca_key),
+        (&config.cert_file, identity.certificate),
+        (&config.key_file, identity.key),
     ];
     for (path, text) in texts.into_iter().filter(|(_, text)| !text.is_empty()) {
         write_private(path, text.as_bytes())?;
     }
     // See `wait_for_node_files`.
-    let key = fs::File::options().write(true).open(&config.key)?;
-    key.lock().with_context(|| format!("cannot lock {}", config.key.display()))?;
-    ring.write(&config.ring)?;
+    let key = fs::File::options().write(true).open(&config.key_file)?;
+    key.lock().with_context(|| format!("cannot lock {}", config.key_file.display()))?;
+    ring.write(&config.ring_file)?;
     // The store comes last: a node without one refuses to start and explains what to do.
     Store::create(&config.data_dir, rand::random(), &Options::new(config.engine, LEAF_BITS))?;
     Ok(())
@@ -187,7 +187,7 @@ pub fn write_node_files(config: &Config, identity: &Identity<'_>, ring: &RingFil
 /// Waits for a [`write_node_files`] of another process that has written the ring file. Until its end there is no store, as after a lost disk.
 pub fn wait_for_node_files(config: &Config) {
     // A key that cannot be read is reported later.
-    let _ = fs::File::open(&config.key).and_then(|key| key.lock_shared());
+    let _ = fs::File::open(&config.key_file).and_then(|key| key.lock_shared());
 }
 
 #[cfg(test)]
@@ -205,7 +205,7 @@ mod tests {
         let race = |config: &Config| {
             std::thread::scope(|scope| {
                 let init = scope.spawn(|| write_node_files(config, &identity, &ring));
-                while !config.ring.exists() && !init.is_finished() {
+                while !config.ring_file.exists() && !init.is_finished() {
                     std::thread::yield_now();
                 }
                 wait_for_node_files(config);

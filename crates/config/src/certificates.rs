@@ -29,11 +29,12 @@ pub fn read_file(path: &Path) -> anyhow::Result<String> {
 
 /// The node's credentials as they are on its disk.
 pub fn read(config: &Config) -> anyhow::Result<Credentials> {
-    ensure_private(&config.key)?;
-    if config.ca_key.exists() {
-        ensure_private(&config.ca_key)?;
+    ensure_private(&config.key_file)?;
+    if config.ca_key_file.exists() {
+        ensure_private(&config.ca_key_file)?;
     }
-    let (ca, cert, key) = (read_file(&config.ca)?, read_file(&config.cert)?, read_file(&config.key)?);
+    let (ca, cert, key) =
+        (read_file(&config.ca_file)?, read_file(&config.cert_file)?, read_file(&config.key_file)?);
     Ok(Credentials::from_pem(ca.as_bytes(), cert.as_bytes(), key.as_bytes())?)
 }
 
@@ -50,8 +51,8 @@ pub fn reload_https(config: &Config, server: &TlsServer) -> anyhow::Result<()> {
 }
 
 fn https_files(config: &Config) -> anyhow::Result<(String, String)> {
-    ensure_private(&config.http_key)?;
-    Ok((read_file(&config.http_cert)?, read_file(&config.http_key)?))
+    ensure_private(&config.tls_key_file)?;
+    Ok((read_file(&config.tls_cert_file)?, read_file(&config.tls_key_file)?))
 }
 
 /// When the node's certificate expires, in seconds since 1970.
@@ -63,15 +64,15 @@ pub fn not_after(config: &Config) -> anyhow::Result<u64> {
 pub fn node_id(config: &Config) -> anyhow::Result<NodeId> {
     match *read(config)?.role() {
         Role::Node(node_id) => Ok(node_id),
-        Role::Client(_) => bail!("{} is a client's certificate, not a node's", config.cert.display()),
+        Role::Client(_) => bail!("{} is a client's certificate, not a node's", config.cert_file.display()),
     }
 }
 
 /// The cluster's authority. Fails if this node does not have its key.
 pub fn load_ca(config: &Config) -> anyhow::Result<CertificateAuthority> {
-    let key = read_file(&config.ca_key)
-        .context("the key of the cluster's authority is needed, and another node has it (docs/founding.md, What to guard); if it is lost, `gramme certificate authority` makes another authority")?;
-    Ok(CertificateAuthority::load(read(config)?.cluster(), read_file(&config.ca)?, key)?)
+    let key = read_file(&config.ca_key_file)
+        .context("the key of the cluster's authority is needed, and another node has it (docs/founding.md, What to guard); if it is lost, `gramme certificate rotate-ca` makes another authority")?;
+    Ok(CertificateAuthority::load(read(config)?.cluster(), read_file(&config.ca_file)?, key)?)
 }
 
 /// The hosts that a node's certificate names, so that HTTPS clients can check it: those in its addresses, and its own machine.
@@ -89,41 +90,45 @@ pub fn hosts(addresses: &[String]) -> Vec<String> {
 pub fn own_hosts(config: &Config) -> Vec<String> {
     // Without an address in its settings, other nodes know the one in the ring.
     let mut hosts = hosts(&config.addresses().unwrap_or_default());
-    hosts.extend(config.http_hosts.iter().cloned());
+    hosts.extend(config.http_allowed_hosts.iter().cloned());
     hosts
 }
 
 /// Replaces the certificate with a new one for the same key.
 pub fn renew(config: &Config) -> anyhow::Result<()> {
-    let key = read_file(&config.key)?;
+    let key = read_file(&config.key_file)?;
     let issued = load_ca(config)?.renew_node(&key, &own_hosts(config))?;
     // The key of an authority that is trusted no more would cut this node off.
-    Credentials::from_pem(read_file(&config.ca)?.as_bytes(), issued.certificate.as_bytes(), key.as_bytes())?
-        .verify()
-        .context("the key of the cluster's authority here does not belong to its certificate")?;
-    write_private(&config.cert, issued.certificate.as_bytes())
+    Credentials::from_pem(
+        read_file(&config.ca_file)?.as_bytes(),
+        issued.certificate.as_bytes(),
+        key.as_bytes(),
+    )?
+    .verify()
+    .context("the key of the cluster's authority here does not belong to its certificate")?;
+    write_private(&config.cert_file, issued.certificate.as_bytes())
 }
 
 /// Gives the cluster another authority, beginning with this node. It still trusts the old one.
 pub fn rotate_ca(config: &Config) -> anyhow::Result<()> {
     // The old key may be lost.
-    let old = read_file(&config.ca)?;
+    let old = read_file(&config.ca_file)?;
     let new = CertificateAuthority::create(read(config)?.cluster())?;
-    write_private(&config.ca, (new.certificate().to_owned() + &old).as_bytes())?;
-    write_private(&config.ca_key, new.key().as_bytes())
+    write_private(&config.ca_file, (new.certificate().to_owned() + &old).as_bytes())?;
+    write_private(&config.ca_key_file, new.key().as_bytes())
 }
 
 /// Trusts only the newest authority from now on.
 pub fn drop_old_cas(config: &Config) -> anyhow::Result<()> {
     const END: &str = "-----END CERTIFICATE-----\n";
-    let all = read_file(&config.ca)?;
+    let all = read_file(&config.ca_file)?;
     let first = all.split_inclusive(END).next().unwrap_or_default();
     // If this node's own certificate is not of that authority, it would be cut off.
-    let (cert, key) = (read_file(&config.cert)?, read_file(&config.key)?);
+    let (cert, key) = (read_file(&config.cert_file)?, read_file(&config.key_file)?);
     Credentials::from_pem(first.as_bytes(), cert.as_bytes(), key.as_bytes())?.verify().context(
         "this node's certificate is of the old authority: renew it first (`gramme certificate renew`)",
     )?;
-    write_private(&config.ca, first.as_bytes())
+    write_private(&config.ca_file, first.as_bytes())
 }
 
 /// Renews the certificate if it expires soon, or the node has got another address. If that fails, the current one stays in use.
@@ -132,7 +137,8 @@ pub fn renew_if_due(config: &Config) {
     let Ok(credentials) = read(config) else { return };
     let remaining_secs = credentials.not_after().saturating_sub(unix_time().as_secs());
     let hosts_changed = || {
-        config.ca_key.exists() && own_hosts(config).iter().any(|host| !credentials.is_valid_for_host(host))
+        config.ca_key_file.exists()
+            && own_hosts(config).iter().any(|host| !credentials.is_valid_for_host(host))
     };
     if remaining_secs > RENEW_BEFORE_EXPIRY_SECS && !hosts_changed() {
         return;
@@ -177,6 +183,6 @@ impl CertRenewer {
 }
 
 fn modified(config: &Config) -> [Option<SystemTime>; 4] {
-    [&config.cert, &config.ca, &config.http_cert, &config.http_key]
+    [&config.cert_file, &config.ca_file, &config.tls_cert_file, &config.tls_key_file]
         .map(|path| fs::metadata(path).and_then(|metadata| metadata.modified()).ok())
 }

@@ -22,44 +22,44 @@ use crate::exit::{USAGE, exit_error};
 pub struct Config {
     pub name: String,
     pub data_dir: PathBuf,
-    pub http: SocketAddr,
-    pub quic: SocketAddr,
-    /// The addresses where other nodes reach this one, if they differ from `quic`.
-    pub advertise: Option<Vec<String>>,
-    pub ca: PathBuf,
-    pub ca_key: PathBuf,
-    pub cert: PathBuf,
-    pub key: PathBuf,
-    pub ring: PathBuf,
+    pub http_addr: SocketAddr,
+    pub quic_addr: SocketAddr,
+    /// The addresses where other nodes reach this one, if they differ from `quic_addr`.
+    pub advertise_addr: Option<Vec<String>>,
+    pub ca_file: PathBuf,
+    pub ca_key_file: PathBuf,
+    pub cert_file: PathBuf,
+    pub key_file: PathBuf,
+    pub ring_file: PathBuf,
     /// A file with a token. A node that belongs to no cluster waits for it, and joins.
-    pub join: Option<PathBuf>,
+    pub join_token_file: Option<PathBuf>,
     /// `None` keeps the engine of the store.
     pub engine: Option<EngineKind>,
-    pub log: String,
+    pub log_level: String,
     pub log_format: LogFormat,
     pub max_value_bytes: usize,
-    pub max_requests: usize,
+    pub max_concurrent_requests: usize,
     /// How many threads share the keys.
     pub worker_threads: u8,
     pub background: ThrottleConfig,
-    pub scrub_hours: usize,
+    pub scrub_interval_hours: usize,
     pub insecure_http: bool,
     /// Whether the node runs although its cluster has given it up. Not a setting.
     pub is_rescue_mode: bool,
     /// Whether HTTP is encrypted.
     pub http_tls: bool,
     /// The certificates and the key for that, beginning with the node's.
-    pub http_cert: PathBuf,
-    pub http_key: PathBuf,
+    pub tls_cert_file: PathBuf,
+    pub tls_key_file: PathBuf,
     /// Where Redis clients are served, if anywhere.
-    pub redis: Option<SocketAddr>,
+    pub redis_addr: Option<SocketAddr>,
     /// The same as for HTTP. The certificate is that of HTTP.
     pub insecure_redis: bool,
     pub redis_tls: bool,
     /// Where to look for all other nodes, beside the addresses that they are known to have.
     pub seeds: Vec<String>,
     /// Host names under which browsers may reach the node, beside its own.
-    pub http_hosts: Vec<String>,
+    pub http_allowed_hosts: Vec<String>,
 }
 
 /// The configuration file, unless another is named.
@@ -70,43 +70,43 @@ const MAX_NAME_LEN: usize = 64;
 /// A setting's name and default. In the environment, the name is in capitals and prefixed with `GRAMME_`.
 struct Setting {
     name: &'static str,
-    default: Option<&'static str>,
+    default: &'static str,
 }
 
-const fn setting(name: &'static str, default: Option<&'static str>) -> Setting {
+const fn setting(name: &'static str, default: &'static str) -> Setting {
     Setting { name, default }
 }
 
 const SETTINGS: [Setting; 29] = [
-    setting("name", Some("")),
-    setting("data_dir", Some("data")),
-    setting("http", None),
-    setting("quic", None),
-    setting("advertise", Some("")),
-    setting("ca", Some("ca.pem")),
-    setting("ca_key", Some("ca.key")),
-    setting("cert", Some("node.pem")),
-    setting("key", Some("node.key")),
-    setting("ring", Some("cluster.ring")),
-    setting("join", Some("")),
-    setting("engine", Some("")),
-    setting("log", Some("info")),
-    setting("log_format", Some("human")),
-    setting("max_value_bytes", Some("1048576")),
-    setting("max_requests", Some("4096")),
-    setting("lanes", Some("")),
-    setting("background_mib", Some("64")),
-    setting("foreground_p99_ms", Some("20")),
-    setting("scrub_hours", Some("24")),
-    setting("insecure_http", Some("false")),
-    setting("http_tls", Some("")),
-    setting("http_cert", Some("node.pem")),
-    setting("http_key", Some("node.key")),
-    setting("http_hosts", Some("")),
-    setting("redis", Some("")),
-    setting("redis_tls", Some("")),
-    setting("insecure_redis", Some("false")),
-    setting("peers", Some("")),
+    setting("name", ""),
+    setting("data_dir", "data"),
+    setting("http_addr", "127.0.0.1:8098"),
+    setting("quic_addr", "127.0.0.1:7098"),
+    setting("advertise_addr", ""),
+    setting("ca_file", "ca.pem"),
+    setting("ca_key_file", "ca.key"),
+    setting("cert_file", "node.pem"),
+    setting("key_file", "node.key"),
+    setting("ring_file", "cluster.ring"),
+    setting("join_token_file", ""),
+    setting("engine", ""),
+    setting("log_level", "info"),
+    setting("log_format", "text"),
+    setting("max_value_bytes", "1048576"),
+    setting("max_concurrent_requests", "4096"),
+    setting("worker_threads", ""),
+    setting("background_max_mib_per_sec", "64"),
+    setting("disk_latency_target_ms", "20"),
+    setting("scrub_interval_hours", "24"),
+    setting("insecure_http", "false"),
+    setting("http_tls", ""),
+    setting("tls_cert_file", "node.pem"),
+    setting("tls_key_file", "node.key"),
+    setting("http_allowed_hosts", ""),
+    setting("redis_addr", ""),
+    setting("redis_tls", ""),
+    setting("insecure_redis", "false"),
+    setting("seeds", ""),
 ];
 
 /// All mistakes in a configuration.
@@ -126,9 +126,16 @@ struct ConfigReader {
     errors: Vec<String>,
 }
 
-/// Whether the environment has all that a node must be told.
+/// Returns `true` if the environment configures a node, as in a container, so that no configuration file is needed.
+///
+/// Only a listen address qualifies. Other variables, such as `GRAMME_LOG_LEVEL`, may be set in any shell.
 pub fn env_configures_node(environment: impl Fn(&str) -> Option<String>) -> bool {
-    ["GRAMME_HTTP", "GRAMME_QUIC"].iter().all(|name| environment(name).is_some())
+    ["GRAMME_HTTP_ADDR", "GRAMME_QUIC_ADDR"].iter().any(|name| environment(name).is_some())
+}
+
+/// Returns the names of all settings.
+pub(crate) fn setting_names() -> impl Iterator<Item = &'static str> {
+    SETTINGS.iter().map(|setting| setting.name)
 }
 
 /// Reads the settings that a command needs of a node.
@@ -140,15 +147,16 @@ pub fn load(path: &Path) -> anyhow::Result<Config> {
 impl Config {
     /// The addresses where other nodes reach this node.
     pub fn addresses(&self) -> anyhow::Result<Vec<String>> {
-        match &self.advertise {
+        match &self.advertise_addr {
             Some(advertised) => Ok(advertised.clone()),
-            None if self.quic.ip().is_unspecified() || self.quic.port() == 0 => {
-                let quic = self.quic;
-                let message =
-                    format!("other nodes cannot connect to {quic}; set `advertise` to this node's address");
+            None if self.quic_addr.ip().is_unspecified() || self.quic_addr.port() == 0 => {
+                let quic_addr = self.quic_addr;
+                let message = format!(
+                    "other nodes cannot connect to {quic_addr}; set `advertise_addr` to this node's address"
+                );
                 Err(exit_error(USAGE, message))
             }
-            None => Ok(vec![self.quic.to_string()]),
+            None => Ok(vec![self.quic_addr.to_string()]),
         }
     }
 
@@ -228,61 +236,67 @@ impl ConfigReader {
     fn build(&mut self) -> Option<Config> {
         let name = self.parse("name", name);
         let data_dir = self.path("data_dir");
-        let http = self.parse("http", address);
-        let quic = self.parse("quic", address);
-        let advertise = self.parse("advertise", advertised);
-        let ca_key = self.path("ca_key");
-        let (ca, cert, key, ring) = (self.path("ca"), self.path("cert"), self.path("key"), self.path("ring"));
-        let join = self.parse("join", |path| Ok((!path.is_empty()).then(|| path.to_owned())));
+        let http_addr = self.parse("http_addr", address);
+        let quic_addr = self.parse("quic_addr", address);
+        let advertise_addr = self.parse("advertise_addr", advertised);
+        let ca_key_file = self.path("ca_key_file");
+        let ca_file = self.path("ca_file");
+        let (cert_file, key_file) = (self.path("cert_file"), self.path("key_file"));
+        let ring_file = self.path("ring_file");
+        let join_token_file =
+            self.parse("join_token_file", |path| Ok((!path.is_empty()).then(|| path.to_owned())));
         let engine =
             self.parse("engine", |name| if name.is_empty() { Ok(None) } else { name.parse().map(Some) });
-        let log = self.parse("log", log_filter);
+        let log_level = self.parse("log_level", log_filter);
         let log_format = self.parse("log_format", log_format);
         let max_value_bytes =
             self.parse("max_value_bytes", |value| number(value, 1, limits::MAX_VALUE_BYTES));
-        let max_requests = self.parse("max_requests", |value| number(value, 1, 1_000_000));
-        let worker_threads = self.parse("lanes", parse_worker_threads);
-        let background_mib = self.parse("background_mib", |value| number(value, 1, 1 << 14));
-        let foreground_p99_ms = self.parse("foreground_p99_ms", |value| number(value, 1, 10_000));
-        let scrub_hours = self.parse("scrub_hours", |value| number(value, 1, 24 * 366));
-        let redis = self.parse("redis", |value| (!value.is_empty()).then(|| address(value)).transpose());
-        let (insecure_http, http_tls) = self.security_settings("http", http, "use --insecure-http");
+        let max_concurrent_requests =
+            self.parse("max_concurrent_requests", |value| number(value, 1, 1_000_000));
+        let worker_threads = self.parse("worker_threads", parse_worker_threads);
+        let background_max_mib_per_sec =
+            self.parse("background_max_mib_per_sec", |value| number(value, 1, 1 << 14));
+        let disk_latency_target_ms = self.parse("disk_latency_target_ms", |value| number(value, 1, 10_000));
+        let scrub_interval_hours = self.parse("scrub_interval_hours", |value| number(value, 1, 24 * 366));
+        let redis_addr =
+            self.parse("redis_addr", |value| (!value.is_empty()).then(|| address(value)).transpose());
+        let (insecure_http, http_tls) = self.security_settings("http", http_addr, "use --insecure-http");
         let (insecure_redis, redis_tls) =
-            self.security_settings("redis", redis.flatten(), "set insecure_redis = true");
-        let (http_cert, http_key) = (self.path("http_cert"), self.path("http_key"));
-        let http_hosts = self.parse("http_hosts", hosts);
-        let seeds = self.parse("peers", |value| advertised(value).map(Option::unwrap_or_default));
+            self.security_settings("redis", redis_addr.flatten(), "set insecure_redis = true");
+        let (tls_cert_file, tls_key_file) = (self.path("tls_cert_file"), self.path("tls_key_file"));
+        let http_allowed_hosts = self.parse("http_allowed_hosts", hosts);
+        let seeds = self.parse("seeds", |value| advertised(value).map(Option::unwrap_or_default));
         Some(Config {
             name: name?,
             data_dir: data_dir?,
-            http: http?,
-            quic: quic?,
-            advertise: advertise?,
-            ca: ca?,
-            ca_key: ca_key?,
-            cert: cert?,
-            key: key?,
-            ring: ring?,
-            join: join?.map(|path| self.base.join(path)),
+            http_addr: http_addr?,
+            quic_addr: quic_addr?,
+            advertise_addr: advertise_addr?,
+            ca_file: ca_file?,
+            ca_key_file: ca_key_file?,
+            cert_file: cert_file?,
+            key_file: key_file?,
+            ring_file: ring_file?,
+            join_token_file: join_token_file?.map(|path| self.base.join(path)),
             engine: engine?,
-            log: log?,
+            log_level: log_level?,
             log_format: log_format?,
             max_value_bytes: max_value_bytes?,
-            max_requests: max_requests?,
+            max_concurrent_requests: max_concurrent_requests?,
             worker_threads: worker_threads?,
             background: ThrottleConfig {
-                max_rate: (background_mib? as u64) << 20,
-                target_p99: foreground_p99_ms? as u64 * 1_000,
+                max_rate: (background_max_mib_per_sec? as u64) << 20,
+                target_p99: disk_latency_target_ms? as u64 * 1_000,
                 ..ThrottleConfig::DEFAULT
             },
-            scrub_hours: scrub_hours?,
+            scrub_interval_hours: scrub_interval_hours?,
             insecure_http: insecure_http?,
             is_rescue_mode: false,
             http_tls: http_tls?,
-            http_cert: http_cert?,
-            http_key: http_key?,
-            http_hosts: http_hosts?,
-            redis: redis?,
+            tls_cert_file: tls_cert_file?,
+            tls_key_file: tls_key_file?,
+            http_allowed_hosts: http_allowed_hosts?,
+            redis_addr: redis_addr?,
             insecure_redis: insecure_redis?,
             redis_tls: redis_tls?,
             seeds: seeds?,
@@ -311,13 +325,9 @@ impl ConfigReader {
 
     fn parse<T>(&mut self, name: &str, parse: impl FnOnce(&str) -> Result<T, String>) -> Option<T> {
         let default =
-            SETTINGS.iter().find(|setting| setting.name == name).and_then(|setting| setting.default);
-        let value = self.raw_settings.get(name).map(|raw| raw.value.clone()).or(default.map(str::to_owned));
-        let Some(value) = value else {
-            self.errors.push(format!("{name}: this setting is required"));
-            return None;
-        };
-        match parse(&value) {
+            SETTINGS.iter().find(|setting| setting.name == name).map_or("", |setting| setting.default);
+        let value = self.raw_settings.get(name).map_or(default, |raw| raw.value.as_str());
+        match parse(value) {
             Ok(value) => Some(value),
             Err(reason) => {
                 self.error(name, &reason);
@@ -436,9 +446,9 @@ fn log_filter(value: &str) -> Result<String, String> {
 
 fn log_format(value: &str) -> Result<LogFormat, String> {
     match value {
-        "human" => Ok(LogFormat::Text),
+        "text" => Ok(LogFormat::Text),
         "json" => Ok(LogFormat::Json),
-        _ => Err(format!("expected human or json, not '{value}'")),
+        _ => Err(format!("expected text or json, not '{value}'")),
     }
 }
 
@@ -476,39 +486,43 @@ mod tests {
         Config::load(&path, &overrides, variable).map_err(|error| error.to_string().replace(&prefix, ""))
     }
 
-    const MINIMAL: &str = "http = \"127.0.0.1:1\"\nquic = \"127.0.0.1:2\"\n";
+    const MINIMAL: &str = "http_addr = \"127.0.0.1:1\"\nquic_addr = \"127.0.0.1:2\"\n";
 
     #[test]
     fn flags_override_environment_and_environment_overrides_file() {
-        let file = format!("{MINIMAL}max_requests = 10\n");
+        let file = format!("{MINIMAL}max_concurrent_requests = 10\n");
         let from_file = load(&file, &[], &[]).expect("valid");
-        assert_eq!((from_file.max_requests, from_file.log.as_str()), (10, "info"));
-        let environment = [("GRAMME_MAX_REQUESTS", "20")];
-        assert_eq!(load(&file, &[], &environment).expect("valid").max_requests, 20);
-        assert_eq!(load(&file, &[("max_requests", "30")], &environment).expect("valid").max_requests, 30);
+        assert_eq!((from_file.max_concurrent_requests, from_file.log_level.as_str()), (10, "info"));
+        let environment = [("GRAMME_MAX_CONCURRENT_REQUESTS", "20")];
+        assert_eq!(load(&file, &[], &environment).expect("valid").max_concurrent_requests, 20);
+        assert_eq!(
+            load(&file, &[("max_concurrent_requests", "30")], &environment)
+                .expect("valid")
+                .max_concurrent_requests,
+            30
+        );
     }
 
     #[test]
     fn all_errors_are_reported_with_source_location() {
-        let file = "http = \"nowhere\"\nengine = \"rocks\"\n\ncolour = 3\nlog = [1]\n";
-        let error =
-            load(file, &[("shape", "round")], &[("GRAMME_MAX_REQUESTS", "none")]).expect_err("mistakes");
+        let file = "http_addr = \"nowhere\"\nengine = \"rocks\"\n\ncolour = 3\nlog_level = [1]\n";
+        let error = load(file, &[("shape", "round")], &[("GRAMME_MAX_CONCURRENT_REQUESTS", "none")])
+            .expect_err("mistakes");
         assert_eq!(
             error,
-            "the configuration has 7 mistakes:\n  \
+            "the configuration has 6 mistakes:\n  \
              gramme.toml:4: colour: unknown setting\n  \
-             gramme.toml:5: log: expected a string, an integer or true/false\n  \
+             gramme.toml:5: log_level: expected a string, an integer or true/false\n  \
              command line: shape: unknown setting\n  \
-             gramme.toml:1: http: expected an address like 127.0.0.1:8098, not 'nowhere'\n  \
-             quic: this setting is required\n  \
+             gramme.toml:1: http_addr: expected an address like 127.0.0.1:8098, not 'nowhere'\n  \
              gramme.toml:2: engine: unknown engine 'rocks'; choose one of fjall, sled, memory\n  \
-             GRAMME_MAX_REQUESTS: max_requests: expected a number from 1 to 1000000, not 'none'"
+             GRAMME_MAX_CONCURRENT_REQUESTS: max_concurrent_requests: expected a number from 1 to 1000000, not 'none'"
         );
     }
 
     #[test]
     fn http_defaults_to_tls_on_non_loopback_address() {
-        let file = "http = \"0.0.0.0:1\"\nquic = \"127.0.0.1:2\"\n";
+        let file = "http_addr = \"0.0.0.0:1\"\nquic_addr = \"127.0.0.1:2\"\n";
         let is_encrypted = |more: &[_]| load(file, more, &[]).map(|config| config.http_tls);
         assert_eq!(is_encrypted(&[]), Ok(true));
         assert_eq!(is_encrypted(&[("insecure_http", "true")]), Ok(false));
@@ -518,13 +532,13 @@ mod tests {
 
     #[test]
     fn advertised_addresses_require_host_and_port() {
-        let addresses = |text: &str| load(&format!("{MINIMAL}advertise = \"{text}\"\n"), &[], &[]);
-        assert_eq!(addresses("").expect("none").advertise, None);
-        let two = addresses("n1.example.org:7098 [::1]:7098").expect("two").advertise;
+        let addresses = |text: &str| load(&format!("{MINIMAL}advertise_addr = \"{text}\"\n"), &[], &[]);
+        assert_eq!(addresses("").expect("none").advertise_addr, None);
+        let two = addresses("n1.example.org:7098 [::1]:7098").expect("two").advertise_addr;
         assert_eq!(two, Some(vec!["n1.example.org:7098".to_owned(), "[::1]:7098".to_owned()]));
         for invalid in ["n1.example.org", ":7098", "n1:0", "n1:70000", "a:1 b"] {
             assert!(
-                addresses(invalid).expect_err("refused").contains("gramme.toml:3: advertise: "),
+                addresses(invalid).expect_err("refused").contains("gramme.toml:3: advertise_addr: "),
                 "{invalid}"
             );
         }
@@ -532,8 +546,28 @@ mod tests {
     }
 
     #[test]
+    fn listen_addresses_default_to_loopback() {
+        let config = load("", &[], &[]).expect("valid");
+        assert_eq!(config.http_addr.to_string(), "127.0.0.1:8098");
+        assert_eq!(config.quic_addr.to_string(), "127.0.0.1:7098");
+    }
+
+    #[test]
+    fn missing_default_file_is_error_unless_environment_sets_listen_address() {
+        // Tests run in the crate's directory, which has no configuration file.
+        let load_with = |variable: &str, value: &str| {
+            let environment = |name: &str| (name == variable).then(|| value.to_owned());
+            Config::load(Path::new(DEFAULT_CONFIG_FILE), &[], environment)
+        };
+        let error = load_with("GRAMME_LOG_LEVEL", "debug").expect_err("no file");
+        assert!(error.to_string().contains("gramme.toml: "), "{error}");
+        assert!(load_with("GRAMME_HTTP_ADDR", "127.0.0.1:1").is_ok());
+        assert!(load_with("GRAMME_QUIC_ADDR", "127.0.0.1:2").is_ok());
+    }
+
+    #[test]
     fn invalid_toml_error_has_line_number() {
-        let error = load("http = \"127.0.0.1:1\"\nquic = = 3\n", &[], &[]).expect_err("broken");
+        let error = load("http_addr = \"127.0.0.1:1\"\nquic_addr = = 3\n", &[], &[]).expect_err("broken");
         assert!(error.contains("gramme.toml:2:"), "{error}");
     }
 }

@@ -1,16 +1,17 @@
-//! Exit codes: 0 done, 1 not found, 2 usage, 3 no node reachable, 4 refused or outcome unknown, 5 the cluster is not well.
+//! The exit codes of the `gramme` binary.
 
 /// The key or node does not exist.
 pub const NOT_FOUND: u8 = 1;
 /// The arguments or settings are wrong.
 pub const USAGE: u8 = 2;
-/// No node could be reached.
+/// No node could be reached. Nothing was changed.
 pub const UNREACHABLE: u8 = 3;
-/// The request was refused, its outcome is unknown, or any other error.
+/// The request was rejected, or a local error occurred. Nothing in the cluster was changed.
 pub const REJECTED: u8 = 4;
-
-/// The cluster is not well.
+/// The cluster is unhealthy.
 pub const UNHEALTHY: u8 = 5;
+/// The command may have taken effect, fully or in part.
+pub const OUTCOME_UNKNOWN: u8 = 6;
 
 /// An error with the process's exit code.
 #[derive(Debug, thiserror::Error)]
@@ -34,6 +35,27 @@ pub fn map_message(error: anyhow::Error, map: impl FnOnce(&str) -> String) -> an
 }
 
 /// Returns the exit code for an error.
-pub fn code(error: &anyhow::Error) -> u8 {
-    error.downcast_ref::<ExitError>().map_or(REJECTED, |exit| exit.code)
+///
+/// [`UNREACHABLE`] and [`REJECTED`] guarantee that nothing was changed. They become [`OUTCOME_UNKNOWN`] if `may_have_written`
+/// is `true`, which means that an earlier request of the command may have changed the cluster.
+pub fn code(error: &anyhow::Error, may_have_written: bool) -> u8 {
+    match error.downcast_ref::<ExitError>().map_or(REJECTED, |exit| exit.code) {
+        UNREACHABLE | REJECTED if may_have_written => OUTCOME_UNKNOWN,
+        code => code,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failure_after_write_is_outcome_unknown() {
+        let codes =
+            |error: anyhow::Error| [false, true].map(|may_have_written| code(&error, may_have_written));
+        assert_eq!(codes(exit_error(UNREACHABLE, "")), [UNREACHABLE, OUTCOME_UNKNOWN]);
+        assert_eq!(codes(exit_error(REJECTED, "")), [REJECTED, OUTCOME_UNKNOWN]);
+        assert_eq!(codes(anyhow::anyhow!("broken pipe")), [REJECTED, OUTCOME_UNKNOWN]);
+        assert_eq!(codes(exit_error(UNHEALTHY, "")), [UNHEALTHY, UNHEALTHY]);
+    }
 }

@@ -4,6 +4,7 @@
 pub mod bootstrap;
 pub mod certificates;
 pub mod config;
+pub mod environment;
 pub mod exit;
 pub mod files;
 #[cfg(any(test, fuzzing))]

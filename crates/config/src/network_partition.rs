@@ -1,4 +1,4 @@
-//! The cut of `gramme dev cut`: a file that says which nodes are on which side.
+//! The cut of `gramme dev isolate`: a file that says which nodes are on which side.
 //!
 //! Each node of that `gramme dev` reads it before its first datagram, and then again and again. It drops what it would send to
 //! another side. Nothing else in the node knows of the cut, so it has to find out as it would in earnest.
@@ -11,9 +11,9 @@ use crate::files::write_private;
 /// `gramme dev` sets this to its process id, so that its nodes stop when it is gone.
 pub const DEV_PARENT_ENV: &str = "GRAMME_DEV_PARENT";
 /// `gramme dev` sets this to the file's path. Other nodes are never cut off.
-pub const PATH_ENV: &str = "GRAMME_DEV_CUT";
+pub const PATH_ENV: &str = "GRAMME_DEV_NETWORK_PARTITION_FILE";
 /// The file's name in the cluster's directory. `gramme dev` removes it when it starts.
-pub const FILE_NAME: &str = "cut.json";
+pub const FILE_NAME: &str = "network-partition.json";
 
 /// The QUIC addresses of the nodes on each side. Clients are on no side, and reach all.
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use anyhow::bail;
 use crate::exit::{USAGE, exit_error};
 
 /// Names the ports to pick from. Two clusters with different ones never take those of each other's stopped nodes.
-const PORT_RANGE_ENV: &str = "GRAMME_DEV_PORTS";
+pub(crate) const PORT_RANGE_ENV: &str = "GRAMME_DEV_PORTS";
 const DEFAULT_PORT_RANGE: &str = "10000-65535";
 const MAX_ATTEMPTS: usize = 1_000;
 

@@ -21,7 +21,7 @@ fn marker_path(ring: &Path) -> PathBuf {
 pub const fn reason(is_force_removed: bool) -> &'static str {
     if is_force_removed {
         "this node was given up as lost, or is an old copy of one that was removed. Only in the first case may it have writes that \
-         the cluster lacks. To save them, start it with `gramme node --apart`, and run `gramme backup saved --partial` there and \
+         the cluster lacks. To save them, start it with `gramme node --rescue`, and run `gramme backup saved --partial` there and \
          `gramme restore saved` in the cluster; that also brings back values that were deleted or replaced since. `gramme join` lets the machine \
          join again as a new node, and moves its old files aside"
     } else {
@@ -55,18 +55,18 @@ pub fn check(ring: &Path) -> anyhow::Result<()> {
 
 /// Moves the files of a removed node aside, so that its machine can belong to a cluster again. Returns the new names.
 pub fn archive_files(config: &Config) -> anyhow::Result<Vec<PathBuf>> {
-    let marker = marker_path(&config.ring);
+    let marker = marker_path(&config.ring_file);
     if !marker.exists() {
         return Ok(Vec::new());
     }
-    let Config { data_dir, ca, ca_key, cert, key, ring, .. } = config;
+    let Config { data_dir, ca_file, ca_key_file, cert_file, key_file, ring_file, .. } = config;
     let with_suffix = |path: &Path, number: u32| {
         let mut name = path.as_os_str().to_owned();
         name.push(format!(".removed-{number}"));
         PathBuf::from(name)
     };
     // The note goes last: without it, the rest would pass for a member.
-    let files = [data_dir, ca, ca_key, cert, key, ring, &marker];
+    let files = [data_dir, ca_file, ca_key_file, cert_file, key_file, ring_file, &marker];
     let number = (1..)
         .find(|number| !files.iter().any(|file| with_suffix(file, *number).exists()))
         .unwrap_or_default();

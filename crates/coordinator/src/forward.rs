@@ -50,7 +50,7 @@ impl Coordinator {
     ) {
         let ShardContext { cx, cluster, store } = local;
         if self.is_overloaded(cx) {
-            cx.stats.requests_busy += 1;
+            cx.stats.requests_overloaded += 1;
             return self.complete(cx, put_id, Err(PutError::Overloaded));
         }
         cx.stats.puts_forwarded += 1;
@@ -84,7 +84,7 @@ impl Coordinator {
             let rejection = self.check_can_coordinate(local, &forward.hashed_key, &forward.put).err();
             let is_busy = rejection == Some(PutError::Overloaded);
             if is_busy && forward.failed.iter().all(|(_, failure)| *failure == ReplicaError::Overloaded) {
-                local.cx.stats.requests_busy += 1;
+                local.cx.stats.requests_overloaded += 1;
                 return self.complete_forward(local.cx, id, Err(PutError::Overloaded));
             }
             if let Some(rejection) = rejection.filter(|_| forward.failed.is_empty()) {

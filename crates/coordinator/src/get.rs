@@ -221,7 +221,7 @@ impl Coordinator {
             }
             GetAction::SessionNotSatisfied => return self.on_session_not_satisfied(local, id),
             GetAction::CheckDots(queries) => {
-                cx.stats.gets_asked_again += 1;
+                cx.stats.gets_second_round += 1;
                 return self.send_queries(local, id, queries, false);
             }
             GetAction::FetchValues(queries) => {
@@ -234,7 +234,7 @@ impl Coordinator {
                 cx.timers.set(get.deadline, Timer::Get(id));
                 get.memory.release();
                 if get.key_range.is_none() {
-                    cx.stats.count_versions(object.siblings().len());
+                    cx.stats.record_siblings(object.siblings().len());
                 }
                 self.respond_get(local, id, Ok(object));
             }
@@ -283,7 +283,7 @@ impl Coordinator {
             get.backoff_us = (get.backoff_us * 2).min(SESSION_MAX_BACKOFF_US);
             return local.cx.timers.set(at.min(get.deadline), Timer::GetRetry(id));
         }
-        local.cx.stats.gets_asked_again += 1;
+        local.cx.stats.gets_second_round += 1;
         observers.into_iter().for_each(|to| self.read_from(local, id, to));
     }
 
@@ -382,7 +382,7 @@ impl Coordinator {
         let r = QuorumSpec::new(options.r, r).with_zones(options.zones);
         let pr = options.pr.resolve(cluster.map.replication_factor(), pr)?;
         if self.is_overloaded(cx) {
-            cx.stats.requests_busy += 1;
+            cx.stats.requests_overloaded += 1;
             return Err(GetError::Overloaded);
         }
         let sloppy = options.sloppy.unwrap_or(sloppy);
@@ -445,7 +445,7 @@ impl Coordinator {
         queries: Vec<DotQuery>,
         is_value_fetch: bool,
     ) {
-        local.cx.stats.versions_asked += queries.len() as u64;
+        local.cx.stats.version_queries += queries.len() as u64;
         for query in queries {
             self.send_query(local, Reading { get, query, is_value_fetch });
         }
@@ -547,7 +547,7 @@ impl Coordinator {
             let stored = Bytes::from(repair.object.encode());
             if stored.len() as u64 > limits::MAX_STORED_OBJECT_BYTES {
                 // No replica could store it or pass it on. A reader sees all of it, and can replace it.
-                cx.stats.too_large += 1;
+                cx.stats.repairs_too_large += 1;
                 continue;
             }
             cx.stats.read_repairs += 1;

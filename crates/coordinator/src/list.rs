@@ -60,7 +60,7 @@ impl Coordinator {
             return cx.reply(request_id, Response::ListKeys(Err(GetError::UnknownType(bucket_type))));
         }
         if self.is_overloaded(cx) {
-            cx.stats.requests_busy += 1;
+            cx.stats.requests_overloaded += 1;
             return cx.reply(request_id, Response::ListKeys(Err(GetError::Overloaded)));
         }
         let cursor = after.unwrap_or(Cursor::at(KeyHash(0)));

@@ -305,14 +305,14 @@ impl Coordinator {
         match self.dedup.check(put_id, put, requester, window) {
             DedupResult::New => return true,
             DedupResult::Reused(requester) => send_outcome(cx, requester, Err(PutError::RequestReused)),
-            DedupResult::InFlight => cx.stats.put_duplicates += 1,
+            DedupResult::InFlight => cx.stats.puts_deduplicated += 1,
             // Not `Overloaded`, which would say that nothing was begun: the first one was.
             DedupResult::TooManyWaiters(requester) => {
                 let local_id = cx.local_id();
                 send_outcome(cx, requester, Err(PutError::OutcomeUnknown(local_id)));
             }
             DedupResult::Done(requester, outcome) => {
-                cx.stats.put_duplicates += 1;
+                cx.stats.puts_deduplicated += 1;
                 send_outcome(cx, requester, *outcome);
             }
         }
@@ -436,7 +436,7 @@ impl Coordinator {
             return Err(PutError::UnknownType(put.key.bucket_type().to_owned()));
         };
         if self.is_overloaded(cx) {
-            cx.stats.requests_busy += 1;
+            cx.stats.requests_overloaded += 1;
             return Err(PutError::Overloaded);
         }
         let requirements = put_requirements(put, &properties, &cluster.map, partition)?;

@@ -159,7 +159,7 @@ impl Coordinator {
         {
             return local.cx.reply(request_id, Response::Range(Err(GetError::InvalidRange)));
         }
-        local.cx.stats.pages_coordinated += 1;
+        local.cx.stats.range_queries_coordinated += 1;
         // A context is of one key.
         query.options.session.clear();
         let (id, deadline, prefix) = (

@@ -7,6 +7,11 @@ use std::time::Duration;
 use axum_core::body::Body;
 use axum_core::response::Response;
 use gramme_admin::health;
+use gramme_admin::recovery::{RecoveryGroup, RecoveryStatus};
+use gramme_admin::status::{
+    BackgroundRate, DiskPressure, ExchangeStatus, HintStatus, LargeGroup, MemberStatus, NodeState,
+    ScrubStatus, StatusResponse, UnassignedNode,
+};
 use gramme_api::{ClientRequest, ClusterStatus, NodeStatus, RecoveringPartition, Response as NodeResponse};
 use gramme_config::time::unix_time;
 use gramme_gossip::MemberState;
@@ -14,8 +19,9 @@ use gramme_ring::NodeId;
 use gramme_runtime::driver::Handle;
 use gramme_runtime::metrics;
 use gramme_runtime::node_info::NodeInfo;
-use gramme_wire::peer::DiskPressure;
+use gramme_wire::peer;
 use hyper::http::{HeaderMap, HeaderValue, StatusCode, header};
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::accept;
@@ -73,36 +79,40 @@ fn ready(handle: &Handle) -> Result<Response, HttpError> {
 
 /// What the node's partitions may lack. With `is_accepted`, accepts the loss, so that they count towards quorums again.
 pub(crate) async fn losses(handle: &Handle, is_accepted: bool) -> Result<Response, HttpError> {
-    let request = if is_accepted { ClientRequest::AcceptLoss } else { ClientRequest::RecoveryStatus };
-    let lacks_users = handle.shared.users().is_none();
+    let request = if is_accepted { ClientRequest::AcceptDataLoss } else { ClientRequest::RecoveryStatus };
+    let users_lost = handle.shared.users().is_none();
     match handle.request(request).await {
-        Some(NodeResponse::RecoveryStatus(losses)) => {
-            let mut rendered = render_losses(&losses);
-            rendered["lacks_users"] = lacks_users.into();
-            Ok(json_response(&rendered))
-        }
+        Some(NodeResponse::RecoveryStatus(partitions)) => Ok(json_response(&RecoveryStatus {
+            partitions: partitions.len(),
+            groups: recovery_groups(&partitions),
+            users_lost,
+        })),
         _ => Err(HttpError::shutting_down(is_accepted)),
     }
 }
 
-/// Groups partitions with the same losses, because most of them have the same.
-fn render_losses(losses: &[RecoveringPartition]) -> Value {
+/// Groups the partitions that are waiting for the same nodes, which keeps the response short.
+fn recovery_groups(partitions: &[RecoveringPartition]) -> Vec<RecoveryGroup> {
     let mut groups: BTreeMap<_, Vec<&RecoveringPartition>> = BTreeMap::new();
-    for loss in losses {
-        groups.entry((&loss.unsynced_owners, &loss.hint_holders)).or_default().push(loss);
+    for partition in partitions {
+        groups.entry((&partition.unsynced_owners, &partition.hint_holders)).or_default().push(partition);
     }
-    let ids = |nodes: &[NodeId]| nodes.iter().map(NodeId::to_string).collect::<Vec<_>>();
-    let groups = groups.into_iter().map(|((not_compared, possible_hint_holders), losses)| {
-        let partitions: Vec<_> = losses.iter().map(|loss| loss.partition.to_string()).collect();
-        let keys: u64 = losses.iter().map(|loss| loss.keys).sum();
-        let (not_compared, possible_hint_holders) = (ids(not_compared), ids(possible_hint_holders));
-        json!({ "partitions": partitions, "keys": keys, "not_compared": not_compared, "may_keep": possible_hint_holders })
+    let groups = groups.into_iter().map(|((unsynced_owners, hint_holders), group)| RecoveryGroup {
+        partitions: group.iter().map(|entry| entry.partition.to_string()).collect(),
+        keys: group.iter().map(|entry| entry.keys).sum(),
+        unsynced_owners: id_strings(unsynced_owners),
+        hint_holders: id_strings(hint_holders),
     });
-    json!({ "partitions": losses.len(), "losses": groups.collect::<Vec<_>>() })
+    groups.collect()
 }
 
-/// The status of the cluster, as JSON.
-pub(crate) async fn status(handle: &Handle) -> Result<Value, HttpError> {
+/// Formats node IDs for a JSON response.
+pub(crate) fn id_strings(nodes: &[NodeId]) -> Vec<String> {
+    nodes.iter().map(NodeId::to_string).collect()
+}
+
+/// Returns the status of the cluster, including its health checks.
+pub(crate) async fn status(handle: &Handle) -> Result<StatusResponse, HttpError> {
     let request = async {
         // What the others say may be seconds old, and somebody may be about to take the next node away.
         handle.request(ClientRequest::Transfers).await?;
@@ -116,67 +126,79 @@ pub(crate) async fn status(handle: &Handle) -> Result<Value, HttpError> {
 }
 
 pub(crate) fn timeout_error() -> HttpError {
-    HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "slow", "the node's thread did not answer in time")
+    HttpError::new(
+        StatusCode::SERVICE_UNAVAILABLE,
+        "node-timeout",
+        "the node's thread did not answer in time",
+    )
 }
 
-fn render(status: &ClusterStatus, handle: &Handle) -> Value {
-    let joined = status.joined.iter();
-    let joined = joined.map(|(node, member_state)| {
-        with_node_info(json!({ "id": node.to_string(), "state": state_name(*member_state) }), *node, status)
+fn render(status: &ClusterStatus, handle: &Handle) -> StatusResponse {
+    let unassigned_nodes = status.joined.iter().map(|&(id, state)| {
+        let NodeInfo { name, http, version, cert_expires_at } = node_info(id, status);
+        UnassignedNode {
+            id: id.to_string(),
+            name,
+            http,
+            version,
+            state: node_state(state),
+            certificate_expires_in_s: seconds_until(cert_expires_at),
+        }
     });
-    let mut nodes: Vec<_> =
-        status.nodes.iter().map(|node| with_node_info(render_node(node, status), node.id, status)).collect();
-    nodes.sort_by_key(|node| node["name"].as_str().map(str::to_owned));
-    let mut rendered = json!({
-        "cluster": handle.shared.ring.cluster,
-        "cluster_id": cluster_id(&handle.shared.ring.placement_key),
-        "node": status.node.to_string(),
-        "n": status.replicas,
-        "r": status.r.to_string(),
-        "w": status.w.to_string(),
-        "layout_version": status.layout,
-        "properties": format!("{:016x}", status.properties),
-        "members": format!("{:016x}", status.members),
-        "ready": handle.shared.is_ready(),
-        "quorums": status.has_quorums,
-        "lacks_owners": status.is_under_replicated,
-        "singles": status.single_owner_partitions,
-        "apart": handle.shared.is_rescue_mode,
-        "conflict": handle.shared.identity_conflict(),
-        "partitions": status.partitions,
-        "moving": status.transferring,
-        "held": status.is_paused,
-        "leaves": status.leaves,
-        "amnesiac": status.recovering,
-        "waits_for": status.recovery_blocked_by.iter().map(ToString::to_string).collect::<Vec<_>>(),
-        "joined": joined.collect::<Vec<_>>(),
-        "reclaim_waiting": status.gc_pending,
-        "reclaim_blocked_by": status.gc_blocked_by.iter().map(ToString::to_string).collect::<Vec<_>>(),
-        "background": {
-            "bytes_per_second": status.background.0,
-            "at_most": status.background.1,
+    let mut nodes: Vec<_> = status.nodes.iter().map(|node| render_node(node, status)).collect();
+    nodes.sort_by(|a, b| a.name.cmp(&b.name));
+    let mut response = StatusResponse {
+        healthy: false,
+        checks: Vec::new(),
+        cluster: handle.shared.ring.cluster.clone(),
+        cluster_id: cluster_id(&handle.shared.ring.placement_key),
+        node: status.node.to_string(),
+        n: status.replicas,
+        r: status.r.to_string(),
+        w: status.w.to_string(),
+        layout_version: status.layout,
+        properties_digest: format!("{:016x}", status.properties),
+        membership_digest: format!("{:016x}", status.members),
+        ready: handle.shared.is_ready(),
+        quorum_available: status.has_quorums,
+        under_replicated: status.is_under_replicated,
+        single_replica_partitions: status.single_owner_partitions,
+        rescue_mode: handle.shared.is_rescue_mode,
+        identity_conflict: handle.shared.identity_conflict(),
+        partitions: status.partitions,
+        partitions_transferring: status.transferring,
+        transfers_paused: status.is_paused,
+        leaves_per_partition: status.leaves,
+        partitions_recovering: status.recovering,
+        recovery_waiting_for: id_strings(&status.recovery_blocked_by),
+        gc_keys_pending: status.gc_pending,
+        gc_blocked_by: id_strings(&status.gc_blocked_by),
+        background: BackgroundRate {
+            bytes_per_second: status.background.0,
+            max_bytes_per_second: status.background.1,
         },
-        "scrub": status.scrub.map(|scrub| json!({
-            "done": scrub.done,
-            "total": scrub.total,
-            "for_ms": scrub.elapsed_us / 1_000,
-        })),
-        "nodes": nodes,
-        "secret_ends_in_s": handle.shared.users().and_then(|users| users.next_expiry_secs()),
-    });
-    rendered["large_groups"] = large_groups(status, handle);
-    health::evaluate(&mut rendered, status.is_healthy());
-    rendered
+        scrub: status.scrub.map(|scrub| ScrubStatus {
+            done: scrub.done,
+            total: scrub.total,
+            elapsed_ms: scrub.elapsed_us / 1_000,
+        }),
+        secret_expires_in_s: handle.shared.users().and_then(|users| users.next_expiry_secs()),
+        large_groups: large_groups(status, handle),
+        nodes,
+        unassigned_nodes: unassigned_nodes.collect(),
+    };
+    health::evaluate(&mut response, status.is_healthy());
+    response
 }
 
-/// Adds what people call a node by.
-fn with_node_info(mut rendered: Value, node: NodeId, status: &ClusterStatus) -> Value {
-    let NodeInfo { name, http, version, cert_expires_at } =
-        NodeInfo::from_metadata(status.metadata.get(&node).cloned().unwrap_or_default());
-    (rendered["name"], rendered["http"], rendered["version"]) = (name.into(), http.into(), version.into());
-    let remaining = (cert_expires_at > 0).then(|| cert_expires_at.saturating_sub(unix_time().as_secs()));
-    rendered["certificate_ends_in_s"] = remaining.into();
-    rendered
+/// Decodes the gossip metadata of `node`.
+fn node_info(node: NodeId, status: &ClusterStatus) -> NodeInfo {
+    NodeInfo::from_metadata(status.metadata.get(&node).cloned().unwrap_or_default())
+}
+
+/// Returns the seconds until the Unix time `expires_at`, or `None` if `expires_at` is 0, which means unknown.
+fn seconds_until(expires_at: u64) -> Option<u64> {
+    (expires_at > 0).then(|| expires_at.saturating_sub(unix_time().as_secs()))
 }
 
 /// An id that tells clusters with the same name apart.
@@ -185,58 +207,63 @@ fn cluster_id(placement_key: &[u8; 32]) -> String {
     id[..8].iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn render_node(node: &NodeStatus, status: &ClusterStatus) -> Value {
+fn render_node(node: &NodeStatus, status: &ClusterStatus) -> MemberStatus {
     let millis = |micros: u64| micros / 1_000;
     // If a node does not answer, its last known figures are shown, with the time since when they are out of date.
-    let unknown_since = (node.state != MemberState::Alive)
+    let last_seen_ago_ms = (node.state != MemberState::Alive)
         .then(|| millis(node.heartbeat_age_us.unwrap_or(node.state_age_us)));
-    json!({
-        "id": node.id.to_string(),
-        "this": node.id == status.node,
-        "state": state_name(node.state),
-        "since_ms": millis(node.state_age_us),
-        "unknown_since_ms": unknown_since,
-        "keys": node.heartbeat_age_us.map(|_| node.keys),
-        "bytes": node.heartbeat_age_us.map(|_| node.bytes),
-        "room": node.heartbeat_age_us.map(|_| disk_pressure_name(node.disk_pressure)),
-        "counts": node.heartbeat_age_us.map(|_| node.is_quorum_eligible),
-        "reported": node.has_reported,
-        "keeps": node.has_pending_handoff,
-        "behind": node.needs_anti_entropy,
-        "rival": node.sees_split_brain,
-        "mute": node.host.is_unresponsive,
-        "disk_used_percent": node.host.disk_used_percent,
-        "abstains": node.lost_acceptor_state,
-        "clock_off_ms": node.clock_skew_us.map(millis),
-        "partitions": node.partitions,
-        "hints": {
-            "copies": node.hints.summary.count,
-            "bytes": node.hints.bytes,
-            "handed_on": node.handoff.map(|(hints, _)| hints),
-            "for_ms": node.handoff.map(|(_, micros)| millis(micros)),
+    let NodeInfo { name, http, version, cert_expires_at } = node_info(node.id, status);
+    MemberStatus {
+        id: node.id.to_string(),
+        name,
+        http,
+        version,
+        is_self: node.id == status.node,
+        state: node_state(node.state),
+        state_age_ms: millis(node.state_age_us),
+        last_seen_ago_ms,
+        keys: node.heartbeat_age_us.map(|_| node.keys),
+        bytes: node.heartbeat_age_us.map(|_| node.bytes),
+        partitions: node.partitions,
+        disk_pressure: node.heartbeat_age_us.map(|_| disk_pressure(node.disk_pressure)),
+        disk_used_percent: node.host.disk_used_percent,
+        quorum_eligible: node.heartbeat_age_us.map(|_| node.is_quorum_eligible),
+        responded: node.has_reported,
+        pending_handoff: node.has_pending_handoff,
+        needs_anti_entropy: node.needs_anti_entropy,
+        split_brain: node.sees_split_brain,
+        unresponsive: node.host.is_unresponsive,
+        non_voting: node.lost_acceptor_state,
+        clock_skew_ms: node.clock_skew_us.map(millis),
+        certificate_expires_in_s: seconds_until(cert_expires_at),
+        hints: HintStatus {
+            count: node.hints.summary.count,
+            bytes: node.hints.bytes,
+            delivered: node.handoff.map(|(hints, _)| hints),
+            elapsed_ms: node.handoff.map(|(_, micros)| millis(micros)),
         },
-        "exchange": node.exchange.map(|exchange| json!({
-            "partitions": exchange.partitions,
-            "leaves": exchange.leaves,
-            "keys": exchange.keys,
-            "for_ms": millis(exchange.elapsed_us),
-        })),
-    })
-}
-
-pub(crate) const fn state_name(member_state: MemberState) -> &'static str {
-    match member_state {
-        MemberState::Alive => "alive",
-        MemberState::Suspect => "suspect",
-        MemberState::Down => "down",
+        exchange: node.exchange.map(|exchange| ExchangeStatus {
+            partitions: exchange.partitions,
+            leaves: exchange.leaves,
+            keys: exchange.keys,
+            elapsed_ms: millis(exchange.elapsed_us),
+        }),
     }
 }
 
-const fn disk_pressure_name(pressure: DiskPressure) -> &'static str {
+pub(crate) const fn node_state(member_state: MemberState) -> NodeState {
+    match member_state {
+        MemberState::Alive => NodeState::Alive,
+        MemberState::Suspect => NodeState::Suspect,
+        MemberState::Down => NodeState::Down,
+    }
+}
+
+const fn disk_pressure(pressure: peer::DiskPressure) -> DiskPressure {
     match pressure {
-        DiskPressure::Enough => "enough",
-        DiskPressure::Low => "low",
-        DiskPressure::None => "none",
+        peer::DiskPressure::Enough => DiskPressure::Normal,
+        peer::DiskPressure::Low => DiskPressure::Low,
+        peer::DiskPressure::None => DiskPressure::Full,
     }
 }
 
@@ -254,7 +281,7 @@ fn index() -> Value {
         "ping": "/ping",
         "stats": "/stats",
         "status": "/admin/status",
-        "accept_loss": "/admin/accept-loss",
+        "accept_data_loss": "/admin/accept-data-loss",
         "ring": "/admin/ring",
         "plan": "/admin/plan",
         "transfers": "/admin/transfers",
@@ -266,7 +293,7 @@ fn index() -> Value {
 }
 
 /// The groups that are too large. A group's name is a part of its keys, so only those see it who may read its bucket.
-fn large_groups(status: &gramme_api::ClusterStatus, handle: &Handle) -> Value {
+fn large_groups(status: &ClusterStatus, handle: &Handle) -> Vec<LargeGroup> {
     let users = handle.shared.users().unwrap_or_default();
     let user = if let gramme_runtime::driver::ClientId::User(name) = &handle.client_id {
         users.all().get(&**name).copied()
@@ -277,16 +304,22 @@ fn large_groups(status: &gramme_api::ClusterStatus, handle: &Handle) -> Value {
     let visible = all.filter(|group| user.is_none_or(|user| user.can_access(Some(group.key.bucket()))));
     let each: std::collections::BTreeMap<_, _> =
         visible.map(|group| (group.key.partition_key(), group)).collect();
-    let render = |gramme_wire::peer::GroupSize { key, keys, bytes }: &_| {
+    let render = |peer::GroupSize { key, keys, bytes }: &peer::GroupSize| {
         let [bucket, group] =
             [key.bucket(), key.group().unwrap_or_default()].map(|name| name.escape_ascii().to_string());
-        json!({ "bucket": bucket, "group": group, "keys": keys, "bytes": bytes })
+        LargeGroup { bucket, group, keys: *keys, bytes: *bytes }
     };
     each.into_values().map(render).collect()
 }
 
-pub(crate) fn json_response(value: &Value) -> Response {
-    text("application/json", format!("{value}\n"))
+pub(crate) fn json_response(body: &impl Serialize) -> Response {
+    text("application/json", json_line(body))
+}
+
+/// Serializes a response body and appends a newline.
+pub(crate) fn json_line(body: &impl Serialize) -> String {
+    // Serialization fails only for maps with non-string keys, which no response contains.
+    serde_json::to_string(body).unwrap_or_default() + "\n"
 }
 
 fn text(content_type: &'static str, body: String) -> Response {

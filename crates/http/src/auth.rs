@@ -134,9 +134,9 @@ impl From<AuthError> for HttpError {
         match auth_error {
             AuthError::UsersUnknown => Self::new(StatusCode::SERVICE_UNAVAILABLE, "not-ready", message),
             AuthError::NoUsers | AuthError::FirstUser => {
-                Self::new(StatusCode::FORBIDDEN, "no-users", message)
+                Self::new(StatusCode::FORBIDDEN, "auth-not-configured", message)
             }
-            AuthError::Role { .. } => Self::new(StatusCode::FORBIDDEN, "not-allowed", message),
+            AuthError::Role { .. } => Self::new(StatusCode::FORBIDDEN, "forbidden", message),
             AuthError::NoSecret | AuthError::WrongSecret => {
                 let error = Self::new(StatusCode::UNAUTHORIZED, "unauthorized", message);
                 // Browsers only understand one.
@@ -183,12 +183,12 @@ mod tests {
         for (method, target) in [
             (Method::PUT, "/buckets/b/props"),
             (Method::PUT, "/types/default/props"),
-            (Method::GET, "/admin/rows"),
-            (Method::GET, "/admin/leaves"),
-            (Method::GET, "/admin/properties"),
+            (Method::GET, "/admin/backup/objects"),
+            (Method::GET, "/admin/backup/digests"),
+            (Method::GET, "/admin/backup/properties"),
             (Method::GET, "/admin/users"),
             (Method::POST, "/admin/transfers"),
-            (Method::POST, "/admin/accept-loss"),
+            (Method::POST, "/admin/accept-data-loss"),
             (Method::POST, "/admin/plan/commit"),
         ] {
             assert_eq!(required(method, target), "Cluster(Admin)", "{target}");

@@ -4,6 +4,7 @@ mod requests;
 
 use axum_core::body::Body;
 use axum_core::response::Response;
+use gramme_admin::backup::{DigestsResponse, RejectedKey, RestoreResponse, SavedProperties};
 use gramme_admin::rows::{LAST_HASH_HEADER, MISSING_REPLICAS_HEADER, NEXT_AFTER_HEADER, Row};
 use gramme_admin::sanitize::encode_segment;
 use gramme_api::{ClientRequest, PropertiesPatch, Response as NodeResponse, Scope};
@@ -14,7 +15,6 @@ use gramme_runtime::driver::Handle;
 use gramme_wire::peer::RangeDigest;
 use hyper::http::request::Parts;
 use hyper::http::{HeaderValue, Uri};
-use serde_json::{Value, json};
 
 use crate::admin::json_response;
 use crate::body::PendingBody;
@@ -41,12 +41,12 @@ fn hex_param(uri: &Uri, wanted: &str) -> Result<Option<u64>, HttpError> {
 /// The requested partition. Clients also send the number of partitions that they know of, because the partition may have
 /// been split since.
 fn partition(uri: &Uri) -> Result<PartitionId, HttpError> {
-    let (prefix, partition_count) = (hex_param(uri, "partition")?, hex_param(uri, "of")?);
+    let (prefix, partition_count) = (hex_param(uri, "partition")?, hex_param(uri, "partition_count")?);
     let partition_count = partition_count
         .filter(|partition_count| partition_count.is_power_of_two() && *partition_count <= 1 << MAX_DEPTH);
     let found = prefix.zip(partition_count).filter(|(prefix, partition_count)| prefix < partition_count);
     let (prefix, partition_count) = found.ok_or_else(|| {
-        HttpError::bad_request("bad-parameter", "expected partition=P&of=Q: the partition's number and the number of partitions (a power of two), both hexadecimal")
+        HttpError::bad_request("bad-parameter", "expected partition=P&partition_count=Q: the partition's number and the number of partitions (a power of two), both hexadecimal")
     })?;
     // Both numbers are small.
     Ok(PartitionId { prefix: prefix as u32, depth: partition_count.trailing_zeros() as u8 })
@@ -62,8 +62,8 @@ pub(crate) async fn leaves(handle: &Handle, parts: &Parts) -> Result<Response, H
     let timeout = Params::parse(&parts.uri)?.get.timeout_ms;
     let found = requests::leaves(handle, partition(&parts.uri)?, is_partial(&parts.uri), timeout).await?;
     let sum = |sum: RangeDigest| format!("{:x}-{:x}", sum.count, sum.sum);
-    let leaves = found.leaves.into_iter().map(|(number, agreed)| json!([number, agreed.map(sum)]));
-    let mut response = json_response(&json!({ "leaves": leaves.collect::<Vec<_>>() }));
+    let leaves = found.leaves.into_iter().map(|(number, agreed)| (number, agreed.map(sum)));
+    let mut response = json_response(&DigestsResponse { leaves: leaves.collect() });
     response.headers_mut().insert(MISSING_REPLICAS_HEADER, names(&found.missing));
     Ok(response)
 }
@@ -116,11 +116,11 @@ pub(crate) async fn restore(handle: &Handle, parts: &Parts, body: Body) -> Resul
         let error = HttpError::from(failed);
         if error.is_transient() {
             // The whole batch is sent again. What is written already is then found there.
-            return Err(error);
+            return Err(error.with_may_be_stored());
         }
-        rejected.push(json!({ "key": key.to_string(), "why": error.message() }));
+        rejected.push(RejectedKey { key: key.to_string(), reason: error.message().to_owned() });
     }
-    Ok(json_response(&json!({ "written": restored.written, "there": restored.skipped, "refused": rejected })))
+    Ok(json_response(&RestoreResponse { written: restored.written, skipped: restored.skipped, rejected }))
 }
 
 /// The properties that were set for buckets and types, each with the path and the body to set it again.
@@ -128,14 +128,14 @@ pub(crate) async fn properties(handle: &Handle) -> Result<Response, HttpError> {
     let Some(NodeResponse::AllProperties(all)) = handle.request(ClientRequest::AllProperties).await else {
         return Err(HttpError::shutting_down(false));
     };
-    let render = |(scope, patch): &(Scope, PropertiesPatch)| -> Value {
+    let render = |(scope, patch): &(Scope, PropertiesPatch)| {
         let bucket = scope.bucket.as_ref().map(|bucket| format!("/buckets/{}", encode_segment(bucket)));
         let path = format!(
             "/types/{}{}/props",
             encode_segment(scope.bucket_type.as_bytes()),
             bucket.unwrap_or_default()
         );
-        json!({ "path": path, "body": props::render_patch(patch) })
+        SavedProperties { body: props::render_patch(patch), path }
     };
-    Ok(json_response(&json!(all.iter().map(render).collect::<Vec<_>>())))
+    Ok(json_response(&all.iter().map(render).collect::<Vec<_>>()))
 }

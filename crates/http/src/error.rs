@@ -2,28 +2,30 @@
 
 use axum_core::body::Body;
 use axum_core::response::Response;
+use gramme_admin::error::{ErrorBody, ErrorDetail, FailedReplica};
 use gramme_api::PropertiesError;
 use gramme_object::{KeyError, MutationError};
 use gramme_quorum::{GetError, PutError, QuorumNotMet};
 use gramme_runtime::requests::RequestError;
 use hyper::http::{HeaderMap, HeaderValue, StatusCode, header};
-use serde_json::{Value, json};
 
 use crate::accept;
+use crate::admin::{id_strings, json_line};
 
 #[derive(Debug)]
 pub(crate) struct HttpError {
     status: StatusCode,
     code: String,
     message: String,
-    detail: Value,
+    /// Boxed to keep `Result<_, HttpError>` small.
+    detail: Box<ErrorDetail>,
     headers: Vec<(header::HeaderName, HeaderValue)>,
 }
 
 impl HttpError {
     pub(crate) fn new(status: StatusCode, code: &str, message: impl Into<String>) -> Self {
         let (code, message) = (code.to_owned(), message.into());
-        Self { status, code, message, detail: json!({}), headers: Vec::new() }
+        Self { status, code, message, detail: Box::default(), headers: Vec::new() }
     }
 
     /// Whether the same request may succeed later.
@@ -35,8 +37,14 @@ impl HttpError {
         &self.message
     }
 
-    fn with_detail(mut self, detail: Value) -> Self {
-        self.detail = detail;
+    fn with_detail(mut self, detail: ErrorDetail) -> Self {
+        *self.detail = detail;
+        self
+    }
+
+    /// Marks the request as possibly applied, fully or in part.
+    pub(crate) fn with_may_be_stored(mut self) -> Self {
+        self.detail.may_be_stored = Some(true);
         self
     }
 
@@ -74,7 +82,7 @@ impl HttpError {
     pub(crate) fn too_large(limit: usize) -> Self {
         let message = format!("the value is larger than the limit of {limit} bytes");
         Self::new(StatusCode::PAYLOAD_TOO_LARGE, "value-too-large", message)
-            .with_detail(json!({ "limit": limit }))
+            .with_detail(ErrorDetail::with_limit(limit as u64))
     }
 
     pub(crate) fn precondition(message: &str) -> Self {
@@ -83,14 +91,14 @@ impl HttpError {
 
     /// The node is shutting down, or its thread has ended.
     pub(crate) fn shutting_down(is_write: bool) -> Self {
-        let code = if is_write { "outcome-unknown" } else { "going-down" };
+        let code = if is_write { "outcome-unknown" } else { "shutting-down" };
         let message = if is_write {
             "the node is shutting down; the write may be stored and seen later"
         } else {
             "the node is shutting down; ask another node"
         };
         let error = Self::new(StatusCode::SERVICE_UNAVAILABLE, code, message);
-        if is_write { error.with_detail(json!({ "may_be_stored": true })) } else { error }
+        if is_write { error.with_detail(ErrorDetail::outcome_unknown()) } else { error }
     }
 
     pub(crate) fn busy(message: String) -> Self {
@@ -107,8 +115,8 @@ impl HttpError {
         let (content_type, body) = if as_text {
             ("text/plain; charset=utf-8", format!("{}: {}\n", self.code, self.message))
         } else {
-            let body = json!({ "error": self.code, "message": self.message, "detail": self.detail });
-            ("application/json", format!("{body}\n"))
+            let body = ErrorBody { detail: *self.detail, error: self.code, message: self.message };
+            ("application/json", json_line(&body))
         };
         let mut response = Response::new(Body::from(body));
         *response.status_mut() = self.status;
@@ -126,11 +134,18 @@ pub(crate) fn wants_text(headers: &HeaderMap) -> bool {
         && accept::weight(headers, "text", "plain") > accept::weight(headers, "application", "json")
 }
 
-fn quorum_detail(not_met: &QuorumNotMet, is_write: bool) -> Value {
-    let responded: Vec<_> = not_met.responded.iter().map(ToString::to_string).collect();
-    let failed = |(node, failure): &(gramme_ring::NodeId, gramme_quorum::ReplicaError)| json!({ "node": node.to_string(), "reason": failure.to_string() });
-    let failed: Vec<_> = not_met.failed.iter().map(failed).collect();
-    json!({ "needed": not_met.required, "answered": responded, "failed": failed, "may_be_stored": is_write })
+fn quorum_detail(not_met: &QuorumNotMet, is_write: bool) -> ErrorDetail {
+    let failed = not_met
+        .failed
+        .iter()
+        .map(|(node, error)| FailedReplica { node: node.to_string(), reason: error.to_string() });
+    ErrorDetail {
+        may_be_stored: Some(is_write),
+        required: Some(not_met.required),
+        responded: Some(id_strings(&not_met.responded)),
+        failed: Some(failed.collect()),
+        ..ErrorDetail::default()
+    }
 }
 
 impl From<KeyError> for HttpError {
@@ -190,15 +205,16 @@ impl From<PutError> for HttpError {
             PutError::ReadOnly => Self::new(StatusCode::FORBIDDEN, code, message),
             PutError::ValueTooLarge { limit } => Self::too_large(limit as usize),
             PutError::Unavailable(not_met) => unavailable().with_detail(quorum_detail(&not_met, true)),
-            PutError::OutcomeUnknown(node) => {
-                unavailable().with_detail(json!({ "coordinator": node.to_string(), "may_be_stored": true }))
-            }
+            PutError::OutcomeUnknown(node) => unavailable().with_detail(ErrorDetail {
+                coordinator: Some(node.to_string()),
+                ..ErrorDetail::outcome_unknown()
+            }),
             PutError::NoCoordinator(not_met) | PutError::ReadQuorumNotMet(not_met) => {
                 unavailable().with_detail(quorum_detail(&not_met, false))
             }
             PutError::Overloaded => Self::busy(message),
             PutError::DiskFull | PutError::Disk | PutError::ClockSkew => unavailable(),
-            PutError::Other => unavailable().with_detail(json!({ "may_be_stored": true })),
+            PutError::Other => unavailable().with_detail(ErrorDetail::outcome_unknown()),
         }
     }
 }
@@ -206,19 +222,22 @@ impl From<PutError> for HttpError {
 /// A write that was decided on the key's present state.
 fn from_mutation_error(mutation_error: MutationError, code: &str, message: String) -> HttpError {
     let (status, detail) = match mutation_error {
-        MutationError::PreconditionFailed(_) => (StatusCode::PRECONDITION_FAILED, json!({})),
-        MutationError::NotFound => (StatusCode::NOT_FOUND, json!({})),
-        MutationError::TooLarge { limit } => (StatusCode::PAYLOAD_TOO_LARGE, json!({ "limit": limit })),
+        MutationError::PreconditionFailed(_) => (StatusCode::PRECONDITION_FAILED, ErrorDetail::default()),
+        MutationError::NotFound => (StatusCode::NOT_FOUND, ErrorDetail::default()),
+        MutationError::TooLarge { limit } => (StatusCode::PAYLOAD_TOO_LARGE, ErrorDetail::with_limit(limit)),
         MutationError::ExpiryInPast | MutationError::NotCrdtBucket | MutationError::TooManyCommands => {
-            (StatusCode::BAD_REQUEST, json!({}))
+            (StatusCode::BAD_REQUEST, ErrorDetail::default())
         }
-        MutationError::ClockSkew => (StatusCode::SERVICE_UNAVAILABLE, json!({})),
-        MutationError::HasSiblings(siblings) => (StatusCode::CONFLICT, json!({ "siblings": siblings })),
-        MutationError::TooManySiblings { siblings, limit } => {
-            (StatusCode::CONFLICT, json!({ "siblings": siblings, "limit": limit }))
+        MutationError::ClockSkew => (StatusCode::SERVICE_UNAVAILABLE, ErrorDetail::default()),
+        MutationError::HasSiblings(siblings) => {
+            (StatusCode::CONFLICT, ErrorDetail { siblings: Some(siblings), ..ErrorDetail::default() })
         }
+        MutationError::TooManySiblings { siblings, limit } => (
+            StatusCode::CONFLICT,
+            ErrorDetail { siblings: Some(siblings), ..ErrorDetail::with_limit(limit.into()) },
+        ),
         MutationError::SiblingsTooLarge { bytes, limit } => {
-            (StatusCode::CONFLICT, json!({ "bytes": bytes, "limit": limit }))
+            (StatusCode::CONFLICT, ErrorDetail { bytes: Some(bytes), ..ErrorDetail::with_limit(limit) })
         }
     };
     HttpError::new(status, code, message).with_detail(detail)
@@ -231,9 +250,9 @@ impl From<PropertiesError> for HttpError {
             PropertiesError::UnknownType(_) => Self::bad_request("unknown-bucket-type", message),
             PropertiesError::Invalid(_) => Self::bad_request("bad-property", message),
             PropertiesError::Unacknowledged { missing } => {
-                let missing: Vec<_> = missing.iter().map(ToString::to_string).collect();
-                Self::new(StatusCode::SERVICE_UNAVAILABLE, "unacknowledged", message)
-                    .with_detail(json!({ "missing": missing }))
+                let detail = ErrorDetail { missing: Some(id_strings(&missing)), ..ErrorDetail::default() };
+                Self::new(StatusCode::SERVICE_UNAVAILABLE, "properties-unacknowledged", message)
+                    .with_detail(detail)
             }
             PropertiesError::Conflict => {
                 Self::new(StatusCode::SERVICE_UNAVAILABLE, "properties-conflict", message)

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use axum_core::response::Response;
+use gramme_admin::explain::{BlockingOwner, ExplainResponse, ReplicaVersions, VersionInfo};
 use gramme_api::{
     ClientRequest, ExplainResult, GcBlocker, ReplicaContent, ReplicaInfo, Response as NodeResponse,
 };
 use gramme_object::{Key, Object};
 use gramme_runtime::driver::Handle;
-use serde_json::{Value, json};
 
-use crate::admin::{json_response, state_name, timeout_error};
+use crate::admin::{json_response, node_state, timeout_error};
 use crate::error::HttpError;
 use crate::path::ObjectName;
 
@@ -24,7 +24,7 @@ pub(crate) async fn get(handle: &Handle, name: &ObjectName) -> Result<Response, 
     Ok(json_response(&explain(handle, key).await?))
 }
 
-pub(crate) async fn explain(handle: &Handle, key: Key) -> Result<Value, HttpError> {
+pub(crate) async fn explain(handle: &Handle, key: Key) -> Result<ExplainResponse, HttpError> {
     let name = key.clone();
     let request = handle.request(ClientRequest::Explain { key, timeout_ms: REPLICA_TIMEOUT_MS });
     match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
@@ -34,49 +34,50 @@ pub(crate) async fn explain(handle: &Handle, key: Key) -> Result<Value, HttpErro
     }
 }
 
-fn render(name: &Key, explained: &ExplainResult) -> Value {
+fn render(name: &Key, explained: &ExplainResult) -> ExplainResponse {
     let ExplainResult { partition, epoch, gc_blockers, replicas } = explained;
     let blocked = gc_blockers.as_ref().map(|blocked| {
-        let owner = |blocked: &GcBlocker| json!({ "node": blocked.node.to_string(), "lacks": blocked.is_missing_versions });
+        let owner = |blocked: &GcBlocker| BlockingOwner {
+            node: blocked.node.to_string(),
+            missing_versions: blocked.is_missing_versions,
+        };
         blocked.iter().map(owner).collect::<Vec<_>>()
     });
-    json!({
-        "type": name.bucket_type(),
-        "bucket": String::from_utf8_lossy(name.bucket()),
-        "key": String::from_utf8_lossy(name.key()),
-        "partition": partition.to_string(),
-        "epoch": epoch,
-        "preference_list": replicas.iter().map(render_replica).collect::<Vec<_>>(),
-        "equal": are_equal(replicas),
-        "reclaim_blocked_by": blocked,
-    })
+    ExplainResponse {
+        bucket_type: name.bucket_type().to_owned(),
+        bucket: String::from_utf8_lossy(name.bucket()).into_owned(),
+        key: String::from_utf8_lossy(name.key()).into_owned(),
+        partition: partition.to_string(),
+        epoch: *epoch,
+        preference_list: replicas.iter().map(render_replica).collect(),
+        in_sync: are_equal(replicas),
+        gc_blocked_by: blocked,
+    }
 }
 
-fn render_replica(replica: &ReplicaInfo) -> Value {
+fn render_replica(replica: &ReplicaInfo) -> ReplicaVersions {
     let (versions, ineligible, unknown) = match &replica.content {
         ReplicaContent::Object { object, ineligible } => (Some(versions(object)), *ineligible, None),
         ReplicaContent::Unknown(reason) => (None, None, Some(*reason)),
     };
-    json!({
-        "node": replica.node.to_string(),
-        "slot": replica.index,
-        "state": state_name(replica.state),
-        "versions": versions,
-        "uncounted": ineligible.map(|reason| reason.to_string()),
-        "unknown": unknown.map(|reason| reason.to_string()),
-    })
+    ReplicaVersions {
+        node: replica.node.to_string(),
+        replica_index: replica.index,
+        state: node_state(replica.state),
+        versions,
+        ineligible_reason: ineligible.map(|reason| reason.to_string()),
+        error: unknown.map(|reason| reason.to_string()),
+    }
 }
 
-fn versions(object: &Object) -> Vec<Value> {
-    let siblings = object.siblings().iter().map(|(dot, sibling)| {
-        json!({
-            "dot": dot.to_string(),
-            "written_ms": sibling.timestamp.millis(),
-            "write_id": format!("{:016x}", sibling.write_id),
-            "deleted": sibling.is_tombstone(),
-            "expires_ms": sibling.expires_at_ms,
-            "bytes": sibling.content.as_ref().map(|content| content.body().len()),
-        })
+fn versions(object: &Object) -> Vec<VersionInfo> {
+    let siblings = object.siblings().iter().map(|(dot, sibling)| VersionInfo {
+        dot: dot.to_string(),
+        written_ms: sibling.timestamp.millis(),
+        write_id: format!("{:016x}", sibling.write_id),
+        deleted: sibling.is_tombstone(),
+        expires_ms: sibling.expires_at_ms,
+        bytes: sibling.content.as_ref().map(|content| content.body().len()),
     });
     siblings.collect()
 }

@@ -172,7 +172,7 @@ async fn route_others(
         (Resource::User(name), Method::DELETE) => users::delete(context, name).await,
         (Resource::User(_), _) => Err(HttpError::method("PUT, DELETE")),
         (Resource::AuthChallenge(number), Method::GET) => {
-            Ok(admin::json_response(&serde_json::json!(context.local_admin.respond_to_challenge(&number))))
+            Ok(admin::json_response(&context.local_admin.respond_to_challenge(&number)))
         }
         (Resource::AuthChallenge(_), _) => Err(HttpError::method("GET")),
         (Resource::Admin(Page::Index), Method::GET | Method::HEAD)

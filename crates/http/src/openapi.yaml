@@ -145,7 +145,7 @@ paths:
   /types/grouped/buckets/{bucket}/keys:
     parameters: [{ $ref: "#/components/parameters/bucket" }]
     get:
-      operationId: getPage
+      operationId: queryRange
       tags: [objects]
       summary: Read keys of a group in order, with their values
       parameters:
@@ -221,7 +221,7 @@ paths:
       responses:
         "200":
           description: The key's preference list, with the versions that each node holds
-          content: { application/json: { schema: { $ref: "#/components/schemas/Explained" } } }
+          content: { application/json: { schema: { $ref: "#/components/schemas/ExplainResult" } } }
         default: { $ref: "#/components/responses/error" }
   /admin/explain/types/{type}/{bucket}/{key}:
     parameters:
@@ -261,9 +261,9 @@ paths:
       # Without this content type, any web page could send it.
       requestBody: &nothing { required: true, content: { application/json: { schema: { type: object, maxProperties: 0 } } } }
       responses: *plan
-  /admin/plan/force:
+  /admin/plan/unsafe-recover:
     post:
-      operationId: forcePlan
+      operationId: unsafeRecover
       tags: [cluster]
       summary: Go on without members when a majority is gone for good
       requestBody:
@@ -275,7 +275,7 @@ paths:
               required: [lost]
               properties:
                 lost: { type: array, items: { $ref: "#/components/schemas/NodeId" } }
-                accept: { type: boolean, default: false, description: "Without it, only what would be lost is said" }
+                accept_data_loss: { type: boolean, default: false, description: "Without it, only what would be lost is said" }
       responses:
         "200": { description: What is lost, content: { application/json: { schema: { type: object } } } }
         default: { $ref: "#/components/responses/error" }
@@ -290,13 +290,13 @@ paths:
           content: { application/json: { schema: { $ref: "#/components/schemas/Transfers" } } }
         default: { $ref: "#/components/responses/error" }
     post:
-      operationId: holdTransfers
+      operationId: pauseTransfers
       tags: [cluster]
       summary: Pause or resume copying to new owners
       requestBody:
         required: true
         content:
-          application/json: { schema: { type: object, required: [hold], properties: { hold: { type: boolean } } } }
+          application/json: { schema: { type: object, required: [paused], properties: { paused: { type: boolean } } } }
       responses: *transfers
     delete: { operationId: cancelTransfers, tags: [cluster], summary: Return partitions that are being copied to their old owners, responses: *plan }
   /admin/users:
@@ -320,38 +320,38 @@ paths:
         content: { application/json: { schema: { $ref: "#/components/schemas/NewUser" } } }
       responses: *done
     delete: { operationId: removeUser, tags: [cluster], summary: Remove a user, responses: *done }
-  /admin/accept-loss:
+  /admin/accept-data-loss:
     get:
-      operationId: getLosses
+      operationId: getRecoveryStatus
       tags: [node]
       summary: The partitions whose copies here do not count, because this node has lost data
-      responses: &losses
+      responses: &recovery
         "200":
           description: What may be missing
-          content: { application/json: { schema: { $ref: "#/components/schemas/Losses" } } }
+          content: { application/json: { schema: { $ref: "#/components/schemas/RecoveryStatus" } } }
         default: { $ref: "#/components/responses/error" }
     post:
-      operationId: acceptLoss
+      operationId: acceptDataLoss
       tags: [node]
       summary: Let them count again, whatever they lack
       requestBody: *nothing
-      responses: *losses
-  /admin/properties:
+      responses: *recovery
+  /admin/backup/properties:
     get:
-      operationId: getAllProperties
+      operationId: getBackupProperties
       tags: [cluster]
       summary: The properties that were set for buckets and types, with the requests that set them
       responses:
         "200": { description: One for each, content: { application/json: { schema: { type: array, items: { type: object } } } } }
         default: { $ref: "#/components/responses/error" }
-  /admin/leaves:
+  /admin/backup/digests:
     get:
-      operationId: getLeaves
+      operationId: getBackupDigests
       tags: [cluster]
       summary: Digests of a partition's keys, for backups
       parameters: &partition
         - { name: partition, in: query, required: true, description: Hexadecimal, schema: { type: string, pattern: "^[0-9a-f]+$" } }
-        - name: of
+        - name: partition_count
           in: query
           required: true
           description: The number of partitions, hexadecimal
@@ -360,23 +360,23 @@ paths:
       responses:
         "200": { description: One for each leaf that is not empty, content: { application/json: { schema: { type: object } } } }
         default: { $ref: "#/components/responses/error" }
-  /admin/rows:
+  /admin/backup/objects:
     get:
-      operationId: getRows
+      operationId: getBackupObjects
       tags: [cluster]
       summary: The rows of a partition, for backups
       parameters:
         - { name: partition, in: query, required: true, schema: &hexadecimal { type: string, pattern: "^[0-9a-f]+$" } }
-        - { name: of, in: query, required: true, description: The number of partitions, schema: *hexadecimal }
+        - { name: partition_count, in: query, required: true, description: The number of partitions, schema: *hexadecimal }
         - { name: first, in: query, description: The first place, schema: *hexadecimal }
         - { name: last, in: query, description: The last place, schema: *hexadecimal }
-        - { name: after, in: query, description: X-Gramme-Until of an answer that ended within the first place, schema: { type: string } }
+        - { name: after, in: query, description: X-Gramme-Next-After of an answer that ended within the first place, schema: { type: string } }
         - { name: partial, in: query, description: Whether one owner is enough instead of a quorum, schema: { type: boolean } }
       responses:
         "200": { description: Rows in the format of backups, content: { application/octet-stream: *bytes } }
         default: { $ref: "#/components/responses/error" }
     post:
-      operationId: writeRows
+      operationId: restoreObjects
       tags: [cluster]
       summary: Write rows of a backup
       requestBody: { required: true, content: { application/octet-stream: *bytes } }
@@ -384,9 +384,9 @@ paths:
         "200": { description: How many were written, content: { application/json: { schema: { type: object } } } }
         default: { $ref: "#/components/responses/error" }
 
-  /admin/operator/{number}:
+  /admin/auth/challenge/{nonce}:
     get:
-      operationId: proveNode
+      operationId: authChallenge
       tags: [node]
       summary: Proves to a command of the node's operator that this is the node
       security: []
@@ -483,7 +483,7 @@ components:
     Quorum: { anyOf: [{ type: integer, minimum: 1 }, { enum: [one, quorum, all, default] }] }
     Threshold: { anyOf: [{ type: integer, minimum: 0 }, { enum: [one, quorum, all, default] }] }
     NodeId: { type: string, pattern: "^[0-9a-f]{16}$" }
-    Opinion: { enum: [alive, suspect, down] }
+    MemberState: { enum: [alive, suspect, down] }
     Sibling:
       type: object
       properties: &sibling
@@ -537,36 +537,73 @@ components:
             read_only: { type: boolean }
     Status:
       type: object
-      required: [well, ready, remarks, cluster, n, r, w, partitions, layout_version, nodes, joined]
+      required: [healthy, ready, checks, cluster, n, r, w, partitions, layout_version, nodes, unassigned_nodes]
       properties:
-        well: { type: boolean, description: "Any one node may be taken away now, with its disk, and nothing is lost" }
+        healthy: { type: boolean, description: "Any one node may be taken away now, with its disk, and nothing is lost" }
         ready: { type: boolean }
-        remarks:
-          type: array
-          description: The worst first
-          items: { type: object, required: [bad, soon, text], properties: { bad: { type: boolean }, soon: { type: boolean, description: It will be bad by itself within weeks }, text: { type: string } } }
+        checks: { type: array, description: Most urgent first, items: { $ref: "#/components/schemas/HealthCheck" } }
         cluster: { type: string }
         n: { type: integer }
         partitions: { type: integer }
         layout_version: { type: integer }
         nodes: { type: array, items: { $ref: "#/components/schemas/Node" } }
+    HealthCheck:
+      type: object
+      required: [severity, code, message]
+      properties:
+        severity: { enum: [error, warning, info], description: The cluster is unhealthy if any check is an error }
+        message: { type: string, description: A description for operators that can change between releases }
+        code:
+          description: A stable identifier, described in docs/monitoring.md. Later releases can add codes
+          enum:
+            - identity-conflict
+            - split-brain
+            - rescue-mode
+            - quorum-unavailable
+            - certificate-expired
+            - no-majority
+            - node-down
+            - nodes-ineligible
+            - partitions-recovering
+            - disk-low
+            - disk-full
+            - clock-skew
+            - node-unresponsive
+            - no-redundancy
+            - single-replica-partitions
+            - not-safe-to-stop
+            - certificate-expiring
+            - disk-filling-up
+            - secret-expiring
+            - low-replication-factor
+            - large-key-group
+            - duplicate-node-name
+            - transfers-in-progress
+            - transfers-paused
+            - node-unassigned
+            - unassigned-node-down
+            - gc-blocked
+            - background-throttled
+            - scrub-in-progress
+            - hints-pending
+            - anti-entropy-in-progress
     Node:
       type: object
-      required: [id, name, http, version, state, counts, keys, bytes, partitions]
+      required: [id, name, http, version, state, quorum_eligible, disk_pressure, keys, bytes, partitions]
       properties:
         id: { $ref: "#/components/schemas/NodeId" }
         name: { type: string }
         http: { type: string }
         version: { type: string }
-        state: { $ref: "#/components/schemas/Opinion" }
-        counts: { type: [boolean, "null"] }
+        state: { $ref: "#/components/schemas/MemberState" }
+        quorum_eligible: { type: [boolean, "null"] }
         keys: { type: [integer, "null"] }
         bytes: { type: [integer, "null"] }
         partitions: { type: [integer, "null"] }
-        room: { enum: [enough, low, none, null] }
+        disk_pressure: { enum: [normal, low, full, null] }
     Ring:
       type: object
-      required: [generation, version, n, partitions, moving, members, joined, removed]
+      required: [generation, version, n, partitions, partitions_transferring, members, unassigned_nodes, removed]
       properties:
         members:
           type: array
@@ -574,22 +611,22 @@ components:
             type: object
             required: [id, zone, weight, addresses, partitions, leaving]
             properties: { id: { $ref: "#/components/schemas/NodeId" }, weight: { type: integer }, zone: { type: string } }
-    Explained:
+    ExplainResult:
       type: object
-      required: [type, bucket, key, partition, preference_list, equal]
+      required: [type, bucket, key, partition, preference_list, in_sync]
       properties:
-        equal: { type: [boolean, "null"] }
+        in_sync: { type: [boolean, "null"] }
         preference_list:
           type: array
           items:
             type: object
-            required: [node, slot, state, versions, unknown]
+            required: [node, replica_index, state, versions, ineligible_reason, error]
             properties:
               node: { $ref: "#/components/schemas/NodeId" }
-              slot: { type: [integer, "null"], description: Null for a fallback }
-              state: { $ref: "#/components/schemas/Opinion" }
-    Change: { oneOf: [{ const: split }, { $ref: "#/components/schemas/RosterChange" }] }
-    RosterChange:
+              replica_index: { type: [integer, "null"], description: Null for a fallback }
+              state: { $ref: "#/components/schemas/MemberState" }
+    Change: { oneOf: [{ const: split }, { $ref: "#/components/schemas/PlanChange" }] }
+    PlanChange:
       type: object
       minProperties: 1
       maxProperties: 1
@@ -600,55 +637,58 @@ components:
           required: [node]
           properties: { node: { $ref: "#/components/schemas/NodeId" }, zone: { type: string }, weight: { type: integer } }
         remove: { $ref: "#/components/schemas/OneNode" }
-        forget: { $ref: "#/components/schemas/OneNode" }
+        force_remove: { $ref: "#/components/schemas/OneNode" }
         replace:
           type: object
           required: [old, new]
           properties: { old: { $ref: "#/components/schemas/NodeId" }, new: { $ref: "#/components/schemas/NodeId" } }
-        revoke: { type: object, required: [client], properties: { client: { type: string } } }
-        weight:
+        revoke_client: { type: object, required: [client], properties: { client: { type: string } } }
+        set_weight:
           type: object
           required: [node, weight]
           properties: { node: { $ref: "#/components/schemas/NodeId" }, weight: { type: integer, minimum: 0 } }
-        zone:
+        set_zone:
           type: object
           required: [node, zone]
           properties: { node: { $ref: "#/components/schemas/NodeId" }, zone: { type: string } }
-        replicas: { type: object, required: [n], properties: { n: { type: integer, minimum: 1 } } }
+        set_replicas: { type: object, required: [n], properties: { n: { type: integer, minimum: 1 } } }
     OneNode: { type: object, required: [node], properties: { node: { $ref: "#/components/schemas/NodeId" } } }
     Plan:
       type: object
-      required: [changes, nodes, n, q, partitions, copies, bytes]
+      required: [changes, nodes, n, partition_count, partitions_moved, replicas_moved, estimated_bytes]
       properties:
         changes: { type: array, items: { type: string } }
         nodes:
           type: array
           items: { type: object, required: [id, state, zone, weight, before, after] }
-        copies: { type: integer }
-        bytes: { type: integer }
+        replicas_moved: { type: integer }
+        estimated_bytes: { type: integer }
     Transfers:
       type: object
-      required: [layout, joining, leaving, held, nodes]
+      required: [layout, write_both_read_old, write_both_read_new, paused, under_replicated, nodes]
       properties:
-        joining: { type: integer }
-        leaving: { type: integer }
-        held: { type: boolean }
-        nodes: { type: array, items: { type: object, required: [id, state, arriving, complete, hands_over] } }
+        write_both_read_old: { type: integer }
+        write_both_read_new: { type: integer }
+        paused: { type: boolean }
+        nodes: { type: array, items: { type: object, required: [id, state, inbound, inbound_complete, pending_handoff] } }
     Users:
       type: object
-      required: [closed, users]
+      required: [auth_enabled, users]
       properties:
-        closed: { type: boolean, description: Whether everybody needs a secret }
-        users: { type: array, items: { type: object, required: [name, role, buckets, until] } }
+        auth_enabled: { type: boolean, description: Whether everybody needs a secret }
+        users: { type: array, items: { type: object, required: [name, role, buckets, expires_at] } }
     NewUser:
       type: object
-      required: [role, digest]
+      required: [role, secret_hash]
       properties:
         role: { enum: [read, write, admin] }
-        digest: { type: string, pattern: "^[0-9a-f]{64}$", description: The BLAKE3 hash of a secret }
+        secret_hash: { type: string, pattern: "^[0-9a-f]{64}$", description: The BLAKE3 hash of a secret }
         buckets: { type: array, items: { type: string } }
-        until: { type: integer, description: "In seconds since 1970, 0 for ever" }
-    Losses:
+        expires_at: { type: integer, description: "Unix time in seconds, or 0 if the secret never expires" }
+    RecoveryStatus:
       type: object
-      required: [partitions, losses]
-      properties: { partitions: { type: integer }, losses: { type: array, items: { type: object } } }
+      required: [partitions, groups, users_lost]
+      properties:
+        partitions: { type: integer }
+        groups: { type: array, items: { type: object, required: [partitions, keys, unsynced_owners, hint_holders] } }
+        users_lost: { type: boolean }

@@ -27,8 +27,8 @@ pub struct OriginCheck {
 
 impl OriginCheck {
     pub fn new(config: &Config) -> Self {
-        let advertised = config.advertise.iter().flatten().map(|address| host_of(address).to_owned());
-        Self { advertised: advertised.collect(), allowed: config.http_hosts.clone() }
+        let advertised = config.advertise_addr.iter().flatten().map(|address| host_of(address).to_owned());
+        Self { advertised: advertised.collect(), allowed: config.http_allowed_hosts.clone() }
     }
 
     /// `is_insecure` says that the request needs no secret, which a foreign page could not have.
@@ -38,17 +38,17 @@ impl OriginCheck {
         let origin = text(header::ORIGIN).map(|origin| origin.split_once("://").map_or("", |(_, from)| from));
         if origin.is_some_and(|from| from.is_empty() || from != host && !is_in(&self.allowed, from)) {
             let message = "this request comes from another site's web page; if that page is yours, add its host to \
-                           `http_hosts` in the node's settings";
-            return Err(HttpError::new(StatusCode::FORBIDDEN, "foreign-origin", message));
+                           `http_allowed_hosts` in the node's settings";
+            return Err(HttpError::new(StatusCode::FORBIDDEN, "origin-not-allowed", message));
         }
         let is_admin = parts.uri.path() == "/" || parts.uri.path().starts_with("/admin/");
         if (is_unauthenticated || is_admin || origin.is_some()) && !self.is_own_host(host) {
             let message = format!(
-                "'{host}' is not a name of this node: use its IP address, or add the name to `http_hosts` in its settings"
+                "'{host}' is not a name of this node: use its IP address, or add the name to `http_allowed_hosts` in its settings"
             );
-            return Err(HttpError::new(StatusCode::MISDIRECTED_REQUEST, "foreign-host", message));
+            return Err(HttpError::new(StatusCode::MISDIRECTED_REQUEST, "host-not-allowed", message));
         }
-        let is_binary = parts.uri.path() == "/admin/rows";
+        let is_binary = parts.uri.path() == "/admin/backup/objects";
         let wanted = if is_binary { "application/octet-stream" } else { "application/json" };
         let content_type =
             text(header::CONTENT_TYPE).and_then(|value| value.split(';').next()).unwrap_or_default();
@@ -57,7 +57,11 @@ impl OriginCheck {
             && !content_type.trim().eq_ignore_ascii_case(wanted)
         {
             let message = format!("this request needs the header Content-Type: {wanted}");
-            return Err(HttpError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "content-type", message));
+            return Err(HttpError::new(
+                StatusCode::UNSUPPORTED_MEDIA_TYPE,
+                "unsupported-media-type",
+                message,
+            ));
         }
         Ok(())
     }
@@ -131,7 +135,7 @@ mod tests {
         assert_eq!(commit(&[host, json]), "");
         assert_eq!(commit(&[host, ("origin", "http://127.0.0.1:8098"), json]), "");
         for origin in ["http://evil.example", "null", "http://127.0.0.1:1"] {
-            assert!(commit(&[host, ("origin", origin), json]).contains("foreign-origin"), "{origin}");
+            assert!(commit(&[host, ("origin", origin), json]).contains("origin-not-allowed"), "{origin}");
         }
         assert!(commit(&[host, ("content-type", "text/plain")]).contains("content-type"));
         assert!(commit(&[host]).contains("content-type"));
@@ -139,7 +143,7 @@ mod tests {
         // DNS rebinding: the page's own host name now resolves to this machine.
         for target in ["/admin/status", "/buckets/b/keys/k"] {
             let rebound = rejection(&checker, "GET", target, &[("host", "evil.example:8098")]);
-            assert!(rebound.contains("foreign-host"), "{target}");
+            assert!(rebound.contains("host-not-allowed"), "{target}");
         }
     }
 
@@ -150,7 +154,7 @@ mod tests {
         for host in ["N1.example", "n1.example:80", "localhost:1", "[::1]:8098", "[::1]", "10.0.0.1"] {
             assert_eq!(status(host), "", "{host}");
         }
-        assert!(status("n2.example").contains("foreign-host"));
+        assert!(status("n2.example").contains("host-not-allowed"));
         // Object requests may come through a proxy, under any name.
         assert_eq!(rejection(&checker, "GET", "/buckets/b/keys/k", &[("host", "store.example")]), "");
     }
@@ -163,13 +167,13 @@ mod tests {
         // Some proxies keep the client's `Host`, others send the node's.
         assert_eq!(write("store.example", "https://store.example"), "");
         assert_eq!(write("127.0.0.1:8098", "https://store.example"), "");
-        assert!(write("127.0.0.1:8098", "https://evil.example").contains("foreign-origin"));
+        assert!(write("127.0.0.1:8098", "https://evil.example").contains("origin-not-allowed"));
     }
 
     #[test]
     fn dns_rebinding_write_is_rejected() {
         let checker = origin_check(false, "", "");
         let rebound = [("host", "evil.example"), ("origin", "http://evil.example")];
-        assert!(rejection(&checker, "DELETE", "/buckets/b/keys/k", &rebound).contains("foreign-host"));
+        assert!(rejection(&checker, "DELETE", "/buckets/b/keys/k", &rebound).contains("host-not-allowed"));
     }
 }

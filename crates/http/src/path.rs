@@ -88,15 +88,15 @@ const PAGES: [(&str, Page); 10] = [
 ];
 
 const ADMIN_PATHS: [(&str, Resource); 10] = [
-    ("/admin/accept-loss", Resource::AcceptDataLoss),
+    ("/admin/accept-data-loss", Resource::AcceptDataLoss),
     ("/admin/plan", Resource::Plan),
     ("/admin/plan/commit", Resource::Commit),
-    ("/admin/plan/force", Resource::UnsafeRecover),
+    ("/admin/plan/unsafe-recover", Resource::UnsafeRecover),
     ("/admin/transfers", Resource::Transfers),
     ("/admin/ring", Resource::Ring),
-    ("/admin/rows", Resource::Rows),
-    ("/admin/leaves", Resource::Leaves),
-    ("/admin/properties", Resource::AllProperties),
+    ("/admin/backup/objects", Resource::Rows),
+    ("/admin/backup/digests", Resource::Leaves),
+    ("/admin/backup/properties", Resource::AllProperties),
     ("/admin/users", Resource::Users),
 ];
 
@@ -111,7 +111,7 @@ pub(crate) fn parse(path: &str) -> Result<Resource, HttpError> {
         let name = String::from_utf8(decode(name)?);
         return Ok(Resource::User(name.map_err(|_| HttpError::bad_path("a user's name must be UTF-8"))?));
     }
-    if let Some(nonce) = path.strip_prefix("/admin/operator/") {
+    if let Some(nonce) = path.strip_prefix("/admin/auth/challenge/") {
         return Ok(Resource::AuthChallenge(nonce.to_owned()));
     }
     if let Some((_, resource)) = ADMIN_PATHS.iter().find(|(known, _)| *known == path) {

@@ -2,6 +2,7 @@
 
 use axum_core::body::Body;
 use axum_core::response::Response;
+use gramme_admin::backup::PropertiesBody;
 use gramme_api::{
     BucketProperties, ClientRequest, PropertiesChange, PropertiesError, PropertiesPatch, PropertyValue,
     Response as NodeResponse, Scope, USERS,
@@ -49,8 +50,8 @@ pub(crate) async fn get(handle: &Handle, scope: Scope) -> Result<Response, HttpE
 }
 
 /// The properties that are set, as a request body that sets them again.
-pub(crate) fn render_patch(patch: &PropertiesPatch) -> Value {
-    json!({ "props": settings(patch) })
+pub(crate) fn render_patch(patch: &PropertiesPatch) -> PropertiesBody {
+    PropertiesBody { props: settings(patch) }
 }
 
 fn settings(patch: &PropertiesPatch) -> Map<String, Value> {
@@ -164,7 +165,7 @@ mod tests {
             r#"{"props":{"allow_mult":false,"max_siblings":7,"sloppy":false,"ttl":60,"read_only":true}}"#,
         ] {
             let patch = parse(body.as_bytes()).expect("valid");
-            let rendered = render_patch(&patch).to_string();
+            let rendered = json!(render_patch(&patch)).to_string();
             assert_eq!(parse(rendered.as_bytes()).expect("its own"), patch, "{rendered}");
         }
     }

@@ -2,6 +2,12 @@
 
 use axum_core::body::Body;
 use axum_core::response::Response;
+use gramme_admin::plan::{
+    BeforeAfter, DataLossResponse, FORCE_REMOVE_PREFIX, PlanResponse, PlannedNode, UnsafeRecoverRequest,
+};
+use gramme_admin::ring::{
+    LayoutVersion, NodeAddresses, NodeTransfers, PauseRequest, RingMember, RingResponse, TransfersResponse,
+};
 use gramme_admin::ring_change::{Change, Changes};
 use gramme_api::{
     ClientRequest, PlanChange, PlanCommand, PlanError, PlanNode, PlanView, Response as NodeResponse,
@@ -13,10 +19,8 @@ use gramme_runtime::driver::Handle;
 use gramme_transport::Role;
 use hyper::http::StatusCode;
 use hyper::http::request::Parts;
-use serde::Deserialize;
-use serde_json::{Value, json};
 
-use crate::admin::{json_response, state_name};
+use crate::admin::{id_strings, json_response, node_state};
 use crate::body::PendingBody;
 use crate::error::HttpError;
 
@@ -30,13 +34,13 @@ fn id(text: &str) -> Result<NodeId, HttpError> {
 fn change(change: Change) -> Result<PlanChange, HttpError> {
     Ok(match change {
         Change::Add { node, zone, weight } => PlanChange::Add(Member { id: id(&node)?, zone, weight }),
-        Change::Forget { node } => PlanChange::ForceRemove(id(&node)?),
+        Change::ForceRemove { node } => PlanChange::ForceRemove(id(&node)?),
         Change::Remove { node } => PlanChange::Remove(id(&node)?),
-        Change::Revoke { client } => PlanChange::Revoke(Role::Client(client).id()),
+        Change::RevokeClient { client } => PlanChange::Revoke(Role::Client(client).id()),
         Change::Replace { old, new } => PlanChange::Replace { old: id(&old)?, new: id(&new)? },
-        Change::Weight { node, weight } => PlanChange::Weight(id(&node)?, weight),
-        Change::Zone { node, zone } => PlanChange::Zone(id(&node)?, zone),
-        Change::Replicas { n } => PlanChange::Replicas(n),
+        Change::SetWeight { node, weight } => PlanChange::Weight(id(&node)?, weight),
+        Change::SetZone { node, zone } => PlanChange::Zone(id(&node)?, zone),
+        Change::SetReplicas { n } => PlanChange::Replicas(n),
         Change::Split => PlanChange::Split,
     })
 }
@@ -83,38 +87,28 @@ pub(crate) async fn plan(handle: &Handle, command: PlanCommand) -> Result<Respon
 fn plan_error(error: &PlanError) -> HttpError {
     let (status, code) = match error {
         PlanError::Empty => (StatusCode::NOT_FOUND, "no-plan"),
-        PlanError::NotMember(_) => (StatusCode::BAD_REQUEST, "no-member"),
-        PlanError::NotJoined(_) => (StatusCode::BAD_REQUEST, "not-joined"),
-        PlanError::NodeUnreachable(_) => (StatusCode::CONFLICT, "silent"),
-        PlanError::NodeStillAlive(_) => (StatusCode::CONFLICT, "answers"),
-        PlanError::SurvivorUnavailable(_) => (StatusCode::CONFLICT, "apart"),
-        PlanError::CannotVote => (StatusCode::CONFLICT, "no-vote"),
-        PlanError::MajorityAvailable => (StatusCode::CONFLICT, "majority"),
-        PlanError::AlreadyMember(_) => (StatusCode::BAD_REQUEST, "member"),
-        PlanError::Removed(_) => (StatusCode::BAD_REQUEST, "removed"),
-        PlanError::Impossible(_) => (StatusCode::BAD_REQUEST, "impossible"),
-        PlanError::SplitNotExclusive => (StatusCode::CONFLICT, "not-alone"),
+        PlanError::NotMember(_) => (StatusCode::BAD_REQUEST, "not-a-member"),
+        PlanError::NotJoined(_) => (StatusCode::BAD_REQUEST, "node-not-joined"),
+        PlanError::NodeUnreachable(_) => (StatusCode::CONFLICT, "node-unreachable"),
+        PlanError::NodeStillAlive(_) => (StatusCode::CONFLICT, "node-still-alive"),
+        PlanError::SurvivorUnavailable(_) => (StatusCode::CONFLICT, "survivor-unavailable"),
+        PlanError::CannotVote => (StatusCode::CONFLICT, "cannot-vote"),
+        PlanError::MajorityAvailable => (StatusCode::CONFLICT, "majority-available"),
+        PlanError::AlreadyMember(_) => (StatusCode::BAD_REQUEST, "already-member"),
+        PlanError::Removed(_) => (StatusCode::BAD_REQUEST, "node-removed"),
+        PlanError::Impossible(_) => (StatusCode::BAD_REQUEST, "placement-impossible"),
+        PlanError::SplitNotExclusive => (StatusCode::CONFLICT, "split-not-exclusive"),
         PlanError::TooMany => (StatusCode::BAD_REQUEST, "too-many-changes"),
-        PlanError::TransfersInProgress { .. } => (StatusCode::CONFLICT, "under-way"),
-        PlanError::NoTransfers => (StatusCode::CONFLICT, "nothing-moves"),
-        PlanError::StalePlan => (StatusCode::CONFLICT, "outdated"),
+        PlanError::TransfersInProgress { .. } => (StatusCode::CONFLICT, "transfers-in-progress"),
+        PlanError::NoTransfers => (StatusCode::CONFLICT, "no-transfers"),
+        PlanError::StalePlan => (StatusCode::CONFLICT, "plan-stale"),
         PlanError::Busy => (StatusCode::CONFLICT, "busy"),
-        PlanError::NoMajority => (StatusCode::SERVICE_UNAVAILABLE, "too-few"),
-        PlanError::OutcomeUnknown => (StatusCode::SERVICE_UNAVAILABLE, "undecided"),
-        PlanError::Committed => (StatusCode::CONFLICT, "committed"),
-        PlanError::LayoutChanged => (StatusCode::SERVICE_UNAVAILABLE, "missed"),
+        PlanError::NoMajority => (StatusCode::SERVICE_UNAVAILABLE, "no-majority"),
+        PlanError::OutcomeUnknown => (StatusCode::SERVICE_UNAVAILABLE, "commit-outcome-unknown"),
+        PlanError::Committed => (StatusCode::CONFLICT, "already-committed"),
+        PlanError::LayoutChanged => (StatusCode::SERVICE_UNAVAILABLE, "layout-changed"),
     };
     HttpError::new(status, code, error.to_string())
-}
-
-/// Members that are lost for good.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct UnsafeRecoverBody {
-    lost: Vec<String>,
-    /// Whether to accept the loss of data that only these members had. Otherwise, the response only describes that loss.
-    #[serde(default)]
-    accept: bool,
 }
 
 /// Continues without members that are lost for good, or describes the data that would be lost.
@@ -123,19 +117,19 @@ pub(crate) async fn unsafe_recover(
     parts: &Parts,
     body: Body,
 ) -> Result<Response, HttpError> {
-    let UnsafeRecoverBody { lost, accept } = parse(handle, parts, body).await?;
+    let UnsafeRecoverRequest { lost, accept_data_loss } = parse(handle, parts, body).await?;
     let lost = lost.iter().map(|node| id(node)).collect::<Result<Vec<_>, _>>()?;
-    if accept {
+    if accept_data_loss {
         return plan(handle, PlanCommand::UnsafeRecover(lost)).await;
     }
     match handle.request(ClientRequest::EstimateDataLoss(lost)).await {
-        Some(NodeResponse::EstimateDataLoss(Ok(report))) => Ok(json_response(&json!({
-            "partitions": report.partitions,
-            "gone": report.lost,
-            "thinned": report.quorum_lost,
-            "n": report.replicas,
-            "members": report.members,
-        }))),
+        Some(NodeResponse::EstimateDataLoss(Ok(report))) => Ok(json_response(&DataLossResponse {
+            partitions: report.partitions,
+            partitions_lost: report.lost,
+            partitions_quorum_lost: report.quorum_lost,
+            n: report.replicas,
+            members: report.members,
+        })),
         Some(NodeResponse::EstimateDataLoss(Err(error))) => Err(plan_error(&error)),
         _ => Err(HttpError::shutting_down(false)),
     }
@@ -150,77 +144,69 @@ pub(crate) async fn get(handle: &Handle) -> Result<Response, HttpError> {
     }
 }
 
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct PauseBody {
-    hold: bool,
-}
-
 /// Pauses or resumes copying to new owners.
 pub(crate) async fn hold(handle: &Handle, parts: &Parts, body: Body) -> Result<Response, HttpError> {
-    let PauseBody { hold } = parse(handle, parts, body).await?;
-    transfers(handle, ClientRequest::PauseTransfers(hold)).await
+    let PauseRequest { paused } = parse(handle, parts, body).await?;
+    transfers(handle, ClientRequest::PauseTransfers(paused)).await
 }
 
 pub(crate) async fn transfers(handle: &Handle, request: ClientRequest) -> Result<Response, HttpError> {
+    let is_write = matches!(request, ClientRequest::PauseTransfers(_));
     match handle.request(request).await {
         Some(NodeResponse::Transfers(view)) => Ok(json_response(&render_transfers(&view))),
-        _ => Err(HttpError::shutting_down(false)),
+        _ => Err(HttpError::shutting_down(is_write)),
     }
 }
 
-fn render_ring(layout: &Layout, addresses: &[(NodeId, Vec<String>)]) -> Value {
-    let joined = addresses.iter().filter(|(node, _)| !layout.is_member(*node));
-    let joined = joined.map(|(node, at)| json!({ "id": node.to_string(), "addresses": at }));
+fn render_ring(layout: &Layout, addresses: &[(NodeId, Vec<String>)]) -> RingResponse {
+    let unassigned = addresses.iter().filter(|(node, _)| !layout.is_member(*node));
+    let unassigned =
+        unassigned.map(|(node, at)| NodeAddresses { id: node.to_string(), addresses: at.clone() });
     let owned =
         |id| layout.partitions().filter(|partition| layout.replica_index(*partition, id).is_some()).count();
-    let member = |member: &Member| {
-        json!({
-            "id": member.id.to_string(),
-            "zone": member.zone,
-            "weight": member.weight,
-            "addresses": addresses.iter().find(|(node, _)| *node == member.id).map(|(_, at)| at),
-            "leaving": layout.roster().leaving.contains(&member.id),
-            "partitions": owned(member.id),
-        })
+    let member = |member: &Member| RingMember {
+        id: member.id.to_string(),
+        zone: member.zone.clone(),
+        weight: member.weight,
+        addresses: addresses.iter().find(|(node, _)| *node == member.id).map(|(_, at)| at.clone()),
+        leaving: layout.roster().leaving.contains(&member.id),
+        partitions: owned(member.id),
     };
-    json!({
-        "generation": layout.generation(),
-        "version": layout.version(),
-        "n": layout.replication_factor(),
-        "partitions": layout.partitions().len(),
-        "moving": layout.transferring().count(),
-        "members": layout.members().iter().map(member).collect::<Vec<_>>(),
-        "joined": joined.collect::<Vec<_>>(),
-        "removed": layout.roster().removed.iter().map(NodeId::to_string).collect::<Vec<_>>(),
-    })
+    RingResponse {
+        generation: layout.generation(),
+        version: layout.version(),
+        n: layout.replication_factor(),
+        partitions: layout.partitions().len(),
+        partitions_transferring: layout.transferring().count(),
+        members: layout.members().iter().map(member).collect(),
+        unassigned_nodes: unassigned.collect(),
+        removed: id_strings(&layout.roster().removed),
+    }
 }
 
-pub(crate) fn render_plan(view: &PlanView) -> Value {
-    let node = |node: &PlanNode| {
-        json!({
-            "id": node.id.to_string(),
-            "state": state_name(node.state),
-            "zone": node.zone,
-            "weight": node.weight,
-            "before": node.before,
-            "after": node.after,
-        })
+pub(crate) fn render_plan(view: &PlanView) -> PlanResponse {
+    let node = |node: &PlanNode| PlannedNode {
+        id: node.id.to_string(),
+        state: node_state(node.state),
+        zone: node.zone.clone(),
+        weight: node.weight,
+        before: node.before,
+        after: node.after,
     };
-    json!({
-        "layout": { "generation": view.layout.generation, "version": view.layout.version },
-        "changes": view.changes.iter().map(render_change).collect::<Vec<_>>(),
-        "n": { "before": view.replicas.0, "after": view.replicas.1 },
-        "q": { "before": view.partition_count.0, "after": view.partition_count.1 },
-        "nodes": view.nodes.iter().map(node).collect::<Vec<_>>(),
-        "partitions": view.partitions,
-        "copies": view.moved_replicas,
-        "bytes": view.bytes,
-        "crowded": view.zone_imbalanced,
-        "moving": view.transferring,
-        "gone": view.lost,
-        "thinned": view.quorum_lost,
-    })
+    PlanResponse {
+        layout: LayoutVersion { generation: view.layout.generation, version: view.layout.version },
+        changes: view.changes.iter().map(render_change).collect(),
+        n: BeforeAfter { before: view.replicas.0, after: view.replicas.1 },
+        partition_count: BeforeAfter { before: view.partition_count.0, after: view.partition_count.1 },
+        nodes: view.nodes.iter().map(node).collect(),
+        partitions_moved: view.partitions,
+        replicas_moved: view.moved_replicas,
+        estimated_bytes: view.bytes,
+        zone_imbalanced: view.zone_imbalanced,
+        partitions_transferring: view.transferring,
+        partitions_lost: view.lost,
+        partitions_quorum_lost: view.quorum_lost,
+    }
 }
 
 fn render_change(change: &PlanChange) -> String {
@@ -229,36 +215,34 @@ fn render_change(change: &PlanChange) -> String {
             format!("add {id}, weight {weight}")
         }
         PlanChange::Add(Member { id, zone, weight }) => format!("add {id}, zone {zone}, weight {weight}"),
-        PlanChange::ForceRemove(id) => format!("forget {id}"),
+        PlanChange::ForceRemove(id) => format!("{FORCE_REMOVE_PREFIX}{id}"),
         PlanChange::Remove(id) => format!("remove {id}"),
-        PlanChange::Revoke(id) => format!("refuse the client {id}"),
+        PlanChange::Revoke(id) => format!("revoke client {id}"),
         PlanChange::Replace { old, new } => format!("replace {old} by {new}"),
         PlanChange::Split => "split partitions".to_owned(),
-        PlanChange::Weight(id, weight) => format!("{id}: weight {weight}"),
-        PlanChange::Zone(id, zone) => format!("{id}: zone {zone}"),
-        PlanChange::Replicas(count) => format!("N = {count}"),
+        PlanChange::Weight(id, weight) => format!("set weight of {id} to {weight}"),
+        PlanChange::Zone(id, zone) => format!("set zone of {id} to {zone}"),
+        PlanChange::Replicas(count) => format!("set replicas to {count}"),
     }
 }
 
-fn render_transfers(view: &TransfersView) -> Value {
-    let node = |node: &TransferNode| {
-        json!({
-            "id": node.id.to_string(),
-            "state": state_name(node.state),
-            "leaving": node.is_leaving,
-            "answered": node.has_responded,
-            "has_layout": node.has_layout,
-            "arriving": node.inbound,
-            "complete": node.complete,
-            "hands_over": node.has_pending_handoff,
-        })
+fn render_transfers(view: &TransfersView) -> TransfersResponse {
+    let node = |node: &TransferNode| NodeTransfers {
+        id: node.id.to_string(),
+        state: node_state(node.state),
+        leaving: node.is_leaving,
+        responded: node.has_responded,
+        has_layout: node.has_layout,
+        inbound: node.inbound,
+        inbound_complete: node.complete,
+        pending_handoff: node.has_pending_handoff,
     };
-    json!({
-        "layout": { "generation": view.layout.generation, "version": view.layout.version },
-        "held": view.is_paused,
-        "joining": view.write_both_read_old,
-        "leaving": view.write_both_read_new,
-        "lacks_owners": view.is_under_replicated,
-        "nodes": view.nodes.iter().map(node).collect::<Vec<_>>(),
-    })
+    TransfersResponse {
+        layout: LayoutVersion { generation: view.layout.generation, version: view.layout.version },
+        paused: view.is_paused,
+        write_both_read_old: view.write_both_read_old,
+        write_both_read_new: view.write_both_read_new,
+        under_replicated: view.is_under_replicated,
+        nodes: view.nodes.iter().map(node).collect(),
+    }
 }

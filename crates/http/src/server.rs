@@ -12,6 +12,7 @@ use gramme_runtime::interfaces::connections::{
 };
 use gramme_runtime::interfaces::sockets::{self, DRAIN_TIMEOUT, Stream, WRITE_TIMEOUT};
 use gramme_runtime::interfaces::threads::ClientThreads;
+use gramme_runtime::metrics::Interface;
 use gramme_transport::TlsServer;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -35,7 +36,7 @@ const HEALTH_CHECK_PREFIXES: [&[u8]; 2] = [b"GET /livez", b"GET /readyz"];
 const PEEK_BYTES: usize = 11;
 const PLAINTEXT_ERROR_RESPONSE: &[u8] =
     b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-type: text/plain\r\n\r\n\
-    this port speaks HTTPS; `gramme ca` prints the certificate for --ca\n";
+    this port speaks HTTPS; `gramme certificate show-ca` prints the certificate for --cacert\n";
 
 /// Serves until `stop` resolves, then waits for the current requests. Without `tls`, requests come in plain text.
 ///
@@ -58,7 +59,8 @@ pub async fn serve(
     loop {
         tokio::select! {
             (stream, peer) = sockets::accept(&listener) => {
-                idle.spawn(peek_first_bytes(stream, peer.ip(), connections.admit(client_network(peer.ip())), tls.is_some()));
+                let permit = connections.admit(client_network(peer.ip()), Interface::Http);
+                idle.spawn(peek_first_bytes(stream, peer.ip(), permit, tls.is_some()));
             }
             Some(accepted) = idle.join_next() => {
                 let Ok(Some(accepted)) = accepted else { continue };
@@ -110,7 +112,8 @@ async fn serve_connection(
 ) {
     let AcceptedConnection { stream, peer, permit, is_health_check } = accepted;
     let is_local = stream.local_addr().is_ok_and(|own| sockets::is_local(peer, own.ip()));
-    let handle = context.handle.for_client(ClientId::Address(client_network(peer)));
+    let handle =
+        context.handle.for_client(ClientId::Address(client_network(peer))).with_interface(Interface::Http);
     let context = Arc::new(RequestContext { handle, peer, is_local, ..context });
     let permit = Arc::new(permit);
     let task_permit = Arc::clone(&permit);

@@ -75,7 +75,7 @@ fn torn_tail_is_dropped_and_corruption_is_reported() {
         fs::write(newest_segment(&path), &bytes[..length]).expect("writable");
         // As after a crash in the first opening.
         fs::write(path.join("LOCK"), "").expect("writable");
-        let records = replayed(&path).unwrap_or_else(|error| panic!("cut at {length}: {error}"));
+        let records = replayed(&path).unwrap_or_else(|error| panic!("isolate at {length}: {error}"));
         assert!(records == all[..records.len()] && records.len() != 2, "cut at {length}");
         open(&path).expect("its own log").append("next").expect("room on the disk");
         assert_eq!(replayed(&path).expect("its own log").len(), records.len() + 1);

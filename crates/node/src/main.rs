@@ -6,6 +6,7 @@ use std::process::Command;
 
 use gramme_cli::{NodeArgs, logging};
 use gramme_config::config::Config;
+use gramme_config::environment::unknown_variables;
 use gramme_config::exit::{USAGE, exit_error};
 use gramme_server::server::{Control, Server, StartOptions, is_reopen_request};
 use tokio::signal::unix::{SignalKind, signal};
@@ -21,8 +22,17 @@ fn main() -> std::process::ExitCode {
 
 /// Runs `gramme node` until a signal stops it.
 fn run_node(args: &NodeArgs) -> anyhow::Result<()> {
-    let config = load_config(args)?;
-    logging::start(config.log_format, &config.log)?;
+    let unknown = unknown_variables();
+    // A misspelled variable may explain a configuration error, and the logger needs the configuration.
+    let config = load_config(args).inspect_err(|_| {
+        for variable in &unknown {
+            eprintln!("gramme: {variable}");
+        }
+    })?;
+    logging::start(config.log_format, &config.log_level)?;
+    for variable in &unknown {
+        tracing::warn!("{variable}");
+    }
     let server = Server::open(config, StartOptions { lost_disk: args.lost_disk, memory_bytes: None })?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let result = runtime.block_on(async { server.serve(forward_signals()?, || ()).await });
@@ -43,21 +53,21 @@ fn load_config(args: &NodeArgs) -> anyhow::Result<Config> {
         };
         overrides.push((name.to_owned(), value.to_owned()));
     }
-    if !args.peers.is_empty() {
-        overrides.push(("peers".to_owned(), args.peers.join(" ")));
+    if !args.seeds.is_empty() {
+        overrides.push(("seeds".to_owned(), args.seeds.join(" ")));
     }
     if args.insecure_http {
         overrides.push(("insecure_http".to_owned(), "true".to_owned()));
     }
     let config = Config::load(&args.config, &overrides, |name| std::env::var(name).ok());
     let mut config = config.map_err(|errors| exit_error(USAGE, errors.to_string()))?;
-    if args.apart && gramme_config::removal::check(&config.ring).is_ok() {
+    if args.rescue && gramme_config::removal::check(&config.ring_file).is_ok() {
         return Err(exit_error(
             USAGE,
-            "--apart is for a node that has ended since it was given up; start this one without it",
+            "--rescue is for a node that has ended since it was given up; start this one without it",
         ));
     }
-    config.is_rescue_mode = args.apart;
+    config.is_rescue_mode = args.rescue;
     Ok(config)
 }
 

@@ -65,19 +65,19 @@ gramme_base::enums! {
 impl fmt::Display for ReplicaError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Timeout => "silent",
+            Self::Timeout => "timeout",
             Self::Down => "down",
             Self::Overloaded => "busy",
             Self::Disk => "disk-error",
             Self::DiskFull => "disk-full",
-            Self::Recovering => "amnesiac",
-            Self::StaleEpoch => "stale",
+            Self::Recovering => "recovering",
+            Self::StaleEpoch => "stale-epoch",
             Self::NotOwner => "not-owner",
-            Self::Rejected => "refused",
-            Self::Unverified => "unproven",
+            Self::Rejected => "rejected",
+            Self::Unverified => "unverified",
             Self::TooLarge => "too-large",
             Self::Unsupported => "unsupported",
-            Self::ClockSkew => "clock-off",
+            Self::ClockSkew => "clock-skew",
             Self::HintsFull => "hints-full",
             Self::Other => "failed",
         })
@@ -313,7 +313,7 @@ impl ContextError {
         match self {
             Self::Malformed => "context-malformed",
             Self::Expired => "context-expired",
-            Self::InvalidSignature => "context-forged",
+            Self::InvalidSignature => "context-invalid",
         }
     }
 }
@@ -341,9 +341,9 @@ impl GetError {
             Self::UnknownType(_) => "unknown-bucket-type",
             Self::Context(error) => error.code(),
             Self::Unavailable(_) => "unavailable",
-            Self::InvalidRange => "bad-page",
+            Self::InvalidRange => "bad-range",
             Self::SessionNotSatisfied => "session-behind",
-            Self::ClockSkew => "clock-off",
+            Self::ClockSkew => "clock-skew",
             Self::Overloaded => "busy",
             Self::Other => "failed",
         }
@@ -402,12 +402,12 @@ impl PutError {
             Self::Rejected(rejection) => match rejection {
                 MutationError::PreconditionFailed(_) => "precondition-failed",
                 MutationError::NotFound => "not-found",
-                MutationError::HasSiblings(_) => "siblings",
-                MutationError::ExpiryInPast => "expires-at-once",
+                MutationError::HasSiblings(_) => "has-siblings",
+                MutationError::ExpiryInPast => "expiry-in-past",
                 MutationError::TooManySiblings { .. } | MutationError::SiblingsTooLarge { .. } => {
                     "too-many-siblings"
                 }
-                MutationError::ClockSkew => "clock-off",
+                MutationError::ClockSkew => "clock-skew",
                 MutationError::NotCrdtBucket | MutationError::TooManyCommands => "bad-operation",
                 MutationError::TooLarge { .. } => "value-too-large",
             },
@@ -419,7 +419,7 @@ impl PutError {
             Self::Overloaded => "busy",
             Self::DiskFull => "disk-full",
             Self::Disk => "disk-error",
-            Self::ClockSkew => "clock-off",
+            Self::ClockSkew => "clock-skew",
             Self::ReadOnly => "read-only",
             Self::Other => "failed",
         }

@@ -33,7 +33,7 @@ fn sections(Session { server, local_addr, .. }: &Session) -> [(&'static str, Str
     let (stats, memory) =
         (server.handle.shared.stats().replica, gramme_runtime::metrics::resident_bytes().unwrap_or(0));
     let (down, megabytes) = (stats.members_down, memory as f64 / f64::from(1 << 20));
-    let nodes = server.handle.shared.members();
+    let members = server.handle.shared.members();
     // The listener holds the server, too.
     let clients = Arc::strong_count(server) - 1;
     [
@@ -61,7 +61,10 @@ fn sections(Session { server, local_addr, .. }: &Session) -> [(&'static str, Str
         ),
         ("Replication", "role:master connected_slaves:0".to_owned()),
         ("Cluster", "cluster_enabled:0".to_owned()),
-        ("Gramme", format!("gramme_version:{} nodes:{nodes} nodes_down:{down}", env!("CARGO_PKG_VERSION"))),
+        (
+            "Gramme",
+            format!("gramme_version:{} members:{members} members_down:{down}", env!("CARGO_PKG_VERSION")),
+        ),
     ]
 }
 

@@ -22,6 +22,7 @@ use std::sync::Arc;
 use gramme_runtime::interfaces::connections::{Connections, client_network};
 use gramme_runtime::interfaces::sockets::{self, DRAIN_TIMEOUT};
 use gramme_runtime::interfaces::threads::ClientThreads;
+use gramme_runtime::metrics::Interface;
 use gramme_transport::TlsServer;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -31,7 +32,7 @@ pub use server::Server;
 use session::Session;
 
 const PLAINTEXT_ERROR_REPLY: &[u8] =
-    b"-ERR this port speaks TLS: use rediss:// or --tls, with the certificate that `gramme ca` prints\r\n";
+    b"-ERR this port speaks TLS: use rediss:// or --tls, with the certificate that `gramme certificate show-ca` prints\r\n";
 
 /// Serves until `stop` resolves, then waits for the requests under way.
 pub async fn serve(
@@ -47,8 +48,8 @@ pub async fn serve(
         loop {
             let (stream, peer) = sockets::accept(&listener).await;
             let (Ok(local_addr), Ok(stream)) = (stream.local_addr(), stream.into_std()) else { continue };
-            let (permit, session) =
-                (connections.admit(client_network(peer.ip())), Session::new(&server, peer, local_addr));
+            let permit = connections.admit(client_network(peer.ip()), Interface::Redis);
+            let session = Session::new(&server, peer, local_addr);
             let (tls, stopping) = (tls.clone(), stopping.subscribe());
             threads.next().spawn(async move {
                 let stream = tokio::select! {

@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use gramme_config::config::Config;
 use gramme_runtime::driver::Handle;
+use gramme_runtime::metrics::Interface;
 use tokio::sync::Semaphore;
 
 pub struct Server {
@@ -29,10 +30,10 @@ pub struct Server {
 
 impl Server {
     pub fn new(handle: Handle, config: &Config) -> Self {
-        let permits = config.max_requests.div_ceil(4);
+        let permits = config.max_concurrent_requests.div_ceil(4);
         Self {
             max_permit_bytes: (handle.shared.memory_pool.total() / 4).max(4 * config.max_value_bytes as u64),
-            handle,
+            handle: handle.with_interface(Interface::Redis),
             is_insecure: config.insecure_redis,
             permits: Semaphore::new(permits),
             max_permits_per_connection: permits.div_ceil(8).min(128),

@@ -356,11 +356,11 @@ impl HintedHandoff {
         let ShardContext { cx, store, .. } = local;
         match outcome {
             DeliveryResult::Stored => {
-                cx.stats.hints_handed_on += 1;
+                cx.stats.hints_delivered += 1;
                 store.delete_hint(cx, &hashed_key, stored);
             }
-            DeliveryResult::Rejected => cx.stats.hints_unwanted += 1,
-            DeliveryResult::Failed => cx.stats.hints_failed += 1,
+            DeliveryResult::Rejected => cx.stats.hints_rejected_by_owner += 1,
+            DeliveryResult::Failed => cx.stats.hint_delivery_failures += 1,
         }
         // The run may have ended meanwhile.
         let Some(pass) = self.passes.get_mut(&target).filter(|pass| pass.number == delivery.pass) else {

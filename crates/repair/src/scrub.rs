@@ -274,7 +274,7 @@ impl Scrub {
         // The rest is read in the next pass.
         let Ok(page) = result else { return };
         self.token_bucket.consume(cost(&page));
-        local.cx.stats.rows_scrubbed += page.rows.len() as u64;
+        local.cx.stats.scrub_rows += page.rows.len() as u64;
         let is_newest =
             cursor.requested_at_change.take() == Some(local.store.change_marker(cursor.partition));
         for (hashed_key, stored) in &page.rows {

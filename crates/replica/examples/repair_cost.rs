@@ -2,7 +2,7 @@
 //! messages of the exchange, encoded as on the network, and the rows that both have read. Then what keeping the hash
 //! tree costs beside the merge that it belongs to.
 //!
-//! `mend KEYS…` for other numbers of keys than ten thousand, a hundred thousand and a million.
+//! `repair_cost KEYS…` for other numbers of keys than ten thousand, a hundred thousand and a million.
 #![allow(clippy::print_stdout, reason = "it is a command")]
 #![allow(clippy::disallowed_types, reason = "it measures time")]
 

@@ -109,8 +109,8 @@ impl GlobalStep<'_> {
         NodeTotals {
             keys: sum(|stats| stats.keys),
             bytes: sum(|stats| stats.object_bytes),
-            recovering: sum(|stats| stats.amnesiac_partitions),
-            unverified: sum(|stats| stats.unproven_partitions),
+            recovering: sum(|stats| stats.partitions_recovering),
+            unverified: sum(|stats| stats.partitions_unverified),
             all_eligible: self.all_eligible(),
         }
     }
@@ -164,7 +164,7 @@ impl GlobalStep<'_> {
             .max()
             .unwrap_or_default();
         let boot = latest.max(started_at_us.saturating_add(MAX_EPOCHS_PER_RUN)).saturating_add(1);
-        self.shard.cx.stats.losses += 1;
+        self.shard.cx.stats.data_loss_events += 1;
         let mut rows = vec![record, BOOT.row(&boot), DATA_LOSS.row(&DataLossState::DataAndVotes)];
         self.for_each_shard(|_, shard| {
             if shard.cx.shard_index() == 0 || !planted!(DataLossInOneShard) {
@@ -290,7 +290,7 @@ impl GlobalStep<'_> {
                 self.for_each_shard(|cluster, shard| losses.extend(shard.recovering_partitions(cluster)));
                 self.shard.cx.reply(request_id, Response::RecoveryStatus(losses));
             }
-            ClientRequest::AcceptLoss => {
+            ClientRequest::AcceptDataLoss => {
                 let mut losses = Vec::new();
                 self.for_each_shard(|cluster, shard| losses.extend(shard.accept_loss(cluster)));
                 self.cluster.accept_lost_users(&mut self.shard.cx);

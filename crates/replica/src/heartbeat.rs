@@ -62,8 +62,9 @@ impl GlobalStep<'_> {
 
     fn update_gauges(&mut self) {
         self.for_each_shard(|_, Shard { cx, store, .. }| {
-            cx.stats.hints = store.hint_backlogs().values().map(|backlog| backlog.summary.count).sum();
-            cx.stats.hint_bytes = store.hint_backlogs().values().map(|backlog| backlog.bytes).sum();
+            cx.stats.hints_pending =
+                store.hint_backlogs().values().map(|backlog| backlog.summary.count).sum();
+            cx.stats.hints_pending_bytes = store.hint_backlogs().values().map(|backlog| backlog.bytes).sum();
         });
         let Self { cluster, shard: Shard { cx, .. }, .. } = self;
         let others: Vec<MemberState> =
@@ -71,8 +72,8 @@ impl GlobalStep<'_> {
         let count = |state| others.iter().filter(|other| **other == state).count() as u64;
         (cx.stats.members_suspect, cx.stats.members_down) =
             (count(MemberState::Suspect), count(MemberState::Down));
-        (cx.stats.gossip_messages, cx.stats.gossip_bytes) = cluster.members.sent_totals();
-        cx.stats.clock_off_microseconds = cluster.clock.skew(cx.now).map_or(0, i64::unsigned_abs);
+        (cx.stats.gossip_sent_messages, cx.stats.gossip_sent_bytes) = cluster.members.sent_totals();
+        cx.stats.clock_skew_us = cluster.clock.skew(cx.now).map_or(0, i64::unsigned_abs);
     }
 
     fn broadcast_heartbeat(&mut self) {
@@ -116,7 +117,7 @@ impl GlobalStep<'_> {
             log_position: cluster.rollback_detector.log_position(),
             recipient_position: cluster.rollback_detector.signed_position(&cluster.map, to),
             acked_boot: theirs.map_or(0, |heartbeat| heartbeat.boot),
-            data_loss_count: cx.stats.losses,
+            data_loss_count: cx.stats.data_loss_events,
             acked_data_loss_count: theirs.map_or(0, |heartbeat| heartbeat.data_loss_count),
             is_quorum_eligible: totals.all_eligible,
             ineligible,
@@ -212,7 +213,7 @@ impl GlobalStep<'_> {
         let Self { cluster, shard: Shard { cx, .. }, .. } = self;
         // A hello that was under way when data was lost says nothing about the time after.
         let is_current =
-            heartbeat.acked_boot == cx.boot && heartbeat.acked_data_loss_count == cx.stats.losses;
+            heartbeat.acked_boot == cx.boot && heartbeat.acked_data_loss_count == cx.stats.data_loss_events;
         let known_nodes: Vec<NodeId> =
             cluster.map.all_known_nodes().filter(|_| is_current && cluster.totals.recovering > 0).collect();
         cluster.peers.record_heartbeat(from, heartbeat, cx.now.monotonic, &known_nodes);
@@ -224,7 +225,7 @@ impl GlobalStep<'_> {
         match cluster.rollback_detector.check(&cluster.map, cx.local_id(), from, position) {
             RollbackCheck::Consistent => false,
             RollbackCheck::InvalidMac => {
-                cx.stats.standings_refused += 1;
+                cx.stats.peer_positions_rejected += 1;
                 false
             }
             // While amnesia lasts, a copy of this directory may still have acknowledged writes to that node.

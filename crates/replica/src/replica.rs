@@ -123,9 +123,9 @@ impl Replica {
         let per_shard: Vec<Stats> = (0..self.shards.len()).map(|shard| self.shard(shard).cx.stats).collect();
         let mut all = Stats::default();
         per_shard.iter().for_each(|stats| all.add(stats));
-        let slowest = per_shard.iter().map(|stats| stats.foreground_p99_microseconds).max();
+        let slowest = per_shard.iter().map(|stats| stats.disk_latency_p99_us).max();
         let scrubs = per_shard.iter().map(|stats| stats.scrubs).min().unwrap_or_default();
-        Stats { scrubs, foreground_p99_microseconds: slowest.unwrap_or_default(), ..all }
+        Stats { scrubs, disk_latency_p99_us: slowest.unwrap_or_default(), ..all }
     }
 
     /// This node.

@@ -177,7 +177,7 @@ impl Shard {
             | ClientRequest::AllProperties
             | ClientRequest::Status
             | ClientRequest::RecoveryStatus
-            | ClientRequest::AcceptLoss
+            | ClientRequest::AcceptDataLoss
             | ClientRequest::AddJoinedNode { .. }
             | ClientRequest::SetMetadata(_)
             | ClientRequest::Plan(_)

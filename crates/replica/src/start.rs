@@ -89,7 +89,7 @@ impl Replica {
         let state = RecoveredState { partitions, hints, retired_actors, data_loss };
         let mut shards = create_shards(config, state, now, boot, seed);
         shards[0].cx.stats.hints_lost = hints_lost;
-        shards[0].cx.stats.partitions_damaged =
+        shards[0].cx.stats.partitions_corrupt =
             recovered.partitions.values().filter(|row| row.is_corrupt).count() as u64;
         let (mut transfers, mut plan_manager, mut consensus) =
             (Transfers::default(), PlanManager::default(), consensus);

@@ -79,7 +79,7 @@ impl GlobalStep<'_> {
                 self.shard.cx.throttle.config().max_rate,
             ),
             scrub: scrubs.reduce(ScrubProgress::merge),
-            gc_pending: sum(|shard| shard.cx.stats.reclaim_waiting),
+            gc_pending: sum(|shard| shard.cx.stats.gc_keys_pending),
             gc_blocked_by: self.gc_blockers(),
             recovery_blocked_by: cluster.hint_holders(
                 cx.local_id(),

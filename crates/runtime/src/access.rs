@@ -29,7 +29,7 @@ pub enum Permission<'a> {
 pub enum AuthError {
     #[error(
         "this node has not heard yet who may use the cluster; try again. If all nodes have lost their data, \
-         `gramme accept-loss --config FILE` on the machine of each lets them go on without users"
+         `gramme accept-data-loss --config FILE` on the machine of each lets them go on without users"
     )]
     UsersUnknown,
     #[error(

@@ -47,7 +47,7 @@ impl History {
             return;
         }
         let rate = |index: usize| counts[index].saturating_sub(before[index]) as f64 / elapsed.as_secs_f64();
-        let disk_ms = stats.foreground_p99_microseconds as f64 / 1_000.0;
+        let disk_ms = stats.disk_latency_p99_us as f64 / 1_000.0;
         let sample = Sample { reads: rate(0), writes: rate(1), failures: rate(2), disk_ms };
         buffer.last = Some((now, counts));
         buffer.samples.push_back(sample);

@@ -24,7 +24,7 @@ pub async fn serve(mut requests: mpsc::Receiver<JoinRequest>, handle: Handle, co
             Ok(JoinMessage::Join(join)) => match admit(&handle, &config, join).await {
                 Ok(joined) => JoinMessage::JoinReply(Box::new(joined)),
                 Err(refusal) => {
-                    tracing::warn!(%address, %refusal, "refused a node that wants to join");
+                    tracing::warn!(%address, error = %refusal, "refused a node that wants to join");
                     JoinMessage::Rejected(refusal)
                 }
             },
@@ -51,7 +51,7 @@ async fn admit(
     let ca = certificates::load_ca(config).map_err(unable)?;
     let (node, certificate) =
         ca.sign_node_key(key, &certificates::hosts(&addresses)).map_err(|error| unable(error.into()))?;
-    let RingFile { ring, signing_keys } = RingFile::read(&config.ring).map_err(unable)?;
+    let RingFile { ring, signing_keys } = RingFile::read(&config.ring_file).map_err(unable)?;
     let Some(Response::Ring { layout, .. }) = handle.request(ClientRequest::Ring).await else {
         return Err(shutting_down());
     };

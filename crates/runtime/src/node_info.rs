@@ -20,11 +20,11 @@ structs! { NodeInfo { name: String, http: String, version: String, cert_expires_
 
 impl NodeInfo {
     pub fn from_config(config: &Config) -> Self {
-        let port = config.http.port();
-        let advertised = config.advertise.iter().flatten().find_map(|address| address.rsplit_once(':'));
+        let port = config.http_addr.port();
+        let advertised = config.advertise_addr.iter().flatten().find_map(|address| address.rsplit_once(':'));
         let http = match advertised {
-            Some((host, _)) if config.http.ip().is_unspecified() => format!("{host}:{port}"),
-            _ => config.http.to_string(),
+            Some((host, _)) if config.http_addr.ip().is_unspecified() => format!("{host}:{port}"),
+            _ => config.http_addr.to_string(),
         };
         let version = env!("CARGO_PKG_VERSION").to_owned();
         Self {

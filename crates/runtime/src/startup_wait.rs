@@ -23,10 +23,17 @@ pub fn wait_for_previous_process(config: &Config) -> anyhow::Result<()> {
     // Check the store first: if the node is already running, "the store is in use" explains more than a taken port.
     let deadline = Instant::now() + RELEASE_TIMEOUT;
     retry_while_in_use(deadline, || Ok(Store::check_unused(&config.data_dir)?))?;
-    let quic = || UdpSocket::bind(config.quic).map(drop).with_context(|| cannot_listen("quic", config.quic));
+    let quic = || {
+        UdpSocket::bind(config.quic_addr)
+            .map(drop)
+            .with_context(|| cannot_listen("quic_addr", config.quic_addr))
+    };
     retry_while_in_use(deadline, quic)?;
-    let http =
-        || TcpListener::bind(config.http).map(drop).with_context(|| cannot_listen("http", config.http));
+    let http = || {
+        TcpListener::bind(config.http_addr)
+            .map(drop)
+            .with_context(|| cannot_listen("http_addr", config.http_addr))
+    };
     retry_while_in_use(deadline, http)
 }
 
@@ -105,7 +112,7 @@ mod tests {
             if attempts.get() == 3 {
                 held.take();
             }
-            TcpListener::bind(address).map(drop).with_context(|| cannot_listen("http", address))
+            TcpListener::bind(address).map(drop).with_context(|| cannot_listen("http_addr", address))
         };
         retry_while_in_use(far_deadline(), attempt).unwrap();
         assert_eq!(attempts.get(), 3);

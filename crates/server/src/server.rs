@@ -61,11 +61,11 @@ impl Server {
     pub fn open(mut config: Config, options: StartOptions) -> anyhow::Result<Self> {
         // As the replica does, so that the log and the threads for clients agree with it.
         config.worker_threads = 1 << config.worker_threads.ilog2();
-        if let Some(token) = &config.join {
+        if let Some(token) = &config.join_token_file {
             client::wait_for_cluster(&config, token)?;
         }
-        if !config.ring.exists() {
-            let ring = config.ring.display();
+        if !config.ring_file.exists() {
+            let ring = config.ring_file.display();
             let message = match has_store(&config.data_dir) {
                 true => format!("the node has data, but {ring} is missing: restore that file from a copy"),
                 false => format!(
@@ -76,7 +76,7 @@ impl Server {
         }
         wait_for_node_files(&config);
         // Nobody is there to say so in a container, and a crash while it joined may have left a node without a store.
-        if options.lost_disk || config.join.is_some() && !has_store(&config.data_dir) {
+        if options.lost_disk || config.join_token_file.is_some() && !has_store(&config.data_dir) {
             create_empty_store(&config)?;
         }
         raise_fd_limit();
@@ -117,7 +117,7 @@ impl Server {
         let expires = certificates::not_after(config).unwrap_or(0);
         driver.handle.shared.cert_expires_at.store(expires, Ordering::Relaxed);
         let mut poll_timer = tokio::time::interval(certificates::RELOAD_CHECK_INTERVAL);
-        let orphaned = watch_dev_parent(driver.endpoint.clone(), config.quic);
+        let orphaned = watch_dev_parent(driver.endpoint.clone(), config.quic_addr);
         tokio::pin!(orphaned);
         on_ready();
         loop {
@@ -222,25 +222,26 @@ fn listen(
     threads: &Arc<ClientThreads>,
     stop: &watch::Sender<()>,
 ) -> anyhow::Result<JoinSet<()>> {
-    let (listener, mut serving) = (sockets::bind("http", config.http)?, JoinSet::new());
+    let (listener, mut serving) = (sockets::bind("http_addr", config.http_addr)?, JoinSet::new());
     let (handle, shared) = (driver.handle.clone(), &driver.handle.shared);
     let connections =
-        Connections::new(max_connections(shared.memory_pool.total()), Arc::clone(&shared.http_connections));
+        Connections::new(max_connections(shared.memory_pool.total()), Arc::clone(&shared.open_connections));
     let clients = (connections, Arc::clone(threads));
     let stopped = |mut stop: watch::Receiver<()>| async move { stop.changed().await.unwrap_or(()) };
-    if let Some(address) = config.redis {
-        let (listener, tls) = (sockets::bind("redis", address)?, tls.filter(|_| config.redis_tls).cloned());
+    if let Some(address) = config.redis_addr {
+        let (listener, tls) =
+            (sockets::bind("redis_addr", address)?, tls.filter(|_| config.redis_tls).cloned());
         let server = Arc::new(gramme_redis::Server::new(handle.clone(), config));
         serving.spawn(gramme_redis::serve(listener, tls, server, clients.clone(), stopped(stop.subscribe())));
     }
     let (http, quic, redis) =
-        (listener.local_addr()?, driver.address()?, config.redis.map(tracing::field::display));
-    tracing::info!(name = %config.name, %http, %quic, redis, lanes = config.worker_threads, "serving");
+        (listener.local_addr()?, driver.address()?, config.redis_addr.map(tracing::field::display));
+    tracing::info!(name = %config.name, %http, %quic, redis, worker_threads = config.worker_threads, "serving");
     let context = gramme_http::RequestContext {
         handle,
         origin_check: Arc::new(gramme_http::OriginCheck::new(config)),
         is_insecure: config.insecure_http,
-        peer: config.http.ip(),
+        peer: config.http_addr.ip(),
         is_local: false,
         local_admin: Arc::new(LocalAdminAuth::new(local_admin_key(config)?)),
     };

@@ -150,7 +150,7 @@ impl ShardContext<'_> {
             return Err(ReplicaStatus::DiskFull);
         }
         if self.store.is_full(self.cx, priority) || self.store.is_overloaded(self.cx) {
-            self.cx.stats.replica_busy += 1;
+            self.cx.stats.replica_requests_overloaded += 1;
             return Err(ReplicaStatus::Overloaded);
         }
         Ok(())
@@ -191,7 +191,7 @@ impl ShardContext<'_> {
         let Namespace::Hints(target) = hashed_key.namespace else { return Ok(()) };
         let hint_bytes = self.store.hint_backlogs().get(&target).map_or(0, |backlog| backlog.bytes);
         if hint_bytes + bytes > self.cx.limits.hint_bytes || self.cluster.map.is_leaving(self.cx.local_id()) {
-            self.cx.stats.hints_refused += 1;
+            self.cx.stats.hints_over_limit += 1;
             return Err(ReplicaStatus::HintsFull);
         }
         Ok(())
@@ -209,7 +209,7 @@ impl ShardContext<'_> {
             return self.send_read_reply(reply_to, hashed_key, ReplicaStatus::DiskError, None);
         };
         if omit_above_bytes > 0 {
-            self.cx.stats.values_withheld += snapshot.omit_large_values(omit_above_bytes as usize);
+            self.cx.stats.values_omitted += snapshot.omit_large_values(omit_above_bytes as usize);
         }
         let status = status_if_eligible(self.store, hashed_key.partition, ReplicaStatus::DoneSynced);
         self.send_read_reply(reply_to, hashed_key, status, Some(snapshot));

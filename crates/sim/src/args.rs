@@ -7,9 +7,10 @@ use clap::Parser;
 
 /// Simulate whole clusters, each in one thread and from one seed.
 ///
-/// Exits with 0 if no promise was broken, 1 if it could not run, and otherwise with the number of the first
-/// broken promise: 10 lost, 11 fresh, 12 contexts, 13 invented, 14 siblings, 15 dots, 16 flicker, 17 equal,
-/// 18 bounds, 19 progress, 20 conduct, 21 panic, 22 properties, 23 clocks, 24 sessions, 25 expired.
+/// Exits with 0 if no invariant was violated, 1 if it could not run, and otherwise with the number of the first
+/// violated invariant: 10 durability, 11 freshness, 12 causality, 13 integrity, 14 siblings, 15 dot-uniqueness,
+/// 16 stability, 17 convergence, 18 bounds, 19 liveness, 20 protocol, 21 panic, 22 properties, 23 clocks, 24 sessions,
+/// 25 expiry.
 #[derive(Debug, Parser)]
 pub(crate) struct Args {
     /// Run this one seed, and print its settings

@@ -94,7 +94,7 @@ pub(crate) const fn timeout_of(request: &ClientRequest) -> u32 {
         ClientRequest::Properties(_)
         | ClientRequest::Status
         | ClientRequest::RecoveryStatus
-        | ClientRequest::AcceptLoss
+        | ClientRequest::AcceptDataLoss
         | ClientRequest::Ring
         | ClientRequest::EstimateDataLoss(_)
         | ClientRequest::AllProperties
@@ -286,7 +286,7 @@ impl Client {
             is_delete,
             expires: None,
             sent,
-            fate: WriteOutcome::Unknown,
+            outcome: WriteOutcome::Unknown,
         }
     }
 
@@ -390,15 +390,15 @@ impl Client {
                     SavedContext { context: found.context.clone(), read: valid_writes(values.clone()) };
                 let (client, sent, by_fallbacks) = (self.number, pending.sent, found.owners == 0);
                 let session = pending.session.clone();
-                let read = ReadRecord { client, key, r, by_fallbacks, session, values, sent, answered: now };
+                let read = ReadRecord { client, key, r, by_fallbacks, session, values, sent, responded: now };
                 history.reads.push(read);
                 true
             }
             (OpPhase::Writing { id }, Response::Put(Ok(stored))) => {
                 let saved = &mut self.contexts[pending.key];
                 saved.context = stored.context.clone();
-                let Receipt { acks: copies, fallbacks, synced, .. } = stored.receipt;
-                let write_outcome = WriteOutcome::Acked { at: now, copies, fallbacks, synced };
+                let Receipt { acks, fallbacks, synced, .. } = stored.receipt;
+                let write_outcome = WriteOutcome::Acked { at: now, acks, fallbacks, synced };
                 if matches!(&pending.request, ClientRequest::Put(put) if put.covered_by.is_some()) {
                     // A quorum of owners held nothing that the client had not read.
                     let (replicas, _) = history.replicas_between(pending.sent, now);
@@ -406,7 +406,7 @@ impl Client {
                     let values = history.writes[id as usize - 1].read.clone();
                     let (client, key, sent) = (self.number, pending.key, pending.sent);
                     let view =
-                        ReadRecord { client, key, r, values, sent, answered: now, ..ReadRecord::default() };
+                        ReadRecord { client, key, r, values, sent, responded: now, ..ReadRecord::default() };
                     history.views.push(view);
                 }
                 match &stored.object {
@@ -414,7 +414,7 @@ impl Client {
                     Some(object) => saved.read = valid_writes(values(object)),
                     None => saved.read.push(id),
                 }
-                history.writes[id as usize - 1].fate = write_outcome;
+                history.writes[id as usize - 1].outcome = write_outcome;
                 true
             }
             (OpPhase::Writing { id }, Response::Put(Err(error))) => {
@@ -425,7 +425,7 @@ impl Client {
                     first.into_iter().for_each(|goal| self.required_ops.push_front(goal));
                 }
                 if error.retry_class() != RetryClass::Indeterminate {
-                    history.writes[id as usize - 1].fate = WriteOutcome::Refused;
+                    history.writes[id as usize - 1].outcome = WriteOutcome::Rejected;
                 }
                 false
             }
@@ -509,7 +509,9 @@ pub(crate) fn protocol_violation(
         | (ClientRequest::Transfers, Response::Transfers(_))
         | (ClientRequest::Plan(_), Response::Plan(_))
         | (ClientRequest::AddJoinedNode { .. } | ClientRequest::SetMetadata(_), Response::Accepted)
-        | (ClientRequest::RecoveryStatus | ClientRequest::AcceptLoss, Response::RecoveryStatus(_)) => None,
+        | (ClientRequest::RecoveryStatus | ClientRequest::AcceptDataLoss, Response::RecoveryStatus(_)) => {
+            None
+        }
         _ => return Some(format!("{response:?} answers {request:?}")),
     };
     (retry_class == Some(RetryClass::InvalidRequest)).then(|| format!("{response:?} refuses {request:?}"))

@@ -39,9 +39,9 @@ faults! {
     /// A connection ends though both sides are healthy.
     Disconnect = "disconnect",
     /// One direction between two nodes is cut.
-    OneWayCut = "one-way-cut",
+    OneWayPartition = "one-way-partition",
     /// Some pairs of nodes are cut off from each other.
-    PartialCut = "partial-cut",
+    PartialPartition = "partial-partition",
     /// Nodes are cut off one by one, and reconnected in another order.
     Swizzle = "swizzle",
     /// Messages to a node arrive late.
@@ -55,7 +55,7 @@ faults! {
     /// A process ends without notice; the operating system goes on.
     Crash = "crash",
     /// A process ends, and is not restarted for a long time.
-    Away = "away",
+    LongOutage = "long-outage",
     /// One machine loses its power.
     PowerLoss = "power-loss",
     /// All machines lose their power at one instant.
@@ -85,15 +85,15 @@ faults! {
     /// A client's request arrives twice.
     RepeatedRequest = "repeated-request",
     /// A node gets more requests at the same time than it accepts.
-    Crowd = "crowd",
+    Overload = "overload",
     /// A bucket's properties are changed.
     PropertyChange = "property-change",
     /// Members or their weights change, and partitions move.
     RingChange = "ring-change",
     /// A machine never comes back, and the operator lets the others go on without it.
-    Gone = "gone",
+    NodeLost = "node-lost",
     /// An operator gives all nodes new disks, one after the other, each time when the status says that all is well.
-    Replaced = "replaced",
+    DiskReplacement = "disk-replacement",
 }
 
 impl Fault {

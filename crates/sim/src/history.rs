@@ -41,7 +41,7 @@ pub struct KeyRecord {
     /// Layouts that change the key's owners, or the stage of that change: from when on the first node, and until when not all
     /// nodes had them.
     #[serde(default)]
-    pub moves: Vec<(u64, u64)>,
+    pub transfers: Vec<(u64, u64)>,
 }
 
 /// The outcome of a write, as its writer knows it.
@@ -52,12 +52,12 @@ pub enum WriteOutcome {
     #[default]
     Unknown,
     /// The write was certainly not done.
-    Refused,
+    Rejected,
     /// The write was acknowledged.
     Acked {
         at: u64,
         /// The least number of replicas that acknowledged it.
-        copies: u8,
+        acks: u8,
         /// The number of fallbacks among these.
         #[serde(default)]
         fallbacks: u8,
@@ -71,8 +71,8 @@ impl WriteOutcome {
     #[must_use]
     pub const fn primaries(self) -> u8 {
         match self {
-            Self::Acked { copies, fallbacks, .. } => copies.saturating_sub(fallbacks),
-            Self::Unknown | Self::Refused => 0,
+            Self::Acked { acks, fallbacks, .. } => acks.saturating_sub(fallbacks),
+            Self::Unknown | Self::Rejected => 0,
         }
     }
 }
@@ -91,14 +91,14 @@ pub struct WriteRecord {
     pub expires: Option<u64>,
     /// When it was sent.
     pub sent: u64,
-    pub fate: WriteOutcome,
+    pub outcome: WriteOutcome,
 }
 
 impl WriteRecord {
     /// The time of the acknowledgement.
     #[must_use]
     pub const fn acked(&self) -> Option<u64> {
-        match self.fate {
+        match self.outcome {
             WriteOutcome::Acked { at, .. } => Some(at),
             _ => None,
         }
@@ -124,7 +124,7 @@ pub struct ReadRecord {
     /// When it was sent.
     pub sent: u64,
     /// When it was answered.
-    pub answered: u64,
+    pub responded: u64,
 }
 
 /// A change of a bucket's properties.
@@ -145,9 +145,9 @@ pub struct ChangeRecord {
 pub struct ReplicaCountRecord {
     pub at: u64,
     /// The smallest N of any node.
-    pub fewest: u8,
+    pub min: u8,
     /// The largest N of any node.
-    pub most: u8,
+    pub max: u8,
 }
 
 /// Data of one node that was destroyed.
@@ -165,7 +165,7 @@ pub struct DataLoss {
     pub synced: bool,
     /// When the node counted again, with all data that others still had.
     #[serde(default)]
-    pub mended: Option<u64>,
+    pub repaired_at: Option<u64>,
 }
 
 /// A broken promise that the simulator noticed itself.
@@ -173,13 +173,13 @@ pub struct DataLoss {
 #[serde(rename_all = "kebab-case")]
 pub enum RuntimeViolation {
     /// Replicas differ after everything was healed and read.
-    Unequal(String),
+    Diverged(String),
     /// Something grows without limit, or never ends.
     Unbounded(String),
     /// Work is not done, though no fault prevents it.
     NoProgress(String),
     /// A node did something forbidden, such as not starting, ending, or sending messages that cannot be decoded.
-    Misbehaved(String),
+    Protocol(String),
 }
 
 /// A line of a saved history.
@@ -187,15 +187,15 @@ pub enum RuntimeViolation {
 #[serde(rename_all = "kebab-case")]
 enum Line {
     Cluster { replicas: u8 },
-    Count(ReplicaCountRecord),
+    ReplicaCount(ReplicaCountRecord),
     Key(KeyRecord),
     Write(WriteRecord),
     Read(ReadRecord),
     View(ReadRecord),
-    Last(ReadRecord),
-    Damage(DataLoss),
-    Lasting { since: u64 },
-    Broken(RuntimeViolation),
+    FinalRead(ReadRecord),
+    DataLoss(DataLoss),
+    PermanentFault { since: u64 },
+    Violation(RuntimeViolation),
 }
 
 /// The history of a whole run.
@@ -254,13 +254,11 @@ impl History {
     /// The smallest and the largest N of any node between two times.
     #[must_use]
     pub fn replicas_between(&self, from: u64, end: u64) -> (u8, u8) {
-        let initial = ReplicaCountRecord { at: 0, fewest: self.replicas, most: self.replicas };
+        let initial = ReplicaCountRecord { at: 0, min: self.replicas, max: self.replicas };
         let later = self.replica_counts.partition_point(|count| count.at <= from);
         let before = later.checked_sub(1).map_or(initial, |last| self.replica_counts[last]);
         let during = self.replica_counts[later..].iter().take_while(|count| count.at <= end);
-        during.fold((before.fewest, before.most), |(min, max), count| {
-            (min.min(count.fewest), max.max(count.most))
-        })
+        during.fold((before.min, before.max), |(min, max), count| (min.min(count.min), max.max(count.max)))
     }
 
     /// The write with this number, if there is one.
@@ -280,15 +278,15 @@ impl History {
             out.write_all(b"\n")
         };
         line(&Line::Cluster { replicas: self.replicas })?;
-        self.replica_counts.iter().try_for_each(|count| line(&Line::Count(*count)))?;
+        self.replica_counts.iter().try_for_each(|count| line(&Line::ReplicaCount(*count)))?;
         self.keys.iter().try_for_each(|key| line(&Line::Key(key.clone())))?;
         self.writes.iter().try_for_each(|write| line(&Line::Write(write.clone())))?;
         self.reads.iter().try_for_each(|read| line(&Line::Read(read.clone())))?;
         self.views.iter().try_for_each(|view| line(&Line::View(view.clone())))?;
-        self.final_reads.iter().try_for_each(|read| line(&Line::Last(read.clone())))?;
-        self.data_losses.iter().try_for_each(|loss| line(&Line::Damage(loss.clone())))?;
-        self.permanent_fault_since.into_iter().try_for_each(|since| line(&Line::Lasting { since }))?;
-        self.violations.iter().try_for_each(|violation| line(&Line::Broken(violation.clone())))?;
+        self.final_reads.iter().try_for_each(|read| line(&Line::FinalRead(read.clone())))?;
+        self.data_losses.iter().try_for_each(|loss| line(&Line::DataLoss(loss.clone())))?;
+        self.permanent_fault_since.into_iter().try_for_each(|since| line(&Line::PermanentFault { since }))?;
+        self.violations.iter().try_for_each(|violation| line(&Line::Violation(violation.clone())))?;
         out.flush()
     }
 
@@ -306,15 +304,15 @@ impl History {
             let line = serde_json::from_str(&text);
             match line.map_err(|error| ReadError::Line { number: at + 1, error })? {
                 Line::Cluster { replicas } => history.replicas = replicas,
-                Line::Count(count) => history.replica_counts.push(count),
+                Line::ReplicaCount(count) => history.replica_counts.push(count),
                 Line::Key(key) => history.keys.push(key),
                 Line::Write(write) => history.writes.push(write),
                 Line::Read(read) => history.reads.push(read),
                 Line::View(view) => history.views.push(view),
-                Line::Last(read) => history.final_reads.push(read),
-                Line::Damage(loss) => history.data_losses.push(loss),
-                Line::Lasting { since } => history.permanent_fault_since = Some(since),
-                Line::Broken(violation) => history.violations.push(violation),
+                Line::FinalRead(read) => history.final_reads.push(read),
+                Line::DataLoss(loss) => history.data_losses.push(loss),
+                Line::PermanentFault { since } => history.permanent_fault_since = Some(since),
+                Line::Violation(violation) => history.violations.push(violation),
             }
         }
         history.check_references()?;

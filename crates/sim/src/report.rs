@@ -38,12 +38,12 @@ pub fn key_timeline(history: &History, key: usize, at: u64) -> String {
 
 fn format_write(id: WriteId, write: &WriteRecord) -> String {
     let description = if write.is_delete { "deletes" } else { "writes" };
-    let outcome = match write.fate {
+    let outcome = match write.outcome {
         WriteOutcome::Unknown => "unknown".to_owned(),
-        WriteOutcome::Refused => "refused".to_owned(),
-        WriteOutcome::Acked { at, copies, fallbacks, synced } => {
+        WriteOutcome::Rejected => "rejected".to_owned(),
+        WriteOutcome::Acked { at, acks, fallbacks, synced } => {
             format!(
-                "acknowledged at {} by {copies}, {fallbacks} of them fallbacks, {synced} synced",
+                "acknowledged at {} by {acks}, {fallbacks} of them fallbacks, {synced} synced",
                 micros(at)
             )
         }
@@ -57,7 +57,7 @@ fn format_read(read: &ReadRecord) -> String {
     } else {
         format!("client {}", read.client)
     };
-    format!("{reader} at r={} shows {:?} at {}", read.r, read.values, micros(read.answered))
+    format!("{reader} at r={} shows {:?} at {}", read.r, read.values, micros(read.responded))
 }
 
 fn micros(at: u64) -> String {

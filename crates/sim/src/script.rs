@@ -10,7 +10,8 @@ use gramme_quorum::{GetOptions, PutOptions, Quorum};
 
 use crate::scenario::Scenario;
 
-const LINES: &str = concat!(include_str!("../histories/cuts.txt"), include_str!("../histories/rules.txt"));
+const LINES: &str =
+    concat!(include_str!("../histories/network-partitions.txt"), include_str!("../histories/rules.txt"));
 const SECOND: u64 = 1_000_000;
 
 /// Plays all histories, and describes the first that goes wrong.
@@ -79,7 +80,9 @@ fn set_up_network(nodes: &mut Scenario, side: &str, key: &Key) {
     }
     if side == "forgetful" {
         let deadline = nodes.cluster.now() + 300 * SECOND;
-        while nodes.stats(0).is_some_and(|stats| stats.reclaimed == 0) && nodes.cluster.now() < deadline {
+        while nodes.stats(0).is_some_and(|stats| stats.gc_keys_collected == 0)
+            && nodes.cluster.now() < deadline
+        {
             nodes.cluster.step();
         }
         stop_exchanges(nodes, 0);

@@ -75,7 +75,7 @@ fn lost_disk_is_detected() {
     cluster.wait(3_000_000);
     cluster.lose_disk(1);
     cluster.start(1);
-    assert!(cluster.stats(1).expect("it runs").amnesiac_partitions > 0);
+    assert!(cluster.stats(1).expect("it runs").partitions_recovering > 0);
     cluster.crash(2);
     // One of the two that are left cannot prove anything: a quorum is not there, rather than wrong.
     let read = cluster.get(0, "key", 2);
@@ -88,7 +88,8 @@ fn lost_disk_is_detected() {
 #[test]
 fn old_peer_snapshot_does_not_restart_recovery() {
     let mut cluster = Scenario::new(3);
-    let recovering = |cluster: &Scenario, node| cluster.stats(node).expect("it runs").amnesiac_partitions > 0;
+    let recovering =
+        |cluster: &Scenario, node| cluster.stats(node).expect("it runs").partitions_recovering > 0;
     cluster.wait(3_000_000);
     cluster.take_snapshot(1);
     for (node, end) in
@@ -134,7 +135,7 @@ fn lww_delete_outlives_hints_on_fallbacks() {
         cluster.wait(90_000_000);
         let read = cluster.get(owners[1], "key", 3);
         assert_eq!(cluster.wait_for_get(read).expect("all are up").0, [0_u64; 0], "it was deleted later");
-        let collected = |node: &usize| cluster.stats(*node).expect("it runs").reclaimed;
+        let collected = |node: &usize| cluster.stats(*node).expect("it runs").gc_keys_collected;
         assert!(owners.iter().map(collected).sum::<u64>() > 0, "then it is forgotten");
     }
 }

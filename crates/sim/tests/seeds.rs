@@ -33,12 +33,12 @@ fn regression_seeds_violate_no_invariant() {
         // A put's answer left out dots that its writer had read, because they were not live at the coordinator.
         Settings::from_seed(650, 2_576),
         // An entry was raised past a version that only the coordinator knew to be replaced.
-        once(71, 3_481, "delay,busy,one-way-cut,freeze,sync-error,lost-request,lost-reply"),
+        once(71, 3_481, "delay,busy,one-way-partition,freeze,sync-error,lost-request,lost-reply"),
         // Two copies of one put were handed on to two owners, or a copy was applied after the deadline.
         once(2, 2_000, "duplicate,reorder,busy,freeze,disk-full,repeated-request"),
-        once(42, 2_000, "duplicate,busy,one-way-cut,power-loss,lost-request,lost-reply"),
+        once(42, 2_000, "duplicate,busy,one-way-partition,power-loss,lost-request,lost-reply"),
         // Clients stayed with a node that was cut off and said so quickly.
-        once(81, 2_000, "duplicate,delay,one-way-cut,partial-cut,swizzle,disk-lost"),
+        once(81, 2_000, "duplicate,delay,one-way-partition,partial-partition,swizzle,disk-lost"),
         // A page of a group was more than its new owner would stage, so the partition never arrived.
         Settings::from_seed(8, 5_000),
         // A partition was dropped as fast as its pages were read, however many rows still waited.
@@ -109,6 +109,6 @@ fn history_round_trips_through_json() {
     );
     let truncated = &written[..written.len() - 5];
     assert!(gramme_sim::History::read_from(truncated).is_err());
-    let dangling = b"{\"read\":{\"client\":0,\"key\":3,\"r\":2,\"values\":[],\"sent\":1,\"answered\":2}}";
+    let dangling = b"{\"read\":{\"client\":0,\"key\":3,\"r\":2,\"values\":[],\"sent\":1,\"responded\":2}}";
     assert!(gramme_sim::History::read_from(dangling.as_slice()).is_err());
 }

@@ -236,7 +236,7 @@ impl StepContext {
     pub fn commit(&mut self, changes: Vec<BatchOp>, level: DurabilityLevel, priority: Priority) -> BatchSeq {
         let started_at = (priority == Priority::Foreground).then_some(self.now.monotonic);
         let sequence = self.commits.add(&changes, level, started_at);
-        (self.stats.staged_bytes, self.stats.staged_batches) = self.commits.staged();
+        (self.stats.commitlog_pending_bytes, self.stats.commitlog_pending_batches) = self.commits.staged();
         let (shard, sync) = (self.shard_index(), level == DurabilityLevel::Synced);
         self.out.push(Effect::Commit { shard, sequence, changes, sync, priority });
         sequence
@@ -268,7 +268,7 @@ impl StepContext {
         let now = self.now.monotonic;
         self.commits
             .on_committed(written, synced, |started_at| self.throttle.record_latency(now.since(started_at)));
-        (self.stats.staged_bytes, self.stats.staged_batches) = self.commits.staged();
+        (self.stats.commitlog_pending_bytes, self.stats.commitlog_pending_batches) = self.commits.staged();
     }
 
     // Telling writers.

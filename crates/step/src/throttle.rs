@@ -27,7 +27,7 @@ pub fn adapt(shards: &mut [ThrottledTasks<'_>]) {
     let adapt = |(cx, _): &mut ThrottledTasks<'_>| {
         let rate =
             cx.throttle.update_rate(cx.oldest_unsynced_at.map_or(0, |since| cx.now.monotonic.since(since)));
-        cx.stats.foreground_p99_microseconds = cx.throttle.p99();
+        cx.stats.disk_latency_p99_us = cx.throttle.p99();
         rate
     };
     let rate = shards.iter_mut().map(adapt).min().unwrap_or_default();
@@ -41,7 +41,7 @@ pub fn adapt(shards: &mut [ThrottledTasks<'_>]) {
     }
     let (cx, _) = &mut shards[0];
     cx.timers.set(cx.now.monotonic + ADAPT_INTERVAL_US, Timer::Throttle);
-    cx.stats.background_bytes_per_second = rate;
+    cx.stats.background_rate_limit_bytes_per_second = rate;
     // One slow second, as at a start, only halves the rate.
-    cx.stats.background_slowed += u64::from(rate < cx.throttle.config().max_rate / 2);
+    cx.stats.background_throttled_seconds += u64::from(rate < cx.throttle.config().max_rate / 2);
 }

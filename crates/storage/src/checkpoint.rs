@@ -219,7 +219,7 @@ impl Checkpointer {
         let stored = self.shared.stored_bytes.load(Ordering::Relaxed);
         let other = options.engine.filter(|kind| kind.name() != engine.name());
         let is_due = other.is_some() && !self.defrag_policy.is_paused()
-            || self.defrag_policy.is_due(engine_bytes, stored, options.defrag_slack_bytes);
+            || self.defrag_policy.is_due(engine_bytes, stored_bytes = stored, options.defrag_slack_bytes);
         if !is_due {
             return;
         }
@@ -230,7 +230,12 @@ impl Checkpointer {
         };
         let Some(kind) = other.or_else(|| engine.name().parse().ok()) else { return };
         let reason = if other.is_some() { "as configured" } else { "because it uses too much disk space" };
-        tracing::info!(engine_bytes, stored, to = kind.name(), "copying all rows to a new engine, {reason}");
+        tracing::info!(
+            engine_bytes,
+            stored_bytes = stored,
+            to = kind.name(),
+            "copying all rows to a new engine, {reason}"
+        );
         let next = defrag::next_engine_number(number, other);
         match Defrag::start(directory, next, kind, min_free) {
             Ok(defrag) => self.defrag = Some(defrag),
@@ -248,7 +253,11 @@ impl Checkpointer {
         if engine_bytes < copy.saturating_add(stored / 8) || directory.is_nearly_full(copy) {
             return;
         }
-        tracing::info!(engine_bytes, stored, "dropping replaced rows, because the disk is short of room");
+        tracing::info!(
+            engine_bytes,
+            stored_bytes = stored,
+            "dropping replaced rows, because the disk is short of room"
+        );
         let shrunk = engine.shrink().and_then(|()| engine.maintain());
         match shrunk {
             Ok(needed) => self.shared.merge_bytes.store(needed, Ordering::Relaxed),
@@ -488,7 +497,7 @@ impl Checkpointer {
     }
 
     fn apply(&mut self, ops: Vec<EngineOp>) -> Result<(), CheckpointError> {
-        add(&self.shared.counters.engine_rows, ops.len() as u64);
+        add(&self.shared.counters.checkpoint_rows, ops.len() as u64);
         match &self.defrag {
             // These go at the end of the checkpoint, as one run.
             Some(defrag) if defrag.engine.verifies_checksums() => self.run.extend(ops.iter().cloned()),

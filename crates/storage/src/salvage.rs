@@ -31,7 +31,7 @@ pub(crate) fn salvage(
         Ok(old) => Some(old),
         Err(error) if error.is_corruption => {
             let quarantined = directory.quarantine(&path).map_err(OpenError::io(&path))?;
-            tracing::error!(%error, kept = %quarantined.display(), "the storage engine does not open, so an empty one takes its place");
+            tracing::error!(%error, quarantined = %quarantined.display(), "the storage engine does not open, so an empty one takes its place");
             None
         }
         Err(error) => return Err(error.into()),

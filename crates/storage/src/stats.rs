@@ -3,37 +3,37 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 gramme_base::stats! {
-    /// Counters since the store was opened, and gauges; a plain copy.
+    /// A snapshot of the store's gauges, and of its counters since it was opened.
     pub struct Stats {
         counters {
-            /// Batches committed.
-            log_batches,
-            /// Writes to the commit log, each with all batches that were waiting.
-            log_writes,
+            /// Write batches appended to the commit log.
+            commitlog_batches,
+            /// Writes to the commit log. Each write contains all batches that were waiting.
+            commitlog_writes,
             /// Bytes appended to the commit log.
-            log_bytes,
-            /// Syncs of the commit log.
-            log_syncs,
-            /// Checkpoints completed.
+            commitlog_written_bytes,
+            /// Syncs of the commit log to disk.
+            commitlog_fsyncs,
+            /// Checkpoints that completed.
             checkpoints,
-            /// Rows that checkpoints wrote to the engine.
-            engine_rows,
-            /// Times that the engine was copied to a new one, to free disk space.
-            compactions,
+            /// Rows that checkpoints wrote to the storage engine.
+            checkpoint_rows,
+            /// Defragmentations that completed. Each one copies all rows to a new storage engine instance.
+            engine_defrags,
         }
         gauges {
-            /// Bytes in the object buffer.
-            buffer_bytes,
-            /// Bytes of commit log that a restart would replay.
-            replay_bytes,
-            /// Bytes of the engine's files after the last checkpoint.
+            /// Size of the object buffer, which holds writes until a checkpoint stores them in the engine.
+            object_buffer_bytes,
+            /// Size of the commit log that a restart would replay.
+            commitlog_replay_bytes,
+            /// Disk space used by the storage engine's files after the last checkpoint.
             engine_bytes,
-            /// 1 while the disk is too full to take values.
+            /// 1 if the store rejects new values because of disk pressure, otherwise 0.
             disk_full,
-            /// Free bytes of the disk that the store is on.
+            /// Free space on the file system that contains the store.
             disk_free_bytes,
-            /// All bytes of the disk that the store is on.
-            disk_bytes,
+            /// Total size of the file system that contains the store.
+            disk_size_bytes,
         }
     }
 }
@@ -45,7 +45,7 @@ pub(crate) struct Counters {
     pub(crate) log_bytes: AtomicU64,
     pub(crate) syncs: AtomicU64,
     pub(crate) checkpoints: AtomicU64,
-    pub(crate) engine_rows: AtomicU64,
+    pub(crate) checkpoint_rows: AtomicU64,
     pub(crate) engine_bytes: AtomicU64,
     pub(crate) defrags: AtomicU64,
 }

@@ -396,19 +396,19 @@ impl Store {
         let (counters, disk_space) =
             (&self.shared.counters, self.shared.directory.disk_space().unwrap_or_default());
         Stats {
-            log_batches: read(&counters.batches),
-            log_writes: read(&counters.log_writes),
-            log_bytes: read(&counters.log_bytes),
-            log_syncs: read(&counters.syncs),
+            commitlog_batches: read(&counters.batches),
+            commitlog_writes: read(&counters.log_writes),
+            commitlog_written_bytes: read(&counters.log_bytes),
+            commitlog_fsyncs: read(&counters.syncs),
             checkpoints: read(&counters.checkpoints),
-            engine_rows: read(&counters.engine_rows),
-            buffer_bytes: self.shared.buffer().bytes(),
-            replay_bytes: read(&self.shared.replay_bytes),
+            checkpoint_rows: read(&counters.checkpoint_rows),
+            object_buffer_bytes: self.shared.buffer().bytes(),
+            commitlog_replay_bytes: read(&self.shared.replay_bytes),
             disk_full,
             disk_free_bytes: disk_space.0,
-            disk_bytes: disk_space.1,
+            disk_size_bytes: disk_space.1,
             engine_bytes: read(&counters.engine_bytes),
-            compactions: read(&counters.defrags),
+            engine_defrags: read(&counters.defrags),
         }
     }
 }

@@ -154,10 +154,11 @@ fn checkpoint_shrinks_log() {
     fixture.store().checkpoint();
     let after = fixture.store().stats();
     assert!(
-        before.replay_bytes > 700_000 && after.replay_bytes < before.replay_bytes / 2,
+        before.commitlog_replay_bytes > 700_000
+            && after.commitlog_replay_bytes < before.commitlog_replay_bytes / 2,
         "{before:?} {after:?}"
     );
-    assert_eq!((after.checkpoints - before.checkpoints, after.buffer_bytes), (1, 0));
+    assert_eq!((after.checkpoints - before.checkpoints, after.object_buffer_bytes), (1, 0));
     fixture.reopen();
     fixture.check();
 }
@@ -172,7 +173,7 @@ fn only_log_growth_triggers_checkpoint() {
         fixture.put("key", 3_000, true);
     }
     let stats = fixture.store().stats();
-    assert!(stats.replay_bytes > 600_000 && (1..=16).contains(&stats.checkpoints), "{stats:?}");
+    assert!(stats.commitlog_replay_bytes > 600_000 && (1..=16).contains(&stats.checkpoints), "{stats:?}");
 }
 
 /// After most data was removed, the disk space is released, during reads and writes.
@@ -188,7 +189,7 @@ fn defrag_shrinks_engine_after_most_rows_are_deleted() {
     (10..400).for_each(|key| fixture.remove(&format!("key-{key}")));
     fixture.store().set_stored_bytes(700_000);
     let mut rounds = 0;
-    while fixture.store().stats().compactions == 0 {
+    while fixture.store().stats().engine_defrags == 0 {
         fixture.put(&format!("new-{}", rounds % 7), 90_000, true);
         fixture.store().checkpoint();
         fixture.check();
@@ -236,7 +237,7 @@ fn group_commit_shares_one_sync_among_batches() {
     }
     fixture.wait_synced(last);
     let stats = store.stats();
-    assert!(stats.log_batches == 500 && stats.log_syncs < 250, "{stats:?}");
+    assert!(stats.commitlog_batches == 500 && stats.commitlog_fsyncs < 250, "{stats:?}");
 }
 
 #[test]

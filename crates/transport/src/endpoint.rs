@@ -72,7 +72,7 @@ impl Endpoint {
     ///
     /// # Errors
     /// [`BindError`] if the credentials are invalid.
-    #[cfg(feature = "memory")]
+    #[cfg(feature = "sim")]
     pub fn in_memory(
         net: &crate::sim::SimNetwork,
         address: SocketAddr,

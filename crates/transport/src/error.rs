@@ -17,7 +17,7 @@ pub enum BindError {
     Credentials(#[from] CredentialError),
 }
 
-/// Why a connection failed. No request was sent.
+/// Why a connection failed. No request was sent, unless the error is [`Self::NoJoinReply`].
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConnectError {
@@ -30,6 +30,9 @@ pub enum ConnectError {
     /// Any other error of the connection.
     #[error("{0}")]
     Failed(String),
+    /// The connection failed or timed out after a join request was sent. The request may have been executed.
+    #[error("{0}")]
+    NoJoinReply(String),
 }
 
 /// Why a frame was not sent. No part of it has left.

@@ -89,7 +89,8 @@ async fn handle_request(
 /// Asks a node a question without having a certificate. The node must have a certificate from the authority in `anchor`.
 ///
 /// # Errors
-/// [`ConnectError`] if no node of this cluster answers. The request may have been executed anyway.
+/// [`ConnectError`] if no node of this cluster answers. After [`ConnectError::NoJoinReply`], the request may have been
+/// executed anyway.
 pub async fn send_join_request(
     address: SocketAddr,
     trust_anchor: &TrustAnchor,
@@ -117,7 +118,7 @@ pub async fn send_join_request(
     connection.close(quinn::VarInt::from_u32(0), b"thank you");
     // Wait, so that the other side is told that the connection is closed.
     drop(tokio::time::timeout(HANDSHAKE_TIMEOUT, endpoint.wait_idle()).await);
-    reply
+    reply.map_err(|error| ConnectError::NoJoinReply(error.to_string()))
 }
 
 async fn exchange(connection: &Connection, body: &[u8]) -> Result<Bytes, ConnectError> {

@@ -21,7 +21,7 @@ mod runtime_pool;
 mod send_buffer;
 mod server;
 mod settings;
-#[cfg(feature = "memory")]
+#[cfg(feature = "sim")]
 pub mod sim;
 mod tls;
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use gramme_transport::{
-    CertificateAuthority, Credentials, Endpoint, NodeKey, TrustAnchor, send_join_request,
+    CertificateAuthority, ConnectError, Credentials, Endpoint, NodeKey, TrustAnchor, send_join_request,
 };
 use quinn::crypto::rustls::QuicClientConfig;
 use rustls::RootCertStore;
@@ -59,6 +59,7 @@ async fn join_request_succeeds_only_with_matching_trust_anchor() {
     );
     let rejected = send_join_request(address, &trust_anchor, b"hush").await.expect_err("no answer");
     assert!(rejected.to_string().contains("no answer"), "{rejected}");
+    assert!(matches!(rejected, ConnectError::NoJoinReply(_)), "{rejected:?}");
     assert!(send_join_request(address, &trust_anchor, &[0; 20_000]).await.is_err(), "too long a question");
     // Another authority with the same name, and this authority with another name.
     let other = CertificateAuthority::create("test").expect("an authority").trust_anchor();

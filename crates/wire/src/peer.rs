@@ -194,7 +194,7 @@ messages! {
         pub acked_boot: u64,
         /// How often this start has lost data.
         pub data_loss_count: u64,
-        /// The recipient's last `losses` that the sender knows. Only a hello with the present number is valid for the time
+        /// The recipient's last `data_loss_count` that the sender knows. Only a hello with the present number is valid for the time
         /// after the loss.
         pub acked_data_loss_count: u64,
         /// Whether all of its partitions count: none is amnesiac or unproven.

@@ -532,8 +532,8 @@ fn message_encodings_match_golden() {
         }
         assert_eq!(JoinMessage::from_bytes(bytes), Ok(message));
     }
-    let message_encodings_match_golden = include_str!("golden/messages-1.txt");
-    assert!(lines == message_encodings_match_golden, "the format has changed; it is now\n{lines}");
+    let golden = include_str!("golden/messages-1.txt");
+    assert!(lines == golden, "the format has changed; it is now\n{lines}");
 }
 
 #[test]

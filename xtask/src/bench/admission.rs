@@ -13,7 +13,6 @@ use comfy_table::Table;
 use serde_json::Value;
 
 use crate::cluster::dev::{DevCluster, wait_for};
-use crate::cluster::http::HttpClient;
 use crate::cluster::programs::text;
 use crate::run::{markdown, succeeds};
 
@@ -45,11 +44,11 @@ fn repair(gramme: &Path, keys: u64) -> anyhow::Result<()> {
     let load = [
         "--workload",
         "insert",
-        "--in-flight",
+        "--concurrency",
         REPAIR_LOAD_IN_FLIGHT,
         "--rate",
         REPAIR_LOAD_RATE,
-        "--for",
+        "--duration",
         "8s",
     ];
     let healthy = bench(gramme, &dev, &load)?;
@@ -86,13 +85,14 @@ fn overload(gramme: &Path) -> anyhow::Result<()> {
     let dev = DevCluster::bootstrap(gramme, NODES)?;
     dev.wait_until_ready()?;
     let insert = ["--workload", "insert"];
-    let closed = bench(gramme, &dev, &[&insert[..], &["--in-flight", "64", "--for", "5s"]].concat())?;
+    let closed = bench(gramme, &dev, &[&insert[..], &["--concurrency", "64", "--duration", "5s"]].concat())?;
     let capacity = closed["operations_per_second"].as_f64().context("a rate")?;
     let mut table =
         markdown(["offered", "seconds", "answered/s", "refused or failed", "not sent", "p50 ms", "p99 ms"]);
     let mut measure = |name: &str, factor: f64, seconds: &str| {
         let rate = (capacity * factor).round().to_string();
-        let args = ["--in-flight", OVERLOAD_IN_FLIGHT, "--rate", &rate, "--for", &format!("{seconds}s")];
+        let args =
+            ["--concurrency", OVERLOAD_IN_FLIGHT, "--rate", &rate, "--duration", &format!("{seconds}s")];
         let result = bench(gramme, &dev, &[&insert[..], &args].concat())?;
         let cells = [millis(&result, "p50_us"), millis(&result, "p99_us")];
         table.add_row([
@@ -151,7 +151,7 @@ fn millis(result: &Value, name: &str) -> String {
 }
 
 fn recovering_partitions(dev: &DevCluster) -> Option<u64> {
-    dev.http(2).get("/admin/status").ok()?.json().ok()?["amnesiac"].as_u64()
+    dev.http(2).get("/admin/status").ok()?.json().ok()?["partitions_recovering"].as_u64()
 }
 
 /// Sums over all nodes.
@@ -170,28 +170,21 @@ impl MetricTotals {
 pub(super) fn metric_totals(dev: &DevCluster) -> anyhow::Result<MetricTotals> {
     let mut totals = MetricTotals::default();
     for at in 0..dev.nodes() {
-        let metrics = metrics(&dev.http(at))?;
-        let metric = |name: &str| {
-            let line = metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-            line.and_then(|value| value.trim().parse::<f64>().ok()).unwrap_or_default()
-        };
-        totals.cpu += metric("process_cpu_seconds_total");
-        totals.bytes += metric("gramme_exchange_bytes_total");
-        totals.repaired += metric("gramme_keys_mended_total");
-        totals.throttled += metric("gramme_background_slowed_total");
+        let http = dev.http(at);
+        totals.cpu += http.metric("process_cpu_seconds_total")?;
+        totals.bytes += http.metric("gramme_anti_entropy_transferred_bytes_total")?;
+        totals.repaired += http.metric("gramme_anti_entropy_keys_repaired_total")?;
+        totals.throttled += http.metric("gramme_background_throttled_seconds_total")?;
     }
     Ok(totals)
-}
-
-fn metrics(http: &HttpClient) -> anyhow::Result<String> {
-    Ok(String::from_utf8(http.get("/metrics")?.assert_status(200)?.body)?)
 }
 
 fn stalls(dev: &DevCluster) -> anyhow::Result<String> {
     let mut stalls = Vec::new();
     for at in 0..NODES {
-        let metrics = metrics(&dev.http(at))?;
-        let lines = metrics.lines().filter_map(|line| line.strip_prefix("gramme_loop_stalls_total{what="));
+        let metrics = dev.http(at).metrics()?;
+        let lines =
+            metrics.lines().filter_map(|line| line.strip_prefix("gramme_event_loop_stalls_total{cause="));
         let own = lines.filter(|line| !line.contains("waiting in "));
         stalls.extend(own.map(|line| line.replace(['}', '"'], "")));
     }
@@ -199,9 +192,5 @@ fn stalls(dev: &DevCluster) -> anyhow::Result<String> {
 }
 
 fn hints(dev: &DevCluster) -> anyhow::Result<u64> {
-    let hint_count = |at| {
-        let stats = dev.http(at).get("/stats")?.json()?;
-        stats["hints"].as_u64().context("a figure")
-    };
-    (0..NODES).map(hint_count).sum()
+    (0..NODES).map(|at| dev.http(at).stat("hints_pending")).sum()
 }

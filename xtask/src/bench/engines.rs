@@ -43,7 +43,7 @@ fn measure(gramme: &Path, engine: &str, keys: u64) -> anyhow::Result<Vec<String>
     let mut dev =
         DevCluster::start(gramme, &temporary.path().join("cluster"), &["--nodes", "1", "--engine", engine])?;
     let load = |dev: &DevCluster, workload, keys: u64| {
-        let all = ["--once", "--prefix", "stored", "--in-flight", "64", "--workload", workload, "--keys"];
+        let all = ["--once", "--prefix", "stored", "--concurrency", "64", "--workload", workload, "--keys"];
         BenchResult::run(gramme, dev, &[&all[..], &[&keys.to_string()]].concat())
     };
     let puts = load(&dev, "insert", keys)?;
@@ -60,7 +60,7 @@ fn measure(gramme: &Path, engine: &str, keys: u64) -> anyhow::Result<Vec<String>
     wait_for("the node is ready", || http.get("/readyz").is_ok_and(|response| response.status == 200))?;
     let (start, start_cpu) = (started_at.elapsed().as_millis(), cpu_time_ms(&http)?);
     // The first scrub would be counted with the gets.
-    while http.get("/stats")?.json()?["scrubs"].as_u64() == Some(0) {
+    while http.stat("scrubs_total")? == 0 {
         std::thread::sleep(Duration::from_secs(1));
     }
     drop_page_cache(&dev.node_dir(0))?;

@@ -8,6 +8,7 @@ use anyhow::Context;
 use super::common::{median, thread_cpu_times};
 use crate::cluster::dev::DevCluster;
 use crate::cluster::groups::import;
+use crate::cluster::http::HttpClient;
 use crate::run::markdown;
 
 const KEYS: u32 = 10_000;
@@ -81,12 +82,11 @@ fn measure(dev: &DevCluster, count: u32, query: Query, latencies: &mut Vec<f64>)
 fn anti_entropy_bytes(dev: &DevCluster, separator: &str, seconds: u64) -> anyhow::Result<u64> {
     let nodes = [0, 1, 2].map(|at| dev.http(at));
     let bytes = || -> anyhow::Result<u64> {
-        let stats =
-            nodes.iter().map(|http| http.get("/stats")?.json()).collect::<anyhow::Result<Vec<_>>>()?;
-        let exchange_bytes = |stats: &serde_json::Value| {
-            Some(stats["exchange_bytes"].as_u64()? + stats["exchange_compared_bytes"].as_u64()?)
+        let node_bytes = |http: &HttpClient| -> anyhow::Result<u64> {
+            Ok(http.stat("anti_entropy_transferred_bytes_total")?
+                + http.stat("anti_entropy_compared_bytes_total")?)
         };
-        stats.iter().map(exchange_bytes).sum::<Option<u64>>().context("the bytes of exchanges")
+        nodes.iter().map(node_bytes).sum()
     };
     let (before, started_at) = (bytes()?, Instant::now());
     let write = |writer: u32| {

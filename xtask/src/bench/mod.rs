@@ -60,11 +60,11 @@ enum BenchCommand {
         #[arg(default_values_t = [10, 40, 100])]
         nodes: Vec<usize>,
     },
-    /// Measure how the lanes of a node share its work
-    Lanes {
-        /// How many lanes, one cluster after the other
+    /// Measure how the worker threads of a node share its work
+    Workers {
+        /// How many worker threads, one cluster after the other
         #[arg(default_values_t = [1, 2, 4])]
-        lanes: Vec<u8>,
+        worker_threads: Vec<u8>,
         /// How many nodes each cluster has
         #[arg(long, default_value_t = 3)]
         nodes: usize,
@@ -117,11 +117,13 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         None => table::run(&gramme()?, &args.rows),
         Some(BenchCommand::Path { test_build }) => instructions::run(*test_build),
         Some(BenchCommand::Gossip) => example("gramme-gossip", "measure"),
-        Some(BenchCommand::Antientropy) => example("gramme-replica", "mend"),
+        Some(BenchCommand::Antientropy) => example("gramme-replica", "repair_cost"),
         Some(BenchCommand::Admission { keys }) => admission::run(&gramme()?, *keys),
         Some(BenchCommand::Rebalance { keys }) => rebalance::run(&gramme()?, *keys),
         Some(BenchCommand::Nodes { nodes }) => nodes::run(&gramme()?, nodes),
-        Some(BenchCommand::Lanes { lanes, nodes, rounds }) => shards::run(&gramme()?, lanes, *nodes, *rounds),
+        Some(BenchCommand::Workers { worker_threads, nodes, rounds }) => {
+            shards::run(&gramme()?, worker_threads, *nodes, *rounds)
+        }
         Some(BenchCommand::Groups { seconds }) => groups::run(&gramme()?, *seconds),
         Some(BenchCommand::Redis) => redis::run(&gramme()?, 3),
         Some(BenchCommand::Failover) => failover::run(&gramme()?),

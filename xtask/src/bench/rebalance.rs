@@ -11,7 +11,7 @@ use super::admission::{MetricTotals, bench, compare, metric_totals};
 use super::common::example;
 use crate::cluster::dev::DevCluster;
 
-const LOAD: [&str; 8] = ["--workload", "insert", "--in-flight", "64", "--rate", "1000", "--for", "5s"];
+const LOAD: [&str; 8] = ["--workload", "insert", "--concurrency", "64", "--rate", "1000", "--duration", "5s"];
 
 pub(super) fn run(gramme: &Path, keys: u64) -> anyhow::Result<()> {
     let mut dev = DevCluster::bootstrap(gramme, 3)?;
@@ -37,7 +37,7 @@ pub(super) fn run(gramme: &Path, keys: u64) -> anyhow::Result<()> {
     let after_puts = bench(gramme, &dev, &LOAD)?;
     let during = "while a fourth node gets its share";
     let puts = compare("puts at 1,000/s", &before_puts, during, &during_puts, &after_puts);
-    let share = dev.http(3).get("/stats")?.json()?["object_bytes"].as_f64().context("a figure")?;
+    let share = dev.http(3).metric("gramme_object_bytes")?;
     let (moved, cpu) = (after.bytes - before.bytes, after.cpu - before.cpu);
     println!(
         "\n{:.0} s; {:.1} MiB compared and sent; the new node has {:.1} MiB now, with what was put meanwhile; {cpu:.1} s of \

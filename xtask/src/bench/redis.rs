@@ -29,7 +29,7 @@ pub(super) fn run(gramme: &Path, rounds: usize) -> anyhow::Result<()> {
         BenchResult::run(
             gramme,
             &dev,
-            &["--workload", workload, "--in-flight", in_flight, "--keys", KEYS, "--for", "2s"],
+            &["--workload", workload, "--concurrency", in_flight, "--keys", KEYS, "--duration", "2s"],
         )?
         .cpu()
     };

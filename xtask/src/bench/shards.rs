@@ -24,7 +24,7 @@ pub(super) fn run(
     for _ in 0..rounds {
         for &count in shard_counts {
             let directory = tempfile::tempdir()?;
-            let args = ["--nodes", &nodes.to_string(), "--lanes", &count.to_string()];
+            let args = ["--nodes", &nodes.to_string(), "--worker-threads", &count.to_string()];
             let dev = DevCluster::start(gramme, &directory.path().join("cluster"), &args)?;
             BenchResult::run(
                 gramme,
@@ -36,13 +36,13 @@ pub(super) fn run(
                 let load = [
                     "--workload",
                     workload,
-                    "--in-flight",
+                    "--concurrency",
                     IN_FLIGHT,
                     "--clients",
                     &clients,
                     "--keys",
                     "5000",
-                    "--for",
+                    "--duration",
                     "3s",
                 ];
                 let prefix: &[&str] = if workload == "get" { &["--prefix", "x"] } else { &[] };
@@ -66,8 +66,14 @@ pub(super) fn run(
             }
         }
     }
-    let mut table =
-        markdown(["operation", "lanes", "busiest thread of a node, µs", "ratio", "all nodes, µs", "ratio"]);
+    let mut table = markdown([
+        "operation",
+        "worker threads",
+        "busiest thread of a node, µs",
+        "ratio",
+        "all nodes, µs",
+        "ratio",
+    ]);
     let median =
         |samples: &[[f64; 2]], column: usize| median(samples.iter().map(|both| both[column]).collect());
     for ((workload, count), samples) in &results {

@@ -26,12 +26,12 @@ const PING_INTERVAL: Duration = Duration::from_millis(5);
 pub(super) fn run(gramme: &Path, keys: u64) -> anyhow::Result<()> {
     let mut dev = DevCluster::bootstrap(gramme, 3)?;
     let keys = keys.to_string();
-    let all = ["--once", "--prefix", "stored", "--keys", &keys, "--in-flight", IN_FLIGHT];
+    let all = ["--once", "--prefix", "stored", "--keys", &keys, "--concurrency", IN_FLIGHT];
 
     let mut loads = markdown(["load", "ops/s", "p99 µs", "CPU µs/op", "ping p50 µs", "ping p99 µs"]);
     let result = run_load(gramme, &dev, &[&all[..], &["--workload", "insert"]].concat())?;
     loads.add_row(result.row("insert, native"));
-    let over_http = ["--interface", "http", "--keys", "50000", "--in-flight", IN_FLIGHT, "--once"];
+    let over_http = ["--interface", "http", "--keys", "50000", "--concurrency", IN_FLIGHT, "--once"];
     for workload in ["insert", "put"] {
         let args = [&over_http[..], &["--workload", workload]].concat();
         loads.add_row(run_load(gramme, &dev, &args)?.row(&format!("{workload}, HTTP")));
@@ -147,8 +147,5 @@ fn disk_read_bytes(pid: u32) -> anyhow::Result<u64> {
 
 /// Processor time that a node has taken so far, in milliseconds.
 pub(super) fn cpu_time_ms(http: &HttpClient) -> anyhow::Result<u64> {
-    let metrics = String::from_utf8(http.get("/metrics")?.assert_status(200)?.body)?;
-    let line = metrics.lines().find_map(|line| line.strip_prefix("process_cpu_seconds_total "));
-    let seconds: f64 = line.context("the node does not report its processor time")?.trim().parse()?;
-    Ok((seconds * 1_000.0) as u64)
+    Ok((http.metric("process_cpu_seconds_total")? * 1_000.0) as u64)
 }

@@ -85,7 +85,7 @@ impl Row {
         let [interface, workload, durability, size, in_flight] = self.columns();
         let seconds = format!("{seconds}s");
         let workload_args = ["--interface", interface, "--workload", workload, "--durability", durability];
-        let load_args = ["--value-size", size, "--in-flight", in_flight, "--for", &seconds];
+        let load_args = ["--value-size", size, "--concurrency", in_flight, "--duration", &seconds];
         BenchResult::spawn(gramme, dev, &[workload_args, load_args].concat())
     }
 }

@@ -48,12 +48,12 @@ pub(crate) fn run() -> anyhow::Result<()> {
     check_page("well", "/?key=fruit/apple", "All is well", &[])?;
 
     // Nothing is copied for now, so the partitions stay on their way.
-    first.send("POST", "/admin/transfers", JSON, br#"{"hold": true}"#)?.assert_status(200)?;
+    first.send("POST", "/admin/transfers", JSON, br#"{"paused": true}"#)?.assert_status(200)?;
     let node = first.get("/admin/status")?.json()?["nodes"][1]["id"].clone();
-    let change = json!({ "changes": [{ "weight": { "node": node, "weight": 50 } }] }).to_string();
+    let change = json!({ "changes": [{ "set_weight": { "node": node, "weight": 50 } }] }).to_string();
     first.send("POST", "/admin/plan", JSON, change.as_bytes())?.assert_status(200)?;
     check_page("moving", "/", "move to other nodes", &["Commit"])?;
-    first.send("POST", "/admin/transfers", JSON, br#"{"hold": false}"#)?.assert_status(200)?;
+    first.send("POST", "/admin/transfers", JSON, br#"{"paused": false}"#)?.assert_status(200)?;
 
     nodes.kill(1)?;
     let _full = ChildGuard(

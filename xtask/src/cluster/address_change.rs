@@ -32,8 +32,9 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
 fn change_port(dev: &DevCluster, at: usize) -> anyhow::Result<()> {
     let path = dev.node_dir(at).join("gramme.toml");
     let text = std::fs::read_to_string(&path)?;
-    let line = text.lines().find(|line| line.starts_with("quic = ")).context("a line with its address")?;
+    let line =
+        text.lines().find(|line| line.starts_with("quic_addr = ")).context("a line with its address")?;
     let address = format!("127.0.0.1:{}", free_port()?);
     ensure!(!line.contains(&address), "another address than before");
-    Ok(std::fs::write(&path, text.replace(line, &format!("quic = \"{address}\"")))?)
+    Ok(std::fs::write(&path, text.replace(line, &format!("quic_addr = \"{address}\"")))?)
 }

@@ -23,7 +23,7 @@ const PROTECTED_REQUESTS: [(&str, &str); 12] = [
     ("GET", "/metrics"),
     ("GET", "/admin/status"),
     ("GET", "/admin/explain/fruit/apple"),
-    ("GET", "/admin/rows?partition=0&of=400"),
+    ("GET", "/admin/backup/objects?partition=0&partition_count=400"),
     ("GET", "/admin/users"),
     ("POST", "/admin/plan/commit"),
 ];
@@ -46,7 +46,7 @@ fn over_http(programs: &Programs, dev: &DevCluster) -> anyhow::Result<()> {
     let revoked = user(&["add", "eve", "--role", "admin"])?;
     user(&["remove", "eve"])?;
     let replaced = user(&["add", "bob", "--role", "admin"])?;
-    user(&["add", "bob", "--replace"])?;
+    user(&["rotate-secret", "bob"])?;
     let expired = user(&["add", "joe", "--role", "admin", "--ttl", "1s"])?;
     wait_for("the secret has ended", || {
         node.send("GET", "/admin/status", &[("authorization", &bearer(&expired))], b"")
@@ -106,7 +106,7 @@ fn over_quic(programs: &Programs, dev: &DevCluster) -> anyhow::Result<()> {
         is_served(programs, &write_cluster_json(dev, &json!({}))?)?,
         "the cluster's own client is served"
     );
-    let certificate = ["certificate", "client", "joe", "--ttl", "1s", "--dir"];
+    let certificate = ["certificate", "issue-client", "joe", "--ttl", "1s", "--dir"];
     let (short, config) = (dev.state.path().join("short"), text(&dev.node_dir(0).join("gramme.toml")));
     output(&text(&programs.gramme), &[&certificate[..], &[&text(&short), "--config", &config]].concat())?;
     // Until the certificate has ended.

@@ -94,7 +94,7 @@ fn delete_concurrent_keys(dev: &DevCluster, written: usize) -> anyhow::Result<()
     let node = dev.http(0);
     let keys = || -> anyhow::Result<u64> {
         let status = node.get("/admin/status")?.json()?;
-        let of_this = status["nodes"].as_array().into_iter().flatten().find(|node| node["this"] == true);
+        let of_this = status["nodes"].as_array().into_iter().flatten().find(|node| node["is_self"] == true);
         of_this.and_then(|node| node["keys"].as_u64()).context("a number of keys")
     };
     for key in 0..written {

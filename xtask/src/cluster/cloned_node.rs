@@ -34,7 +34,7 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
 
 fn duplicate_identity(http: &HttpClient) -> Option<String> {
     let status = http.get("/admin/status").ok()?.json().ok()?;
-    status["conflict"].as_str().map(str::to_owned)
+    status["identity_conflict"].as_str().map(str::to_owned)
 }
 
 fn write(dev: &DevCluster, key: &str) -> anyhow::Result<()> {
@@ -62,9 +62,11 @@ fn start_clone(
     let settings = copied.join("gramme.toml");
     let mut text = std::fs::read_to_string(&settings)?;
     let http = format!("127.0.0.1:{}", free_port()?);
-    for (name, address) in
-        [("http", http.clone()), ("redis", String::new()), ("quic", format!("127.0.0.1:{}", free_port()?))]
-    {
+    for (name, address) in [
+        ("http_addr", http.clone()),
+        ("redis_addr", String::new()),
+        ("quic_addr", format!("127.0.0.1:{}", free_port()?)),
+    ] {
         text = with_setting(&text, name, &address).with_context(|| format!("{name} in {text}"))?;
     }
     std::fs::write(&settings, text)?;

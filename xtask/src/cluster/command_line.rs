@@ -58,7 +58,7 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     let without_cluster =
         Shell { gramme: &programs.gramme, state: nowhere.path(), directory: directory.path() };
     without_cluster.run(3, &["get", "b/k"])?;
-    without_cluster.run(3, &["status", "--node", "127.0.0.1:1"])?;
+    without_cluster.run(3, &["status", "--endpoint", "127.0.0.1:1"])?;
 
     let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
     let state = tempfile::tempdir()?;
@@ -166,13 +166,19 @@ fn usage(shell: &Shell<'_>) -> anyhow::Result<()> {
         &["get", "b/k", "--r", "many"],
         &["put", "b/k", "v", "--blind", "--context", "x"],
         &["nothing"],
-        &["get", "b/k", "--node", "127.0.0.1:65536"],
-        &["get", "b/k", "--node", "127.0.0.1"],
+        &["get", "b/k", "--endpoint", "127.0.0.1:65536"],
+        &["get", "b/k", "--endpoint", "127.0.0.1"],
         &["dev", "--nodes", "0"],
         &["node", "--config", "/nonexistent/gramme.toml"],
     ] {
         shell.run(2, args)?;
     }
+    let misspelled = shell.run_with(&["node"], b"", &[("GRAMME_HTTP_ADR", "hidden-value")])?;
+    let stderr = String::from_utf8(misspelled.stderr)?;
+    ensure!(
+        stderr.contains("did you mean GRAMME_HTTP_ADDR?") && !stderr.contains("hidden-value"),
+        "{stderr}"
+    );
     shell.run(0, &["--help"])?;
     shell.run(0, &["--version"])?;
     ensure!(shell.run(0, &["completions", "bash"])?.0.contains("_gramme"), "a script");
@@ -193,7 +199,7 @@ fn endpoints(shell: &Shell<'_>, dev: &DevCluster) -> anyhow::Result<()> {
     let address = dev.node(1)["http"].as_str().context("an address")?;
     let id = dev.node(1)["id"].as_str().context("an id")?;
     shell.run(0, &["status", "--wait"])?;
-    let (by_flag, _) = shell.run(0, &["status", "--node", address])?;
+    let (by_flag, _) = shell.run(0, &["status", "--endpoint", address])?;
     let is_queried_node =
         |line: &str| line.contains("n2 ") && line.contains("(this node)") && line.contains(id);
     ensure!(by_flag.starts_with("all is well") && by_flag.lines().any(is_queried_node), "{by_flag}");
@@ -210,14 +216,25 @@ fn unreachable(shell: &Shell<'_>, dev: &mut DevCluster) -> anyhow::Result<()> {
     shell.run(0, &["put", "late/k", "x"])?;
     ensure!(shell.run(0, &["get", "late/k"])?.0 == "x", "through another node");
     wait_for("the status shows a dead node", || {
-        shell.run(5, &["status"]).is_ok_and(|(status, _)| status.starts_with("no answer from n1"))
+        shell
+            .run(5, &["status"])
+            .is_ok_and(|(status, _)| status.starts_with("ERROR node-down: no answer from n1"))
     })?;
-    shell.run(4, &["put", "late/k", "y", "--w", "all"])?;
+    // The read before the write fails, so nothing is written.
+    shell.run(4, &["put", "late/k", "y", "--r", "all"])?;
+    // The remaining nodes store these changes, although the requests fail.
+    shell.run(6, &["put", "late/k", "y", "--w", "all"])?;
+    shell.run(6, &["delete", "late/other", "--blind", "--w", "all"])?;
+    shell.run(6, &["props", "other", "w=1"])?;
+    // An import that rejects a line has changed something only if it wrote another line.
+    shell.run_input(4, &["import"], b"invalid\n")?;
+    shell.run_input(6, &["import"], b"invalid\n{\"bucket\":\"late\",\"key\":\"new\",\"value\":\"x\"}\n")?;
     let second = text(&dev.node_dir(1).join("gramme.toml"));
     let (_, refused) = shell.run(4, &["node", "--config", &second])?;
     ensure!(refused.contains("in use by another process"), "{refused}");
     dev.kill(1)?;
     dev.kill(2)?;
     shell.run(3, &["get", "late/k"])?;
+    shell.run(3, &["put", "late/k", "z", "--blind"])?;
     Ok(())
 }

@@ -28,7 +28,7 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     first.run(&["init", "--cluster", "shop"])?;
     wait_for("the first is ready", || first.run(&["status", "--ready"]).is_ok())
         .with_context(|| fs::read_to_string(first.root.clone() + "/log").unwrap_or_default())?;
-    fs::write(second.root.clone() + "/join/token", first.run(&["token", "create", "--nodes", "2"])?)?;
+    fs::write(second.root.clone() + "/join/token", first.run(&["token", "create", "--max-uses", "2"])?)?;
     wait_for("the second is ready", || second.run(&["status", "--ready"]).is_ok())
         .with_context(|| fs::read_to_string(second.root.clone() + "/log").unwrap_or_default())?;
     first.run(&["plan", "add", "n2"])?;
@@ -87,9 +87,9 @@ impl Container {
         let (http, quic) = (free_port()?, free_port()?);
         let own = [
             ("GRAMME_NAME", name.to_owned()),
-            ("GRAMME_HTTP", format!("0.0.0.0:{http}")),
-            ("GRAMME_QUIC", format!("0.0.0.0:{quic}")),
-            ("GRAMME_ADVERTISE", format!("localhost:{quic}")),
+            ("GRAMME_HTTP_ADDR", format!("0.0.0.0:{http}")),
+            ("GRAMME_QUIC_ADDR", format!("0.0.0.0:{quic}")),
+            ("GRAMME_ADVERTISE_ADDR", format!("localhost:{quic}")),
         ];
         environment.extend(own.map(|(name, value)| (name.to_owned(), value)));
         Ok(Self { root, config, environment })

@@ -184,7 +184,7 @@ impl DevCluster {
         let child = Command::new(program)
             .args(args)
             .args(more)
-            .env("GRAMME_LANES", next_shard_count())
+            .env("GRAMME_WORKER_THREADS", next_shard_count())
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log)
@@ -256,7 +256,7 @@ pub(crate) fn wait_until_ready(http: &HttpClient) -> anyhow::Result<()> {
     let mut seen = Value::Null;
     wait_for("every node sees every other", || {
         seen = http.get("/admin/status").and_then(|response| response.json()).unwrap_or_default();
-        let is_eligible = |node: &Value| node["state"] == "alive" && node["counts"] == true;
+        let is_eligible = |node: &Value| node["state"] == "alive" && node["quorum_eligible"] == true;
         seen["ready"] == true && seen["nodes"].as_array().is_some_and(|nodes| nodes.iter().all(is_eligible))
     })
     .with_context(|| format!("the node's status: {seen}"))

@@ -52,9 +52,10 @@ fn wait_until_stable(node: &HttpClient, members: usize) -> anyhow::Result<()> {
     wait_for("the ring is settled", || {
         let Ok(ring) = ring(node) else { return false };
         let at = node.get("/admin/transfers").and_then(|response| response.json()).unwrap_or_default();
-        let is_draining = at["nodes"].as_array().into_iter().flatten().any(|node| node["hands_over"] == true);
-        ring["moving"] == 0
-            && at["lacks_owners"] == false
+        let is_draining =
+            at["nodes"].as_array().into_iter().flatten().any(|node| node["pending_handoff"] == true);
+        ring["partitions_transferring"] == 0
+            && at["under_replicated"] == false
             && ring["members"].as_array().map_or(0, Vec::len) == members
             && !is_draining
     })
@@ -79,7 +80,8 @@ fn single_node_with_lost_disk(programs: &Programs) -> anyhow::Result<()> {
     wait_for("it answers", || node.get("/livez").is_ok_and(|response| response.status == 200))?;
     node.get(&path(1))?.assert_error(503, "not-ready")?;
     let config = dev.node_dir(0).join("gramme.toml");
-    let accepted = Command::new(&programs.gramme).args(["accept-loss", "--config"]).arg(config).status()?;
+    let accepted =
+        Command::new(&programs.gramme).args(["accept-data-loss", "--config"]).arg(config).status()?;
     ensure!(accepted.success(), "its operator was refused");
     wait_for("it serves again", || node.put(&path(1), &[], b"v").is_ok_and(|response| response.status == 204))
 }
@@ -88,20 +90,20 @@ fn single_node_with_lost_disk(programs: &Programs) -> anyhow::Result<()> {
 fn force_remove_two_nodes(dev: &mut DevCluster) -> anyhow::Result<()> {
     let node = dev.http(0);
     let dead: Vec<Value> = (3..5).map(|at| dev.node(at)["id"].clone()).collect();
-    stage(&node, &json!({ "forget": { "node": dead[0] } }))?.assert_error(409, "answers")?;
+    stage(&node, &json!({ "force_remove": { "node": dead[0] } }))?.assert_error(409, "node-still-alive")?;
     (3..5).try_for_each(|at| dev.kill(at))?;
     for id in &dead {
-        let force_remove = json!({ "forget": { "node": id } });
+        let force_remove = json!({ "force_remove": { "node": id } });
         wait_for("it is missed", || {
             stage(&node, &force_remove).is_ok_and(|response| response.status == 200)
         })?;
     }
     node.send("DELETE", "/admin/plan", JSON, b"")?.assert_status(200)?;
     stage(&node, &json!({ "remove": { "node": dead[0] } }))?.assert_status(200)?;
-    commit(&node)?.assert_error(409, "silent")?;
+    commit(&node)?.assert_error(409, "node-unreachable")?;
     node.send("DELETE", "/admin/plan", JSON, b"")?.assert_status(200)?;
     for id in &dead {
-        stage(&node, &json!({ "forget": { "node": id } }))?.assert_status(200)?;
+        stage(&node, &json!({ "force_remove": { "node": id } }))?.assert_status(200)?;
     }
     commit(&node)?.assert_status(200)?;
     wait_until_stable(&node, 3)?;
@@ -115,7 +117,7 @@ fn removed_node_cannot_restart(programs: &Programs, dev: &mut DevCluster) -> any
     wait_for("it learns that it was removed, and ends", || has_exited(pid))?;
     let config = dev.node_dir(3).join("gramme.toml");
     // What only it has can still be saved.
-    dev.restart_with(3, &["--apart"])?;
+    dev.restart_with(3, &["--rescue"])?;
     let saved = tempfile::tempdir()?;
     wait_for("its data is saved", || {
         let mut backup = Command::new(&programs.gramme);
@@ -123,7 +125,7 @@ fn removed_node_cannot_restart(programs: &Programs, dev: &mut DevCluster) -> any
         // The others do not answer it.
         backup.output().is_ok_and(|output| output.status.code() == Some(5))
     })?;
-    let health_checks = &dev.http(3).get("/admin/status")?.json()?["remarks"];
+    let health_checks = &dev.http(3).get("/admin/status")?.json()?["checks"];
     ensure!(
         health_checks[1].is_null() && health_checks.to_string().contains("backup saved --partial"),
         "{health_checks}"
@@ -138,14 +140,15 @@ fn removed_node_cannot_restart(programs: &Programs, dev: &mut DevCluster) -> any
     };
     let (is_started, printed) = gramme(&["node", "--lost-disk"], &config)?;
     ensure!(!is_started && printed.contains("gramme join"), "{printed}");
-    let (_, printed) = gramme(&["node", "--apart"], &dev.node_dir(0).join("gramme.toml"))?;
+    let (_, printed) = gramme(&["node", "--rescue"], &dev.node_dir(0).join("gramme.toml"))?;
     ensure!(printed.contains("start this one without it"), "{printed}");
     let (_, token) = gramme(&["token", "create"], &dev.node_dir(0).join("gramme.toml"))?;
     let (has_joined, printed) = gramme(&["join", token.trim()], &config)?;
     ensure!(has_joined && printed.contains("removed-1"), "{printed}");
     dev.restart(3)?;
     wait_for("it has joined", || {
-        ring(&dev.http(0)).is_ok_and(|ring| ring["joined"].as_array().is_some_and(|joined| joined.len() == 1))
+        ring(&dev.http(0))
+            .is_ok_and(|ring| ring["unassigned_nodes"].as_array().is_some_and(|joined| joined.len() == 1))
     })?;
     dev.kill(3)
 }
@@ -174,7 +177,7 @@ fn two_new_disks(dev: &mut DevCluster) -> anyhow::Result<()> {
     dev.restart_with(1, &["--lost-disk"])?;
     (0..3).try_for_each(|at| super::dev::wait_until_ready(&dev.http(at)))?;
     let (node, id) = (dev.http(2), dev.node(1)["id"].clone());
-    let change = json!({ "weight": { "node": id, "weight": 50 } });
+    let change = json!({ "set_weight": { "node": id, "weight": 50 } });
     wait_for("a plan is committed", || {
         stage(&node, &change).is_ok() && commit(&node).is_ok_and(|response| response.status == 200)
     })?;
@@ -187,7 +190,7 @@ fn rolling_disk_replacement(programs: &Programs, dev: &mut DevCluster) -> anyhow
         // Whichever is asked.
         let address = dev.node((at + 1) % 3)["http"].as_str().unwrap_or_default().to_owned();
         let waited =
-            Command::new(&programs.gramme).args(["status", "--wait", "--node", &address]).status()?;
+            Command::new(&programs.gramme).args(["status", "--wait", "--endpoint", &address]).status()?;
         ensure!(waited.success(), "it did not wait");
         dev.kill(at)?;
         std::fs::remove_dir_all(dev.node_dir(at).join("data"))?;
@@ -200,15 +203,15 @@ fn rolling_disk_replacement(programs: &Programs, dev: &mut DevCluster) -> anyhow
 fn commit_in_minority_fails(dev: &mut DevCluster) -> anyhow::Result<()> {
     let (node, id) = (dev.http(0), dev.node(1)["id"].clone());
     let before = ring(&node)?;
-    stage(&node, &json!({ "weight": { "node": id, "weight": 70 } }))?.assert_status(200)?;
+    stage(&node, &json!({ "set_weight": { "node": id, "weight": 70 } }))?.assert_status(200)?;
     (1..3).try_for_each(|at| dev.kill(at))?;
-    commit(&node)?.assert_error(503, "too-few")?;
+    commit(&node)?.assert_error(503, "no-majority")?;
     node.send("DELETE", "/admin/plan", JSON, b"")?.assert_status(200)?;
     (1..3).try_for_each(|at| dev.restart(at))?;
     (0..3).try_for_each(|at| super::dev::wait_until_ready(&dev.http(at)))?;
     // Another change takes the place that the aborted one would have had.
     wait_for("another plan is committed", || {
-        let change = json!({ "weight": { "node": id, "weight": 100 } });
+        let change = json!({ "set_weight": { "node": id, "weight": 100 } });
         stage(&node, &change).is_ok() && commit(&node).is_ok_and(|response| response.status == 200)
     })?;
     let after = ring(&node)?;
@@ -226,7 +229,7 @@ fn new_addresses(dev: &mut DevCluster) -> anyhow::Result<()> {
     let addresses: Vec<String> =
         (0..3).map(|_| Ok(format!("127.0.0.1:{}", free_port()?))).collect::<anyhow::Result<_>>()?;
     for at in 0..3 {
-        dev.restart_with(at, &["--set", &format!("quic={}", addresses[at]), "--peer", &addresses[0]])?;
+        dev.restart_with(at, &["--set", &format!("quic_addr={}", addresses[at]), "--seed", &addresses[0]])?;
     }
     (0..3).try_for_each(|at| super::dev::wait_until_ready(&dev.http(at)))?;
     read_all(&dev.http(1))
@@ -242,17 +245,17 @@ fn restore_after_losing_all_disks(programs: &Programs, dev: &mut DevCluster) -> 
         ensure!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
         Ok(())
     };
-    gramme(&["backup", "saved", "--node", &node])?;
+    gramme(&["backup", "saved", "--endpoint", &node])?;
     (0..3).try_for_each(|at| dev.kill(at))?;
     for at in 0..3 {
         std::fs::remove_dir_all(dev.node_dir(at).join("data"))?;
         dev.restart_with(at, &["--lost-disk"])?;
     }
     let config = |at: usize| dev.node_dir(at).join("gramme.toml").display().to_string();
-    wait_for("they have met", || gramme(&["plan", "force", "--config", &config(0)]).is_ok())?;
-    (0..3).try_for_each(|at| gramme(&["accept-loss", "--config", &config(at)]))?;
-    gramme(&["plan", "force", "--accept-loss", "--config", &config(0)])?;
+    wait_for("they have met", || gramme(&["plan", "unsafe-recover", "--config", &config(0)]).is_ok())?;
+    (0..3).try_for_each(|at| gramme(&["accept-data-loss", "--config", &config(at)]))?;
+    gramme(&["plan", "unsafe-recover", "--accept-data-loss", "--config", &config(0)])?;
     gramme(&["status", "--wait", "--config", &config(1)])?;
-    gramme(&["restore", "saved", "--node", &node])?;
+    gramme(&["restore", "saved", "--endpoint", &node])?;
     read_all(&dev.http(2))
 }

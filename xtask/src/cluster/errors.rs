@@ -69,8 +69,8 @@ fn contexts(a: &HttpClient) -> anyhow::Result<()> {
     with(path, "not base64!")?.assert_error(400, "context-malformed")?;
     with(path, "")?.assert_error(400, "context-malformed")?;
     with(path, "AAAA")?.assert_error(400, "context-malformed")?;
-    with("/buckets/contexts/keys/other", &context)?.assert_error(400, "context-forged")?;
-    with("/types/lww/buckets/contexts/keys/k", &context)?.assert_error(400, "context-forged")?;
+    with("/buckets/contexts/keys/other", &context)?.assert_error(400, "context-invalid")?;
+    with("/types/lww/buckets/contexts/keys/k", &context)?.assert_error(400, "context-invalid")?;
     // The second byte names another secret, which this cluster no longer knows.
     let mut bytes = base64_decode(&context)?;
     bytes[1] = 99;
@@ -79,7 +79,7 @@ fn contexts(a: &HttpClient) -> anyhow::Result<()> {
     if let Some(last) = forged.last_mut() {
         *last ^= 1;
     }
-    with(path, &base64_encode(&forged))?.assert_error(400, "context-forged")?;
+    with(path, &base64_encode(&forged))?.assert_error(400, "context-invalid")?;
     a.send("DELETE", path, &[("x-gramme-context", "AAAA")], b"")?.assert_error(400, "context-malformed")?;
     a.get(path)?.assert_status(200)?.assert_body(b"x")?;
     Ok(())
@@ -160,13 +160,13 @@ fn unavailable(dev: &mut DevCluster) -> anyhow::Result<()> {
     let rejected =
         a.put("/buckets/down/keys/all?w=all", &[], b"x")?.assert_error(503, "unavailable")?.json()?;
     let detail = &rejected["detail"];
-    ensure!(detail["needed"] == 3 && detail["may_be_stored"] == true, "{rejected}");
-    ensure!(detail["answered"].as_array().is_some_and(|answered| answered.len() <= 2), "{rejected}");
+    ensure!(detail["required"] == 3 && detail["may_be_stored"] == true, "{rejected}");
+    ensure!(detail["responded"].as_array().is_some_and(|responded| responded.len() <= 2), "{rejected}");
     ensure!(detail["failed"][0]["reason"].is_string(), "{rejected}");
     let rejected = a.get(&format!("{path}?r=3"))?.assert_error(503, "unavailable")?.json()?;
     ensure!(rejected["detail"]["may_be_stored"] == false, "{rejected}");
     let props = a.send("PUT", "/buckets/b/props?timeout=300", &[], br#"{"props":{"r":1}}"#)?;
-    props.assert_error(503, "unacknowledged")?;
+    props.assert_error(503, "properties-unacknowledged")?;
     status_in_time(&a)?;
     dev.kill(1)?;
     a.get(path)?.assert_error(503, "unavailable")?;
@@ -188,7 +188,7 @@ fn status_in_time(a: &HttpClient) -> anyhow::Result<()> {
         in_time
             && status.is_ok_and(|status| {
                 status["nodes"].as_array().is_some_and(|nodes| {
-                    nodes.iter().any(|node| node["state"] != "alive" && node["unknown_since_ms"].is_u64())
+                    nodes.iter().any(|node| node["state"] != "alive" && node["last_seen_ago_ms"].is_u64())
                 })
             })
     })

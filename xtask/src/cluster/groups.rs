@@ -56,7 +56,7 @@ pub(crate) fn import(
 fn gramme(program: &Path, dev: &DevCluster, at: usize, args: &[&str]) -> anyhow::Result<String> {
     crate::run::output(
         text(program)?,
-        &[args, &["--node", dev.node(at)["http"].as_str().unwrap_or_default()]].concat(),
+        &[args, &["--endpoint", dev.node(at)["http"].as_str().unwrap_or_default()]].concat(),
     )
 }
 
@@ -99,7 +99,7 @@ fn edges(dev: &DevCluster) -> anyhow::Result<()> {
         "prefix=ann/&limit=0",
         "prefix=ann/&limit=1001",
     ] {
-        http.get(&format!("{KEYS}?{query}"))?.assert_error(400, "bad-page")?;
+        http.get(&format!("{KEYS}?{query}"))?.assert_error(400, "bad-range")?;
     }
     http.send("POST", &format!("{KEYS}?prefix=ann"), &[("content-type", "text/plain")], b"")?
         .assert_error(400, "bad-key")?;

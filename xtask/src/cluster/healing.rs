@@ -61,8 +61,9 @@ fn wiped_node_recovers(programs: &Programs) -> anyhow::Result<()> {
     std::fs::remove_dir_all(dev.node_dir(2).join("data"))?;
     dev.restart_with(2, &["--lost-disk"])?;
     // Amnesia can be over between two looks at it.
-    let losses = || nodes[2].get("/stats").ok()?.json().ok()?["losses"].as_u64();
-    wait_for("the loss is noticed", || losses().is_some_and(|losses| losses > 0))?;
+    wait_for("the loss is noticed", || {
+        nodes[2].stat("data_loss_events_total").is_ok_and(|events| events > 0)
+    })?;
     wait_until_converged(&nodes, REPLICAS * KEYS)?;
     wait_for("the node counts again", || recovering_partitions(&nodes[2]) == Some(0))?;
     dev.wait_until_ready()?;
@@ -78,10 +79,7 @@ fn corrupt_files_are_repaired(programs: &Programs) -> anyhow::Result<()> {
     let nodes: Vec<HttpClient> = (0..3).map(|at| dev.http(at)).collect();
     write_all(&nodes, "damaged", KEYS)?;
     wait_until_converged(&nodes, REPLICAS * KEYS)?;
-    let corrupt_partitions = || {
-        let stats = nodes[2].get("/stats").ok()?.json().ok()?;
-        stats["partitions_damaged"].as_u64()
-    };
+    let corrupt_partitions = || nodes[2].stat("partitions_corrupt_total").ok();
     for is_open in [true, false] {
         dev.stop(2, Signal::TERM)?;
         let mut tables = Vec::new();
@@ -124,7 +122,7 @@ fn files_below(directory: &Path, files: &mut Vec<PathBuf>) -> anyhow::Result<()>
 
 /// The number of partitions that may lack acknowledged writes.
 fn recovering_partitions(node: &HttpClient) -> Option<u64> {
-    node.get("/admin/status").ok()?.json().ok()?["amnesiac"].as_u64()
+    node.get("/admin/status").ok()?.json().ok()?["partitions_recovering"].as_u64()
 }
 
 /// A process that is paused for half a minute, with open connections, delays nobody, and catches up.
@@ -228,9 +226,7 @@ fn wait_until_peers_down(node: &HttpClient, others: usize) -> anyhow::Result<()>
 fn keys_and_hints(nodes: &[HttpClient]) -> anyhow::Result<(usize, usize)> {
     let mut all = (0, 0);
     for node in nodes {
-        let stats = node.get("/stats")?.json()?;
-        let metric = |name: &str| stats[name].as_u64().map(|metric| metric as usize).context("a figure");
-        all = (all.0 + metric("keys")?, all.1 + metric("hints")?);
+        all = (all.0 + node.stat("keys")? as usize, all.1 + node.stat("hints_pending")? as usize);
     }
     Ok(all)
 }

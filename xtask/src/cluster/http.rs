@@ -83,6 +83,27 @@ impl HttpClient {
         self.send("GET", path, &[], b"")
     }
 
+    /// Returns the node's metrics in the OpenMetrics text format.
+    pub(crate) fn metrics(&self) -> anyhow::Result<String> {
+        Ok(String::from_utf8(self.get("/metrics")?.assert_status(200)?.body)?)
+    }
+
+    /// Returns the value of a series in `/metrics`, given its full name and labels. Fails if there is no such series.
+    pub(crate) fn metric(&self, series: &str) -> anyhow::Result<f64> {
+        let metrics = self.metrics()?;
+        let value = metrics.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
+        Ok(value.with_context(|| format!("/metrics has no series {series}"))?.parse()?)
+    }
+
+    /// Returns an integer from `/stats`. Fails if there is no such entry.
+    ///
+    /// Use `name/value` to select one value of a metric's label, as in `open_connections/http`.
+    pub(crate) fn stat(&self, name: &str) -> anyhow::Result<u64> {
+        let stats = self.get("/stats")?.assert_status(200)?.json()?;
+        let value = stats.pointer(&format!("/{name}")).and_then(Value::as_u64);
+        value.with_context(|| format!("/stats has no integer {name}"))
+    }
+
     /// Puts a text value, with additional headers.
     pub(crate) fn put(&self, path: &str, headers: Headers<'_>, body: &[u8]) -> anyhow::Result<HttpResponse> {
         let mut all = vec![("content-type", "text/plain")];

@@ -31,7 +31,7 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
 
 /// The requests of the interface that no test above has sent.
 fn all_others(a: &HttpClient) -> anyhow::Result<()> {
-    let (typed, partition) = ("/types/default/buckets/typed", "partition=0&of=400");
+    let (typed, partition) = ("/types/default/buckets/typed", "partition=0&partition_count=400");
     for (method, path, body, status) in [
         ("PUT", &*format!("{typed}/props"), r#"{"props": {"r": 1}}"#, 204),
         ("POST", &format!("{typed}/keys"), "value", 201),
@@ -39,7 +39,7 @@ fn all_others(a: &HttpClient) -> anyhow::Result<()> {
         ("GET", &format!("{typed}/keys?keys=true"), "", 200),
         ("GET", "/admin/explain/typed/k", "", 200),
         ("GET", "/admin/explain/types/default/typed/k", "", 200),
-        ("GET", "/admin/properties", "", 200),
+        ("GET", "/admin/backup/properties", "", 200),
         ("DELETE", &format!("{typed}/keys/k"), "", 204),
         ("DELETE", &format!("{typed}/props"), "", 204),
         ("DELETE", "/buckets/typed/props", "", 204),
@@ -52,29 +52,29 @@ fn all_others(a: &HttpClient) -> anyhow::Result<()> {
         ("GET", "/types/grouped/buckets/b/keys?prefix=g/", "", 200),
         ("POST", "/types/redis/buckets/b/keys/k", r#"{"increment": 1}"#, 200),
         ("GET", "/admin/ring", "", 200),
-        ("GET", &format!("/admin/leaves?{partition}"), "", 200),
-        ("GET", &format!("/admin/rows?{partition}"), "", 200),
+        ("GET", &format!("/admin/backup/digests?{partition}"), "", 200),
+        ("GET", &format!("/admin/backup/objects?{partition}"), "", 200),
         ("POST", "/admin/plan", r#"{"changes": ["split"]}"#, 200),
         ("GET", "/admin/plan", "", 200),
         ("DELETE", "/admin/plan", "", 200),
         ("POST", "/admin/plan/commit", "", 404),
-        ("POST", "/admin/plan/force", r#"{"lost": []}"#, 409),
-        ("POST", "/admin/transfers", r#"{"hold": false}"#, 200),
+        ("POST", "/admin/plan/unsafe-recover", r#"{"lost": []}"#, 409),
+        ("POST", "/admin/transfers", r#"{"paused": false}"#, 200),
         ("GET", "/admin/transfers", "", 200),
         ("DELETE", "/admin/transfers", "", 409),
-        ("GET", "/admin/accept-loss", "", 200),
-        ("POST", "/admin/accept-loss", "", 200),
+        ("GET", "/admin/accept-data-loss", "", 200),
+        ("POST", "/admin/accept-data-loss", "", 200),
         ("GET", "/admin/users", "", 200),
         ("PUT", "/admin/users/ada", r#"{"role": "admin"}"#, 403),
         ("DELETE", "/admin/users/ada", "", 403),
-        ("GET", "/admin/operator/1", "", 200),
+        ("GET", "/admin/auth/challenge/1", "", 200),
         ("GET", "/openapi.yaml", "", 200),
     ] {
         a.send(method, path, JSON, body.as_bytes())?
             .assert_status(status)
             .with_context(|| format!("{method} {path}"))?;
     }
-    a.send("POST", "/admin/rows", &[("content-type", "application/octet-stream")], b"")?
+    a.send("POST", "/admin/backup/objects", &[("content-type", "application/octet-stream")], b"")?
         .assert_status(200)
         .map(drop)
 }
@@ -318,7 +318,7 @@ fn expiry(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
     for when in ["0", "-1", "soon", "2100-13-01T00:00:00Z", "1.5"] {
         a.put(path, &expires(when), b"x")?.assert_error(400, "bad-header")?;
     }
-    a.put(path, &expires("2001-01-01T00:00:00Z"), b"x")?.assert_error(400, "expires-at-once")?;
+    a.put(path, &expires("2001-01-01T00:00:00Z"), b"x")?.assert_error(400, "expiry-in-past")?;
 
     // A touch changes only the expiry, and keeps the value and its headers.
     let touch = "/buckets/expiry/keys/k?touch=true";
@@ -338,7 +338,7 @@ fn expiry(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
     a.send("PUT", touch, &expires("60"), b"")?.assert_error(404, "not-found")?;
     a.put(path, &[("if-none-match", "*")], b"anew")?.assert_status(204)?;
     b.put(path, &[], b"beside")?.assert_status(204)?;
-    a.send("PUT", touch, &expires("60"), b"")?.assert_error(409, "siblings")?;
+    a.send("PUT", touch, &expires("60"), b"")?.assert_error(409, "has-siblings")?;
 
     // The bucket's `ttl` applies unless the write sets an expiry.
     let json = [("content-type", "application/json")];
@@ -418,32 +418,33 @@ fn quorums(a: &HttpClient) -> anyhow::Result<()> {
 fn administration(a: &HttpClient) -> anyhow::Result<()> {
     a.get("/ping")?.assert_status(200)?.assert_body(b"OK")?;
     // Counters are published a few times a second.
-    wait_for("the counters count", || {
-        let stats = a.get("/stats").and_then(|response| response.assert_status(200)?.json());
-        stats.is_ok_and(|stats| stats["puts_coordinated"].as_u64() > Some(0))
-    })?;
+    wait_for("the counters count", || a.stat("puts_coordinated_total").is_ok_and(|puts| puts > 0))?;
+    // `gramme dev` reads this gauge, and skips a node that does not report it.
+    a.stat("partitions_unverified")?;
     ensure!(
         a.get("/")?.assert_status(200)?.json()?.as_object().is_some_and(|resources| !resources.is_empty()),
         "resources"
     );
     let status = a.get("/admin/status")?.assert_status(200)?.json()?;
     ensure!(status["n"] == 3 && status["nodes"].as_array().is_some_and(|nodes| nodes.len() == 3), "{status}");
-    let metrics = String::from_utf8(a.get("/metrics")?.assert_status(200)?.body)?;
-    for line in [
-        "gramme_puts_coordinated_total ",
-        "gramme_request_duration_seconds_bucket{",
-        "process_cpu_seconds_total ",
-        "# EOF",
-    ] {
-        ensure!(metrics.contains(line), "no {line} in {metrics}");
-    }
-    for text in [include_str!("../../package/alerts.yaml"), include_str!("../../package/dashboard.json")] {
-        let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
-        for metric in words.filter(|word| word.starts_with("gramme_")) {
-            ensure!(metrics.contains(&format!("\n{metric}")), "there is no metric {metric}");
-        }
-    }
+    a.metric("process_cpu_seconds_total")?;
+    a.metric(r#"gramme_request_duration_seconds_count{interface="http",operation="put",result="ok"}"#)?;
+    let metrics = a.metrics()?;
+    ensure!(metrics.ends_with("# EOF\n"), "{metrics}");
+    alerts_and_dashboard_use_exported_metrics(&metrics)?;
     a.get("/livez")?.assert_status(200)?;
     a.get("/readyz")?.assert_status(200)?;
+    Ok(())
+}
+
+/// Checks that every metric in the packaged alerts and dashboard has a sample of exactly that name in `metrics`.
+fn alerts_and_dashboard_use_exported_metrics(metrics: &str) -> anyhow::Result<()> {
+    let exported: Vec<&str> = metrics.lines().filter_map(|line| line.split([' ', '{']).next()).collect();
+    for text in [include_str!("../../package/alerts.yaml"), include_str!("../../package/dashboard.json")] {
+        let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
+        for name in words.filter(|word| word.starts_with("gramme_") || word.starts_with("process_")) {
+            ensure!(exported.contains(&name), "the node does not export {name}");
+        }
+    }
     Ok(())
 }

@@ -115,7 +115,7 @@ fn zones_stay_available_during_network_partition(programs: &Programs) -> anyhow:
         Ok(String::from_utf8(output.stderr)?)
     };
     let dev = DevCluster::start(&programs.gramme, &directory, &args)?;
-    [("cut a c", 1), ("cut a n2", 2), ("add", 2), ("cut b", 0), ("add", 4), ("remove n2", 4)]
+    [("isolate a c", 1), ("isolate a n2", 2), ("add", 2), ("isolate b", 0), ("add", 4), ("remove n2", 4)]
         .into_iter()
         .try_for_each(|(words, code)| run(words, code).map(drop))?;
     for (at, path) in ["/buckets/b/keys/k", "/types/grouped/buckets/b/keys/k"].into_iter().enumerate() {

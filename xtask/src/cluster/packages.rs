@@ -36,7 +36,7 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
         let quic = free_port()?;
         fs::write(
             &config,
-            format!("name = \"n{number}\"\nhttp = \"{http}\"\nquic = \"127.0.0.1:{quic}\"\n"),
+            format!("name = \"n{number}\"\nhttp_addr = \"{http}\"\nquic_addr = \"127.0.0.1:{quic}\"\n"),
         )?;
         match &first {
             None => output(&gramme, &["init", "--config", &config])?,
@@ -56,14 +56,14 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
             .stderr(fs::File::create(format!("{state}/log"))?);
         nodes.push(ChildGuard(command.spawn()?));
         first.get_or_insert((http.clone(), config));
-        wait_for("it is there", || succeeds(&gramme, &["status", "--ready", "--node", &http]))?;
+        wait_for("it is there", || succeeds(&gramme, &["status", "--ready", "--endpoint", &http]))?;
     }
     let (address, _) = first.context("a node")?;
-    let plan = |args: &[&str]| output(&gramme, &[&["plan"], args, &["--node", &address]].concat());
+    let plan = |args: &[&str]| output(&gramme, &[&["plan"], args, &["--endpoint", &address]].concat());
     plan(&["add", "n2"])?;
     plan(&["add", "n3"])?;
-    plan(&["replicas", "3"])?;
+    plan(&["set-replicas", "3"])?;
     plan(&["commit"])?;
-    output(&gramme, &["transfers", "--watch", "--node", &address])?;
-    output(&gramme, &["put", "fruit/apple", "red", "--w", "all", "--node", &address]).map(drop)
+    output(&gramme, &["transfers", "--watch", "--endpoint", &address])?;
+    output(&gramme, &["put", "fruit/apple", "red", "--w", "all", "--endpoint", &address]).map(drop)
 }

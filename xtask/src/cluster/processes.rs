@@ -114,7 +114,7 @@ impl ProxiedCluster {
             .args(["node", "--config"])
             .arg(self.directories[at].join("gramme.toml"))
             .args(more)
-            .env("GRAMME_LANES", next_shard_count())
+            .env("GRAMME_WORKER_THREADS", next_shard_count())
             .envs(environment.iter().copied())
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
@@ -177,6 +177,6 @@ fn move_node(directory: &Path, named: &str) -> anyhow::Result<(SocketAddr, Socke
     ensure!(text.contains(named), "{named} in gramme.toml");
     let listens = SocketAddr::from(([127, 0, 0, 1], free_port()?));
     let moved = text.replace(named, &listens.to_string());
-    std::fs::write(settings, format!("{moved}advertise = \"{named}\"\n"))?;
+    std::fs::write(settings, format!("{moved}advertise_addr = \"{named}\"\n"))?;
     Ok((named.parse()?, listens))
 }

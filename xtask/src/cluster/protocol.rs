@@ -131,13 +131,10 @@ fn non_reading_client_is_disconnected(http: &HttpClient, address: &str) -> anyho
     let mut raw = RawConnection::open(address)?;
     let request = b"GET /buckets/deaf/keys/k HTTP/1.1\r\nHost: localhost\r\n\r\n";
     raw.send(&request.repeat(64))?;
-    let count = |http: &HttpClient| -> anyhow::Result<u64> {
-        let stats = http.get("/stats")?.json()?;
-        stats["http_connections"].as_u64().context("http_connections")
-    };
+    let count = || http.stat("open_connections/http");
     // Two connections, since the one that asks counts too.
-    wait_for("the connection is there", || count(http).is_ok_and(|open| open == 2))?;
-    wait_for("the connection is closed", || count(http).is_ok_and(|open| open == 1))
+    wait_for("the connection is there", || count().is_ok_and(|open| open == 2))?;
+    wait_for("the connection is closed", || count().is_ok_and(|open| open == 1))
 }
 
 /// A client opens more connections than it may, and begins a request on the first. Health checks are answered all the same.

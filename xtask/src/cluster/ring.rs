@@ -44,7 +44,7 @@ fn grow_and_shrink(programs: &Programs, dev: &mut DevCluster, load: &Load) -> an
     pause_transfers(&dev.http(0), false)?;
     adding.wait_for(dev, load)?;
     dev_ring(programs, dev, &["add"])?.wait_for(dev, load)?;
-    plan(programs, dev, &["replicas", "3"])?;
+    plan(programs, dev, &["set-replicas", "3"])?;
     plan(programs, dev, &["commit"])?;
     wait_until_stable(dev)?;
     // A split moves no data, and clients do not notice it.
@@ -68,7 +68,7 @@ fn grow_and_shrink(programs: &Programs, dev: &mut DevCluster, load: &Load) -> an
 }
 
 fn pause_transfers(node: &HttpClient, is_paused: bool) -> anyhow::Result<()> {
-    let body = serde_json::json!({ "hold": is_paused }).to_string();
+    let body = serde_json::json!({ "paused": is_paused }).to_string();
     node.send("POST", "/admin/transfers", JSON, body.as_bytes())?.assert_status(200).map(drop)
 }
 
@@ -76,12 +76,15 @@ fn pause_transfers(node: &HttpClient, is_paused: bool) -> anyhow::Result<()> {
 fn assert_transfers_paused(dev: &DevCluster) -> anyhow::Result<()> {
     let transfers =
         || dev.http(0).get("/admin/transfers").and_then(|response| response.json()).unwrap_or_default();
-    wait_for("something is to move", || transfers()["joining"].as_u64() > Some(0))?;
+    wait_for("something is to move", || transfers()["write_both_read_old"].as_u64() > Some(0))?;
     std::thread::sleep(Duration::from_secs(2));
     let seen = transfers();
     let nodes = || seen["nodes"].as_array().into_iter().flatten();
-    let arrived: u64 = nodes().filter_map(|node| node["complete"].as_u64()).sum();
-    ensure!(seen["held"] == true && seen["joining"].as_u64() > Some(0) && arrived == 0, "it moves: {seen}");
+    let arrived: u64 = nodes().filter_map(|node| node["inbound_complete"].as_u64()).sum();
+    ensure!(
+        seen["paused"] == true && seen["write_both_read_old"].as_u64() > Some(0) && arrived == 0,
+        "it moves: {seen}"
+    );
     Ok(())
 }
 
@@ -127,9 +130,11 @@ pub(super) fn wait_until_stable(dev: &DevCluster) -> anyhow::Result<()> {
     let mut seen = Value::Null;
     wait_for("nothing moves", || {
         seen = dev.http(0).get("/admin/transfers").and_then(|response| response.json()).unwrap_or_default();
-        let is_idle = |node: &Value| node["hands_over"] == false && node["leaving"] == false;
+        let is_idle = |node: &Value| node["pending_handoff"] == false && node["leaving"] == false;
         let nodes = seen["nodes"].as_array();
-        seen["joining"] == 0 && seen["leaving"] == 0 && nodes.is_some_and(|nodes| nodes.iter().all(is_idle))
+        seen["write_both_read_old"] == 0
+            && seen["write_both_read_new"] == 0
+            && nodes.is_some_and(|nodes| nodes.iter().all(is_idle))
     })
     .with_context(|| seen.to_string())
 }
@@ -144,7 +149,7 @@ fn kill_and_restart(
     let moving = |dev: &DevCluster| {
         let seen =
             dev.http(0).get("/admin/transfers").and_then(|response| response.json()).unwrap_or_default();
-        seen["joining"].as_u64().unwrap_or_default() > 0
+        seen["write_both_read_old"].as_u64().unwrap_or_default() > 0
     };
     // If the command has failed, waiting for it returns the error.
     wait_for("something moves", || moving(dev) || matches!(changing.0.try_wait(), Ok(Some(_))))?;

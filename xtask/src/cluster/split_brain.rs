@@ -59,7 +59,7 @@ fn one_broken_path(programs: &Programs) -> anyhow::Result<()> {
     commit(&connected_node, &json!({ "remove": { "node": leaves } }))?;
     wait_for("the removed node is empty, and gone", || {
         let ring = connected_node.get("/admin/ring").and_then(|response| response.json()).unwrap_or_default();
-        ring["moving"] == 0 && ring["members"].as_array().map_or(0, Vec::len) == 3
+        ring["partitions_transferring"] == 0 && ring["members"].as_array().map_or(0, Vec::len) == 3
     })?;
     (0..KEYS).try_for_each(|key| connected_node.get(&path(key))?.assert_status(200).map(drop))
 }
@@ -76,7 +76,7 @@ fn stale_initial_member_layout_is_rejected(programs: &Programs) -> anyhow::Resul
     for _ in 0..2 {
         dev_ring(programs, &dev, &["add"])?.finish(&mut dev)?;
     }
-    commit(&dev.http(0), &json!({ "replicas": { "n": 3 } }))?;
+    commit(&dev.http(0), &json!({ "set_replicas": { "n": 3 } }))?;
     wait_until_stable(&dev)?;
     (0..KEYS).try_for_each(|key| dev.http(0).put(&path(key), &[], b"v")?.assert_status(204).map(drop))?;
     let version = |node: &HttpClient| status(node)["layout_version"].as_u64().unwrap_or_default();
@@ -91,13 +91,13 @@ fn stale_initial_member_layout_is_rejected(programs: &Programs) -> anyhow::Resul
     wait_until_ready(&alone)?;
     let id = dev.node(0)["id"].clone();
     for weight in 1.. {
-        commit(&alone, &json!({ "weight": { "node": id, "weight": weight } }))?;
+        commit(&alone, &json!({ "set_weight": { "node": id, "weight": weight } }))?;
         if version(&alone) > real + 1 {
             break;
         }
     }
     (1..3).try_for_each(|at| dev.restart(at))?;
-    wait_for("they report it", || (1..3).all(|at| status(&dev.http(at))["conflict"].is_string()))
+    wait_for("they report it", || (1..3).all(|at| status(&dev.http(at))["identity_conflict"].is_string()))
         .with_context(|| log_tails((0..3).map(|at| dev.node_dir(at).join("node.log"))))?;
     ensure!(version(&dev.http(1)) == real, "it took the other's layout");
     (0..KEYS).try_for_each(|key| dev.http(1).get(&path(key))?.assert_status(200).map(drop))?;
@@ -124,13 +124,12 @@ fn split_brain_is_reported_and_merged(programs: &Programs) -> anyhow::Result<()>
     };
     set(&nodes, true);
     let (minority, majority) = (nodes.http(0), nodes.http(2));
-    let force = json!({ "lost": ids[2..], "accept": true }).to_string();
+    let force = json!({ "lost": ids[2..], "accept_data_loss": true }).to_string();
     wait_for("the smaller side gives the others up", || {
-        let forced = minority.send("POST", "/admin/plan/force", JSON, force.as_bytes());
+        let forced = minority.send("POST", "/admin/plan/unsafe-recover", JSON, force.as_bytes());
         forced.is_ok_and(|response| response.status == 200)
     })?;
-    let force_remove =
-        json!({ "changes": [{ "forget": { "node": ids[0] } }, { "forget": { "node": ids[1] } }] });
+    let force_remove = json!({ "changes": [{ "force_remove": { "node": ids[0] } }, { "force_remove": { "node": ids[1] } }] });
     wait_for("so does the larger side", || {
         let staged = majority.send("POST", "/admin/plan", JSON, force_remove.to_string().as_bytes());
         staged.is_ok_and(|response| response.status == 200)
@@ -148,8 +147,7 @@ fn split_brain_is_reported_and_merged(programs: &Programs) -> anyhow::Result<()>
     set(&nodes, false);
     let reports_split_brain = |at: usize| {
         let status = status(&nodes.http(at));
-        let text = status["remarks"][0]["text"].as_str().unwrap_or_default().to_owned();
-        status["well"] == false && text.starts_with("this cluster has become two")
+        status["healthy"] == false && status["checks"][0]["code"] == "split-brain"
     };
     wait_for("all nodes tell it", || (0..5).all(reports_split_brain))
         .with_context(|| log_tails((0..5).map(|at| nodes.log(at))))?;
@@ -160,7 +158,7 @@ fn split_brain_is_reported_and_merged(programs: &Programs) -> anyhow::Result<()>
         let output = Command::new(&programs.gramme)
             .arg(command)
             .arg(saved.path().join("few"))
-            .args(["--node", address])
+            .args(["--endpoint", address])
             .output()?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         Ok(())
@@ -169,7 +167,7 @@ fn split_brain_is_reported_and_merged(programs: &Programs) -> anyhow::Result<()>
     gramme("restore", 2)?;
     (0..2).try_for_each(|at| nodes.kill(at))?;
     (0..2 * KEYS).try_for_each(|key| majority.get(&path(key))?.assert_status(200).map(drop))?;
-    wait_for("all is well", || status(&majority)["well"] == true)
+    wait_for("all is well", || status(&majority)["healthy"] == true)
 }
 
 fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {

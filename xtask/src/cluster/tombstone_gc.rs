@@ -58,12 +58,12 @@ fn down_owner_blocks_gc(dev: &mut DevCluster, nodes: &[HttpClient]) -> anyhow::R
     wait_for("the node that is away is named", || {
         let status = nodes[0].get("/admin/status").and_then(|response| response.json());
         status.is_ok_and(|status| {
-            status["reclaim_blocked_by"].as_array().is_some_and(|nodes| nodes.len() == 1)
-                && status["reclaim_waiting"].as_u64() >= Some(KEYS as u64)
+            status["gc_blocked_by"].as_array().is_some_and(|nodes| nodes.len() == 1)
+                && status["gc_keys_pending"].as_u64() >= Some(KEYS as u64)
         })
     })?;
     let explained = nodes[0].get("/admin/explain/away/7")?.json()?;
-    ensure!(explained["reclaim_blocked_by"].as_array().is_some_and(|by| !by.is_empty()), "{explained}");
+    ensure!(explained["gc_blocked_by"].as_array().is_some_and(|by| !by.is_empty()), "{explained}");
     nodes[1].get(&path("away", 7))?.assert_status(404)?;
     dev.restart(2)?;
     dev.wait_until_ready()?;
@@ -81,9 +81,7 @@ fn wait_until_empty(nodes: &[HttpClient]) -> anyhow::Result<()> {
 
 /// The numbers of keys and bytes that a node stores.
 fn stored_keys_and_bytes(node: &HttpClient) -> anyhow::Result<(u64, u64)> {
-    let stats = node.get("/stats")?.json()?;
-    let metric = |name: &str| stats[name].as_u64().context("a figure");
-    Ok((metric("keys")?, metric("object_bytes")?))
+    Ok((node.stat("keys")?, node.stat("object_bytes")?))
 }
 
 /// Uses R = W = 1, where only sessions guarantee that a read shows the last write.

@@ -1,4 +1,4 @@
-//! Three of five nodes are gone for good. The other two go on with the data that they have, but only after `plan force`,
+//! Three of five nodes are gone for good. The other two go on with the data that they have, but only after `plan unsafe-recover`,
 //! which is refused while one of the lost nodes answers.
 
 use std::path::{Path, PathBuf};
@@ -27,25 +27,27 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     std::fs::remove_dir_all(dev.node_dir(1).join("data"))?;
     dev.restart_with(1, &["--lost-disk"])?;
     dev.wait_until_ready()?;
-    unsafe_recover(&node, &lost, true)?.assert_error(409, "answers")?;
+    unsafe_recover(&node, &lost, true)?.assert_error(409, "node-still-alive")?;
     dev.kill(2)?;
     let is_rejected = |lost: &[Value], code| {
         unsafe_recover(&node, lost, false).is_ok_and(|response| response.assert_error(409, code).is_ok())
     };
-    wait_for("it is missed", || is_rejected(&lost[..1], "majority"))?;
+    wait_for("it is missed", || is_rejected(&lost[..1], "majority-available"))?;
     (3..5).try_for_each(|at| dev.kill(at))?;
     wait_for("they are missed", || {
         unsafe_recover(&node, &lost, false).is_ok_and(|response| response.status == 200)
     })?;
-    unsafe_recover(&node, &lost[..2], false)?.assert_error(409, "apart")?;
+    unsafe_recover(&node, &lost[..2], false)?.assert_error(409, "survivor-unavailable")?;
     let report = unsafe_recover(&node, &lost, false)?.assert_status(200)?.json()?;
-    let lost_partitions = report["gone"].as_u64().unwrap_or_default();
+    let lost_partitions = report["partitions_lost"].as_u64().unwrap_or_default();
     // One in ten partitions was owned by exactly the three lost nodes.
     ensure!((1..300).contains(&lost_partitions) && report["n"] == 2, "{report}");
     unsafe_recover(&node, &lost, true)?.assert_status(200)?;
     wait_for("what is left is copied", || {
         let moving = node.get("/admin/transfers").and_then(|response| response.json()).unwrap_or_default();
-        moving["joining"] == 0 && moving["leaving"] == 0 && moving["lacks_owners"] == false
+        moving["write_both_read_old"] == 0
+            && moving["write_both_read_new"] == 0
+            && moving["under_replicated"] == false
     })?;
     let other = dev.http(1);
     let found = (0..KEYS).filter(|key| other.get(&path(*key)).is_ok_and(|read| read.status == 200)).count();
@@ -67,7 +69,7 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     // A client's certificate can be taken back, too.
     let client = write_cluster_json(&dev, &json!({}))?;
     ensure!(is_served(programs, &client)?, "the cluster's own client is served");
-    let plan = json!({ "changes": [{ "revoke": { "client": "dev" } }] }).to_string();
+    let plan = json!({ "changes": [{ "revoke_client": { "client": "dev" } }] }).to_string();
     node.send("POST", "/admin/plan", JSON, plan.as_bytes())?.assert_status(200)?;
     node.send("POST", "/admin/plan/commit", JSON, b"")?.assert_status(200)?;
     wait_for("it is refused", || is_served(programs, &client).is_ok_and(|is_served| !is_served))
@@ -99,6 +101,6 @@ pub(super) fn is_served(programs: &Programs, described: &Path) -> anyhow::Result
 }
 
 fn unsafe_recover(node: &HttpClient, lost: &[Value], accept: bool) -> anyhow::Result<HttpResponse> {
-    let body = json!({ "lost": lost, "accept": accept }).to_string();
-    node.send("POST", "/admin/plan/force", JSON, body.as_bytes())
+    let body = json!({ "lost": lost, "accept_data_loss": accept }).to_string();
+    node.send("POST", "/admin/plan/unsafe-recover", JSON, body.as_bytes())
 }

@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::sleep;
 use std::time::Duration;
 
-use anyhow::bail;
 use comfy_table::Table;
 
 use crate::bench::common::BenchResult;
@@ -18,7 +17,7 @@ use crate::run::{build, markdown};
 /// Each figure is the median of so many runs, which alternate with those of the other rows.
 const ROUNDS: usize = 3;
 /// Few requests at a time: latencies then show the way of a request, and no queue.
-const LOAD: [&str; 6] = ["--in-flight", "4", "--keys", "1000", "--for", "3s"];
+const LOAD: [&str; 6] = ["--concurrency", "4", "--keys", "1000", "--duration", "3s"];
 const WORKLOADS: [&str; 2] = ["get", "put"];
 /// A cluster, and the nodes that are cut off from the others for a while.
 const NODES: usize = 5;
@@ -117,13 +116,8 @@ fn versions(gramme: &Path) -> anyhow::Result<Table> {
     let names = ["one", "two", "three", "more"];
     let mut counts = [0; 4];
     for at in 0..NODES {
-        let stats = cluster.http(at).get("/stats")?.json()?;
-        for (count, name) in counts.iter_mut().zip(names) {
-            let versions = if name == "one" { "version" } else { "versions" };
-            let Some(reads) = stats[format!("reads_{name}_{versions}")].as_u64() else {
-                bail!("no count of {name}")
-            };
-            *count += reads;
+        for (count, siblings) in counts.iter_mut().zip(["1", "2", "3", "4+"]) {
+            *count += cluster.http(at).stat(&format!("gets_by_siblings_total/{siblings}"))?;
         }
     }
     let all = counts.iter().sum::<u64>() as f64 / 100.0;

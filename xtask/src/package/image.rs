@@ -64,8 +64,12 @@ fn name() -> String {
 
 /// What the engine must know to run the program.
 fn config(layer: &Blob) -> Value {
-    let environment =
-        ["PATH=/usr/bin", "GRAMME_HTTP=0.0.0.0:8098", "GRAMME_QUIC=0.0.0.0:7098", "GRAMME_JOIN=/join/token"];
+    let environment = [
+        "PATH=/usr/bin",
+        "GRAMME_HTTP_ADDR=0.0.0.0:8098",
+        "GRAMME_QUIC_ADDR=0.0.0.0:7098",
+        "GRAMME_JOIN_TOKEN_FILE=/join/token",
+    ];
     json!({
         "architecture": architecture(),
         "os": "linux",

@@ -77,7 +77,7 @@ pub enum ClientRequest {
     /// What would be given up if an administrator accepted this node's losses.
     RecoveryStatus,
     /// An administrator accepts that data which only this node had is lost. The node's copies count again.
-    AcceptLoss,
+    AcceptDataLoss,
     /// A node has joined, and can be reached at these addresses.
     AddJoinedNode { node: NodeId, addresses: Vec<String> },
     /// Publish new details of this node ([`Config::metadata`](crate::Config)).
@@ -101,23 +101,23 @@ impl ClientRequest {
         match self {
             Self::Get(_) => "Get",
             Self::Put(_) => "Put",
-            Self::Range(_) => "Page",
-            Self::ListKeys(_) => "Keys",
+            Self::Range(_) => "Range",
+            Self::ListKeys(_) => "ListKeys",
             Self::Properties(_) => "Properties",
             Self::SetProperties { .. } => "SetProperties",
             Self::Explain { .. } => "Explain",
             Self::Leaves { .. } => "Leaves",
-            Self::ExportRange { .. } => "Excerpt",
+            Self::ExportRange { .. } => "ExportRange",
             Self::AllProperties => "AllProperties",
             Self::Status => "Status",
-            Self::RecoveryStatus => "Losses",
-            Self::AcceptLoss => "AcceptLoss",
-            Self::AddJoinedNode { .. } => "Admit",
-            Self::SetMetadata(_) => "Describe",
+            Self::RecoveryStatus => "RecoveryStatus",
+            Self::AcceptDataLoss => "AcceptDataLoss",
+            Self::AddJoinedNode { .. } => "AddJoinedNode",
+            Self::SetMetadata(_) => "SetMetadata",
             Self::Plan(_) => "Plan",
-            Self::EstimateDataLoss(_) => "Forfeits",
+            Self::EstimateDataLoss(_) => "EstimateDataLoss",
             Self::Ring => "Ring",
-            Self::PauseTransfers(_) => "HoldTransfers",
+            Self::PauseTransfers(_) => "PauseTransfers",
             Self::Transfers => "Transfers",
         }
     }

@@ -112,7 +112,7 @@ pub enum PlanError {
     /// A member, or a node that is to become one, does not answer. Nothing was changed.
     #[error(
         "{0} does not answer: start it. If it is gone for good, abort this plan, and continue without that node first (`gramme \
-         plan forget {0}`)"
+         plan force-remove {0}`)"
     )]
     NodeUnreachable(NodeId),
     /// A node that is to be given up answers, or did lately. Nothing was changed.
@@ -126,12 +126,12 @@ pub enum PlanError {
     /// This node has lost data and perhaps votes, or has not heard from all others since its start. Nothing was changed.
     #[error(
         "this node takes no part in decisions yet: it has lost data, or has just started, and waits for the other members. \
-         Stage and commit the plan at another node. If most nodes say this, and some are gone for good, use `gramme plan force`"
+         Stage and commit the plan at another node. If most nodes say this, and some are gone for good, use `gramme plan unsafe-recover`"
     )]
     CannotVote,
     /// A majority of the members is left. Nothing was changed.
     #[error(
-        "a majority of the members is left and can decide: `gramme plan forget` goes on without the others"
+        "a majority of the members is left and can decide: `gramme plan force-remove` goes on without the others"
     )]
     MajorityAvailable,
     /// A node that is to be added is a member already. Nothing was changed.
@@ -163,7 +163,7 @@ pub enum PlanError {
     /// Too few members have answered. Nothing was changed, and nothing will be.
     #[error(
         "a majority of the members must agree, and too few have answered: nothing was changed. Start the others, or see \
-         `gramme plan force --help` if they are gone for good"
+         `gramme plan unsafe-recover --help` if they are gone for good"
     )]
     NoMajority,
     /// Too few members have answered in time. The plan may have been committed, or may yet be.

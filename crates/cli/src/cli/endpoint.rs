@@ -11,17 +11,17 @@ pub(crate) struct Endpoint {
     /// GRAMME_SECRET
     #[arg(
         id = "endpoint",
-        long = "node",
+        long = "endpoint",
         global = true,
         value_name = "HOST:PORT",
         env = "GRAMME_ENDPOINT",
         value_delimiter = ','
     )]
     pub(crate) nodes: Vec<String>,
-    /// The file that `gramme ca` printed; connections are then encrypted
-    #[arg(id = "ca", long = "ca", global = true, value_name = "FILE", env = "GRAMME_ENDPOINT_CA")]
-    pub(crate) ca: Option<PathBuf>,
-    /// Ask the node with this configuration file, as its operator: whoever can read its key needs no secret. Then --node does
+    /// The file that `gramme certificate show-ca` printed; connections are then encrypted
+    #[arg(id = "cacert", long = "cacert", global = true, value_name = "FILE", env = "GRAMME_CACERT")]
+    pub(crate) cacert: Option<PathBuf>,
+    /// Ask the node with this configuration file, as its operator: whoever can read its key needs no secret. Then --endpoint does
     /// not count
     #[arg(id = "config", long = "config", global = true, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,

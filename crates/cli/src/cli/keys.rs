@@ -247,16 +247,16 @@ pub(crate) struct BenchArgs {
     pub(crate) workload: Workload,
     /// Concurrent requests
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=4_096))]
-    pub(crate) in_flight: u16,
+    pub(crate) concurrency: u16,
     /// Native clients that share the requests. Each has its own link to each node
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
     pub(crate) clients: u16,
-    /// Send requests at this fixed rate per second, even when answers are late. Requests that --in-flight delays by more
+    /// Send requests at this fixed rate per second, even when answers are late. Requests that --concurrency delays by more
     /// than a second are skipped
     #[arg(long, conflicts_with = "once", value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
     pub(crate) rate: Option<u32>,
     /// Find the highest rate at which latency stays below a limit, for example 'p99.9<20ms'
-    #[arg(long, value_name = "PROMISE", conflicts_with_all = ["once", "rate"])]
+    #[arg(long, value_name = "SLO", conflicts_with_all = ["once", "rate"])]
     pub(crate) find_rate: Option<LatencySlo>,
     /// Bytes per value
     #[arg(long, default_value_t = 100)]
@@ -265,10 +265,10 @@ pub(crate) struct BenchArgs {
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) keys: u64,
     /// How long to measure
-    #[arg(long = "for", value_name = "TIME", default_value = "5s", value_parser = parse_duration)]
-    pub(crate) time: Duration,
-    /// Use each key once, in random order, instead of stopping after --for
-    #[arg(long, conflicts_with = "time")]
+    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = parse_duration)]
+    pub(crate) duration: Duration,
+    /// Use each key once, in random order, instead of stopping after --duration
+    #[arg(long, conflicts_with = "duration")]
     pub(crate) once: bool,
     /// The prefix of the keys' names: `get` reads what an earlier `insert` with the same prefix wrote (default: random)
     #[arg(long)]

@@ -16,6 +16,7 @@ use crate::commands::join;
 pub(crate) fn run(args: &CertificateArgs) -> anyhow::Result<()> {
     match &args.command {
         CertificateCommand::Show { config } => show(&load(config)?),
+        CertificateCommand::ShowCa { config } => print_ca(config),
         CertificateCommand::Renew { token, config } => {
             let config = load(config)?;
             match token {
@@ -25,34 +26,34 @@ pub(crate) fn run(args: &CertificateArgs) -> anyhow::Result<()> {
             show(&config)?;
             write_stdout(b"a running node loads it within seconds\n")
         }
-        CertificateCommand::Authority { config, finish: false } => {
+        CertificateCommand::RotateCa { config, finish: false } => {
             let config = load(config)?;
             certificates::rotate_ca(&config)?;
-            let (ca, key) = (config.ca.display(), config.ca_key.display());
+            let (ca, key) = (config.ca_file.display(), config.ca_key_file.display());
             write_stdout(
                 format!(
                     "the cluster has a new authority, and still trusts the old one\n\n\
                      1. copy {ca} to all other nodes, and {key} to those that had such a file\n\
-                     2. give clients what they trust: those of HTTPS the output of `gramme ca`, native ones a new certificate\n\
+                     2. give clients what they trust: those of HTTPS the output of `gramme certificate show-ca`, native ones a new certificate\n\
                      3. run `gramme certificate renew` on every node, with `--token` where that file is missing\n\
-                     4. when all nodes have their new certificates, run `gramme certificate authority --finish` on each\n"
+                     4. when all nodes have their new certificates, run `gramme certificate rotate-ca --finish` on each\n"
                 )
                 .as_bytes(),
             )
         }
-        CertificateCommand::Authority { config, finish: true } => {
+        CertificateCommand::RotateCa { config, finish: true } => {
             certificates::drop_old_cas(&load(config)?)?;
             write_stdout(b"this node trusts only the new authority; a running node does so within seconds\n")
         }
-        CertificateCommand::Client { name, ttl, dir, config } => {
+        CertificateCommand::IssueClient { name, ttl, dir, config } => {
             issue_client(&load(config)?, name, *ttl, dir)
         }
     }
 }
 
-/// `gramme ca`: prints what HTTPS clients need.
-pub(crate) fn print_ca(config: &Path) -> anyhow::Result<()> {
-    let path = load(config)?.ca;
+/// `gramme certificate show-ca`: prints what HTTPS clients need.
+fn print_ca(config: &Path) -> anyhow::Result<()> {
+    let path = load(config)?.ca_file;
     write_stdout(&std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?)
 }
 

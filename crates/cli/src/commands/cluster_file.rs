@@ -3,22 +3,28 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, anyhow};
+use anyhow::Context;
 use gramme_config::exit::{UNREACHABLE, exit_error};
 use gramme_config::files::write_private;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
 
 /// A cluster that `gramme dev` runs.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ClusterFile {
     pub(crate) cluster: String,
-    pub(crate) ca: PathBuf,
-    pub(crate) cert: PathBuf,
-    pub(crate) key: PathBuf,
+    pub(crate) client: ClientFiles,
     pub(crate) nodes: Vec<NodeEntry>,
 }
 
-#[derive(Clone, Debug)]
+/// The paths of the TLS credentials for native clients.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct ClientFiles {
+    pub(crate) ca: PathBuf,
+    pub(crate) cert: PathBuf,
+    pub(crate) key: PathBuf,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct NodeEntry {
     pub(crate) id: String,
     pub(crate) http: String,
@@ -30,56 +36,14 @@ pub(crate) struct NodeEntry {
 }
 
 impl ClusterFile {
-    fn to_json(&self) -> Value {
-        let node = |node: &NodeEntry| {
-            json!({
-                "id": node.id,
-                "http": node.http,
-                "redis": node.redis,
-                "quic": node.quic,
-                "dir": node.dir,
-                "pid": node.pid,
-                "command": node.command,
-            })
-        };
-        json!({
-            "cluster": self.cluster,
-            "client": { "ca": self.ca, "cert": self.cert, "key": self.key },
-            "nodes": self.nodes.iter().map(node).collect::<Vec<_>>(),
-        })
-    }
-
     pub(crate) fn write(&self, path: &Path) -> anyhow::Result<()> {
-        write_private(path, format!("{:#}\n", self.to_json()).as_bytes())
+        write_private(path, format!("{:#}\n", serde_json::to_value(self)?).as_bytes())
     }
 
     pub(crate) fn read(path: &Path) -> anyhow::Result<Self> {
         let text = fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
-        let value: Value = serde_json::from_slice(&text)?;
-        Self::from_json(&value).ok_or_else(|| anyhow!("{} does not describe a cluster", path.display()))
-    }
-
-    fn from_json(value: &Value) -> Option<Self> {
-        let text = |value: &Value| value.as_str().map(str::to_owned);
-        let texts = |value: &Value| value.as_array()?.iter().map(text).collect::<Option<Vec<_>>>();
-        let node = |value: &Value| {
-            Some(NodeEntry {
-                id: text(&value["id"])?,
-                http: text(&value["http"])?,
-                redis: text(&value["redis"]),
-                quic: texts(&value["quic"])?,
-                dir: text(&value["dir"])?.into(),
-                pid: u32::try_from(value["pid"].as_u64()?).ok()?,
-                command: texts(&value["command"])?,
-            })
-        };
-        Some(Self {
-            cluster: text(&value["cluster"])?,
-            ca: text(&value["client"]["ca"])?.into(),
-            cert: text(&value["client"]["cert"])?.into(),
-            key: text(&value["client"]["key"])?.into(),
-            nodes: value["nodes"].as_array()?.iter().map(node).collect::<Option<_>>()?,
-        })
+        serde_json::from_slice(&text)
+            .with_context(|| format!("{} does not describe a cluster", path.display()))
     }
 
     /// The cluster that `gramme dev` started last on this account.
@@ -98,7 +62,7 @@ impl ClusterFile {
 fn no_cluster() -> anyhow::Error {
     exit_error(
         UNREACHABLE,
-        "no cluster to talk to: start one with `gramme dev`, or name a node with --node HOST:PORT or GRAMME_ENDPOINT",
+        "no cluster to talk to: start one with `gramme dev`, or name a node with --endpoint HOST:PORT or GRAMME_ENDPOINT",
     )
 }
 

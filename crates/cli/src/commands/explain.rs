@@ -6,7 +6,7 @@ use gramme_admin::explain::render;
 
 use crate::cli::ExplainArgs;
 use crate::commands::get::write_stdout;
-use crate::commands::http_client::{HttpClient, explain_path};
+use crate::commands::http_client::{HttpClient, explain_path, parse_json};
 use crate::commands::names;
 
 pub(crate) fn run(args: &ExplainArgs) -> anyhow::Result<()> {
@@ -15,6 +15,5 @@ pub(crate) fn run(args: &ExplainArgs) -> anyhow::Result<()> {
     if args.json {
         return write_stdout(&body);
     }
-    let result = names::fetch(&client)?.replace_ids_in_json(serde_json::from_slice(&body)?);
-    write_stdout(render(&result).as_bytes())
+    write_stdout(render(&parse_json(&body)?, &names::fetch(&client)?).as_bytes())
 }

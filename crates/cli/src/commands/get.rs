@@ -88,14 +88,9 @@ pub(crate) fn read(
         404 if response.header("x-riak-deleted").is_some() => {
             Ok(Versions { context, versions: vec![Version { value: None, ..parse_single(&response) }] })
         }
-        404 if error_code(&response) == "not-found" => Ok(Versions { context, versions: Vec::new() }),
+        404 if response.has_error_code("not-found") => Ok(Versions { context, versions: Vec::new() }),
         _ => Err(response.error()),
     }
-}
-
-fn error_code(response: &HttpResponse) -> String {
-    let body: serde_json::Value = serde_json::from_slice(&response.body).unwrap_or_default();
-    body["error"].as_str().unwrap_or_default().to_owned()
 }
 
 fn parse_single(response: &HttpResponse) -> Version {

@@ -2,16 +2,18 @@
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use gramme_admin::error::ErrorBody;
 use gramme_admin::local_admin::{LocalAdminKey, local_admin_key, random_nonce};
 use gramme_admin::sanitize::encode_segment;
+use gramme_admin::status::StatusResponse;
 use gramme_config::config::{DEFAULT_CONFIG_FILE, env_configures_node, load};
-use gramme_config::exit::{NOT_FOUND, REJECTED, UNREACHABLE, USAGE, exit_error};
+use gramme_config::exit::{NOT_FOUND, OUTCOME_UNKNOWN, REJECTED, UNREACHABLE, USAGE, exit_error};
 use gramme_object::limits;
-use serde_json::Value;
+use serde::de::DeserializeOwned;
 use ureq::tls::{PemItem, RootCerts, TlsConfig};
 
 use crate::cli::{Endpoint, KeyArgs};
@@ -28,9 +30,24 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const NO_PREFERRED_NODE: usize = usize::MAX;
 /// A response can contain several siblings.
 const MAX_RESPONSE_BYTES: u64 = limits::MAX_VALUE_BYTES as u64 * 100;
+/// The error codes of administrative changes that may have taken effect. Writes of keys set `may_be_stored` instead.
+const OUTCOME_UNKNOWN_CODES: [&str; 3] =
+    ["commit-outcome-unknown", "layout-changed", "properties-unacknowledged"];
+
+/// Set once a request of this process has changed the cluster, or may have.
+static MAY_HAVE_WRITTEN: AtomicBool = AtomicBool::new(false);
+
+/// Returns `true` if any request of this process has changed the cluster, or may have.
+///
+/// Many commands send several requests, so the last error alone does not show whether the command changed anything.
+pub(crate) fn may_have_written() -> bool {
+    MAY_HAVE_WRITTEN.load(Ordering::Relaxed)
+}
 
 /// A complete HTTP response.
 pub(crate) struct HttpResponse {
+    /// Whether the request could change the cluster.
+    is_write: bool,
     pub(crate) status: u16,
     headers: ureq::http::HeaderMap,
     pub(crate) body: Vec<u8>,
@@ -41,19 +58,54 @@ impl HttpResponse {
         self.headers.get(name)?.to_str().ok()
     }
 
+    /// Returns `true` if the request was a write that took effect, or may have.
+    fn may_have_written(&self) -> bool {
+        if !self.is_write {
+            return false;
+        }
+        if self.status < 300 {
+            return true;
+        }
+        match self.error_body() {
+            Some(body) => {
+                body.detail.may_be_stored == Some(true)
+                    || OUTCOME_UNKNOWN_CODES.contains(&body.error.as_str())
+            }
+            // The response is from a proxy, which may have forwarded the request.
+            None => self.status >= 500,
+        }
+    }
+
+    /// Returns the JSON error body, or `None` if the body has another format.
+    pub(crate) fn error_body(&self) -> Option<ErrorBody> {
+        serde_json::from_slice(&self.body).ok()
+    }
+
+    /// Returns `true` if the body is a JSON error with this code.
+    pub(crate) fn has_error_code(&self, code: &str) -> bool {
+        self.error_body().is_some_and(|body| body.error == code)
+    }
+
     /// The error that an unsuccessful response describes.
     pub(crate) fn error(&self) -> anyhow::Error {
-        let body: Value = serde_json::from_slice(&self.body).unwrap_or_default();
+        let body = self.error_body();
         let text = String::from_utf8_lossy(&self.body);
-        let message = body["message"].as_str().unwrap_or(text.trim());
-        let code = body["error"].as_str().unwrap_or("error");
+        let message = body.as_ref().map_or(text.trim(), |body| body.message.as_str());
+        let code = body.as_ref().map_or("error", |body| body.error.as_str());
         let exit = match self.status {
+            _ if self.may_have_written() => OUTCOME_UNKNOWN,
             400 => USAGE,
             404 => NOT_FOUND,
             _ => REJECTED,
         };
         exit_error(exit, format!("{message} ({code}, HTTP {})", self.status))
     }
+}
+
+/// Deserializes the JSON body of a successful admin response.
+pub(crate) fn parse_json<T: DeserializeOwned>(body: &[u8]) -> anyhow::Result<T> {
+    serde_json::from_slice(body)
+        .context("cannot parse the response; the node may be running a different version of Gramme")
 }
 
 /// The nodes that a command may ask, in order.
@@ -89,6 +141,10 @@ impl HttpRequest<'_> {
         let headers = vec![("content-type", "application/json".to_owned())];
         Self { method: "POST", path: path.to_owned(), headers, body }
     }
+
+    fn is_write(&self) -> bool {
+        self.method != "GET"
+    }
 }
 
 impl HttpClient {
@@ -109,14 +165,14 @@ impl HttpClient {
         let schemes =
             ["http://", "https://"].map(|scheme| endpoint.nodes.iter().any(|node| node.starts_with(scheme)));
         if schemes == [true, true] {
-            return Err(exit_error(USAGE, "--node: either all nodes with https://, or none"));
+            return Err(exit_error(USAGE, "--endpoint: either all nodes with https://, or none"));
         }
         // A secret does not leave this machine in plain text, unless somebody insists.
         let is_exposed = |node: &String| !node.starts_with("http://") && !is_local(node);
-        let is_encrypted = endpoint.ca.is_some()
+        let is_encrypted = endpoint.cacert.is_some()
             || endpoint.nodes.iter().any(|node| node.starts_with("https://"))
             || matches!(auth, Auth::Bearer(_)) && endpoint.nodes.iter().any(is_exposed);
-        let roots = match &endpoint.ca {
+        let roots = match &endpoint.cacert {
             Some(path) => load_root_certs(path)?,
             None => RootCerts::WebPki,
         };
@@ -162,20 +218,22 @@ impl HttpClient {
             match self.send_to(address, authorization, request) {
                 Ok(response) => {
                     self.preferred.store(at, Ordering::Relaxed);
+                    MAY_HAVE_WRITTEN.fetch_or(response.may_have_written(), Ordering::Relaxed);
                     return Ok(response);
                 }
                 Err(ureq::Error::BadUri(reason)) => {
-                    return Err(exit_error(USAGE, format!("--node {address}: {reason}")));
+                    return Err(exit_error(USAGE, format!("--endpoint {address}: {reason}")));
                 }
                 // Reads change nothing, so they can be retried at the next node after any error.
-                Err(error) if request.method == "GET" || is_not_sent(&error) => {
+                Err(error) if !request.is_write() || is_not_sent(&error) => {
                     errors.push(describe(address, error.to_string()));
                 }
                 Err(error) => {
+                    MAY_HAVE_WRITTEN.store(true, Ordering::Relaxed);
                     let message = format!(
                         "{address}: {error}; the request may have been executed: check that before you repeat it"
                     );
-                    return Err(exit_error(REJECTED, message));
+                    return Err(exit_error(OUTCOME_UNKNOWN, message));
                 }
             }
         }
@@ -208,6 +266,16 @@ impl HttpClient {
         if response.status == 200 { Ok(response.body) } else { Err(response.error()) }
     }
 
+    /// Sends an admin `GET` request and deserializes the response.
+    pub(crate) fn get_json<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
+        parse_json(&self.admin("GET", path)?)
+    }
+
+    /// Fetches the status of the cluster.
+    pub(crate) fn status(&self) -> anyhow::Result<StatusResponse> {
+        self.get_json("/admin/status")
+    }
+
     /// What proves to this node who sends the request. Fails if the operator's node has to prove itself first, and cannot.
     fn authorization(&self, address: &str, request: &HttpRequest<'_>) -> anyhow::Result<Option<String>> {
         let key = match &self.auth {
@@ -216,7 +284,7 @@ impl HttpClient {
             Auth::LocalAdmin(key) => key,
         };
         let nonce = random_nonce();
-        let path = format!("/admin/operator/{nonce}");
+        let path = format!("/admin/auth/challenge/{nonce}");
         let response =
             self.send_to(address, None, &HttpRequest { method: "GET", path, ..HttpRequest::default() })?;
         let proof = serde_json::from_slice(&response.body).ok();
@@ -248,7 +316,7 @@ impl HttpClient {
         let status = response.status().as_u16();
         let headers = response.headers().clone();
         let body = response.body_mut().with_config().limit(MAX_RESPONSE_BYTES).read_to_vec()?;
-        Ok(HttpResponse { status, headers, body })
+        Ok(HttpResponse { is_write: http_request.is_write(), status, headers, body })
     }
 }
 
@@ -263,12 +331,12 @@ fn local_node_config(endpoint: &Endpoint) -> Option<PathBuf> {
 /// The node of a configuration file, and the key of its operator.
 fn local_admin_endpoint(path: &Path) -> anyhow::Result<(Endpoint, LocalAdminKey)> {
     let config = load(path)?;
-    let mut http = config.http;
+    let mut http = config.http_addr;
     if http.ip().is_unspecified() {
         http.set_ip(Ipv4Addr::LOCALHOST.into());
     }
-    let (ca, key) = (config.http_tls.then(|| config.ca.clone()), local_admin_key(&config)?);
-    Ok((Endpoint { nodes: vec![http.to_string()], ca, config: None }, key))
+    let (cacert, key) = (config.http_tls.then(|| config.ca_file.clone()), local_admin_key(&config)?);
+    Ok((Endpoint { nodes: vec![http.to_string()], cacert, config: None }, key))
 }
 
 /// Whether an address is of this machine.
@@ -280,14 +348,14 @@ fn is_local(node: &str) -> bool {
 /// The certificates in a file.
 fn load_root_certs(path: &Path) -> anyhow::Result<RootCerts> {
     let text = std::fs::read(path)
-        .map_err(|error| exit_error(USAGE, format!("--ca {}: {error}", path.display())))?;
+        .map_err(|error| exit_error(USAGE, format!("--cacert {}: {error}", path.display())))?;
     let found = ureq::tls::parse_pem(&text).filter_map(|item| match item {
         Ok(PemItem::Certificate(certificate)) => Some(certificate),
         _ => None,
     });
     let found: Vec<_> = found.collect();
     if found.is_empty() {
-        return Err(exit_error(USAGE, format!("--ca {}: there is no certificate in it", path.display())));
+        return Err(exit_error(USAGE, format!("--cacert {}: there is no certificate in it", path.display())));
     }
     Ok(RootCerts::new_with_certs(&found))
 }
@@ -299,7 +367,7 @@ fn address(input: &str) -> anyhow::Result<String> {
     if port.is_none_or(|port| port == 0) {
         return Err(exit_error(
             USAGE,
-            format!("--node {input}: expected HOST:PORT, with a port from 1 to 65535"),
+            format!("--endpoint {input}: expected HOST:PORT, with a port from 1 to 65535"),
         ));
     }
     Ok(address.to_owned())
@@ -343,4 +411,94 @@ pub(crate) fn key_request(args: &KeyArgs) -> anyhow::Result<String> {
     let sloppy = args.sloppy.map(|sloppy| format!("&sloppy={sloppy}")).unwrap_or_default();
     let zones = args.zones.map(|zones| format!("&r_zones={zones}&w_zones={zones}")).unwrap_or_default();
     Ok(format!("/types/{bucket_type}/buckets/{bucket}/keys/{key}?timeout={}{sloppy}{zones}", args.timeout))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, BufReader, Read};
+    use std::net::{TcpListener, TcpStream};
+
+    use gramme_config::exit;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn response(is_write: bool, status: u16, body: &Value) -> HttpResponse {
+        HttpResponse {
+            is_write,
+            status,
+            headers: ureq::http::HeaderMap::new(),
+            body: body.to_string().into(),
+        }
+    }
+
+    fn write_exit_code(status: u16, body: &Value) -> u8 {
+        exit::code(&response(true, status, body).error(), false)
+    }
+
+    fn send_exit_code(address: &str, method: &str) -> u8 {
+        let client = HttpClient::new(&Endpoint::from_address(address), Duration::ZERO).expect("a client");
+        let request = HttpRequest { method, path: "/".to_owned(), ..HttpRequest::default() };
+        let Err(error) = client.send(&request) else { panic!("the server sends no response") };
+        exit::code(&error, false)
+    }
+
+    /// Returns the exit code of a request to a server that reads the request, calls `then`, and closes the connection.
+    fn exit_code_without_response(method: &str, then: fn(&TcpStream)) -> u8 {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let address = listener.local_addr().expect("an address").to_string();
+        std::thread::spawn(move || {
+            let (stream, _) = listener.accept().expect("a connection");
+            BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
+            then(&stream);
+        });
+        send_exit_code(&address, method)
+    }
+
+    #[test]
+    fn indeterminate_error_response_is_outcome_unknown() {
+        for code in OUTCOME_UNKNOWN_CODES {
+            let body = json!({ "error": code, "message": "" });
+            assert_eq!(write_exit_code(503, &body), OUTCOME_UNKNOWN, "{code}");
+        }
+        for (status, code) in [(503, "unavailable"), (503, "outcome-unknown"), (429, "busy")] {
+            let body = json!({ "error": code, "message": "", "detail": { "may_be_stored": true } });
+            assert_eq!(write_exit_code(status, &body), OUTCOME_UNKNOWN, "{code}");
+        }
+    }
+
+    #[test]
+    fn definite_error_response_is_rejected() {
+        for (status, code) in [(503, "unavailable"), (503, "no-majority"), (429, "busy"), (403, "forbidden")]
+        {
+            let body = json!({ "error": code, "message": "", "detail": { "may_be_stored": false } });
+            assert_eq!(write_exit_code(status, &body), REJECTED, "{code}");
+        }
+    }
+
+    #[test]
+    fn proxy_error_is_outcome_unknown_only_for_write() {
+        let body = json!("Gateway Timeout");
+        assert_eq!(write_exit_code(504, &body), OUTCOME_UNKNOWN);
+        assert_eq!(exit::code(&response(false, 504, &body).error(), false), REJECTED);
+    }
+
+    #[test]
+    fn closed_connection_is_outcome_unknown_only_for_write() {
+        for method in ["PUT", "POST", "DELETE"] {
+            assert_eq!(exit_code_without_response(method, |_| ()), OUTCOME_UNKNOWN, "{method}");
+        }
+        assert_eq!(exit_code_without_response("GET", |_| ()), UNREACHABLE);
+    }
+
+    #[test]
+    fn write_timeout_is_outcome_unknown() {
+        let wait_for_close = |mut stream: &TcpStream| drop(stream.read_to_end(&mut Vec::new()));
+        assert_eq!(exit_code_without_response("PUT", wait_for_close), OUTCOME_UNKNOWN);
+    }
+
+    #[test]
+    fn refused_connection_is_unreachable_for_write() {
+        assert_eq!(send_exit_code("127.0.0.1:1", "PUT"), UNREACHABLE);
+    }
 }

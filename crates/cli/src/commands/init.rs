@@ -35,7 +35,7 @@ pub(crate) fn run(args: &InitArgs) -> anyhow::Result<()> {
             "created the cluster '{cluster}' with one node, {id}. Each key has one copy\n\n\
              run it:                gramme node --config {file}\n\
              let others join:       gramme token create --config {file}\n\
-             keep keys three times: gramme plan replicas 3, once there are three nodes\n"
+             keep keys three times: gramme plan set-replicas 3, once there are three nodes\n"
         )
         .as_bytes(),
     )

@@ -21,22 +21,22 @@ use crate::commands::get::write_stdout;
 const MAX_TOKEN_BYTES: u64 = 64 << 10;
 
 pub(crate) fn run_token(args: &TokenArgs) -> anyhow::Result<()> {
-    let TokenCommand::Create { ttl, nodes, keep_authority: no_ca_key, config } = &args.command;
-    write_stdout(format!("{}\n", make_token(&load(config)?, *ttl, *nodes, *no_ca_key)?).as_bytes())
+    let TokenCommand::Create { ttl, max_uses, no_ca_key, config } = &args.command;
+    write_stdout(format!("{}\n", make_token(&load(config)?, *ttl, *max_uses, *no_ca_key)?).as_bytes())
 }
 
-/// Creates a token that lets so many nodes join within `ttl`.
+/// Creates a token that lets up to `max_uses` nodes join within `ttl`.
 pub(crate) fn make_token(
     config: &Config,
     ttl: Duration,
-    nodes: u32,
+    max_uses: u32,
     no_ca_key: bool,
 ) -> anyhow::Result<String> {
     let anchor = certificates::load_ca(config)?.trust_anchor();
     let secret = rand::random();
     let token =
         JoinToken { cluster: anchor.cluster, key: anchor.key, secret, addresses: config.addresses()? };
-    tokens::create(config, &secret, ttl, nodes, no_ca_key)?;
+    tokens::create(config, &secret, ttl, max_uses, no_ca_key)?;
     Ok(token.to_text())
 }
 
@@ -66,7 +66,7 @@ fn read_token(input: &str) -> anyhow::Result<JoinToken> {
 
 /// Gets another certificate for the node's key. The node that made the token signs it.
 pub(crate) fn renew(config: &Config, input: &str) -> anyhow::Result<()> {
-    let (key, token) = (NodeKey::from_pem(&fs::read_to_string(&config.key)?)?, read_token(input)?);
+    let (key, token) = (NodeKey::from_pem(&fs::read_to_string(&config.key_file)?)?, read_token(input)?);
     let own_cluster = certificates::read(config)?.cluster().to_owned();
     if token.cluster != own_cluster {
         let text = format!(
@@ -76,6 +76,6 @@ pub(crate) fn renew(config: &Config, input: &str) -> anyhow::Result<()> {
         return Err(exit_error(USAGE, text));
     }
     let JoinReply { certificate, ca_cert, .. } = request_join(config, &token, &key)?;
-    write_private(&config.ca, ca_cert.as_bytes())?;
-    write_private(&config.cert, certificate.as_bytes())
+    write_private(&config.ca_file, ca_cert.as_bytes())?;
+    write_private(&config.cert_file, certificate.as_bytes())
 }

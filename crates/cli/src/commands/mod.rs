@@ -1,6 +1,6 @@
 //! The commands of `gramme`, one file each.
 
-pub(crate) mod accept_loss;
+pub(crate) mod accept_data_loss;
 pub(crate) mod backup;
 pub(crate) mod bench;
 pub(crate) mod buckets;

@@ -12,7 +12,7 @@ const NAME_RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(crate) fn fetch(client: &HttpClient) -> anyhow::Result<NodeNames> {
-    Ok(NodeNames::from_status(&serde_json::from_slice(&client.admin("GET", "/admin/status")?)?))
+    Ok(NodeNames::from_status(&client.status()?))
 }
 
 /// The same change with ids in place of names. A node that has just been started may not be known by its name yet.

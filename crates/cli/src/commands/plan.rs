@@ -6,15 +6,18 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use comfy_table::{Table, presets};
 use gramme_admin::names::NodeNames;
-use gramme_admin::plan::{FORCE_REMOVE_WARNING, number, render, render_data_loss};
+use gramme_admin::plan::{
+    DataLossResponse, FORCE_REMOVE_WARNING, PlanResponse, UnsafeRecoverRequest, render, render_data_loss,
+};
+use gramme_admin::ring::{NodeTransfers, PauseRequest, TransfersResponse};
 use gramme_admin::ring_change::{Change, Changes};
+use gramme_admin::status::{MemberStatus, NodeState};
 use gramme_config::exit::map_message;
 use gramme_config::time::format_duration;
-use serde_json::{Value, json};
 
 use crate::cli::{PlanArgs, PlanCommand, TransfersArgs};
 use crate::commands::get::write_stdout;
-use crate::commands::http_client::{HttpClient, HttpRequest};
+use crate::commands::http_client::{HttpClient, HttpRequest, parse_json};
 use crate::commands::names;
 
 /// Committing a plan may take ten seconds.
@@ -26,7 +29,7 @@ const NEW_MEMBER_TIMEOUT: Duration = Duration::from_secs(15);
 pub(crate) fn run(args: &PlanArgs) -> anyhow::Result<()> {
     let client = HttpClient::new(&args.endpoint, COMMIT_TIMEOUT)?;
     let mut names = names::fetch(&client)?;
-    if let PlanCommand::Change(Change::Revoke { client: client_name }) = &args.command {
+    if let PlanCommand::Change(Change::RevokeClient { client: client_name }) = &args.command {
         names.add_client(client_name);
     }
     perform(args, &client, &mut names).map_err(|error| map_message(error, |text| names.replace_ids(text)))
@@ -44,10 +47,10 @@ fn perform(args: &PlanArgs, client: &HttpClient, names: &mut NodeNames) -> anyho
         PlanCommand::Commit => {
             (post_with_retries(client, "/admin/plan/commit", Vec::new())?, COMMITTED_MESSAGE)
         }
-        PlanCommand::Force { lost, accept_loss: false } => {
+        PlanCommand::UnsafeRecover { lost, accept_data_loss: false } => {
             return print_data_loss(client, args.json, &ids(names, lost)?);
         }
-        PlanCommand::Force { lost, accept_loss: true } => {
+        PlanCommand::UnsafeRecover { lost, accept_data_loss: true } => {
             (unsafe_recover(client, &ids(names, lost)?, true)?, COMMITTED_MESSAGE)
         }
         PlanCommand::Abort => (client.admin("DELETE", "/admin/plan")?, "\ndiscarded; nothing was changed\n"),
@@ -55,10 +58,10 @@ fn perform(args: &PlanArgs, client: &HttpClient, names: &mut NodeNames) -> anyho
     if args.json {
         return write_stdout(&view);
     }
-    let view = names.replace_ids_in_json(serde_json::from_slice(&view)?);
-    let is_empty = view["changes"].as_array().is_none_or(Vec::is_empty);
+    let view: PlanResponse = parse_json(&view)?;
+    let is_empty = view.changes.is_empty();
     let output = if is_empty && output == STAGED_MESSAGE { "\nnothing is staged\n" } else { output };
-    write_stdout((render(&view) + output).as_bytes())
+    write_stdout((render(&view, names) + output).as_bytes())
 }
 
 const STAGED_MESSAGE: &str = "\nnothing has changed yet: `gramme plan commit` commits these changes, `gramme plan abort` discards them\n";
@@ -72,8 +75,7 @@ fn post_with_retries(client: &HttpClient, path: &str, body: Vec<u8>) -> anyhow::
         if response.status == 200 {
             return Ok(response.body);
         }
-        let error_body: Value = serde_json::from_slice(&response.body).unwrap_or_default();
-        if error_body["error"] != "silent"
+        if !response.has_error_code("node-unreachable")
             || started_at.elapsed() > NEW_MEMBER_TIMEOUT
             || has_long_been_down(client)
         {
@@ -85,17 +87,15 @@ fn post_with_retries(client: &HttpClient, path: &str, body: Vec<u8>) -> anyhow::
 
 /// Whether a member has been down for long. Then it is no news that one is silent.
 fn has_long_been_down(client: &HttpClient) -> bool {
-    let status = client.admin("GET", "/admin/status").ok();
-    let status = status.and_then(|body| serde_json::from_slice::<Value>(&body).ok()).unwrap_or_default();
-    let is_long_down = |node: &Value| {
-        node["state"] == "down" && number(&node["since_ms"]) > NEW_MEMBER_TIMEOUT.as_millis() as u64
+    let is_long_down = |node: &MemberStatus| {
+        node.state == NodeState::Down && Duration::from_millis(node.state_age_ms) > NEW_MEMBER_TIMEOUT
     };
-    status["nodes"].as_array().into_iter().flatten().any(is_long_down)
+    client.status().is_ok_and(|status| status.nodes.iter().any(is_long_down))
 }
 
-fn unsafe_recover(client: &HttpClient, lost: &[String], accept: bool) -> anyhow::Result<Vec<u8>> {
-    let body = json!({ "lost": lost, "accept": accept }).to_string().into_bytes();
-    let response = client.send(&HttpRequest::json("/admin/plan/force", body))?;
+fn unsafe_recover(client: &HttpClient, lost: &[String], accept_data_loss: bool) -> anyhow::Result<Vec<u8>> {
+    let body = serde_json::to_vec(&UnsafeRecoverRequest { lost: lost.to_vec(), accept_data_loss })?;
+    let response = client.send(&HttpRequest::json("/admin/plan/unsafe-recover", body))?;
     if response.status == 200 { Ok(response.body) } else { Err(response.error()) }
 }
 
@@ -105,16 +105,15 @@ fn print_data_loss(client: &HttpClient, as_json: bool, lost: &[String]) -> anyho
     if as_json {
         return write_stdout(&body);
     }
-    let view: Value = serde_json::from_slice(&body)?;
-    let [partitions, lost_partitions, quorum_lost, n, members] =
-        ["partitions", "gone", "thinned", "n", "members"].map(|name| number(&view[name]));
+    let DataLossResponse { partitions, partitions_lost, partitions_quorum_lost, n, members } =
+        parse_json(&body)?;
     let warning = if lost.is_empty() { "No node is given up." } else { FORCE_REMOVE_WARNING };
     write_stdout(
         format!(
             "{}{members} members remain, with N = {n}. In every partition, writes that fewer than a majority acknowledged may \
              be lost, and so may hinted copies on the lost nodes\n\n\
-             Nothing has changed yet. {warning} Run this again with --accept-loss to continue.\n",
-            render_data_loss(partitions, lost_partitions, quorum_lost)
+             Nothing has changed yet. {warning} Run this again with --accept-data-loss to continue.\n",
+            render_data_loss(partitions, partitions_lost, partitions_quorum_lost)
         )
         .as_bytes(),
     )
@@ -134,22 +133,22 @@ pub(crate) fn transfers(args: &TransfersArgs) -> anyhow::Result<()> {
         );
     }
     if args.pause || args.resume {
-        let body = json!({ "hold": args.pause }).to_string();
-        let response = client.send(&HttpRequest::json("/admin/transfers", body.into_bytes()))?;
+        let body = serde_json::to_vec(&PauseRequest { paused: args.pause })?;
+        let response = client.send(&HttpRequest::json("/admin/transfers", body))?;
         ensure!(response.status == 200, response.error());
     }
     let names = names::fetch(&client)?;
     let started_at = Instant::now();
-    let mut first: Option<u64> = None;
+    let mut first: Option<usize> = None;
     loop {
         let body = client.admin("GET", "/admin/transfers")?;
         if args.json {
             return write_stdout(&body);
         }
-        let view = names.replace_ids_in_json(serde_json::from_slice(&body)?);
+        let view: TransfersResponse = parse_json(&body)?;
         let remaining = remaining_replicas(&view);
         let initial = *first.get_or_insert(remaining);
-        let mut output = render_transfers(&view);
+        let mut output = render_transfers(&view, &names);
         if args.watch && remaining > 0 && remaining < initial {
             let seconds = started_at.elapsed().as_secs_f64();
             let rate = (initial - remaining) as f64 / seconds;
@@ -170,33 +169,30 @@ pub(crate) fn transfers(args: &TransfersArgs) -> anyhow::Result<()> {
 }
 
 /// How many copies of partitions have not arrived yet.
-fn remaining_replicas(view: &Value) -> u64 {
-    let nodes = view["nodes"].as_array().into_iter().flatten();
-    nodes.map(|node| number(&node["arriving"]) - number(&node["complete"])).sum()
+fn remaining_replicas(view: &TransfersResponse) -> usize {
+    view.nodes.iter().map(|node| node.inbound - node.inbound_complete).sum()
 }
 
 /// Whether no partition moves and no node has data to hand over. Nodes that do not answer are not waited for: only an operator
 /// knows whether they come back.
-pub(crate) fn is_stable(view: &Value) -> bool {
-    let nodes = || view["nodes"].as_array().into_iter().flatten();
-    let has_pending_work = |node: &Value| node["hands_over"] == true || node["leaving"] == true;
-    let is_refilled = view["lacks_owners"] != true || nodes().any(|node| node["state"] == "down");
-    number(&view["joining"]) + number(&view["leaving"]) == 0
+pub(crate) fn is_stable(view: &TransfersResponse) -> bool {
+    let has_pending_work = |node: &NodeTransfers| node.pending_handoff || node.leaving;
+    let is_refilled = !view.under_replicated || view.nodes.iter().any(|node| node.state == NodeState::Down);
+    view.write_both_read_old + view.write_both_read_new == 0
         && is_refilled
-        && !nodes().any(|node| has_pending_work(node) && node["state"] != "down")
+        && !view.nodes.iter().any(|node| has_pending_work(node) && node.state != NodeState::Down)
 }
 
 /// The nodes that are to leave and do not answer.
-fn render_stuck_nodes(view: &Value) -> String {
-    let nodes = view["nodes"].as_array().into_iter().flatten();
-    let stuck = nodes.filter(|node| node["leaving"] == true && node["state"] == "down");
+fn render_stuck_nodes(view: &TransfersResponse, names: &NodeNames) -> String {
+    let stuck = view.nodes.iter().filter(|node| node.leaving && node.state == NodeState::Down);
     let note = |id: &str| {
         format!(
-            "{id} is to leave and does not answer: start it, or continue without it (`gramme plan forget {id}`)\n"
+            "{id} is to leave and does not answer: start it, or continue without it (`gramme plan force-remove {id}`)\n"
         )
     };
-    let stuck: String = stuck.filter_map(|node| node["id"].as_str()).map(note).collect();
-    match view["lacks_owners"] == true {
+    let stuck: String = stuck.map(|node| note(&names.replace_ids(&node.id))).collect();
+    match view.under_replicated {
         true => {
             stuck
                 + "partitions get new owners once all members answer, or are forgotten; `gramme status` names them\n"
@@ -208,51 +204,56 @@ fn render_stuck_nodes(view: &Value) -> String {
 const PAUSED_SUFFIX: &str = "; transfers are paused: `gramme transfers --resume`";
 
 /// One line that shows the progress.
-pub(crate) fn summary(view: &Value) -> String {
-    let nodes = || view["nodes"].as_array().into_iter().flatten();
-    let sum = |name: &str| nodes().map(|node| number(&node[name])).sum::<u64>();
-    let draining = nodes().filter(|node| node["hands_over"] == true).count();
+pub(crate) fn summary(view: &TransfersResponse) -> String {
+    let inbound: usize = view.nodes.iter().map(|node| node.inbound).sum();
+    let complete: usize = view.nodes.iter().map(|node| node.inbound_complete).sum();
+    let draining = view.nodes.iter().filter(|node| node.pending_handoff).count();
     format!(
-        "{} of {} copies have arrived, {} partitions copying, {} switching owners, {draining} nodes handing over{}\n",
-        sum("complete"),
-        sum("arriving"),
-        number(&view["joining"]),
-        number(&view["leaving"]),
-        if view["held"] == true { PAUSED_SUFFIX } else { "" },
+        "{complete} of {inbound} copies have arrived, {} partitions copying, {} switching owners, {draining} nodes handing over{}\n",
+        view.write_both_read_old,
+        view.write_both_read_new,
+        if view.paused { PAUSED_SUFFIX } else { "" },
     )
 }
 
-fn render_transfers(view: &Value) -> String {
-    let (joining, leaving) = (number(&view["joining"]), number(&view["leaving"]));
-    let version = number(&view["layout"]["version"]);
-    let paused = if view["held"] == true { PAUSED_SUFFIX } else { "" };
+fn render_transfers(view: &TransfersResponse, names: &NodeNames) -> String {
+    let (copying, switching) = (view.write_both_read_old, view.write_both_read_new);
+    let version = view.layout.version;
+    let paused = if view.paused { PAUSED_SUFFIX } else { "" };
     if is_stable(view) {
-        return format!("layout version {version}: nothing moves{paused}\n{}", render_stuck_nodes(view));
+        return format!(
+            "layout version {version}: nothing moves{paused}\n{}",
+            render_stuck_nodes(view, names)
+        );
     }
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_header(["node", "state", "arrived", "of", ""]);
-    for node in view["nodes"].as_array().into_iter().flatten() {
-        let text = |name: &str| node[name].as_str().unwrap_or_default().to_owned();
-        let count = |name: &str| number(&node[name]).to_string();
-        table.add_row([text("id"), text("state"), count("complete"), count("arriving"), transfer_note(node)]);
+    for node in &view.nodes {
+        table.add_row([
+            names.replace_ids(&node.id),
+            node.state.to_string(),
+            node.inbound_complete.to_string(),
+            node.inbound.to_string(),
+            transfer_note(node),
+        ]);
     }
     format!(
-        "layout version {version}: {joining} partitions are copying, {leaving} are switching owners{paused}\n{}\n",
+        "layout version {version}: {copying} partitions are copying, {switching} are switching owners{paused}\n{}\n",
         table.trim_fmt()
     )
 }
 
 /// What a node has left to do, or why it is waited for.
-fn transfer_note(node: &Value) -> String {
-    let note = if node["state"] == "down" {
-        "does not answer: start it, or continue without it (`gramme plan forget`)"
-    } else if node["answered"] != true {
+fn transfer_note(node: &NodeTransfers) -> String {
+    let note = if node.state == NodeState::Down {
+        "does not answer: start it, or continue without it (`gramme plan force-remove`)"
+    } else if !node.responded {
         "has not reported yet"
-    } else if node["has_layout"] != true {
+    } else if !node.has_layout {
         "has not stored the new layout yet"
-    } else if node["hands_over"] == true {
+    } else if node.pending_handoff {
         "hands over partitions that it no longer owns"
-    } else if node["leaving"] == true {
+    } else if node.leaving {
         "has handed over everything and is leaving"
     } else {
         ""
@@ -262,27 +263,46 @@ fn transfer_note(node: &Value) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use gramme_admin::ring::LayoutVersion;
 
     use super::*;
 
     #[test]
     fn transfers_output_names_pending_nodes() {
-        let node = json!({
-            "id": "a", "state": "alive", "answered": true, "has_layout": true, "arriving": 4, "complete": 1,
-            "hands_over": false, "leaving": false,
-        });
-        let unresponsive =
-            json!({ "id": "b", "state": "suspect", "answered": false, "arriving": 2, "complete": 0 });
-        let view =
-            json!({ "layout": { "version": 3 }, "joining": 6, "leaving": 0, "nodes": [node, unresponsive] });
-        let output = render_transfers(&view);
+        let node = NodeTransfers {
+            id: "a".to_owned(),
+            state: NodeState::Alive,
+            leaving: false,
+            responded: true,
+            has_layout: true,
+            inbound: 4,
+            inbound_complete: 1,
+            pending_handoff: false,
+        };
+        let unresponsive = NodeTransfers {
+            id: "b".to_owned(),
+            state: NodeState::Suspect,
+            responded: false,
+            inbound: 2,
+            inbound_complete: 0,
+            ..node.clone()
+        };
+        let view = TransfersResponse {
+            layout: LayoutVersion { generation: 0, version: 4 },
+            paused: false,
+            write_both_read_old: 6,
+            write_both_read_new: 0,
+            under_replicated: false,
+            nodes: vec![node, unresponsive],
+        };
+        let names = NodeNames::default();
+        let output = render_transfers(&view, &names);
         assert!(
             output.contains("6 partitions are copying") && output.contains("has not reported yet"),
             "{output}"
         );
         assert_eq!((remaining_replicas(&view), is_stable(&view)), (5, false));
-        let stable = json!({ "layout": { "version": 4 }, "joining": 0, "leaving": 0, "nodes": [] });
-        assert_eq!(render_transfers(&stable), "layout version 4: nothing moves\n");
+        let stable = TransfersResponse { write_both_read_old: 0, nodes: Vec::new(), ..view };
+        assert_eq!(render_transfers(&stable, &names), "layout version 4: nothing moves\n");
     }
 }

@@ -8,13 +8,13 @@ use std::time::Duration;
 use anyhow::Context;
 use gramme_api::SigningKeys;
 use gramme_ring::NodeId;
-use gramme_transport::{NodeKey, send_join_request};
+use gramme_transport::{ConnectError, NodeKey, send_join_request};
 use gramme_wire::JoinMessage;
-use gramme_wire::join::{Join, JoinReply};
+use gramme_wire::join::{Join, JoinError, JoinReply};
 
 use crate::bootstrap::{Identity, ensure_uninitialized, has_store, write_node_files};
 use crate::config::Config;
-use crate::exit::{REJECTED, UNREACHABLE, exit_error};
+use crate::exit::{OUTCOME_UNKNOWN, REJECTED, UNREACHABLE, exit_error};
 use crate::files::write_private;
 use crate::joining::token::JoinToken;
 use crate::ring_file::RingFile;
@@ -26,17 +26,17 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Waits until this node belongs to a cluster: until an operator founds one here, or this file has a token. A node that was
 /// removed needs a token that came later.
 pub fn wait_for_cluster(config: &Config, token: &Path) -> anyhow::Result<()> {
-    let belongs = || config.ring.exists() && removal::removed_at(&config.ring).is_none();
+    let belongs = || config.ring_file.exists() && removal::removed_at(&config.ring_file).is_none();
     if belongs() {
         return Ok(());
     }
     let is_new = || {
         let modified_at = fs::metadata(token).and_then(|token| token.modified()).ok();
         modified_at.is_some_and(|modified_at| {
-            removal::removed_at(&config.ring).is_none_or(|removed| modified_at > removed)
+            removal::removed_at(&config.ring_file).is_none_or(|removed| modified_at > removed)
         })
     };
-    tracing::info!(token = %token.display(), "this node belongs to no cluster, or was removed: waiting for `gramme init`, or a new token to join with");
+    tracing::info!(token_file = %token.display(), "this node belongs to no cluster, or was removed: waiting for `gramme init`, or a new token to join with");
     let mut last_error = String::new();
     while !(belongs() && has_store(&config.data_dir)) {
         let joined = match fs::read_to_string(token) {
@@ -52,7 +52,7 @@ pub fn wait_for_cluster(config: &Config, token: &Path) -> anyhow::Result<()> {
                 return Ok(());
             }
             Some(Err(error)) if last_error != error.to_string() => {
-                tracing::warn!(token = %token.display(), "cannot join, and will try again: {error:#}");
+                tracing::warn!(token_file = %token.display(), "cannot join, and will try again: {error:#}");
                 last_error = error.to_string();
             }
             _ => {}
@@ -70,7 +70,9 @@ pub fn join(config: &Config, token: &JoinToken) -> anyhow::Result<NodeId> {
     let JoinReply { certificate, ca_cert, ca_key, ring, secret } = joined;
     let identity = Identity { ca: &ca_cert, ca_key: &ca_key, certificate: &certificate, key: &key.to_pem() };
     let signing_keys = SigningKeys { current: secret, previous: None };
-    write_node_files(config, &identity, &RingFile { ring, signing_keys })?;
+    // The cluster has already recorded the node.
+    write_node_files(config, &identity, &RingFile { ring, signing_keys })
+        .map_err(|error| exit_error(OUTCOME_UNKNOWN, format!("{error:#}")))?;
     certificates::node_id(config)
 }
 
@@ -83,7 +85,7 @@ pub fn request_join(config: &Config, token: &JoinToken, key: &NodeKey) -> anyhow
 
 /// The node's private key: the one of an earlier attempt, or a new one.
 fn load_or_generate_key(config: &Config) -> anyhow::Result<NodeKey> {
-    let path = &config.key;
+    let path = &config.key_file;
     if path.exists() {
         let key = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
         return NodeKey::from_pem(&key).with_context(|| format!("the key in {}", path.display()));
@@ -95,7 +97,7 @@ fn load_or_generate_key(config: &Config) -> anyhow::Result<NodeKey> {
 
 async fn request_from_any(token: &JoinToken, message: &JoinMessage) -> anyhow::Result<JoinReply> {
     let (anchor, message) = (token.anchor(), message.to_bytes());
-    let mut failed = Vec::new();
+    let (mut failed, mut code) = (Vec::new(), UNREACHABLE);
     for address in &token.addresses {
         let resolved = match tokio::net::lookup_host(address).await {
             Ok(resolved) => resolved,
@@ -107,7 +109,12 @@ async fn request_from_any(token: &JoinToken, message: &JoinMessage) -> anyhow::R
         for at in resolved {
             match send_join_request(at, &anchor, &message).await {
                 Ok(response) => return parse_join_reply(JoinMessage::from_bytes(response)?),
-                Err(error) => failed.push(format!("{at}: {error}")),
+                Err(error) => {
+                    if matches!(error, ConnectError::NoJoinReply(_)) {
+                        code = OUTCOME_UNKNOWN;
+                    }
+                    failed.push(format!("{at}: {error}"));
+                }
             }
         }
     }
@@ -115,12 +122,16 @@ async fn request_from_any(token: &JoinToken, message: &JoinMessage) -> anyhow::R
         "no node of the cluster accepted this node ({}); try again with the same token",
         failed.join("; ")
     );
-    Err(exit_error(UNREACHABLE, text))
+    Err(exit_error(code, text))
 }
 
 fn parse_join_reply(response: JoinMessage) -> anyhow::Result<JoinReply> {
     match response {
         JoinMessage::JoinReply(joined) => Ok(*joined),
+        // The node may have failed after it redeemed the token.
+        JoinMessage::Rejected(error @ JoinError::Unavailable(_)) => {
+            Err(exit_error(OUTCOME_UNKNOWN, error.to_string()))
+        }
         JoinMessage::Rejected(error) => Err(exit_error(REJECTED, error.to_string())),
         JoinMessage::Join(_) => Err(exit_error(REJECTED, "the cluster sent an unexpected answer")),
     }

@@ -36,7 +36,7 @@ struct TokenRecord {
 }
 
 fn tokens_dir(config: &Config) -> PathBuf {
-    config.ring.with_file_name("tokens")
+    config.ring_file.with_file_name("tokens")
 }
 
 fn name(secret: &[u8; 16]) -> String {
@@ -129,7 +129,7 @@ mod tests {
     fn token_limits_distinct_nodes_and_allows_retries() {
         let directory = tempfile::tempdir().expect("a directory");
         let file = directory.path().join("gramme.toml");
-        fs::write(&file, "http = \"127.0.0.1:1\"\nquic = \"127.0.0.1:2\"\n").expect("a file");
+        fs::write(&file, "http_addr = \"127.0.0.1:1\"\nquic_addr = \"127.0.0.1:2\"\n").expect("a file");
         let config = Config::load(&file, &[], |_| None).expect("settings");
         let (secret, node, other) = ([1; 16], NodeId(1), NodeId(2));
         assert_eq!(redeem(&config, &secret, node), Err(JoinError::UnknownToken));

@@ -10,6 +10,7 @@ mod strip;
 
 use axum_core::body::Body;
 use axum_core::response::Response;
+use gramme_admin::explain::ExplainResponse;
 use gramme_api::{ClientRequest, PlanCommand, Response as NodeResponse, Role};
 use gramme_object::Key;
 use gramme_runtime::access::Permission;
@@ -67,7 +68,7 @@ async fn explain_key(
     context: &RequestContext,
     headers: &HeaderMap,
     key_input: &str,
-) -> Result<serde_json::Value, String> {
+) -> Result<ExplainResponse, String> {
     let (bucket, key) = key_input.split_once('/').ok_or("expected BUCKET/KEY")?;
     let permission = Permission::Bucket(Role::Read, Some(bucket.as_bytes()));
     auth::authorize(context, headers, permission).map_err(|auth_error| auth_error.to_string())?;

@@ -1,29 +1,31 @@
 //! The page itself. `maud` escapes everything that is put into it.
 
+use gramme_admin::explain::{self, ExplainResponse};
+use gramme_admin::health_check::{HealthCheck, Severity};
 use gramme_admin::names::NodeNames;
-use gramme_admin::{explain, plan};
+use gramme_admin::plan::{self, PlanResponse};
+use gramme_admin::status::StatusResponse;
 use gramme_runtime::history::Sample;
 use maud::{DOCTYPE, Markup, html};
-use serde_json::Value;
 
 use super::chart::chart;
 use super::strip::{PartitionHealth, RingHealth};
 
 /// What the page shows.
 pub(super) struct PageModel<'a> {
-    pub(super) status: &'a Value,
+    pub(super) status: &'a StatusResponse,
     pub(super) ring: &'a RingHealth,
     /// The staged plan, if there is one.
-    pub(super) plan: Option<Value>,
+    pub(super) plan: Option<PlanResponse>,
     /// The key that was asked for, and what each node holds of it.
     pub(super) key_input: &'a str,
-    pub(super) key: Option<Result<Value, String>>,
+    pub(super) key: Option<Result<ExplainResponse, String>>,
     pub(super) samples: &'a [Sample],
 }
 
 pub(super) fn render(model: &PageModel<'_>) -> String {
-    let cluster = text(&model.status["cluster"]);
-    let is_healthy = model.status["well"] == true;
+    let cluster = &model.status.cluster;
+    let is_healthy = model.status.healthy;
     let headline = if is_healthy { "All is well" } else { "Something is wrong" };
     let page = html! {
         (DOCTYPE)
@@ -55,16 +57,8 @@ pub(super) fn render(model: &PageModel<'_>) -> String {
     page.into_string()
 }
 
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
-
-fn all_nodes(status: &Value) -> impl Iterator<Item = &Value> {
-    status["nodes"].as_array().into_iter().flatten()
-}
-
-fn local_node_name(status: &Value) -> &str {
-    all_nodes(status).find(|node| node["this"] == true).map_or("this node", |node| text(&node["name"]))
+fn local_node_name(status: &StatusResponse) -> &str {
+    status.nodes.iter().find(|node| node.is_self).map_or("this node", |node| node.name.as_str())
 }
 
 /// Text in which commands stand between backticks.
@@ -76,26 +70,30 @@ fn with_commands(message: &str) -> Markup {
     }
 }
 
-fn health_checks(status: &Value, headline: &str, is_healthy: bool) -> Markup {
-    let checks = || status["remarks"].as_array().into_iter().flatten();
-    let (bad, notes): (Vec<_>, Vec<_>) =
-        checks().partition(|check| check["bad"] == true || check["soon"] == true);
+/// Renders a check as `SEVERITY code: message`.
+fn health_check(check: &HealthCheck) -> Markup {
+    html! { b { (check.label()) } ": " (with_commands(&check.message)) }
+}
+
+fn health_checks(status: &StatusResponse, headline: &str, is_healthy: bool) -> Markup {
+    let (problems, notes): (Vec<_>, Vec<_>) =
+        status.checks.iter().partition(|check| check.severity != Severity::Info);
     html! {
         section.verdict.unwell[!is_healthy] {
             div role="status" { h2 { (if is_healthy { "✓ " } else { "! " }) (headline) } }
-            @for check in bad { p { (with_commands(text(&check["text"]))) } }
+            @for check in problems { p { (health_check(check)) } }
         }
         @if !notes.is_empty() {
             section {
                 h2 { "What it is doing" }
-                ul { @for check in notes { li { (with_commands(text(&check["text"]))) } } }
+                ul { @for check in notes { li { (health_check(check)) } } }
             }
         }
     }
 }
 
-fn nodes(status: &Value) -> Markup {
-    let count = |node: &Value, name: &str| node[name].as_u64().map_or_else(|| "?".to_owned(), group_digits);
+fn nodes(status: &StatusResponse) -> Markup {
+    let count = |value: Option<u64>| value.map_or_else(|| "?".to_owned(), group_digits);
     html! {
         section {
             h2 { "Nodes" }
@@ -106,15 +104,15 @@ fn nodes(status: &Value) -> Markup {
                             th scope="col" { (name) }
                         }
                     } }
-                    tbody { @for node in all_nodes(status) { tr {
-                        th scope="row" { (text(&node["name"])) " " small { (text(&node["id"])) } }
-                        td { span.state.(text(&node["state"])) { (text(&node["state"])) }
-                            @if node["state"] == "alive" && node["counts"] == false { ", not counted yet" } }
-                        td.number { (count(node, "keys")) }
-                        td.number { (count(node, "bytes")) }
-                        td.number { (count(node, "partitions")) }
-                        td { (text(&node["http"])) }
-                        td { (text(&node["version"])) }
+                    tbody { @for node in &status.nodes { tr {
+                        th scope="row" { (node.name) " " small { (node.id) } }
+                        td { span.state.(node.state.to_string()) { (node.state.to_string()) }
+                            @if node.is_alive_but_ineligible() { ", not counted yet" } }
+                        td.number { (count(node.keys)) }
+                        td.number { (count(node.bytes)) }
+                        td.number { (group_digits(node.partitions.into())) }
+                        td { (node.http) }
+                        td { (node.version) }
                     } } }
                 }
             }
@@ -129,7 +127,7 @@ fn group_digits(number: u64) -> String {
     parts.collect::<Vec<_>>().join("\u{202f}")
 }
 
-fn data(ring: &RingHealth, status: &Value) -> Markup {
+fn data(ring: &RingHealth, status: &StatusResponse) -> Markup {
     let width = ring.cells.len();
     html! {
         section {
@@ -142,8 +140,8 @@ fn data(ring: &RingHealth, status: &Value) -> Markup {
             ul.legend { @for (state, count) in PartitionHealth::ALL.into_iter().zip(ring.counts) { @if count > 0 {
                 li { span.mark.(state.name()) {} " " (group_digits(count as u64)) " partitions " (state.description()) }
             } } }
-            p { "Each key has " (status["n"]) " copies. Reads wait for " (text(&status["r"])) ", writes for "
-                (text(&status["w"])) "." }
+            p { "Each key has " (status.n) " copies. Reads wait for " (status.r) ", writes for "
+                (status.w) "." }
         }
     }
 }
@@ -165,13 +163,13 @@ fn request_charts(samples: &[Sample]) -> Markup {
 }
 
 fn staged(model: &PageModel<'_>) -> Markup {
-    let changes = |plan: &&Value| plan["changes"].as_array().is_some_and(|changes| !changes.is_empty());
+    let staged = model.plan.as_ref().filter(|plan| !plan.changes.is_empty());
     let names = NodeNames::from_status(model.status);
     html! {
-        @if let Some(plan) = model.plan.as_ref().filter(changes) {
+        @if let Some(plan) = staged {
             section {
                 h2 { "Staged plan" }
-                pre tabindex="0" { (plan::render(&names.replace_ids_in_json(plan.clone()))) }
+                pre tabindex="0" { (plan::render(plan, &names)) }
                 p { "Nothing has changed yet." }
                 p.actions hidden {
                     button data-method="POST" data-path="/admin/plan/commit" { "Commit" } " "
@@ -194,7 +192,7 @@ fn key(model: &PageModel<'_>) -> Markup {
                 " " button { "Show who holds it" }
             }
             @match &model.key {
-                Some(Ok(result)) => pre tabindex="0" { (explain::render(&names.replace_ids_in_json(result.clone()))) },
+                Some(Ok(result)) => pre tabindex="0" { (explain::render(result, &names)) },
                 Some(Err(reason)) => p { (reason) },
                 None => {}
             }

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use gramme_admin::status::{NodeState, StatusResponse};
 use gramme_ring::Layout;
-use serde_json::Value;
 
 /// How many cells the strip has at most. A cell stands for neighbouring partitions, and shows the worst of them.
 const MAX_CELLS: usize = 128;
@@ -48,10 +48,12 @@ pub(super) struct RingHealth {
     pub(super) counts: [usize; 4],
 }
 
-pub(super) fn ring_health(layout: &Layout, status: &Value) -> RingHealth {
-    let nodes = status["nodes"].as_array().into_iter().flatten();
-    let eligible = nodes.filter(|node| node["state"] == "alive" && node["counts"] != false);
-    let eligible: BTreeSet<&str> = eligible.filter_map(|node| node["id"].as_str()).collect();
+pub(super) fn ring_health(layout: &Layout, status: &StatusResponse) -> RingHealth {
+    let eligible = status
+        .nodes
+        .iter()
+        .filter(|node| node.state == NodeState::Alive && node.quorum_eligible != Some(false));
+    let eligible: BTreeSet<&str> = eligible.map(|node| node.id.as_str()).collect();
     let states: Vec<PartitionHealth> = layout
         .partitions()
         .map(|partition| {

@@ -528,7 +528,10 @@ proptest! {
 fn error_codes_are_stable() {
     let not_met = || QuorumNotMet { required: 2, responded: Vec::new(), failed: Vec::new() };
     let context = [ContextError::Malformed, ContextError::Expired, ContextError::InvalidSignature];
-    assert_eq!(context.map(|error| error.code()), ["context-malformed", "context-expired", "context-forged"]);
+    assert_eq!(
+        context.map(|error| error.code()),
+        ["context-malformed", "context-expired", "context-invalid"]
+    );
     let gets = [
         GetError::UnknownType("t".to_owned()),
         GetError::Unavailable(not_met()),
@@ -537,7 +540,7 @@ fn error_codes_are_stable() {
         GetError::Other,
     ];
     let codes: Vec<_> = gets.iter().map(GetError::code).collect();
-    assert_eq!(codes, ["unknown-bucket-type", "unavailable", "busy", "context-forged", "failed"]);
+    assert_eq!(codes, ["unknown-bucket-type", "unavailable", "busy", "context-invalid", "failed"]);
     let puts = [
         PutError::UnknownType("t".to_owned()),
         PutError::Context(ContextError::InvalidSignature),
@@ -561,7 +564,7 @@ fn error_codes_are_stable() {
         codes,
         [
             "unknown-bucket-type",
-            "context-forged",
+            "context-invalid",
             "too-many-siblings",
             "unavailable",
             "outcome-unknown",
@@ -573,7 +576,7 @@ fn error_codes_are_stable() {
             "value-too-large",
             "request-reused",
             "bad-content",
-            "clock-off",
+            "clock-skew",
             "read-only",
             "failed",
         ]

@@ -151,12 +151,12 @@ impl FullSync {
         if is_usable(&seen, store) {
             store.merge_seen(cx, partition, peer, OwnerReport { seen: seen.dots, stable_before_ms });
         } else {
-            cx.stats.pulls_late += 1;
+            cx.stats.anti_entropy_full_syncs_raced += 1;
             previous_seen_sets.insert(partition, seen);
             let before = before.filter(|before| is_usable(before, store))?;
             store.merge_seen(cx, partition, peer, OwnerReport { seen: before.dots, stable_before_ms });
         }
-        cx.stats.pulls += 1;
+        cx.stats.anti_entropy_full_syncs += 1;
         Some(CompletedSync { partition, peer, started_at, is_eligible, fenced })
     }
 }

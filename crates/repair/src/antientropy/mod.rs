@@ -175,7 +175,7 @@ impl AntiEntropy {
 
     /// Another node has sent a hello, which may complete a proof.
     pub fn on_heartbeat(&mut self, local: &mut ShardContext<'_>) {
-        if local.cx.stats.amnesiac_partitions > 0 {
+        if local.cx.stats.partitions_recovering > 0 {
             self.recovery.finish_recovery(local);
         } else if gc_partitions(local).next().is_none() {
             return;
@@ -269,7 +269,7 @@ impl AntiEntropy {
     ) {
         let Some(peer) = self.peers.get_mut(&from) else { return };
         let Some(exchange) = peer.on_reply(id) else { return };
-        local.cx.stats.exchange_compared_bytes += DIGEST_ENTRY_BYTES * (1 + reply.roots.len() as u64);
+        local.cx.stats.anti_entropy_compared_bytes += DIGEST_ENTRY_BYTES * (1 + reply.roots.len() as u64);
         let differing = match reply.is_same {
             true => Vec::new(),
             false => differing(&local.shared_with(from), &reply.roots),
@@ -315,7 +315,7 @@ impl AntiEntropy {
                 continue;
             }
             let (ours, bits) = (local.store.leaves(*partition), leaf_bits(local.cluster.map.layout()));
-            local.cx.stats.exchange_compared_bytes += DIGEST_ENTRY_BYTES * theirs.len() as u64;
+            local.cx.stats.anti_entropy_compared_bytes += DIGEST_ENTRY_BYTES * theirs.len() as u64;
             let leaves = differing(&ours, theirs).into_iter().filter(|leaf| *leaf >> bits == 0);
             let leaves =
                 leaves.map(|leaf| (leaf, leaf_digest(&ours, leaf), leaf_digest(theirs, leaf))).collect();
@@ -367,7 +367,7 @@ impl AntiEntropy {
                 exchange.send_request(local.cx, id, PeerMessage::Leaves(Leaves { partitions }));
             }
             if exchange.is_complete() {
-                local.cx.stats.exchanges += 1;
+                local.cx.stats.anti_entropy_exchanges += 1;
                 peer.finish(local.cx.now.monotonic, local.store);
             }
         }
@@ -406,7 +406,7 @@ impl AntiEntropy {
         let Some(comparison) = comparisons.get_mut(&number) else { return };
         let Ok(page) = result else { return self.skip(local, peer, number) };
         let ScanBound { hash: last, key: last_key } = through(&page, comparison.last);
-        local.cx.stats.exchange_compared_bytes +=
+        local.cx.stats.anti_entropy_compared_bytes +=
             page.rows.iter().map(|(_, stored)| stored.len() as u64).sum::<u64>();
         comparison.rows = page.rows;
         let key = |(hashed_key, stored): &(HashedKey, Bytes)| {
@@ -462,7 +462,7 @@ impl AntiEntropy {
         let bytes = std::mem::take(&mut comparison.bytes);
         comparison.deadline = Some(local.cx.now.monotonic + RESPONSE_TIMEOUT_US);
         self.token_bucket.consume(bytes.max(compared));
-        local.cx.stats.exchange_bytes += bytes;
+        local.cx.stats.anti_entropy_transferred_bytes += bytes;
         self.advance(local, from, number);
     }
 
@@ -548,10 +548,10 @@ impl AntiEntropy {
         else {
             return;
         };
-        local.cx.stats.leaves_compared += 1;
+        local.cx.stats.anti_entropy_leaves_compared += 1;
         if !is_unchanged {
             exchange.keys += keys;
-            local.cx.stats.keys_mended += keys;
+            local.cx.stats.anti_entropy_keys_repaired += keys;
         }
         exchange.full_syncs.get_mut(&partition).into_iter().for_each(|sync| sync.on_leaf(is_complete));
         self.finish_full_syncs(local, peer);

@@ -154,7 +154,7 @@ impl PeerSchedule {
     /// exchanges: partitions that move may wait for the next exchange.
     pub(super) fn fail(&mut self, cx: &mut StepContext, store: &mut ShardStore) {
         if self.stop(store).is_some() {
-            cx.stats.exchanges_failed += 1;
+            cx.stats.anti_entropy_exchange_failures += 1;
             if !std::mem::replace(&mut self.has_failed, true) {
                 self.backoff = MIN_BACKOFF_US;
             }

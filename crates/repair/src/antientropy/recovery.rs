@@ -37,7 +37,7 @@ impl RecoveryProgress {
 
     /// Records complete pulls. Only pulls from copies that count prove anything.
     pub(super) fn on_full_sync(&mut self, local: &mut ShardContext<'_>, completed: &[CompletedSync]) {
-        if local.cx.stats.amnesiac_partitions == 0 {
+        if local.cx.stats.partitions_recovering == 0 {
             return;
         }
         for completed in completed.iter().filter(|completed| completed.is_eligible) {

@@ -93,7 +93,7 @@ impl ActorRetirement {
             self.send_requests(local, partition);
             self.advance(local, partition);
         }
-        local.cx.stats.partitions_closing = self.rounds.len() as u64;
+        local.cx.stats.partitions_retiring_actors = self.rounds.len() as u64;
     }
 
     /// Ends rounds whose partitions have new owners: old answers prove nothing.
@@ -202,7 +202,7 @@ impl ActorRetirement {
             Stage::FullSync(_)
                 if layout.other_owners(partition, local_id).all(|node| round.done.contains(&node)) =>
             {
-                local.cx.stats.tenures_closed += round.actors.len() as u64;
+                local.cx.stats.actors_retired += round.actors.len() as u64;
                 local.store.finish_retirement(local.cx, partition, &round.actors);
                 self.rounds.remove(&partition);
                 return;

@@ -73,7 +73,7 @@ impl GlobalStep<'_> {
         let has_removed_node = layout.roster().removed.len() > before.roster().removed.len();
         let is_changed = |partition: &PartitionId| before.epoch(*partition) != layout.epoch(*partition);
         let changed: Vec<PartitionId> = layout.partitions().filter(is_changed).collect();
-        self.shard.cx.stats.layouts += 1;
+        self.shard.cx.stats.layout_changes += 1;
         self.plan_manager.on_layout(&mut self.shard.cx, before, &layout);
         let mut rows = vec![LAYOUT.row(&layout)];
         self.for_each_shard(|_, shard| {

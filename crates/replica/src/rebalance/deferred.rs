@@ -35,7 +35,7 @@ impl DeferredRequests {
         if self.waiting.is_empty()
             || self.waiting.len() < MAX_REQUESTS / divisor && self.bytes + added_bytes <= MAX_BYTES / divisor
         {
-            cx.stats.requests_early += 1;
+            cx.stats.requests_deferred += 1;
             self.bytes += added_bytes;
             self.waiting.push_back((now + DEFER_TIMEOUT_US, from, id, message));
         }

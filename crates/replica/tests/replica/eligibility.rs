@@ -33,11 +33,11 @@ fn node_with_rolled_back_log_starts_recovery() {
     let heartbeat = harness.sent_heartbeat(B);
     let reached = harness.signed_position(&heartbeat, 0);
     harness.receive_heartbeat(B, Some(reached.clone()), WALL_CLOCK_US);
-    assert_eq!(harness.replica.stats().amnesiac_partitions, 0);
+    assert_eq!(harness.replica.stats().partitions_recovering, 0);
     // A memory that is damaged accuses nobody.
     harness.receive_heartbeat(B, Some(SignedPosition { boot: u64::MAX, ..reached }), WALL_CLOCK_US);
     assert_eq!(
-        (harness.replica.stats().amnesiac_partitions, harness.replica.stats().standings_refused),
+        (harness.replica.stats().partitions_recovering, harness.replica.stats().peer_positions_rejected),
         (0, 1)
     );
     // It goes on from an older state of itself, and does far more than it lost before anybody greets it.
@@ -49,7 +49,7 @@ fn node_with_rolled_back_log_starts_recovery() {
         back.commit_all();
     }
     back.receive_heartbeat(B, Some(harness.signed_position(&heartbeat, 0)), WALL_CLOCK_US);
-    assert_eq!(back.replica.stats().amnesiac_partitions, 8);
+    assert_eq!(back.replica.stats().partitions_recovering, 8);
     back.commit_all();
     // Its own copy counts no longer, for reads or for writes.
     let failed = local_read_failures(&mut back, 200);
@@ -65,7 +65,7 @@ fn node_with_rolled_back_log_starts_recovery() {
     let mut next = start_harness(3, back.disk.clone(), LIMITS);
     next.receive_heartbeat(B, Some(back.signed_position(&heartbeat, 0)), WALL_CLOCK_US);
     let is_record = |change: &BatchOp| matches!(change, BatchOp::Partition { .. });
-    assert_eq!(next.replica.stats().amnesiac_partitions, 8);
+    assert_eq!(next.replica.stats().partitions_recovering, 8);
     assert!(!next.pending.iter().flatten().any(is_record), "{:?}", next.pending);
 }
 
@@ -95,15 +95,15 @@ fn restart_is_unverified_until_peers_confirm_it() {
     assert!(failed.contains(&(LOCAL_ID, ReplicaError::Unverified)), "{failed:?}");
     // One of two is enough after a while, since the other may be down.
     harness.receive_heartbeat(B, None, WALL_CLOCK_US);
-    assert_eq!(harness.replica.stats().unproven_partitions, 8);
+    assert_eq!(harness.replica.stats().partitions_unverified, 8);
     harness.now = 2_000_000;
     harness.step(Input::Timer);
-    assert_eq!(harness.replica.stats().unproven_partitions, 0);
+    assert_eq!(harness.replica.stats().partitions_unverified, 0);
     // None is not.
     let mut alone = start_harness(3, StoredState::default(), LIMITS);
     alone.now = 3_000_000;
     alone.step(Input::Timer);
-    assert_eq!(alone.replica.stats().unproven_partitions, 8);
+    assert_eq!(alone.replica.stats().partitions_unverified, 8);
     // A hello that answers an earlier start says nothing of this one.
     let heartbeat = Heartbeat { acked_boot: 1, ..default_heartbeat() };
     alone.step(Input::Message {
@@ -111,7 +111,7 @@ fn restart_is_unverified_until_peers_confirm_it() {
         id: RequestId(1),
         message: PeerMessage::Heartbeat(Box::new(heartbeat)),
     });
-    assert_eq!(alone.replica.stats().unproven_partitions, 8);
+    assert_eq!(alone.replica.stats().partitions_unverified, 8);
 }
 
 #[test]

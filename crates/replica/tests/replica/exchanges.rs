@@ -169,7 +169,10 @@ fn exchange_backoff_doubles_while_in_sync_and_resets_after_failure() {
     assert_eq!(backoffs, [1, 2, 4, 8, 16, 32, 60, 60]);
     let (_, id) = harness.wait_for_exchange();
     harness.step(Input::Undelivered { to: B, id, busy: true });
-    assert_eq!((harness.wait_for_exchange().0, harness.replica.stats().exchanges_failed), (2, 1));
+    assert_eq!(
+        (harness.wait_for_exchange().0, harness.replica.stats().anti_entropy_exchange_failures),
+        (2, 1)
+    );
 }
 
 #[test]
@@ -199,7 +202,7 @@ fn exchange_compares_all_leaves_with_bounded_concurrency() {
     harness.sent.clear();
     harness.step(Input::Message { from: B, id, message: PeerMessage::LeavesReply(LeavesReply { leaves }) });
     let (mut in_flight, mut compared) = (Vec::new(), 0);
-    while harness.replica.stats().exchanges == 0 {
+    while harness.replica.stats().anti_entropy_exchanges == 0 {
         harness.commit_all();
         in_flight.extend(std::mem::take(&mut harness.sent));
         assert!((1..=4).contains(&in_flight.len()), "{in_flight:?}");
@@ -208,7 +211,7 @@ fn exchange_compares_all_leaves_with_bounded_concurrency() {
         harness.step(Input::Message { from: B, id, message: reply });
         compared += 1;
     }
-    assert_eq!((compared, harness.replica.stats().leaves_compared), (20, 20));
+    assert_eq!((compared, harness.replica.stats().anti_entropy_leaves_compared), (20, 20));
 }
 
 /// What cannot be mended is looked at again, and more and more seldom.
@@ -256,7 +259,10 @@ fn corrupt_row_does_not_block_repair_of_others() {
     let mut reopened = restarted(&harness, &[&bad]);
     let peer = FakePeer { reports_missing: true, keys: vec![bad, good.clone()], ..FakePeer::default() };
     let seen = reopened.exchange_for(&peer, MINUTE);
-    assert!(seen.repaired.contains(&good) && reopened.replica.stats().exchanges_failed == 0, "{seen:?}");
+    assert!(
+        seen.repaired.contains(&good) && reopened.replica.stats().anti_entropy_exchange_failures == 0,
+        "{seen:?}"
+    );
 }
 
 /// Its peer cannot read a page of its disk, and says so each time.
@@ -273,7 +279,10 @@ fn unreadable_leaf_does_not_block_repair_of_others() {
         ..FakePeer::default()
     };
     let seen = harness.exchange_for(&peer, MINUTE);
-    assert!(seen.repaired.contains(&keys[1]) && harness.replica.stats().exchanges_failed == 0, "{seen:?}");
+    assert!(
+        seen.repaired.contains(&keys[1]) && harness.replica.stats().anti_entropy_exchange_failures == 0,
+        "{seen:?}"
+    );
 }
 
 #[test]

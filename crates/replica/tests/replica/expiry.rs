@@ -75,7 +75,7 @@ fn expired_value_reads_as_deleted_and_is_purged_later() {
     harness.drive(60 * SECOND, |_, _, _| None);
     assert_eq!(stored(&harness), None);
     let stats = harness.replica.stats();
-    assert_eq!((stats.values_purged, stats.keys, stats.object_bytes), (1, 0, 0));
+    assert_eq!((stats.values_expired, stats.keys, stats.object_bytes), (1, 0, 0));
 }
 
 #[test]
@@ -268,7 +268,7 @@ fn values_expiring_in_many_leaves_are_purged_together() {
         harness.commit_all();
     }
     harness.drive(65 * SECOND, |_, _, _| None);
-    assert_eq!(harness.replica.stats().values_purged, 90);
+    assert_eq!(harness.replica.stats().values_expired, 90);
 }
 
 #[test]

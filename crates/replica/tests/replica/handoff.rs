@@ -54,7 +54,7 @@ fn handoff_bounds_hints_in_flight() {
         assert!(in_flight.len() <= 32);
     }
     harness.commit_all();
-    assert_eq!((harness.hints.len(), harness.replica.stats().hints_handed_on), (0, 150));
+    assert_eq!((harness.hints.len(), harness.replica.stats().hints_delivered), (0, 150));
 }
 
 /// Hints for a node that was removed go to the new owners of their keys, one of which may be down.
@@ -104,7 +104,7 @@ fn handoff_times_out_and_late_reply_deletes_no_hint() {
     harness.advance(10 * SECOND);
     harness.reply_to_hint(owner, late[0].1, ReplicaStatus::DoneSynced);
     harness.commit_all();
-    assert_eq!((harness.hints.len(), harness.replica.stats().hints_failed), (3, 3));
+    assert_eq!((harness.hints.len(), harness.replica.stats().hint_delivery_failures), (3, 3));
 }
 
 #[test]

@@ -201,7 +201,7 @@ impl Harness {
         wall_clock_us: u64,
     ) {
         let (properties, acked_boot) = (self.properties_digest(), self.replica.boot());
-        let acked_data_loss_count = self.replica.stats().losses;
+        let acked_data_loss_count = self.replica.stats().data_loss_events;
         let handoff_watermark = HandoffWatermark { until_ms: wall_clock_us / 1_000, exceptions: Vec::new() };
         let heartbeat = Heartbeat {
             properties,

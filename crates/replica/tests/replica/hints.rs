@@ -194,7 +194,7 @@ fn hint_is_deleted_only_after_owner_syncs_it() {
     harness.commit_all();
     assert_eq!((harness.hint_backlog(owner), harness.hints.len()), ((0, 0), 0));
     assert!(harness.read_as_peer(&key).siblings().is_empty());
-    assert_eq!(harness.replica.stats().hints_handed_on, 1);
+    assert_eq!(harness.replica.stats().hints_delivered, 1);
 }
 
 #[test]
@@ -346,7 +346,7 @@ fn hints_are_bounded_for_each_owner() {
         harness.statuses(),
         [ReplicaStatus::HintsFull, ReplicaStatus::DoneSynced, ReplicaStatus::DoneSynced]
     );
-    assert_eq!(harness.replica.stats().hints_refused, 1);
+    assert_eq!(harness.replica.stats().hints_over_limit, 1);
 }
 
 fn recovered(harness: &Harness) -> StoredState {
@@ -587,7 +587,7 @@ fn fallback_restored_from_snapshot_uses_new_actor() {
     harness.replies.clear();
     harness.put(2, put.clone());
     assert!(matches!(harness.take_response(), Response::Put(Err(PutError::NoCoordinator(_)))));
-    harness.step(Input::Client { request_id: ClientRequestId(3), request: ClientRequest::AcceptLoss });
+    harness.step(Input::Client { request_id: ClientRequestId(3), request: ClientRequest::AcceptDataLoss });
     harness.sent.clear();
     harness.put(4, put);
     let after = harness.take_writes().pop().expect("a write").2.dot;

@@ -79,7 +79,7 @@ impl Harness {
     /// Hears that it has written more than it knows of: it has lost data.
     pub(crate) fn lose_data(&mut self) {
         self.lose_owned_data();
-        assert_eq!(self.replica.stats().amnesiac_partitions, 8);
+        assert_eq!(self.replica.stats().partitions_recovering, 8);
     }
 
     /// The same where it owns only some of them.

@@ -28,7 +28,8 @@ impl Harness {
     fn receive_hint_targets(&mut self, from: NodeId, keeps_for: &[NodeId]) {
         let (properties, acked_boot, hint_targets) =
             (self.properties_digest(), self.replica.boot(), keeps_for.to_vec());
-        let (acked_data_loss_count, wall_clock_us) = (self.replica.stats().losses, WALL_CLOCK_US + self.now);
+        let (acked_data_loss_count, wall_clock_us) =
+            (self.replica.stats().data_loss_events, WALL_CLOCK_US + self.now);
         let heartbeat = Heartbeat {
             properties,
             acked_boot,
@@ -78,7 +79,7 @@ impl Harness {
     }
 
     fn recovering_partitions(&self) -> u64 {
-        self.replica.stats().amnesiac_partitions
+        self.replica.stats().partitions_recovering
     }
 }
 
@@ -213,9 +214,9 @@ fn accept_loss_ends_recovery() {
         reported.iter().all(|loss| loss.hint_holders == [C] && loss.unsynced_owners == [B, C]),
         "{reported:?}"
     );
-    assert_eq!(losses(&mut harness, ClientRequest::AcceptLoss), reported);
+    assert_eq!(losses(&mut harness, ClientRequest::AcceptDataLoss), reported);
     assert_eq!(harness.recovering_partitions(), 0);
-    assert_eq!(losses(&mut harness, ClientRequest::AcceptLoss), []);
+    assert_eq!(losses(&mut harness, ClientRequest::AcceptDataLoss), []);
     harness.commit_all();
     assert_eq!(start_harness(3, harness.disk.clone(), LIMITS).recovering_partitions(), 0);
 }
@@ -257,7 +258,7 @@ fn partition_gained_after_recovery_is_not_recovering() {
     others.into_iter().for_each(|node| harness.step(Input::PeerUp(node)));
     harness.lose_owned_data();
     others.into_iter().for_each(|node| harness.receive_hint_targets(node, &[]));
-    harness.step(Input::Client { request_id: ClientRequestId(90), request: ClientRequest::AcceptLoss });
+    harness.step(Input::Client { request_id: ClientRequestId(90), request: ClientRequest::AcceptDataLoss });
     harness.collect_roots_requests(2 * SECOND);
     harness.commit_all();
     let mut reopened = start_harness(4, harness.disk.clone(), LIMITS);
@@ -278,7 +279,7 @@ fn surviving_rows_are_writable_after_accepted_loss() {
         put_row(&mut before, key, &value(Dot::new(Actor(2), number)), RequestId(number));
     });
     let mut harness = restarted(&before, &[&keys[0]]);
-    harness.step(Input::Client { request_id: ClientRequestId(90), request: ClientRequest::AcceptLoss });
+    harness.step(Input::Client { request_id: ClientRequestId(90), request: ClientRequest::AcceptDataLoss });
     assert_eq!(harness.recovering_partitions(), 0);
     put_row(&mut harness, &keys[1], &value(Dot::new(Actor(3), 1)), RequestId(3));
     let stored = Object::decode(&harness.objects[&keys[1]]).expect("an object");

@@ -74,7 +74,11 @@ fn seen_set_with_earlier_disk_id_is_not_merged() {
         }
         _ => None,
     });
-    println!("pulls {} late {}", harness.replica.stats().pulls, harness.replica.stats().pulls_late);
+    println!(
+        "pulls {} late {}",
+        harness.replica.stats().anti_entropy_full_syncs,
+        harness.replica.stats().anti_entropy_full_syncs_raced
+    );
     // C has it, and brings it.
     let reply = harness.state_from(C, RequestId(500), &other, &value(d)).expect("an answer");
     assert!(
@@ -139,16 +143,16 @@ fn data_loss_restarts_actor_retirement() {
         }
     });
     assert!(final_seen && b_full_syncs > 0, "{final_seen} {b_full_syncs}");
-    assert_eq!(harness.replica.stats().tenures_closed, 0);
+    assert_eq!(harness.replica.stats().actors_retired, 0);
     // The row that B also has is damaged here. B is cut off from here on.
     let mut harness = restarted(&harness, &[&other]);
-    assert_eq!(harness.replica.stats().amnesiac_partitions, 1);
+    assert_eq!(harness.replica.stats().partitions_recovering, 1);
     harness.drive(70 * SECOND, |_, to, message| match message {
         // C has never had it, and so they are the same.
         PeerMessage::Roots(roots) if to == C => Some(same_roots_reply(roots, &of_c)),
         _ => None,
     });
-    let retired = harness.replica.stats().tenures_closed;
+    let retired = harness.replica.stats().actors_retired;
     // B brings its copy: the value was acknowledged.
     let reply = harness.state_from(B, RequestId(500), &other, &value(x)).expect("an answer");
     assert!(
@@ -194,7 +198,7 @@ fn actor_retirement_waits_for_every_member() {
             PeerMessage::Roots(roots) => Some(same_roots_reply(roots, &theirs)),
             _ => None,
         });
-        assert!(requests > 0 && harness.replica.stats().tenures_closed == 0, "{case}");
+        assert!(requests > 0 && harness.replica.stats().actors_retired == 0, "{case}");
     }
 }
 
@@ -209,8 +213,8 @@ fn write_of_retired_actor_is_not_acknowledged() {
         PeerMessage::Roots(roots) => Some(same_roots_reply(roots, &theirs)),
         _ => None,
     });
-    assert!(harness.replica.stats().tenures_closed > 0);
-    println!("tenures closed: {}", harness.replica.stats().tenures_closed);
+    assert!(harness.replica.stats().actors_retired > 0);
+    println!("tenures closed: {}", harness.replica.stats().actors_retired);
     harness.sent.clear();
     harness.write_from(B, Dot::new(dead.actor, 9), Context::new());
     harness.commit_all();
@@ -236,7 +240,7 @@ fn actor_is_retired_once() {
         PeerMessage::Roots(roots) => Some(same_roots_reply(roots, &theirs)),
         _ => None,
     });
-    assert_eq!(harness.replica.stats().tenures_closed, 1, "{requests} questions");
+    assert_eq!(harness.replica.stats().actors_retired, 1, "{requests} questions");
 }
 
 /// It was contradicted in its run, and counts again.
@@ -258,7 +262,7 @@ fn node_restored_from_snapshot_never_reuses_dots() {
         PeerMessage::Roots(roots) => Some(same_roots_reply(roots, &theirs)),
         _ => None,
     });
-    assert_eq!(harness.replica.stats().amnesiac_partitions, 0, "amnesia has ended");
+    assert_eq!(harness.replica.stats().partitions_recovering, 0, "amnesia has ended");
     harness.replies.clear();
     harness.sent.clear();
     harness.put(2, client_put("another"));
@@ -377,7 +381,7 @@ fn live_actor_does_not_block_retirement_of_dead_actors() {
         PeerMessage::Roots(roots) => Some(same_roots_reply(roots, &theirs)),
         _ => None,
     });
-    assert!(harness.replica.stats().tenures_closed > 0, "{rounds} rounds in ten minutes");
+    assert!(harness.replica.stats().actors_retired > 0, "{rounds} rounds in ten minutes");
 }
 
 /// An owner that missed a write of somebody who still writes, and has nothing to forget itself, would never ask for it.
@@ -406,7 +410,7 @@ fn gap_in_live_actor_triggers_drain_requests_to_owners() {
         _ => None,
     });
     assert_eq!(requests, [B, C].into());
-    assert_eq!(harness.replica.stats().tenures_closed, 0);
+    assert_eq!(harness.replica.stats().actors_retired, 0);
 }
 
 #[test]
@@ -446,7 +450,8 @@ fn tombstone_gc_reaches_every_partition_despite_many_deletes() {
             _ => None,
         });
     }
-    let (reclaimed, waiting) = (harness.replica.stats().reclaimed, harness.replica.stats().reclaim_waiting);
+    let (reclaimed, waiting) =
+        (harness.replica.stats().gc_keys_collected, harness.replica.stats().gc_keys_pending);
     assert!(!harness.objects.contains_key(&one), "after two minutes; {reclaimed} reclaimed, {waiting} wait");
 }
 

@@ -21,8 +21,8 @@ fn partition_with_corrupt_row_starts_recovery() {
     let mut reopened = restarted(&harness, &[&key()]);
     reopened.drive(2 * SECOND, |_, _, _| None);
     let stats = reopened.replica.stats();
-    assert_eq!((stats.partitions_damaged, stats.keys), (1, 0));
-    assert_eq!(stats.amnesiac_partitions, 1, "the others are whole");
+    assert_eq!((stats.partitions_corrupt, stats.keys), (1, 0));
+    assert_eq!(stats.partitions_recovering, 1, "the others are whole");
     assert!(!reopened.objects.contains_key(&key()));
     // What it had seen it takes again.
     reopened.write_from(B, dot, Context::new());
@@ -113,10 +113,10 @@ fn busy_leaf_does_not_stop_scrub() {
     }
     let stats = harness.replica.stats();
     assert!(
-        stats.rows_scrubbed > 20 && stats.scrubs > 2,
+        stats.scrub_rows > 20 && stats.scrubs > 2,
         "in ten minutes: {} passes, {} rows read",
         stats.scrubs,
-        stats.rows_scrubbed
+        stats.scrub_rows
     );
 }
 

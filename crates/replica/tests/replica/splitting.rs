@@ -241,9 +241,9 @@ fn store_older_than_split_starts_recovering() {
     let mut harness = start_with_layout(next, before.disk.clone());
     harness.objects = before.objects.clone();
     let stats = harness.replica.stats();
-    assert_eq!((stats.keys, stats.amnesiac_partitions), (1, 16));
+    assert_eq!((stats.keys, stats.partitions_recovering), (1, 16));
     assert_eq!(leaves(&mut harness).len(), 1);
     // The next start finds the halves.
     let again = start_harness(3, harness.disk.clone(), LIMITS);
-    assert_eq!((again.replica.stats().keys, again.replica.stats().amnesiac_partitions), (1, 16));
+    assert_eq!((again.replica.stats().keys, again.replica.stats().partitions_recovering), (1, 16));
 }

@@ -19,7 +19,7 @@ fn position_of_timeline(harness: &Harness, timeline: u64, boot: u64) -> SignedPo
 }
 
 fn recovering_partitions(harness: &Harness) -> u64 {
-    harness.replica.stats().amnesiac_partitions
+    harness.replica.stats().partitions_recovering
 }
 
 fn trigger_data_loss(harness: &mut Harness, boot: u64) {
@@ -32,7 +32,7 @@ fn trigger_data_loss(harness: &mut Harness, boot: u64) {
 
 /// Ends amnesia the short way, which leaves the same records as a proof. Then a hello timer stores what was heard.
 fn finish_recovery(harness: &mut Harness) {
-    harness.step(Input::Client { request_id: ClientRequestId(90), request: ClientRequest::AcceptLoss });
+    harness.step(Input::Client { request_id: ClientRequestId(90), request: ClientRequest::AcceptDataLoss });
     harness.now += 2 * SECOND;
     harness.step(Input::Timer);
     harness.commit_all();

@@ -32,7 +32,7 @@ fn rate_after_period(harness: &mut Harness) -> u64 {
     harness.now += 2 * SECOND;
     harness.step(Input::Timer);
     harness.commit_all();
-    harness.replica.stats().background_bytes_per_second
+    harness.replica.stats().background_rate_limit_bytes_per_second
 }
 
 #[test]
@@ -49,8 +49,8 @@ fn background_rate_follows_foreground_latency() {
         rate = (rate / 2).max(min);
     }
     assert!(
-        harness.replica.stats().foreground_p99_microseconds > target_p99
-            && harness.replica.stats().background_slowed > 0
+        harness.replica.stats().disk_latency_p99_us > target_p99
+            && harness.replica.stats().background_throttled_seconds > 0
     );
     puts(&mut harness, 50, target_p99 * 2);
     assert_eq!(rate_after_period(&mut harness), min, "never to nothing");
@@ -188,11 +188,11 @@ fn purge_respects_background_rate_within_leaf() {
     harness.commit_all();
     let mut max = 0;
     for _ in 0..120 {
-        let before = harness.replica.stats().rows_scrubbed;
+        let before = harness.replica.stats().scrub_rows;
         harness.drive(SECOND, |_, _, _| None);
-        max = max.max(harness.replica.stats().rows_scrubbed - before);
+        max = max.max(harness.replica.stats().scrub_rows - before);
     }
-    let total = harness.replica.stats().rows_scrubbed;
+    let total = harness.replica.stats().scrub_rows;
     assert!(
         max <= 128 && total <= 4 * 128,
         "{max} rows in one second, {total} in all, at 1,000 bytes a second"
@@ -237,7 +237,7 @@ fn exchange_resumes_soon_after_rate_is_raised() {
         ThrottleConfig { min_rate: MIN_BYTES_PER_SECOND, max_rate: 1_000_000, target_p99: 20_000 },
     );
     slow_gets(&mut harness, 20);
-    assert_eq!(harness.replica.stats().background_bytes_per_second, MIN_BYTES_PER_SECOND);
+    assert_eq!(harness.replica.stats().background_rate_limit_bytes_per_second, MIN_BYTES_PER_SECOND);
     let partition = harness.partition();
     let sum = RangeDigest { count: 1, sum: 7 };
     harness.sent.clear();
@@ -297,7 +297,7 @@ fn exchange_resumes_soon_after_rate_is_raised() {
         if requests > requests_before {
             break;
         }
-        fast += u64::from(harness.replica.stats().background_bytes_per_second == 1_000_000);
+        fast += u64::from(harness.replica.stats().background_rate_limit_bytes_per_second == 1_000_000);
     }
     assert!(
         fast <= 2,

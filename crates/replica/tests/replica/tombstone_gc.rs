@@ -159,7 +159,7 @@ fn late_messages_do_not_undo_delete_after_gc() {
 fn version_superseded_at_other_owner_is_dropped() {
     let harness = harness_with_superseded_version(&Object::new());
     assert!(harness.live().is_empty(), "{:?}", harness.live());
-    assert_eq!((harness.replica.stats().keys, harness.replica.stats().versions_buried), (0, 1));
+    assert_eq!((harness.replica.stats().keys, harness.replica.stats().superseded_versions_dropped), (0, 1));
 }
 
 /// What replaced a version may be at one owner alone, and not acknowledged: without it a reader would find neither, and it
@@ -281,7 +281,7 @@ fn dead_actor_with_missing_dots_is_retired() {
             _ => None,
         });
         assert!(harness.has_row() || commits >= 6, "something of it may be on its way");
-        done = harness.replica.stats().tenures_closed > 0;
+        done = harness.replica.stats().actors_retired > 0;
         if !harness.has_row() {
             break;
         }

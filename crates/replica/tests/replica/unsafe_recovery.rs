@@ -139,12 +139,12 @@ fn node_resumes_voting_if_no_member_has_voted() {
     let mut harness = with_lost_disk(3);
     harness.commit_all();
     [B, C].into_iter().for_each(|node| harness.step(Input::PeerUp(node)));
-    harness.step(Input::Client { request_id: ClientRequestId(2), request: ClientRequest::AcceptLoss });
+    harness.step(Input::Client { request_id: ClientRequestId(2), request: ClientRequest::AcceptDataLoss });
     harness.commit_all();
     let votes = |harness: &mut Harness, senders: &[NodeId], has_not_voted| {
         for _ in 0..5 {
             let (layout, acked_data_loss_count) =
-                (harness.replica.layout().id(), harness.replica.stats().losses);
+                (harness.replica.layout().id(), harness.replica.stats().data_loss_events);
             for node in senders {
                 let heartbeat =
                     Heartbeat { layout, acked_data_loss_count, has_not_voted, ..default_heartbeat() };
@@ -167,10 +167,11 @@ fn unsafe_recovery_restores_previously_lost_votes() {
     let mut harness = with_lost_disk(3);
     harness.commit_all();
     [B, C].into_iter().for_each(|node| harness.step(Input::PeerUp(node)));
-    harness.step(Input::Client { request_id: ClientRequestId(2), request: ClientRequest::AcceptLoss });
+    harness.step(Input::Client { request_id: ClientRequestId(2), request: ClientRequest::AcceptDataLoss });
     harness.commit_all();
     for waives_lost_votes in [false, true] {
-        let (layout, acked_data_loss_count) = (harness.replica.layout().id(), harness.replica.stats().losses);
+        let (layout, acked_data_loss_count) =
+            (harness.replica.layout().id(), harness.replica.stats().data_loss_events);
         let lost =
             Heartbeat { layout, acked_data_loss_count, lost_acceptor_state: true, ..default_heartbeat() };
         harness.heartbeat_from(B, lost.clone());

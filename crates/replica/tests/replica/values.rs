@@ -80,7 +80,7 @@ fn only_values_over_size_limit_are_omitted() {
         let complete = read(&mut harness, omit_threshold);
         assert!(complete.extras.is_none() && complete.object.as_bytes().len() > LARGE_VALUE_BYTES);
     }
-    assert_eq!(harness.replica.stats().values_withheld, 1);
+    assert_eq!(harness.replica.stats().values_omitted, 1);
 }
 
 /// The others have what this node lacks, and leave out its value: it is asked for, once, and shown, and stored here.

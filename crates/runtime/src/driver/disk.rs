@@ -237,14 +237,15 @@ impl Disk {
     /// How full the disk is, in percent.
     pub fn used_percent(&self) -> u8 {
         let stats = self.store.stats();
-        let free = stats.disk_free_bytes.saturating_mul(100).checked_div(stats.disk_bytes);
+        let free = stats.disk_free_bytes.saturating_mul(100).checked_div(stats.disk_size_bytes);
         free.map_or(0, |free| 100_u8.saturating_sub(free as u8))
     }
 
     /// Tells the store how many bytes are live, so that it can compact an engine that takes far more space.
     pub fn set_live_bytes(&self, stats: &gramme_api::Stats) {
-        let rows = stats.keys + stats.hints;
-        self.store.set_stored_bytes(stats.object_bytes + stats.hint_bytes + rows * ROW_OVERHEAD_BYTES);
+        let rows = stats.keys + stats.hints_pending;
+        self.store
+            .set_stored_bytes(stats.object_bytes + stats.hints_pending_bytes + rows * ROW_OVERHEAD_BYTES);
     }
 
     pub fn stats(&self) -> Stats {

@@ -17,7 +17,7 @@ use super::peers::PeerSnapshot;
 use super::request_queue::{self, QueuedRequest};
 use crate::access::Authorizer;
 use crate::history::History;
-use crate::metrics::Metrics;
+use crate::metrics::{ConnectionCounts, Interface, Metrics};
 
 /// Whoever takes memory or places: a user if one is known, otherwise an address.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,7 +34,7 @@ pub struct Shared {
     /// Whether the node goes on though its cluster has given it up.
     pub is_rescue_mode: bool,
     pub stopping: AtomicBool,
-    pub http_connections: Arc<AtomicU64>,
+    pub open_connections: Arc<ConnectionCounts>,
     /// Memory for the bodies and answers of HTTP.
     pub memory_pool: Arc<FairPool<ClientId>>,
     /// How many listings there may be at the same time.
@@ -78,7 +78,7 @@ impl Shared {
             max_value_bytes,
             is_rescue_mode,
             stopping: AtomicBool::new(false),
-            http_connections: Arc::default(),
+            open_connections: Arc::default(),
             memory_pool: FairPool::new(memory_limit),
             listing_pool: FairPool::new(MAX_CONCURRENT_LISTINGS),
             cert_expires_at: AtomicU64::new(0),
@@ -191,11 +191,19 @@ pub struct Handle {
     pub shared: Arc<Shared>,
     /// On whose behalf it is used.
     pub client_id: ClientId,
+    /// The `interface` label of the requests. `None` for the node's own requests, whose duration is not recorded.
+    interface: Option<Interface>,
 }
 
 impl Handle {
     pub(super) fn new(queues: RequestQueues, shared: Arc<Shared>) -> Self {
-        Self { queues, shared, client_id: ClientId::Address(Ipv4Addr::LOCALHOST.into()) }
+        Self { queues, shared, client_id: ClientId::Address(Ipv4Addr::LOCALHOST.into()), interface: None }
+    }
+
+    /// Labels the requests sent through this handle with `interface` in the metrics.
+    #[must_use]
+    pub fn with_interface(self, interface: Interface) -> Self {
+        Self { interface: Some(interface), ..self }
     }
 
     /// The same on behalf of somebody else.
@@ -205,7 +213,7 @@ impl Handle {
 
     /// Sends a request to the replica. Returns `None` if the node is shutting down.
     pub async fn request(&self, request: ClientRequest) -> Option<Response> {
-        request_queue::send_request(&self.queues.workers[self.queues.replica.shard_of(&request)], request)
-            .await
+        let worker = &self.queues.workers[self.queues.replica.shard_of(&request)];
+        request_queue::send_request(worker, request, self.interface).await
     }
 }

@@ -1,4 +1,8 @@
-//! Lane 0, and what exists once for each process: the links to other nodes, the ring file, and the state of the machine.
+                if connection.protocol() == Protocol::Client {
+                    self.worker.shared.open_connections.record_close(Interface::Native);
+                }            ConnectionEvent::Established(connection) if connection.protocol() == Protocol::Client => {
+                self.worker.shared.open_connections.record_open(Interface::Native);
+            }use crate::metrics::Interface;//! Lane 0, and what exists once for each process: the links to other nodes, the ring file, and the state of the machine.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -203,20 +207,20 @@ impl MainWorker {
             self.worker.push_global_input(Input::HostStatus(host_status));
         }
         let stats = self.worker.replica.stats();
-        let is_recovering = stats.amnesiac_partitions > 0;
+        let is_recovering = stats.partitions_recovering > 0;
         if std::mem::replace(&mut self.is_recovering, is_recovering) != is_recovering {
             match is_recovering {
                 true => tracing::error!(
-                    partitions = stats.amnesiac_partitions,
+                    partitions = stats.partitions_recovering,
                     "this data directory may lack acknowledged writes: the disk was lost or is damaged, or this is an old \
                      backup or a copy. These partitions accept writes, but do not count towards quorums yet"
                 ),
                 false => tracing::info!("all partitions count towards quorums again"),
             }
         }
-        let is_skewed = stats.clock_off_microseconds > 0;
+        let is_skewed = stats.clock_skew_us > 0;
         if std::mem::replace(&mut self.has_clock_skew, is_skewed) != is_skewed {
-            let seconds = stats.clock_off_microseconds / 1_000_000;
+            let seconds = stats.clock_skew_us / 1_000_000;
             match is_skewed {
                 true => tracing::error!(
                     seconds,
@@ -238,7 +242,7 @@ impl MainWorker {
             reopen_reason.as_ref().map(|_| self.reopen_needed_since.unwrap_or_else(Instant::now));
         self.reopen_reason = reopen_reason.filter(may_reopen);
         self.worker.disk.set_live_bytes(&stats);
-        let is_eligible = stats.amnesiac_partitions + stats.unproven_partitions == 0;
+        let is_eligible = stats.partitions_recovering + stats.partitions_unverified == 0;
         self.worker.shared.publish(stats, self.worker.disk.stats(), is_ready && is_eligible);
     }
 }

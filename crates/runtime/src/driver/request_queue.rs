@@ -9,6 +9,8 @@ use std::cell::RefCell;
 use gramme_api::{ClientRequest, Response};
 use tokio::sync::{mpsc, oneshot};
 
+use crate::metrics::Interface;
+
 /// It needs no bound: each request has its place in a lane's queue, and each answer a request.
 type Queue = mpsc::UnboundedSender<Envelope>;
 
@@ -26,6 +28,8 @@ pub(super) struct QueuedRequest {
 pub(super) struct Reply {
     to: oneshot::Sender<Response>,
     via: Option<Queue>,
+    /// The interface on which the request arrived, or `None` if the node itself sent it.
+    pub(super) interface: Option<Interface>,
 }
 
 enum Envelope {
@@ -46,11 +50,12 @@ pub async fn run_request_queue() {
 pub(super) async fn send_request(
     worker: &mpsc::Sender<QueuedRequest>,
     request: ClientRequest,
+    interface: Option<Interface>,
 ) -> Option<Response> {
     let permit = worker.clone().reserve_owned().await.ok()?;
     let (to, response_rx) = oneshot::channel();
     QUEUE.with_borrow(|queue| {
-        let reply = Reply { to, via: queue.clone() };
+        let reply = Reply { to, via: queue.clone(), interface };
         Envelope::Request(worker.clone(), permit, QueuedRequest { request, reply }).send(queue.as_ref());
     });
     response_rx.await.ok()
@@ -95,7 +100,7 @@ mod tests {
         tokio::spawn(run_request_queue());
         tokio::task::yield_now().await;
         let (worker, requests) = mpsc::channel(1);
-        let mut pending = pin!(send_request(&worker, ClientRequest::Status));
+        let mut pending = pin!(send_request(&worker, ClientRequest::Status, None));
         assert!(pending.as_mut().now_or_never().is_none() && requests.is_empty());
         drop(requests);
         assert!(matches!(tokio::time::timeout(Duration::from_secs(60), pending).await, Ok(None)));

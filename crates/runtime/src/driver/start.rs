@@ -95,8 +95,8 @@ pub fn start(config: &Config, memory_bytes: Option<u64>) -> anyhow::Result<Drive
         prepare(config, Environment::real(memory_bytes)?)?;
     let (exited_tx, exit) = oneshot::channel();
     let (bound, is_bound) = std::sync::mpsc::channel();
-    let quic = config.quic;
-    let thread = std::thread::Builder::new().name("lane-0".to_owned()).spawn(move || {
+    let quic = config.quic_addr;
+    let thread = std::thread::Builder::new().name("worker-0".to_owned()).spawn(move || {
         let result = run_main_thread(main_worker, resources, quic, &bound);
         // The receiver may be gone.
         let _ = exited_tx.send(());
@@ -150,8 +150,8 @@ pub(super) struct PreparedDriver {
 
 /// Opens the store and starts the replica.
 pub(super) fn prepare(config: &Config, env: Environment) -> anyhow::Result<PreparedDriver> {
-    let file = RingFile::read(&config.ring)?;
-    let ring_file_writer = RingFileWriter::new(config.ring.clone(), &file);
+    let file = RingFile::read(&config.ring_file)?;
+    let ring_file_writer = RingFileWriter::new(config.ring_file.clone(), &file);
     let RingFile { ring, signing_keys } = file;
     let credentials = certificates::read(config)?;
     let node = node_id_from_cert(config, &credentials, &ring)?;
@@ -173,7 +173,7 @@ pub(super) fn prepare(config: &Config, env: Environment) -> anyhow::Result<Prepa
         ..options
     };
     if !config.is_rescue_mode {
-        gramme_config::removal::check(&config.ring)?;
+        gramme_config::removal::check(&config.ring_file)?;
     }
     let opened = open(&config.data_dir, options, &shared)?;
     let replica_config = gramme_step::Config {
@@ -183,7 +183,7 @@ pub(super) fn prepare(config: &Config, env: Environment) -> anyhow::Result<Prepa
         partitioner: Partitioner::new(ring.placement_key),
         shard_count: config.worker_threads,
         signing_keys,
-        max_requests: config.max_requests,
+        max_requests: config.max_concurrent_requests,
         limits: Limits {
             staged_bytes: budget.staged,
             in_flight_bytes: budget.in_flight,
@@ -193,7 +193,7 @@ pub(super) fn prepare(config: &Config, env: Environment) -> anyhow::Result<Prepa
         },
         background: config.background,
         metadata: NodeInfo::from_config(config).to_metadata(),
-        scrub_interval_us: config.scrub_hours as u64 * 3_600_000_000,
+        scrub_interval_us: config.scrub_interval_hours as u64 * 3_600_000_000,
         is_lost: config.data_dir.join(LOST_DISK_MARKER).exists(),
     };
     let rng = StdRng::from_seed(env.seed);
@@ -223,11 +223,11 @@ const BIND_TIMEOUT: Duration = Duration::from_secs(10);
 /// The node that the certificate names. The ring must contain it: as a member, or with addresses if it joined later.
 fn node_id_from_cert(config: &Config, credentials: &Credentials, ring: &RingReply) -> anyhow::Result<NodeId> {
     let Role::Node(node) = *credentials.role() else {
-        bail!("{} is a client's certificate, not a node's", config.cert.display());
+        bail!("{} is a client's certificate, not a node's", config.cert_file.display());
     };
     let is_known = ring.layout.is_member(node) || ring.addresses.iter().any(|(id, _)| *id == node);
     if !is_known {
-        let (cert, ring) = (config.cert.display(), config.ring.display());
+        let (cert, ring) = (config.cert_file.display(), config.ring_file.display());
         bail!("{cert} names node {node}, which is not in the ring {ring}");
     }
     Ok(node)
@@ -236,11 +236,11 @@ fn node_id_from_cert(config: &Config, credentials: &Credentials, ring: &RingRepl
 /// The addresses in the ring file, with this node's current one.
 fn addresses(config: &Config, node: NodeId, ring: &RingReply) -> BTreeMap<NodeId, Vec<String>> {
     let mut addresses: BTreeMap<_, _> = ring.addresses.iter().cloned().collect();
-    match &config.advertise {
+    match &config.advertise_addr {
         Some(advertised) => drop(addresses.insert(node, advertised.clone())),
         // A node that listens on all interfaces keeps its address in the ring file.
-        None if config.quic.ip().is_unspecified() => {}
-        None => drop(addresses.insert(node, vec![config.quic.to_string()])),
+        None if config.quic_addr.ip().is_unspecified() => {}
+        None => drop(addresses.insert(node, vec![config.quic_addr.to_string()])),
     }
     addresses
 }
@@ -293,7 +293,7 @@ impl MainWorker {
         let mut workers = (0..replica.shards()).map(worker);
         let mut main_worker = Self {
             worker: workers.next().context("there is a lane")?,
-            ring_path: settings.ring.clone(),
+            ring_path: settings.ring_file.clone(),
             seeds: settings.seeds.clone(),
             ring_file_writer,
             readers,
@@ -356,7 +356,7 @@ fn start_worker(
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
     let (events, connection_events) = mpsc::channel(EVENT_QUEUE_CAPACITY);
     let slot = (runtime.handle().clone(), events);
-    let (main_worker, name) = (worker.queues[0].clone(), format!("lane-{}", worker.index));
+    let (main_worker, name) = (worker.queues[0].clone(), format!("worker-{}", worker.index));
     let work = move || {
         let run = std::panic::AssertUnwindSafe(|| {
             runtime.block_on(worker.run(Sources::new(connection_events, inbox), stop))
@@ -441,7 +441,7 @@ fn open(
         tracing::error!(count, first = %partition, ?corruption, "partitions may lack acknowledged writes");
     }
     let keys: u64 = opened.partitions.values().map(|row| row.total.count).sum();
-    let (millis, corrupt) = (started_at.elapsed().as_millis() as u64, opened.corrupt_partitions.len());
-    tracing::info!(keys, millis, corrupt, "opened the store");
+    let (elapsed_ms, corrupt) = (started_at.elapsed().as_millis() as u64, opened.corrupt_partitions.len());
+    tracing::info!(keys, elapsed_ms, corrupt, "opened the store");
     Ok(opened)
 }

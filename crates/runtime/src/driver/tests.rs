@@ -80,7 +80,7 @@ impl Cluster {
         let file = self.directory.join(format!("n{node}/gramme.toml"));
         let mut config = Config::load(&file, &[], |_| None).expect("settings");
         // A copied directory is started at another address.
-        config.quic = address(node);
+        config.quic_addr = address(node);
         // No other thread may work while time is paused.
         config.worker_threads = 1;
         let started_at = self.started_at;
@@ -96,7 +96,7 @@ impl Cluster {
         let credentials = Arc::clone(&resources.credentials);
         let endpoint = Endpoint::in_memory(
             &self.net,
-            config.quic,
+            config.quic_addr,
             credentials,
             Some(resources.max_client_frame),
             events_tx,
@@ -374,6 +374,23 @@ async fn slow_reader_does_not_block_other_clients() {
         let response = timeout(SECOND, cluster.put(1, &format!("k{number}"), b"x", Quorum::All)).await;
         assert!(is_ok(&response.expect("within a second")));
     }
+    cluster.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn native_connection_is_counted_until_closed() {
+    let directory = bootstrap_cluster();
+    let cluster = Cluster::start(directory.path(), 5).await;
+    let (events, _events_rx) = mpsc::channel::<ConnectionEvent>(16);
+    let client = Arc::new(client_credentials(directory.path()));
+    let endpoint =
+        Endpoint::in_memory(&cluster.net, address(99), client, None, events, [9; 32]).expect("an endpoint");
+    let connection = endpoint.connect(address(1), Protocol::Client, None).await.expect("a connection");
+    sleep(SECOND).await;
+    assert_eq!(cluster.nodes[&1].handle.shared.open_connections.snapshot(), [0, 0, 1]);
+    connection.close("done");
+    sleep(SECOND).await;
+    assert_eq!(cluster.nodes[&1].handle.shared.open_connections.snapshot(), [0, 0, 0]);
     cluster.stop().await;
 }
 

@@ -45,9 +45,9 @@ impl StepLabel {
             Input::Loaded { .. } => ("loaded", ""),
             Input::Scanned { .. } => ("scanned", ""),
             Input::Committed { .. } | Input::CommitFailed => ("committed", ""),
-            Input::DiskPressure(_) | Input::HostStatus(_) => ("room", ""),
+            Input::DiskPressure(_) | Input::HostStatus(_) => ("host status", ""),
             Input::Timer => ("timer", ""),
-            Input::ShardEvent(_) => ("notice", ""),
+            Input::ShardEvent(_) => ("shard event", ""),
         };
         Self { kind, message }
     }
@@ -81,7 +81,7 @@ impl Watchdog {
         if elapsed >= LOG_THRESHOLD {
             tracing::warn!(
                 cause,
-                millis = elapsed.as_millis() as u64,
+                elapsed_ms = elapsed.as_millis() as u64,
                 "a slow step blocked the node's thread"
             );
         }

@@ -25,7 +25,7 @@ use super::readers::{ReadHandle, ReadJob};
 use super::request_queue::{QueuedRequest, Reply};
 use super::watchdog::{StepLabel, Watchdog};
 use crate::access::Authorizer;
-use crate::metrics::Operation;
+use crate::metrics::{Interface, Operation};
 
 /// How many events are taken from a queue at once.
 const RECV_BATCH_SIZE: usize = 256;
@@ -424,7 +424,13 @@ impl ShardIoState {
         response: Response,
     ) -> Option<(Connection, u64, Response)> {
         let PendingRequest { requester, operation, started_at } = self.pending.remove(&request_id)?;
-        shared.metrics.observe(operation, &response, started_at.elapsed());
+        let interface = match &requester {
+            Requester::Local(reply) => reply.interface,
+            Requester::Native { .. } => Some(Interface::Native),
+        };
+        if let Some(interface) = interface {
+            shared.metrics.observe(interface, operation, &response, started_at.elapsed());
+        }
         match requester {
             Requester::Local(reply) => {
                 reply.send(response);

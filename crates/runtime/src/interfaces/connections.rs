@@ -13,6 +13,8 @@ use std::time::Instant;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::Notify;
 
+use crate::metrics::{ConnectionCounts, Interface};
+
 /// The maximum number of connections that clients may keep open.
 pub const MAX_CONNECTIONS: usize = 4_096;
 /// The size of a connection's buffer for what arrives. The headers of a request must fit into it.
@@ -46,8 +48,8 @@ pub fn max_connections(memory_limit: u64) -> usize {
 #[derive(Debug)]
 pub struct Connections {
     limit: usize,
-    /// How many there are, for the metric.
-    count: Arc<AtomicU64>,
+    /// The source of the `open_connections` metric.
+    counts: Arc<ConnectionCounts>,
     started_at: Instant,
     open: Mutex<OpenConnections>,
 }
@@ -70,12 +72,12 @@ struct Connection {
 }
 
 impl Connections {
-    pub fn new(limit: usize, count: Arc<AtomicU64>) -> Arc<Self> {
-        Arc::new(Self { limit, count, started_at: Instant::now(), open: Mutex::default() })
+    pub fn new(limit: usize, counts: Arc<ConnectionCounts>) -> Arc<Self> {
+        Arc::new(Self { limit, counts, started_at: Instant::now(), open: Mutex::default() })
     }
 
     /// Takes a new connection, and closes another if there are too many. O(connections) in that case.
-    pub fn admit(self: &Arc<Self>, peer: IpAddr) -> ConnectionPermit {
+    pub fn admit(self: &Arc<Self>, peer: IpAddr, interface: Interface) -> ConnectionPermit {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         let own = open.count_by_peer.get(&peer).copied().unwrap_or(0);
         let heaviest = open.count_by_peer.iter().max_by_key(|(_, count)| **count).map(|(peer, _)| *peer);
@@ -99,8 +101,8 @@ impl Connections {
             id,
             Connection { peer, last_used_us: Arc::clone(&last_used_us), evict: Arc::clone(&evict) },
         );
-        self.count.store(open.by_id.len() as u64, Ordering::Relaxed);
-        let permit = ConnectionPermit { connections: Arc::clone(self), id, last_used_us, evict };
+        self.counts.record_open(interface);
+        let permit = ConnectionPermit { connections: Arc::clone(self), id, interface, last_used_us, evict };
         permit.mark_used();
         permit
     }
@@ -124,6 +126,7 @@ impl OpenConnections {
 pub struct ConnectionPermit {
     connections: Arc<Connections>,
     id: u64,
+    interface: Interface,
     last_used_us: Arc<AtomicU64>,
     evict: Arc<Notify>,
 }
@@ -144,7 +147,7 @@ impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let mut open = self.connections.open.lock().unwrap_or_else(PoisonError::into_inner);
         open.remove(self.id);
-        self.connections.count.store(open.by_id.len() as u64, Ordering::Relaxed);
+        self.connections.counts.record_close(self.interface);
     }
 }
 
@@ -165,18 +168,31 @@ mod tests {
 
     #[test]
     fn connection_limit_evicts_idlest_of_heaviest_address() {
-        let count = Arc::new(AtomicU64::new(0));
-        let connections = Connections::new(16, Arc::clone(&count));
-        let heavy: Vec<ConnectionPermit> = (0..5).map(|_| connections.admit(peer(1))).collect();
+        let connections = Connections::new(16, Arc::default());
+        let count = || connections.open.lock().expect("not poisoned").by_id.len();
+        let heavy: Vec<ConnectionPermit> =
+            (0..5).map(|_| connections.admit(peer(1), Interface::Http)).collect();
         assert_eq!(heavy.iter().map(is_evicted).collect::<Vec<_>>(), [true, false, false, false, false]);
         heavy[1].mark_used();
-        let sixth = connections.admit(peer(1));
+        let sixth = connections.admit(peer(1), Interface::Http);
         assert!(!is_evicted(&heavy[1]) && is_evicted(&heavy[2]) && !is_evicted(&sixth));
-        let others: Vec<ConnectionPermit> = (2..14).map(|last| connections.admit(peer(last))).collect();
-        assert_eq!(count.load(Ordering::Relaxed), 16);
-        let last = connections.admit(peer(99));
+        let others: Vec<ConnectionPermit> =
+            (2..14).map(|last| connections.admit(peer(last), Interface::Http)).collect();
+        assert_eq!(count(), 16);
+        let last = connections.admit(peer(99), Interface::Http);
         assert!(is_evicted(&heavy[3]) && !others.iter().chain([&last]).any(is_evicted));
         drop((heavy, sixth, others, last));
-        assert_eq!(count.load(Ordering::Relaxed), 0);
+        assert_eq!(count(), 0);
+    }
+
+    #[test]
+    fn open_connections_are_counted_by_interface() {
+        let counts = Arc::new(ConnectionCounts::default());
+        let connections = Connections::new(16, Arc::clone(&counts));
+        let permits = [Interface::Http, Interface::Redis, Interface::Redis]
+            .map(|interface| connections.admit(peer(1), interface));
+        assert_eq!(counts.snapshot(), [1, 2, 0]);
+        drop(permits);
+        assert_eq!(counts.snapshot(), [0, 0, 0]);
     }
 }

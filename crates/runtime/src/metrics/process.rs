@@ -8,7 +8,7 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Unit;
-use rustix::param::page_size;
+use rustix::param::{clock_ticks_per_second, page_size};
 use rustix::time::{ClockId, clock_gettime};
 
 /// Reads the process's metrics on demand.
@@ -18,22 +18,38 @@ pub(super) struct Process;
 impl Collector for Process {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let cpu = ConstCounter::new(cpu_seconds());
-        let help = "User and system processor time of the process.";
+        let help = "User and system CPU time that the process has used.";
         let descriptor =
             encoder.encode_descriptor("process_cpu", help, Some(&Unit::Seconds), cpu.metric_type())?;
         cpu.encode(descriptor)?;
-        // If the system does not report the memory, omit the metric.
-        let Some(bytes) = resident_bytes() else { return Ok(()) };
-        let memory = ConstGauge::new(bytes as f64);
-        let help = "Resident memory of the process.";
-        let unit = Some(&Unit::Bytes);
-        memory.encode(encoder.encode_descriptor(
-            "process_resident_memory",
-            help,
-            unit,
-            memory.metric_type(),
-        )?)
+        let memory = resident_bytes().map(|bytes| bytes as f64);
+        let gauges = [
+            ("process_resident_memory", Unit::Bytes, "Resident memory size of the process.", memory),
+            (
+                "process_start_time",
+                Unit::Seconds,
+                "Unix time at which the process started.",
+                start_time_seconds(),
+            ),
+        ];
+        for (name, unit, help, value) in gauges {
+            // These values come from `/proc`. They are omitted on systems that do not have it.
+            let Some(value) = value else { continue };
+            let gauge = ConstGauge::new(value);
+            gauge.encode(encoder.encode_descriptor(name, help, Some(&unit), gauge.metric_type())?)?;
+        }
+        Ok(())
     }
+}
+
+/// Returns the Unix time at which the process started, or `None` if `/proc` does not report it.
+fn start_time_seconds() -> Option<f64> {
+    let system = fs::read_to_string("/proc/stat").ok()?;
+    let boot_time: f64 = system.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
+    // `starttime` is field 22. Field 2 is the command name in parentheses, and may contain spaces.
+    let process = fs::read_to_string("/proc/self/stat").ok()?;
+    let ticks_since_boot: f64 = process.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()?;
+    Some(boot_time + ticks_since_boot / clock_ticks_per_second() as f64)
 }
 
 fn cpu_seconds() -> f64 {
@@ -44,4 +60,16 @@ fn cpu_seconds() -> f64 {
 pub fn resident_bytes() -> Option<u64> {
     let pages = fs::read_to_string("/proc/self/statm").ok()?;
     Some(pages.split(' ').nth(1)?.parse::<u64>().ok()? * page_size() as u64)
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn start_time_is_in_recent_past() {
+        let age =
+            gramme_config::time::unix_time().as_secs_f64() - start_time_seconds().expect("a start time");
+        assert!((-2.0..3_600.0).contains(&age), "the process started {age} seconds ago");
+    }
 }

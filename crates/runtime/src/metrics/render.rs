@@ -1,53 +1,55 @@
-//! All figures of a node, as text for Prometheus and as JSON.
+//! Renders a node's metrics in the OpenMetrics text format and as JSON.
 
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use gramme_base::Metric;
 use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, text};
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, MetricEncoder, text};
+use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
+use serde_json::{Map, Value};
 
 use super::process::Process;
+use super::{Interface, Metrics};
 use crate::driver::Shared;
 
 /// The content type of [`render`]'s text.
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// All metrics in the OpenMetrics text format.
-pub fn render(shared: &Arc<Shared>) -> Result<String, fmt::Error> {
-    let mut all = Registry::default();
-    all.register_collector(Box::new(Process));
-    let registry = all.sub_registry_with_prefix("gramme");
-    shared.metrics.register(registry);
-    registry.register_collector(Box::new(MetricsCollector(all_metrics(shared))));
-    let mut out = String::new();
-    text::encode(&mut out, &all)?;
-    Ok(out)
+/// The suffix of fields that hold microseconds. They are exported in seconds.
+const MICROSECONDS_SUFFIX: &str = "_us";
+
+/// Returns all metrics in the OpenMetrics text format.
+pub fn render(shared: &Shared) -> Result<String, fmt::Error> {
+    encode_text(&shared.metrics, all_metrics(shared))
 }
 
-/// All counters and gauges by name, as JSON.
-pub fn to_json(shared: &Shared) -> serde_json::Value {
-    let metrics = all_metrics(shared).into_iter().map(|metric| (metric.name.to_owned(), metric.value.into()));
-    serde_json::Value::Object(metrics.collect())
+/// Returns the counters and gauges that are declared with `stats!` as a JSON object.
+///
+/// The keys are the names in [`render`]'s text without the `gramme_` prefix. A metric with a label is an object with one entry
+/// for each value of the label.
+pub fn to_json(shared: &Shared) -> Value {
+    encode_json(&all_metrics(shared))
 }
 
 gramme_base::stats! {
-    /// What the process around the replica and the store counts.
+    /// The metrics of a node that belong to neither its replica nor its store.
     pub struct ProcessStats {
         counters {}
         gauges {
-            /// Open HTTP connections.
-            http_connections,
-            /// When the first of this node's certificates expires, in seconds since 1970.
-            certificate_expires,
-            /// 1 while a quorum of the owners of any key can be reached.
+            /// Always 1. The label is the version of Gramme that this node runs.
+            build_info { version: [env!("CARGO_PKG_VERSION")] },
+            /// Open client connections, by interface.
+            open_connections { interface: [Interface::Http.name(), Interface::Redis.name(), Interface::Native.name()] },
+            /// Unix time at which the first of this node's certificates expires, or 0 if it is unknown.
+            certificate_expiry_timestamp_seconds,
+            /// 1 if this node's replicas are quorum-eligible and a quorum of owners is reachable for every key, otherwise 0.
             ready,
-            /// 1 if two processes, or two clusters, have run with one identity.
-            conflict,
+            /// 1 if this node recently detected a duplicate node identity or a split brain, otherwise 0.
+            identity_conflict,
         }
     }
 }
@@ -55,13 +57,50 @@ gramme_base::stats! {
 fn all_metrics(shared: &Shared) -> Vec<Metric> {
     let snapshot = shared.stats();
     let process = ProcessStats {
-        http_connections: shared.http_connections.load(Ordering::Relaxed),
-        certificate_expires: shared.cert_expires_at.load(Ordering::Relaxed),
+        build_info: [1],
+        open_connections: shared.open_connections.snapshot(),
+        certificate_expiry_timestamp_seconds: shared.cert_expires_at.load(Ordering::Relaxed),
         ready: shared.is_ready().into(),
-        conflict: shared.identity_conflict().is_some().into(),
+        identity_conflict: shared.identity_conflict().is_some().into(),
     };
-    let (replica, storage) = (snapshot.replica.metrics(), snapshot.storage.metrics());
-    replica.into_iter().chain(storage).chain(process.metrics()).collect()
+    [snapshot.replica.metrics(), snapshot.storage.metrics(), process.metrics()].concat()
+}
+
+/// Returns the exported name of a metric, without the `gramme_` prefix and the `_total` suffix.
+fn family_name(metric: &Metric) -> String {
+    match metric.name.strip_suffix(MICROSECONDS_SUFFIX) {
+        Some(stem) => format!("{stem}_seconds"),
+        None => metric.name.to_owned(),
+    }
+}
+
+/// Returns the value in seconds if the metric's field holds microseconds.
+fn to_seconds(metric: &Metric) -> Option<f64> {
+    metric.name.ends_with(MICROSECONDS_SUFFIX).then(|| metric.value as f64 / 1e6)
+}
+
+fn encode_json(metrics: &[Metric]) -> Value {
+    let mut json = Value::Object(Map::new());
+    for metric in metrics {
+        let name = family_name(metric) + if metric.is_gauge { "" } else { "_total" };
+        let value = to_seconds(metric).map_or_else(|| Value::from(metric.value), Value::from);
+        match metric.label {
+            Some((_, label_value)) => json[name][label_value] = value,
+            None => json[name] = value,
+        }
+    }
+    json
+}
+
+fn encode_text(requests: &Metrics, metrics: Vec<Metric>) -> Result<String, fmt::Error> {
+    let mut all = Registry::default();
+    all.register_collector(Box::new(Process));
+    let registry = all.sub_registry_with_prefix("gramme");
+    requests.register(registry);
+    registry.register_collector(Box::new(MetricsCollector(metrics)));
+    let mut out = String::new();
+    text::encode(&mut out, &all)?;
+    Ok(out)
 }
 
 #[derive(Debug)]
@@ -69,15 +108,136 @@ struct MetricsCollector(Vec<Metric>);
 
 impl Collector for MetricsCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        for Metric { name, help, is_gauge, value } in &self.0 {
-            if *is_gauge {
-                let gauge = ConstGauge::new(*value as f64);
-                gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)?;
-            } else {
-                let counter = ConstCounter::new(*value);
-                counter.encode(encoder.encode_descriptor(name, help, None, counter.metric_type())?)?;
+        for series in self.0.chunk_by(|a, b| a.name == b.name) {
+            let first = &series[0];
+            let name = family_name(first);
+            let metric_type = if first.is_gauge { MetricType::Gauge } else { MetricType::Counter };
+            let mut family = encoder.encode_descriptor(&name, first.help, None, metric_type)?;
+            if first.label.is_none() {
+                encode_value(first, family)?;
+                continue;
+            }
+            for metric in series {
+                let labels = metric.label.as_slice();
+                encode_value(metric, family.encode_family(&labels)?)?;
             }
         }
         Ok(())
+    }
+}
+
+fn encode_value(metric: &Metric, encoder: MetricEncoder<'_>) -> fmt::Result {
+    match (metric.is_gauge, to_seconds(metric)) {
+        (true, seconds) => ConstGauge::new(seconds.unwrap_or(metric.value as f64)).encode(encoder),
+        (false, Some(seconds)) => ConstCounter::new(seconds).encode(encoder),
+        (false, None) => ConstCounter::new(metric.value).encode(encoder),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::time::Duration;
+
+    use gramme_api::{Response, Stats};
+
+    use super::*;
+    use crate::metrics::{ConnectionCounts, Operation};
+
+    /// Words that do not belong in a metric's name: units other than the base units, and suffixes that the format reserves.
+    const FORBIDDEN_WORDS: &str = "ns us ms micros millis microseconds milliseconds secs minutes hours kib mib percent total count sum bucket created";
+
+    fn sample_metrics() -> Vec<Metric> {
+        let replica =
+            Stats { clock_skew_us: 7_500_000, gets_by_siblings: [0, 9, 0, 0, 2], ..Stats::default() };
+        let connections = ConnectionCounts::default();
+        [Interface::Redis, Interface::Redis, Interface::Native]
+            .into_iter()
+            .for_each(|interface| connections.record_open(interface));
+        let process = ProcessStats {
+            build_info: [1],
+            open_connections: connections.snapshot(),
+            ..ProcessStats::default()
+        };
+        [replica.metrics(), gramme_storage::Stats::default().metrics(), process.metrics()].concat()
+    }
+
+    fn sample_text() -> String {
+        let requests = Metrics::default();
+        requests.observe(Interface::Redis, Operation::other, &Response::Accepted, Duration::from_millis(1));
+        requests.record_stall("timer".to_owned());
+        encode_text(&requests, sample_metrics()).expect("the metrics are encoded")
+    }
+
+    #[test]
+    fn exposition_has_unique_families_and_follows_naming_conventions() {
+        let text = sample_text();
+        let (mut families, mut all_series) = (BTreeSet::new(), BTreeSet::new());
+        let (mut family, mut metric_type) = ("", "");
+        for line in text.lines() {
+            if let Some(rest) = line.strip_prefix("# TYPE ") {
+                (family, metric_type) = rest.split_once(' ').expect("a name and a type");
+                assert!(families.insert(family), "duplicate family: {line}");
+                assert!(family.starts_with("gramme_") || family.starts_with("process_"), "{line}");
+                assert!(
+                    family.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_')),
+                    "{line}"
+                );
+                for word in family.split('_') {
+                    assert!(FORBIDDEN_WORDS.split(' ').all(|forbidden| forbidden != word), "{line}");
+                }
+                let without_rate = family.trim_end_matches("_per_second");
+                for unit in ["_seconds", "_bytes"] {
+                    assert!(
+                        !family.contains(unit) || without_rate.ends_with(unit),
+                        "unit is not last: {line}"
+                    );
+                }
+            } else if line.starts_with("# HELP ") {
+                assert!(line.ends_with('.') && !line.ends_with(".."), "{line}");
+            } else if !line.starts_with('#') {
+                let (series, value) = line.rsplit_once(' ').expect("a series and a value");
+                assert!(all_series.insert(series), "duplicate series: {line}");
+                assert!(value.parse::<f64>().is_ok(), "{line}");
+                let name = series.split_once('{').map_or(series, |(name, _)| name);
+                let suffix = name.strip_prefix(family).expect("a sample follows its family");
+                let allowed: &[&str] = match metric_type {
+                    "counter" => &["_total"],
+                    "gauge" => &[""],
+                    "histogram" => &["_sum", "_count", "_bucket"],
+                    other => panic!("the Prometheus text format has no type {other}"),
+                };
+                assert!(allowed.contains(&suffix), "{line}");
+            }
+        }
+        assert!(families.contains("gramme_event_loop_stalls"), "{text}");
+    }
+
+    #[test]
+    fn exposition_has_labels_and_base_units() {
+        let text = sample_text();
+        for expected in [
+            concat!("gramme_build_info{version=\"", env!("CARGO_PKG_VERSION"), "\"} 1.0"),
+            "gramme_clock_skew_seconds 7.5",
+            r#"gramme_gets_by_siblings_total{siblings="4+"} 2"#,
+            r#"gramme_open_connections{interface="http"} 0.0"#,
+            r#"gramme_open_connections{interface="redis"} 2.0"#,
+            r#"gramme_open_connections{interface="native"} 1.0"#,
+            r#"gramme_request_duration_seconds_count{interface="redis",operation="other",result="ok"} 1"#,
+            r#"gramme_event_loop_stalls_total{cause="timer"} 1"#,
+        ] {
+            assert!(text.lines().any(|line| line == expected), "no {expected} in {text}");
+        }
+    }
+
+    #[test]
+    fn json_has_names_and_units_of_exposition() {
+        let (json, text) = (encode_json(&sample_metrics()), sample_text());
+        assert_eq!(json["clock_skew_seconds"], 7.5);
+        assert_eq!(json["gets_by_siblings_total"]["1"], 9);
+        for (name, value) in json.as_object().expect("an object") {
+            let separator = if value.is_object() { '{' } else { ' ' };
+            assert!(text.contains(&format!("\ngramme_{name}{separator}")), "no {name} in {text}");
+        }
     }
 }

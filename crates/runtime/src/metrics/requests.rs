@@ -9,9 +9,12 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
+use super::Interface;
+
 /// The kind of a client's request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
 #[allow(non_camel_case_types, reason = "the names are the labels' values")]
+#[repr(u8)]
 pub enum Operation {
     get,
     put,
@@ -30,7 +33,7 @@ impl Operation {
             | ClientRequest::ListKeys(_)
             | ClientRequest::SetProperties { .. }
             | ClientRequest::RecoveryStatus
-            | ClientRequest::AcceptLoss
+            | ClientRequest::AcceptDataLoss
             | ClientRequest::AddJoinedNode { .. }
             | ClientRequest::SetMetadata(_)
             | ClientRequest::Plan(_)
@@ -49,20 +52,23 @@ impl Operation {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
 #[allow(non_camel_case_types, reason = "the names are the labels' values")]
+#[repr(u8)]
 enum Result {
     ok,
     error,
 }
 
+/// The labels of a request duration. They are hashed for every request, so each one is a single byte.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct Labels {
+    interface: Interface,
     operation: Operation,
     result: Result,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct StallLabels {
-    what: String,
+    cause: String,
 }
 
 /// Metrics that are measured outside the replica.
@@ -85,23 +91,30 @@ impl Metrics {
     pub(super) fn register(&self, registry: &mut Registry) {
         registry.register_with_unit(
             "request_duration",
-            "Client requests, from when the node took them to when it answered",
+            "Time from when a worker thread accepts a client request until its response is ready",
             Unit::Seconds,
             self.latency.clone(),
         );
         registry.register(
-            "loop_stalls",
-            "What held up the node's thread for more than 5 milliseconds",
+            "event_loop_stalls",
+            "Steps that blocked a worker thread for at least 5 milliseconds, by cause",
             self.stalls.clone(),
         );
     }
 
     /// Counts an event that held up the driver's loop.
     pub fn record_stall(&self, cause: String) {
-        self.stalls.get_or_create(&StallLabels { what: cause }).inc();
+        self.stalls.get_or_create(&StallLabels { cause }).inc();
     }
 
-    pub fn observe(&self, operation: Operation, response: &Response, latency: Duration) {
+    /// Records the duration and result of a client request.
+    pub fn observe(
+        &self,
+        interface: Interface,
+        operation: Operation,
+        response: &Response,
+        latency: Duration,
+    ) {
         let failed = match response {
             Response::Get(result) => result.is_err(),
             Response::Put(result) => result.is_err(),
@@ -122,6 +135,6 @@ impl Metrics {
             | Response::Transfers(_) => false,
         };
         let result = if failed { Result::error } else { Result::ok };
-        self.latency.get_or_create(&Labels { operation, result }).observe(latency.as_secs_f64());
+        self.latency.get_or_create(&Labels { interface, operation, result }).observe(latency.as_secs_f64());
     }
 }

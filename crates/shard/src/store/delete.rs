@@ -115,7 +115,8 @@ impl ShardStore {
             return cx.notify(writer, done_status(level));
         }
         let object = old.object.filter_versions(|dot| !dots.contains(dot));
-        cx.stats.versions_buried += (old.object.versions().len() - object.versions().len()) as u64;
+        cx.stats.superseded_versions_dropped +=
+            (old.object.versions().len() - object.versions().len()) as u64;
         let stored = object.encode().into();
         let new_dots = self.mark_seen(hashed_key, &object, &writer).unwrap_or_default();
         let (object, priority) = (Arc::new(object), Priority::Background);
@@ -259,7 +260,7 @@ impl ShardStore {
         for hashed_key in &ready {
             self.submit(cx, hashed_key, KeyOp::Gc(lww_stable_before(hashed_key)));
         }
-        cx.stats.reclaim_waiting = self.gc.len() as u64;
+        cx.stats.gc_keys_pending = self.gc.len() as u64;
         ready.len()
     }
 
@@ -298,7 +299,7 @@ impl ShardStore {
         }
         let mut object = (*old.object).clone();
         let purged = object.purge(millis);
-        cx.stats.values_purged += purged as u64;
+        cx.stats.values_expired += purged as u64;
         let has_ended =
             object.siblings().iter().all(|(_, sibling)| sibling.is_purged() && sibling.needs_no_tombstone());
         if has_ended && !is_lww {
@@ -335,7 +336,7 @@ impl ShardStore {
         if object == *old.object {
             return;
         }
-        cx.stats.reclaimed += 1;
+        cx.stats.gc_keys_collected += 1;
         self.stage_or_remove(cx, hashed_key, &old, object);
     }
 

@@ -119,7 +119,7 @@ impl ShardStore {
         self.ineligible_reason = owned().find_map(|owned| owned.check_eligible().err());
         let count =
             |predicate: fn(&Partition) -> bool| owned().filter(|owned| predicate(owned)).count() as u64;
-        cx.stats.amnesiac_partitions = count(Partition::is_recovering);
-        cx.stats.unproven_partitions = count(|owned| !owned.is_verified());
+        cx.stats.partitions_recovering = count(Partition::is_recovering);
+        cx.stats.partitions_unverified = count(|owned| !owned.is_verified());
     }
 }

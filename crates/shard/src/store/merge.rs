@@ -93,7 +93,7 @@ impl ShardStore {
             }
             !is_superseded
         });
-        cx.stats.versions_refused += superseded.len() as u64;
+        cx.stats.superseded_versions_rejected += superseded.len() as u64;
         let status = if before > 0 && superseded.len() == before {
             ReplicaStatus::Superseded
         } else {
@@ -122,7 +122,7 @@ impl ShardStore {
             false => Superseded { dots: superseded, object: stored.clone() },
         };
         if stored.len() as u64 > limits::MAX_STORED_OBJECT_BYTES && stored.len() > old.stored.len() {
-            cx.stats.too_large += 1;
+            cx.stats.repairs_too_large += 1;
             return cx.notify(writer, ReplicaStatus::TooLarge);
         }
         let Some(mut new_dots) = self.mark_seen(hashed_key, &object, &writer) else {

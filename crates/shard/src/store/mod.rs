@@ -228,7 +228,7 @@ impl ShardStore {
                 operations.for_each(|operation| self.execute(cx, &hashed_key, operation));
             }
             Err(LoadFailed) => {
-                cx.stats.load_failures += 1;
+                cx.stats.storage_read_errors += 1;
                 operations.for_each(|operation| self.fail(cx, &hashed_key, operation));
             }
         }

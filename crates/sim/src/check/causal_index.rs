@@ -40,7 +40,7 @@ impl<'a> CausalIndex<'a> {
     fn index_overwrites(&mut self) {
         let mut acked: Vec<Overwrite> = (1..)
             .zip(&self.history.writes)
-            .filter_map(|(by, write)| match write.fate {
+            .filter_map(|(by, write)| match write.outcome {
                 outcome @ WriteOutcome::Acked { at, .. } => {
                     Some(Overwrite { by, at, acks: outcome.primaries() })
                 }
@@ -90,7 +90,7 @@ impl<'a> CausalIndex<'a> {
             }
             for &next in &self.successors[id as usize - 1] {
                 let write = self.write(next);
-                if write.fate == WriteOutcome::Refused || write.sent > end {
+                if write.outcome == WriteOutcome::Rejected || write.sent > end {
                     continue;
                 }
                 if write.is_delete {
@@ -135,16 +135,16 @@ impl<'a> CausalIndex<'a> {
     /// The number of destroyed copies that were still missing when a read began. A node that counts again has all data that
     /// others still had.
     fn missing_at(&self, id: WriteId, read: &ReadRecord) -> u8 {
-        let destroyed = self.destroyed(id, read.answered);
-        if destroyed >= self.write(id).fate.primaries() {
+        let destroyed = self.destroyed(id, read.responded);
+        if destroyed >= self.write(id).outcome.primaries() {
             return destroyed;
         }
-        self.missing(id, read.answered, |loss| !is_repaired(loss, read))
+        self.missing(id, read.responded, |loss| !is_repaired(loss, read))
     }
 
     fn missing(&self, id: WriteId, end: u64, is_missing: impl Fn(&DataLoss) -> bool) -> u8 {
         let write = self.write(id);
-        let WriteOutcome::Acked { copies: acks, fallbacks, synced, .. } = write.fate else { return 0 };
+        let WriteOutcome::Acked { acks, fallbacks, synced, .. } = write.outcome else { return 0 };
         let owners = &self.history.keys[write.key].owners;
         // Any node may have been a fallback.
         let may_hold = |node| fallbacks > 0 || owners.contains(&node);
@@ -170,7 +170,7 @@ impl<'a> CausalIndex<'a> {
         let owners = &self.history.keys[read.key].owners;
         self.history.data_losses.iter().filter(|loss| is_clone(loss)).any(|loss| {
             let is_open = !is_repaired(loss, read) || owners.len() == 1;
-            owners.contains(&loss.node) && loss.since <= read.answered && is_open
+            owners.contains(&loss.node) && loss.since <= read.responded && is_open
         })
     }
 
@@ -187,7 +187,7 @@ impl<'a> CausalIndex<'a> {
     pub(super) fn may_be_on_lost_disk(&self, id: WriteId) -> bool {
         let write = self.write(id);
         let owners = &self.history.keys[write.key].owners;
-        let by_owners = matches!(write.fate, WriteOutcome::Acked { fallbacks: 0, .. });
+        let by_owners = matches!(write.outcome, WriteOutcome::Acked { fallbacks: 0, .. });
         self.history.data_losses.iter().any(|loss| {
             let may_hold = !by_owners || owners.contains(&loss.node);
             let affects = loss.key.is_none_or(|key| key == write.key) && may_hold;
@@ -207,11 +207,11 @@ impl<'a> CausalIndex<'a> {
     /// write may only be at an old owner that is away, and a smaller read may ask only one that has not heard of the change.
     pub(super) fn must_overlap(&self, id: WriteId, acks: u8, read: &ReadRecord) -> bool {
         let write = self.write(id);
-        let (_, replicas) = self.history.replicas_between(write.sent, read.answered);
+        let (_, replicas) = self.history.replicas_between(write.sent, read.responded);
         let has_moved = self.history.keys[write.key]
-            .moves
+            .transfers
             .iter()
-            .any(|(since, end)| *since <= read.answered && write.sent <= *end);
+            .any(|(since, end)| *since <= read.responded && write.sent <= *end);
         let overlap = (acks + read.r).saturating_sub(replicas);
         overlap > 0 && overlap > self.missing_at(id, read) && (!has_moved || 2 * acks.min(read.r) > replicas)
     }
@@ -228,12 +228,12 @@ pub(super) const fn is_clone(loss: &DataLoss) -> bool {
 /// Whether the damage may have destroyed a write. Both processes have the writes that were acknowledged before the directory
 /// was copied.
 fn may_affect(loss: &DataLoss, write: &WriteRecord) -> bool {
-    let is_old = matches!(write.fate, WriteOutcome::Acked { at, .. } if at < loss.since);
+    let is_old = matches!(write.outcome, WriteOutcome::Acked { at, .. } if at < loss.since);
     loss.at >= write.sent && !(is_clone(loss) && is_old)
 }
 
 /// Whether the damage was repaired before a read. If the copy took no writes, the node never learns of it.
 fn is_repaired(loss: &DataLoss, read: &ReadRecord) -> bool {
     let late = is_clone(loss).then_some(loss.at + CLONE_DETECTION_DELAY_US);
-    loss.mended.or(late).is_some_and(|repaired_at| repaired_at <= read.sent)
+    loss.repaired_at.or(late).is_some_and(|repaired_at| repaired_at <= read.sent)
 }

@@ -45,7 +45,7 @@ pub(super) fn check(index: &CausalIndex<'_>, violations: &mut Vec<Violation>) {
 
 /// Whether a read began after a write was acknowledged, and must meet an owner that has it.
 fn must_overlap(read: &ReadRecord, write: &WriteRecord, history: &History) -> bool {
-    let (_, replicas) = history.replicas_between(write.sent, read.answered);
-    let overlaps = read.r + write.fate.primaries() > replicas;
-    matches!(write.fate, WriteOutcome::Acked { at, .. } if at < read.sent && overlaps)
+    let (_, replicas) = history.replicas_between(write.sent, read.responded);
+    let overlaps = read.r + write.outcome.primaries() > replicas;
+    matches!(write.outcome, WriteOutcome::Acked { at, .. } if at < read.sent && overlaps)
 }

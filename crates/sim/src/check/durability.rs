@@ -10,17 +10,17 @@ use crate::history::{BucketKind, WriteOutcome};
 pub(super) fn check(index: &CausalIndex<'_>, violations: &mut Vec<Violation>) {
     let last = |key: usize| index.history.final_reads.iter().find(|read| read.key == key);
     for (id, write) in (1..).zip(&index.history.writes) {
-        let WriteOutcome::Acked { copies, .. } = write.fate else { continue };
+        let WriteOutcome::Acked { acks, .. } = write.outcome else { continue };
         // Another checker reports keys that cannot be read at the end.
         let Some(last) = last(write.key) else { continue };
         if write.is_delete
             || index.kind(write.key) == BucketKind::Lww
-            || index.destroyed(id, u64::MAX) >= copies
+            || index.destroyed(id, u64::MAX) >= acks
         {
             continue;
         }
-        if !index.is_visible_or_superseded(&last.values, id, last.answered) {
-            let description = format!("{} was acknowledged by {copies} and is gone", name(id));
+        if !index.is_visible_or_superseded(&last.values, id, last.responded) {
+            let description = format!("{} was acknowledged by {acks} and is gone", name(id));
             violations.push(violation(Invariant::Durability, write.key, write.sent, description));
         }
     }

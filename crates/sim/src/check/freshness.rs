@@ -37,7 +37,7 @@ fn acked_before<'a>(
 ) -> impl Iterator<Item = (&'a ReadRecord, Vec<AckedWrite>)> {
     let writes = (1..).zip(&index.history.writes).filter(move |(_, write)| write.key == key);
     let mut acked: Vec<AckedWrite> = writes
-        .filter_map(|(id, write)| match write.fate {
+        .filter_map(|(id, write)| match write.outcome {
             outcome @ WriteOutcome::Acked { at, .. } => Some((at, id, outcome.primaries())),
             _ => None,
         })
@@ -68,7 +68,7 @@ fn check_view(
 ) {
     for &(at, id, acks) in newest {
         if index.must_overlap_any_quorum(id, acks, view)
-            && !index.is_visible_or_superseded(&view.values, id, view.answered)
+            && !index.is_visible_or_superseded(&view.values, id, view.responded)
         {
             let description = format!(
                 "{} was acknowledged by {acks} owners, and {} µs later {} of them could answer a reader with {:?}",
@@ -91,7 +91,7 @@ fn check_read(
 ) {
     let mut missed = Vec::new();
     for &(at, id, acks) in newest {
-        if index.is_visible_or_superseded(&read.values, id, read.answered) {
+        if index.is_visible_or_superseded(&read.values, id, read.responded) {
             continue;
         }
         missed.push(read.sent - at);

@@ -10,8 +10,8 @@ pub(super) fn check(index: &CausalIndex<'_>, violations: &mut Vec<Violation>) {
             let description = match index.find_write(id).filter(|write| write.key == read.key) {
                 None => "was shown, but nobody wrote it to this key",
                 Some(write) if write.is_delete => "was shown as a value, but is a delete",
-                Some(write) if write.sent > read.answered => "was shown before it was sent",
-                Some(write) if write.fate == WriteOutcome::Refused => {
+                Some(write) if write.sent > read.responded => "was shown before it was sent",
+                Some(write) if write.outcome == WriteOutcome::Rejected => {
                     "was shown, but its writer was told that it was not stored"
                 }
                 Some(_) => continue,

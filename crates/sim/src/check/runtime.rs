@@ -7,10 +7,10 @@ use crate::history::RuntimeViolation;
 pub(super) fn check(index: &CausalIndex<'_>, violations: &mut Vec<Violation>) {
     for violation in &index.history.violations {
         let (invariant, description) = match violation {
-            RuntimeViolation::Unequal(description) => (Invariant::Convergence, description),
+            RuntimeViolation::Diverged(description) => (Invariant::Convergence, description),
             RuntimeViolation::Unbounded(description) => (Invariant::Bounds, description),
             RuntimeViolation::NoProgress(description) => (Invariant::Liveness, description),
-            RuntimeViolation::Misbehaved(description) => (Invariant::Protocol, description),
+            RuntimeViolation::Protocol(description) => (Invariant::Protocol, description),
         };
         violations.push(Violation { invariant, at: None, description: description.clone() });
     }

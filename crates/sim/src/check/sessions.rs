@@ -11,8 +11,8 @@ pub(super) fn check(index: &CausalIndex<'_>, violations: &mut Vec<Violation>) {
             continue;
         }
         for &id in &read.session {
-            let is_visible = index.is_visible_or_superseded(&read.values, id, read.answered);
-            if !index.write(id).is_delete && !is_visible && !index.may_be_lost(id, read.answered) {
+            let is_visible = index.is_visible_or_superseded(&read.values, id, read.responded);
+            if !index.write(id).is_delete && !is_visible && !index.may_be_lost(id, read.responded) {
                 let description = format!("a read whose session knows {} showed {:?}", name(id), read.values);
                 violations.push(violation(Invariant::Sessions, read.key, read.sent, description));
             }

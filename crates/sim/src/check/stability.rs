@@ -19,7 +19,7 @@ pub(super) fn check(index: &CausalIndex<'_>, violations: &mut Vec<Violation>) {
                 "the key showed {:?} and then {:?}, with no write between",
                 first.values, other.values
             );
-            violations.push(violation(Invariant::Stability, key, first.answered, description));
+            violations.push(violation(Invariant::Stability, key, first.responded, description));
         }
         if index.kind(key) == BucketKind::Fsync {
             check_returned_values(index, first, violations);
@@ -33,11 +33,11 @@ fn check_returned_values(index: &CausalIndex<'_>, last: &ReadRecord, violations:
         for &id in read.values.iter().filter(|id| index.find_write(**id).is_some()) {
             let is_new = seen.insert(id);
             if is_new
-                && !index.is_visible_or_superseded(&last.values, id, last.answered)
+                && !index.is_visible_or_superseded(&last.values, id, last.responded)
                 && !index.may_be_on_lost_disk(id)
             {
                 let description = format!("{} was shown, and is gone", name(id));
-                violations.push(violation(Invariant::Stability, last.key, read.answered, description));
+                violations.push(violation(Invariant::Stability, last.key, read.responded, description));
             }
         }
     }

@@ -11,11 +11,11 @@ const ACK_COUNT: u8 = 2;
 fn write(read: &[WriteId], sent: u64, acked: Option<u64>) -> WriteRecord {
     let outcome = acked.map_or(WriteOutcome::Unknown, |at| WriteOutcome::Acked {
         at,
-        copies: ACK_COUNT,
+        acks: ACK_COUNT,
         fallbacks: 0,
         synced: ACK_COUNT,
     });
-    WriteRecord { read: read.to_vec(), sent, fate: outcome, ..WriteRecord::default() }
+    WriteRecord { read: read.to_vec(), sent, outcome, ..WriteRecord::default() }
 }
 
 fn delete(read: &[WriteId], sent: u64) -> WriteRecord {
@@ -23,7 +23,7 @@ fn delete(read: &[WriteId], sent: u64) -> WriteRecord {
 }
 
 fn read(values: &[WriteId], sent: u64) -> ReadRecord {
-    ReadRecord { r: 2, values: values.to_vec(), sent, answered: sent + 1, ..ReadRecord::default() }
+    ReadRecord { r: 2, values: values.to_vec(), sent, responded: sent + 1, ..ReadRecord::default() }
 }
 
 /// A history of one key on nodes 0 to 2. The last reads begin at 1,000.
@@ -31,7 +31,7 @@ fn history(writes: &[WriteRecord], reads: &[ReadRecord], last: &[WriteId]) -> Hi
     let last = ReadRecord { r: 3, ..read(last, 1_000) };
     History {
         replicas: 3,
-        keys: vec![KeyRecord { kind: BucketKind::Fsync, owners: vec![0, 1, 2], moves: Vec::new() }],
+        keys: vec![KeyRecord { kind: BucketKind::Fsync, owners: vec![0, 1, 2], transfers: Vec::new() }],
         writes: writes.to_vec(),
         reads: reads.to_vec(),
         final_reads: vec![last],
@@ -61,7 +61,7 @@ fn acknowledged_write_must_survive_or_be_superseded() {
 #[test]
 fn lost_write_is_excused_only_if_all_replicas_were_destroyed() {
     let mut run = history(&[write(&[], 1, Some(2))], &[], &[]);
-    let destroyed = |node, at, synced| DataLoss { node, since: at, at, key: None, synced, mended: None };
+    let destroyed = |node, at, synced| DataLoss { node, since: at, at, key: None, synced, repaired_at: None };
     run.data_losses = vec![destroyed(0, 5, true)];
     assert_eq!(violated(&run), [Invariant::Durability], "one of two copies");
     run.data_losses = vec![destroyed(0, 5, false), destroyed(1, 5, false), destroyed(2, 5, false)];
@@ -71,7 +71,7 @@ fn lost_write_is_excused_only_if_all_replicas_were_destroyed() {
     run.data_losses = vec![destroyed(0, 5, true), destroyed(1, 5, true)];
     assert_eq!(violated(&run), []);
     run.keys[0].kind = BucketKind::Buffered;
-    run.writes[0].fate = WriteOutcome::Acked { at: 2, copies: 2, fallbacks: 0, synced: 0 };
+    run.writes[0].outcome = WriteOutcome::Acked { at: 2, acks: 2, fallbacks: 0, synced: 0 };
     run.data_losses = vec![destroyed(0, 5, false), destroyed(1, 5, false)];
     assert_eq!(violated(&run), [], "neither copy was synced");
 }
@@ -80,9 +80,9 @@ fn lost_write_is_excused_only_if_all_replicas_were_destroyed() {
 #[test]
 fn cloned_node_excuses_only_writes_during_clone() {
     const LATE_US: u64 = 200_000_000;
-    let outcome = |at| WriteOutcome::Acked { at, copies: 1, fallbacks: 0, synced: 1 };
-    let written = |sent, at| WriteRecord { fate: outcome(at), ..write(&[], sent, Some(at)) };
-    let copied = DataLoss { node: 0, since: 50, at: 60, key: None, synced: true, mended: None };
+    let outcome = |at| WriteOutcome::Acked { at, acks: 1, fallbacks: 0, synced: 1 };
+    let written = |sent, at| WriteRecord { outcome: outcome(at), ..write(&[], sent, Some(at)) };
+    let copied = DataLoss { node: 0, since: 50, at: 60, key: None, synced: true, repaired_at: None };
     let mut run = history(&[written(1, 2)], &[], &[]);
     run.data_losses = vec![copied];
     assert_eq!(violated(&run), [Invariant::Durability], "both had it");
@@ -91,7 +91,7 @@ fn cloned_node_excuses_only_writes_during_clone() {
     run.writes = vec![written(61, 62)];
     assert_eq!(violated(&run), [Invariant::Durability], "there was one again");
     run.writes = vec![WriteRecord {
-        fate: WriteOutcome::Acked { at: 52, copies: 2, fallbacks: 0, synced: 2 },
+        outcome: WriteOutcome::Acked { at: 52, acks: 2, fallbacks: 0, synced: 2 },
         ..written(51, 52)
     }];
     run.final_reads = vec![ReadRecord { r: 3, ..read(&[1], LATE_US) }];
@@ -127,7 +127,7 @@ fn superseded_value_must_not_reappear() {
 fn read_must_return_only_written_values() {
     let one = [write(&[], 1, Some(2))];
     assert_eq!(violated(&history(&one, &[], &[1, 9])), [Invariant::Integrity]);
-    let refused = [WriteRecord { fate: WriteOutcome::Refused, ..write(&[], 1, None) }];
+    let refused = [WriteRecord { outcome: WriteOutcome::Rejected, ..write(&[], 1, None) }];
     assert_eq!(violated(&history(&refused, &[], &[1])), [Invariant::Integrity]);
     assert_eq!(violated(&history(&[delete(&[], 1)], &[], &[1])), [Invariant::Integrity]);
 }
@@ -161,7 +161,7 @@ fn returned_value_must_not_disappear() {
     assert_eq!(violated(&history(&one, &[read(&[], 2), read(&[1], 4), read(&[], 6)], &[1])), []);
     let mut run = history(&one, &[read(&[1], 4)], &[]);
     assert_eq!(violated(&run), [Invariant::Stability]);
-    run.data_losses = vec![DataLoss { node: 1, since: 5, at: 5, key: None, synced: true, mended: None }];
+    run.data_losses = vec![DataLoss { node: 1, since: 5, at: 5, key: None, synced: true, repaired_at: None }];
     assert_eq!(violated(&run), [], "the only copy may have been there");
     let mut twice = history(&one, &[], &[1]);
     twice.final_reads.push(ReadRecord { r: 3, ..read(&[], 2_000) });
@@ -172,10 +172,10 @@ fn returned_value_must_not_disappear() {
 fn runtime_violations_are_reported() {
     let mut run = history(&[], &[], &[]);
     run.violations =
-        vec![RuntimeViolation::Unequal(String::new()), RuntimeViolation::Unbounded(String::new())];
+        vec![RuntimeViolation::Diverged(String::new()), RuntimeViolation::Unbounded(String::new())];
     assert_eq!(violated(&run), [Invariant::Convergence, Invariant::Bounds]);
     run.violations =
-        vec![RuntimeViolation::NoProgress(String::new()), RuntimeViolation::Misbehaved(String::new())];
+        vec![RuntimeViolation::NoProgress(String::new()), RuntimeViolation::Protocol(String::new())];
     assert_eq!(violated(&run), [Invariant::Liveness, Invariant::Protocol]);
 }
 
@@ -208,7 +208,8 @@ fn acknowledged_property_change_must_persist() {
     let mut history = with(&[change(6, 5, Some((9, false))), acked], 6);
     assert_eq!(violated(&history), [Invariant::Properties]);
     // With two processes of one node, one made the first change, and the other acknowledged the second.
-    history.data_losses = vec![DataLoss { node: 0, since: 4, at: 30, key: None, synced: true, mended: None }];
+    history.data_losses =
+        vec![DataLoss { node: 0, since: 4, at: 30, key: None, synced: true, repaired_at: None }];
     assert_eq!(violated(&history), []);
 }
 
@@ -217,7 +218,7 @@ fn old_write_must_not_hide_later_write_in_lww_bucket() {
     let lww = |writes: &[WriteRecord], last: &[WriteId]| {
         let mut history = history(writes, &[], last);
         history.keys[0].kind = BucketKind::Lww;
-        (history.final_reads[0].sent, history.final_reads[0].answered) = (90_000_000, 90_000_001);
+        (history.final_reads[0].sent, history.final_reads[0].responded) = (90_000_000, 90_000_001);
         history
     };
     let long_ago = write(&[], 1, None);

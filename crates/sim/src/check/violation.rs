@@ -52,22 +52,22 @@ impl Invariant {
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
-            Self::Durability => "lost",
-            Self::Freshness => "fresh",
-            Self::Causality => "contexts",
-            Self::Integrity => "invented",
+            Self::Durability => "durability",
+            Self::Freshness => "freshness",
+            Self::Causality => "causality",
+            Self::Integrity => "integrity",
             Self::Siblings => "siblings",
-            Self::DotUniqueness => "dots",
-            Self::Stability => "flicker",
-            Self::Convergence => "equal",
+            Self::DotUniqueness => "dot-uniqueness",
+            Self::Stability => "stability",
+            Self::Convergence => "convergence",
             Self::Bounds => "bounds",
-            Self::Liveness => "progress",
-            Self::Protocol => "conduct",
+            Self::Liveness => "liveness",
+            Self::Protocol => "protocol",
             Self::Panic => "panic",
             Self::Properties => "properties",
             Self::Clocks => "clocks",
             Self::Sessions => "sessions",
-            Self::Expiry => "expired",
+            Self::Expiry => "expiry",
         }
     }
 }

@@ -122,7 +122,7 @@ impl Cluster {
             at: self.now,
             key: None,
             synced: true,
-            mended: None,
+            repaired_at: None,
         });
     }
 }

@@ -54,7 +54,7 @@ impl Cluster {
 
     /// Whether a write with these acknowledgements survives the run's faults, which destroy the data of one node at most.
     pub(super) fn survives_faults(&self, receipt: Receipt) -> bool {
-        let loses = self.settings.faults.iter().any(Fault::is_destructive) || self.has(Fault::Gone);
+        let loses = self.settings.faults.iter().any(Fault::is_destructive) || self.has(Fault::NodeLost);
         !loses || receipt.primaries > 1 && self.settings.replicas > 2
     }
 
@@ -65,7 +65,7 @@ impl Cluster {
                 Some(Response::Put(Ok(stored))) if self.survives_faults(stored.receipt) => {
                     match stored.replies.first() {
                         Some(Ok(reply)) => entry.outcome = OpOutcome::Done(self.now, reply.clone()),
-                        other => self.record_violation(RuntimeViolation::Misbehaved(format!(
+                        other => self.record_violation(RuntimeViolation::Protocol(format!(
                             "{entry:?} is answered with {other:?}"
                         ))),
                     }
@@ -83,7 +83,7 @@ impl Cluster {
                 .iter()
                 .any(|model| model.workload == Workload::Timed && model.may_live(sent, self.history.skew))
         {
-            self.record_violation(RuntimeViolation::Misbehaved(format!(
+            self.record_violation(RuntimeViolation::Protocol(format!(
                 "a set is shown at {sent}, after its deadline: {found:?}"
             )));
         }
@@ -107,7 +107,7 @@ impl Cluster {
                 found.object.versions().values().find_map(|sibling| Some(sibling.content.as_ref()?.value()));
             if let Some(number) = model.first_mismatch(value.as_ref(), self.history.skew) {
                 let entry = model.entries.get(number);
-                self.record_violation(RuntimeViolation::Misbehaved(format!(
+                self.record_violation(RuntimeViolation::Protocol(format!(
                     "command {number}, {entry:?}, is wrong in {value:?} of {model:?}"
                 )));
             }

@@ -111,7 +111,7 @@ impl Cluster {
         }
         for node in 0..self.members() {
             if self.is_recovering(node) {
-                let request_id = self.send_request(node, ClientRequest::AcceptLoss);
+                let request_id = self.send_request(node, ClientRequest::AcceptDataLoss);
                 self.responses.remove(&request_id);
             }
         }
@@ -163,8 +163,8 @@ impl Cluster {
         let permanent_faults = [
             Fault::Crash,
             Fault::Freeze,
-            Fault::OneWayCut,
-            Fault::PartialCut,
+            Fault::OneWayPartition,
+            Fault::PartialPartition,
             Fault::SlowNode,
             Fault::SlowDisk,
             Fault::ReadError,
@@ -189,10 +189,10 @@ impl Cluster {
                     self.schedule(after, Event::DetectDisconnect { between: (node, other) });
                 }
             }
-            Fault::OneWayCut | Fault::PartialCut => {
+            Fault::OneWayPartition | Fault::PartialPartition => {
                 for other in others {
                     self.network.block(node, other);
-                    if fault == Fault::PartialCut {
+                    if fault == Fault::PartialPartition {
                         self.network.block(other, node);
                     }
                     let after = self.random.nemesis.random_range(200_000..3_000_000);
@@ -214,8 +214,10 @@ impl Cluster {
         self.clients.iter_mut().for_each(|client| client.required_ops.clear());
         // One loss at a time: whatever was at two owners may rightly be gone with both.
         let is_lossless = !self.settings.faults.iter().any(Fault::is_destructive);
-        let loses_node =
-            self.has(Fault::Gone) && is_lossless && self.settings.replicas > 2 && self.live_nodes().len() > 3;
+        let loses_node = self.has(Fault::NodeLost)
+            && is_lossless
+            && self.settings.replicas > 2
+            && self.live_nodes().len() > 3;
         if loses_node && !self.nodes[self.victim].is_removed {
             self.lose_permanently(self.victim);
         }
@@ -254,7 +256,7 @@ impl Cluster {
         let has_aborted_weight =
             |layout: &Layout| layout.members().iter().any(|member| member.weight == ABORTED_PLAN_WEIGHT);
         if is_aborted && self.layouts.values().any(has_aborted_weight) {
-            self.record_violation(RuntimeViolation::Misbehaved("an aborted plan was carried out".to_owned()));
+            self.record_violation(RuntimeViolation::Protocol("an aborted plan was carried out".to_owned()));
         }
     }
 
@@ -285,7 +287,8 @@ impl Cluster {
     /// Demands that hints are delivered and replicas become equal, without any reads.
     fn assert_converged(&mut self) {
         // After a machine is gone, others take its place first.
-        let deadline = self.now + CONVERGENCE_TIMEOUT_US * (1 + u64::from(self.counts.get(Fault::Gone) > 0));
+        let deadline =
+            self.now + CONVERGENCE_TIMEOUT_US * (1 + u64::from(self.counts.get(Fault::NodeLost) > 0));
         self.refresh_layout();
         while self.find_unconverged().is_some() && self.now < deadline {
             self.run_until(self.now + 1_000_000);
@@ -303,7 +306,7 @@ impl Cluster {
             RuntimeViolation::NoProgress(format!("node {node} still keeps {hints} hints for node {target}"))
         };
         let unequal = || {
-            Some(RuntimeViolation::Unequal(format!(
+            Some(RuntimeViolation::Diverged(format!(
                 "without any read: {}",
                 self.find_divergent_key().or_else(|| self.find_divergent_group())?
             )))
@@ -429,7 +432,7 @@ impl Cluster {
             let this = &self.nodes[*node];
             let stored = this.disk.objects().get(&self.keys[number].key);
             let is_recovering =
-                this.replica.as_ref().is_none_or(|replica| replica.stats().amnesiac_partitions > 0);
+                this.replica.as_ref().is_none_or(|replica| replica.stats().partitions_recovering > 0);
             !is_recovering && stored.is_none_or(|stored| Object::decode(stored).is_ok())
         };
         self.owners(number).into_iter().filter(is_healthy).collect()
@@ -450,7 +453,7 @@ impl Cluster {
                     session: Vec::new(),
                     values,
                     sent,
-                    answered: self.now,
+                    responded: self.now,
                 };
                 self.history.final_reads.push(read);
             }
@@ -480,7 +483,7 @@ impl Cluster {
                 versions_by_node.push((node, versions));
             }
             if versions_by_node.windows(2).any(|pair| pair[0].1 != pair[1].1) {
-                self.record_violation(RuntimeViolation::Unequal(format!(
+                self.record_violation(RuntimeViolation::Diverged(format!(
                     "the replicas of key {number} differ: {versions_by_node:?}"
                 )));
             }
@@ -506,7 +509,7 @@ impl Cluster {
             let leaves = rows.flat_map(|(id, row)| row.leaves.iter().map(|(leaf, sum)| ((*id, *leaf), *sum)));
             let leaves = leaves.filter(|(_, sum)| sum.count > 0);
             if !leaves.eq(built) {
-                self.record_violation(RuntimeViolation::Unequal(format!(
+                self.record_violation(RuntimeViolation::Diverged(format!(
                     "node {node}: its hash tree does not match its objects"
                 )));
             }
@@ -533,7 +536,7 @@ impl Cluster {
         }
         for (description, digests) in [("bucket properties", properties), ("members", members)] {
             if digests.windows(2).any(|pair| pair[0] != pair[1]) {
-                self.record_violation(RuntimeViolation::Unequal(format!(
+                self.record_violation(RuntimeViolation::Diverged(format!(
                     "the {description} differ: {digests:?}"
                 )));
             }
@@ -551,7 +554,7 @@ impl Cluster {
         let victim = &self.nodes[self.victim];
         if self.members() > 1 && victim.has_lost_keys && !victim.was_recovering {
             let description = format!("node {} lost its disk, but never stopped counting", self.victim);
-            self.record_violation(RuntimeViolation::Misbehaved(description));
+            self.record_violation(RuntimeViolation::Protocol(description));
         }
     }
 

@@ -95,7 +95,7 @@ impl Cluster {
         let next = self.group.reader.take().and_then(|mut reader| {
             if let Some(Response::Range(Ok(page))) = self.responses.remove(&reader.request_id) {
                 if let Some(description) = self.check_page(&reader, &page, is_healed) {
-                    self.record_violation(RuntimeViolation::Misbehaved(format!("{reader:?}: {description}")));
+                    self.record_violation(RuntimeViolation::Protocol(format!("{reader:?}: {description}")));
                 }
                 reader.query.key_range.after = Some(page.next?);
             }

@@ -357,7 +357,7 @@ impl Cluster {
 
     /// The number of client requests that a node accepts at the same time.
     const fn max_requests(&self) -> usize {
-        if self.settings.faults.has(Fault::Crowd) { 6 } else { 1_000 }
+        if self.settings.faults.has(Fault::Overload) { 6 } else { 1_000 }
     }
 
     fn has(&self, fault: Fault) -> bool {
@@ -401,7 +401,7 @@ fn name_keys(count: usize, layout: &Layout, rng: &mut Rng) -> (Vec<NamedKey>, Ve
         let key = clients::key(number, kind);
         let hash = partitioner().hash(key.partition_key());
         let owners = layout.read_owners(layout.partition_of(hash)).map(node_of).collect();
-        (NamedKey { key, hash }, KeyRecord { kind, owners, moves: Vec::new() })
+        (NamedKey { key, hash }, KeyRecord { kind, owners, transfers: Vec::new() })
     };
     (0..count).map(name).unzip()
 }

@@ -34,14 +34,14 @@ impl Cluster {
     pub(super) fn schedule_fault(&mut self, fault: Fault) {
         let range = match fault {
             Fault::Crash | Fault::ClockJump | Fault::Disconnect => 50_000..1_500_000,
-            Fault::PowerLoss | Fault::OneWayCut | Fault::PartialCut => 100_000..3_000_000,
+            Fault::PowerLoss | Fault::OneWayPartition | Fault::PartialPartition => 100_000..3_000_000,
             Fault::SlowNode | Fault::SlowDisk | Fault::Freeze | Fault::ReadError => 100_000..2_000_000,
             Fault::WriteError | Fault::SyncError | Fault::DiskFull | Fault::DiskStall | Fault::Swizzle => {
                 200_000..4_000_000
             }
             Fault::ClusterPowerLoss => 100_000..3_000_000,
-            Fault::Away => 200_000..5_000_000,
-            Fault::BitFlip | Fault::PropertyChange | Fault::Crowd => 100_000..2_000_000,
+            Fault::LongOutage => 200_000..5_000_000,
+            Fault::BitFlip | Fault::PropertyChange | Fault::Overload => 100_000..2_000_000,
             Fault::RingChange => 300_000..6_000_000,
             // Once in a run.
             Fault::DiskLost | Fault::RolledBack | Fault::Cloned => 100_000..1_500_000,
@@ -60,15 +60,15 @@ impl Cluster {
         let is_running = self.nodes[node].replica.is_some();
         match fault {
             Fault::Crash if is_running => self.crash(node, fault, 3_000_000),
-            Fault::Away if is_running => self.crash(node, fault, 30_000_000),
+            Fault::LongOutage if is_running => self.crash(node, fault, 30_000_000),
             Fault::PowerLoss if is_running => self.lose_power(node, Fault::PowerLoss),
             Fault::ClusterPowerLoss => {
                 self.counts.record(fault);
                 (0..self.members()).for_each(|node| self.lose_power(node, fault));
             }
             Fault::Disconnect if self.members() > 1 => self.disconnect(node),
-            Fault::OneWayCut if self.members() > 1 => self.partition_one_way(node, duration),
-            Fault::PartialCut => self.partition_random_pairs(duration),
+            Fault::OneWayPartition if self.members() > 1 => self.partition_one_way(node, duration),
+            Fault::PartialPartition => self.partition_random_pairs(duration),
             Fault::Swizzle => self.swizzle(),
             Fault::SlowNode => {
                 self.counts.record(fault);
@@ -107,7 +107,7 @@ impl Cluster {
                 return self.schedule(duration, Event::Heal(Heal::RollBack(self.victim)));
             }
             Fault::Cloned => return self.clone_directory(duration),
-            Fault::Crowd if is_running => self.flood(node),
+            Fault::Overload if is_running => self.flood(node),
             Fault::PropertyChange => self.change_properties(node),
             Fault::RingChange if is_running => self.change_ring(node),
             _ => {}
@@ -158,7 +158,7 @@ impl Cluster {
             at: self.now,
             key: None,
             synced: false,
-            mended: None,
+            repaired_at: None,
         });
         self.start_later(node, 1_500_000);
     }
@@ -176,12 +176,12 @@ impl Cluster {
 
     fn partition_one_way(&mut self, from: usize, duration: u64) {
         let to = (from + self.random.nemesis.random_range(1..self.members())) % self.members();
-        self.counts.record(Fault::OneWayCut);
+        self.counts.record(Fault::OneWayPartition);
         self.block_directions(vec![(from, to)], duration);
     }
 
     pub(super) fn partition_random_pairs(&mut self, duration: u64) {
-        self.counts.record(Fault::PartialCut);
+        self.counts.record(Fault::PartialPartition);
         let count = self.members();
         let pairs = (0..count).flat_map(|a| (0..a).map(move |b| (a, b)));
         let mut directions = Vec::new();
@@ -241,7 +241,7 @@ impl Cluster {
             at: self.now,
             key,
             synced: true,
-            mended: None,
+            repaired_at: None,
         });
     }
 
@@ -269,7 +269,7 @@ impl Cluster {
 
     /// A machine ends and never comes back.
     pub(super) fn lose_permanently(&mut self, node: usize) {
-        self.counts.record(Fault::Gone);
+        self.counts.record(Fault::NodeLost);
         self.lose_data(node);
         self.nodes[node].disk.lose();
         self.nodes[node].is_removed = true;
@@ -283,7 +283,7 @@ impl Cluster {
             at: self.now,
             key: None,
             synced: true,
-            mended: None,
+            repaired_at: None,
         });
     }
 

@@ -67,7 +67,7 @@ impl Cluster {
         match Replica::start(config, recovered, seed, now, &mut effects) {
             Ok(replica) => this.replica = Some(replica),
             Err(error) => {
-                return self.record_violation(RuntimeViolation::Misbehaved(format!(
+                return self.record_violation(RuntimeViolation::Protocol(format!(
                     "node {node} does not start: {error}"
                 )));
             }
@@ -95,15 +95,15 @@ impl Cluster {
     /// Adds up a node's counters before its process ends.
     pub(super) fn accumulate_stats(&mut self, node: usize) {
         if let Some(stats) = self.nodes[node].replica.as_ref().map(Replica::stats) {
-            self.recovery.keys_collected += stats.reclaimed;
-            self.recovery.actors_retired += stats.tenures_closed;
-            self.recovery.versions_dropped += stats.versions_buried;
-            self.recovery.corrupt_partitions += stats.partitions_damaged;
-            self.recovery.purged += stats.values_purged;
-            self.recovery.late_full_syncs += stats.pulls_late;
+            self.recovery.keys_collected += stats.gc_keys_collected;
+            self.recovery.actors_retired += stats.actors_retired;
+            self.recovery.versions_dropped += stats.superseded_versions_dropped;
+            self.recovery.corrupt_partitions += stats.partitions_corrupt;
+            self.recovery.purged += stats.values_expired;
+            self.recovery.late_full_syncs += stats.anti_entropy_full_syncs_raced;
             self.recovery.dropped += stats.partitions_dropped;
             self.recovery.restarted += stats.puts_restarted + stats.gets_restarted;
-            self.recovery.deferred += stats.requests_early;
+            self.recovery.deferred += stats.requests_deferred;
         }
     }
 
@@ -186,9 +186,8 @@ impl Cluster {
                 }
                 self.input(to, Input::Message { from: self.id(from), id, message });
             }
-            Err(error) => self.record_violation(RuntimeViolation::Misbehaved(format!(
-                "a message does not decode: {error}"
-            ))),
+            Err(error) => self
+                .record_violation(RuntimeViolation::Protocol(format!("a message does not decode: {error}"))),
         }
     }
 
@@ -246,12 +245,16 @@ impl Cluster {
     fn check_bounds(&mut self, node: usize) {
         const MAX_METADATA_BATCHES: u64 = 200;
         let Some(stats) = self.nodes[node].replica.as_ref().map(Replica::stats) else { return };
-        let is_recovering = stats.amnesiac_partitions > 0;
+        let is_recovering = stats.partitions_recovering > 0;
         if self.nodes[node].is_recovering && !is_recovering {
             self.recovery.recoveries += 1;
             let is_lost = |loss: &DataLoss| loss.node == node && loss.synced;
-            let lost = |loss: &&mut DataLoss| is_lost(loss) && loss.mended.is_none();
-            self.history.data_losses.iter_mut().filter(lost).for_each(|loss| loss.mended = Some(self.now));
+            let lost = |loss: &&mut DataLoss| is_lost(loss) && loss.repaired_at.is_none();
+            self.history
+                .data_losses
+                .iter_mut()
+                .filter(lost)
+                .for_each(|loss| loss.repaired_at = Some(self.now));
         }
         if is_recovering && !self.nodes[node].is_recovering {
             self.probe(node);
@@ -260,7 +263,7 @@ impl Cluster {
         self.check_layout(node);
         self.nodes[node].was_recovering |= is_recovering;
         let Some(replica) = &self.nodes[node].replica else { return };
-        let (staged, partitions) = (stats.staged_batches, replica.layout().partitions().len());
+        let (staged, partitions) = (stats.commitlog_pending_batches, replica.layout().partitions().len());
         // Each lane may use twice its part of the bound.
         if staged
             > 2 * self.settings.staged as u64
@@ -279,7 +282,7 @@ impl Cluster {
     }
 
     pub(super) fn recovering_partitions(&self, node: usize) -> u64 {
-        self.nodes[node].replica.as_ref().map_or(0, |replica| replica.stats().amnesiac_partitions)
+        self.nodes[node].replica.as_ref().map_or(0, |replica| replica.stats().partitions_recovering)
     }
 
     /// Ends the processes that have reported a fatal error or were removed.
@@ -294,7 +297,7 @@ impl Cluster {
             }
             if let Some(reason) = self.nodes[node].fatal.take() {
                 if !self.nodes[node].has_failed {
-                    self.record_violation(RuntimeViolation::Misbehaved(format!(
+                    self.record_violation(RuntimeViolation::Protocol(format!(
                         "node {node} ended without reason: {reason}"
                     )));
                 }
@@ -364,12 +367,12 @@ impl Cluster {
                 }
                 Effect::SplitBrain if self.split_brain_node.is_some() => {}
                 Effect::SplitBrain => {
-                    self.record_violation(RuntimeViolation::Misbehaved(
+                    self.record_violation(RuntimeViolation::Protocol(
                         "two layouts have met that do not follow each other".to_owned(),
                     ));
                 }
                 Effect::Corruption(partition) => {
-                    self.record_violation(RuntimeViolation::Misbehaved(format!(
+                    self.record_violation(RuntimeViolation::Protocol(format!(
                         "node {node} lacks nothing in {partition}, but says so"
                     )));
                 }

@@ -36,7 +36,10 @@ impl Cluster {
     /// their snapshots remember starts that no other directory knows any more.
     pub(super) fn replace_disks(&mut self) {
         // With one copy of each key, the status never says that all is well.
-        if !self.has(Fault::Replaced) || self.layout.replication_factor() < 2 || self.live_nodes().len() < 2 {
+        if !self.has(Fault::DiskReplacement)
+            || self.layout.replication_factor() < 2
+            || self.live_nodes().len() < 2
+        {
             return;
         }
         let mut nodes = self.live_nodes();
@@ -62,7 +65,7 @@ impl Cluster {
             }
             let now = self.peer_data_losses(node);
             if now.iter().any(|(other, now)| losses.get(other).is_some_and(|then| now > then)) {
-                self.record_violation(RuntimeViolation::Misbehaved(format!(
+                self.record_violation(RuntimeViolation::Protocol(format!(
                     "node {node} came back, and another one believes in a loss"
                 )));
             }
@@ -72,7 +75,7 @@ impl Cluster {
 
     /// Ends a node for a moment. Without `back`, it mostly gets an empty disk.
     fn restart_with_disk(&mut self, node: usize, restart_disk: Option<RestartDisk>) {
-        self.counts.record(Fault::Replaced);
+        self.counts.record(Fault::DiskReplacement);
         self.kill(node);
         let drawn =
             || if self.random.ring.random_range(0..4) > 0 { RestartDisk::Empty } else { RestartDisk::Same };
@@ -96,8 +99,8 @@ impl Cluster {
     fn peer_data_losses(&self, node: usize) -> BTreeMap<(usize, u64), u64> {
         let losses = |other: usize| {
             let stats = self.nodes[other].replica.as_ref()?.stats();
-            let is_repairing = stats.partitions_damaged > 0 && stats.amnesiac_partitions > 0;
-            (!is_repairing).then_some(((other, self.nodes[other].run_id), stats.losses))
+            let is_repairing = stats.partitions_corrupt > 0 && stats.partitions_recovering > 0;
+            (!is_repairing).then_some(((other, self.nodes[other].run_id), stats.data_loss_events))
         };
         let members = self.layout.members().iter().map(|member| node_of(member.id));
         members.filter(|other| *other != node).filter_map(losses).collect()
@@ -158,7 +161,7 @@ impl Cluster {
         let ineligible = || status.nodes.iter().filter(|node| !node.is_quorum_eligible);
         let largest = ineligible().max_by_key(|node| node.keys).filter(|_| ineligible().count() > 1);
         if let Some(largest) = largest {
-            self.send_and_ignore(node_of(largest.id), ClientRequest::AcceptLoss);
+            self.send_and_ignore(node_of(largest.id), ClientRequest::AcceptDataLoss);
         }
     }
 

@@ -31,7 +31,7 @@ impl Cluster {
         }
         let Some(replica) = &self.nodes[node].replica else { return };
         let layout = replica.layout().clone();
-        if self.has(Fault::PartialCut) && self.random.counts.random_range(0..2) == 0 {
+        if self.has(Fault::PartialPartition) && self.random.counts.random_range(0..2) == 0 {
             // A new owner that can only reach some old owners must not take their data as complete.
             let duration = self.random.counts.random_range(2_000_000..20_000_000);
             self.partition_random_pairs(duration);
@@ -158,7 +158,7 @@ impl Cluster {
         if matches!(message, PeerMessage::Heartbeat(_))
             && self.nodes[node].replica.as_ref().is_some_and(is_removed)
         {
-            self.record_violation(RuntimeViolation::Misbehaved(format!(
+            self.record_violation(RuntimeViolation::Protocol(format!(
                 "node {node} sends a hello to {to}, which was removed"
             )));
         }
@@ -185,7 +185,7 @@ impl Cluster {
                 for (named, record) in self.keys.iter().zip(&mut self.history.keys) {
                     let partition = layout.partition_of(named.hash);
                     if layout.epoch(partition) == layout.id() && !is_split {
-                        record.moves.push((self.now, u64::MAX));
+                        record.transfers.push((self.now, u64::MAX));
                     }
                     let owners = layout.other_owners(partition, NodeId(0)).map(node_of);
                     let new: Vec<usize> = owners.filter(|owner| !record.owners.contains(owner)).collect();
@@ -196,13 +196,13 @@ impl Cluster {
             }
         };
         if !known {
-            self.record_violation(RuntimeViolation::Unequal(format!(
+            self.record_violation(RuntimeViolation::Diverged(format!(
                 "node {node} has a different layout {layout_id:?} than others"
             )));
         }
         if self.nodes[..self.members()].iter().all(|node| node.is_removed || node.layout_id == layout_id) {
-            let moves = self.history.keys.iter_mut().flat_map(|key| &mut key.moves);
-            moves.for_each(|(_, end)| *end = self.now.min(*end));
+            let transfers = self.history.keys.iter_mut().flat_map(|key| &mut key.transfers);
+            transfers.for_each(|(_, end)| *end = self.now.min(*end));
         }
         self.record_replica_count();
         self.record_possible_reads();
@@ -222,7 +222,7 @@ impl Cluster {
         });
         let (min, max) = counts.fold((u8::MAX, 0), |(min, max), n| (n.min(min), n.max(max)));
         if self.history.replicas_between(self.now, self.now) != (min, max) {
-            self.history.replica_counts.push(ReplicaCountRecord { at: self.now, fewest: min, most: max });
+            self.history.replica_counts.push(ReplicaCountRecord { at: self.now, min, max });
         }
     }
 

@@ -81,7 +81,7 @@ impl Cluster {
                 Some(Response::Get(Ok(found))) if !found.object.has_value() => {}
                 other => {
                     let description = format!("{key} was deleted, and shows {other:?}");
-                    self.record_violation(RuntimeViolation::Misbehaved(description));
+                    self.record_violation(RuntimeViolation::Protocol(description));
                 }
             }
         }

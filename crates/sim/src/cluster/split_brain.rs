@@ -44,7 +44,7 @@ impl Cluster {
         (self.initial_layout, self.nodes[node].is_new_disk) = (first, true);
         self.start(node);
         if self.accepts_write(node) {
-            self.record_violation(RuntimeViolation::Misbehaved(format!(
+            self.record_violation(RuntimeViolation::Protocol(format!(
                 "node {node} serves by an old ring file"
             )));
         }

@@ -151,13 +151,14 @@ impl Cluster {
 
     /// Sends a read that needs all owners of a key, one of which has just lost its data, so it must fail.
     pub(super) fn probe(&mut self, node: usize) {
-        if self.has(Fault::RingChange) || self.has(Fault::Replaced) {
+        if self.has(Fault::RingChange) || self.has(Fault::DiskReplacement) {
             // The owners change, and only the nodes know the present ones.
             return;
         }
         let owned =
             self.layout.partitions().filter(|id| self.layout.replica_index(*id, self.id(node)).is_some());
-        let recovering = self.nodes[node].replica.as_ref().map(|replica| replica.stats().amnesiac_partitions);
+        let recovering =
+            self.nodes[node].replica.as_ref().map(|replica| replica.stats().partitions_recovering);
         if recovering != Some(owned.count() as u64) {
             // Only some partitions are affected, as by a damaged row.
             return;
@@ -200,7 +201,7 @@ impl Cluster {
 
     /// Sends a node more requests than it accepts at the same time, and checks that it keeps its limit.
     pub(super) fn flood(&mut self, node: usize) {
-        self.counts.record(Fault::Crowd);
+        self.counts.record(Fault::Overload);
         for _ in 0..3 * self.max_requests() {
             let key = self.keys[self.random.nemesis.random_range(0..self.keys.len())].key.clone();
             let options =
@@ -239,9 +240,8 @@ impl Cluster {
             *error = PutError::Disk;
         }
         let Some(pending) = self.pending_requests.remove(&request_id) else {
-            return self.record_violation(RuntimeViolation::Misbehaved(format!(
-                "{request_id:?} was answered twice"
-            )));
+            return self
+                .record_violation(RuntimeViolation::Protocol(format!("{request_id:?} was answered twice")));
         };
         self.check_response(&pending, &response);
         if let Some((node, partitions)) = self.probes.remove(&request_id)
@@ -249,7 +249,7 @@ impl Cluster {
             && self.recovering_partitions(node) == partitions
         {
             let description = format!("node {node} lost data, but still counts");
-            self.record_violation(RuntimeViolation::Misbehaved(description));
+            self.record_violation(RuntimeViolation::Protocol(description));
         }
         if let Response::Put(Ok(stored)) = &response {
             let receipt = stored.receipt;
@@ -283,7 +283,7 @@ impl Cluster {
         let since = first.map_or(pending.at, |write| write.sent);
         let (min, _) = self.history.replicas_between(since, self.now);
         if let Some(description) = clients::protocol_violation(&pending.request, response, min) {
-            self.record_violation(RuntimeViolation::Misbehaved(description));
+            self.record_violation(RuntimeViolation::Protocol(description));
         }
         self.check_context(&pending.request, response);
         let (elapsed, timeout) =
@@ -348,7 +348,8 @@ impl Cluster {
     /// Checks that running nodes have answered all requests.
     pub(super) fn assert_all_responded(&mut self) {
         if !self.pending_requests.is_empty() {
-            let description = format!("requests of clients were never answered: {:?}", self.pending_requests);
+            let description =
+                format!("requests of clients were never responded: {:?}", self.pending_requests);
             self.record_violation(RuntimeViolation::Unbounded(description));
         }
     }

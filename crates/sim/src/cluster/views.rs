@@ -62,7 +62,7 @@ impl Cluster {
             r: r as u8,
             values,
             sent: self.now,
-            answered: self.now,
+            responded: self.now,
             ..ReadRecord::default()
         };
         views.map(read).collect()

@@ -43,9 +43,9 @@ spec:
               valueFrom: { fieldRef: { fieldPath: metadata.namespace } }
             - name: GRAMME_NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
-            - name: GRAMME_ADVERTISE
+            - name: GRAMME_ADVERTISE_ADDR
               value: $(GRAMME_NAME).{{ .Release.Name }}-nodes.$(NAMESPACE).svc:7098
-            - name: GRAMME_HTTP_HOSTS
+            - name: GRAMME_HTTP_ALLOWED_HOSTS
               value: {{ .Release.Name }} {{ .Release.Name }}.$(NAMESPACE) {{ .Release.Name }}.$(NAMESPACE).svc
                 {{ .Release.Name }}.$(NAMESPACE).svc.cluster.local
             {{- range $name, $value := .Values.settings }}

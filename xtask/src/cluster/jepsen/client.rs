@@ -56,7 +56,7 @@ impl Client {
             return;
         };
         self.history.read(json!({
-            "client": self.number, "key": key, "r": r, "values": values, "sent": sent, "answered": responded_at
+            "client": self.number, "key": key, "r": r, "values": values, "sent": sent, "responded": responded_at
         }));
         self.contexts.insert(key, (context, values));
     }
@@ -83,7 +83,7 @@ impl Client {
             204 => {
                 let count = |name| receipt(&response, name);
                 let (acks, fallbacks, synced) = (count("acks"), count("fallbacks"), count("synced"));
-                let acked = json!({ "at": self.history.now(), "copies": acks, "fallbacks": fallbacks, "synced": synced });
+                let acked = json!({ "at": self.history.now(), "acks": acks, "fallbacks": fallbacks, "synced": synced });
                 self.history.end_write(id, json!({ "acked": acked }));
                 if let Some(context) = response.header("x-gramme-context") {
                     let saved = self.contexts.entry(key).or_default();
@@ -91,7 +91,7 @@ impl Client {
                     saved.1.insert(id);
                 }
             }
-            400..500 => self.history.end_write(id, json!("refused")),
+            400..500 => self.history.end_write(id, json!("rejected")),
             _ => {}
         }
     }

@@ -48,13 +48,13 @@ impl HistoryRecorder {
             // Instants have milliseconds.
             write["expires"] = (sent + ttl - 1_000).into();
         }
-        (write["sent"], write["fate"]) = (sent.into(), "unknown".into());
+        (write["sent"], write["outcome"]) = (sent.into(), "unknown".into());
         writes.push(write);
         writes.len() as u64
     }
 
     pub(super) fn end_write(&self, id: u64, outcome: Value) {
-        self.writes.lock().unwrap_or_else(PoisonError::into_inner)[id as usize - 1]["fate"] = outcome;
+        self.writes.lock().unwrap_or_else(PoisonError::into_inner)[id as usize - 1]["outcome"] = outcome;
     }
 
     pub(super) fn read(&self, line: Value) {
@@ -75,13 +75,13 @@ pub(super) fn check_history(
         writeln!(file, "{}", json!({ "key": { "kind": "fsync", "owners": [] } }))?;
     }
     let writes = history.writes.lock().unwrap_or_else(PoisonError::into_inner);
-    let acked = writes.iter().filter(|write| write["fate"].is_object()).count();
+    let acked = writes.iter().filter(|write| write["outcome"].is_object()).count();
     ensure!(acked > 50, "only {acked} of {} writes were acknowledged", writes.len());
     for write in writes.iter() {
         writeln!(file, "{}", json!({ "write": write }))?;
     }
     for read in history.reads.lock().unwrap_or_else(PoisonError::into_inner).iter() {
-        let line = if read.get("last").is_some() { read.clone() } else { json!({ "read": read }) };
+        let line = if read.get("final-read").is_some() { read.clone() } else { json!({ "read": read }) };
         writeln!(file, "{line}")?;
     }
     drop(file);

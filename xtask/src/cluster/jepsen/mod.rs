@@ -107,8 +107,8 @@ fn last_reads(cluster: &ProxiedCluster, history: &HistoryRecorder) -> anyhow::Re
                 .with_context(|| format!("the last read of key {key}: {response:?}"))?;
             if pass > 0 {
                 let responded_at = history.now();
-                let read = json!({ "client": at, "key": key, "r": 3, "values": values, "sent": sent, "answered": responded_at });
-                history.read(json!({ "last": read }));
+                let read = json!({ "client": at, "key": key, "r": 3, "values": values, "sent": sent, "responded": responded_at });
+                history.read(json!({ "final-read": read }));
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The histories of `crates/sim/histories/cuts.txt` with the client redis-rs, real processes and a real cut. All are played at
+//! The histories of `crates/sim/histories/network-partitions.txt` with the client redis-rs, real processes and a real cut. All are played at
 //! once, each on a key of its own. Their ends must also hold while a node is dead, and after it is back with an old or an empty disk.
 
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::cluster::programs::Programs;
 use crate::cluster::proxy::PathFaults;
 use crate::run::{output, text};
 
-const LINES: &str = include_str!("../../../../crates/sim/histories/cuts.txt");
+const LINES: &str = include_str!("../../../../crates/sim/histories/network-partitions.txt");
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     let mut cluster = ProxiedCluster::start_with(&programs.gramme, 3, "fjall")?;
@@ -21,7 +21,7 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
         (0..3).map(|at| Client::open(format!("redis://{}/?protocol={}", cluster.redis(at), 2 + at % 2)));
     let clients: Vec<Client> = clients.collect::<Result<_, _>>()?;
     let node = cluster.address(1).to_owned();
-    let gramme = |args: &[&str]| output(text(&programs.gramme)?, &[args, &["--node", &node]].concat());
+    let gramme = |args: &[&str]| output(text(&programs.gramme)?, &[args, &["--endpoint", &node]].concat());
     let (data, old) = (cluster.directory(0).join("data"), cluster.directory(0).join("old"));
     gramme(&["props", "--type", "redis", "0", "w=all"])?;
     play(&clients, |side, _| side == "first")?;
@@ -55,7 +55,8 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
 /// A connection counts on, while the only node that has its last increments is dead. It must not begin anew at another one.
 pub(crate) fn own_writes(programs: &Programs) -> anyhow::Result<()> {
     let mut cluster = ProxiedCluster::start_with(&programs.gramme, 4, "fjall")?;
-    let props = ["props", "--type", "redis", "0", "r=1", "w=1", "sloppy=false", "--node", cluster.address(0)];
+    let props =
+        ["props", "--type", "redis", "0", "r=1", "w=1", "sloppy=false", "--endpoint", cluster.address(0)];
     output(text(&programs.gramme)?, &props)?;
     for (from, to) in [(1, 2), (1, 3), (2, 1), (3, 1)] {
         cluster.proxy.set(from, to, PathFaults { is_blocked: true, ..PathFaults::default() });

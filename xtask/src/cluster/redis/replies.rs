@@ -37,6 +37,8 @@ const UNORDERED: [&str; 4] = ["KEYS", "SCAN", "SMEMBERS", "HSCAN"];
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     let dev = DevCluster::bootstrap(&programs.gramme, 3)?;
     [2, 3].into_iter().try_for_each(|version| as_redis(&dev, version))?;
+    dev.http(0)
+        .metric(r#"gramme_request_duration_seconds_count{interface="redis",operation="get",result="ok"}"#)?;
     pipelines(&dev)?;
     scans(&dev)?;
     over_http(&dev)?;
@@ -155,7 +157,7 @@ fn over_http(dev: &DevCluster) -> anyhow::Result<()> {
 /// Values and deadlines come back from a backup, and from an export.
 fn backup_and_export(programs: &Programs, dev: &DevCluster) -> anyhow::Result<()> {
     let node = dev.node(0)["http"].as_str().context("an address")?;
-    let gramme = |args: &[&str]| output(text(&programs.gramme)?, &[args, &["--node", node]].concat());
+    let gramme = |args: &[&str]| output(text(&programs.gramme)?, &[args, &["--endpoint", node]].concat());
     let (backup, export) = (dev.state.path().join("backup"), dev.state.path().join("export"));
     gramme(&["backup", text(&backup)?])?;
     std::fs::write(&export, gramme(&["export"])?)?;

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use anyhow::{Context, ensure};
+use gramme_admin::backup::SavedProperties;
 use gramme_config::files::write_private;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -31,7 +32,7 @@ pub(super) struct Manifest {
     pub(super) began: String,
     pub(super) partitions: u32,
     /// The properties that were set for buckets and types.
-    pub(super) properties: Vec<Value>,
+    pub(super) properties: Vec<SavedProperties>,
     /// Partitions that have keys, in order.
     pub(super) segments: Vec<Segment>,
 }

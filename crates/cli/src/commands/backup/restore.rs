@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use gramme_admin::backup::{RejectedKey, RestoreResponse};
 use gramme_admin::rows::Row;
-use serde_json::Value;
 
 use super::manifest::{Manifest, Segment};
 use super::source::{MAX_ATTEMPTS, with_retries};
 use super::{in_parallel, segment};
 use crate::cli::{Endpoint, RestoreArgs};
 use crate::commands::get::write_stdout;
-use crate::commands::http_client::{HttpClient, HttpRequest};
+use crate::commands::http_client::{HttpClient, HttpRequest, parse_json};
 use crate::logging;
 
 /// Timeout for a batch.
@@ -61,18 +61,17 @@ impl Target {
         if batch.rows == 0 {
             return Ok(());
         }
-        let path = format!("/admin/rows?timeout={}", BATCH_TIMEOUT.as_millis() / 2);
+        let path = format!("/admin/backup/objects?timeout={}", BATCH_TIMEOUT.as_millis() / 2);
         let body = std::mem::take(&mut batch.body);
         // The node skips values that it already has.
         let headers = vec![("content-type", "application/octet-stream".to_owned())];
         let response =
             with_retries(&self.client, MAX_ATTEMPTS, &HttpRequest { method: "POST", path, headers, body })?;
-        let result: Value = serde_json::from_slice(&response.body)?;
-        batch.written += result["written"].as_u64().unwrap_or_default();
-        batch.skipped += result["there"].as_u64().unwrap_or_default();
-        for rejected in result["refused"].as_array().into_iter().flatten() {
-            let text = |name: &str| rejected[name].as_str().unwrap_or_default();
-            logging::print_stderr(&format!("gramme: {}: {}", text("key"), text("why")));
+        let result: RestoreResponse = parse_json(&response.body)?;
+        batch.written += result.written;
+        batch.skipped += result.skipped;
+        for RejectedKey { key, reason } in result.rejected {
+            logging::print_stderr(&format!("gramme: {key}: {reason}"));
             batch.rejected += 1;
         }
         batch.rows = 0;
@@ -92,13 +91,13 @@ pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
     }
     let (target, mut has_failed) = (Target::new(&args.endpoint)?, false);
     for properties in &manifest.properties {
-        let path = properties["path"].as_str().context("the manifest names no path")?.to_owned();
-        let body = properties["body"].to_string().into_bytes();
+        let (path, body) = (properties.path.clone(), serde_json::to_vec(&properties.body)?);
         let set = target.client.send(&HttpRequest { method: "PUT", path, body, ..HttpRequest::default() })?;
         if set.status >= 300 {
             // A smaller cluster cannot satisfy all properties, and all nodes must answer. Restore the data anyway.
             logging::print_stderr(&format!(
-                "gramme: cannot set these properties: {properties}: {}",
+                "gramme: cannot set these properties: {}: {}",
+                serde_json::to_string(properties)?,
                 set.error()
             ));
             has_failed = true;

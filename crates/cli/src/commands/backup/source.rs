@@ -7,15 +7,16 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use gramme_admin::backup::{DigestsResponse, PropertiesBody, SavedProperties};
 use gramme_admin::rows::{LAST_HASH_HEADER, MISSING_REPLICAS_HEADER, NEXT_AFTER_HEADER, Row};
 use gramme_admin::sanitize::encode_segment;
 use gramme_api::leaf_range;
 use gramme_config::exit::{UNHEALTHY, exit_error};
 use gramme_ring::{KeyHash, PartitionId};
-use serde_json::Value;
+use serde::Deserialize;
 
 use crate::cli::Endpoint;
-use crate::commands::http_client::{HttpClient, HttpRequest, HttpResponse};
+use crate::commands::http_client::{HttpClient, HttpRequest, HttpResponse, parse_json};
 use crate::commands::names;
 
 /// Timeout for one request.
@@ -45,24 +46,22 @@ pub(super) struct Source {
 /// The digest of each leaf of a partition, or `None` where its owners disagree.
 pub(super) type Leaves = BTreeMap<u32, Option<String>>;
 
+/// The bucket property that determines whether concurrent writes are kept as siblings.
+#[derive(Deserialize)]
+struct SiblingPolicy {
+    allow_mult: bool,
+}
+
 impl Source {
     pub(super) fn new(endpoint: &Endpoint, is_partial: bool) -> anyhow::Result<Self> {
         let client = HttpClient::new(endpoint, REQUEST_TIMEOUT)?;
-        let status: Value = serde_json::from_slice(&client.admin("GET", "/admin/status")?)?;
-        let partitions = status["partitions"].as_u64().and_then(|count| u32::try_from(count).ok());
-        let partitions = partitions.context("the node does not say how many partitions there are")?;
-        let leaves = status["leaves"].as_u64();
-        let leaves =
-            leaves.context("the node runs an earlier version; use the `gramme` binary of that version")?;
-        let leaf_bits = leaves.trailing_zeros() as u8;
-        let text = |name: &str| status[name].as_str().unwrap_or_default().to_owned();
-        let (cluster, cluster_id) = (text("cluster"), text("cluster_id"));
+        let status = client.status()?;
         Ok(Self {
             client,
-            cluster,
-            cluster_id,
-            partitions,
-            leaf_bits,
+            cluster: status.cluster,
+            cluster_id: status.cluster_id,
+            partitions: status.partitions,
+            leaf_bits: status.leaves_per_partition.trailing_zeros() as u8,
             is_partial,
             missing: Mutex::default(),
             skipped_partitions: AtomicU32::new(0),
@@ -73,22 +72,21 @@ impl Source {
     pub(super) fn keeps_siblings(&self, bucket_type: &str, bucket: &[u8]) -> anyhow::Result<bool> {
         let (bucket_type, bucket) = (encode_segment(bucket_type.as_bytes()), encode_segment(bucket));
         let response = self.get(format!("/types/{bucket_type}/buckets/{bucket}/props"))?;
-        Ok(serde_json::from_slice::<Value>(&response.body)?["props"]["allow_mult"] != false)
+        Ok(parse_json::<PropertiesBody<SiblingPolicy>>(&response.body)?.props.allow_mult)
     }
 
     /// The properties that were set for buckets and types, each with the path to set it again.
-    pub(super) fn properties(&self) -> anyhow::Result<Vec<Value>> {
-        Ok(serde_json::from_slice(&self.client.admin("GET", "/admin/properties")?)?)
+    pub(super) fn properties(&self) -> anyhow::Result<Vec<SavedProperties>> {
+        self.client.get_json("/admin/backup/properties")
     }
 
     fn leaves(&self, partition: u32) -> anyhow::Result<Leaves> {
         let (partition_count, timeout) = (self.partitions, REQUEST_TIMEOUT.as_millis());
-        let path = format!("/admin/leaves?partition={partition:x}&of={partition_count:x}&timeout={timeout}");
-        let body: Value = serde_json::from_slice(&self.get_from_all(&path)?.body)?;
-        let leaf = |leaf: &Value| {
-            Some((u32::try_from(leaf[0].as_u64()?).ok()?, leaf[1].as_str().map(str::to_owned)))
-        };
-        Ok(body["leaves"].as_array().into_iter().flatten().filter_map(leaf).collect())
+        let path = format!(
+            "/admin/backup/digests?partition={partition:x}&partition_count={partition_count:x}&timeout={timeout}"
+        );
+        let DigestsResponse { leaves } = parse_json(&self.get_from_all(&path)?.body)?;
+        Ok(leaves.into_iter().collect())
     }
 
     /// Passes the rows of a partition to `take` in order, optionally only those in a range of places. Returns the bytes
@@ -108,7 +106,7 @@ impl Source {
             let (from, to) = (hash("first", first), hash("last", last));
             let (partition_count, timeout) = (self.partitions, REQUEST_TIMEOUT.as_millis());
             let path = format!(
-                "/admin/rows?partition={partition:x}&of={partition_count:x}{from}{after}{to}&timeout={timeout}"
+                "/admin/backup/objects?partition={partition:x}&partition_count={partition_count:x}{from}{after}{to}&timeout={timeout}"
             );
             let response = self.get_from_all(&path)?;
             let last_hash = response
@@ -215,9 +213,7 @@ impl Source {
 
     /// Whether the partitions have been split since the backup began.
     pub(super) fn is_split(&self) -> bool {
-        let status = self.client.admin("GET", "/admin/status").ok();
-        let status = status.and_then(|status| serde_json::from_slice::<Value>(&status).ok());
-        status.is_some_and(|status| status["partitions"] != self.partitions)
+        self.client.status().is_ok_and(|status| status.partitions != self.partitions)
     }
 }
 

@@ -6,7 +6,7 @@ use rand::seq::SliceRandom as _;
 
 use crate::cli::{BenchArgs, Workload};
 
-/// The keys of one worker: every `in_flight`th one. There are at least as many keys as workers, so each worker has one.
+/// The keys of one worker: every `concurrency`-th one. There are at least as many keys as workers, so each worker has one.
 pub(super) struct Keys {
     worker: u64,
     workers: u64,
@@ -15,7 +15,7 @@ pub(super) struct Keys {
 
 impl Keys {
     pub(super) fn for_worker(worker: u64, args: &BenchArgs) -> Self {
-        Self { worker, workers: u64::from(args.in_flight), key_count: args.keys }
+        Self { worker, workers: u64::from(args.concurrency), key_count: args.keys }
     }
 
     /// Each key once, in order.

@@ -44,7 +44,7 @@ pub(crate) fn run(args: &BenchArgs) -> anyhow::Result<()> {
         "--value-size: at most {} bytes",
         limits::DEFAULT_MAX_VALUE_BYTES
     );
-    ensure!(args.keys >= u64::from(args.in_flight), "--keys: must be at least --in-flight");
+    ensure!(args.keys >= u64::from(args.concurrency), "--keys: must be at least --concurrency");
     // A new process does not have the contexts that are needed to replace the values of an earlier run.
     ensure!(args.workload != Workload::Put || args.prefix.is_none(), "--prefix: only with insert and get");
     let is_plain = |prefix: &String| prefix.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
@@ -142,7 +142,7 @@ async fn measure(
     let prefix = Arc::from(prefix);
     let common = SharedConfig { cluster, clients, bucket, prefix, value_size: args.value_size };
     let mut workers = Vec::new();
-    for number in 0..u64::from(args.in_flight) {
+    for number in 0..u64::from(args.concurrency) {
         workers.push(LoadWorker::connect(&common, number).await?);
     }
     // With `--prefix`, an earlier run has written the keys.
@@ -178,10 +178,10 @@ async fn run_workers(
 ) -> anyhow::Result<Measurement> {
     let idle = cluster_cpu_time(cluster).await?;
     let start = Instant::now() + if args.once { Duration::ZERO } else { WARM_UP };
-    let end = (!args.once).then(|| start + args.time);
+    let end = (!args.once).then(|| start + args.duration);
     let mut tasks = JoinSet::new();
     for (number, worker) in (0..).zip(workers) {
-        let schedule = args.rate.map(|rate| Schedule::for_worker(number, rate, args.in_flight, start));
+        let schedule = args.rate.map(|rate| Schedule::for_worker(number, rate, args.concurrency, start));
         let order = Keys::for_worker(number, args).order(args);
         tasks.spawn(drive(worker, args.workload, order, start, end, schedule));
     }

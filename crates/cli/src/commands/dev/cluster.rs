@@ -7,11 +7,13 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
+use gramme_admin::ring::RingResponse;
+use gramme_admin::status::NodeState;
 use gramme_config::exit::{NOT_FOUND, REJECTED, UNREACHABLE, exit_error};
 use gramme_config::network_partition::{self, NetworkPartition};
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, test_kill_process};
-use serde_json::Value;
+use serde::Deserialize;
 
 use super::directory::{LOCK_FILE, REQUEST_EXTENSION, lock, log_tail};
 use crate::cli::Endpoint;
@@ -25,6 +27,19 @@ const VERIFY_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Committing a plan may take ten seconds.
 pub(super) const COMMIT_TIMEOUT: Duration = Duration::from_secs(12);
+
+/// One of the two lists of nodes in the status.
+#[derive(Clone, Copy)]
+pub(super) enum NodeList {
+    Members,
+    Unassigned,
+}
+
+/// The part of the `/stats` response that `gramme dev` reads.
+#[derive(Deserialize)]
+struct Stats {
+    partitions_unverified: u64,
+}
 
 /// A running cluster of `gramme dev`.
 pub(super) struct DevCluster {
@@ -62,7 +77,7 @@ impl DevCluster {
         let directory = Self::open(directory)?.directory;
         let try_lock = || lock(&directory.join("CHANGING"), FlockOperation::NonBlockingLockExclusive).ok();
         let guard =
-            wait_for("another `gramme dev add`, `cut` or `heal` to end", 4 * START_TIMEOUT, try_lock)?;
+            wait_for("another `gramme dev add`, `isolate` or `heal` to end", 4 * START_TIMEOUT, try_lock)?;
         Ok((Self::open(Some(&directory))?, guard))
     }
 
@@ -80,13 +95,16 @@ impl DevCluster {
             .is_none_or(|(one, other)| !self.network_partition.unreachable_from(one).contains(&other))
     }
 
-    /// The ids that a node takes for alive in the list `among`: those that have `joined`, or the members (`nodes`). `None` if it
-    /// does not answer.
-    pub(super) fn alive_according_to(&self, node: &NodeEntry, list: &str) -> Option<Vec<String>> {
-        let status = self.client(node).and_then(|client| client.admin("GET", "/admin/status")).ok()?;
-        let status: Value = serde_json::from_slice(&status).ok()?;
-        let alive = status[list].as_array().into_iter().flatten().filter(|node| node["state"] == "alive");
-        Some(alive.filter_map(|node| node["id"].as_str().map(str::to_owned)).collect())
+    /// Returns the IDs in `list` that `node` considers alive, or `None` if `node` does not respond.
+    pub(super) fn alive_according_to(&self, node: &NodeEntry, list: NodeList) -> Option<Vec<String>> {
+        let status = self.client(node).and_then(|client| client.status()).ok()?;
+        let states: Vec<_> = match list {
+            NodeList::Members => status.nodes.into_iter().map(|node| (node.id, node.state)).collect(),
+            NodeList::Unassigned => {
+                status.unassigned_nodes.into_iter().map(|node| (node.id, node.state)).collect()
+            }
+        };
+        Some(states.into_iter().filter(|(_, state)| *state == NodeState::Alive).map(|(id, _)| id).collect())
     }
 
     pub(super) fn client(&self, entry: &NodeEntry) -> anyhow::Result<HttpClient> {
@@ -120,7 +138,7 @@ impl DevCluster {
     }
 
     /// Waits until all other nodes on its side see this one as alive. Nodes send no requests to one that they consider down.
-    pub(super) fn wait_until_seen(&self, id: &str, list: &str) -> anyhow::Result<()> {
+    pub(super) fn wait_until_seen(&self, id: &str, list: NodeList) -> anyhow::Result<()> {
         let is_reachable =
             |other: &NodeEntry| self.find(id).ok().is_none_or(|node| self.can_reach(node, other));
         wait_for("the other nodes to see it", START_TIMEOUT, || {
@@ -134,8 +152,8 @@ impl DevCluster {
     /// Waits a moment until the copies of all running nodes count. Returns whether they do.
     pub(super) fn wait_until_verified(&self) -> bool {
         let unverified = |entry: &NodeEntry| {
-            let stats = self.client(entry).and_then(|client| client.admin("GET", "/stats")).ok()?;
-            serde_json::from_slice::<Value>(&stats).ok()?["unproven_partitions"].as_u64()
+            let stats = self.client(entry).and_then(|client| client.get_json::<Stats>("/stats")).ok()?;
+            Some(stats.partitions_unverified)
         };
         let mut running = Vec::new();
         let is_verified = |running: &[u64]| running.iter().all(|unverified| *unverified == 0);
@@ -149,11 +167,8 @@ impl DevCluster {
 
     /// The zone of each member, by its id.
     pub(super) fn zones(&self) -> anyhow::Result<BTreeMap<String, String>> {
-        let ring: Value =
-            serde_json::from_slice(&self.client_for_other_node("")?.admin("GET", "/admin/ring")?)?;
-        let zone =
-            |member: &Value| Some((member["id"].as_str()?.to_owned(), member["zone"].as_str()?.to_owned()));
-        Ok(ring["members"].as_array().into_iter().flatten().filter_map(zone).collect())
+        let ring: RingResponse = self.client_for_other_node("")?.get_json("/admin/ring")?;
+        Ok(ring.members.into_iter().map(|member| (member.id, member.zone)).collect())
     }
 
     /// Any node that answers, except `but`.

@@ -16,10 +16,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use comfy_table::{Table, presets};
+use gramme_admin::status::NodeState;
 use gramme_ring::Layout;
 use rustix::fs::FlockOperation;
 use rustix::process::{Signal, kill_process};
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
 pub(crate) use directory::lock;
@@ -33,7 +34,7 @@ use gramme_config::{certificates, ports};
 
 use crate::cli::{DevArgs, DevCommand, Endpoint};
 use crate::commands::buckets::BUILTIN_TYPES;
-use crate::commands::cluster_file::{ClusterFile, NodeEntry, clear_last, record_last};
+use crate::commands::cluster_file::{ClientFiles, ClusterFile, NodeEntry, clear_last, record_last};
 use crate::commands::get::write_stdout;
 use crate::commands::http_client::{HttpClient, HttpRequest};
 use directory::{LOCK_FILE, QUORUM_FILE, REQUEST_EXTENSION, log_tail, node_directories};
@@ -50,9 +51,9 @@ pub(crate) fn run(args: &DevArgs) -> anyhow::Result<()> {
         None => {}
         Some(DevCommand::Add { dir, zone, weight }) => return ring::add(dir.as_deref(), zone, *weight),
         Some(DevCommand::Remove(node)) => return ring::remove(node),
-        Some(DevCommand::Stop(node)) => return ring::stop(node),
+        Some(DevCommand::Kill(node)) => return ring::kill(node),
         Some(DevCommand::Start(node)) => return ring::start(node),
-        Some(DevCommand::Cut { names, dir }) => return network::isolate(dir.as_deref(), names),
+        Some(DevCommand::Isolate { names, dir }) => return network::isolate(dir.as_deref(), names),
         Some(DevCommand::Heal { dir }) => return network::heal(dir.as_deref()),
     }
     let temporary = match args.dir {
@@ -93,7 +94,7 @@ pub(crate) fn run(args: &DevArgs) -> anyhow::Result<()> {
                 _ = terminate.recv() => {}
             }
         };
-        run_nodes(&directory, &nodes, args.lanes, shutdown).await
+        run_nodes(&directory, &nodes, args.worker_threads, shutdown).await
     });
     if temporary.is_some() {
         clear_last(&directory.join("cluster.json"));
@@ -110,7 +111,7 @@ fn check_existing(nodes: Vec<PathBuf>, args: &DevArgs) -> anyhow::Result<Vec<Pat
     }
     if let (Some(node), false) = (nodes.first(), args.zones.is_empty()) {
         let config = Config::load(&node.join("gramme.toml"), &[], |_| None)?;
-        let layout = RingFile::read(&config.ring)?.ring.layout;
+        let layout = RingFile::read(&config.ring_file)?.ring.layout;
         let zones: BTreeSet<_> = layout.members().iter().map(|member| &member.zone).collect();
         if zones != args.zones.iter().collect() {
             return Err(exit_error(
@@ -234,7 +235,7 @@ impl NodeProcess {
             .envs(std::env::vars_os().filter(|(name, _)| !name.to_string_lossy().starts_with("GRAMME_")))
             .env(DEV_PARENT_ENV, std::process::id().to_string())
             .env(network_partition::PATH_ENV, directory.with_file_name(network_partition::FILE_NAME))
-            .env("GRAMME_LANES", worker_threads.to_string())
+            .env("GRAMME_WORKER_THREADS", worker_threads.to_string())
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)
@@ -242,9 +243,9 @@ impl NodeProcess {
             .with_context(|| format!("cannot start {}", command[0]))?;
         let entry = NodeEntry {
             id: id.to_string(),
-            http: config.http.to_string(),
-            redis: config.redis.map(|address| address.to_string()),
-            quic: vec![config.quic.to_string()],
+            http: config.http_addr.to_string(),
+            redis: config.redis_addr.map(|address| address.to_string()),
+            quic: vec![config.quic_addr.to_string()],
             dir: directory.to_owned(),
             pid: child.id(),
             command,
@@ -267,16 +268,11 @@ impl NodeProcess {
 
     /// Whether this node is ready and sees these as alive. Members whose directory is gone are not waited for.
     fn is_ready(&self, all: &[Self]) -> bool {
-        let request =
-            HttpRequest { method: "GET", path: "/admin/status".to_owned(), ..HttpRequest::default() };
         let endpoint = Endpoint::local_admin(self.entry.dir.join("gramme.toml"));
-        let response =
-            HttpClient::new(&endpoint, Duration::from_secs(1)).and_then(|client| client.send(&request));
-        let Ok(response) = response else { return false };
-        let status: Value = serde_json::from_slice(&response.body).unwrap_or_default();
-        let members = status["nodes"].as_array().into_iter().flatten();
-        let mut ours = members.filter(|member| all.iter().any(|node| member["id"] == *node.entry.id));
-        ours.all(|member| member["state"] == "alive") && status["ready"] == true
+        let status = HttpClient::new(&endpoint, Duration::from_secs(1)).and_then(|client| client.status());
+        let Ok(status) = status else { return false };
+        let mut ours = status.nodes.iter().filter(|member| all.iter().any(|node| member.id == node.entry.id));
+        ours.all(|member| member.state == NodeState::Alive) && status.ready
     }
 }
 
@@ -297,13 +293,15 @@ async fn run_nodes(
         () = &mut shutdown => return Ok(()),
     }
     let first = running.0.first().context("all nodes were removed")?;
-    let ring = RingFile::read(&first.config.ring)?.ring;
+    let ring = RingFile::read(&first.config.ring_file)?.ring;
     set_quorum(directory, first)?;
     let mut cluster = ClusterFile {
         cluster: ring.cluster,
-        ca: directory.join("ca.pem"),
-        cert: directory.join("client.pem"),
-        key: directory.join("client.key"),
+        client: ClientFiles {
+            ca: directory.join("ca.pem"),
+            cert: directory.join("client.pem"),
+            key: directory.join("client.key"),
+        },
         nodes: Vec::new(),
     };
     let path = directory.join("cluster.json");
@@ -332,7 +330,9 @@ async fn run_nodes(
 /// Names the members that are not waited for. Without a quorum, the others do not get ready.
 fn report_missing_members(running: &[NodeProcess]) {
     // A node whose file is missing says so itself.
-    let Some(file) = running.iter().find_map(|node| RingFile::read(&node.config.ring).ok()) else { return };
+    let Some(file) = running.iter().find_map(|node| RingFile::read(&node.config.ring_file).ok()) else {
+        return;
+    };
     let layout = file.ring.layout;
     let is_here = |id: &String| running.iter().any(|node| node.entry.id == *id);
     for id in layout.members().iter().map(|member| member.id.to_string()).filter(|id| !is_here(id)) {
@@ -357,7 +357,8 @@ async fn wait_until_ready(running: &mut Vec<NodeProcess>) -> anyhow::Result<()> 
 /// Fails if a node has ended. Those that were removed from the cluster, and learn it now, are left out.
 fn check_all_alive(running: &mut Vec<NodeProcess>) -> anyhow::Result<()> {
     running.retain_mut(|node| {
-        let reason = if node.is_alive() { Ok(()) } else { gramme_config::removal::check(&node.config.ring) };
+        let reason =
+            if node.is_alive() { Ok(()) } else { gramme_config::removal::check(&node.config.ring_file) };
         reason.as_ref().inspect_err(|reason| eprintln!("{}: {reason}", node.config.name)).is_ok()
     });
     for node in running {
@@ -385,8 +386,7 @@ fn set_quorum(directory: &Path, node: &NodeProcess) -> anyhow::Result<()> {
         ensure!(response.status == 204, response.error());
     }
     fs::remove_file(path)?;
-    let message =
-        "each zone goes on during `gramme dev cut`, and a read may miss what the other wrote a moment ago";
+    let message = "each zone goes on during `gramme dev isolate`, and a read may miss what the other wrote a moment ago";
     write_stdout(format!("N = {}, r={quorum} w={quorum}: {message}\n\n", 2 * quorum).as_bytes())
 }
 
@@ -409,7 +409,7 @@ fn print_cluster(path: &Path, running: &[NodeProcess], layout: &Layout) -> anyho
         table.add_row(row.into_iter().chain(member.filter(|_| has_zones).map(|member| member.zone.clone())));
     }
     if let Err(error) = record_last(path) {
-        eprintln!("gramme: cannot record this cluster, so other commands need --node: {error:#}");
+        eprintln!("gramme: cannot record this cluster, so other commands need --endpoint: {error:#}");
     }
     let binary = binary_path_for_display();
     let try_next = format!("{binary} put fruit/apple red && {binary} get fruit/apple");
@@ -466,7 +466,7 @@ fn report_exited(running: &mut [NodeProcess]) {
         if node.exit_status.is_none() && !node.is_alive() {
             let status = node.exit_status.as_deref().unwrap_or_default();
             let name = &node.config.name;
-            let next = match gramme_config::removal::check(&node.config.ring) {
+            let next = match gramme_config::removal::check(&node.config.ring_file) {
                 Ok(()) => format!("`gramme dev start {name}` restarts it"),
                 Err(reason) => reason.to_string(),
             };

@@ -1,4 +1,4 @@
-//! `gramme dev cut` and `heal`: break the network between the nodes of a running `gramme dev`, and mend it.
+//! `gramme dev isolate` and `heal`: break the network between the nodes of a running `gramme dev`, and mend it.
 //!
 //! Both return when the nodes have noticed, so that a script can go on without guessing how long that takes.
 
@@ -7,7 +7,7 @@ use std::path::Path;
 use gramme_config::exit::{NOT_FOUND, USAGE, exit_error};
 use gramme_config::network_partition::{FILE_NAME, NetworkPartition};
 
-use super::cluster::{DevCluster, START_TIMEOUT, address, name, wait_for};
+use super::cluster::{DevCluster, NodeList, START_TIMEOUT, address, name, wait_for};
 use crate::commands::cluster_file::NodeEntry;
 use crate::commands::get::write_stdout;
 
@@ -60,7 +60,8 @@ fn apply_and_wait(dev: &DevCluster) -> anyhow::Result<()> {
     dev.network_partition.write(&dev.directory.join(FILE_NAME))?;
     let nodes = &dev.cluster.nodes;
     wait_for("the nodes to notice; see `gramme status`", START_TIMEOUT, || {
-        let seen = nodes.iter().filter_map(|node| Some((node, dev.alive_according_to(node, "nodes")?)));
+        let seen =
+            nodes.iter().filter_map(|node| Some((node, dev.alive_according_to(node, NodeList::Members)?)));
         let running: Vec<_> = seen.collect();
         // One that does not list itself has joined, but is no member.
         let members = || running.iter().filter(|(node, alive)| alive.contains(&node.id));

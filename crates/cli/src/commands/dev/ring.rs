@@ -1,4 +1,4 @@
-//! `gramme dev add`, `remove`, `stop` and `start`: change the nodes of a running `gramme dev` cluster.
+//! `gramme dev add`, `remove`, `kill` and `start`: change the nodes of a running `gramme dev` cluster.
 //!
 //! They take the same steps as an operator: create a token, join, start a process, commit a plan. Node processes are started
 //! by the `gramme dev` that runs the cluster, which looks for requests in its directory.
@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use gramme_admin::ring::{RingResponse, TransfersResponse};
 use gramme_admin::ring_change::Change;
 use gramme_config::bootstrap::{NodeSpec, create_node_dir};
 use gramme_config::config::Config;
@@ -19,15 +20,14 @@ use gramme_config::joining::token::JoinToken;
 use gramme_config::ports;
 use gramme_ring::NodeId;
 use rustix::process::{Signal, kill_process};
-use serde_json::Value;
 
-use super::cluster::{COMMIT_TIMEOUT, DevCluster, POLL_INTERVAL, START_TIMEOUT, pid, wait_for};
+use super::cluster::{COMMIT_TIMEOUT, DevCluster, NodeList, POLL_INTERVAL, START_TIMEOUT, pid, wait_for};
 use super::directory::{REQUEST_EXTENSION, node_directories};
 use super::topology::is_valid_zone;
 use crate::cli::DevNode;
 use crate::commands::cluster_file::ClusterFile;
 use crate::commands::get::write_stdout;
-use crate::commands::http_client::{HttpClient, HttpRequest};
+use crate::commands::http_client::{HttpClient, HttpRequest, parse_json};
 use crate::commands::join::make_token;
 use crate::commands::{names, plan};
 
@@ -48,7 +48,7 @@ pub(crate) fn add(directory: Option<&Path>, zone: &str, weight: u32) -> anyhow::
     write_stdout(
         format!("{} is {id}, at {}, for Redis clients at {}\n", spec.name, spec.http, spec.redis).as_bytes(),
     )?;
-    dev.wait_until_seen(&id, "joined")?;
+    dev.wait_until_seen(&id, NodeList::Unassigned)?;
     change(&client, &Change::Add { node: id, zone: zone.to_owned(), weight })?;
     wait_until_stable(&client)?;
     write_stdout(format!("{} has received its partitions\n", spec.name).as_bytes())
@@ -57,11 +57,16 @@ pub(crate) fn add(directory: Option<&Path>, zone: &str, weight: u32) -> anyhow::
 /// Refuses what would leave a node that has joined, and cannot be added as it should.
 fn check_can_add(dev: &DevCluster, zone: &str) -> anyhow::Result<()> {
     let members = dev.zones()?;
-    let alive =
-        dev.cluster.nodes.iter().find_map(|node| dev.alive_according_to(node, "nodes")).unwrap_or_default();
+    let alive = dev
+        .cluster
+        .nodes
+        .iter()
+        .find_map(|node| dev.alive_according_to(node, NodeList::Members))
+        .unwrap_or_default();
     if let Some(id) = members.keys().find(|id| dev.find(id).is_err() && !alive.contains(id)) {
-        let message =
-            format!("the member {id} is not here: if it is gone for good, `gramme plan forget {id}` first");
+        let message = format!(
+            "the member {id} is not here: if it is gone for good, `gramme plan force-remove {id}` first"
+        );
         return Err(exit_error(REJECTED, message));
     }
     let zones: BTreeSet<_> = members.into_values().collect();
@@ -108,10 +113,10 @@ pub(crate) fn remove(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()
     wait_until_stable(&client)?;
     wait_for("the node to end", START_TIMEOUT, || (!dev.is_responding(node)).then_some(()))?;
     // The others may have ended waiting because it does not answer.
-    let ring: Value = serde_json::from_slice(&client.admin("GET", "/admin/ring")?)?;
-    if ring["members"].as_array().into_iter().flatten().any(|member| member["id"] == *node.id) {
+    let ring: RingResponse = client.get_json("/admin/ring")?;
+    if ring.members.iter().any(|member| member.id == node.id) {
         let message = format!(
-            "{name} does not answer, and still has to hand over data: `gramme dev start {name}`, or continue without it (`gramme plan forget {}`)",
+            "{name} does not answer, and still has to hand over data: `gramme dev start {name}`, or continue without it (`gramme plan force-remove {}`)",
             node.id
         );
         return Err(exit_error(REJECTED, message));
@@ -125,7 +130,7 @@ pub(crate) fn remove(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()
     write_stdout(format!("{name} has handed over its partitions and is removed\n").as_bytes())
 }
 
-pub(crate) fn stop(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()> {
+pub(crate) fn kill(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()> {
     let dev = DevCluster::open(dir.as_deref())?;
     let node = dev.find(name)?;
     let _ = fs::remove_file(node.dir.with_extension(REQUEST_EXTENSION));
@@ -147,10 +152,10 @@ pub(crate) fn start(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()>
         return Err(exit_error(REJECTED, format!("{name} is already running")));
     }
     let config = Config::load(&node.dir.join("gramme.toml"), &[], |_| None)?;
-    gramme_config::removal::check(&config.ring)?;
+    gramme_config::removal::check(&config.ring_file)?;
     gramme_config::certificates::node_id(&config)?;
     dev.launch(&node.dir, &node.id)?;
-    dev.wait_until_seen(&node.id, "nodes")?;
+    dev.wait_until_seen(&node.id, NodeList::Members)?;
     let caveat = match (dev.wait_until_verified(), dev.network_partition.sides.is_empty()) {
         (true, _) => "",
         (false, true) => "; until you start another node, too, reads of some keys may fail",
@@ -181,8 +186,8 @@ fn change(client: &HttpClient, change: &Change) -> anyhow::Result<()> {
             continue;
         }
         ensure!(is_done, response.error());
-        let view = names::fetch(client)?.replace_ids_in_json(serde_json::from_slice(&view)?);
-        write_stdout(gramme_admin::plan::render(&view).as_bytes())?;
+        let names = names::fetch(client)?;
+        write_stdout(gramme_admin::plan::render(&parse_json(&view)?, &names).as_bytes())?;
         return write_stdout(b"committed\n");
     }
     Ok(())
@@ -190,11 +195,11 @@ fn change(client: &HttpClient, change: &Change) -> anyhow::Result<()> {
 
 /// Whether the change has taken effect: the added node is a member, or the removed one is leaving or gone.
 fn is_applied(client: &HttpClient, change: &Change) -> anyhow::Result<bool> {
-    let ring: Value = serde_json::from_slice(&client.admin("GET", "/admin/ring")?)?;
-    let mut members = ring["members"].as_array().into_iter().flatten();
+    let ring: RingResponse = client.get_json("/admin/ring")?;
+    let mut members = ring.members.iter();
     Ok(match change {
-        Change::Add { node, .. } => members.any(|member| member["id"] == **node),
-        Change::Remove { node } => !members.any(|member| member["id"] == **node && member["leaving"] != true),
+        Change::Add { node, .. } => members.any(|member| member.id == *node),
+        Change::Remove { node } => !members.any(|member| member.id == *node && !member.leaving),
         _ => false,
     })
 }
@@ -203,7 +208,7 @@ fn is_applied(client: &HttpClient, change: &Change) -> anyhow::Result<bool> {
 fn wait_until_stable(client: &HttpClient) -> anyhow::Result<()> {
     let mut output = String::new();
     loop {
-        let view: Value = serde_json::from_slice(&client.admin("GET", "/admin/transfers")?)?;
+        let view: TransfersResponse = client.get_json("/admin/transfers")?;
         if plan::is_stable(&view) {
             return Ok(());
         }

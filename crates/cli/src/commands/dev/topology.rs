@@ -43,7 +43,7 @@ impl Topology {
     }
 }
 
-/// Whether a zone may have this name. `gramme dev cut` takes zones and nodes alike.
+/// Whether a zone may have this name. `gramme dev isolate` takes zones and nodes alike.
 pub(super) fn is_valid_zone(name: &str) -> bool {
     let is_node = name.strip_prefix('n').is_some_and(|number| number.parse::<u16>().is_ok());
     !name.is_empty() && !name.contains([' ', ',']) && !is_node

@@ -1,34 +1,34 @@
-//! `gramme accept-loss`: gives up the data that a node has lost.
+//! `gramme accept-data-loss`: gives up the data that a node has lost.
 
 use std::time::Duration;
 
+use gramme_admin::recovery::{RecoveryGroup, RecoveryStatus};
 use gramme_config::exit::{USAGE, exit_error};
-use serde_json::Value;
 
-use crate::cli::AcceptLossArgs;
+use crate::cli::AcceptDataLossArgs;
 use crate::commands::get::write_stdout;
-use crate::commands::http_client::HttpClient;
+use crate::commands::http_client::{HttpClient, parse_json};
 
-pub(crate) fn run(args: &AcceptLossArgs) -> anyhow::Result<()> {
+pub(crate) fn run(args: &AcceptDataLossArgs) -> anyhow::Result<()> {
     let client = HttpClient::new(&args.endpoint, Duration::from_secs(5))?;
     if !client.is_single_node() {
         return Err(exit_error(
             USAGE,
-            "name the node that has lost data, with --node HOST:PORT or --config FILE",
+            "name the node that has lost data, with --endpoint HOST:PORT or --config FILE",
         ));
     }
     let method = if args.dry_run { "GET" } else { "POST" };
-    let losses: Value = serde_json::from_slice(&client.admin(method, "/admin/accept-loss")?)?;
-    let users = if losses["lacks_users"] == true { MISSING_USERS_NOTE } else { "" };
-    write_stdout((render(&losses, args.dry_run) + users).as_bytes())
+    let status: RecoveryStatus = parse_json(&client.admin(method, "/admin/accept-data-loss")?)?;
+    let users = if status.users_lost { MISSING_USERS_NOTE } else { "" };
+    write_stdout((render(&status, args.dry_run) + users).as_bytes())
 }
 
 /// What follows for users.
 const MISSING_USERS_NOTE: &str = "this node does not know who the users are. If no member does, accepting the loss lets the cluster go on \
     without any once all members answer: it then serves only its own machines, until you run `gramme user add`\n";
 
-fn render(losses: &Value, is_dry_run: bool) -> String {
-    let partitions = match losses["partitions"].as_u64().unwrap_or_default() {
+fn render(status: &RecoveryStatus, is_dry_run: bool) -> String {
+    let partitions = match status.partitions {
         0 => return "this node has not lost any data that it knows of; nothing was changed\n".to_owned(),
         1 => "1 partition".to_owned(),
         partitions => format!("{partitions} partitions"),
@@ -42,57 +42,54 @@ fn render(losses: &Value, is_dry_run: bool) -> String {
         false => format!("{partitions} of this node count towards quorums again. This gave up"),
     };
     output += " the writes that only this node had; the other nodes restore the rest. The partitions:\n";
-    losses["losses"].as_array().into_iter().flatten().for_each(|group| output += &render_group(group));
+    status.groups.iter().for_each(|group| output += &render_group(group));
     output
 }
 
 /// One line of output: a group of partitions with the same losses.
-fn render_group(group: &Value) -> String {
+fn render_group(group: &RecoveryGroup) -> String {
     const MAX_LISTED_PARTITIONS: usize = 8;
-    let names = |name: &str| {
-        let names = group[name].as_array().into_iter().flatten().filter_map(Value::as_str);
-        names.map(str::to_owned).collect::<Vec<_>>()
-    };
-    let (partitions, not_compared, possible_hint_holders) =
-        (names("partitions"), names("not_compared"), names("may_keep"));
+    let RecoveryGroup { partitions, keys, unsynced_owners, hint_holders } = group;
     let more = match partitions.len().saturating_sub(MAX_LISTED_PARTITIONS) {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
     let listed = partitions[..partitions.len().min(MAX_LISTED_PARTITIONS)].join(", ");
-    let mut line =
-        format!("  {listed}{more}: {} keys on this node", group["keys"].as_u64().unwrap_or_default());
-    if !not_compared.is_empty() {
-        line += &format!("; not compared since the loss with {}", not_compared.join(", "));
+    let mut line = format!("  {listed}{more}: {keys} keys on this node");
+    if !unsynced_owners.is_empty() {
+        line += &format!("; not compared since the loss with {}", unsynced_owners.join(", "));
     }
-    if !possible_hint_holders.is_empty() {
-        line += &format!("; hinted copies may be on {}", possible_hint_holders.join(", "));
+    if !hint_holders.is_empty() {
+        line += &format!("; hinted copies may be on {}", hint_holders.join(", "));
     }
     line + "\n"
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
     fn output_lists_affected_partitions() {
         let partitions: Vec<String> = (0..10).map(|at| format!("{at}/10")).collect();
-        let group =
-            json!({ "partitions": partitions, "keys": 7, "not_compared": ["b", "c"], "may_keep": ["c"] });
-        let losses = json!({ "partitions": 10, "losses": [group] });
+        let group = RecoveryGroup {
+            partitions,
+            keys: 7,
+            unsynced_owners: vec!["b".to_owned(), "c".to_owned()],
+            hint_holders: vec!["c".to_owned()],
+        };
+        let status = RecoveryStatus { partitions: 10, groups: vec![group], users_lost: false };
         let expected = "0/10, 1/10, 2/10, 3/10, 4/10, 5/10, 6/10, 7/10 and 2 more: 7 keys on this node; not compared since the \
                      loss with b, c; hinted copies may be on c\n";
         for is_dry_run in [false, true] {
-            let output = render(&losses, is_dry_run);
+            let output = render(&status, is_dry_run);
             assert!(
                 output.starts_with("10 partitions of this node ") && output.ends_with(expected),
                 "{output}"
             );
             assert_eq!(output.contains("nothing was changed"), is_dry_run);
         }
-        assert!(render(&json!({ "partitions": 0 }), false).contains("has not lost any data"));
+        let no_loss = RecoveryStatus { partitions: 0, groups: Vec::new(), users_lost: false };
+        assert!(render(&no_loss, false).contains("has not lost any data"));
     }
 }

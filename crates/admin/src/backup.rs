@@ -1,0 +1,44 @@
+//! JSON response bodies of `/admin/backup`.
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+/// The response to `GET /admin/backup/digests`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct DigestsResponse {
+    /// The index and digest of each non-empty Merkle leaf. The digest is `None` if the owners disagree.
+    pub leaves: Vec<(u32, Option<String>)>,
+}
+
+/// The response to `POST /admin/backup/objects`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct RestoreResponse {
+    /// The number of values that were written.
+    pub written: u64,
+    /// The number of values that already existed or were superseded.
+    pub skipped: u64,
+    pub rejected: Vec<RejectedKey>,
+}
+
+/// A key that could not be restored completely.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct RejectedKey {
+    pub key: String,
+    pub reason: String,
+}
+
+/// The `PUT` request that restores the properties of one bucket or bucket type.
+///
+/// `GET /admin/backup/properties` returns a list of these requests. Backup manifests store the same list, so the field names
+/// are part of the backup format.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct SavedProperties {
+    pub body: PropertiesBody,
+    pub path: String,
+}
+
+/// The body of a request to, or a response from, a `props` resource.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct PropertiesBody<P = Map<String, Value>> {
+    pub props: P,
+}

@@ -1,0 +1,148 @@
+//! Health checks and their stable codes and severities.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// A condition that `gramme status` and the console report.
+///
+/// A check is displayed as `SEVERITY code: message`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HealthCheck {
+    pub severity: Severity,
+    pub code: CheckCode,
+    /// A description for operators. Unlike the code, the message can change between releases.
+    pub message: String,
+}
+
+impl HealthCheck {
+    /// Creates a check with the severity of `code`.
+    pub const fn new(code: CheckCode, message: String) -> Self {
+        Self { severity: code.severity(), code, message }
+    }
+
+    /// Returns the severity and the code, for example `ERROR node-down`.
+    pub fn label(&self) -> String {
+        format!("{} {}", self.severity.to_string().to_uppercase(), self.code)
+    }
+}
+
+impl fmt::Display for HealthCheck {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}: {}", self.label(), self.message)
+    }
+}
+
+/// The severity of a health check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// The cluster is unhealthy.
+    Error,
+    /// The condition will become an error unless an operator acts.
+    Warning,
+    /// The check describes background activity or gives advice.
+    Info,
+}
+
+impl fmt::Display for Severity {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(formatter)
+    }
+}
+
+/// Defines `CheckCode` from a list of codes and their severities.
+macro_rules! check_codes {
+    ($($code:ident => $severity:ident,)*) => {
+        /// The stable identifier of a health check. `docs/monitoring.md` describes each code.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+        #[serde(rename_all = "kebab-case")]
+        pub enum CheckCode {
+            $($code,)*
+            /// A code that was added in a later release. Nodes never send this value.
+            #[serde(other)]
+            Unknown,
+        }
+
+        impl CheckCode {
+            #[cfg(test)]
+            const ALL: &[Self] = &[$(Self::$code),*];
+
+            const fn severity(self) -> Severity {
+                match self {
+                    $(Self::$code => Severity::$severity,)*
+                    Self::Unknown => Severity::Error,
+                }
+            }
+        }
+    };
+}
+
+check_codes! {
+    IdentityConflict => Error,
+    SplitBrain => Error,
+    RescueMode => Error,
+    QuorumUnavailable => Error,
+    CertificateExpired => Error,
+    NoMajority => Error,
+    NodeDown => Error,
+    NodesIneligible => Error,
+    PartitionsRecovering => Error,
+    DiskLow => Error,
+    DiskFull => Error,
+    ClockSkew => Error,
+    NodeUnresponsive => Error,
+    NoRedundancy => Error,
+    SingleReplicaPartitions => Error,
+    NotSafeToStop => Error,
+    CertificateExpiring => Warning,
+    DiskFillingUp => Warning,
+    SecretExpiring => Warning,
+    LowReplicationFactor => Info,
+    LargeKeyGroup => Info,
+    DuplicateNodeName => Info,
+    TransfersInProgress => Info,
+    TransfersPaused => Info,
+    NodeUnassigned => Info,
+    UnassignedNodeDown => Info,
+    GcBlocked => Info,
+    BackgroundThrottled => Info,
+    ScrubInProgress => Info,
+    HintsPending => Info,
+    AntiEntropyInProgress => Info,
+}
+
+impl fmt::Display for CheckCode {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(formatter)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_code_is_documented() {
+        let monitoring = include_str!("../../../docs/monitoring.md");
+        let openapi = include_str!("../../http/src/openapi.yaml");
+        for code in CheckCode::ALL {
+            let row = format!("| `{code}` | {} |", code.severity());
+            assert!(monitoring.contains(&row), "docs/monitoring.md needs a row that starts with {row}");
+            assert!(openapi.contains(&format!("- {code}\n")), "openapi.yaml does not list {code}");
+        }
+    }
+
+    #[test]
+    fn display_starts_with_severity_and_code() {
+        let check = HealthCheck::new(CheckCode::NodeDown, "n4 is unreachable".to_owned());
+        assert_eq!(check.to_string(), "ERROR node-down: n4 is unreachable");
+    }
+
+    #[test]
+    fn unknown_code_keeps_severity_and_message() {
+        let json = r#"{"severity": "warning", "code": "added-later", "message": "text"}"#;
+        let check: HealthCheck = serde_json::from_str(json).expect("a valid check");
+        assert_eq!(check.to_string(), "WARNING unknown: text");
+    }
+}

@@ -1,0 +1,246 @@
+//! The response to `GET /admin/status`.
+//!
+//! Operators use this response to decide whether a node can be stopped, so a missing field must not be read as a default.
+//! Serde accepts a missing `Option` field unless it has a `deserialize_with` attribute. Every optional field that can make the
+//! cluster unhealthy therefore has that attribute: its value can be `null`, but the field must be present.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::health_check::HealthCheck;
+
+/// The state of the cluster, as seen by the node that responds.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Default))]
+pub struct StatusResponse {
+    /// Whether any one node can be stopped or lose its disk without losing acknowledged writes.
+    pub healthy: bool,
+    /// The health checks that apply, most urgent first.
+    pub checks: Vec<HealthCheck>,
+    pub cluster: String,
+    /// An ID that distinguishes clusters with the same name.
+    pub cluster_id: String,
+    /// The ID of the responding node.
+    pub node: String,
+    pub n: u8,
+    pub r: String,
+    pub w: String,
+    pub layout_version: u64,
+    /// A digest that is equal on nodes that have the same bucket properties.
+    pub properties_digest: String,
+    /// A digest that is equal on nodes that have the same members and addresses.
+    pub membership_digest: String,
+    /// Whether `/readyz` succeeds.
+    pub ready: bool,
+    /// Whether every key has a quorum of reachable, quorum-eligible owners.
+    pub quorum_available: bool,
+    /// Whether some partitions are waiting for new owners.
+    pub under_replicated: bool,
+    pub single_replica_partitions: usize,
+    pub rescue_mode: bool,
+    /// A description of the conflict, if two processes or two clusters have used the same identity.
+    #[serde(deserialize_with = "Option::deserialize")]
+    pub identity_conflict: Option<String>,
+    pub partitions: u32,
+    pub partitions_transferring: usize,
+    pub transfers_paused: bool,
+    /// The number of leaves in the Merkle tree of each partition.
+    pub leaves_per_partition: u32,
+    /// The number of partitions on the responding node that may be missing acknowledged writes.
+    pub partitions_recovering: u64,
+    /// The nodes that must confirm that they hold no hints before recovery can finish.
+    pub recovery_waiting_for: Vec<String>,
+    /// A lower bound on the number of keys that are waiting for tombstone GC.
+    pub gc_keys_pending: u64,
+    /// The unreachable nodes that tombstone GC is waiting for.
+    pub gc_blocked_by: Vec<String>,
+    pub background: BackgroundRate,
+    pub scrub: Option<ScrubStatus>,
+    /// The time until the first user secret expires.
+    pub secret_expires_in_s: Option<u64>,
+    pub large_groups: Vec<LargeGroup>,
+    /// The members, sorted by name.
+    pub nodes: Vec<MemberStatus>,
+    pub unassigned_nodes: Vec<UnassignedNode>,
+}
+
+/// The status of a member. For an unreachable member, the values are from its last heartbeat.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Default))]
+pub struct MemberStatus {
+    pub id: String,
+    pub name: String,
+    pub http: String,
+    pub version: String,
+    /// Whether this member is the responding node.
+    pub is_self: bool,
+    pub state: NodeState,
+    /// The time since `state` last changed.
+    pub state_age_ms: u64,
+    /// The time since the last heartbeat, or `None` if the member is alive.
+    pub last_seen_ago_ms: Option<u64>,
+    /// The number of stored keys, or `None` before the first heartbeat.
+    pub keys: Option<u64>,
+    /// The size of the stored objects, or `None` before the first heartbeat.
+    pub bytes: Option<u64>,
+    pub partitions: u32,
+    /// The disk pressure, or `None` before the first heartbeat.
+    #[serde(deserialize_with = "Option::deserialize")]
+    pub disk_pressure: Option<DiskPressure>,
+    pub disk_used_percent: u8,
+    /// Whether all replicas on the member count toward quorums, or `None` before the first heartbeat.
+    #[serde(deserialize_with = "Option::deserialize")]
+    pub quorum_eligible: Option<bool>,
+    /// Whether the member sent a current report for this status request.
+    pub responded: bool,
+    /// Whether the member stores data that it must still hand off to other nodes.
+    pub pending_handoff: bool,
+    /// Whether the member must run anti-entropy exchanges because a node was unreachable.
+    pub needs_anti_entropy: bool,
+    /// Whether the member has detected a split brain.
+    pub split_brain: bool,
+    /// Whether the member is running but does not respond to clients.
+    pub unresponsive: bool,
+    /// Whether the member cannot vote on layout changes because it lost its Paxos state.
+    pub non_voting: bool,
+    /// The clock skew, if it exceeds the limit.
+    #[serde(deserialize_with = "Option::deserialize")]
+    pub clock_skew_ms: Option<u64>,
+    /// The time until the certificate expires: 0 if it has expired, and `None` if the expiry is unknown.
+    #[serde(deserialize_with = "Option::deserialize")]
+    pub certificate_expires_in_s: Option<u64>,
+    pub hints: HintStatus,
+    pub exchange: Option<ExchangeStatus>,
+}
+
+impl MemberStatus {
+    /// Returns `true` if the member is alive and reports that some of its replicas do not count toward quorums.
+    pub fn is_alive_but_ineligible(&self) -> bool {
+        self.state == NodeState::Alive && self.quorum_eligible == Some(false)
+    }
+}
+
+/// A node that has joined the cluster but is not part of the layout yet.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct UnassignedNode {
+    pub id: String,
+    pub name: String,
+    pub http: String,
+    pub version: String,
+    pub state: NodeState,
+    pub certificate_expires_in_s: Option<u64>,
+}
+
+/// The state of a node according to the failure detector of the responding node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Default))]
+#[serde(rename_all = "lowercase")]
+pub enum NodeState {
+    #[cfg_attr(test, default)]
+    Alive,
+    Suspect,
+    Down,
+}
+
+impl fmt::Display for NodeState {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(formatter)
+    }
+}
+
+/// The level of disk pressure, which determines the writes that a node accepts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum DiskPressure {
+    /// The node accepts all writes.
+    Normal,
+    /// The node accepts only deletes.
+    Low,
+    /// The node accepts no writes.
+    Full,
+}
+
+/// The current and the configured rate limit for background work.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct BackgroundRate {
+    pub bytes_per_second: u64,
+    pub max_bytes_per_second: u64,
+}
+
+/// The progress of a running scrub, in partitions.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ScrubStatus {
+    pub done: u64,
+    pub total: u64,
+    pub elapsed_ms: u64,
+}
+
+/// A key group that exceeds the recommended size. `keys` and `bytes` are lower bounds.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct LargeGroup {
+    pub bucket: String,
+    pub group: String,
+    pub keys: u64,
+    pub bytes: u64,
+}
+
+/// The hints that the responding node stores for a member.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct HintStatus {
+    pub count: u64,
+    pub bytes: u64,
+    /// The number of hints that the running handoff has delivered, or `None` if no handoff is running.
+    pub delivered: Option<u64>,
+    /// The duration of the running handoff, or `None` if no handoff is running.
+    pub elapsed_ms: Option<u64>,
+}
+
+/// The progress of a running anti-entropy exchange between the responding node and a member.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ExchangeStatus {
+    /// The number of partitions left to compare.
+    pub partitions: u64,
+    /// The number of Merkle leaves left to compare.
+    pub leaves: u64,
+    /// The number of keys repaired so far.
+    pub keys: u64,
+    pub elapsed_ms: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn status_json() -> Value {
+        json!(StatusResponse { nodes: vec![MemberStatus::default()], ..StatusResponse::default() })
+    }
+
+    /// Returns the fields of the object at `pointer` that can be omitted without a deserialization error.
+    fn optional_fields(pointer: &str) -> Vec<String> {
+        let status = status_json();
+        let fields = status.pointer(pointer).and_then(Value::as_object).expect("an object").keys();
+        let is_optional = |field: &&String| {
+            let mut status = status.clone();
+            status.pointer_mut(pointer).and_then(Value::as_object_mut).expect("an object").remove(*field);
+            serde_json::from_value::<StatusResponse>(status).is_ok()
+        };
+        fields.filter(is_optional).cloned().collect()
+    }
+
+    #[test]
+    fn deserialization_fails_without_safety_fields() {
+        assert_eq!(optional_fields(""), ["scrub", "secret_expires_in_s"]);
+        assert_eq!(optional_fields("/nodes/0"), ["bytes", "exchange", "keys", "last_seen_ago_ms"]);
+    }
+
+    #[test]
+    fn deserialization_ignores_unknown_fields() {
+        let mut status = status_json();
+        status["new_field"] = json!(1);
+        status["nodes"][0]["new_field"] = json!(1);
+        assert!(serde_json::from_value::<StatusResponse>(status).is_ok());
+    }
+}

@@ -1,0 +1,56 @@
+//! Request and response bodies of `/admin/users`.
+
+use gramme_api::Role;
+use serde::{Deserialize, Serialize};
+
+/// The response to `GET /admin/users`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct UsersResponse {
+    pub users: Vec<UserInfo>,
+    /// Whether requests must be authenticated.
+    pub auth_enabled: bool,
+}
+
+/// A user, without the hash of its secret.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct UserInfo {
+    pub name: String,
+    #[serde(with = "role_name")]
+    pub role: Role,
+    /// The buckets that the user can access. An empty list allows all buckets.
+    pub buckets: Vec<String>,
+    /// The Unix time in seconds at which the secret expires, or 0 if it never expires.
+    pub expires_at: u64,
+}
+
+/// The body of `PUT /admin/users/{name}`, which adds or replaces a user.
+///
+/// The client generates the secret, so it still has the secret if the response is lost.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PutUserRequest {
+    #[serde(with = "role_name")]
+    pub role: Role,
+    /// The BLAKE3 hash of the secret, in hexadecimal.
+    pub secret_hash: String,
+    /// The buckets that the user can access. An empty list allows all buckets.
+    #[serde(default)]
+    pub buckets: Vec<String>,
+    /// The Unix time in seconds at which the secret expires, or 0 if it never expires.
+    #[serde(default)]
+    pub expires_at: u64,
+}
+
+/// Serializes a role as its name.
+mod role_name {
+    use gramme_api::Role;
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(role: &Role, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(role.name())
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Role, D::Error> {
+        String::deserialize(deserializer)?.parse::<Role>().map_err(serde::de::Error::custom)
+    }
+}
