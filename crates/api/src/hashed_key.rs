@@ -1,13 +1,13 @@
 //! A key's place: its hash and partition, computed once when the key arrives, and passed on from there.
 
-use gramme_merkle::Digest;
-use gramme_object::{Object, clock_bytes};
 use std::cmp::Ordering;
 use std::hash::{Hash, Hasher};
 
 use gramme_base::planted;
-use gramme_object::Key;
-use gramme_ring::{KeyHash, Layout, NodeId, PartitionId, change::MAX_SPLITS};
+use gramme_merkle::Digest;
+use gramme_object::{Key, Object, clock_bytes};
+use gramme_ring::change::MAX_SPLITS;
+use gramme_ring::{KeyHash, Layout, NodeId, PartitionId};
 
 /// What an object is stored as.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

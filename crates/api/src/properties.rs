@@ -4,8 +4,7 @@ use std::str::FromStr;
 
 use bytes::Bytes;
 use gramme_base::{Codec, DecodeError, TrailingField};
-use gramme_object::BucketPolicy;
-use gramme_object::limits;
+use gramme_object::{BucketPolicy, limits};
 use gramme_quorum::Quorum;
 use gramme_ring::NodeId;
 

@@ -287,7 +287,8 @@ fn verify(map: &PartitionMap, owner: NodeId, signed: &SignedPosition) -> Option<
 
 #[cfg(test)]
 mod tests {
-    use gramme_ring::{Member, Partitioner, PlanRequest, change::LayoutId, plan};
+    use gramme_ring::change::LayoutId;
+    use gramme_ring::{Member, Partitioner, PlanRequest, plan};
     use gramme_wire::peer::DiskPressure;
 
     use super::*;

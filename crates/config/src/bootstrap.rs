@@ -2,7 +2,6 @@
 //!
 //! Clusters are created only when an operator asks for it. A node that finds no cluster never creates one.
 
-use crate::files::create_private_dir;
 use std::fs;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -16,7 +15,7 @@ use gramme_transport::{CertificateAuthority, IssuedCertificate};
 use gramme_wire::client::RingReply;
 
 use crate::config::Config;
-use crate::files::write_private;
+use crate::files::{create_private_dir, write_private};
 use crate::ring_file::RingFile;
 use crate::{certificates, removal};
 

@@ -4,7 +4,6 @@
 //! "GRMRING3" | u8 secret's id | secret (32) | ring reply (see gramme-wire) | u32 CRC-32
 //! ```
 
-use crate::files::{ensure_private, write_private};
 use std::fs;
 use std::path::Path;
 
@@ -13,6 +12,8 @@ use bytes::{Buf, Bytes};
 use gramme_api::SigningKeys;
 use gramme_base::Codec;
 use gramme_wire::client::RingReply;
+
+use crate::files::{ensure_private, write_private};
 
 const MAGIC: &[u8; 8] = b"GRMRING3";
 

@@ -95,7 +95,7 @@ impl LocalCluster {
     /// Fails if no node is running.
     pub async fn client(&self) -> Result<Client, Error> {
         let connect = async {
-            let seeds: Vec<_> = self.running().map(|(node, _)| node.config.quic).collect();
+            let seeds: Vec<_> = self.running().map(|(node, _)| node.config.quic_addr).collect();
             ensure!(!seeds.is_empty(), "all nodes are stopped; call `start_node` first");
             let read = |name| std::fs::read(self.directory.join(name)).context(name);
             let credentials =
@@ -220,7 +220,7 @@ impl LocalNode {
     /// Returns the base URL of the HTTP API, such as `http://127.0.0.1:18098`.
     #[must_use]
     pub fn http_url(&self) -> String {
-        format!("http://{}", self.config.http)
+        format!("http://{}", self.config.http_addr)
     }
 
     /// Starts the node unless it is running, and waits until its ports accept connections.

@@ -1,10 +1,9 @@
 //! The shard's interface: operations, their waiters, and the reports of finished work.
 
-use gramme_api::digest_of;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use gramme_api::{HashedKey, Namespace, ScanBound, Scope};
+use gramme_api::{HashedKey, Namespace, ScanBound, Scope, digest_of};
 use gramme_merkle::Digest;
 use gramme_object::{Key, Object};
 use gramme_quorum::ReplicaPosition;

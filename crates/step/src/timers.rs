@@ -1,7 +1,8 @@
 //! When to wake up, and for what.
 
-use crate::ids::{Instant, RequestId};
 use std::collections::BTreeSet;
+
+use crate::ids::{Instant, RequestId};
 
 /// What a timer is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -219,7 +219,7 @@ impl Checkpointer {
         let stored = self.shared.stored_bytes.load(Ordering::Relaxed);
         let other = options.engine.filter(|kind| kind.name() != engine.name());
         let is_due = other.is_some() && !self.defrag_policy.is_paused()
-            || self.defrag_policy.is_due(engine_bytes, stored_bytes = stored, options.defrag_slack_bytes);
+            || self.defrag_policy.is_due(engine_bytes, stored, options.defrag_slack_bytes);
         if !is_due {
             return;
         }

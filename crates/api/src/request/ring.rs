@@ -1,7 +1,8 @@
 //! Requests about the ring and their responses: who owns what, and plans that change it.
 
 use gramme_gossip::MemberState;
-use gramme_ring::{Member, NodeId, PlanError as PlacementError, change::LayoutId};
+use gramme_ring::change::LayoutId;
+use gramme_ring::{Member, NodeId, PlanError as PlacementError};
 
 /// The most changes in one plan.
 pub const MAX_PLAN_CHANGES: usize = 4_096;

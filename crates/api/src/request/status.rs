@@ -1,10 +1,9 @@
 //! The status of a node, and what it knows of its cluster.
 
-use gramme_base::{Codec, DecodeError};
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use gramme_base::planted;
+use gramme_base::{Codec, DecodeError, planted};
 use gramme_gossip::MemberState;
 use gramme_merkle::Leaf;
 use gramme_quorum::Quorum;

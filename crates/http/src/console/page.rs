@@ -3,7 +3,8 @@
 use gramme_admin::explain::{self, ExplainResponse};
 use gramme_admin::health_check::{HealthCheck, Severity};
 use gramme_admin::names::NodeNames;
-use gramme_admin::plan::{self, PlanResponse};
+use gramme_admin::plan;
+use gramme_admin::plan::PlanResponse;
 use gramme_admin::status::StatusResponse;
 use gramme_runtime::history::Sample;
 use maud::{DOCTYPE, Markup, html};

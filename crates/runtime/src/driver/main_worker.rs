@@ -1,8 +1,4 @@
-                if connection.protocol() == Protocol::Client {
-                    self.worker.shared.open_connections.record_close(Interface::Native);
-                }            ConnectionEvent::Established(connection) if connection.protocol() == Protocol::Client => {
-                self.worker.shared.open_connections.record_open(Interface::Native);
-            }use crate::metrics::Interface;//! Lane 0, and what exists once for each process: the links to other nodes, the ring file, and the state of the machine.
+//! Lane 0, and what exists once for each process: the links to other nodes, the ring file, and the state of the machine.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -26,6 +22,7 @@ use super::readers::ReaderPool;
 use super::reconnect::{ConnectionManager, Target};
 use super::ring_file_writer::RingFileWriter;
 use super::worker::{ControlEvent, Sources, Worker, WorkerMessage};
+use crate::metrics::Interface;
 
 /// How often to check the disk's free space and publish metrics.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(250);
@@ -314,6 +311,9 @@ pub(super) async fn run(
 impl MainWorker {
     pub(super) fn on_connection_event(&mut self, event: ConnectionEvent) {
         match event {
+            ConnectionEvent::Established(connection) if connection.protocol() == Protocol::Client => {
+                self.worker.shared.open_connections.record_open(Interface::Native);
+            }
             ConnectionEvent::Established(connection) => self.on_up(connection),
             ConnectionEvent::Suspect(connection) => {
                 if let Some(node) = self.current_peer(&connection) {
@@ -328,6 +328,9 @@ impl MainWorker {
                 None => self.on_up(connection),
             },
             ConnectionEvent::Closed { connection, reason, closed_locally } => {
+                if connection.protocol() == Protocol::Client {
+                    self.worker.shared.open_connections.record_close(Interface::Native);
+                }
                 self.on_down(&connection, &reason, closed_locally)
             }
             // Their lane has handled them.

@@ -1,7 +1,6 @@
 //! Metrics of the process, with the standard names that Prometheus exporters use.
 
-use std::fmt;
-use std::fs;
+use std::{fmt, fs};
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};

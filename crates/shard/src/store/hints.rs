@@ -192,8 +192,7 @@ pub fn load_totals(meta: &MetaRecords) -> Result<HintTotals, DecodeError> {
 #[cfg(test)]
 mod tests {
     use gramme_api::Namespace;
-    use gramme_merkle::Digest;
-    use gramme_merkle::Leaf;
+    use gramme_merkle::{Digest, Leaf};
     use gramme_object::Key;
     use gramme_ring::KeyHash;
     use gramme_step::check_golden;
