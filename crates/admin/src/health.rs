@@ -26,7 +26,7 @@ const RESCUE_MODE_MESSAGE: &str = "this node runs apart from its cluster, only s
     that were deleted or replaced since";
 
 /// The usual N. With fewer, a dead node stops requests that need a quorum.
-pub const DEFAULT_N: u8 = 3;
+pub(crate) const DEFAULT_N: u8 = 3;
 
 /// How many weeks before something ends that is told.
 const EXPIRY_WARNING_SECS: u64 = 30 * 86_400;

@@ -17,7 +17,7 @@ pub struct HealthCheck {
 
 impl HealthCheck {
     /// Creates a check with the severity of `code`.
-    pub const fn new(code: CheckCode, message: String) -> Self {
+    pub(crate) const fn new(code: CheckCode, message: String) -> Self {
         Self { severity: code.severity(), code, message }
     }
 

@@ -40,7 +40,7 @@ pub fn random_nonce() -> String {
 }
 
 impl LocalAdminKey {
-    pub fn from_node_key(node_key: &str) -> Self {
+    pub(crate) fn from_node_key(node_key: &str) -> Self {
         Self(blake3::derive_key("gramme 2026 operator of a node", node_key.trim().as_bytes()))
     }
 

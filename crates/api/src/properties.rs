@@ -33,7 +33,7 @@ gramme_base::enums! { BucketDurability { Fsync = 1, OneOfN = 2, Buffered = 3 } }
 impl BucketDurability {
     /// Its name in configuration.
     #[must_use]
-    pub const fn name(self) -> &'static str {
+    pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Fsync => "fsync",
             Self::OneOfN => "one-of-n",

@@ -33,8 +33,8 @@ pub const PROPERTIES: RecordKind<MetadataRecord> = RecordKind::new("properties/"
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MetadataRecord {
     pub scope: Scope,
-    pub version: u64,
-    pub tiebreaker: u64,
+    pub(crate) version: u64,
+    pub(crate) tiebreaker: u64,
     content: Content,
 }
 
@@ -71,7 +71,7 @@ impl Codec for MetadataRecord {
 
 impl MetadataRecord {
     /// The record with the greater rank wins.
-    pub const fn precedence(&self) -> (u64, u64) {
+    pub(crate) const fn precedence(&self) -> (u64, u64) {
         (self.version, self.tiebreaker)
     }
 
@@ -91,7 +91,7 @@ impl MetadataRecord {
         if let Content::User(user) = &self.content { user.as_ref() } else { None }
     }
 
-    pub fn to_version(&self) -> PropertiesVersion {
+    pub(crate) fn to_version(&self) -> PropertiesVersion {
         PropertiesVersion { scope: self.scope.to_bytes(), version: self.version, tiebreaker: self.tiebreaker }
     }
 }
@@ -114,7 +114,7 @@ pub struct Buckets {
 
 impl Buckets {
     /// The properties of a new cluster: the built-in types, with nothing set.
-    pub fn initial() -> Self {
+    pub(crate) fn initial() -> Self {
         let types = [(DEFAULT_TYPE, true), (LWW_TYPE, false), (REDIS_TYPE, false), (GROUPED_TYPE, true)].map(
             |(name, allow_mult)| {
                 let initial = BucketProperties { allow_mult, ..BucketProperties::default() };
@@ -147,7 +147,7 @@ impl Buckets {
     }
 
     /// The record in force. `None` if this scope was never changed.
-    pub fn record(&self, scope: &Scope) -> Option<&MetadataRecord> {
+    pub(crate) fn record(&self, scope: &Scope) -> Option<&MetadataRecord> {
         if scope.bucket_type == USERS {
             return self.users.get(scope.bucket.as_ref()?);
         }
@@ -159,7 +159,7 @@ impl Buckets {
     }
 
     /// All records, to send to a node that lacks some.
-    pub fn records(&self) -> impl Iterator<Item = &MetadataRecord> {
+    pub(crate) fn records(&self) -> impl Iterator<Item = &MetadataRecord> {
         let type_entries = self.types.values();
         type_entries
             .flat_map(|type_entry| type_entry.record.iter().chain(type_entry.buckets.values()))
@@ -179,7 +179,7 @@ impl Buckets {
     }
 
     /// All users, by name. `None` until this node has received them.
-    pub fn users(&self) -> Option<Users> {
+    pub(crate) fn users(&self) -> Option<Users> {
         self.record(&Self::users_marker().scope)?;
         let name = |name: &Bytes| String::from_utf8_lossy(name).into_owned();
         let users =
@@ -188,7 +188,7 @@ impl Buckets {
     }
 
     /// How many buckets have a record of their own.
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.types.values().map(|type_entry| type_entry.buckets.len()).sum()
     }
 
@@ -218,7 +218,7 @@ impl Buckets {
     }
 
     /// The record that replaces `newest` after `change`. `lot` is a fresh random number.
-    pub fn next_record(
+    pub(crate) fn next_record(
         &self,
         scope: &Scope,
         newest: Option<&MetadataRecord>,

@@ -38,7 +38,7 @@ struct Samples {
 }
 
 impl ClockMonitor {
-    pub const fn new(is_alone: bool) -> Self {
+    pub(crate) const fn new(is_alone: bool) -> Self {
         Self { is_alone, peers: BTreeMap::new() }
     }
 

@@ -37,7 +37,7 @@ pub struct LayoutSync {
 
 impl LayoutSync {
     /// Begins with the stored layout.
-    pub fn new(fenced: LayoutId) -> Self {
+    pub(crate) fn new(fenced: LayoutId) -> Self {
         Self { fenced, ..Self::default() }
     }
 
@@ -90,7 +90,7 @@ impl LayoutSync {
     }
 
     /// Sends a node our layout, unless it was sent a moment ago.
-    pub fn send_if_due(&mut self, cx: &mut StepContext, map: &PartitionMap, to: NodeId) {
+    pub(crate) fn send_if_due(&mut self, cx: &mut StepContext, map: &PartitionMap, to: NodeId) {
         let (now, layout_id) = (cx.now.monotonic, map.layout().id());
         let was_sent =
             |(sent, at): &(LayoutId, Instant)| *sent == layout_id && now < *at + RESEND_INTERVAL_US;
@@ -102,7 +102,7 @@ impl LayoutSync {
     }
 
     /// Sends our layout to a node that knows an earlier one.
-    pub fn send(&self, cx: &mut StepContext, map: &PartitionMap, to: NodeId, known: LayoutId) {
+    pub(crate) fn send(&self, cx: &mut StepContext, map: &PartitionMap, to: NodeId, known: LayoutId) {
         let message = match self.deltas_after(known, map.layout().id()) {
             Some(deltas) => PeerMessage::LayoutDeltas(LayoutDeltas { deltas, digest: map.digest() }),
             None => PeerMessage::NewLayout(Box::new(NewLayout { layout: map.layout().clone() })),

@@ -21,7 +21,7 @@ use gramme_wire::peer::HandoffWatermark;
 
 use metadata_update::PendingUpdates;
 
-pub use buckets::{Buckets, PROPERTIES};
+pub use buckets::{Buckets, MetadataRecord, PROPERTIES};
 pub use clock::ClockMonitor;
 pub use layout_sync::{LAYOUT, LayoutSync};
 pub use members::Members;

@@ -76,7 +76,7 @@ impl Members {
     }
 
     /// A member's addresses, as it sent them last.
-    pub fn addresses(&self, node: NodeId) -> &[String] {
+    pub(crate) fn addresses(&self, node: NodeId) -> &[String] {
         self.gossip.record(node).map_or(&[], |record| &record.metadata.addresses)
     }
 

@@ -119,7 +119,7 @@ impl PartitionMap {
     }
 
     /// A number that cannot be computed without the cluster's placement key.
-    pub fn keyed_digest(&self, bytes: &[u8]) -> u64 {
+    pub(crate) fn keyed_digest(&self, bytes: &[u8]) -> u64 {
         self.partitioner.hash(bytes).0
     }
 

@@ -132,7 +132,7 @@ pub fn drop_old_cas(config: &Config) -> anyhow::Result<()> {
 }
 
 /// Renews the certificate if it expires soon, or the node has got another address. If that fails, the current one stays in use.
-pub fn renew_if_due(config: &Config) {
+pub(crate) fn renew_if_due(config: &Config) {
     // The caller that needs the certificate reports the error.
     let Ok(credentials) = read(config) else { return };
     let remaining_secs = credentials.not_after().saturating_sub(unix_time().as_secs());

@@ -463,7 +463,7 @@ pub enum LogFormat {
 pub const AUDIT_TARGET: &str = "gramme::audit";
 
 #[cfg(any(test, fuzzing))]
-pub fn fuzz(text: &str) {
+pub(crate) fn fuzz(text: &str) {
     let mut reader = ConfigReader { raw_settings: BTreeMap::new(), base: PathBuf::new(), errors: Vec::new() };
     reader.read_text(Path::new("gramme.toml"), text);
     let _ = reader.build();

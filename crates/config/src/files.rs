@@ -18,7 +18,7 @@ pub fn create_private_dir(directory: &Path) -> anyhow::Result<()> {
 }
 
 /// Refuses a file that other users may read, because it contains a key.
-pub fn ensure_private(path: &Path) -> anyhow::Result<()> {
+pub(crate) fn ensure_private(path: &Path) -> anyhow::Result<()> {
     let metadata = fs::metadata(path).with_context(|| format!("cannot read {}", path.display()))?;
     let mode = metadata.permissions().mode() & 0o777;
     ensure!(mode & 0o077 == 0, "{} can be read by other users (mode {mode:o}); make it 0600", path.display());

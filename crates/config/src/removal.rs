@@ -38,7 +38,7 @@ pub fn record(ring: &Path, reason: &str) {
 }
 
 /// When the node was removed from its cluster, if it was.
-pub fn removed_at(ring: &Path) -> Option<SystemTime> {
+pub(crate) fn removed_at(ring: &Path) -> Option<SystemTime> {
     fs::metadata(marker_path(ring)).and_then(|marker| marker.modified()).ok()
 }
 
@@ -54,7 +54,7 @@ pub fn check(ring: &Path) -> anyhow::Result<()> {
 }
 
 /// Moves the files of a removed node aside, so that its machine can belong to a cluster again. Returns the new names.
-pub fn archive_files(config: &Config) -> anyhow::Result<Vec<PathBuf>> {
+pub(crate) fn archive_files(config: &Config) -> anyhow::Result<Vec<PathBuf>> {
     let marker = marker_path(&config.ring_file);
     if !marker.exists() {
         return Ok(Vec::new());

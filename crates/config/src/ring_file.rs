@@ -64,7 +64,7 @@ impl RingFile {
 }
 
 #[cfg(any(test, fuzzing))]
-pub fn fuzz(input: &[u8]) {
+pub(crate) fn fuzz(input: &[u8]) {
     let _ = RingFile::decode(&Bytes::copy_from_slice(input));
 }
 

@@ -32,7 +32,7 @@ const EVICTION_BATCH_SIZE: usize = 4;
 
 /// A recipient of a put's outcome.
 #[derive(Clone, Debug)]
-pub enum PutRequester {
+pub(crate) enum PutRequester {
     /// A client of this node, with the key that its new context is sealed for.
     Client(ClientRequestId, Key),
     /// A node that forwarded the put.
@@ -41,10 +41,10 @@ pub enum PutRequester {
 
 /// Identifies a put: its origin, the origin's start, and its number there. The number comes first, as it tells most of them apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct PutId {
-    pub request: u64,
-    pub origin: u64,
-    pub boot: u64,
+pub(crate) struct PutId {
+    pub(crate) request: u64,
+    pub(crate) origin: u64,
+    pub(crate) boot: u64,
 }
 
 type Outcome = Result<ForwardResult, PutError>;
@@ -72,15 +72,15 @@ enum State {
 
 /// How long a put is remembered, in microseconds of monotonic time.
 #[derive(Clone, Copy, Debug)]
-pub struct DedupWindow {
-    pub now: Instant,
-    pub expires_at: Instant,
+pub(crate) struct DedupWindow {
+    pub(crate) now: Instant,
+    pub(crate) expires_at: Instant,
     /// Whether there is room for one more waiting request.
-    pub may_wait: bool,
+    pub(crate) may_wait: bool,
 }
 
 /// What is known of an incoming put.
-pub enum DedupResult {
+pub(crate) enum DedupResult {
     New,
     /// It is under way. The new asker gets the same answer.
     InFlight,
@@ -107,7 +107,7 @@ fn outcome_for_duplicates(done: ForwardResult, writer_context: Context) -> Outco
 }
 
 #[derive(Debug, Default)]
-pub struct DedupTable {
+pub(crate) struct DedupTable {
     /// The oldest first.
     entries: VecDeque<Entry>,
     /// The number of the oldest entry, and those of all.
@@ -117,7 +117,7 @@ pub struct DedupTable {
 
 impl DedupTable {
     /// Looks up whether a put was seen before.
-    pub fn check(
+    pub(crate) fn check(
         &mut self,
         put_id: PutId,
         put: &Put,
@@ -151,7 +151,7 @@ impl DedupTable {
     }
 
     /// Records the outcome, and returns its recipients. A second outcome changes nothing.
-    pub fn complete(&mut self, put_id: PutId, outcome: &Outcome) -> Requesters {
+    pub(crate) fn complete(&mut self, put_id: PutId, outcome: &Outcome) -> Requesters {
         let Some(Entry { state, .. }) = self.entry(put_id) else { return Requesters::new() };
         let State::InFlight { writer_context, requesters } = state else { return Requesters::new() };
         let (writer_context, requesters) = (std::mem::take(writer_context), std::mem::take(requesters));

@@ -68,7 +68,7 @@ struct GetParams {
 
 /// Who waits for a get.
 #[derive(Clone, Copy, Debug)]
-pub enum GetRequester {
+pub(crate) enum GetRequester {
     Client(ClientRequestId),
     /// A put that depends on the present value.
     PendingPut(RequestId),

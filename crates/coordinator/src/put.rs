@@ -320,7 +320,7 @@ impl Coordinator {
     }
 
     /// Whether this node may coordinate a put, or why another owner should.
-    pub fn check_can_coordinate(
+    pub(crate) fn check_can_coordinate(
         &self,
         local: &ShardContext<'_>,
         hashed_key: &HashedKey,
@@ -341,7 +341,7 @@ impl Coordinator {
     }
 
     /// Whether this node's disk and clock allow it to coordinate a put.
-    pub fn check_can_write(&self, local: &ShardContext<'_>, put: &peer::Put) -> Result<(), PutError> {
+    pub(crate) fn check_can_write(&self, local: &ShardContext<'_>, put: &peer::Put) -> Result<(), PutError> {
         let ShardContext { cx, cluster, store } = local;
         let has_value = !put.mutation.op.is_delete();
         if !cx.has_disk_space_for(has_value) {
@@ -647,7 +647,7 @@ impl Coordinator {
     }
 
     /// Partitions have other owners: puts of their keys begin again.
-    pub fn on_put_layout(&mut self, local: &mut ShardContext<'_>, changed: &[PartitionId]) {
+    pub(crate) fn on_put_layout(&mut self, local: &mut ShardContext<'_>, changed: &[PartitionId]) {
         let is_changed = |put: &PendingPut| changed.binary_search(&put.hashed_key.partition).is_ok();
         let affected: Vec<RequestId> =
             self.puts.iter().filter(|(_, put)| is_changed(put)).map(|(id, _)| *id).collect();

@@ -350,11 +350,10 @@ impl CommandExecutor {
     }
 
     fn expire(&mut self, expires_at: u64) {
-        match expires_at > self.now {
-            true => {
-                drop(self.state.write(ElementKey::Deadline, ElementValue::Instant(expires_at), self.origin))
-            }
-            false => self.delete(self.state.deadline()),
+        if expires_at > self.now {
+            self.state.write(ElementKey::Deadline, ElementValue::Instant(expires_at), self.origin);
+        } else {
+            self.delete(self.state.deadline());
         }
     }
 

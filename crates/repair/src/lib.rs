@@ -6,5 +6,5 @@ mod handoff;
 mod scrub;
 
 pub use antientropy::{AntiEntropy, combined_digest};
-pub use handoff::HintedHandoff;
+pub use handoff::{HandoffPass, HintedHandoff};
 pub use scrub::Scrub;

@@ -12,7 +12,7 @@ use gramme_quorum::ActorEpoch;
 use gramme_ring::{KeyHash, Layout, NodeId, PartitionId};
 use gramme_shard::{
     BOOT, DATA_LOSS, DataLossState, HINTS, HintTotals, MAX_EPOCHS_PER_RUN, NewEpoch, Partition,
-    RecoveredState, Role, ShardStore, recovered_closed, recovered_hints,
+    RecoveredState, Role, ShardStore, load_hint_totals, load_retired_actors,
 };
 use gramme_step::{
     BatchOp, Config, Effect, Now, StepContext, StoredPartition, StoredState, Timer, WriteWaiter,
@@ -70,7 +70,7 @@ impl Replica {
             .map_err(corrupt_record("the directory's starts"))?;
         let RecoveredHints { hint_backlogs: hints, lost: hints_lost, rows: hint_rows } =
             recover_hints(&recovered)?;
-        let retired_actors = recovered_closed(meta).map_err(corrupt_record("closed tenures"))?;
+        let retired_actors = load_retired_actors(meta).map_err(corrupt_record("closed tenures"))?;
         let members = Members::new(&config, meta, boot, rng.random())
             .map_err(corrupt_record("the cluster's members"))?;
         let consensus = LayoutConsensus::new(meta).map_err(corrupt_record("its vote"))?;
@@ -185,7 +185,7 @@ struct RecoveredHints {
 
 /// Missing hints cannot be restored here, and each was one of several copies. So the backlog begins with what was found.
 fn recover_hints(recovered: &StoredState) -> Result<RecoveredHints, StartError> {
-    let stored = recovered_hints(&recovered.meta).map_err(corrupt_record("what is kept for others"))?;
+    let stored = load_hint_totals(&recovered.meta).map_err(corrupt_record("what is kept for others"))?;
     let Some(hints) = &recovered.hints else {
         return Ok(RecoveredHints { hint_backlogs: stored, ..RecoveredHints::default() });
     };

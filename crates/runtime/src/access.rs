@@ -57,7 +57,7 @@ pub struct Authorizer {
 }
 
 impl Authorizer {
-    pub fn new(Users { users, auth_enabled: is_auth_enabled }: Users) -> Self {
+    pub(crate) fn new(Users { users, auth_enabled: is_auth_enabled }: Users) -> Self {
         let by_digest = users.into_iter().map(|(name, entry)| (entry.secret_hash, (name, entry))).collect();
         Self { by_digest, is_auth_enabled }
     }

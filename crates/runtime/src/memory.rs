@@ -11,7 +11,7 @@ const DEFAULT_MEMORY_BYTES: u64 = 4 << 30;
 const MIB: u64 = 1 << 20;
 
 /// The memory of the machine, or of this process's control group if that is less, in bytes.
-pub fn available() -> u64 {
+pub(crate) fn available() -> u64 {
     let machine = fs::read_to_string("/proc/meminfo")
         .ok()
         .and_then(|text| total(&text))
@@ -52,19 +52,19 @@ fn cgroup_limits(groups: &str) -> Vec<u64> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryBudget {
     /// Bodies and answers on their way from and to HTTP clients.
-    pub http: u64,
+    pub(crate) http: u64,
     /// The store's object buffer.
-    pub buffer: u64,
+    pub(crate) buffer: u64,
     /// Requests of all kinds in the replica.
-    pub in_flight: u64,
+    pub(crate) in_flight: u64,
     /// Batches on their way to the log.
-    pub staged: u64,
+    pub(crate) staged: u64,
     /// Objects that stay in memory after use.
-    pub cached: u64,
+    pub(crate) cached: u64,
 }
 
 impl MemoryBudget {
-    pub const fn from_available(available: u64) -> Self {
+    pub(crate) const fn from_available(available: u64) -> Self {
         const fn share(all: u64, part: u64, min_mib: u64, max_mib: u64) -> u64 {
             let share = all / part;
             if share < min_mib * MIB {

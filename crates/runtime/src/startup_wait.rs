@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 ///
 /// # Errors
 /// The store or port that is still in use after the timeout, or that there is no store.
-pub fn wait_for_previous_process(config: &Config) -> anyhow::Result<()> {
+pub(crate) fn wait_for_previous_process(config: &Config) -> anyhow::Result<()> {
     // Check the store first: if the node is already running, "the store is in use" explains more than a taken port.
     let deadline = Instant::now() + RELEASE_TIMEOUT;
     retry_while_in_use(deadline, || Ok(Store::check_unused(&config.data_dir)?))?;
@@ -38,7 +38,7 @@ pub fn wait_for_previous_process(config: &Config) -> anyhow::Result<()> {
 }
 
 /// The error message for an address that cannot be bound, with the setting that names it.
-pub fn cannot_listen(setting: &str, address: SocketAddr) -> String {
+pub(crate) fn cannot_listen(setting: &str, address: SocketAddr) -> String {
     format!("cannot listen on {address} (setting `{setting}`)")
 }
 

@@ -480,7 +480,7 @@ impl ShardContext<'_> {
         }
     }
 
-    pub fn compare(&self, scan: &CompareScan, page: &ScanPage) -> ComparisonResult {
+    pub(crate) fn compare(&self, scan: &CompareScan, page: &ScanPage) -> ComparisonResult {
         let theirs: BTreeMap<&Key, u128> = scan.keys.iter().map(|(key, digest)| (key, *digest)).collect();
         let is_owned = self.store.owns(scan.partition);
         let mut is_corrupt = is_owned && self.store.check_eligible(scan.partition).is_err();
@@ -537,11 +537,11 @@ impl ShardContext<'_> {
 
 /// The result of comparing a page.
 #[derive(Default)]
-pub struct ComparisonResult {
-    pub objects: Vec<(Key, Bytes)>,
+pub(crate) struct ComparisonResult {
+    pub(crate) objects: Vec<(Key, Bytes)>,
     missing_keys: Vec<Key>,
-    pub through: ScanBound,
-    pub is_corrupt: bool,
+    pub(crate) through: ScanBound,
+    pub(crate) is_corrupt: bool,
 }
 
 /// The digest of a row's clock; none if it has no version.
@@ -584,7 +584,7 @@ impl ShardContext<'_> {
         self.store.retire_actors(self.cx, partition, &request.actors, writer);
     }
 
-    pub fn respond_retire_actors(
+    pub(crate) fn respond_retire_actors(
         &mut self,
         reply_to: ReplyTo,
         partition: PartitionId,

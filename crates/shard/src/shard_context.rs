@@ -97,7 +97,7 @@ pub fn request_header(cluster: &ClusterState, partition: PartitionId) -> Request
 }
 
 #[inline]
-pub fn reply_header(
+pub(crate) fn reply_header(
     cluster: &ClusterState,
     store: &ShardStore,
     partition: PartitionId,
@@ -110,7 +110,7 @@ pub fn reply_header(
 
 /// The owners' tenures as far as known, for an acknowledgement. A fallback only knows when each owner started. Acknowledgements of
 /// an owner from before that start do not count together with this node's.
-pub fn known_actor_epochs(
+pub(crate) fn known_actor_epochs(
     cluster: &ClusterState,
     store: &ShardStore,
     partition: PartitionId,
@@ -121,7 +121,11 @@ pub fn known_actor_epochs(
 }
 
 /// The status `done` if this replica's copy counts, else why it does not.
-pub fn status_if_eligible(store: &ShardStore, partition: PartitionId, done: ReplicaStatus) -> ReplicaStatus {
+pub(crate) fn status_if_eligible(
+    store: &ShardStore,
+    partition: PartitionId,
+    done: ReplicaStatus,
+) -> ReplicaStatus {
     match store.check_eligible(partition) {
         Ok(()) => done,
         Err(Ineligible::Recovering) => ReplicaStatus::Recovering,

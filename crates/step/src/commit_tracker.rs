@@ -66,7 +66,7 @@ impl CommitTracker {
     }
 
     /// Staging time of the oldest foreground batch in flight.
-    pub fn oldest_foreground(&self) -> Option<Instant> {
+    pub(crate) fn oldest_foreground(&self) -> Option<Instant> {
         self.foreground_staged_at.front().copied()
     }
 
@@ -76,7 +76,7 @@ impl CommitTracker {
     }
 
     /// Bytes and batches that are staged and not durable.
-    pub fn staged(&self) -> (u64, u64) {
+    pub(crate) fn staged(&self) -> (u64, u64) {
         (self.bytes, self.in_flight.len() as u64)
     }
 
@@ -93,7 +93,7 @@ impl CommitTracker {
     }
 
     /// Adds a batch, and returns its number. `began` is the time now if it is foreground.
-    pub fn add(
+    pub(crate) fn add(
         &mut self,
         changes: &[BatchOp],
         level: DurabilityLevel,
@@ -109,7 +109,12 @@ impl CommitTracker {
 
     /// Records which batches are durable. Reports may come out of order. Calls `ended` with the staging time of each
     /// foreground batch that has become durable.
-    pub fn on_committed(&mut self, written: BatchSeq, synced: BatchSeq, mut on_durable: impl FnMut(Instant)) {
+    pub(crate) fn on_committed(
+        &mut self,
+        written: BatchSeq,
+        synced: BatchSeq,
+        mut on_durable: impl FnMut(Instant),
+    ) {
         self.written = self.written.max(written).max(synced);
         self.synced = self.synced.max(synced);
         while let Some(&Batch { sequence, level, bytes, staged_at }) = self.in_flight.front()

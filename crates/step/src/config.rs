@@ -60,7 +60,7 @@ pub struct Limits {
 impl Limits {
     /// The bounds of one of 2^`bits` lanes. Keys and requests may be spread unevenly, so it is twice the lane's part, if there are
     /// several.
-    pub const fn per_shard(self, bits: u8) -> Self {
+    pub(crate) const fn per_shard(self, bits: u8) -> Self {
         let bits = bits.saturating_sub(1);
         Self {
             staged_bytes: self.staged_bytes >> bits,

@@ -11,6 +11,7 @@ mod step_context;
 mod throttle;
 mod timers;
 
+pub use commit_tracker::CommitTracker;
 pub use config::{Config, Limits};
 pub use ids::{BatchSeq, Instant, RequestId};
 pub use io::{
@@ -25,4 +26,4 @@ pub use ops::{
 };
 pub use step_context::{GlobalTask, StepContext, shard_for};
 pub use throttle::{Throttled, ThrottledTasks, adapt};
-pub use timers::Timer;
+pub use timers::{Timer, Timers};

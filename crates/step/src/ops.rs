@@ -43,7 +43,7 @@ pub struct CachedObject {
 
 impl CachedObject {
     /// The key's digest in its leaf, or in the sum of its target's hints.
-    pub fn digest(&self, key: &Key) -> Digest {
+    pub(crate) fn digest(&self, key: &Key) -> Digest {
         self.digest.unwrap_or_else(|| digest_of(key, &self.object))
     }
 
@@ -169,7 +169,7 @@ pub enum WriteWaiter {
 /// Rows in one page of a listing.
 pub const PAGE_ROWS: usize = 1_000;
 /// Rows that are read at once for anything else.
-pub const SCAN_BATCH_ROWS: usize = 128;
+pub(crate) const SCAN_BATCH_ROWS: usize = 128;
 
 /// Who waits for a scan.
 #[derive(Clone, Debug)]

@@ -54,7 +54,7 @@ pub struct StepContext {
     pub disk_pressure: DiskPressure,
     pub host: HostStatus,
     /// The latest stamp given out or seen.
-    pub timestamp: Timestamp,
+    pub(crate) timestamp: Timestamp,
     /// Submission time of the oldest foreground batch not yet durable, sampled at the start of the step.
     pub oldest_unsynced_at: Option<Instant>,
     /// Client requests that are not answered yet.
@@ -70,7 +70,7 @@ pub struct StepContext {
     /// Messages from this node to itself.
     pub loopback: VecDeque<(RequestId, PeerMessage)>,
     pub rng: ChaCha8Rng,
-    pub next_id: u64,
+    pub(crate) next_id: u64,
 }
 
 /// The lane that a message is for, of 2^`bits`: that of its partition, or of the request that it answers.

@@ -28,7 +28,7 @@ pub struct JoinToken {
 structs! { JoinToken { cluster: String, key: [u8; 32], secret: [u8; 16], addresses: Vec<String> } }
 
 impl JoinToken {
-    pub fn anchor(&self) -> TrustAnchor {
+    pub(crate) fn anchor(&self) -> TrustAnchor {
         TrustAnchor { cluster: self.cluster.clone(), key: self.key }
     }
 

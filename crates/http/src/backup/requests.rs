@@ -28,12 +28,12 @@ fn to_request_error(error: GetError) -> RequestError {
 
 /// Rows of a partition, up to the place `through`.
 pub struct ExportedRows {
-    pub rows: Vec<Row>,
-    pub through: ScanBound,
-    pub missing: Vec<NodeId>,
+    pub(crate) rows: Vec<Row>,
+    pub(crate) through: ScanBound,
+    pub(crate) missing: Vec<NodeId>,
 }
 
-pub async fn leaves(
+pub(crate) async fn leaves(
     handle: &Handle,
     partition: PartitionId,
     is_partial: bool,
@@ -47,7 +47,7 @@ pub async fn leaves(
 
 /// Reads the rows between two places from all owners. Keys on which the owners currently differ are read with an ordinary
 /// get.
-pub async fn export_rows(
+pub(crate) async fn export_rows(
     handle: &Handle,
     partition: PartitionId,
     (first, after, last): (Option<u64>, Option<Key>, Option<u64>),
@@ -81,16 +81,16 @@ pub async fn export_rows(
 /// The result of restoring rows.
 #[derive(Debug, Default)]
 pub struct RestoreResult {
-    pub written: u64,
+    pub(crate) written: u64,
     /// Values that already existed.
-    pub skipped: u64,
+    pub(crate) skipped: u64,
     /// Keys that could not be restored, or not completely.
-    pub failed: Vec<(Key, RequestError)>,
+    pub(crate) failed: Vec<(Key, RequestError)>,
 }
 
 /// Writes the values that do not exist yet, each as a new version. Existing values stay, as siblings. An interrupted restore
 /// can be repeated. A key that is refused does not keep others from being restored.
-pub async fn restore(
+pub(crate) async fn restore(
     handle: &Handle,
     rows: Vec<Row>,
     read_options: &GetOptions,

@@ -107,7 +107,7 @@ pub(super) fn hooks(commits: Arc<Commits>) -> Hooks {
 }
 
 /// The state from which a replica starts.
-pub fn stored_state(opened: &OpenedStore) -> StoredState {
+pub(crate) fn stored_state(opened: &OpenedStore) -> StoredState {
     let partition = |row: &gramme_storage::PartitionRow| StoredPartition {
         total: row.total,
         record: row.record.clone(),
@@ -147,12 +147,12 @@ impl Disk {
     }
 
     /// A row, or its absence, if that is known without reading from disk. Otherwise `None`.
-    pub fn load_buffered(&self, hashed_key: &HashedKey) -> Option<Option<Bytes>> {
+    pub(crate) fn load_buffered(&self, hashed_key: &HashedKey) -> Option<Option<Bytes>> {
         self.store.get_buffered(&row_key(hashed_key))
     }
 
     /// Commits a lane's batch, with the next [`Self::flush`] at the latest.
-    pub fn commit(&mut self, shard: usize, changes: Vec<BatchOp>, sync: bool) {
+    pub(crate) fn commit(&mut self, shard: usize, changes: Vec<BatchOp>, sync: bool) {
         self.bytes += changes.iter().map(BatchOp::size).sum::<u64>();
         self.rows.extend(changes.into_iter().map(batch_op));
         self.batches.push(shard);
@@ -163,7 +163,7 @@ impl Disk {
     }
 
     /// Hands all batches to the store. Their lanes must not have been stepped by another thread since.
-    pub fn flush(&mut self) {
+    pub(crate) fn flush(&mut self) {
         if self.batches.is_empty() {
             return;
         }
@@ -188,12 +188,12 @@ impl Disk {
     }
 
     /// Resolves when [`Self::progress`] may have changed.
-    pub async fn changed(&self, shard: usize) {
+    pub(crate) async fn changed(&self, shard: usize) {
         self.commits.shards[shard].changed.notified().await;
     }
 
     /// A lane's last written and last synced batch, and how many batches of all lanes are synced.
-    pub fn progress(&self, shard: usize) -> (u64, u64, u64) {
+    pub(crate) fn progress(&self, shard: usize) -> (u64, u64, u64) {
         let commits = &self.commits;
         // Read `synced` first, because whatever is synced has been written by then.
         let synced = commits.synced.load(Ordering::Acquire);
@@ -207,26 +207,26 @@ impl Disk {
     }
 
     /// Whether a commit has failed.
-    pub fn has_failed(&self) -> bool {
+    pub(crate) fn has_failed(&self) -> bool {
         self.commits.has_failed.load(Ordering::Acquire)
     }
 
     /// Rows are missing that the store has not missed.
-    pub fn report_corruption(&self, partition: PartitionId) {
+    pub(crate) fn report_corruption(&self, partition: PartitionId) {
         self.store.report_corruption(&format!("the rows of partition {partition} do not add up"));
     }
 
     /// What was damaged at the start is recorded.
-    pub fn ack_startup_corruption(&self) {
+    pub(crate) fn ack_startup_corruption(&self) {
         self.store.clear_corruption_marker();
     }
 
     /// Why the node must begin anew to mend its store.
-    pub fn reopen_reason(&self) -> Option<ReopenReason> {
+    pub(crate) fn reopen_reason(&self) -> Option<ReopenReason> {
         self.store.reopen_reason()
     }
 
-    pub fn disk_pressure(&self) -> DiskPressure {
+    pub(crate) fn disk_pressure(&self) -> DiskPressure {
         match self.store.disk_pressure() {
             gramme_storage::DiskPressure::Normal => DiskPressure::Enough,
             gramme_storage::DiskPressure::Low => DiskPressure::Low,
@@ -235,25 +235,25 @@ impl Disk {
     }
 
     /// How full the disk is, in percent.
-    pub fn used_percent(&self) -> u8 {
+    pub(crate) fn used_percent(&self) -> u8 {
         let stats = self.store.stats();
         let free = stats.disk_free_bytes.saturating_mul(100).checked_div(stats.disk_size_bytes);
         free.map_or(0, |free| 100_u8.saturating_sub(free as u8))
     }
 
     /// Tells the store how many bytes are live, so that it can compact an engine that takes far more space.
-    pub fn set_live_bytes(&self, stats: &gramme_api::Stats) {
+    pub(crate) fn set_live_bytes(&self, stats: &gramme_api::Stats) {
         let rows = stats.keys + stats.hints_pending;
         self.store
             .set_stored_bytes(stats.object_bytes + stats.hints_pending_bytes + rows * ROW_OVERHEAD_BYTES);
     }
 
-    pub fn stats(&self) -> Stats {
+    pub(crate) fn stats(&self) -> Stats {
         self.store.stats()
     }
 
     /// Closes the store. No other thread may still use it.
-    pub fn close(self) {
+    pub(crate) fn close(self) {
         match Arc::into_inner(self.store) {
             Some(store) => store.close(),
             None => tracing::error!(

@@ -29,7 +29,7 @@ pub enum ClientId {
 /// State that the driver shares with other threads.
 pub struct Shared {
     pub ring: RingReply,
-    pub metrics: Metrics,
+    pub(crate) metrics: Metrics,
     pub max_value_bytes: usize,
     /// Whether the node goes on though its cluster has given it up.
     pub is_rescue_mode: bool,
@@ -60,7 +60,7 @@ pub struct Shared {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StatsSnapshot {
     pub replica: gramme_api::Stats,
-    pub storage: gramme_storage::Stats,
+    pub(crate) storage: gramme_storage::Stats,
 }
 
 impl Shared {

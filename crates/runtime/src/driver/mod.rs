@@ -22,5 +22,5 @@ mod worker;
 
 pub use handle::{ClientId, Handle, Shared};
 pub use main_worker::ExitReason;
-pub use request_queue::run_request_queue;
+pub(crate) use request_queue::run_request_queue;
 pub use start::{Driver, start};

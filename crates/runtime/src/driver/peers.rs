@@ -32,7 +32,7 @@ const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_REJECTED_PROCESSES: usize = 256;
 
 /// The reason for closing the link of a process that is not the first with its identity. That process recognises it.
-pub const DUPLICATE_IDENTITY_REASON: &str =
+pub(crate) const DUPLICATE_IDENTITY_REASON: &str =
     "another process with this node's identity is connected, and started first";
 
 #[derive(Debug)]

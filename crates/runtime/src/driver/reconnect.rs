@@ -43,24 +43,24 @@ enum ConnectOutcome {
 /// The addresses of a peer, and whether we are connected to it.
 #[derive(Clone, Debug, Default)]
 pub struct Target {
-    pub addresses: Vec<String>,
-    pub is_connected: bool,
+    pub(crate) addresses: Vec<String>,
+    pub(crate) is_connected: bool,
     /// Whether the cluster goes on without it. It may not know that, or have gone on by itself.
-    pub is_removed: bool,
+    pub(crate) is_removed: bool,
 }
 
 /// Runs a dialling task for each peer. The tasks end when this is dropped.
 pub struct ConnectionManager {
-    pub endpoint: Endpoint,
-    pub local_id: NodeId,
-    pub rng: StdRng,
-    pub tasks: tokio::task::JoinSet<()>,
+    pub(crate) endpoint: Endpoint,
+    pub(crate) local_id: NodeId,
+    pub(crate) rng: StdRng,
+    pub(crate) tasks: tokio::task::JoinSet<()>,
     /// How many peers there are.
-    pub peer_count: Arc<AtomicUsize>,
+    pub(crate) peer_count: Arc<AtomicUsize>,
 }
 
 impl ConnectionManager {
-    pub fn keep_connected(&mut self, peer: NodeId, target: &watch::Sender<Target>) {
+    pub(crate) fn keep_connected(&mut self, peer: NodeId, target: &watch::Sender<Target>) {
         self.peer_count.fetch_add(1, Ordering::Relaxed);
         let (endpoint, peer_count) = (self.endpoint.clone(), Arc::clone(&self.peer_count));
         let reconnector = Reconnector { endpoint, peer, is_initiator: self.local_id < peer, peer_count };
@@ -71,18 +71,18 @@ impl ConnectionManager {
 
 /// Maintains the connection to one peer.
 pub struct Reconnector {
-    pub endpoint: Endpoint,
-    pub peer: NodeId,
+    pub(crate) endpoint: Endpoint,
+    pub(crate) peer: NodeId,
     /// Whether this is the node with the smaller id, which dials at once.
-    pub is_initiator: bool,
+    pub(crate) is_initiator: bool,
     /// How many peers this node has.
-    pub peer_count: Arc<AtomicUsize>,
+    pub(crate) peer_count: Arc<AtomicUsize>,
 }
 
 impl Reconnector {
     /// Dials the peer whenever there is no connection. Runs until the driver stops, or until the peer was removed
     /// and somebody else answers in its place.
-    pub async fn keep_connected(self, mut target: watch::Receiver<Target>, mut rng: StdRng) {
+    pub(crate) async fn keep_connected(self, mut target: watch::Receiver<Target>, mut rng: StdRng) {
         let mut warned = false;
         loop {
             if !self.wait_until_needed(&mut target, &mut rng).await {

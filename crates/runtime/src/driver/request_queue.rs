@@ -38,7 +38,7 @@ enum Envelope {
 }
 
 /// Gives this thread a queue, and delivers what is in it. Never ends.
-pub async fn run_request_queue() {
+pub(crate) async fn run_request_queue() {
     let ((queue, mut receiver), mut batch) = (mpsc::unbounded_channel(), Vec::new());
     QUEUE.set(Some(queue));
     while receiver.recv_many(&mut batch, usize::MAX).await > 0 {

@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 use crate::metrics::{ConnectionCounts, Interface};
 
 /// The maximum number of connections that clients may keep open.
-pub const MAX_CONNECTIONS: usize = 4_096;
+pub(crate) const MAX_CONNECTIONS: usize = 4_096;
 /// The size of a connection's buffer for what arrives. The headers of a request must fit into it.
 pub const READ_BUFFER_BYTES: usize = 64 << 10;
 /// File descriptors that are reserved for the store, the links and the log.

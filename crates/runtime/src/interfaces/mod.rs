@@ -1,6 +1,6 @@
 //! The native protocol, and the sockets, threads and connection limits that HTTP and Redis share.
 
 pub mod connections;
-pub mod native;
+pub(crate) mod native;
 pub mod sockets;
 pub mod threads;

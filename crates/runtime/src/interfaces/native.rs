@@ -20,7 +20,7 @@ pub enum NativeRequest {
 }
 
 /// Converts a client's message. Returns `None` for replies, which clients do not send.
-pub fn parse_request(message: ClientMessage, max_value: usize) -> Option<NativeRequest> {
+pub(crate) fn parse_request(message: ClientMessage, max_value: usize) -> Option<NativeRequest> {
     Some(match message {
         ClientMessage::GetRing(_) => NativeRequest::Ring,
         ClientMessage::Get(client::Get { key, options }) => {
@@ -61,7 +61,7 @@ pub fn parse_request(message: ClientMessage, max_value: usize) -> Option<NativeR
 
 /// The small reply in place of one that does not fit: a value can be read elsewhere, or later, and a put is done all the same.
 /// Its context goes with the value, as it covers siblings that the writer now does not see.
-pub fn without_value(message: ClientMessage) -> ClientMessage {
+pub(crate) fn without_value(message: ClientMessage) -> ClientMessage {
     match message {
         ClientMessage::GetReply(reply) => {
             ClientMessage::GetReply(GetReply { outcome: Err(GetError::Overloaded), ..reply })
@@ -83,7 +83,7 @@ pub fn without_value(message: ClientMessage) -> ClientMessage {
 }
 
 /// Converts a response to a message. Returns `None` for responses that native clients cannot request.
-pub fn to_reply(ring: u64, response: Response) -> Option<ClientMessage> {
+pub(crate) fn to_reply(ring: u64, response: Response) -> Option<ClientMessage> {
     let encoded = |object: Object| Bytes::from(object.encode());
     let found =
         |found: gramme_api::GetResult| GetResult { context: found.context, object: encoded(found.object) };

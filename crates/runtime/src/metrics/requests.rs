@@ -23,7 +23,7 @@ pub enum Operation {
 }
 
 impl Operation {
-    pub fn from_request(request: &ClientRequest) -> Self {
+    pub(crate) fn from_request(request: &ClientRequest) -> Self {
         match request {
             ClientRequest::Get(_) => Self::get,
             ClientRequest::Put(put) if put.change.is_delete() => Self::delete,
@@ -103,12 +103,12 @@ impl Metrics {
     }
 
     /// Counts an event that held up the driver's loop.
-    pub fn record_stall(&self, cause: String) {
+    pub(crate) fn record_stall(&self, cause: String) {
         self.stalls.get_or_create(&StallLabels { cause }).inc();
     }
 
     /// Records the duration and result of a client request.
-    pub fn observe(
+    pub(crate) fn observe(
         &self,
         interface: Interface,
         operation: Operation,

@@ -8,6 +8,6 @@ pub use objects::{RequestError, keys_page, range, read, write};
 pub const MAX_TIMEOUT: u32 = 600_000;
 
 /// Limits a timeout to the maximum.
-pub const fn clamp_timeout(millis: u32) -> u32 {
+pub(crate) const fn clamp_timeout(millis: u32) -> u32 {
     if millis > MAX_TIMEOUT { MAX_TIMEOUT } else { millis }
 }

@@ -185,7 +185,7 @@ fn replace<T: Ord + Copy>(
 }
 
 /// The stored sums of hints.
-pub fn load_totals(meta: &MetaRecords) -> Result<HintTotals, DecodeError> {
+pub fn load_hint_totals(meta: &MetaRecords) -> Result<HintTotals, DecodeError> {
     Ok(HINTS.all(meta)?.into_iter().filter(|(_, backlog)| backlog.summary.count > 0).collect())
 }
 
@@ -230,6 +230,6 @@ mod tests {
             panic!("a row")
         };
         assert!(hints.hint_backlogs().is_empty());
-        assert_eq!(load_totals(&[(name, value)].into()), Ok(BTreeMap::new()));
+        assert_eq!(load_hint_totals(&[(name, value)].into()), Ok(BTreeMap::new()));
     }
 }

@@ -45,12 +45,11 @@ use hints::Hints;
 
 pub use delete::ChangeMarker;
 pub use gc::OwnerReport;
-pub use hints::{HINTS, HintTotals, load_totals as recovered_hints};
-pub use partition::{Ineligible, NewEpoch, Partition, to_range_digest};
-pub use record::{
-    BOOT, DATA_LOSS, DataLossState, MAX_EPOCHS_PER_RUN, RetiredActors, Role,
-    load_retired_actors as recovered_closed,
-};
+pub use hints::{HINTS, HintTotals, load_hint_totals};
+pub(crate) use partition::to_range_digest;
+pub use partition::{Ineligible, NewEpoch, Partition};
+pub(crate) use record::RetiredActors;
+pub use record::{BOOT, DATA_LOSS, DataLossState, MAX_EPOCHS_PER_RUN, Role, load_retired_actors};
 
 #[derive(Debug)]
 pub struct ShardStore {
@@ -145,7 +144,7 @@ impl ShardStore {
     }
 
     /// The other owners' tenures, if this node is one.
-    pub fn known_actor_epochs(&self, partition: PartitionId) -> Option<Vec<(NodeId, ActorEpoch)>> {
+    pub(crate) fn known_actor_epochs(&self, partition: PartitionId) -> Option<Vec<(NodeId, ActorEpoch)>> {
         self.owned(partition).map(Partition::known_epochs)
     }
 
@@ -208,7 +207,7 @@ impl ShardStore {
     }
 
     /// Whether a crash could take back a key's newest state.
-    pub fn is_staged(&self, cx: &StepContext, hashed_key: &HashedKey) -> bool {
+    pub(crate) fn is_staged(&self, cx: &StepContext, hashed_key: &HashedKey) -> bool {
         let staged = self.cache.cached(hashed_key).and_then(|cached| cached.staged);
         staged.is_some_and(|(sequence, level)| !cx.commits.is_durable(sequence, level))
     }
@@ -274,12 +273,12 @@ impl ShardStore {
 
     // Requests.
 
-    pub fn read(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, reader: ReadWaiter) {
+    pub(crate) fn read(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, reader: ReadWaiter) {
         self.submit(cx, hashed_key, KeyOp::Read(reader));
     }
 
     /// Reads the hints of a key whose partition this node does not own. A hint may also be for a former owner.
-    pub fn read_hints(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, reader: ReadWaiter) {
+    pub(crate) fn read_hints(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, reader: ReadWaiter) {
         let namespaces: Vec<Namespace> =
             self.hints.hint_backlogs().keys().copied().map(Namespace::Hints).collect();
         let Some(read) = self.hints.start_read(hashed_key, &reader, namespaces.len()) else {
@@ -352,7 +351,12 @@ impl ShardStore {
     }
 
     /// Records the sender's tenure from a reply.
-    pub fn record_actor_epoch(&mut self, partition: PartitionId, node: NodeId, actor_epoch: ActorEpoch) {
+    pub(crate) fn record_actor_epoch(
+        &mut self,
+        partition: PartitionId,
+        node: NodeId,
+        actor_epoch: ActorEpoch,
+    ) {
         if let Some(owned) = self.owned_mut(partition) {
             owned.record_actor_epoch(node, actor_epoch);
         }

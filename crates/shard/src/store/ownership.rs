@@ -43,7 +43,7 @@ impl ShardStore {
     }
 
     /// Whether this node has a partition that it may show to others.
-    pub fn is_readable(&self, partition: PartitionId) -> bool {
+    pub(crate) fn is_readable(&self, partition: PartitionId) -> bool {
         self.readable(partition).is_some()
     }
 
@@ -58,7 +58,7 @@ impl ShardStore {
     }
 
     /// Whether this node has data of a partition that it no longer owns.
-    pub fn has_former_data(&self, partition: PartitionId) -> bool {
+    pub(crate) fn has_former_data(&self, partition: PartitionId) -> bool {
         self.partitions.get(&partition).is_some_and(|entry| !entry.is_owned())
     }
 

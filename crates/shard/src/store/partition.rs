@@ -115,13 +115,13 @@ impl Partition {
     }
 
     /// Creates an empty partition.
-    pub fn new(id: PartitionId, leaf_bits: u8, new_epoch: NewEpoch) -> Self {
+    pub(crate) fn new(id: PartitionId, leaf_bits: u8, new_epoch: NewEpoch) -> Self {
         let (record, tree) = (initial_record(new_epoch), Tree::new(leaf_bits));
         Self::from_record(id, record, tree, Leaf::default(), new_epoch)
     }
 
     /// Splits the partition. Each half keeps the seen-set, and begins a new tenure.
-    pub fn split(mut self, new_epoch: [NewEpoch; 2]) -> [Self; 2] {
+    pub(crate) fn split(mut self, new_epoch: [NewEpoch; 2]) -> [Self; 2] {
         let tree = std::mem::replace(&mut self.tree, Tree::new(0));
         let (ids, [lower, upper]) = (self.id.split(), tree.split());
         // The size of each half is known only once its rows are read. Until then the bytes are split in proportion to the
@@ -172,7 +172,7 @@ impl Partition {
         }
     }
 
-    pub const fn id(&self) -> PartitionId {
+    pub(crate) const fn id(&self) -> PartitionId {
         self.id
     }
 
@@ -181,7 +181,7 @@ impl Partition {
     }
 
     /// Whether this node takes the partition's writes.
-    pub const fn is_owned(&self) -> bool {
+    pub(crate) const fn is_owned(&self) -> bool {
         matches!(self.role, Role::Owner)
     }
 
@@ -192,7 +192,7 @@ impl Partition {
 
     /// Marks the partition as being dropped. Its rows no longer match its seen-set, so that is emptied. Pulls from the old
     /// disk life fail.
-    pub fn start_dropping(&mut self, disk_id: u64) -> BatchOp {
+    pub(crate) fn start_dropping(&mut self, disk_id: u64) -> BatchOp {
         if planted!(ServeWhileDropping) {
             self.role = Role::Dropping;
             return self.record();
@@ -208,7 +208,7 @@ impl Partition {
     }
 
     /// No row of it is left. Returns the rows to store.
-    pub fn into_dropped_rows(mut self) -> Vec<BatchOp> {
+    pub(crate) fn into_dropped_rows(mut self) -> Vec<BatchOp> {
         let full = (0..1 << self.tree.bits()).filter(|number| self.tree.leaf(*number) != Leaf::default());
         let empty = |number| self.leaf_row(number, Leaf::default());
         let mut rows: Vec<BatchOp> = full.map(empty).collect();
@@ -219,11 +219,11 @@ impl Partition {
     }
 
     /// This node's tenure.
-    pub const fn actor_epoch(&self) -> ActorEpoch {
+    pub(crate) const fn actor_epoch(&self) -> ActorEpoch {
         ActorEpoch { actor: Some(self.actor), started_at_us: self.started_at_us }
     }
 
-    pub const fn disk_id(&self) -> u64 {
+    pub(crate) const fn disk_id(&self) -> u64 {
         self.disk_id
     }
 
@@ -232,7 +232,7 @@ impl Partition {
     }
 
     /// The leaves that are not empty, by number.
-    pub fn leaves(&self) -> Vec<(u32, RangeDigest)> {
+    pub(crate) fn leaves(&self) -> Vec<(u32, RangeDigest)> {
         let leaves = (0..1 << self.tree.bits()).map(|number| (number, self.tree.leaf(number)));
         leaves
             .filter(|(_, leaf)| leaf.count > 0)
@@ -240,17 +240,17 @@ impl Partition {
             .collect()
     }
 
-    pub fn leaf(&self, number: u32) -> Leaf {
+    pub(crate) fn leaf(&self, number: u32) -> Leaf {
         self.tree.leaf(number)
     }
 
     /// How often it has changed.
-    pub const fn change_count(&self) -> u64 {
+    pub(crate) const fn change_count(&self) -> u64 {
         self.change_count
     }
 
     /// Corrects the size of its objects. Returns by how much it was wrong.
-    pub const fn correct_size(&mut self, bytes: u64) -> i64 {
+    pub(crate) const fn correct_size(&mut self, bytes: u64) -> i64 {
         let bytes = bytes.cast_signed();
         bytes - std::mem::replace(&mut self.bytes, bytes)
     }
@@ -259,16 +259,16 @@ impl Partition {
         self.bytes
     }
 
-    pub const fn is_recovering(&self) -> bool {
+    pub(crate) const fn is_recovering(&self) -> bool {
         self.is_recovering
     }
 
-    pub const fn is_verified(&self) -> bool {
+    pub(crate) const fn is_verified(&self) -> bool {
         self.is_verified
     }
 
     /// Whether its copy here counts towards R and W.
-    pub const fn check_eligible(&self) -> Result<(), Ineligible> {
+    pub(crate) const fn check_eligible(&self) -> Result<(), Ineligible> {
         if self.is_recovering {
             Err(Ineligible::Recovering)
         } else if !self.is_verified {
@@ -278,16 +278,16 @@ impl Partition {
         }
     }
 
-    pub const fn mark_verified(&mut self) {
+    pub(crate) const fn mark_verified(&mut self) {
         self.is_verified = true;
     }
 
-    pub fn has_seen(&self, dot: Dot) -> bool {
+    pub(crate) fn has_seen(&self, dot: Dot) -> bool {
         self.seen.contains(dot)
     }
 
     /// Mints a dot for a new write. The dot counts as seen with the batch that carries it.
-    pub const fn next_dot(&mut self) -> Dot {
+    pub(crate) const fn next_dot(&mut self) -> Dot {
         self.counter += 1;
         Dot::new(self.actor, self.counter)
     }
@@ -298,7 +298,7 @@ impl Partition {
 
     /// Marks an object's live dots and the dots outside its vector as seen. Never its vector, which also covers dots that
     /// this replica has not received. Returns the new dots. `from` is the peer if an exchange brought the object.
-    pub fn mark_seen(&mut self, object: &Object, from: Option<NodeId>) -> NewDots {
+    pub(crate) fn mark_seen(&mut self, object: &Object, from: Option<NodeId>) -> NewDots {
         if planted!(SeenFromVector) {
             for (actor, counter) in object.context().vector().iter() {
                 for counter in counter.saturating_sub(64).max(1)..=counter {
@@ -314,12 +314,12 @@ impl Partition {
         new_dots
     }
 
-    pub const fn seen(&self) -> &SeenSet {
+    pub(crate) const fn seen(&self) -> &SeenSet {
         &self.seen
     }
 
     /// Takes over another replica's seen-set. All data that the replica had then is here. Returns whether any dot was new.
-    pub fn merge_seen(&mut self, theirs: &SeenSet) -> bool {
+    pub(crate) fn merge_seen(&mut self, theirs: &SeenSet) -> bool {
         let is_new = !self.seen.includes(theirs);
         if is_new {
             self.seen.join(theirs);
@@ -331,12 +331,12 @@ impl Partition {
     }
 
     /// Starts to record new dots, and returns their start index. Ended by [`Self::unwatch`].
-    pub const fn watch(&mut self) -> usize {
+    pub(crate) const fn watch(&mut self) -> usize {
         self.dot_log.watchers += 1;
         self.dot_log.dots.len()
     }
 
-    pub fn unwatch(&mut self) {
+    pub(crate) fn unwatch(&mut self) {
         self.dot_log.watchers = self.dot_log.watchers.saturating_sub(1);
         if self.dot_log.watchers == 0 {
             self.dot_log.dots = Vec::new();
@@ -344,7 +344,7 @@ impl Partition {
     }
 
     /// Whether one of `dots` arrived after `since`, and not in an exchange with `peer`. Also true if too many are new.
-    pub fn has_new_dots(&self, since: usize, dots: &SeenSet, peer: NodeId) -> bool {
+    pub(crate) fn has_new_dots(&self, since: usize, dots: &SeenSet, peer: NodeId) -> bool {
         let mut added = self.dot_log.dots.iter().skip(since);
         self.dot_log.dots.len() >= MAX_DOT_LOG_LEN
             || added.any(|(dot, from)| *from != Some(peer) && dots.contains(*dot))
@@ -352,7 +352,7 @@ impl Partition {
 
     /// Records a data loss: the copy does not count, and gets a new disk life. It also gets a new actor, since the counters
     /// that the old one has used are unknown.
-    pub fn on_data_loss(&mut self, new_epoch: NewEpoch) {
+    pub(crate) fn on_data_loss(&mut self, new_epoch: NewEpoch) {
         self.disk_id = new_epoch.disk_id;
         (self.actor, self.started_at_us, self.counter) =
             (new_epoch.actor, new_epoch.started_at_us.max(self.started_at_us + 1), 0);
@@ -366,18 +366,18 @@ impl Partition {
     }
 
     /// The copy may lack writes that it acknowledged.
-    pub const fn start_recovery(&mut self) {
+    pub(crate) const fn start_recovery(&mut self) {
         self.is_recovering = true;
     }
 
     /// Ends amnesia. Returns the record to store.
-    pub fn finish_recovery(&mut self) -> BatchOp {
+    pub(crate) fn finish_recovery(&mut self) -> BatchOp {
         self.is_recovering = false;
         self.record()
     }
 
     /// Records another member's tenure, if it is younger than the known one.
-    pub fn record_actor_epoch(&mut self, node: NodeId, actor_epoch: ActorEpoch) {
+    pub(crate) fn record_actor_epoch(&mut self, node: NodeId, actor_epoch: ActorEpoch) {
         match self.known_epochs.iter_mut().find(|(other, _)| *other == node) {
             _ if actor_epoch.actor.is_none() => {}
             Some((_, known_epochs)) if actor_epoch.started_at_us > known_epochs.started_at_us => {
@@ -394,29 +394,29 @@ impl Partition {
     }
 
     /// The other members' tenures.
-    pub fn known_epochs(&self) -> Vec<(NodeId, ActorEpoch)> {
+    pub(crate) fn known_epochs(&self) -> Vec<(NodeId, ActorEpoch)> {
         self.known_epochs.to_vec()
     }
 
     /// Whether an actor is that of a known present tenure, of this node or another.
-    pub fn is_current_actor(&self, actor: Actor) -> bool {
+    pub(crate) fn is_current_actor(&self, actor: Actor) -> bool {
         self.actor == actor
             || self.known_epochs.iter().any(|(_, actor_epoch)| actor_epoch.actor == Some(actor))
     }
 
     /// Tenures that are being closed.
-    pub fn retiring(&self) -> impl Iterator<Item = Actor> {
+    pub(crate) fn retiring(&self) -> impl Iterator<Item = Actor> {
         self.retiring.iter().copied()
     }
 
     /// Whether a write must be refused: its tenure is closed, or is being closed and the write was not taken before. All
     /// dots of a closed tenure count as seen, even those that never came, so the write must not be acknowledged.
-    pub fn is_retired(&self, dot: Dot) -> bool {
+    pub(crate) fn is_retired(&self, dot: Dot) -> bool {
         self.retiring.contains(&dot.actor) && !self.seen.contains(dot) || self.seen.is_retired(dot.actor)
     }
 
     /// Refuses new writes of these actors. Returns whether any was added.
-    pub fn retire(&mut self, actors: &[Actor]) -> bool {
+    pub(crate) fn retire(&mut self, actors: &[Actor]) -> bool {
         let seen = &self.seen;
         let before = self.retiring.len();
         self.retiring.extend(actors.iter().filter(|actor| !seen.is_retired(**actor)));
@@ -424,7 +424,7 @@ impl Partition {
     }
 
     /// All writes of these actors are here, and count as seen.
-    pub fn finish_retirement(&mut self, actors: &[Actor]) {
+    pub(crate) fn finish_retirement(&mut self, actors: &[Actor]) {
         for actor in actors {
             self.retiring.remove(actor);
             self.seen.retire(*actor);
@@ -432,7 +432,11 @@ impl Partition {
     }
 
     /// Replaces a key's digest and size. Returns the row of its leaf, which must be committed in the same batch.
-    pub fn replace(&mut self, hashed_key: &HashedKey, (old, new): (RowSummary, RowSummary)) -> BatchOp {
+    pub(crate) fn replace(
+        &mut self,
+        hashed_key: &HashedKey,
+        (old, new): (RowSummary, RowSummary),
+    ) -> BatchOp {
         let below = hashed_key.hash.0 << self.id.depth;
         let number = self.tree.replace(below, old.digest, new.digest);
         self.total.replace(old.digest, new.digest);
@@ -461,7 +465,7 @@ impl Partition {
     }
 
     /// The next batch's row for this partition: a note, or now and then the whole record.
-    pub fn next_row(&mut self, dots: NewDots) -> BatchOp {
+    pub(crate) fn next_row(&mut self, dots: NewDots) -> BatchOp {
         self.check_invariants();
         self.change_count += 1;
         self.delta_count += 1;
@@ -475,7 +479,7 @@ impl Partition {
     }
 
     /// The whole record. Resets the count of notes.
-    pub fn record(&mut self) -> BatchOp {
+    pub(crate) fn record(&mut self) -> BatchOp {
         self.delta_count = 0;
         let record = PartitionRecord {
             role: self.role,
@@ -495,7 +499,7 @@ impl Partition {
 }
 
 /// A leaf as it is sent.
-pub const fn to_range_digest(leaf: Leaf) -> RangeDigest {
+pub(crate) const fn to_range_digest(leaf: Leaf) -> RangeDigest {
     RangeDigest { count: leaf.count, sum: leaf.sum }
 }
 

@@ -28,7 +28,7 @@ pub const MAX_EPOCHS_PER_RUN: u64 = 1 << 20;
 
 pub const DATA_LOSS: RecordKind<DataLossState> = RecordKind::new("lost", 1);
 /// Closed tenures of a partition that this node does not own.
-pub const RETIRED_ACTORS: RecordKind<Vec<Actor>> = RecordKind::new("closed/", 1);
+pub(crate) const RETIRED_ACTORS: RecordKind<Vec<Actor>> = RecordKind::new("closed/", 1);
 
 /// What this directory has ever lost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -44,7 +44,7 @@ pub enum DataLossState {
 gramme_base::enums! { DataLossState { None = 0, DataAndVotes = 1, Data = 2 } }
 
 /// Closed tenures of partitions that this node does not own.
-pub type RetiredActors = BTreeMap<PartitionId, BTreeSet<Actor>>;
+pub(crate) type RetiredActors = BTreeMap<PartitionId, BTreeSet<Actor>>;
 
 /// Restores the stored ones.
 pub fn load_retired_actors(meta: &MetaRecords) -> Result<RetiredActors, DecodeError> {
@@ -67,18 +67,18 @@ gramme_base::enums! { Role { Owner = 1, Former = 2, Dropping = 3 } }
 
 /// A partition's record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PartitionRecord {
-    pub role: Role,
-    pub actor: Actor,
-    pub started_at_us: u64,
-    pub counter: u64,
-    pub disk_id: u64,
-    pub change_count: u64,
-    pub bytes: u64,
-    pub seen: SeenSet,
-    pub is_recovering: bool,
-    pub retiring: Vec<Actor>,
-    pub known_epochs: Vec<(NodeId, ActorEpoch)>,
+pub(super) struct PartitionRecord {
+    pub(crate) role: Role,
+    pub(crate) actor: Actor,
+    pub(crate) started_at_us: u64,
+    pub(crate) counter: u64,
+    pub(crate) disk_id: u64,
+    pub(crate) change_count: u64,
+    pub(crate) bytes: u64,
+    pub(crate) seen: SeenSet,
+    pub(crate) is_recovering: bool,
+    pub(crate) retiring: Vec<Actor>,
+    pub(crate) known_epochs: Vec<(NodeId, ActorEpoch)>,
 }
 
 gramme_base::structs! {
@@ -99,33 +99,33 @@ gramme_base::structs! {
 
 /// What a batch adds to a partition's record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PartitionDelta {
-    pub actor: Actor,
-    pub counter: u64,
-    pub change_count: u64,
-    pub bytes: u64,
-    pub dots: NewDots,
+pub(super) struct PartitionDelta {
+    pub(crate) actor: Actor,
+    pub(crate) counter: u64,
+    pub(crate) change_count: u64,
+    pub(crate) bytes: u64,
+    pub(crate) dots: NewDots,
 }
 
 gramme_base::structs! { PartitionDelta { actor: Actor, counter: u64, change_count: u64, bytes: u64, dots: NewDots } }
 
 impl PartitionRecord {
-    pub fn encode(&self) -> Bytes {
+    pub(crate) fn encode(&self) -> Bytes {
         encode(self, 64)
     }
 
-    pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
+    pub(crate) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         decode(bytes)
     }
 }
 
 impl PartitionDelta {
-    pub fn encode(&self) -> Bytes {
+    pub(crate) fn encode(&self) -> Bytes {
         // Each write has one. A vector of the right size becomes `Bytes` without another allocation.
         encode(self, 1 + Self::MIN_SIZE + self.dots.len() * Dot::MIN_SIZE)
     }
 
-    pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
+    pub(crate) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         decode(bytes)
     }
 }
