@@ -9,7 +9,7 @@ pub mod exit;
 pub mod files;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
-mod fuzz;
+pub mod fuzz;
 pub mod joining;
 pub mod network_partition;
 pub mod ports;

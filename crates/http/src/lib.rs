@@ -14,7 +14,7 @@ mod expires;
 mod explain;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
-mod fuzz;
+pub mod fuzz;
 mod item;
 mod listing;
 mod memory;

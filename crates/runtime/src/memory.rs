@@ -50,7 +50,7 @@ fn cgroup_limits(groups: &str) -> Vec<u64> {
 
 /// The sizes of the large buffers, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct MemoryBudget {
+pub(crate) struct MemoryBudget {
     /// Bodies and answers on their way from and to HTTP clients.
     pub(crate) http: u64,
     /// The store's object buffer.

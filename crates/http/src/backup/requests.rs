@@ -27,7 +27,7 @@ fn to_request_error(error: GetError) -> RequestError {
 }
 
 /// Rows of a partition, up to the place `through`.
-pub struct ExportedRows {
+pub(super) struct ExportedRows {
     pub(crate) rows: Vec<Row>,
     pub(crate) through: ScanBound,
     pub(crate) missing: Vec<NodeId>,
@@ -80,7 +80,7 @@ pub(crate) async fn export_rows(
 
 /// The result of restoring rows.
 #[derive(Debug, Default)]
-pub struct RestoreResult {
+pub(super) struct RestoreResult {
     pub(crate) written: u64,
     /// Values that already existed.
     pub(crate) skipped: u64,

@@ -68,7 +68,7 @@ impl Commits {
 
 /// An open store. Each thread has a clone.
 #[derive(Clone)]
-pub struct Disk {
+pub(super) struct Disk {
     store: Arc<Store>,
     commits: Arc<Commits>,
     /// The store's number of the last batch before this start.

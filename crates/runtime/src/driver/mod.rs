@@ -20,7 +20,7 @@ mod tests;
 mod watchdog;
 mod worker;
 
-pub use handle::{ClientId, Handle, Shared};
+pub use handle::{ClientId, Handle, Shared, StatsSnapshot};
 pub use main_worker::ExitReason;
 pub(crate) use request_queue::run_request_queue;
 pub use start::{Driver, start};

@@ -290,7 +290,7 @@ pub(super) struct PeerConnections {
 
 /// What all lanes' threads see of the links to other nodes. Lane 0 decides about them, and publishes this.
 #[derive(Clone, Debug)]
-pub struct PeerSnapshot {
+pub(super) struct PeerSnapshot {
     /// The layout in force, a moment ago.
     pub(super) layout: Arc<Layout>,
     pub(super) nodes: BTreeMap<NodeId, PeerConnections>,

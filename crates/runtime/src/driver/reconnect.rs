@@ -42,7 +42,7 @@ enum ConnectOutcome {
 
 /// The addresses of a peer, and whether we are connected to it.
 #[derive(Clone, Debug, Default)]
-pub struct Target {
+pub(super) struct Target {
     pub(crate) addresses: Vec<String>,
     pub(crate) is_connected: bool,
     /// Whether the cluster goes on without it. It may not know that, or have gone on by itself.
@@ -50,7 +50,7 @@ pub struct Target {
 }
 
 /// Runs a dialling task for each peer. The tasks end when this is dropped.
-pub struct ConnectionManager {
+pub(super) struct ConnectionManager {
     pub(crate) endpoint: Endpoint,
     pub(crate) local_id: NodeId,
     pub(crate) rng: StdRng,
@@ -70,7 +70,7 @@ impl ConnectionManager {
 }
 
 /// Maintains the connection to one peer.
-pub struct Reconnector {
+pub(super) struct Reconnector {
     pub(crate) endpoint: Endpoint,
     pub(crate) peer: NodeId,
     /// Whether this is the node with the smaller id, which dials at once.

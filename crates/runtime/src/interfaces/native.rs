@@ -10,7 +10,7 @@ use gramme_wire::client::{self, GetReply, GetResult, PutReply, PutResult, RangeQ
 use crate::requests::clamp_timeout;
 
 /// What a client's message requests.
-pub enum NativeRequest {
+pub(crate) enum NativeRequest {
     /// A request for the replica.
     Request(ClientRequest),
     /// The ring.
