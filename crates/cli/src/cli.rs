@@ -17,7 +17,7 @@ pub(crate) use time::parse_duration;
 
 /// Gramme: a leaderless, always-writable, replicated key-value store.
 #[derive(Debug, Parser)]
-#[command(name = "gramme", version, about, after_help = EXIT_CODES)]
+#[command(name = "gramme", version, after_help = EXIT_CODES)]
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Command,

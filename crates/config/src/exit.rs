@@ -36,11 +36,11 @@ pub fn map_message(error: anyhow::Error, map: impl FnOnce(&str) -> String) -> an
 
 /// Returns the exit code for an error.
 ///
-/// [`UNREACHABLE`] and [`REJECTED`] guarantee that nothing was changed. They become [`OUTCOME_UNKNOWN`] if `may_have_written`
-/// is `true`, which means that an earlier request of the command may have changed the cluster.
+/// Codes 1 to 4 guarantee that nothing was changed. They become [`OUTCOME_UNKNOWN`] if `may_have_written`
+/// is `true`, which means that an earlier step of the command may have changed the cluster.
 pub fn code(error: &anyhow::Error, may_have_written: bool) -> u8 {
     match error.downcast_ref::<ExitError>().map_or(REJECTED, |exit| exit.code) {
-        UNREACHABLE | REJECTED if may_have_written => OUTCOME_UNKNOWN,
+        NOT_FOUND | USAGE | UNREACHABLE | REJECTED if may_have_written => OUTCOME_UNKNOWN,
         code => code,
     }
 }
@@ -54,6 +54,7 @@ mod tests {
         let codes =
             |error: anyhow::Error| [false, true].map(|may_have_written| code(&error, may_have_written));
         assert_eq!(codes(exit_error(UNREACHABLE, "")), [UNREACHABLE, OUTCOME_UNKNOWN]);
+        assert_eq!(codes(exit_error(USAGE, "")), [USAGE, OUTCOME_UNKNOWN]);
         assert_eq!(codes(exit_error(REJECTED, "")), [REJECTED, OUTCOME_UNKNOWN]);
         assert_eq!(codes(anyhow::anyhow!("broken pipe")), [REJECTED, OUTCOME_UNKNOWN]);
         assert_eq!(codes(exit_error(UNHEALTHY, "")), [UNHEALTHY, UNHEALTHY]);

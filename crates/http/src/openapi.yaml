@@ -390,7 +390,7 @@ paths:
       tags: [node]
       summary: Proves to a command of the node's operator that this is the node
       security: []
-      parameters: [{ name: number, in: path, required: true, schema: { type: string } }]
+      parameters: [{ name: nonce, in: path, required: true, schema: { type: string } }]
       responses:
         "200":
           description: The number with which the operator's secret is made, and a MAC over both

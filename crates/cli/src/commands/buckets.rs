@@ -46,6 +46,9 @@ pub(crate) fn props(args: &PropsArgs) -> anyhow::Result<()> {
         ));
     }
     let set = parse(&[first, args.set.clone()].concat())?;
+    if args.reset && !set.is_empty() {
+        return Err(exit_error(USAGE, "--reset cannot be combined with PROPERTY=VALUE; run two commands"));
+    }
     let bucket_type = encode_segment(args.bucket_type.as_deref().unwrap_or("default").as_bytes());
     let bucket = bucket.first().map(|name| format!("/buckets/{}", encode_segment(name.as_bytes())));
     let path = format!("/types/{bucket_type}{}/props", bucket.unwrap_or_default());

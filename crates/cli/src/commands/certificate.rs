@@ -11,6 +11,7 @@ use gramme_config::time::format_duration;
 
 use crate::cli::{CertificateArgs, CertificateCommand};
 use crate::commands::get::write_stdout;
+use crate::commands::http_client::record_change;
 use crate::commands::join;
 
 pub(crate) fn run(args: &CertificateArgs) -> anyhow::Result<()> {
@@ -23,12 +24,14 @@ pub(crate) fn run(args: &CertificateArgs) -> anyhow::Result<()> {
                 Some(token) => join::renew(&config, token)?,
                 None => certificates::renew(&config)?,
             }
+            record_change();
             show(&config)?;
             write_stdout(b"a running node loads it within seconds\n")
         }
         CertificateCommand::RotateCa { config, finish: false } => {
             let config = load(config)?;
             certificates::rotate_ca(&config)?;
+            record_change();
             let (ca, key) = (config.ca_file.display(), config.ca_key_file.display());
             write_stdout(
                 format!(
@@ -43,6 +46,7 @@ pub(crate) fn run(args: &CertificateArgs) -> anyhow::Result<()> {
         }
         CertificateCommand::RotateCa { config, finish: true } => {
             certificates::drop_old_cas(&load(config)?)?;
+            record_change();
             write_stdout(b"this node trusts only the new authority; a running node does so within seconds\n")
         }
         CertificateCommand::IssueClient { name, ttl, dir, config } => {

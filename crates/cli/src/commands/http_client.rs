@@ -31,10 +31,10 @@ const NO_PREFERRED_NODE: usize = usize::MAX;
 /// A response can contain several siblings.
 const MAX_RESPONSE_BYTES: u64 = limits::MAX_VALUE_BYTES as u64 * 100;
 /// The error codes of administrative changes that may have taken effect. Writes of keys set `may_be_stored` instead.
-const OUTCOME_UNKNOWN_CODES: [&str; 3] =
-    ["commit-outcome-unknown", "layout-changed", "properties-unacknowledged"];
+const OUTCOME_UNKNOWN_CODES: [&str; 4] =
+    ["already-committed", "commit-outcome-unknown", "layout-changed", "properties-unacknowledged"];
 
-/// Set once a request of this process has changed the cluster, or may have.
+/// Set once this process has changed the cluster or a node's files, or may have.
 static MAY_HAVE_WRITTEN: AtomicBool = AtomicBool::new(false);
 
 /// Returns `true` if any request of this process has changed the cluster, or may have.
@@ -42,6 +42,11 @@ static MAY_HAVE_WRITTEN: AtomicBool = AtomicBool::new(false);
 /// Many commands send several requests, so the last error alone does not show whether the command changed anything.
 pub(crate) fn may_have_written() -> bool {
     MAY_HAVE_WRITTEN.load(Ordering::Relaxed)
+}
+
+/// Records a change that a command makes without an HTTP request, so that a later failure exits with "outcome unknown".
+pub(crate) fn record_change() {
+    MAY_HAVE_WRITTEN.store(true, Ordering::Relaxed);
 }
 
 /// A complete HTTP response.
@@ -115,6 +120,8 @@ pub(crate) struct HttpClient {
     auth: Auth,
     /// The node that answered last, which is asked first. A write must not go to one that a read has found to be frozen.
     preferred: AtomicUsize,
+    /// Whether any request has received a response.
+    has_response: AtomicBool,
     agent: ureq::Agent,
 }
 
@@ -186,7 +193,14 @@ impl HttpClient {
             .build()
             .into();
         let scheme = if is_encrypted { "https" } else { "http" };
-        Ok(Self { addresses, scheme, auth, preferred: AtomicUsize::new(NO_PREFERRED_NODE), agent })
+        Ok(Self {
+            addresses,
+            scheme,
+            auth,
+            preferred: AtomicUsize::new(NO_PREFERRED_NODE),
+            has_response: AtomicBool::new(false),
+            agent,
+        })
     }
 
     /// Whether there is no other node to ask.
@@ -207,6 +221,12 @@ impl HttpClient {
         let first = self.first_to_try();
         for at in (first..self.addresses.len()).chain(0..first) {
             let address = &self.addresses[at];
+            if request.is_write()
+                && let Err(error) = self.check_connection(address)
+            {
+                errors.push(describe(address, error.to_string()));
+                continue;
+            }
             let authorization = match self.authorization(address, request) {
                 Ok(authorization) => authorization,
                 // Nothing was sent yet.
@@ -218,18 +238,25 @@ impl HttpClient {
             match self.send_to(address, authorization, request) {
                 Ok(response) => {
                     self.preferred.store(at, Ordering::Relaxed);
+                    self.has_response.store(true, Ordering::Relaxed);
                     MAY_HAVE_WRITTEN.fetch_or(response.may_have_written(), Ordering::Relaxed);
                     return Ok(response);
                 }
                 Err(ureq::Error::BadUri(reason)) => {
                     return Err(exit_error(USAGE, format!("--endpoint {address}: {reason}")));
                 }
+                Err(ureq::Error::Http(error)) => {
+                    return Err(exit_error(
+                        USAGE,
+                        format!("the request is invalid, and was not sent: {error}"),
+                    ));
+                }
                 // Reads change nothing, so they can be retried at the next node after any error.
                 Err(error) if !request.is_write() || is_not_sent(&error) => {
                     errors.push(describe(address, error.to_string()));
                 }
                 Err(error) => {
-                    MAY_HAVE_WRITTEN.store(true, Ordering::Relaxed);
+                    record_change();
                     let message = format!(
                         "{address}: {error}; the request may have been executed: check that before you repeat it"
                     );
@@ -240,6 +267,29 @@ impl HttpClient {
         Err(exit_error(UNREACHABLE, format!("no node is reachable ({})", errors.join("; "))))
     }
 
+    /// Requests `/livez`, with a short timeout.
+    fn probe(&self, address: &str) -> Result<(), ureq::Error> {
+        let request = ureq::http::Request::get(format!("{}://{address}/livez", self.scheme)).body(())?;
+        self.agent
+            .run(self.agent.configure_request(request).timeout_global(Some(PROBE_TIMEOUT)).build())
+            .map(drop)
+    }
+
+    /// Detects DNS and TLS failures before the first write is sent.
+    ///
+    /// Both are plain IO errors, which look the same as a connection that broke after the write was sent.
+    fn check_connection(&self, address: &str) -> Result<(), ureq::Error> {
+        let is_plain = self.scheme == "http" && address.parse::<std::net::SocketAddr>().is_ok();
+        if is_plain || self.has_response.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        match self.probe(address) {
+            Err(error @ (ureq::Error::Io(_) | ureq::Error::Tls(_) | ureq::Error::Rustls(_))) => Err(error),
+            // The write itself has a longer timeout, and reports all other errors.
+            _ => Ok(()),
+        }
+    }
+
     /// The node to ask first: the one that has answered last, or at the beginning the first that answers at once. A frozen node
     /// accepts connections, and would then use up the whole time of the command.
     fn first_to_try(&self) -> usize {
@@ -247,13 +297,7 @@ impl HttpClient {
         if known != NO_PREFERRED_NODE {
             return known;
         }
-        let is_responding = |address: &String| {
-            let request = ureq::http::Request::get(format!("{}://{address}/livez", self.scheme)).body(());
-            let probe = request.ok().map(|request| {
-                self.agent.configure_request(request).timeout_global(Some(PROBE_TIMEOUT)).build()
-            });
-            probe.is_some_and(|probe| self.agent.run(probe).is_ok())
-        };
+        let is_responding = |address: &String| self.probe(address).is_ok();
         let found = if self.is_single_node() { None } else { self.addresses.iter().position(is_responding) };
         let first = found.unwrap_or_default();
         self.preferred.store(first, Ordering::Relaxed);
@@ -453,6 +497,14 @@ mod tests {
             then(&stream);
         });
         send_exit_code(&address, method)
+    }
+
+    #[test]
+    fn write_after_failed_tls_handshake_is_unreachable() {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let address = listener.local_addr().expect("an address");
+        std::thread::spawn(move || listener.incoming().for_each(drop));
+        assert_eq!(send_exit_code(&format!("https://{address}"), "PUT"), UNREACHABLE);
     }
 
     #[test]

@@ -12,6 +12,7 @@ use gramme_transport::CertificateAuthority;
 
 use crate::cli::InitArgs;
 use crate::commands::get::write_stdout;
+use crate::commands::http_client::record_change;
 
 /// The longest cluster name: it is part of certificates and tokens.
 const MAX_CLUSTER_NAME_LEN: usize = 64;
@@ -29,6 +30,7 @@ pub(crate) fn run(args: &InitArgs) -> anyhow::Result<()> {
     let layout = initial_layout(&[member], 1, args.partitions)?;
     let ring = initial_ring(&cluster, vec![(id, addresses)], layout);
     write_node_files(&config, &Identity::new(&ca, &issued), &ring)?;
+    record_change();
     let file = args.config.display();
     write_stdout(
         format!(

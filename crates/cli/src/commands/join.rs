@@ -16,6 +16,7 @@ use gramme_wire::join::JoinReply;
 
 use crate::cli::{JoinArgs, TokenArgs, TokenCommand};
 use crate::commands::get::write_stdout;
+use crate::commands::http_client::record_change;
 
 /// The longest token that is read from standard input.
 const MAX_TOKEN_BYTES: u64 = 64 << 10;
@@ -37,6 +38,7 @@ pub(crate) fn make_token(
     let token =
         JoinToken { cluster: anchor.cluster, key: anchor.key, secret, addresses: config.addresses()? };
     tokens::create(config, &secret, ttl, max_uses, no_ca_key)?;
+    record_change();
     Ok(token.to_text())
 }
 
@@ -44,6 +46,7 @@ pub(crate) fn run(args: &JoinArgs) -> anyhow::Result<()> {
     let config = load(&args.config)?;
     let token = read_token(&args.token)?;
     let node = join(&config, &token)?;
+    record_change();
     let (cluster, file) = (&token.cluster, args.config.display());
     write_stdout(
         format!(

@@ -44,7 +44,7 @@ impl PartitionHealth {
 #[derive(Debug)]
 pub(super) struct RingHealth {
     pub(super) cells: Vec<PartitionHealth>,
-    /// How many partitions are in each state of [`State::ALL`].
+    /// How many partitions are in each state of [`PartitionHealth::ALL`].
     pub(super) counts: [usize; 4],
 }
 

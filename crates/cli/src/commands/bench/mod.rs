@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use gramme_client::{Client, Config};
-use gramme_config::exit::{UNREACHABLE, exit_error};
+use gramme_config::exit::{UNREACHABLE, USAGE, exit_error};
 use gramme_object::limits;
 use hdrhistogram::Histogram;
 use serde_json::json;
@@ -36,9 +36,7 @@ const WARM_UP: Duration = Duration::from_secs(1);
 /// A request that is overdue by this much is skipped.
 const MAX_SEND_DELAY: Duration = Duration::from_secs(1);
 
-pub(crate) fn run(args: &BenchArgs) -> anyhow::Result<()> {
-    let path = args.cluster.clone().map_or_else(ClusterFile::last_path, Ok)?;
-    let cluster = ClusterFile::read(&path)?;
+fn check_args(args: &BenchArgs) -> anyhow::Result<()> {
     ensure!(
         args.value_size <= limits::DEFAULT_MAX_VALUE_BYTES,
         "--value-size: at most {} bytes",
@@ -49,6 +47,13 @@ pub(crate) fn run(args: &BenchArgs) -> anyhow::Result<()> {
     ensure!(args.workload != Workload::Put || args.prefix.is_none(), "--prefix: only with insert and get");
     let is_plain = |prefix: &String| prefix.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
     ensure!(args.prefix.iter().all(is_plain), "--prefix: letters, digits and '-' only");
+    Ok(())
+}
+
+pub(crate) fn run(args: &BenchArgs) -> anyhow::Result<()> {
+    let path = args.cluster.clone().map_or_else(ClusterFile::last_path, Ok)?;
+    let cluster = ClusterFile::read(&path)?;
+    check_args(args).map_err(|error| exit_error(USAGE, error.to_string()))?;
     if cfg!(debug_assertions) {
         eprintln!("warning: this is a debug build, and several times slower than one with `--release`");
     }

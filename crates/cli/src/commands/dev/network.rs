@@ -10,6 +10,7 @@ use gramme_config::network_partition::{FILE_NAME, NetworkPartition};
 use super::cluster::{DevCluster, NodeList, START_TIMEOUT, address, name, wait_for};
 use crate::commands::cluster_file::NodeEntry;
 use crate::commands::get::write_stdout;
+use crate::commands::http_client::record_change;
 
 pub(super) fn isolate(directory: Option<&Path>, names: &[String]) -> anyhow::Result<()> {
     let (mut dev, _guard) = DevCluster::lock(directory)?;
@@ -58,6 +59,7 @@ pub(super) fn heal(directory: Option<&Path>) -> anyhow::Result<()> {
 /// Tells the nodes of the cut, and waits until each that runs sees those of its side that run, and none of another side.
 fn apply_and_wait(dev: &DevCluster) -> anyhow::Result<()> {
     dev.network_partition.write(&dev.directory.join(FILE_NAME))?;
+    record_change();
     let nodes = &dev.cluster.nodes;
     wait_for("the nodes to notice; see `gramme status`", START_TIMEOUT, || {
         let seen =

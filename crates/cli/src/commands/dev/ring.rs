@@ -27,7 +27,7 @@ use super::topology::is_valid_zone;
 use crate::cli::DevNode;
 use crate::commands::cluster_file::ClusterFile;
 use crate::commands::get::write_stdout;
-use crate::commands::http_client::{HttpClient, HttpRequest, parse_json};
+use crate::commands::http_client::{HttpClient, HttpRequest, parse_json, record_change};
 use crate::commands::join::make_token;
 use crate::commands::{names, plan};
 
@@ -42,6 +42,7 @@ pub(crate) fn add(directory: Option<&Path>, zone: &str, weight: u32) -> anyhow::
     let client = dev.client_for_other_node("")?;
     check_no_staged_plan(&client)?;
     let (node, spec) = join_new(&dev)?;
+    record_change();
     let id = node.to_string();
     dev.launch(&dev.directory.join(&spec.name), &id)?;
     drop(guard);
@@ -141,6 +142,7 @@ pub(crate) fn kill(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()> 
             format!("{name} is not running, or `gramme dev` has not started it"),
         ));
     }
+    record_change();
     wait_for("the node to end", START_TIMEOUT, || (!dev.is_responding(node)).then_some(()))?;
     write_stdout(format!("{name} has stopped; `gramme dev start {name}` restarts it\n").as_bytes())
 }
@@ -154,6 +156,7 @@ pub(crate) fn start(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()>
     let config = Config::load(&node.dir.join("gramme.toml"), &[], |_| None)?;
     gramme_config::removal::check(&config.ring_file)?;
     gramme_config::certificates::node_id(&config)?;
+    record_change();
     dev.launch(&node.dir, &node.id)?;
     dev.wait_until_seen(&node.id, NodeList::Members)?;
     let caveat = match (dev.wait_until_verified(), dev.network_partition.sides.is_empty()) {
