@@ -30,11 +30,11 @@ impl ThrottleConfig {
     pub const DEFAULT: Self = Self { min_rate: 1 << 20, max_rate: 64 << 20, target_p99: 20_000 };
 }
 
-/// The rate of background work. All operations are O(1), except for [`Pace::update_rate`], which reads a few thousand counters.
+/// The rate of background work. All operations are O(1), except for [`AdaptiveThrottle::update_rate`], which reads a few thousand counters.
 ///
 /// ```
-/// use gramme_admission::{Limits, Pace};
-/// let mut pace = Pace::new(Limits { least: 10, most: 800, target: 1_000 });
+/// use gramme_admission::{ThrottleConfig, AdaptiveThrottle};
+/// let mut pace = AdaptiveThrottle::new(ThrottleConfig { min_rate: 10, max_rate: 800, target: 1_000 });
 /// assert_eq!(pace.rate(), 800);
 /// (0..100).for_each(|_| pace.record_latency(5_000));
 /// assert_eq!(pace.update_rate(0), 400);

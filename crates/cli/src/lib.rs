@@ -8,7 +8,7 @@ pub mod logging;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser};
-use gramme_config::exit;
+use gramme_config::{environment, exit};
 
 pub use crate::cli::NodeArgs;
 use crate::cli::{Cli, Command};
@@ -26,6 +26,10 @@ pub fn main(run_node: fn(&NodeArgs) -> anyhow::Result<()>) -> ExitCode {
             return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(exit::USAGE));
         }
     };
+    // `gramme node` reports these in its log, which may be JSON.
+    if !matches!(cli.command, Command::Node(_)) {
+        environment::unknown_variables().iter().for_each(|variable| eprintln!("gramme: {variable}"));
+    }
     let result = match cli.command {
         Command::Dev(args) => commands::dev::run(&args),
         Command::Init(args) => commands::init::run(&args),

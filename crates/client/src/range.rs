@@ -55,7 +55,7 @@ pub struct RangeQuery {
 pub struct Page {
     /// Keys that have a value, in the order of their bytes, each with what a get would return.
     pub items: Vec<(Bytes, GetResponse)>,
-    /// For [`GetPage::after`]. `None` after the last page.
+    /// For [`RangeQuery::after`]. `None` after the last page.
     pub next: Option<Bytes>,
 }
 

@@ -67,7 +67,7 @@ impl ClusterState {
         // If the records may be lost here, a change would build on nothing, and could replace them.
         let is_recovering_alone = self.totals.recovering > 0 && self.map.members().len() == 1;
         if is_busy
-            || cx.disk_pressure != DiskPressure::Enough
+            || cx.disk_pressure != DiskPressure::Normal
             || self.totals.unverified > 0
             || is_recovering_alone
         {
@@ -190,7 +190,7 @@ impl ClusterState {
             return Some(durable.to_version());
         }
         // The sender repeats the record after a later hello. User records need no room: revoking is urgent.
-        let has_disk_space = cx.disk_pressure == DiskPressure::Enough || scope.bucket_type == USERS;
+        let has_disk_space = cx.disk_pressure == DiskPressure::Normal || scope.bucket_type == USERS;
         if has_disk_space && !cx.commits.is_full(&cx.limits, Priority::Background, 0, 0) {
             self.store_record(cx, record, Some(from));
         }

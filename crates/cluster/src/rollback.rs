@@ -11,7 +11,7 @@
 //! then on all partitions here are *amnesiac*: they take writes, merge repairs and add their data to reads, but do not count
 //! towards R or W.
 //!
-//! A new start does not count before other owners have answered it ([`Lineage::is_verified`]). Otherwise it would take part in
+//! A new start does not count before other owners have answered it ([`RollbackDetector::is_verified`]). Otherwise it would take part in
 //! quorums until one of them reported a contradiction. It waits for all other owners of a partition. After [`VERIFY_TIMEOUT_US`],
 //! one of them is enough, so that a node can serve while another is down. A rollback that only an absent node knows of is
 //! detected when that node is back.
@@ -322,7 +322,7 @@ mod tests {
             properties: 0,
             keys: 0,
             bytes: 0,
-            disk_pressure: DiskPressure::Enough,
+            disk_pressure: DiskPressure::Normal,
             timelines: owner.timelines_for(None),
             log_position: owner.log_position(),
             recipient_position: None,

@@ -261,9 +261,9 @@ pub(crate) const fn node_state(member_state: MemberState) -> NodeState {
 
 const fn disk_pressure(pressure: peer::DiskPressure) -> DiskPressure {
     match pressure {
-        peer::DiskPressure::Enough => DiskPressure::Normal,
+        peer::DiskPressure::Normal => DiskPressure::Normal,
         peer::DiskPressure::Low => DiskPressure::Low,
-        peer::DiskPressure::None => DiskPressure::Full,
+        peer::DiskPressure::Full => DiskPressure::Full,
     }
 }
 

@@ -1,7 +1,7 @@
 //! Memory for what is under way: bodies until their requests are answered, and responses until they are sent.
 //!
 //! The number of connections is limited, but four thousand clients that send or read large values slowly would still fill the
-//! memory. So they share a room for it ([`gramme_admission::Room`]), in which no user and no address gets more than a quarter.
+//! memory. So they share a room for it ([`gramme_admission::FairPool`]), in which no user and no address gets more than a quarter.
 //! Beyond that, requests are refused with a response that always fits. What counts is what is allocated, not what has arrived.
 
 use axum_core::body::Body;

@@ -137,7 +137,7 @@ mod tests {
         for origin in ["http://evil.example", "null", "http://127.0.0.1:1"] {
             assert!(commit(&[host, ("origin", origin), json]).contains("origin-not-allowed"), "{origin}");
         }
-        assert!(commit(&[host, ("content-type", "text/plain")]).contains("content-type"));
+        assert!(commit(&[host, ("content-type", "text/plain")]).contains("unsupported-media-type"));
         assert!(commit(&[host]).contains("content-type"));
         assert_eq!(commit(&[host, ("content-type", "Application/JSON; charset=utf-8")]), "");
         // DNS rebinding: the page's own host name now resolves to this machine.

@@ -23,13 +23,13 @@ pub struct Subtree {
 /// The search for differences between our tree and another one of as many bits.
 ///
 /// ```
-/// use gramme_merkle::{Tree, Walk};
+/// use gramme_merkle::{Tree, TreeDiff};
 /// let (mut ours, mut theirs) = (Tree::new(12), Tree::new(12));
 /// for key in 0..10_000_u32 {
 ///     ours.add(&key.to_le_bytes(), b"1");
 ///     theirs.add(&key.to_le_bytes(), if key == 77 { b"2" } else { b"1" });
 /// }
-/// let (mut walk, mut leaves) = (Walk::new(), Vec::new());
+/// let (mut walk, mut leaves) = (TreeDiff::new(), Vec::new());
 /// while let Some(question) = walk.next_request() {
 ///     let answer = theirs.sums(question); // Over the network.
 ///     leaves.extend(walk.handle_response(&ours, &answer));

@@ -48,10 +48,10 @@ impl Timestamp {
     /// A stamp after `self`, at `wall_millis` if that is later: never goes back, whatever the clock does.
     ///
     /// ```
-    /// use gramme_object::Stamp;
-    /// let first = Stamp::from_millis(1_000);
+    /// use gramme_object::Timestamp;
+    /// let first = Timestamp::from_millis(1_000);
     /// assert!(first.next(900) > first && first.next(900).millis() == 1_000);
-    /// assert_eq!(first.next(2_000), Stamp::from_millis(2_000));
+    /// assert_eq!(first.next(2_000), Timestamp::from_millis(2_000));
     /// ```
     #[must_use]
     pub const fn next(self, wall_millis: u64) -> Self {

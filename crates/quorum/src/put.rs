@@ -84,16 +84,16 @@ pub enum PutAction {
 /// One put in progress.
 ///
 /// ```
-/// use gramme_quorum::{Ack, Failure, PutRequirements, PutRequest, PutAction, ReplicaPosition, QuorumSets, ActorEpoch};
+/// use gramme_quorum::{Ack, ReplicaError, PutRequirements, PutFsm, PutAction, ReplicaPosition, QuorumSets, ActorEpoch};
 /// use gramme_ring::NodeId;
-/// let mut put = PutRequest::new(&QuorumSets::single(vec![NodeId(1), NodeId(2), NodeId(3)], 2), PutRequirements::default());
-/// let ack = |node| Ack { node, zone: 0, synced: true, tenure: ActorEpoch::default(), known: Vec::new() };
+/// let mut put = PutFsm::new(&QuorumSets::single(vec![NodeId(1), NodeId(2), NodeId(3)], 2), PutRequirements::default());
+/// let ack = |node| Ack { node, zone: 0, synced: true, actor_epoch: ActorEpoch::default(), known: Vec::new() };
 /// put.allow_fallbacks(1);
 /// assert_eq!(put.on_ack(ack(NodeId(1))), PutAction::Wait);
 /// // The owner of slot 1 cannot be reached: the next node of the preference list stands in for it.
-/// let verdict = put.on_failure(NodeId(2), Failure::Down);
-/// assert_eq!((verdict, put.next_unfilled()), (PutAction::Wait, Some(ReplicaPosition { set: 0, slot: 1 })));
-/// assert!(put.assign_fallback(ReplicaPosition { set: 0, slot: 1 }, NodeId(4)));
+/// let verdict = put.on_failure(NodeId(2), ReplicaError::Down);
+/// assert_eq!((verdict, put.next_unfilled()), (PutAction::Wait, Some(ReplicaPosition { set: 0, index: 1 })));
+/// assert!(put.assign_fallback(ReplicaPosition { set: 0, index: 1 }, NodeId(4)));
 /// let PutAction::Done(receipt) = put.on_ack(ack(NodeId(4))) else { panic!("two of three") };
 /// assert_eq!((receipt.acks, receipt.primaries, receipt.fallbacks), (2, 1, 1));
 /// ```

@@ -42,9 +42,9 @@ impl Quorum {
     /// Resolves the threshold to a number, where `replicas` is N. `bucket` is the bucket's own threshold.
     ///
     /// ```
-    /// use gramme_quorum::Threshold;
-    /// assert_eq!(Threshold::Default.resolve(3, Threshold::Majority), Ok(2));
-    /// assert!(Threshold::Count(4).resolve(3, Threshold::Majority).is_err());
+    /// use gramme_quorum::Quorum;
+    /// assert_eq!(Quorum::Default.resolve(3, Quorum::Majority), Ok(2));
+    /// assert!(Quorum::Count(4).resolve(3, Quorum::Majority).is_err());
     /// ```
     ///
     /// # Errors

@@ -121,7 +121,7 @@ impl GlobalStep<'_> {
             heartbeat_age_us: heartbeat_at.map(|at| now.since(at)),
             keys: heartbeat.map_or(0, |heartbeat| heartbeat.keys),
             bytes: heartbeat.map_or(0, |heartbeat| heartbeat.bytes),
-            disk_pressure: heartbeat.map_or(DiskPressure::None, |heartbeat| heartbeat.disk_pressure),
+            disk_pressure: heartbeat.map_or(DiskPressure::Full, |heartbeat| heartbeat.disk_pressure),
             has_reported: health.is_some(),
             has_pending_handoff: health.is_some_and(|(has_pending_handoff, _)| *has_pending_handoff),
             needs_anti_entropy: health.is_some_and(|(_, health)| health.needs_anti_entropy),

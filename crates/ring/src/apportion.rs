@@ -1,34 +1,34 @@
-//! Dividing whole slots by weight, within bounds, and near what each node has already.
+//! Dividing whole positions by weight, within bounds, and near what each node has already.
 //!
-//! A cluster is full when its fullest node is. So what counts is the largest number of slots per weight, not how near each
+//! A cluster is full when its fullest node is. So what counts is the largest number of positions per weight, not how near each
 //! node is to its exact share. Shares rounded to the nearest whole number (largest remainders) can miss that, and move
-//! single slots between nodes at each change for nothing. So the smallest possible maximum is found first, slot by slot.
+//! single positions between nodes at each change for nothing. So the smallest possible maximum is found first, position by position.
 //! Below that limit each node keeps what it has.
 
 use alloc::collections::BinaryHeap;
 use alloc::vec::Vec;
 use core::cmp::{Ordering, Reverse};
 
-/// One receiver of slots.
+/// One receiver of positions.
 #[derive(Clone, Copy)]
 pub(crate) struct Allocation {
     pub(crate) weight: u64,
     pub(crate) min: u64,
     pub(crate) max: u64,
-    /// The slots that it has already.
+    /// The positions that it has already.
     pub(crate) current: u64,
 }
 
 /// Slots per weight, as a fraction.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Ratio {
-    slots: u64,
+    positions: u64,
     weight: u64,
 }
 
 impl Ord for Ratio {
     fn cmp(&self, other: &Self) -> Ordering {
-        let cross = |a: &Self, b: &Self| u128::from(a.slots) * u128::from(b.weight);
+        let cross = |a: &Self, b: &Self| u128::from(a.positions) * u128::from(b.weight);
         cross(self, other).cmp(&cross(other, self))
     }
 }
@@ -39,7 +39,7 @@ impl PartialOrd for Ratio {
     }
 }
 
-/// Divides `total` among `shares` so that the largest ratio of slots to weight is as small as the bounds allow, and the
+/// Divides `total` among `shares` so that the largest ratio of positions to weight is as small as the bounds allow, and the
 /// result is as near to what each has as that permits. If the bounds cannot be met, the result adds up to less or more than
 /// `total`. O(total × log n).
 pub(crate) fn apportion(total: u64, allocations: &[Allocation]) -> Vec<u64> {
@@ -49,12 +49,16 @@ pub(crate) fn apportion(total: u64, allocations: &[Allocation]) -> Vec<u64> {
         total,
         |allocation| allocation.max,
     );
-    let ratio = |(slots, allocation): (&u64, &Allocation)| Ratio { slots: *slots, weight: allocation.weight };
-    let above_min = best.iter().zip(allocations).filter(|(slots, allocation)| **slots > allocation.min);
+    let ratio = |(positions, allocation): (&u64, &Allocation)| Ratio {
+        positions: *positions,
+        weight: allocation.weight,
+    };
+    let above_min =
+        best.iter().zip(allocations).filter(|(positions, allocation)| **positions > allocation.min);
     let Some(largest) = above_min.map(ratio).max() else { return best };
     let limit = |allocation: &Allocation| {
         let scaled =
-            u128::from(largest.slots) * u128::from(allocation.weight) / u128::from(largest.weight.max(1));
+            u128::from(largest.positions) * u128::from(allocation.weight) / u128::from(largest.weight.max(1));
         // At most `most`, which fits.
         (scaled.min(u128::from(allocation.max)) as u64).max(allocation.min)
     };
@@ -66,43 +70,44 @@ pub(crate) fn apportion(total: u64, allocations: &[Allocation]) -> Vec<u64> {
     assign_until(kept, allocations, total, limit)
 }
 
-/// Gives slots one by one where they weigh least, until there are `total`.
+/// Gives positions one by one where they weigh least, until there are `total`.
 fn assign_until(
-    mut slots: Vec<u64>,
+    mut positions: Vec<u64>,
     allocations: &[Allocation],
     total: u64,
     max: impl Fn(&Allocation) -> u64,
 ) -> Vec<u64> {
-    let next = |index: usize, slots: u64| {
-        let is_free = allocations[index].weight > 0 && slots < max(&allocations[index]);
-        is_free.then(|| Reverse((Ratio { slots: slots + 1, weight: allocations[index].weight }, index)))
+    let next = |index: usize, positions: u64| {
+        let is_free = allocations[index].weight > 0 && positions < max(&allocations[index]);
+        is_free
+            .then(|| Reverse((Ratio { positions: positions + 1, weight: allocations[index].weight }, index)))
     };
     let mut heap: BinaryHeap<_> =
-        slots.iter().enumerate().filter_map(|(index, slots)| next(index, *slots)).collect();
-    let missing = total.saturating_sub(slots.iter().sum());
+        positions.iter().enumerate().filter_map(|(index, positions)| next(index, *positions)).collect();
+    let missing = total.saturating_sub(positions.iter().sum());
     for _ in 0..missing {
         let Some(Reverse((_, index))) = heap.pop() else { break };
-        slots[index] += 1;
-        heap.extend(next(index, slots[index]));
+        positions[index] += 1;
+        heap.extend(next(index, positions[index]));
     }
-    slots
+    positions
 }
 
-/// Takes slots one by one where they weigh most, until there are no more than `total`.
-fn release_until(mut slots: Vec<u64>, allocations: &[Allocation], total: u64) -> Vec<u64> {
-    let next = |index: usize, slots: u64| {
-        let has_some = slots > allocations[index].min && allocations[index].weight > 0;
-        has_some.then(|| (Ratio { slots, weight: allocations[index].weight }, index))
+/// Takes positions one by one where they weigh most, until there are no more than `total`.
+fn release_until(mut positions: Vec<u64>, allocations: &[Allocation], total: u64) -> Vec<u64> {
+    let next = |index: usize, positions: u64| {
+        let has_some = positions > allocations[index].min && allocations[index].weight > 0;
+        has_some.then(|| (Ratio { positions, weight: allocations[index].weight }, index))
     };
     let mut heap: BinaryHeap<_> =
-        slots.iter().enumerate().filter_map(|(index, slots)| next(index, *slots)).collect();
-    let too_many = slots.iter().sum::<u64>().saturating_sub(total);
+        positions.iter().enumerate().filter_map(|(index, positions)| next(index, *positions)).collect();
+    let too_many = positions.iter().sum::<u64>().saturating_sub(total);
     for _ in 0..too_many {
         let Some((_, index)) = heap.pop() else { break };
-        slots[index] -= 1;
-        heap.extend(next(index, slots[index]));
+        positions[index] -= 1;
+        heap.extend(next(index, positions[index]));
     }
-    slots
+    positions
 }
 
 #[cfg(test)]

@@ -44,7 +44,7 @@ impl Partitioner {
 
 impl fmt::Debug for Partitioner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Keyspace { .. }")
+        f.write_str("Partitioner { .. }")
     }
 }
 

@@ -1,14 +1,14 @@
 //! The placement planner: from members to a [`Layout`].
 //!
 //! In this order of importance: the owners of a partition are distinct nodes. They lie in distinct zones, as evenly as the
-//! zones allow. Each node's share of the Q×N slots follows its weight. As few slots move as possible. The same request gives
+//! zones allow. Each node's share of the Q×N positions follows its weight. As few positions move as possible. The same request gives
 //! the same layout on every machine.
 //!
 //! Users of Cassandra and Riak were surprised by where random or greedy claims put their data. So the whole plan is made
 //! before anything moves, and [`PlanOutput`] says what it could not satisfy.
 //!
-//! The method: divide the slots among zones and then nodes, near what each has ([`apportion`](crate::apportion)). Keep of
-//! the previous layout what fits those quotas. Fill the vacancies from the nodes furthest below their quotas. Swap slots
+//! The method: divide the positions among zones and then nodes, near what each has ([`apportion`](crate::apportion)). Keep of
+//! the previous layout what fits those quotas. Fill the vacancies from the nodes furthest below their quotas. Swap positions
 //! where that leads to a dead end or crowds a zone. Each search for a swap begins where the last one ended, since what lies
 //! before that rarely helps: 65,536 partitions on 40 nodes take a tenth of a second, not twenty. O(Q × N × S) in practice.
 
@@ -29,7 +29,7 @@ pub struct PlanRequest<'a> {
     pub replicas: u8,
     /// Q as a power of two: Q = 2^depth.
     pub depth: u8,
-    /// The layout in force, whose slots should stay where they can. It must have the same depth, and nothing in it may move.
+    /// The layout in force, whose positions should stay where they can. It must have the same depth, and nothing in it may move.
     pub previous: Option<&'a Layout>,
 }
 
@@ -38,7 +38,7 @@ pub struct PlanRequest<'a> {
 pub struct PlanOutput {
     /// The new layout, one version after the previous (the first is version 1).
     pub layout: Layout,
-    /// How many of the Q×N slots have another owner than before. 0 without a previous layout.
+    /// How many of the Q×N positions have another owner than before. 0 without a previous layout.
     pub moved_replicas: usize,
     /// Partitions with more owners in one zone than an even spread over all zones would have.
     pub zone_imbalanced: Vec<PartitionId>,
@@ -79,8 +79,8 @@ pub fn plan(request: &PlanRequest<'_>) -> Result<PlanOutput, PlanError> {
     planner.rebalance_zones();
     let zone_imbalanced = planner.zone_imbalanced();
     let version = request.previous.map_or(0, Layout::version) + 1;
-    let slots: Vec<u16> = planner.slots.into_iter().flatten().collect();
-    let mut layout = Layout::new(version, request.depth, request.replicas, members, &slots)?;
+    let positions: Vec<u16> = planner.positions.into_iter().flatten().collect();
+    let mut layout = Layout::new(version, request.depth, request.replicas, members, &positions)?;
     layout.splits = request.previous.map_or(0, Layout::splits);
     let moved_replicas = request.previous.map_or(0, |previous| layout.moves_since(previous).count());
     Ok(PlanOutput { layout, moved_replicas, zone_imbalanced })
@@ -106,7 +106,7 @@ fn validate_request(request: &PlanRequest<'_>, members: &[Member]) -> Result<(),
     Ok(())
 }
 
-/// How many slots each member has in the previous layout.
+/// How many positions each member has in the previous layout.
 fn current_replica_counts(previous: Option<&Layout>, members: &[Member]) -> Vec<u64> {
     let mut current = vec![0; members.len()];
     for id in
@@ -131,7 +131,7 @@ struct Planner<'a> {
     ideal_cap: usize,
     quota: Vec<usize>,
     load: Vec<usize>,
-    slots: Vec<Option<u16>>,
+    positions: Vec<Option<u16>>,
     /// Where the last exchange was found. Those before it rarely allow another.
     last_swap: usize,
 }
@@ -153,7 +153,7 @@ impl<'a> Planner<'a> {
             zones,
             quota: vec![0; members.len()],
             load: vec![0; members.len()],
-            slots: vec![None; replicas << request.depth],
+            positions: vec![None; replicas << request.depth],
             last_swap: 0,
         };
         planner.set_zone_caps();
@@ -194,8 +194,8 @@ impl<'a> Planner<'a> {
             current: self.members_in_zone(zone).map(|index| current[index]).sum(),
         };
         let allocations: Vec<_> = (0..self.zone_cap.len()).map(zone_allocation).collect();
-        let per_zone = apportion(self.slots.len() as u64, &allocations);
-        for (zone, slots) in per_zone.into_iter().enumerate() {
+        let per_zone = apportion(self.positions.len() as u64, &allocations);
+        for (zone, positions) in per_zone.into_iter().enumerate() {
             let members: Vec<_> = self.members_in_zone(zone).collect();
             let allocation = |&index: &usize| {
                 let weight = u64::from(self.members[index].weight);
@@ -207,7 +207,7 @@ impl<'a> Planner<'a> {
                 }
             };
             let allocations: Vec<_> = members.iter().map(allocation).collect();
-            for (index, quota) in members.into_iter().zip(apportion(slots, &allocations)) {
+            for (index, quota) in members.into_iter().zip(apportion(positions, &allocations)) {
                 self.quota[index] = quota as usize;
             }
         }
@@ -217,21 +217,21 @@ impl<'a> Planner<'a> {
         (0..self.members.len()).filter(move |&index| self.zones[index] == zone)
     }
 
-    /// Takes over the previous owners that still have a quota, slot by slot.
+    /// Takes over the previous owners that still have a quota, position by position.
     fn keep_previous(&mut self, previous: &Layout) {
         let index: BTreeMap<NodeId, usize> =
             self.members.iter().enumerate().map(|(index, member)| (member.id, index)).collect();
         for (partition, partition_entry) in previous.partitions.iter().enumerate() {
             // If N is smaller than before, the last owners go.
-            for (slot, owner) in partition_entry.entry.read_set().iter().take(self.replicas).enumerate() {
+            for (position, owner) in partition_entry.entry.read_set().iter().take(self.replicas).enumerate() {
                 if let Some(&index) = index.get(owner).filter(|&&index| self.quota[index] > 0) {
-                    self.assign(partition * self.replicas + slot, index);
+                    self.assign(partition * self.replicas + position, index);
                 }
             }
         }
     }
 
-    /// Takes slots from nodes over their quota: first in crowded zones, then in partitions with no other vacant slot, so
+    /// Takes positions from nodes over their quota: first in crowded zones, then in partitions with no other vacant position, so
     /// that one new node can take them all.
     fn release_excess(&mut self) {
         for index in 0..self.members.len() {
@@ -239,30 +239,32 @@ impl<'a> Planner<'a> {
             if excess == 0 {
                 continue;
             }
-            let mut candidates: Vec<_> = (0..self.slots.len())
-                .filter(|&slot| self.slots[slot] == Some(index as u16))
-                .map(|slot| {
-                    let partition = slot / self.replicas;
+            let mut candidates: Vec<_> = (0..self.positions.len())
+                .filter(|&position| self.positions[position] == Some(index as u16))
+                .map(|position| {
+                    let partition = position / self.replicas;
                     let crowded =
                         self.owners_in(partition, self.zones[index]) > self.zone_cap[self.zones[index]];
-                    let vacant =
-                        self.owner_slots(partition).filter(|&slot| self.slots[slot].is_none()).count();
-                    (!crowded, vacant, self.tie_breaker(partition, index), slot)
+                    let vacant = self
+                        .owner_positions(partition)
+                        .filter(|&position| self.positions[position].is_none())
+                        .count();
+                    (!crowded, vacant, self.tie_breaker(partition, index), position)
                 })
                 .collect();
             candidates.sort_unstable();
-            for &(_, _, _, slot) in &candidates[..excess] {
-                self.unassign(slot);
+            for &(_, _, _, position) in &candidates[..excess] {
+                self.unassign(position);
             }
         }
     }
 
     fn fill(&mut self) {
-        for slot in 0..self.slots.len() {
-            if self.slots[slot].is_some() {
+        for position in 0..self.positions.len() {
+            if self.positions[position].is_some() {
                 continue;
             }
-            let partition = slot / self.replicas;
+            let partition = position / self.replicas;
             let candidate = (0..self.members.len())
                 .filter(|&index| self.load[index] < self.quota[index] && !self.owns(index, partition))
                 .min_by_key(|&index| {
@@ -273,21 +275,21 @@ impl<'a> Planner<'a> {
                     (exceeds_cap, core::cmp::Reverse(missing), self.tie_breaker(partition, index))
                 });
             match candidate {
-                Some(index) => self.assign(slot, index),
-                None => self.fill_by_swap(slot),
+                Some(index) => self.assign(position, index),
+                None => self.fill_by_swap(position),
             }
         }
     }
 
-    /// Every node below its quota already owns the partition. So one of them takes a slot elsewhere, whose owner comes here
+    /// Every node below its quota already owns the partition. So one of them takes a position elsewhere, whose owner comes here
     /// instead. If even that fails, any node will do: distinct owners come before weight.
-    fn fill_by_swap(&mut self, slot: usize) {
-        let partition = slot / self.replicas;
+    fn fill_by_swap(&mut self, position: usize) {
+        let partition = position / self.replicas;
         let under_quota = (0..self.members.len()).filter(|&index| self.load[index] < self.quota[index]);
         for index in under_quota.collect::<Vec<_>>() {
-            let (first, all) = (self.last_swap, self.slots.len());
+            let (first, all) = (self.last_swap, self.positions.len());
             let found = (first..all).chain(0..first).find(|&other| {
-                self.slots[other].is_some_and(|owner| {
+                self.positions[other].is_some_and(|owner| {
                     !self.owns(index, other / self.replicas) && !self.owns(usize::from(owner), partition)
                 })
             });
@@ -295,7 +297,7 @@ impl<'a> Planner<'a> {
                 self.last_swap = other;
                 if let Some(owner) = self.unassign(other) {
                     self.assign(other, index);
-                    self.assign(slot, owner);
+                    self.assign(position, owner);
                 }
                 return;
             }
@@ -304,16 +306,16 @@ impl<'a> Planner<'a> {
             .filter(|&index| self.members[index].weight > 0 && !self.owns(index, partition))
             .min_by_key(|&index| (self.load[index], self.tie_breaker(partition, index)));
         if let Some(index) = spare {
-            self.assign(slot, index);
+            self.assign(position, index);
         }
     }
 
     /// Swaps owners between partitions while that puts fewer into one zone. Loads stay as they are.
     fn rebalance_zones(&mut self) {
-        let (all, mut first) = (self.slots.len(), 0);
+        let (all, mut first) = (self.positions.len(), 0);
         let mut budget = all * 16;
-        for slot in 0..all {
-            if !self.exceeds_zone_cap(slot) {
+        for position in 0..all {
+            if !self.exceeds_zone_cap(position) {
                 continue;
             }
             // Those before the last one that helped rarely help again.
@@ -322,7 +324,7 @@ impl<'a> Planner<'a> {
                     return;
                 }
                 budget -= 1;
-                if self.swap_if_better(slot, other) {
+                if self.swap_if_better(position, other) {
                     first = other;
                     break;
                 }
@@ -331,14 +333,14 @@ impl<'a> Planner<'a> {
     }
 
     /// Whether there are too many owners of a partition in the zone of this one.
-    fn exceeds_zone_cap(&self, slot: usize) -> bool {
-        let zone = self.slots[slot].map(|owner| self.zones[usize::from(owner)]);
-        zone.is_some_and(|zone| self.owners_in(slot / self.replicas, zone) > self.zone_cap[zone])
+    fn exceeds_zone_cap(&self, position: usize) -> bool {
+        let zone = self.positions[position].map(|owner| self.zones[usize::from(owner)]);
+        zone.is_some_and(|zone| self.owners_in(position / self.replicas, zone) > self.zone_cap[zone])
     }
 
     fn swap_if_better(&mut self, a: usize, b: usize) -> bool {
         let (here, there) = (a / self.replicas, b / self.replicas);
-        let (Some(x), Some(y)) = (self.slots[a], self.slots[b]) else { return false };
+        let (Some(x), Some(y)) = (self.positions[a], self.positions[b]) else { return false };
         let into = self.zones[usize::from(y)];
         if self.owners_in(here, into) >= self.zone_cap[into] {
             return false;
@@ -348,11 +350,11 @@ impl<'a> Planner<'a> {
             return false;
         }
         let before = self.zone_excess(here) + self.zone_excess(there);
-        self.slots.swap(a, b);
+        self.positions.swap(a, b);
         if self.zone_excess(here) + self.zone_excess(there) < before {
             return true;
         }
-        self.slots.swap(a, b);
+        self.positions.swap(a, b);
         false
     }
 
@@ -368,26 +370,26 @@ impl<'a> Planner<'a> {
         zones.map(|zone| self.owners_in(partition, zone).saturating_sub(self.zone_cap[zone])).sum()
     }
 
-    fn owner_slots(&self, partition: usize) -> core::ops::Range<usize> {
+    fn owner_positions(&self, partition: usize) -> core::ops::Range<usize> {
         partition * self.replicas..(partition + 1) * self.replicas
     }
 
     fn owns(&self, index: usize, partition: usize) -> bool {
-        self.slots[self.owner_slots(partition)].contains(&Some(index as u16))
+        self.positions[self.owner_positions(partition)].contains(&Some(index as u16))
     }
 
     fn owners_in(&self, partition: usize, zone: usize) -> usize {
-        let owners = self.slots[self.owner_slots(partition)].iter().flatten();
+        let owners = self.positions[self.owner_positions(partition)].iter().flatten();
         owners.filter(|&&index| self.zones[usize::from(index)] == zone).count()
     }
 
-    fn assign(&mut self, slot: usize, index: usize) {
-        self.slots[slot] = Some(index as u16);
+    fn assign(&mut self, position: usize, index: usize) {
+        self.positions[position] = Some(index as u16);
         self.load[index] += 1;
     }
 
-    fn unassign(&mut self, slot: usize) -> Option<usize> {
-        let index = usize::from(self.slots[slot].take()?);
+    fn unassign(&mut self, position: usize) -> Option<usize> {
+        let index = usize::from(self.positions[position].take()?);
         self.load[index] -= 1;
         Some(index)
     }

@@ -31,10 +31,10 @@ fn join_moves_at_most_fair_share() {
     for (count, depth) in [(3, 10), (4, 10), (5, 10), (9, 8), (29, 10), (30, 10), (60, 12)] {
         let before = make_plan(&nodes(count), depth, None).layout;
         let after = make_plan(&nodes(count + 1), depth, Some(&before));
-        let slots = (3_u64 << depth) as f64;
-        let share = slots / (count + 1) as f64;
+        let positions = (3_u64 << depth) as f64;
+        let share = positions / (count + 1) as f64;
         assert!(
-            (after.moved_replicas as f64) < share + slots * 0.01,
+            (after.moved_replicas as f64) < share + positions * 0.01,
             "{count} nodes: {}",
             after.moved_replicas
         );
@@ -47,8 +47,8 @@ fn leave_moves_at_most_fair_share() {
     let all = nodes(30);
     let before = make_plan(&all, 10, None).layout;
     let after = make_plan(&all[1..], 10, Some(&before));
-    let slots = 3.0 * 1024.0;
-    assert!((after.moved_replicas as f64) < slots / 30.0 + slots * 0.01, "{}", after.moved_replicas);
+    let positions = 3.0 * 1024.0;
+    assert!((after.moved_replicas as f64) < positions / 30.0 + positions * 0.01, "{}", after.moved_replicas);
     assert!(after.layout.partitions().all(|p| after.layout.replica_index(p, all[0].id).is_none()));
 }
 
@@ -185,9 +185,9 @@ proptest! {
         let total: u32 = weights.iter().sum();
         let output = make_plan(&members, 8, None);
         let fair = |weight: u32| f64::from(weight) * 768.0 / f64::from(total);
-        // No node may have more slots than there are partitions. Close to that limit the others share the rest.
+        // No node may have more positions than there are partitions. Close to that limit the others share the rest.
         prop_assume!(weights.iter().all(|&weight| fair(weight) <= 250.0));
-        // As many slots per weight as if each node had one more.
+        // As many positions per weight as if each node had one more.
         let fullest = (768 + weights.len()) as f64 / f64::from(total);
         for (member, load) in output.layout.members().iter().zip(loads(&output.layout)) {
             prop_assert!(load <= fullest * f64::from(member.weight), "{} for {}", load, fair(member.weight));

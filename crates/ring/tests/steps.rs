@@ -16,7 +16,7 @@ fn load(layout: &Layout, id: NodeId) -> usize {
     layout.partitions().filter(owned).count()
 }
 
-/// How full the cluster is when its fullest node is: the smallest weight per slot. Greater is better.
+/// How full the cluster is when its fullest node is: the smallest weight per position. Greater is better.
 fn efficiency(loads: impl Iterator<Item = (usize, u32)>) -> f64 {
     loads
         .filter(|(load, _)| *load > 0)
@@ -24,12 +24,12 @@ fn efficiency(loads: impl Iterator<Item = (usize, u32)>) -> f64 {
         .fold(f64::MAX, f64::min)
 }
 
-/// The most slots that each node may have in the best layout of whole partitions.
+/// The most positions that each node may have in the best layout of whole partitions.
 fn optimal_loads(members: &[Member]) -> Vec<(usize, u32)> {
     let max_load = 1 << DEPTH;
     let mut loads: Vec<(usize, u32)> = members.iter().map(|member| (0, member.weight)).collect();
     for _ in 0..REPLICAS << DEPTH {
-        // One more slot, where it hurts least.
+        // One more position, where it hurts least.
         let ratio = |(load, weight): &(usize, u32)| f64::from(*weight) / (load + 1) as f64;
         let free = loads.iter_mut().filter(|(load, _)| *load < max_load);
         let next = free.max_by(|a, b| ratio(a).total_cmp(&ratio(b))).expect("room");
@@ -88,7 +88,7 @@ fn placement_stays_near_optimal_over_1000_changes() {
         min_moved += required;
         layout = output.layout;
     }
-    assert!(moved as f64 <= 1.1 * min_moved as f64, "{moved} slots moved, and {min_moved} had to");
+    assert!(moved as f64 <= 1.1 * min_moved as f64, "{moved} positions moved, and {min_moved} had to");
 }
 
 /// What a change sends to each node follows from what changes, not from the size of the ring.

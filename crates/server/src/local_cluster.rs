@@ -5,6 +5,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -45,6 +46,8 @@ pub struct Error(anyhow::Error);
 pub struct LocalCluster {
     directory: PathBuf,
     nodes: Vec<LocalNode>,
+    /// Declared after `nodes`, so that the ports are released after the nodes have stopped.
+    _ports: PortReservation,
 }
 
 impl LocalCluster {
@@ -119,7 +122,8 @@ impl LocalCluster {
 
     /// Restarts a stopped node with its data and ports, and waits until the running nodes are connected to each other.
     ///
-    /// The node receives the writes that it missed in the background. If it is already running, this method only waits.
+    /// The node receives the writes that it missed in the background. It counts toward quorums once it has reached another
+    /// replica, so requests can fail while several nodes are stopped. If it is already running, this method only waits.
     ///
     /// # Errors
     /// Fails if another process has taken one of the node's ports, or if the nodes are not ready within 60 seconds.
@@ -148,7 +152,8 @@ impl LocalCluster {
             redis: address(ports[1]),
             quic: address(ports[2]),
         };
-        let specs: Vec<_> = ports::pick(3 * count, &[])?.chunks(3).zip(0..).map(spec).collect();
+        let reservation = PortReservation::new(3 * count)?;
+        let specs: Vec<_> = reservation.0.chunks(3).zip(0..).map(spec).collect();
         let (zones, replicas) = (vec![String::new(); count], count.min(MAX_REPLICAS) as u8);
         bootstrap(&directory, "local", &specs, &zones, replicas, EngineKind::default())?;
         let load = |spec: &NodeSpec| {
@@ -163,15 +168,18 @@ impl LocalCluster {
             })
         };
         let nodes = specs.iter().map(load).collect::<anyhow::Result<_>>()?;
-        Ok(Self { directory, nodes })
+        Ok(Self { directory, nodes, _ports: reservation })
     }
 
     fn running(&self) -> impl Iterator<Item = (&LocalNode, &RunningNode)> {
         self.nodes.iter().filter_map(|node| Some((node, node.running.as_ref()?)))
     }
 
-    /// Waits until every running node considers every running node alive and quorum-eligible.
+    /// Waits until every running node considers every running node alive and, if that is possible, quorum-eligible.
     async fn wait_until_ready(&self) -> anyhow::Result<()> {
+        // A restarted replica becomes eligible only after another owner of its partition has verified it.
+        let stopped = self.nodes.len() - self.running().count();
+        let can_verify = stopped == 0 || (stopped == 1 && self.nodes.len() >= MAX_REPLICAS);
         let deadline = Instant::now() + READY_TIMEOUT;
         for (node, running) in self.running() {
             let name = &node.config.name;
@@ -182,7 +190,9 @@ impl LocalCluster {
                 };
                 let is_ready = |id| {
                     let peer = status.nodes.iter().find(|peer| peer.id == id);
-                    peer.is_some_and(|peer| peer.state == MemberState::Alive && peer.is_quorum_eligible)
+                    peer.is_some_and(|peer| {
+                        peer.state == MemberState::Alive && (peer.is_quorum_eligible || !can_verify)
+                    })
                 };
                 if self.running().all(|(peer, _)| is_ready(peer.id)) {
                     break;
@@ -246,6 +256,28 @@ impl LocalNode {
             Err(_) => return thread.stop().await.and(Err(anyhow!("the node exited while it started"))),
         }
         Ok(())
+    }
+}
+
+/// The ports of all clusters in this process. The port of a node that is not running looks free to the operating system.
+static RESERVED_PORTS: Mutex<Vec<u16>> = Mutex::new(Vec::new());
+
+/// Free ports that no other cluster in this process picks until the reservation is dropped.
+#[derive(Debug)]
+struct PortReservation(Vec<u16>);
+
+impl PortReservation {
+    fn new(count: usize) -> anyhow::Result<Self> {
+        let mut reserved = RESERVED_PORTS.lock().unwrap_or_else(PoisonError::into_inner);
+        let picked = ports::pick(count, &reserved)?;
+        reserved.extend(&picked);
+        Ok(Self(picked))
+    }
+}
+
+impl Drop for PortReservation {
+    fn drop(&mut self) {
+        RESERVED_PORTS.lock().unwrap_or_else(PoisonError::into_inner).retain(|port| !self.0.contains(port));
     }
 }
 

@@ -1,7 +1,7 @@
 //! Batches in flight to the disk, and their waiters.
 //!
 //! A slow or stalled disk must not fill the memory. So the replica counts the staged batches that are not durable yet, and
-//! refuses writes beyond a bound ([`Journal::is_full`]).
+//! refuses writes beyond a bound ([`CommitTracker::is_full`]).
 
 use std::collections::VecDeque;
 

@@ -106,7 +106,7 @@ impl StepContext {
             stats: Stats::default(),
             timers: Timers::default(),
             commits: CommitTracker::default(),
-            disk_pressure: DiskPressure::Enough,
+            disk_pressure: DiskPressure::Normal,
             host: HostStatus::default(),
             timestamp: Timestamp::default(),
             oldest_unsynced_at: None,
@@ -229,7 +229,7 @@ impl StepContext {
 
     /// Whether the disk has room for a write, with or without a value.
     pub fn has_disk_space_for(&self, has_value: bool) -> bool {
-        self.disk_pressure == DiskPressure::Enough || self.disk_pressure == DiskPressure::Low && !has_value
+        self.disk_pressure == DiskPressure::Normal || self.disk_pressure == DiskPressure::Low && !has_value
     }
 
     /// Hands a batch to the disk and returns its number.

@@ -164,9 +164,9 @@ fn corrupt_each_file(original: &Path, options: Options, expected: &ExpectedConte
             *outcomes.entry(format!("{outcome:?}")).or_default() += 1;
         }
     }
-    assert!(outcomes.contains_key("Refused"), "{outcomes:?}");
+    assert!(outcomes.contains_key("Rejected"), "{outcomes:?}");
     // Cutting the newest segment in half looks like a torn tail.
-    assert_eq!(outcomes.contains_key("Shorter"), has_tail, "{outcomes:?}");
+    assert_eq!(outcomes.contains_key("TailLost"), has_tail, "{outcomes:?}");
 }
 
 fn check_corruption_detection(engine: EngineKind) {

@@ -156,18 +156,16 @@ fn kill_everywhere(engine: &str) {
         ("event EngineSynced", 2),
         ("event ManifestWritten", 1),
         ("event CheckpointDone", 3),
-        ("event CompactionStarted", 1),
-        ("event CompactionCopied", 1),
-        ("event CompactionDone", 1),
+        ("event DefragStarted", 1),
+        ("event DefragCopied", 1),
+        ("event DefragDone", 1),
         ("ack", 333),
         ("event CheckpointStarted", 1),
     ];
     for (trigger, count) in points {
         // The memory engine has no manifest and no compactions.
         let trigger = match engine {
-            "memory" => {
-                trigger.replace("ManifestWritten", "EngineSynced").replace("Compaction", "Checkpoint")
-            }
+            "memory" => trigger.replace("ManifestWritten", "EngineSynced").replace("Defrag", "Checkpoint"),
             _ => trigger.to_owned(),
         };
         let trigger = trigger.replace("CheckpointCopied", "EngineFilled");

@@ -2,7 +2,7 @@
 //!
 //! Each link has limits of its own. But a thousand clients that ask for large values and do not read them, each within its
 //! limits, would fill any memory. So their links take from one room. What finds no place there is refused, and the small
-//! reply that says so always fits ([`crate::outbox`]).
+//! reply that says so always fits ([`crate::send_buffer`]).
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::settings::{CLIENT_RECV_MEMORY_BYTES, CLIENT_SEND_MEMORY_BYTES, MAX_CLIENTS};
 
-/// A place in a [`Room`], which is free again when this is dropped.
+/// A place in a [`ByteSemaphore`], which is free again when this is dropped.
 pub(crate) type BytePermit = OwnedSemaphorePermit;
 
 /// Room for a number of bytes, counted in kibibytes.

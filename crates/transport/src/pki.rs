@@ -133,7 +133,7 @@ impl CertificateAuthority {
         Self::load(cluster, certificate, key_pem)
     }
 
-    /// Loads an authority from [`Authority::certificate`] and [`Authority::key`].
+    /// Loads an authority from [`CertificateAuthority::certificate`] and [`CertificateAuthority::key`].
     ///
     /// # Errors
     /// [`PkiError`] if the key is invalid.

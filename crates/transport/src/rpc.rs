@@ -44,8 +44,8 @@ struct PendingCalls {
 }
 
 impl RpcClient {
-    /// Creates a caller for `link`. The link's owner must pass it the received frames ([`Caller::handle_frames`]) and tell it when
-    /// the link closes ([`Caller::close`]).
+    /// Creates a caller for `link`. The link's owner must pass it the received frames ([`RpcClient::handle_frames`]) and tell it when
+    /// the link closes ([`RpcClient::close`]).
     #[must_use]
     pub fn new(connection: Connection) -> Self {
         Self { connection, pending: Arc::default(), permits: Arc::new(Semaphore::new(MAX_CONCURRENT_CALLS)) }

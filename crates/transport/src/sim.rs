@@ -53,7 +53,7 @@ pub struct SimNetwork {
 
 impl fmt::Debug for SimNetwork {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Net").finish_non_exhaustive()
+        f.debug_struct("SimNetwork").finish_non_exhaustive()
     }
 }
 
@@ -201,7 +201,7 @@ struct SimSocket {
 
 impl fmt::Debug for SimSocket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Port").field("address", &self.address).finish_non_exhaustive()
+        f.debug_struct("SimSocket").field("address", &self.address).finish_non_exhaustive()
     }
 }
 

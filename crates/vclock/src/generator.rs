@@ -2,7 +2,7 @@
 //!
 //! Two mistakes are easy with bare dots, and both are silent. A writer that counts from 1 again after a restart reuses dots:
 //! the next merge drops both the new and the old value. And a writer that never raises its own entry keeps a dot for every
-//! write that it has ever made. A [`Writer`] counts, refuses what it can see to be a reused dot, and keeps its part of a
+//! write that it has ever made. A [`DotGenerator`] counts, refuses what it can see to be a reused dot, and keeps its part of a
 //! context at one entry.
 //!
 //! Raising the entry is safe because all writes of a writer go to one copy of each set: what the entry covers was merged into
@@ -19,8 +19,8 @@ use crate::{Actor, Context, Dot, VersionSet};
 /// backup, and after throwing a set away: what it wrote there would be replaced unseen.
 ///
 /// ```
-/// use gramme_vclock::{Actor, VersionSet, Writer};
-/// let mut writer = Writer::new(Actor(7));
+/// use gramme_vclock::{Actor, VersionSet, DotGenerator};
+/// let mut writer = DotGenerator::new(Actor(7));
 /// let mut title = VersionSet::new();
 /// for draft in 1..=1_000 {
 ///     let read = title.context().clone();
@@ -91,8 +91,8 @@ impl<V> VersionSet<V> {
     /// Removes the versions that `read` covers. Versions that the author had not seen stay, here and in other copies.
     ///
     /// ```
-    /// use gramme_vclock::{Actor, VersionSet, Writer};
-    /// let (mut ann, mut bob) = (Writer::new(Actor(1)), Writer::new(Actor(2)));
+    /// use gramme_vclock::{Actor, VersionSet, DotGenerator};
+    /// let (mut ann, mut bob) = (DotGenerator::new(Actor(1)), DotGenerator::new(Actor(2)));
     /// let mut note = VersionSet::new();
     /// note.overwrite(&mut ann, "buy milk")?;
     /// let mut copy = note.clone();
@@ -166,7 +166,7 @@ mod tests {
         ]
     }
 
-    /// The same sets twice: written with a [`Writer`], and with exact dots that are never raised.
+    /// The same sets twice: written with a [`DotGenerator`], and with exact dots that are never raised.
     #[derive(Clone, Default)]
     struct Replica {
         actor: u64,

@@ -5,7 +5,7 @@
 //! at different moments stay unequal for ever, since neither has a reason to give way. Here contexts stay
 //! short because a coordinator raises its own entry instead ([`VersionSet::advance_own_entry`]).
 //!
-//! [`VersionSet::advance_own_entry`]: crate::VersionSet::raise_own_entry
+//! [`VersionSet::advance_own_entry`]: crate::VersionSet::advance_own_entry
 
 use alloc::vec::Vec;
 

@@ -5,8 +5,8 @@
 //! copy of the directory does not help anybody to join.
 //!
 //! ```text
-//! {"version": 2, "until": seconds since 1970, "nodes": how many may join, "joined": ["the nodes that have"],
-//!  "keeps_authority": whether they get no copy of the authority's key}
+//! {"version": 3, "expires_at": seconds since 1970, "max_uses": how many may join, "joined": ["the nodes that have"],
+//!  "no_ca_key": whether they get no copy of the authority's key}
 //! ```
 
 use std::fs;
@@ -23,16 +23,16 @@ use crate::config::Config;
 use crate::files::{create_private_dir, write_private};
 use crate::time::{ceil_secs, unix_time};
 
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
 
 #[derive(Debug, Serialize, Deserialize)]
 struct TokenRecord {
     version: u32,
-    until: u64,
-    nodes: u32,
+    expires_at: u64,
+    max_uses: u32,
     joined: Vec<String>,
     /// Whether nodes that join get no copy of the authority's key.
-    keeps_authority: bool,
+    no_ca_key: bool,
 }
 
 fn tokens_dir(config: &Config) -> PathBuf {
@@ -77,26 +77,20 @@ pub fn create(
     for file in fs::read_dir(&directory)?.flatten() {
         // An unreadable file is not a valid token. Keep it for the operator to examine.
         if let Ok(Some(entry)) = read(&file.path())
-            && entry.until < now()
+            && entry.expires_at < now()
         {
             fs::remove_file(file.path())?;
         }
     }
     let expires_at = now().saturating_add(ceil_secs(ttl));
-    let entry = TokenRecord {
-        version: VERSION,
-        until: expires_at,
-        nodes: max_uses,
-        joined: Vec::new(),
-        keeps_authority: no_ca_key,
-    };
+    let entry = TokenRecord { version: VERSION, expires_at, max_uses, joined: Vec::new(), no_ca_key };
     write(&directory.join(name(secret)), &entry)
 }
 
 fn find(path: &Path) -> Result<TokenRecord, JoinError> {
     let unable = |error: anyhow::Error| JoinError::Unavailable(format!("{error:#}"));
     let entry = read(path).map_err(unable)?.ok_or(JoinError::UnknownToken)?;
-    if entry.until < now() { Err(JoinError::Expired) } else { Ok(entry) }
+    if entry.expires_at < now() { Err(JoinError::Expired) } else { Ok(entry) }
 }
 
 /// Checks that the secret belongs to a valid token of this node.
@@ -111,14 +105,14 @@ pub fn redeem(config: &Config, secret: &[u8; 16], node: NodeId) -> Result<bool, 
     let mut entry = find(&path)?;
     let node = node.to_string();
     if entry.joined.contains(&node) {
-        return Ok(entry.keeps_authority);
+        return Ok(entry.no_ca_key);
     }
-    if entry.joined.len() >= entry.nodes as usize {
+    if entry.joined.len() >= entry.max_uses as usize {
         return Err(JoinError::Used);
     }
     entry.joined.push(node);
     write(&path, &entry).map_err(|error| JoinError::Unavailable(format!("{error:#}")))?;
-    Ok(entry.keeps_authority)
+    Ok(entry.no_ca_key)
 }
 
 #[cfg(test)]
@@ -141,8 +135,13 @@ mod tests {
         // An expired token is deleted when the next one is created.
         let (old, path) = ([2; 16], tokens_dir(&config));
         create(&config, &old, Duration::from_secs(60), 1, false).expect("a token");
-        let expired =
-            TokenRecord { version: VERSION, until: 1, nodes: 1, joined: Vec::new(), keeps_authority: false };
+        let expired = TokenRecord {
+            version: VERSION,
+            expires_at: 1,
+            max_uses: 1,
+            joined: Vec::new(),
+            no_ca_key: false,
+        };
         write(&path.join(name(&old)), &expired).expect("a file");
         assert_eq!(redeem(&config, &old, node), Err(JoinError::Expired));
         create(&config, &[3; 16], Duration::from_secs(60), 1, false).expect("a token");

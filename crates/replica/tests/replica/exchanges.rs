@@ -113,7 +113,7 @@ impl Harness {
         self.step(Input::PeerUp(B));
         while self.now < end {
             for (to, id, message) in std::mem::take(&mut self.sent) {
-                seen.ranges += usize::from(message.name() == "Range");
+                seen.ranges += usize::from(message.name() == "CompareRange");
                 if let PeerMessage::Repair(repair) = &message {
                     seen.repaired.push(repair.key.clone());
                 }

@@ -37,7 +37,7 @@ impl Harness {
 
     fn reply_rows(&mut self, from: NodeId, objects: Vec<(Key, Bytes)>, through: u64) {
         let header = header(ReplicaStatus::DoneSynced);
-        let (id, missing_keys) = (self.last_id("Range"), Vec::new());
+        let (id, missing_keys) = (self.last_id("CompareRange"), Vec::new());
         let reply =
             CompareRangeReply { last_key: None, header, objects, missing_keys, through, is_corrupt: false };
         self.step(Input::Message { from, id, message: PeerMessage::CompareRangeReply(reply) });

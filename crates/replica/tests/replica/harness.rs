@@ -611,7 +611,7 @@ pub(crate) fn default_heartbeat() -> Heartbeat {
         properties: 0,
         keys: 0,
         bytes: 0,
-        disk_pressure: DiskPressure::Enough,
+        disk_pressure: DiskPressure::Normal,
         timelines: vec![Timeline { id: 77, end: u64::MAX }],
         log_position: LogPosition { timeline: 77, sequence: 5 },
         recipient_position: None,

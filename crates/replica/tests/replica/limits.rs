@@ -111,7 +111,7 @@ fn deletes_are_accepted_while_disk_is_nearly_full() {
     assert_eq!(harness.take_writes().len(), 2);
     harness.write_from(B, Dot::new(Actor(2), 1), Context::new());
     assert_eq!(harness.pending.len(), 2);
-    harness.step(Input::DiskPressure(DiskPressure::None));
+    harness.step(Input::DiskPressure(DiskPressure::Full));
     harness.write_from(B, Dot::new(Actor(2), 2), Context::new());
     assert_eq!(harness.pending.len(), 2);
 }

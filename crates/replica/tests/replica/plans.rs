@@ -73,10 +73,7 @@ fn commit_without_majority_is_withdrawn() {
         harness.now = harness.now.max(harness.timer);
         harness.step(Input::Timer);
     }
-    assert!(
-        harness.sent.iter().all(|(.., message)| message.name() != "Ballot"),
-        "it goes on behind his back"
-    );
+    assert!(harness.sent.iter().all(|(.., message)| message.name() != "Paxos"), "it goes on behind his back");
     harness.step(plan(PlanCommand::Discard));
     assert!(matches!(harness.take_response(), Response::Plan(Ok(_))));
 }
@@ -94,7 +91,7 @@ fn node_without_vote_proposes_no_layout() {
     });
     assert!(matches!(harness.take_response(), Response::Plan(Err(PlanError::CannotVote))));
     harness.commit_all();
-    assert!(harness.sent.iter().all(|(.., message)| message.name() != "Ballot"));
+    assert!(harness.sent.iter().all(|(.., message)| message.name() != "Paxos"));
 }
 
 /// It proposes, and then hears that its disk was rolled back. The proposal must end with the vote: its timer would be due again
@@ -108,7 +105,7 @@ fn proposal_aborts_when_proposer_loses_vote() {
         request: ClientRequest::Plan(PlanCommand::Commit),
     });
     harness.commit_all();
-    assert!(harness.sent.iter().any(|(.., message)| message.name() == "Ballot"));
+    assert!(harness.sent.iter().any(|(.., message)| message.name() == "Paxos"));
     let heartbeat = harness.sent_heartbeat(B);
     let beyond = harness.signed_position(&heartbeat, 100);
     harness.receive_heartbeat(B, Some(beyond), WALL_CLOCK_US);
@@ -137,7 +134,7 @@ fn progress_polling_rotates_among_members() {
         harness.sent.clear();
         harness.now += 250_000;
         harness.step(Input::Timer);
-        harness.sent.iter().any(|(.., message)| message.name() == "AskProgress")
+        harness.sent.iter().any(|(.., message)| message.name() == "GetProgress")
     });
     let turns: Vec<bool> = turns.collect();
     let count = |range: std::ops::Range<usize>| turns[range].iter().filter(|did_poll| **did_poll).count();

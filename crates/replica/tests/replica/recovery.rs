@@ -162,7 +162,7 @@ fn recovery_ends_only_after_missing_rows_are_durable() {
             "rows are read with all that was staged"
         );
         harness.commit_all();
-        let id = harness.last_id("Range");
+        let id = harness.last_id("CompareRange");
         let object = value(Dot::new(Actor(9), 1));
         let stored = if is_accepted { object.encode().into() } else { "damaged".into() };
         let reply = CompareRangeReply {

@@ -90,7 +90,7 @@ fn request_for_unknown_split_triggers_layout_fetch() {
         let sent = std::mem::take(&mut harness.sent);
         sent.into_iter().map(|(_, _, message)| message.name()).collect::<Vec<_>>()
     };
-    assert_eq!(names(&mut harness), ["AskLayout"], "it waits");
+    assert_eq!(names(&mut harness), ["GetLayout"], "it waits");
     harness.receive_layout(C, next);
     harness.commit_all();
     harness.sent.clear();

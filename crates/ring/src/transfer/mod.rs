@@ -19,11 +19,11 @@
 //!
 //! ```rust
 //! use gramme_ring::transfer::InboundTransfers;
-//! use gramme_ring::{change::{Move, LayoutDelta}, Layout, Member, NodeId, PartitionId};
+//! use gramme_ring::{change::{PartitionChange, LayoutDelta}, Layout, Member, NodeId, PartitionId};
 //!
 //! let members = (1..=2).map(|id| Member::new(NodeId(id))).collect();
 //! let layout = Layout::new(1, 0, 1, members, &[0]).expect("sound");
-//! let moves = vec![(0, Move::Start(vec![NodeId(2)]))];
+//! let moves = vec![(0, PartitionChange::Start(vec![NodeId(2)]))];
 //! let moving = layout.after(&LayoutDelta { moves, ..layout.step() }).expect("it follows");
 //!
 //! // Node 2 is to own the only partition.
@@ -32,10 +32,10 @@
 //! arrivals.on_layout(NodeId(2), &moving);
 //! assert_eq!(arrivals.pending_from(NodeId(1), |_, _| true), [partition]);
 //! // A copy that began before node 1 had the new layout on its disk does not count.
-//! arrivals.on_received(partition, NodeId(1), layout.rank());
-//! assert_eq!(arrivals.complete(moving.rank(), |_, _| true), []);
-//! arrivals.on_received(partition, NodeId(1), moving.rank());
-//! assert_eq!(arrivals.complete(moving.rank(), |_, _| true), [partition]);
+//! arrivals.on_received(partition, NodeId(1), layout.id());
+//! assert_eq!(arrivals.complete(moving.id(), |_, _| true), []);
+//! arrivals.on_received(partition, NodeId(1), moving.id());
+//! assert_eq!(arrivals.complete(moving.id(), |_, _| true), [partition]);
 //! ```
 
 mod inbound;

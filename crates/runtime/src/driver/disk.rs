@@ -228,9 +228,9 @@ impl Disk {
 
     pub(crate) fn disk_pressure(&self) -> DiskPressure {
         match self.store.disk_pressure() {
-            gramme_storage::DiskPressure::Normal => DiskPressure::Enough,
+            gramme_storage::DiskPressure::Normal => DiskPressure::Normal,
             gramme_storage::DiskPressure::Low => DiskPressure::Low,
-            gramme_storage::DiskPressure::Full => DiskPressure::None,
+            gramme_storage::DiskPressure::Full => DiskPressure::Full,
         }
     }
 

@@ -186,11 +186,11 @@ impl MainWorker {
         let disk_pressure = self.worker.disk.disk_pressure();
         if std::mem::replace(&mut self.disk_pressure, disk_pressure) != disk_pressure {
             match disk_pressure {
-                DiskPressure::Enough => tracing::info!("there is enough room on the disk again"),
+                DiskPressure::Normal => tracing::info!("there is enough room on the disk again"),
                 DiskPressure::Low => tracing::warn!(
                     "the disk is nearly full: this node only takes deletes until there is room"
                 ),
-                DiskPressure::None => {
+                DiskPressure::Full => {
                     tracing::error!("the disk is full: this node takes no writes until there is room");
                 }
             }

@@ -306,7 +306,7 @@ impl MainWorker {
             reopen_reason: None,
             reopen_needed_since: None,
             removed: None,
-            disk_pressure: DiskPressure::Enough,
+            disk_pressure: DiskPressure::Normal,
             host_status: HostStatus::default(),
             is_recovering: false,
             has_clock_skew: false,

@@ -154,7 +154,7 @@ impl Cluster {
 
     fn free_disk_space(&mut self, node: usize) {
         if self.has(Fault::DiskFull) {
-            self.input(node, Input::DiskPressure(DiskPressure::Enough));
+            self.input(node, Input::DiskPressure(DiskPressure::Normal));
         }
     }
 

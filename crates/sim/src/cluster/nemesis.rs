@@ -95,7 +95,7 @@ impl Cluster {
             Fault::SyncError => self.nodes[node].disk.fails_next_sync = true,
             Fault::DiskFull if is_running => {
                 self.counts.record(fault);
-                let disk_pressure = if duration % 3 == 0 { DiskPressure::None } else { DiskPressure::Low };
+                let disk_pressure = if duration % 3 == 0 { DiskPressure::Full } else { DiskPressure::Low };
                 self.input(node, Input::DiskPressure(disk_pressure));
                 self.schedule(duration, Event::Heal(Heal::DiskFull(node)));
             }
@@ -127,7 +127,7 @@ impl Cluster {
             Heal::SlowDisk(node) => self.nodes[node].disk.delay_us = 0,
             Heal::Wake(node) => self.wake(node),
             Heal::ReadErrors(node) => self.nodes[node].disk.fails_reads = false,
-            Heal::DiskFull(node) => self.input(node, Input::DiskPressure(DiskPressure::Enough)),
+            Heal::DiskFull(node) => self.input(node, Input::DiskPressure(DiskPressure::Normal)),
             Heal::Clock(node) => self.nodes[node].clock_offset = 0,
             Heal::RollBack(node) => self.roll_back(node),
             Heal::Clone => self.end_clone(),

@@ -107,11 +107,11 @@ pub enum Priority {
 pub enum DiskPressure {
     /// Everything.
     #[default]
-    Enough,
+    Normal,
     /// Only writes that free space: deletes, and repairs without a value.
     Low,
     /// Nothing.
-    None,
+    Full,
 }
 
 gramme_base::enums! {
@@ -134,5 +134,5 @@ gramme_base::enums! {
     } | Failed
     Durability { Synced = 1, Buffered = 2 }
     Priority { Foreground = 1, Background = 2 } | Background
-    DiskPressure { Enough = 1, Low = 2, None = 3 } | Low
+    DiskPressure { Normal = 1, Low = 2, Full = 3 } | Low
 }

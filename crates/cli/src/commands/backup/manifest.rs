@@ -29,7 +29,8 @@ pub(super) struct Manifest {
     /// How many backups were made into this directory.
     pub(super) run: u64,
     /// When this backup began. It contains every write that was acknowledged before.
-    pub(super) began: String,
+    #[serde(rename = "began")]
+    pub(super) started_at: String,
     pub(super) partitions: u32,
     /// The properties that were set for buckets and types.
     pub(super) properties: Vec<SavedProperties>,
@@ -55,7 +56,7 @@ impl Manifest {
             cluster: source.cluster.clone(),
             cluster_id: source.cluster_id.clone(),
             run: previous.map_or(0, |previous| previous.run) + 1,
-            began: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
+            started_at: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
             partitions: source.partitions,
             properties: source.properties()?,
             segments: Vec::new(),

@@ -82,7 +82,7 @@ impl Target {
 pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
     let manifest =
         Manifest::read(&args.dir)?.with_context(|| format!("{} contains no backup", args.dir.display()))?;
-    let description = format!("of the cluster '{}', begun {}", manifest.cluster, manifest.began);
+    let description = format!("of the cluster '{}', begun {}", manifest.cluster, manifest.started_at);
     let segment_at = |at: u32| &manifest.segments[at as usize];
     let count = manifest.segments.len() as u32;
     if args.dry_run {
