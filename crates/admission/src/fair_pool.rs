@@ -10,12 +10,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 ///
 /// ```
 /// use gramme_admission::FairPool;
-/// let room = FairPool::new(1_000);
-/// let large = room.take("one", 250).expect("a quarter");
-/// assert!(room.take("one", 1).is_none());
-/// assert!(room.take("another", 100).is_some());
+/// let pool = FairPool::new(1_000);
+/// let large = pool.try_acquire("one", 250).expect("a quarter");
+/// assert!(pool.try_acquire("one", 1).is_none());
+/// assert!(pool.try_acquire("another", 100).is_some());
 /// drop(large);
-/// assert!(room.take("one", 1).is_some());
+/// assert!(pool.try_acquire("one", 1).is_some());
 /// ```
 #[derive(Debug)]
 pub struct FairPool<H> {

@@ -138,7 +138,7 @@ mod tests {
             assert!(commit(&[host, ("origin", origin), json]).contains("origin-not-allowed"), "{origin}");
         }
         assert!(commit(&[host, ("content-type", "text/plain")]).contains("unsupported-media-type"));
-        assert!(commit(&[host]).contains("content-type"));
+        assert!(commit(&[host]).contains("unsupported-media-type"));
         assert_eq!(commit(&[host, ("content-type", "Application/JSON; charset=utf-8")]), "");
         // DNS rebinding: the page's own host name now resolves to this machine.
         for target in ["/admin/status", "/buckets/b/keys/k"] {

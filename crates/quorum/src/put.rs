@@ -87,7 +87,7 @@ pub enum PutAction {
 /// use gramme_quorum::{Ack, ReplicaError, PutRequirements, PutFsm, PutAction, ReplicaPosition, QuorumSets, ActorEpoch};
 /// use gramme_ring::NodeId;
 /// let mut put = PutFsm::new(&QuorumSets::single(vec![NodeId(1), NodeId(2), NodeId(3)], 2), PutRequirements::default());
-/// let ack = |node| Ack { node, zone: 0, synced: true, actor_epoch: ActorEpoch::default(), known: Vec::new() };
+/// let ack = |node| Ack { node, zone: 0, synced: true, actor_epoch: ActorEpoch::default(), known_epochs: Vec::new() };
 /// put.allow_fallbacks(1);
 /// assert_eq!(put.on_ack(ack(NodeId(1))), PutAction::Wait);
 /// // The owner of slot 1 cannot be reached: the next node of the preference list stands in for it.

@@ -20,15 +20,15 @@ use crate::NodeId;
 /// Where a partition stands between two sets of owners.
 ///
 /// ```
-/// use gramme_ring::{change::{Entry, TransferProgress, Quorums}, NodeId};
+/// use gramme_ring::{change::{Assignment, TransferProgress, Quorums}, NodeId};
 /// let [a, b, c, d] = [1, 2, 3, 4].map(NodeId);
 /// let (quorums, mut evidence) = (Quorums::majority, TransferProgress::default());
-/// let joining = Entry::Stable(vec![a, b, c]).start_transfer(vec![a, b, d]).expect("nothing else changes");
+/// let joining = Assignment::Stable(vec![a, b, c]).start_transfer(vec![a, b, d]).expect("nothing else changes");
 /// assert_eq!((joining.read_set(), joining.write_sets().len()), (&[a, b, c][..], 2));
-/// assert_eq!(joining.next(quorums, &evidence), None);
+/// assert_eq!(joining.next_stage(quorums, &evidence), None);
 /// evidence.fenced = [a, b].into();
 /// evidence.complete = [a, d].into();
-/// let leaving = joining.next(quorums, &evidence).expect("enough is known");
+/// let leaving = joining.next_stage(quorums, &evidence).expect("enough is known");
 /// assert_eq!(leaving.read_set(), [a, b, d]);
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -42,12 +42,12 @@ pub enum RequestResult {
 ///
 /// ```
 /// use gramme_ring::NodeId;
-/// use gramme_router::{Call, Operation, AttemptResult, Router, Action, RequestResult};
+/// use gramme_router::{RequestState, Operation, AttemptResult, Router, Action, RequestResult};
 /// # use gramme_ring::{plan, Member, PlanRequest};
 /// # let members: Vec<_> = (1..=3).map(|id| Member::new(NodeId(id))).collect();
 /// # let planned = plan(&PlanRequest { members: &members, replicas: 3, depth: 4, previous: None })?;
 /// let mut router = Router::new(planned.layout);
-/// let mut call = Call::new(Operation::Write, vec![NodeId(1), NodeId(2), NodeId(3)]);
+/// let mut call = RequestState::new(Operation::Write, vec![NodeId(1), NodeId(2), NodeId(3)]);
 /// assert_eq!(call.next(&mut router, 0), Action::Send(NodeId(1)));
 /// // The node was unable to do it and changed nothing, so the next one is asked.
 /// call.on_outcome(&mut router, NodeId(1), AttemptResult::Failed, 10);

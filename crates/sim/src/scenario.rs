@@ -15,7 +15,7 @@
 //! cluster.wait_for_put(second).expect("all are up");
 //! assert_eq!(cluster.release(), 1, "the message that was held back");
 //! let read = cluster.get(1, "key", 3);
-//! assert_eq!(cluster.found(read).map(|(values, _)| values), Some(vec![8]));
+//! assert_eq!(cluster.wait_for_get(read).map(|(values, _)| values), Some(vec![8]));
 //! ```
 
 use bytes::Bytes;

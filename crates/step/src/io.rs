@@ -12,8 +12,6 @@ use gramme_wire::PeerMessage;
 use gramme_wire::peer::{DiskPressure, Priority};
 
 use crate::ids::{BatchSeq, Instant, RequestId};
-#[cfg(doc)]
-use crate::place::sixteenth;
 use gramme_api::{ClientRequest, HashedKey, HostStatus, Response, origin_partition};
 
 /// The time of an input, in microseconds.
@@ -269,7 +267,7 @@ pub struct StoredState {
     pub partitions: BTreeMap<PartitionId, StoredPartition>,
     /// The node's small records.
     pub meta: BTreeMap<Bytes, Bytes>,
-    /// The sum over the hints that were found for each node in each sixteenth of the ring ([`ring_slice`]). `None` if they were not counted, as
+    /// The sum over the hints that were found for each node in each sixteenth of the ring ([`ring_slice`](gramme_api::ring_slice)). `None` if they were not counted, as
     /// none is missing.
     pub hints: Option<BTreeMap<(NodeId, u8), Leaf>>,
     /// Whether the last batches or records may be missing.

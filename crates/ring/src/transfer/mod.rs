@@ -23,19 +23,19 @@
 //!
 //! let members = (1..=2).map(|id| Member::new(NodeId(id))).collect();
 //! let layout = Layout::new(1, 0, 1, members, &[0]).expect("sound");
-//! let moves = vec![(0, PartitionChange::Start(vec![NodeId(2)]))];
-//! let moving = layout.after(&LayoutDelta { moves, ..layout.step() }).expect("it follows");
+//! let changes = vec![(0, PartitionChange::Start(vec![NodeId(2)]))];
+//! let moving = layout.apply(&LayoutDelta { changes, ..layout.empty_delta() }).expect("it follows");
 //!
 //! // Node 2 is to own the only partition.
 //! let partition = PartitionId { prefix: 0, depth: 0 };
-//! let mut arrivals = InboundTransfers::default();
-//! arrivals.on_layout(NodeId(2), &moving);
-//! assert_eq!(arrivals.pending_from(NodeId(1), |_, _| true), [partition]);
+//! let mut inbound = InboundTransfers::default();
+//! inbound.on_layout(NodeId(2), &moving);
+//! assert_eq!(inbound.pending_from(NodeId(1), |_, _| true), [partition]);
 //! // A copy that began before node 1 had the new layout on its disk does not count.
-//! arrivals.on_received(partition, NodeId(1), layout.id());
-//! assert_eq!(arrivals.complete(moving.id(), |_, _| true), []);
-//! arrivals.on_received(partition, NodeId(1), moving.id());
-//! assert_eq!(arrivals.complete(moving.id(), |_, _| true), [partition]);
+//! inbound.on_received(partition, NodeId(1), layout.id());
+//! assert_eq!(inbound.completed(moving.id(), |_, _| true), []);
+//! inbound.on_received(partition, NodeId(1), moving.id());
+//! assert_eq!(inbound.completed(moving.id(), |_, _| true), [partition]);
 //! ```
 
 mod inbound;

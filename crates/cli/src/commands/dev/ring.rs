@@ -156,8 +156,8 @@ pub(crate) fn start(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()>
     let config = Config::load(&node.dir.join("gramme.toml"), &[], |_| None)?;
     gramme_config::removal::check(&config.ring_file)?;
     gramme_config::certificates::node_id(&config)?;
-    record_change();
     dev.launch(&node.dir, &node.id)?;
+    record_change();
     dev.wait_until_seen(&node.id, NodeList::Members)?;
     let caveat = match (dev.wait_until_verified(), dev.network_partition.sides.is_empty()) {
         (true, _) => "",
