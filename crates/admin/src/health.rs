@@ -112,7 +112,7 @@ fn expiring_soon(status: &StatusResponse) -> Vec<HealthCheck> {
                         "the certificate of {name} ends in {}, and then the others refuse it: {RENEW_HINT}",
                         format_days(remaining)
                     ),
-                ))
+                ));
             }
             _ => {}
         }

@@ -228,7 +228,7 @@ impl Client {
             let action = call.next(&mut self.state().router, self.now());
             match action {
                 Action::Send(node) => {
-                    in_flight.push(Box::pin(self.send_to_node(node, method, body.clone(), deadline)))
+                    in_flight.push(Box::pin(self.send_to_node(node, method, body.clone(), deadline)));
                 }
                 Action::Wait { deadline: wake_at } => {
                     let wake_at =

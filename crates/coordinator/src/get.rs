@@ -152,7 +152,7 @@ impl Coordinator {
             Err(error) => {
                 return match requester {
                     GetRequester::PendingPut(put) => {
-                        self.on_put(local, put, PutEvent::ReadCompleted(Err(error)))
+                        self.on_put(local, put, PutEvent::ReadCompleted(Err(error)));
                     }
                     GetRequester::Range(page) | GetRequester::Item(page) => {
                         self.on_range_event(local, page, Err(error));
@@ -213,7 +213,7 @@ impl Coordinator {
         match action {
             GetAction::Wait | GetAction::Finished => {}
             GetAction::WaitForValue => {
-                cx.timers.set(cx.now.monotonic + VALUE_TIMEOUT_US, Timer::GetValue(id))
+                cx.timers.set(cx.now.monotonic + VALUE_TIMEOUT_US, Timer::GetValue(id));
             }
             // A fallback that takes a seat may have what is missing.
             GetAction::SessionNotSatisfied if get.fsm.next_unfilled().is_some() => {

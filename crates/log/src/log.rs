@@ -215,7 +215,7 @@ fn write(writer: &mut LogWriter, batches: &[Batch]) -> Result<(), AppendError> {
     let (mut frames, synced) = (Vec::new(), writer.last_sequence());
     for (sequence, batch) in (synced + 1..).zip(batches) {
         encode_frame(&mut frames, &writer.store_id, sequence, synced, |out| {
-            out.extend_from_slice(batch.bytes())
+            out.extend_from_slice(batch.bytes());
         });
     }
     let appended = writer.append(&frames, synced + batches.len() as u64);

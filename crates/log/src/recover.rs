@@ -256,7 +256,7 @@ impl SegmentReader<'_> {
                 }
                 // Mostly a megabyte of zeros.
                 None => {
-                    offset += 1 + remaining[1..].iter().take_while(|byte| **byte != frame::MAGIC[0]).count()
+                    offset += 1 + remaining[1..].iter().take_while(|byte| **byte != frame::MAGIC[0]).count();
                 }
             }
         }

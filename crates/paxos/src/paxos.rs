@@ -155,7 +155,7 @@ impl<R: Rng> Paxos<R> {
         self.timer = None;
         match (self.proposer.take(), &self.acceptor.accepted) {
             (Some(proposer), _) => {
-                self.start_attempt(now, proposer.proposed_value, proposer.attempts + 1, out)
+                self.start_attempt(now, proposer.proposed_value, proposer.attempts + 1, out);
             }
             // The proposer of this value may be gone.
             (None, Some((_, value))) => self.start_attempt(now, value.clone(), 0, out),

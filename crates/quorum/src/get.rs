@@ -312,7 +312,7 @@ impl GetFsm {
                 GetReply::Failed(failure) => abandon(participant, failure),
                 GetReply::Object(object) => response.merge_reply(&object, superseded, None, is_value_fetch),
                 GetReply::Ineligible(object, reason) => {
-                    response.merge_reply(&object, superseded, Some(reason), is_value_fetch)
+                    response.merge_reply(&object, superseded, Some(reason), is_value_fetch);
                 }
             },
             _ => return GetAction::Wait,

@@ -222,7 +222,7 @@ impl Connection {
                     .handle
                     .shared
                     .memory_pool
-                    .try_acquire(self.session.client_id(), needed)
+                    .try_acquire(self.session.client_id(), needed);
             }
         }
         needed == 0 || self.memory_permit.is_some()

@@ -55,7 +55,7 @@ pub(crate) fn set(args: &mut Args<'_>) -> Outcome<Plan> {
             ("get", _) => return_previous = true,
             ("keepttl", _) if new_expiry == Some(Expiry::BucketDefault) => new_expiry = None,
             (_, Some(unit)) if new_expiry == Some(Expiry::BucketDefault) => {
-                new_expiry = Some(expiry(args, unit, 1)?)
+                new_expiry = Some(expiry(args, unit, 1)?);
             }
             _ => return Err(syntax()),
         }

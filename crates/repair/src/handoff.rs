@@ -119,8 +119,8 @@ impl Throttled for HintedHandoff {
     }
 }
 
-impl HintedHandoff {
-    pub fn new() -> Self {
+impl Default for HintedHandoff {
+    fn default() -> Self {
         Self {
             token_bucket: TokenBucket::new(INITIAL_BYTES_PER_SECOND),
             passes: BTreeMap::new(),
@@ -132,7 +132,9 @@ impl HintedHandoff {
             timer: None,
         }
     }
+}
 
+impl HintedHandoff {
     /// The run for a node, if one is under way.
     pub fn pass(&self, target: NodeId) -> Option<&HandoffPass> {
         self.passes.get(&target)

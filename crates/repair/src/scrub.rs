@@ -110,8 +110,8 @@ pub struct Scrub {
     oversized_groups: Vec<(HashedKey, GroupSize)>,
 }
 
-impl Scrub {
-    pub fn new() -> Self {
+impl Default for Scrub {
+    fn default() -> Self {
         Self {
             token_bucket: TokenBucket::new(0),
             pass: None,
@@ -123,10 +123,12 @@ impl Scrub {
             oversized_groups: Vec::new(),
         }
     }
+}
 
+impl Scrub {
     /// Restarts after a split.
     pub fn reset_after_split(&mut self) {
-        *self = Self { cursor_id: self.cursor_id, ..Self::new() };
+        *self = Self { cursor_id: self.cursor_id, ..Self::default() };
     }
 
     /// How far the present pass has come.

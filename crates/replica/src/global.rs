@@ -227,7 +227,7 @@ impl GlobalStep<'_> {
         let Self { cluster, shard, .. } = self;
         match event {
             ShardEvent::RequestLayout(from) => {
-                cluster.layouts.request_from(&mut shard.cx, cluster.map.layout(), from)
+                cluster.layouts.request_from(&mut shard.cx, cluster.map.layout(), from);
             }
             ShardEvent::SendLayout(to) => cluster.send_layout(&mut shard.cx, to),
             ShardEvent::PeerResponded(from) => self.on_peer_responded(from),
@@ -260,7 +260,7 @@ impl GlobalStep<'_> {
                 cluster.on_record_stored(&mut shard.cx, &scope, id);
             }
             Completion::Written { writer: WriteWaiter::Vote, .. } => {
-                consensus.on_stored(&mut shard.context(cluster))
+                consensus.on_stored(&mut shard.context(cluster));
             }
             Completion::Written { writer: WriteWaiter::Layout(id), .. } => {
                 cluster.layouts.on_stored(id);
@@ -360,7 +360,7 @@ impl GlobalStep<'_> {
             PeerMessage::LayoutDeltas(new) => self.apply_deltas(new.deltas, Some((from, new.digest))),
             PeerMessage::GetLayout(request) => cluster.on_get_layout(&mut shard.cx, from, request.known),
             PeerMessage::Paxos(paxos_message) => {
-                consensus.on_paxos_message(&mut shard.context(cluster), from, paxos_message)
+                consensus.on_paxos_message(&mut shard.context(cluster), from, paxos_message);
             }
             PeerMessage::GetProgress(request) => self.on_get_progress(from, id, &request),
             PeerMessage::Progress(progress) => {

@@ -41,10 +41,10 @@ impl Shard {
             cx,
             store,
             coordinator: Coordinator::new(memory),
-            handoff: HintedHandoff::new(),
-            anti_entropy: AntiEntropy::new(),
+            handoff: HintedHandoff::default(),
+            anti_entropy: AntiEntropy::default(),
             cleanup: PartitionCleanup::default(),
-            scrub: Scrub::new(),
+            scrub: Scrub::default(),
             deferred: DeferredRequests::default(),
         }
     }
@@ -127,10 +127,10 @@ impl Shard {
         for task in self.cx.tasks.drain(..) {
             match task {
                 GlobalTask::Input(input) => {
-                    out.push(Effect::ForwardToShard { shard: 0, input: Box::new(input) })
+                    out.push(Effect::ForwardToShard { shard: 0, input: Box::new(input) });
                 }
                 GlobalTask::Completion(_) | GlobalTask::Timer(_) => {
-                    debug_assert!(false, "only lane 0 works for the node")
+                    debug_assert!(false, "only lane 0 works for the node");
                 }
             }
         }
@@ -279,7 +279,7 @@ impl Shard {
             }
             PeerMessage::RetireActors(request) => local.on_retire_actors(from, id, &request),
             PeerMessage::RetireActorsReply(reply) => {
-                anti_entropy.on_retire_actors_reply(local, from, id, &reply)
+                anti_entropy.on_retire_actors_reply(local, from, id, &reply);
             }
             PeerMessage::Drain(drain) => anti_entropy.on_drain(local, from, id, &drain),
             PeerMessage::DrainReply(reply) => cleanup.on_drain_reply(local, from, id, &reply),
@@ -324,7 +324,7 @@ impl Shard {
         match completion {
             Completion::Loaded { put, result } => coordinator.on_put(local, put, PutEvent::Loaded(result)),
             Completion::Read { reader, hashed_key, result } => {
-                local.respond_read(&reader, &hashed_key, result)
+                local.respond_read(&reader, &hashed_key, result);
             }
             Completion::Scanned { scanner, result } => self.dispatch_page(cluster, scanner, result),
             Completion::Written { writer: WriteWaiter::Exchange(leaf, peer), status, .. } => {
@@ -343,7 +343,7 @@ impl Shard {
                 cx.tasks.push_back(GlobalTask::Completion(completion));
             }
             Completion::Written { writer, status, superseded } => {
-                local.respond_write(writer, status, superseded)
+                local.respond_write(writer, status, superseded);
             }
         }
     }

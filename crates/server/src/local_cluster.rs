@@ -32,8 +32,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Error returned by the methods of [`LocalCluster`]. Its message names the operation that failed and the cause.
 #[derive(Debug, thiserror::Error)]
-#[error("{0:#}")]
-pub struct Error(anyhow::Error);
+#[error("{inner:#}")]
+pub struct Error {
+    inner: anyhow::Error,
+}
 
 /// A Gramme cluster that runs in the current process and listens on free loopback ports.
 ///
@@ -74,7 +76,7 @@ impl LocalCluster {
         start
             .await
             .with_context(|| format!("cannot start a cluster in {}", directory.display()))
-            .map_err(Error)
+            .map_err(|inner| Error { inner })
     }
 
     /// Returns the node with the given index.
@@ -105,7 +107,7 @@ impl LocalCluster {
                 Credentials::from_pem(&read("ca.pem")?, &read("client.pem")?, &read("client.key")?)?;
             Ok(Client::connect(gramme_client::Config::new(credentials, seeds)).await?)
         };
-        connect.await.context("cannot connect a client").map_err(Error)
+        connect.await.context("cannot connect a client").map_err(|inner| Error { inner })
     }
 
     /// Shuts a node down cleanly, and waits until it has closed its ports and files. Does nothing if it is already stopped.
@@ -117,7 +119,7 @@ impl LocalCluster {
     /// Panics if `index` is out of bounds.
     pub async fn stop_node(&mut self, index: usize) -> Result<(), Error> {
         let Some(running) = self.nodes[index].running.take() else { return Ok(()) };
-        running.stop().await.with_context(|| format!("node {index} failed")).map_err(Error)
+        running.stop().await.with_context(|| format!("node {index} failed")).map_err(|inner| Error { inner })
     }
 
     /// Restarts a stopped node with its data and ports, and waits until the running nodes are connected to each other.
@@ -135,7 +137,7 @@ impl LocalCluster {
             self.nodes[index].start().await?;
             self.wait_until_ready().await
         };
-        start.await.with_context(|| format!("cannot start node {index}")).map_err(Error)
+        start.await.with_context(|| format!("cannot start node {index}")).map_err(|inner| Error { inner })
     }
 
     /// Writes the files of a new cluster. Starts no node.

@@ -475,7 +475,7 @@ impl ShardContext<'_> {
                 self.respond_compare_range(scan, ReplicaStatus::DoneSynced, comparison);
             }
             Err(LoadFailed) => {
-                self.respond_compare_range(scan, ReplicaStatus::DiskError, ComparisonResult::default())
+                self.respond_compare_range(scan, ReplicaStatus::DiskError, ComparisonResult::default());
             }
         }
     }

@@ -160,7 +160,7 @@ impl BatchOp {
             }
             Self::Partition { partition, total, record } => put_partition(out, 4, *partition, total, record),
             Self::PartitionDelta { partition, total, delta } => {
-                put_partition(out, 5, *partition, total, delta)
+                put_partition(out, 5, *partition, total, delta);
             }
             Self::Meta { name, value } => {
                 out.put_u8(6);

@@ -221,7 +221,7 @@ impl Committer {
     fn handle_or_defer(&mut self, command: CommitterCommand) {
         match command {
             CommitterCommand::Submit { .. } | CommitterCommand::Barrier(_) | CommitterCommand::Stop => {
-                self.backlog.push_back(command)
+                self.backlog.push_back(command);
             }
             urgent => self.handle_urgent(urgent),
         }
@@ -267,7 +267,7 @@ impl Committer {
             match self.log.append(&self.frames, last) {
                 Ok(()) => break,
                 Err(AppendError::DiskFull) => {
-                    (self.is_full, self.disk_checked_at) = (true, Some(Instant::now()))
+                    (self.is_full, self.disk_checked_at) = (true, Some(Instant::now()));
                 }
                 Err(_) => return self.fail(first, last),
             }

@@ -150,7 +150,7 @@ async fn connect_to_host(
     for address in addresses {
         let (connector, result_tx) = (Arc::clone(&connector), result_tx.clone());
         tokio::spawn(async move {
-            drop(result_tx.send(connector.connect(address, node).await.map(ConnectionGuard)))
+            drop(result_tx.send(connector.connect(address, node).await.map(ConnectionGuard)));
         });
     }
 }

@@ -83,8 +83,8 @@ impl Throttled for AntiEntropy {
     }
 }
 
-impl AntiEntropy {
-    pub fn new() -> Self {
+impl Default for AntiEntropy {
+    fn default() -> Self {
         Self {
             token_bucket: TokenBucket::new(INITIAL_BYTES_PER_SECOND),
             peers: BTreeMap::new(),
@@ -95,7 +95,9 @@ impl AntiEntropy {
             timer: None,
         }
     }
+}
 
+impl AntiEntropy {
     /// The possible losses of amnesiac partitions.
     pub fn recovering_partitions(&self, local: &ShardContext<'_>) -> Vec<RecoveringPartition> {
         self.recovery.recovering_partitions(local)

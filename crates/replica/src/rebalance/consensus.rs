@@ -83,7 +83,7 @@ impl LayoutConsensus {
             std::cmp::Ordering::Less => local.cx.notify_global(ShardEvent::SendLayout(from)),
             std::cmp::Ordering::Greater => local.cx.notify_global(ShardEvent::RequestLayout(from)),
             std::cmp::Ordering::Equal => {
-                self.handle(local, Input::Message { from, message: paxos_message.message })
+                self.handle(local, Input::Message { from, message: paxos_message.message });
             }
         }
     }

@@ -300,7 +300,7 @@ fn writes_to_key_with_large_siblings_are_bounded_in_bytes() {
     harness.repair(object.encode().into());
     harness.blocked_keys.push(key());
     (1..=10).for_each(|request_id| {
-        harness.put(request_id, ClientPut { put_id: Some((9, request_id)), ..client_put("x") })
+        harness.put(request_id, ClientPut { put_id: Some((9, request_id)), ..client_put("x") });
     });
     assert!(harness.replies.is_empty(), "{:?}", harness.replies);
     harness.complete_loads();

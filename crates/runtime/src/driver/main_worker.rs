@@ -90,7 +90,7 @@ impl MainWorker {
             match control_event {
                 ControlEvent::Connection(event) => self.on_connection_event(event),
                 ControlEvent::Message { connection, id, message } => {
-                    self.on_message(&connection, id, *message)
+                    self.on_message(&connection, id, *message);
                 }
                 ControlEvent::Permit(permit) => drop(permit),
                 ControlEvent::Effect(effect) => self.perform(effect),
@@ -104,7 +104,7 @@ impl MainWorker {
             Effect::Addresses { node, addresses } => self.update_addresses(node, addresses),
             Effect::Removed { .. } if self.worker.shared.is_rescue_mode => {}
             Effect::Removed { is_force_removed } => {
-                self.removed = Some(gramme_config::removal::reason(is_force_removed))
+                self.removed = Some(gramme_config::removal::reason(is_force_removed));
             }
             Effect::SplitBrain => self.report_split_brain(),
             _ => debug_assert!(false, "an effect of a lane"),
@@ -331,7 +331,7 @@ impl MainWorker {
                 if connection.protocol() == Protocol::Client {
                     self.worker.shared.open_connections.record_close(Interface::Native);
                 }
-                self.on_down(&connection, &reason, closed_locally)
+                self.on_down(&connection, &reason, closed_locally);
             }
             // Their lane has handled them.
             ConnectionEvent::Frames { .. } => {}

@@ -359,7 +359,7 @@ fn start_worker(
     let (main_worker, name) = (worker.queues[0].clone(), format!("worker-{}", worker.index));
     let work = move || {
         let run = std::panic::AssertUnwindSafe(|| {
-            runtime.block_on(worker.run(Sources::new(connection_events, inbox), stop))
+            runtime.block_on(worker.run(Sources::new(connection_events, inbox), stop));
         });
         if std::panic::catch_unwind(run).is_err() {
             // The others cannot go on without its keys.

@@ -224,7 +224,7 @@ impl Worker {
         match message {
             WorkerMessage::Input(input) if shard == self.index => self.inputs.push_back(input),
             WorkerMessage::Batch(batch) => {
-                batch.into_iter().for_each(|message| self.dispatch(shard, message))
+                batch.into_iter().for_each(|message| self.dispatch(shard, message));
             }
             message => self.outboxes[shard].push(message),
         }
@@ -293,7 +293,7 @@ impl Worker {
                 // The replica's own limits apply from here on.
                 WorkerMessage::Permit(permit) => drop(permit),
                 WorkerMessage::Request(request, requester) => {
-                    inputs.push_back(io_state.register(request, requester, started_at))
+                    inputs.push_back(io_state.register(request, requester, started_at));
                 }
                 WorkerMessage::Control(control_event) => self.control_events.push_back(control_event),
                 // It is set anew after the turn.

@@ -248,7 +248,7 @@ impl ShardStore {
                 }
                 CommitWaiter::ReadHint(read, cached) => self.add_hint(cx, read, Ok(cached)),
                 CommitWaiter::Write(writer, status, superseded) => {
-                    cx.notify_superseded(writer, status, superseded)
+                    cx.notify_superseded(writer, status, superseded);
                 }
                 CommitWaiter::CacheEntry(hashed_key, sequence) => self.cache.mark_idle(&hashed_key, sequence),
                 CommitWaiter::Scan(scan, rows, after, limit) => {
@@ -384,7 +384,7 @@ impl ShardStore {
             KeyOp::Read(reader) => self.read_loaded(cx, hashed_key, ReadTarget::Reader(reader)),
             KeyOp::ReadHint(read) => self.read_loaded(cx, hashed_key, ReadTarget::HintRead(read)),
             KeyOp::Merge { incoming, write_options } => {
-                self.merge_loaded(cx, hashed_key, *incoming, write_options)
+                self.merge_loaded(cx, hashed_key, *incoming, write_options);
             }
             KeyOp::Coordinate(put) => cx.completions.push_back(Completion::Loaded { put, result: Ok(()) }),
             KeyOp::DeleteHint(stored) => self.delete_hint_loaded(cx, hashed_key, &stored),
@@ -408,7 +408,7 @@ impl ShardStore {
                 cx.notify(writer, ReplicaStatus::DiskError);
             }
             KeyOp::Coordinate(put) => {
-                cx.completions.push_back(Completion::Loaded { put, result: Err(LoadFailed) })
+                cx.completions.push_back(Completion::Loaded { put, result: Err(LoadFailed) });
             }
             KeyOp::Purge { millis, .. } => {
                 self.schedule_expiry(hashed_key.partition, hashed_key.leaf(self.leaf_bits), millis);

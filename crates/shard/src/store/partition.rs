@@ -381,7 +381,7 @@ impl Partition {
         match self.known_epochs.iter_mut().find(|(other, _)| *other == node) {
             _ if actor_epoch.actor.is_none() => {}
             Some((_, known_epochs)) if actor_epoch.started_at_us > known_epochs.started_at_us => {
-                *known_epochs = actor_epoch
+                *known_epochs = actor_epoch;
             }
             Some(_) => {}
             None => self.known_epochs.push((node, actor_epoch)),

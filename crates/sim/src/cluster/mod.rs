@@ -327,7 +327,7 @@ impl Cluster {
                 }
             }
             Event::Response { client, request_id, response } => {
-                self.on_response(client, request_id, &response)
+                self.on_response(client, request_id, &response);
             }
             Event::Hedge { client, operation } => self.advance_op(client, operation),
             Event::ClientTimeout { client, operation } => self.on_client_timeout(client, operation),

@@ -82,7 +82,7 @@ impl CommitWatcher {
                     (progress_now.written, progress_now.synced) = (through, through);
                 }
                 CommitEvent::Failed { from, through, error } => {
-                    progress_now.failed = Some((from, through, error))
+                    progress_now.failed = Some((from, through, error));
                 }
             }
             progress.1.notify_all();
