@@ -6,8 +6,6 @@ use anyhow::Context;
 
 use crate::run::{output, root, succeeds, text};
 
-/// Where readers of the book find what is not in it.
-const REPOSITORY: &str = concat!(env!("CARGO_PKG_REPOSITORY"), "/blob/main/");
 const SETTINGS: &str =
     "[book]\ntitle = \"Gramme\"\nlanguage = \"en\"\nsrc = \".\"\n\n[output.html]\nno-section-label = true\n";
 
@@ -39,7 +37,11 @@ pub(crate) fn make() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The text of a page in `docs/`, with links that work in the book.
+/// Rewrites the links of a page in `docs/` for the book.
+///
+/// Links to source files point at the GitHub repository in `GITHUB_REPOSITORY` if it is set, and otherwise at the checkout.
 fn in_book(text: &str) -> String {
-    text.replace("](../README.md", "](introduction.md").replace("](../", &format!("]({REPOSITORY}"))
+    let sources = std::env::var("GITHUB_REPOSITORY")
+        .map_or_else(|_| "../../".to_owned(), |name| format!("https://github.com/{name}/blob/main/"));
+    text.replace("](../README.md", "](introduction.md").replace("](../", &format!("]({sources}"))
 }

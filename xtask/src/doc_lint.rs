@@ -147,7 +147,7 @@ mod tests {
         assert_eq!(anchors.len(), 2);
         let found: Vec<_> = links("see [this](a.md#b) and [that](#c), or [x](https://x)").collect();
         assert_eq!(found, ["a.md#b", "#c", "https://x"]);
-        let page = Path::new("docs/http.md");
+        let page = Path::new("docs/http-api.md");
         assert!(follow(page, text, "testing.md").is_ok() && follow(page, text, "#a-page").is_ok());
         assert!(follow(page, text, "nowhere.md").is_err() && follow(page, text, "#b-page").is_err());
     }

@@ -1,6 +1,6 @@
 //! Checks the rules between crates that Cargo cannot express: layers, IO dependencies, size and API stability.
 //!
-//! Cargo rejects dependency cycles, but accepts any other new edge. `docs/architecture.md` explains the rules.
+//! Cargo rejects dependency cycles, but accepts any other new edge. `docs/code-map.md` explains the rules.
 
 use std::fs;
 

@@ -91,6 +91,14 @@ fn check_sources() -> anyhow::Result<()> {
             errors.push(format!("{}: has no documentation at its top", path.display()));
         }
     }
+    // The project has no public address yet. These placeholders are split so that this file does not match.
+    for placeholder in [concat!("gramme-", "db/"), concat!("gramme@", "example.org")] {
+        if let Ok(files) = output("git", &["grep", "--files-with-matches", "--fixed-strings", placeholder]) {
+            errors.extend(
+                files.lines().map(|file| format!("{file}: contains the invented address {placeholder}")),
+            );
+        }
+    }
     ensure!(root().join("Cargo.lock").is_file(), "Cargo.lock is not there");
     if errors.is_empty() { Ok(()) } else { bail!("the sources do not hold:\n  {}", errors.join("\n  ")) }
 }

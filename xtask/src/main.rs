@@ -41,7 +41,7 @@ enum Command {
     /// Test real processes: store files, kill nodes, cause every error
     Cluster(cluster::Args),
     Sim(sim::Args),
-    /// Measure a three-node cluster, and print the tables of docs/performance.md
+    /// Measure a three-node cluster, and print the tables of docs/benchmarks.md
     Bench(bench::Args),
     /// Fuzz every decoder (needs a C++ compiler)
     Fuzz(fuzz::Args),

@@ -248,7 +248,7 @@ properties! {
     durability: BucketDurability = BucketDurability::Fsync,
     /// most siblings of a key; a put that would exceed it is refused with 409
     max_siblings: u32 = limits::DEFAULT_MAX_SIBLINGS,
-    /// whether fallbacks stand in for owners that cannot be reached ([healing](healing.md))
+    /// whether fallbacks stand in for owners that cannot be reached ([healing](replication-and-repair.md))
     sloppy: bool = true,
     /// default expiry of new values, in seconds; 0 for never. Existing values keep theirs
     ttl: u32 = 0,

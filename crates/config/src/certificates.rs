@@ -71,7 +71,7 @@ pub fn node_id(config: &Config) -> anyhow::Result<NodeId> {
 /// The cluster's authority. Fails if this node does not have its key.
 pub fn load_ca(config: &Config) -> anyhow::Result<CertificateAuthority> {
     let key = read_file(&config.ca_key_file)
-        .context("the key of the cluster's authority is needed, and another node has it (docs/founding.md, What to guard); if it is lost, `gramme certificate rotate-ca` makes another authority")?;
+        .context("the key of the cluster's authority is needed, and another node has it (docs/production-guide.md, What to guard); if it is lost, `gramme certificate rotate-ca` makes another authority")?;
     Ok(CertificateAuthority::load(read(config)?.cluster(), read_file(&config.ca_file)?, key)?)
 }
 

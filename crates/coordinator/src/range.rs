@@ -1,4 +1,4 @@
-//! Pages of a group: keys that stand next to each other at the same owners, with their values (`docs/groups.md`).
+//! Pages of a group: keys that stand next to each other at the same owners, with their values (`docs/key-groups.md`).
 //!
 //! One owner's rows may lack acknowledged writes, and a get for each key would cost fifty times as much. So a page is one get that
 //! asks for rows in place of a key: R, fallbacks and changes of owners count as for any other. Where the replicas agree, that is the

@@ -5,7 +5,7 @@ info:
   description: >
     Any node takes any request. A read returns a context in X-Gramme-Context; a write with that context replaces what was read,
     and a write without one is kept beside it, as a sibling. Send `Accept: application/json` to get siblings as JSON.
-    docs/http.md explains everything.
+    docs/http-api.md explains everything.
   version: VERSION
   license: { name: MIT OR Apache-2.0, identifier: MIT OR Apache-2.0 }
 servers: [{ url: / }]

@@ -1,4 +1,4 @@
-//! Changes of counters, hashes and sets: a POST to a key of the type `redis` (`docs/data-types.md`).
+//! Changes of counters, hashes and sets: a POST to a key of the type `redis` (`docs/crdts.md`).
 
 use std::collections::BTreeMap;
 

@@ -145,15 +145,15 @@ mod tests {
 
     use super::*;
 
-    /// The table in docs/http.md is made of the table in the code.
+    /// The table in docs/http-api.md is made of the table in the code.
     #[test]
     fn each_property_is_documented() {
-        let documentation = include_str!("../../../docs/http.md");
+        let documentation = include_str!("../../../docs/http-api.md");
         let defaults = settings(&PropertiesPatch::from_properties(&BucketProperties::default()));
         for (name, help) in BucketProperties::HELP {
             let default = defaults[*name].to_string().replace('"', "`");
             let row = format!("| `{name}` |{help} | {default} |");
-            assert!(documentation.contains(&row), "docs/http.md needs this row:\n{row}");
+            assert!(documentation.contains(&row), "docs/http-api.md needs this row:\n{row}");
         }
     }
 

@@ -1,4 +1,4 @@
-//! Strings, counters, hashes and sets that merge (`docs/data-types.md`).
+//! Strings, counters, hashes and sets that merge (`docs/crdts.md`).
 //!
 //! Two nodes may change one key without hearing of each other. If the last writer won, an increment or a member would be lost. So
 //! each version holds the whole value as a *table* of elements, each with its writer and its stamp, and concurrent tables are joined.

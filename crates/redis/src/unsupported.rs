@@ -44,7 +44,7 @@ const UNSUPPORTED_COMMANDS: [(&str, &str); 8] = [
 ];
 
 pub(crate) fn unsupported(name: &str, reason: &str) -> Reply {
-    error(format_args!("'{name}' is not supported by Gramme: {reason} (docs/redis.md)"))
+    error(format_args!("'{name}' is not supported by Gramme: {reason} (docs/redis-clients.md)"))
 }
 
 /// The error for a command that is not in the table.

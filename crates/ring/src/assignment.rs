@@ -9,7 +9,7 @@
 //! In *joining*, writes need W of the old owners and W of the new ones, and readers ask the old ones. In *leaving*, readers
 //! ask the new ones. A replica is *fenced* at a decision once it has durably adopted it: from then on it refuses requests of
 //! earlier ones. A new owner is *complete* once it durably has everything that enough fenced old owners held after their
-//! fence. The rest is arithmetic over N, R and W. `docs/ring-change.md` has the idea of the proof, and says what fails
+//! fence. The rest is arithmetic over N, R and W. `docs/rebalancing.md` has the idea of the proof, and says what fails
 //! without each rule. The paper (sections 4.9 and 6.2) leaves this at "transfers", and Riak lost writes here (riak_kv#1754).
 
 use alloc::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! Counts the allocations and instructions of a put and a get, and compares them with `docs/performance.md`.
+//! Counts the allocations and instructions of a put and a get, and compares them with `docs/benchmarks.md`.
 //!
 //! Times on a shared machine vary, so they never show a cost that grows by one per cent a week. Allocations and instructions
 //! of the state machines and the wire format are the same in every run, so an increase is always caused by a change of the
@@ -13,7 +13,7 @@ use anyhow::{Context, ensure};
 use crate::run::{build, markdown, output, root, succeeds};
 
 /// The file with the recorded counts.
-const BASELINE_FILE: &str = "docs/performance.md";
+const BASELINE_FILE: &str = "docs/benchmarks.md";
 /// Operations by which the two runs differ whose instructions are compared.
 const ITERATIONS: u64 = 1_000;
 

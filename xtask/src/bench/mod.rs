@@ -1,4 +1,4 @@
-//! Benchmarks: the tables of `docs/performance.md`.
+//! Benchmarks: the tables of `docs/benchmarks.md`.
 
 mod admission;
 pub(crate) mod common;
@@ -32,7 +32,7 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum BenchCommand {
-    /// Count the allocations and instructions of a put and a get, and compare them with docs/performance.md
+    /// Count the allocations and instructions of a put and a get, and compare them with docs/benchmarks.md
     Path {
         /// Count in the build of the tests instead of the `dist` profile; the recorded counts need the variables of .ci/run
         #[arg(long)]

@@ -1,4 +1,4 @@
-//! The first table of `docs/performance.md`: runs `gramme bench` against a new three-node cluster.
+//! The first table of `docs/benchmarks.md`: runs `gramme bench` against a new three-node cluster.
 
 use std::path::Path;
 use std::process::Child;

@@ -1,4 +1,4 @@
-//! Causes the errors of the table in `docs/http.md`, and checks the answers.
+//! Causes the errors of the table in `docs/http-api.md`, and checks the answers.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Tests of every request in `docs/http.md`.
+//! Tests of every request in `docs/http-api.md`.
 
 use anyhow::{Context, ensure};
 

@@ -17,23 +17,23 @@ use crate::run::root;
 const BOOTSTRAP_COMMAND: &str = "gramme dev --nodes";
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    run_page(programs, "docs/operations.md")
+    run_page(programs, "docs/add-and-remove-nodes.md")
 }
 
 pub(crate) fn losses(programs: &Programs) -> anyhow::Result<()> {
-    run_page(programs, "docs/losses.md")
+    run_page(programs, "docs/disaster-recovery.md")
 }
 
 pub(crate) fn two_sites(programs: &Programs) -> anyhow::Result<()> {
-    run_page(programs, "docs/two-sites.md")
+    run_page(programs, "docs/multiple-data-centers.md")
 }
 
 pub(crate) fn data_types(programs: &Programs) -> anyhow::Result<()> {
-    run_page(programs, "docs/data-types.md")
+    run_page(programs, "docs/crdts.md")
 }
 
 pub(crate) fn groups(programs: &Programs) -> anyhow::Result<()> {
-    run_page(programs, "docs/groups.md")
+    run_page(programs, "docs/key-groups.md")
 }
 
 fn run_page(programs: &Programs, page: &str) -> anyhow::Result<()> {
@@ -78,11 +78,11 @@ pub(super) fn run_page_text(
 }
 
 pub(crate) fn bootstrap(programs: &Programs) -> anyhow::Result<()> {
-    run_bootstrap_page(programs, "docs/founding.md")
+    run_bootstrap_page(programs, "docs/production-guide.md")
 }
 
 pub(crate) fn access(programs: &Programs) -> anyhow::Result<()> {
-    run_bootstrap_page(programs, "docs/access.md")
+    run_bootstrap_page(programs, "docs/security.md")
 }
 
 /// Runs a page that founds a cluster, with its ports replaced by free ones.

@@ -28,7 +28,7 @@ pub(super) fn run(programs: &Programs) -> anyhow::Result<()> {
         ("PYTHONDONTWRITEBYTECODE", "1".to_owned()),
     ];
     let variables = variables.map(|(name, value)| (name.to_owned(), value));
-    for page in ["docs/redis.md", "docs/recipes.md", "docs/shop.md"] {
+    for page in ["docs/redis-clients.md", "docs/recipes.md", "docs/network-partition-tutorial.md"] {
         run_page_text(programs, &std::fs::read_to_string(root().join(page))?, variables.to_vec())?;
         println!("{page} is as it says");
     }
@@ -41,7 +41,7 @@ fn shop_in_rust(programs: &Programs, packages: &str) -> anyhow::Result<()> {
         "cargo",
         &["build", "--manifest-path", "examples/recipes/shop-rs/Cargo.toml", "--target-dir", packages],
     )?;
-    let page = std::fs::read_to_string(root().join("docs/shop.md"))?
+    let page = std::fs::read_to_string(root().join("docs/network-partition-tutorial.md"))?
         .replace("python examples/recipes/shop.py", &format!("'{packages}/debug/shop'"))
         .replace("redis://127.0.0.1:6379", "demo/cluster.json north")
         .replace("redis://127.0.0.1:6381", "demo/cluster.json south")

@@ -32,9 +32,9 @@ pub(crate) fn run(others: &str) -> anyhow::Result<()> {
     let table = table(&rows);
     print!("{table}\n{others}");
     let page = page(&table) + others;
-    std::fs::write(docs.join("paper.md"), page)?;
+    std::fs::write(docs.join("dynamo-paper-results.md"), page)?;
     std::fs::write(docs.join("figure-8.svg"), picture(&rows))?;
-    println!("written: docs/paper.md, docs/figure-8.svg");
+    println!("written: docs/dynamo-paper-results.md, docs/figure-8.svg");
     Ok(())
 }
 

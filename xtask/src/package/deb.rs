@@ -30,6 +30,8 @@ pub(crate) fn make(gramme: &Path, into: &Path) -> anyhow::Result<PathBuf> {
     put("usr/share/doc/gramme/alerts.yaml", include_bytes!("../../package/alerts.yaml"), 0o644)?;
     put("usr/share/doc/gramme/dashboard.json", include_bytes!("../../package/dashboard.json"), 0o644)?;
     let control = include_str!("../../package/control").replace("VERSION", VERSION);
+    let maintainer = std::env::var("DEB_MAINTAINER").unwrap_or_else(|_| "The Gramme developers".to_owned());
+    let control = control.replace("MAINTAINER", &maintainer);
     put("DEBIAN/control", control.replace("ARCHITECTURE", architecture()).as_bytes(), 0o644)?;
     put("DEBIAN/postinst", include_bytes!("../../package/postinst"), 0o755)?;
     let package = into.join(format!("gramme_{VERSION}_{}.deb", architecture()));

@@ -1,4 +1,4 @@
-//! Hands over the partitions that this node no longer owns (`docs/ring-change.md`): asks the owners to take them over, and drops
+//! Hands over the partitions that this node no longer owns (`docs/rebalancing.md`): asks the owners to take them over, and drops
 //! those that enough owners have. Also tells other nodes how far this one is with the partitions that move.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! Partitions that change their owners (`docs/ring-change.md`).
+//! Partitions that change their owners (`docs/rebalancing.md`).
 //!
 //! | file | what it does |
 //! |---|---|

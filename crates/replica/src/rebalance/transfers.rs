@@ -1,4 +1,4 @@
-//! Moves partitions from old owners to new ones (`docs/ring-change.md`), except for the copying, which exchanges do, and for what
+//! Moves partitions from old owners to new ones (`docs/rebalancing.md`), except for the copying, which exchanges do, and for what
 //! happens to the old owners' copies (`cleanup.rs`).
 //!
 //! While partitions move, the members take turns. Whose turn it is asks all others for their progress a few times a second, and

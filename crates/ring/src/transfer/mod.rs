@@ -13,7 +13,7 @@
 //!   them have.
 //! - [`TransferTracker`]: what do all nodes report, and which partitions may go on?
 //!
-//! How copies are made and who decides is left to the caller. The rules are in `docs/ring-change.md`, and `tests/change/`
+//! How copies are made and who decides is left to the caller. The rules are in `docs/rebalancing.md`, and `tests/change/`
 //! checks them.
 //! Everything is O(partitions that move).
 //!

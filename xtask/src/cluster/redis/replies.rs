@@ -12,7 +12,7 @@ use crate::cluster::programs::Programs;
 use crate::run::{output, text};
 
 const UNSUPPORTED: &str = "is not supported by Gramme";
-/// Commands that are answered otherwise, with a part of the reply. `docs/redis.md` names them.
+/// Commands that are answered otherwise, with a part of the reply. `docs/redis-clients.md` names them.
 const DIFFERENT_REPLIES: [(&str, &str); 16] = [
     ("CLIENT ID", ":"),
     ("CLIENT INFO", " name=a "),

@@ -13,7 +13,7 @@ pub(super) struct Topology {
     /// The zone of each node.
     pub(super) zones: Vec<String>,
     pub(super) replicas: u8,
-    /// R and W, if not a majority. With two zones they are what one zone has, as `docs/two-sites.md` advises.
+    /// R and W, if not a majority. With two zones they are what one zone has, as `docs/multiple-data-centers.md` advises.
     pub(super) quorum: Option<u8>,
 }
 
