@@ -51,6 +51,8 @@ enum Command {
     Figures,
     /// Build the documentation of all crates, and a book of docs/ (needs mdbook)
     Doc,
+    /// Regenerate the CLI reference and the metrics reference in docs/
+    Reference,
     /// Pack the crates, and compile the first example of each from its archive
     Archives,
     /// Make a package for Debian and Ubuntu, an image with a compose file, and a chart for Kubernetes
@@ -70,6 +72,7 @@ fn main() -> anyhow::Result<()> {
         Command::Browser => browser::run(),
         Command::Figures => figures::run(),
         Command::Doc => doc(),
+        Command::Reference => reference(),
         Command::Archives => archives::run(),
         Command::Package => package::run(),
     }
@@ -79,4 +82,10 @@ fn doc() -> anyhow::Result<()> {
     let doc = ["doc", "--workspace", "--no-deps", "--locked"];
     run::cargo_with(&doc, &[("RUSTDOCFLAGS", "-D warnings")])?;
     book::make()
+}
+
+/// Runs the unit tests that compare the reference pages with the code, in the mode in which they rewrite the pages.
+fn reference() -> anyhow::Result<()> {
+    let test = [&["test", "--locked", "--lib"], &run::ALL_BUT_XTASK[..], &["reference_page_is_current"]];
+    run::cargo_with(&test.concat(), &[("UPDATE_REFERENCE", "1")])
 }

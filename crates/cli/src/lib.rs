@@ -4,6 +4,8 @@
 mod cli;
 mod commands;
 pub mod logging;
+#[cfg(test)]
+mod tests;
 
 use std::process::ExitCode;
 
