@@ -1,10 +1,12 @@
-//! Five short programs on the crates that are useful alone. `tests/` runs them, with kills and restarts.
+//! Five short example programs for the crates that can be used on their own.
 //!
-//! | `cargo run -p gramme-examples --bin …` | crate |
+//! The tests in `tests/` run them, including kills and restarts.
+//!
+//! | `cargo run -p gramme-examples --bin …` | Crate |
 //! |---|---|
-//! | `notes`: notes on devices that are often offline | `gramme-vclock` |
-//! | `shards`: which machine holds how much, and what moves | `gramme-ring` |
-//! | `differ`: in which lines two files differ | `gramme-merkle` |
-//! | `jobs`: workers that find each other, and ask each other | `gramme-gossip`, `gramme-transport` |
-//! | `remember`: a map in memory that survives `kill -9` | `gramme-log` |
+//! | `notes`: synchronizes notes between offline devices | `gramme-vclock` |
+//! | `shards`: assigns partitions to machines and lists the moves | `gramme-ring` |
+//! | `differ`: finds the lines in which two files differ | `gramme-merkle` |
+//! | `jobs`: workers that discover each other and exchange RPCs | `gramme-gossip`, `gramme-transport` |
+//! | `remember`: an in-memory map that survives `kill -9` | `gramme-log` |
 #![forbid(unsafe_code)]

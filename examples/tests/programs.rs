@@ -1,4 +1,4 @@
-//! Runs the programs as their users would.
+//! End-to-end tests of the example programs.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -10,15 +10,18 @@ fn directory() -> TempDir {
     tempfile::tempdir().expect("a directory")
 }
 
-/// What a program prints.
+/// Runs a program to completion, asserts that it succeeded, and returns its standard output.
 fn run(program: &str, directory: &TempDir, arguments: &[&str]) -> String {
-    let output =
-        Command::new(program).args(arguments).current_dir(directory.path()).output().expect("it starts");
+    let output = Command::new(program)
+        .args(arguments)
+        .current_dir(directory.path())
+        .output()
+        .expect("the program starts");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).expect("text")
 }
 
-/// A program that goes on, and its lines. It is killed at the end.
+/// A running example program with line-based input and output. It is killed when dropped.
 struct ChildProcess {
     child: Child,
     lines: std::io::Lines<BufReader<std::process::ChildStdout>>,
@@ -28,8 +31,12 @@ impl ChildProcess {
     fn start(program: &str, directory: &TempDir, arguments: &[&str]) -> Self {
         let mut command = Command::new(program);
         command.current_dir(directory.path());
-        let mut child =
-            command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("it starts");
+        let mut child = command
+            .args(arguments)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("the program starts");
         let lines = BufReader::new(child.stdout.take().expect("a pipe")).lines();
         Self { child, lines }
     }
@@ -39,7 +46,7 @@ impl ChildProcess {
     }
 
     fn send_line(&mut self, text: &str) -> String {
-        writeln!(self.child.stdin.as_mut().expect("a pipe"), "{text}").expect("it reads");
+        writeln!(self.child.stdin.as_mut().expect("a pipe"), "{text}").expect("the program reads its input");
         self.line()
     }
 }
@@ -69,7 +76,7 @@ fn notes_keeps_concurrent_edits() {
         notes(&["phone", "set", "buy", "bread"]);
     }
     let stored = fs::read(home.path().join("phone")).expect("a file");
-    assert!(stored.len() < 1_000, "it stays short");
+    assert!(stored.len() < 1_000, "the file must not grow with each edit");
     let device: serde_json::Value = serde_json::from_slice(&stored).expect("JSON");
     assert!(device[0]["actor"].is_string(), "JavaScript would round a number");
 }
@@ -89,7 +96,7 @@ fn jobs_fails_over_when_worker_is_killed() {
     fs::write(home.path().join("secret"), [7; 32]).expect("writable");
     let mut one = ChildProcess::start(jobs, &home, &["one", "127.0.0.1:0"]);
     let address = one.line().replace("one is at 127.0.0.1", "localhost");
-    assert_eq!(one.send_line("this"), "nobody has answered this");
+    assert_eq!(one.send_line("this"), "no worker responded to this");
     let mut done = || loop {
         if let Some(worker) = one.send_line("that").strip_suffix(" says THAT") {
             break worker.to_owned();

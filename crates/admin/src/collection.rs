@@ -1,4 +1,4 @@
-//! Hashes and sets as JSON, the same over HTTP and in exports.
+//! The JSON representation of CRDT hashes and sets, shared by the HTTP API and exports.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use bytes::Bytes;
 use gramme_object::{Content, Value};
 use serde::{Deserialize, Serialize};
 
-/// `{"fields": {"name": "ann"}}` or `{"members": ["apple"]}`.
+/// A hash or set as JSON: `{"fields": {"name": "ann"}}` or `{"members": ["apple"]}`.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Collection {
@@ -16,13 +16,13 @@ pub struct Collection {
     fields: BTreeMap<String, String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     members: Vec<String>,
-    /// Whether all names and values are in base64, since one of them is not UTF-8.
+    /// Whether all names and values are base64-encoded because at least one is not valid UTF-8.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     base64: bool,
 }
 
 impl Collection {
-    /// The hash or the set in a content that a reader was shown.
+    /// Converts the content returned by a read. Returns `None` unless the content is a CRDT hash or set.
     pub fn from_content(content: &Content) -> Option<Self> {
         let (fields, members) = match content.is_crdt().then(|| content.value())? {
             Value::String(_) => return None,
@@ -41,6 +41,11 @@ impl Collection {
         Some(Self { fields, members: members.iter().map(text).collect(), base64 })
     }
 
+    /// Converts the JSON representation to a hash or set value.
+    ///
+    /// # Errors
+    ///
+    /// Fails unless exactly one of `fields` and `members` is non-empty, or if the base64 encoding is invalid.
     pub fn to_value(&self) -> anyhow::Result<Value> {
         match (self.fields.is_empty(), self.members.is_empty()) {
             (false, true) => Ok(Value::Hash(decode_pairs(&self.fields, self.base64)?)),
@@ -50,15 +55,18 @@ impl Collection {
     }
 }
 
+/// Converts a JSON string to bytes, decoding it as base64 if `base64` is `true`.
 pub fn decode_bytes(text: &str, base64: bool) -> anyhow::Result<Bytes> {
     let decoded = if base64 { STANDARD.decode(text) } else { Ok(text.into()) };
     decoded.map(Bytes::from).map_err(|error| anyhow::anyhow!("base64: {error}"))
 }
 
+/// Decodes a list of hash field names or set members with [`decode_bytes`].
 pub fn decode_names<T: FromIterator<Bytes>>(all: &[String], base64: bool) -> anyhow::Result<T> {
     all.iter().map(|name| decode_bytes(name, base64)).collect()
 }
 
+/// Decodes the field names and values of a hash with [`decode_bytes`].
 pub fn decode_pairs<T: FromIterator<(Bytes, Bytes)>>(
     all: &BTreeMap<String, String>,
     base64: bool,

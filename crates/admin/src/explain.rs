@@ -74,7 +74,7 @@ pub fn render(result: &ExplainResponse, names: &NodeNames) -> String {
         };
         let mut contents = describe_contents(replica);
         if let Some(reason) = &replica.ineligible_reason {
-            contents += &format!(" (does not count towards quorums: {reason})");
+            contents += &format!(" (not quorum-eligible: {reason})");
         }
         table.add_row([
             names.replace_ids(&replica.node),
@@ -93,21 +93,23 @@ pub fn render(result: &ExplainResponse, names: &NodeNames) -> String {
     )
 }
 
-/// Explains which owners the removal of replaced versions waits for.
+/// Describes which owners block the garbage collection of superseded versions.
 fn gc_summary(result: &ExplainResponse) -> String {
     let Some(blocked) = &result.gc_blocked_by else { return String::new() };
     if blocked.is_empty() {
-        return "Every owner has seen what replaced the older versions. They will be forgotten shortly; in a \
-                last-write-wins bucket, once all members are up.\n"
+        return "All owners have seen the latest versions. Superseded versions will be garbage-collected \
+             shortly (in a last-write-wins bucket, once all members are up).\n"
             .to_owned();
     }
     let owner = |blocked: &BlockingOwner| {
         let node = &blocked.node;
-        let reason = if blocked.missing_versions { "has not seen it" } else { "has not reported" };
+        let reason = if blocked.missing_versions { "is missing versions" } else { "has not reported" };
         format!("{node} {reason}")
     };
     let owners = blocked.iter().map(owner).collect::<Vec<_>>().join("; ");
-    format!("Replaced versions are forgotten once every owner has seen their replacement: {owners}.\n")
+    format!(
+        "Superseded versions are garbage-collected once all owners have seen the latest versions: {owners}.\n"
+    )
 }
 
 fn describe_contents(replica: &ReplicaVersions) -> String {
@@ -131,14 +133,14 @@ fn describe_contents(replica: &ReplicaVersions) -> String {
         }
     };
     let versions = versions.iter().map(version).collect::<Vec<_>>().join(", ");
-    if is_owner { versions } else { format!("{versions}, kept for an owner") }
+    if is_owner { versions } else { format!("{versions}, stored as a hint") }
 }
 
 fn format_rfc3339(millis: u64) -> humantime::Rfc3339Timestamp {
     humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(millis.min(MAX_EXPIRY_MS)))
 }
 
-/// Whether the copies agree, and what will repair them.
+/// Describes whether the replicas of the key agree, and how they will be repaired if not.
 fn consistency_summary(result: &ExplainResponse) -> &'static str {
     let has_hints = |replica: &ReplicaVersions| {
         replica.replica_index.is_none()
@@ -146,12 +148,13 @@ fn consistency_summary(result: &ExplainResponse) -> &'static str {
     };
     match result.in_sync {
         _ if result.preference_list.iter().any(has_hints) => {
-            "Fallbacks keep copies for owners, and deliver them when those owners are back."
+            "Fallbacks hold hints, and deliver them when the owners are reachable again."
         }
         Some(true) => "All owners have the same versions.",
         Some(false) => {
-            "The owners differ. The next read that all of them answer repairs this, or the next anti-entropy exchange."
+            "The owners have different versions. Read repair fixes this on the next read that reaches \
+             all of them, or else the next anti-entropy exchange does."
         }
-        None => "Not all owners have answered.",
+        None => "Not all owners responded.",
     }
 }

@@ -1,10 +1,11 @@
-//! Whether all is well, and what to do if not: the sentences that `gramme status` and the console begin with.
+//! Evaluates the health checks that `gramme status` and the console display.
 //!
-//! "All is well" has one meaning: the next node may now be taken away, with its disk, and nothing that was acknowledged is
-//! lost. Whoever replaces all disks, restarts all nodes or rolls out a version waits for that before each.
+//! A cluster is healthy if any one node can be stopped or lose its disk without losing acknowledged writes.
+//! Operators wait for this state before each step of a rolling restart, upgrade or disk replacement.
 //!
-//! The checks are made from the status that programs get, so that nobody has to guess what its figures mean. What is worst
-//! comes first. A check of severity `info` only explains what the node is doing.
+//! The checks are derived from the same status response that API clients receive, so clients do not have to
+//! interpret its metrics. The most urgent check comes first. Checks of severity `info` only describe what the
+//! node is doing.
 
 use std::time::Duration;
 
@@ -17,20 +18,21 @@ use crate::status::{
     DiskPressure, HintStatus, LargeGroup, MemberStatus, NodeState, StatusResponse, UnassignedNode,
 };
 
-/// The beginning and the end of the `not-safe-to-stop` message, for those who do not wait already.
-pub const NOT_READY_PREFIX: &str = "do not take a node away yet: ";
-pub const WAIT_HINT: &str = ". `gramme status --wait` ends when you may";
+/// The prefix of the `not-safe-to-stop` message. `gramme status --wait` replaces it.
+pub const NOT_READY_PREFIX: &str = "do not stop a node yet: ";
+/// The suffix of the `not-safe-to-stop` message. `gramme status --wait` omits it.
+pub const WAIT_HINT: &str = ". Run `gramme status --wait` to wait until it is safe.";
 
-const RESCUE_MODE_MESSAGE: &str = "this node runs apart from its cluster, only so that its data can be saved: run `gramme backup saved \
-    --partial --config FILE` here, stop the node, and run `gramme restore saved` in the cluster. That also brings back values \
-    that were deleted or replaced since";
+const RESCUE_MODE_MESSAGE: &str = "this node is running in rescue mode, only so that its data can be backed up. Run `gramme backup saved \
+     --partial --config FILE` on this machine, stop the node, and run `gramme restore saved` against the \
+     cluster. This also restores values that were deleted or overwritten since the node was removed.";
 
-/// The usual N. With fewer, a dead node stops requests that need a quorum.
+/// The default replication factor. With a lower N, one failed node blocks requests that need a quorum.
 pub(crate) const DEFAULT_N: u8 = 3;
 
-/// How many weeks before something ends that is told.
+/// How long before a certificate or secret expires the health checks start to warn.
 const EXPIRY_WARNING_SECS: u64 = 30 * 86_400;
-/// From how many percent on a disk is said to fill up.
+/// The disk usage at which the `disk-filling-up` warning starts.
 const DISK_WARNING_PERCENT: u8 = 85;
 
 fn large_group(group: &LargeGroup) -> HealthCheck {
@@ -39,8 +41,8 @@ fn large_group(group: &LargeGroup) -> HealthCheck {
     HealthCheck::new(
         CheckCode::LargeKeyGroup,
         format!(
-            "the group {bucket}/{name}/ has at least {keys} keys of {megabytes} MB, and more nodes cannot share it: write new keys to \
-             smaller groups, such as {name}.YEAR-MONTH/"
+            "key group {bucket}/{name}/ has at least {keys} keys ({megabytes} MB). Adding nodes does \
+             not spread a key group. Write new keys to smaller groups, such as {name}.YEAR-MONTH/."
         ),
     )
 }
@@ -59,7 +61,7 @@ pub fn evaluate(status: &mut StatusResponse, is_stable: bool) {
         checks.push(HealthCheck::new(CheckCode::SplitBrain, SPLIT_BRAIN_MESSAGE.to_owned()));
     }
     if !status.quorum_available {
-        let message = "some keys have no quorum of owners that can be reached and count";
+        let message = "some keys do not have a quorum of reachable, quorum-eligible owners.";
         checks.push(HealthCheck::new(CheckCode::QuorumUnavailable, message.to_owned()));
     }
     checks.extend(expired_certificates(status));
@@ -83,7 +85,7 @@ pub fn evaluate(status: &mut StatusResponse, is_stable: bool) {
     checks.extend(scrub(status));
     checks.extend(status.nodes.iter().flat_map(peer_activity));
     if status.rescue_mode {
-        // All other advice would make a second cluster of it.
+        // Following any other advice would turn this node into a second cluster.
         checks = vec![HealthCheck::new(CheckCode::RescueMode, RESCUE_MODE_MESSAGE.to_owned())];
     }
     let names = NodeNames::from_status(status);
@@ -99,7 +101,8 @@ fn member_ids(status: &StatusResponse, predicate: impl Fn(&MemberStatus) -> bool
     status.nodes.iter().filter(|node| predicate(node)).map(|node| node.id.as_str()).collect()
 }
 
-/// What ends or fills up by itself in the next weeks.
+/// Returns warnings for certificates and secrets that expire within 30 days, and for disks that are filling
+/// up.
 fn expiring_soon(status: &StatusResponse) -> Vec<HealthCheck> {
     let mut checks = Vec::new();
     for node in &status.nodes {
@@ -109,7 +112,8 @@ fn expiring_soon(status: &StatusResponse) -> Vec<HealthCheck> {
                 checks.push(HealthCheck::new(
                     CheckCode::CertificateExpiring,
                     format!(
-                        "the certificate of {name} ends in {}, and then the others refuse it: {RENEW_HINT}",
+                        "the certificate of {name} expires in {}. The other nodes will then reject it. \
+                         {RENEW_HINT}",
                         format_days(remaining)
                     ),
                 ));
@@ -121,7 +125,7 @@ fn expiring_soon(status: &StatusResponse) -> Vec<HealthCheck> {
         checks.extend(used.map(|used| {
             HealthCheck::new(
                 CheckCode::DiskFillingUp,
-                format!("{used} % of the disk of {name} are full: make room, or let more nodes join"),
+                format!("the disk of {name} is {used}% full. Free disk space or add nodes."),
             )
         }));
     }
@@ -130,7 +134,7 @@ fn expiring_soon(status: &StatusResponse) -> Vec<HealthCheck> {
         HealthCheck::new(
             CheckCode::SecretExpiring,
             format!(
-                "the secret of a user ends in {}: `gramme user list` shows whose",
+                "a user's secret expires in {}. Run `gramme user list` to find the user.",
                 format_days(remaining)
             ),
         )
@@ -142,31 +146,31 @@ fn format_days(seconds: u64) -> String {
     format_duration(Duration::from_secs(if seconds < 86_400 { seconds } else { seconds - seconds % 86_400 }))
 }
 
-const RENEW_HINT: &str = "run `gramme certificate renew --config FILE` on its machine, with `--token` if the authority's key is on \
-    another one";
+const RENEW_HINT: &str = "Run `gramme certificate renew --config FILE` on the node's machine (add `--token` if the CA key is on \
+     another machine).";
 
 fn has_expired(node: &MemberStatus) -> bool {
     node.certificate_expires_in_s == Some(0)
 }
 
-/// Members whose certificates have ended. They run, but the others refuse them.
+/// Reports members with expired certificates. These members are running, but their peers reject them.
 fn expired_certificates(status: &StatusResponse) -> Option<HealthCheck> {
     let expired = member_ids(status, has_expired);
     (!expired.is_empty()).then(|| {
         HealthCheck::new(
             CheckCode::CertificateExpired,
             format!(
-                "the certificates of {} have ended, so the other nodes refuse them: {RENEW_HINT}",
+                "the certificate has expired on {}. Other nodes reject expired certificates. {RENEW_HINT}",
                 expired.join(", ")
             ),
         )
     })
 }
 
-/// Members that do not answer, and the command that goes on without them if they are gone for good.
+/// Reports unreachable members, or the loss of a voting majority, with the commands to recover.
 fn down_nodes(status: &StatusResponse) -> Option<HealthCheck> {
     let all = status.nodes.len();
-    // Whoever is only refused is not gone.
+    // A member that is rejected only because its certificate has expired is not down.
     let is_down = |node: &MemberStatus| node.state == NodeState::Down && !has_expired(node);
     let down = member_ids(status, is_down);
     let voters = status.nodes.iter().filter(|node| !is_down(node) && !node.non_voting).count();
@@ -175,10 +179,11 @@ fn down_nodes(status: &StatusResponse) -> Option<HealthCheck> {
         return Some(HealthCheck::new(
             CheckCode::NoMajority,
             format!(
-                "members and owners cannot be changed: only {voters} of {all} members can vote. If the others are only cut off, \
-                 wait: both sides go on, and get each other's writes when they meet. Start those that are off, with `--seed \
-                 HOST:PORT` if addresses have changed. Only if some are off for good, or have lost their disks, `gramme plan \
-                 unsafe-recover{lost}{node_ids}` shows what it would cost to continue"
+                "only {voters} of {all} members can vote, so the layout cannot be changed.\nIf this is \
+                 a network partition, wait. Both sides keep running and exchange their writes when \
+                 they reconnect.\nIf nodes are stopped, start them (add `--seed HOST:PORT` if \
+                 addresses changed).\nOnly if nodes or their disks are permanently lost, run `gramme \
+                 plan unsafe-recover{lost}{node_ids}` to preview the data loss of a recovery."
             ),
         ));
     }
@@ -186,22 +191,24 @@ fn down_nodes(status: &StatusResponse) -> Option<HealthCheck> {
     Some(HealthCheck::new(
         CheckCode::NodeDown,
         format!(
-            "no answer from {}: if it is only cut off, wait: it goes on, and gets what it has missed. Start what is off, with `--seed \
-             HOST:PORT` if addresses have changed. To continue without a node that is gone for good: `gramme plan force-remove {first}`",
+            "cannot reach {}.\nIf this is a network partition, wait. {first} catches up when it \
+             reconnects.\nIf {first} is stopped, start it (add `--seed HOST:PORT` if addresses \
+             changed).\nIf {first} is permanently lost, run `gramme plan force-remove {first}`. To put \
+             a new node in its place, run `gramme plan replace {first} NEW` first.",
             down.join(", ")
         ),
     ))
 }
 
-/// Why the next node must not be taken away yet, though nobody has to do anything about it.
+/// Builds the `not-safe-to-stop` message, which lists conditions that resolve without operator action.
 fn not_ready_message(status: &StatusResponse) -> String {
     let moves = status.partitions_transferring > 0 || status.under_replicated;
     let reasons = [
-        "waiting for an answer from",
-        "copies do not count yet on",
-        "others are to take over data of",
-        "not compared with all others since one was away:",
-        "no vote on changes yet from",
+        "no response from",
+        "replicas are not quorum-eligible yet on",
+        "handoff is pending on",
+        "anti-entropy after an outage is pending on",
+        "layout changes cannot be voted on yet by",
     ];
     let reason = |node: &MemberStatus| {
         let is = [
@@ -217,33 +224,40 @@ fn not_ready_message(status: &StatusResponse) -> String {
         let node_ids = member_ids(status, |node| reason(node) == Some(at));
         (!node_ids.is_empty()).then(|| format!("{text} {}", node_ids.join(", ")))
     });
-    let text: Vec<String> = messages.chain(moves.then(|| "partitions change owners".to_owned())).collect();
+    let text: Vec<String> =
+        messages.chain(moves.then(|| "partitions are being transferred".to_owned())).collect();
     format!("{NOT_READY_PREFIX}{}{WAIT_HINT}", text.join("; "))
 }
 
-/// Several nodes whose copies do not count may wait for each other.
+/// Reports when several members are not quorum-eligible, because their recoveries may be waiting for each
+/// other.
 fn ineligible_nodes(status: &StatusResponse) -> Option<HealthCheck> {
     let ineligible = member_ids(status, |node| node.responded && node.is_alive_but_ineligible());
     (ineligible.len() > 1).then(|| {
-        HealthCheck::new(CheckCode::NodesIneligible, format!(
-            "the copies of {} do not count. If that does not end in a minute, they have lost data, and wait for each other: let \
-             the one of them with the most keys count again (`gramme accept-data-loss --endpoint` and its HTTP address)",
-            ineligible.join(", ")
-        ))
+        HealthCheck::new(
+            CheckCode::NodesIneligible,
+            format!(
+                "replicas on {} are not quorum-eligible. If this lasts more than a minute, these nodes \
+             have lost data and are waiting for each other. In that case, run `gramme accept-data-loss \
+             --endpoint HOST:PORT` with the HTTP address of the node that has the most keys.",
+                ineligible.join(", ")
+            ),
+        )
     })
 }
 
-/// Why partitions of the asked node do not count towards quorums, and what they wait for.
+/// Reports the recovering partitions of the responding node, and the condition that recovery is waiting for.
 fn recovering_partitions(status: &StatusResponse) -> Option<HealthCheck> {
     let partitions = Some(status.partitions_recovering).filter(|partitions| *partitions > 0)?;
     let lacks = format!(
-        "{partitions} partitions of this node may lack acknowledged writes, and do not count towards quorums"
+        "{partitions} partitions on this node may be missing acknowledged writes and are not quorum-eligible"
     );
     if status.n == 1 {
         return Some(HealthCheck::new(
             CheckCode::PartitionsRecovering,
             format!(
-                "{lacks}. No other node has copies: `gramme accept-data-loss --endpoint …` lets them count again, without the lost writes"
+                "{lacks}. No other node has replicas. Run `gramme accept-data-loss --endpoint \
+                 HOST:PORT` to continue without the lost writes."
             ),
         ));
     }
@@ -253,19 +267,21 @@ fn recovering_partitions(status: &StatusResponse) -> Option<HealthCheck> {
         match waits_for.is_empty() {
             true => {
                 format!(
-                    "{lacks}: they count again once they were compared with every other owner, whose copies must count"
+                    "{lacks}. Recovery finishes once they have synchronized with all other owners, \
+                     which must be quorum-eligible."
                 )
             }
             false => format!(
-                "{lacks}: waiting for {waits_for} to confirm that no hinted copies are left for them there"
+                "{lacks}. Waiting for {waits_for} to confirm that all hints for these partitions have \
+                 been delivered."
             ),
         },
     ))
 }
 
-/// What is wrong with a node that answers.
+/// Reports disk pressure, clock skew and unresponsiveness on one member.
 fn node_problems(node: &MemberStatus) -> Vec<HealthCheck> {
-    // While a disk is full, its node answers some questions late.
+    // A node with a full disk responds late to some requests, so suspect nodes are included.
     let accepts = match node.disk_pressure.filter(|_| node.state != NodeState::Down) {
         Some(DiskPressure::Low) => Some((CheckCode::DiskLow, "deletes")),
         Some(DiskPressure::Full) => Some((CheckCode::DiskFull, "nothing")),
@@ -273,13 +289,15 @@ fn node_problems(node: &MemberStatus) -> Vec<HealthCheck> {
     };
     let name = &node.id;
     let full = accepts.map(|(code, accepts)| {
-        HealthCheck::new(code, format!("the disk of {name} is nearly full, so it takes {accepts}: its keys have fewer copies until it has room"))
+        HealthCheck::new(code, format!("{name} is low on disk space and accepts {accepts}. New writes are under-replicated until you \
+             free space."))
     });
     let skew = node.clock_skew_ms.map(|skew| {
         HealthCheck::new(
             CheckCode::ClockSkew,
             format!(
-                "the clock of {name} is off by {}, so it does not coordinate last-write-wins puts",
+                "the clock of {name} is skewed by {}. The node does not coordinate last-write-wins \
+                 puts until its clock is corrected.",
                 format_millis(skew)
             ),
         )
@@ -287,31 +305,31 @@ fn node_problems(node: &MemberStatus) -> Vec<HealthCheck> {
     let unresponsive = node.unresponsive.then(|| {
         HealthCheck::new(
             CheckCode::NodeUnresponsive,
-            format!("{name} does not answer its clients, though it runs: look at its log, and restart it"),
+            format!("{name} is running but does not respond to clients. Check its log and restart it."),
         )
     });
     full.into_iter().chain(skew).chain(unresponsive).collect()
 }
 
-/// Fewer copies than a cluster needs that is to outlive a node.
+/// Reports a replication factor that is too low to tolerate a node failure.
 fn low_replication(status: &StatusResponse) -> Option<HealthCheck> {
     let n = Some(status.n).filter(|n| *n < DEFAULT_N)?;
     let first =
-        if status.nodes.len() >= usize::from(DEFAULT_N) { "" } else { "once there are three nodes, " };
-    let more = format!("{first}`gramme plan set-replicas {DEFAULT_N}` keeps more copies");
+        if status.nodes.len() >= usize::from(DEFAULT_N) { "" } else { " once the cluster has three nodes" };
+    let more = format!("Run `gramme plan set-replicas {DEFAULT_N}`{first}.");
     Some(match n {
         1 => HealthCheck::new(
             CheckCode::NoRedundancy,
-            format!("each key has one copy, which is lost with its node: {more}"),
+            format!("each key has only one replica, so losing a node loses data. {more}"),
         ),
         _ => HealthCheck::new(
             CheckCode::LowReplicationFactor,
-            format!("N = {n}, so some keys lack a quorum of owners while a node is down: {more}"),
+            format!("N = {n}, so some keys have no quorum of owners while a node is down. {more}"),
         ),
     })
 }
 
-/// Partitions with fewer copies than N says, as transfers were cancelled.
+/// Reports partitions that have only one replica although N is higher, because transfers were canceled.
 fn single_replica_partitions(status: &StatusResponse) -> Option<HealthCheck> {
     let n = Some(status.n).filter(|n| *n > 1)?;
     let count = Some(status.single_replica_partitions)
@@ -319,12 +337,13 @@ fn single_replica_partitions(status: &StatusResponse) -> Option<HealthCheck> {
     Some(HealthCheck::new(
         CheckCode::SingleReplicaPartitions,
         format!(
-            "{count} partitions have one copy, though N = {n}: `gramme plan set-replicas {n}` and `gramme plan commit` give them more"
+            "{count} partitions have only one replica, although N = {n}. Run `gramme plan set-replicas \
+             {n}` and `gramme plan commit`."
         ),
     ))
 }
 
-/// Nodes that share a name can only be told apart by their ids.
+/// Reports a name that several nodes share. Such nodes can only be addressed by ID or address.
 fn duplicate_names(status: &StatusResponse) -> Option<HealthCheck> {
     let unassigned = status.unassigned_nodes.iter().map(|node| node.name.as_str());
     let mut names: Vec<&str> = status.nodes.iter().map(|node| node.name.as_str()).chain(unassigned).collect();
@@ -332,64 +351,66 @@ fn duplicate_names(status: &StatusResponse) -> Option<HealthCheck> {
     let twice = names.windows(2).find(|pair| pair[0] == pair[1] && !pair[0].is_empty())?;
     Some(HealthCheck::new(
         CheckCode::DuplicateNodeName,
-        format!("several nodes are called {}: set another `name` in their settings", twice[0]),
+        format!("several nodes are named {}. Set a unique `name` in each node's configuration.", twice[0]),
     ))
 }
 
-/// Partitions on their way, and a pause that somebody may have forgotten.
+/// Reports partition transfers that are in progress or paused.
 fn transfers(status: &StatusResponse) -> Option<HealthCheck> {
     let moving = status.partitions_transferring;
     match (status.transfers_paused, moving) {
         (false, 0) => None,
         (false, _) => Some(HealthCheck::new(
             CheckCode::TransfersInProgress,
-            format!("{moving} partitions move to other owners: `gramme transfers --watch` shows them"),
+            format!(
+                "{moving} partitions are being transferred to new owners. Run `gramme transfers --watch` \
+                 to follow the progress."
+            ),
         )),
         (true, _) => Some(HealthCheck::new(
             CheckCode::TransfersPaused,
             format!(
-                "copying to new owners is paused, and {moving} partitions wait for it: `gramme transfers --resume`"
+                "transfers are paused, and {moving} partitions are waiting. Run `gramme transfers \
+                 --resume` to continue."
             ),
         )),
     }
 }
 
-/// Nodes that have joined but own no partitions yet.
+/// Reports nodes that have joined but own no partitions yet.
 fn unassigned_nodes(status: &StatusResponse) -> Vec<HealthCheck> {
     let check = |node: &UnassignedNode| {
         let name = &node.id;
         match node.state == NodeState::Alive {
             true => HealthCheck::new(
                 CheckCode::NodeUnassigned,
-                format!("{name} has joined but owns no partitions: run `gramme plan add {name}`"),
+                format!("{name} has joined but owns no partitions. Run `gramme plan add {name}`."),
             ),
             false => HealthCheck::new(
                 CheckCode::UnassignedNodeDown,
-                format!("{name} has joined but does not answer: start it"),
+                format!("{name} has joined but is unreachable. Start it."),
             ),
         }
     };
     status.unassigned_nodes.iter().map(check).collect()
 }
 
-/// The nodes that tombstones wait for.
+/// Reports unreachable nodes that block tombstone GC.
 fn blocked_gc(status: &StatusResponse) -> Option<HealthCheck> {
     let waiting = Some(status.gc_keys_pending).filter(|waiting| *waiting > 0)?;
     let blocked = status.gc_blocked_by.join(", ");
-    let text = || {
-        format!(
-            "at least {waiting} keys keep a tombstone or replaced versions until {blocked} can be reached"
-        )
-    };
+    let text =
+        || format!("tombstone GC for at least {waiting} keys is blocked until {blocked} can be reached.");
     (!blocked.is_empty()).then(|| HealthCheck::new(CheckCode::GcBlocked, text()))
 }
 
-/// Whether background work is slowed down.
+/// Reports background work that is throttled to less than half of its configured rate.
 fn throttled_background_work(status: &StatusResponse) -> Option<HealthCheck> {
     let (now, max) = (status.background.bytes_per_second >> 20, status.background.max_bytes_per_second >> 20);
     let text = || {
         format!(
-            "background work is slowed down to {now} of {max} MiB/s: this node's reads and writes are slow"
+            "background work is throttled to {now} of {max} MiB/s because disk reads and writes on \
+             this node are slow."
         )
     };
     (now < max / 2).then(|| HealthCheck::new(CheckCode::BackgroundThrottled, text()))
@@ -406,36 +427,41 @@ fn scrub(status: &StatusResponse) -> Option<HealthCheck> {
         (total.saturating_sub(done) * millis).checked_div(done).map_or_else(|| "?".to_owned(), format_millis);
     Some(HealthCheck::new(
         CheckCode::ScrubInProgress,
-        format!("scrub: {done} of {total} partitions read in {}, {remaining} left", format_millis(millis)),
+        format!("scrubbed {done} of {total} partitions in {}, {remaining} remaining.", format_millis(millis)),
     ))
 }
 
-/// What the asked node does for another one.
+/// Reports the hinted handoff and anti-entropy work that the responding node is doing for a member.
 fn peer_activity(node: &MemberStatus) -> Vec<HealthCheck> {
     let name = &node.id;
     let comparing = node.exchange.as_ref().filter(|exchange| exchange.leaves > 0).map(|exchange| {
         let (partitions, leaves, keys) = (exchange.partitions, exchange.leaves, exchange.keys);
-        HealthCheck::new(CheckCode::AntiEntropyInProgress, format!(
-            "comparing with {name}: {partitions} partitions and {leaves} leaves left, {keys} keys repaired"
-        ))
+        HealthCheck::new(
+            CheckCode::AntiEntropyInProgress,
+            format!(
+                "anti-entropy with {name}: {partitions} partitions and {leaves} Merkle leaves remaining, \
+             {keys} keys repaired."
+            ),
+        )
     });
     hints(&node.hints, name).into_iter().chain(comparing).collect()
 }
 
-/// The hinted copies that the asked node keeps for another node, and the progress of delivering them.
+/// Reports the hints that the responding node stores for the member `name`, and the progress of their
+/// delivery.
 fn hints(hints: &HintStatus, name: &str) -> Option<HealthCheck> {
     let (hint_count, bytes) = (Some(hints.count).filter(|hint_count| *hint_count > 0)?, hints.bytes);
-    let summary = format!("{hint_count} copies ({bytes} bytes) kept here for {name}");
+    let summary = format!("this node stores {hint_count} hints ({bytes} bytes) for {name}");
     Some(HealthCheck::new(
         CheckCode::HintsPending,
         match hints.delivered.zip(hints.elapsed_ms) {
-            None => format!("{summary}, to be delivered when it is back"),
+            None => format!("{summary}. They will be delivered when that node is reachable."),
             Some((done, millis)) => {
                 let rate = done * 1_000 / millis.max(1);
                 let remaining = hint_count
                     .checked_div(rate)
                     .map_or_else(|| "?".to_owned(), |remaining| format_millis(remaining * 1_000));
-                format!("{summary}; {done} delivered, {rate}/s, {remaining} left")
+                format!("{summary}: {done} delivered, {rate}/s, {remaining} remaining.")
             }
         },
     ))
@@ -483,7 +509,7 @@ mod tests {
         assert_eq!(codes(&status), [CheckCode::NodeDown, CheckCode::TransfersPaused]);
         let text = &status.checks[0].message;
         assert!(
-            text.starts_with("no answer from n3:") && text.ends_with("`gramme plan force-remove n3`"),
+            text.starts_with("cannot reach n3.") && text.ends_with("`gramme plan replace n3 NEW` first."),
             "{text}"
         );
     }
@@ -499,7 +525,7 @@ mod tests {
             assert!(!status.healthy);
             assert_eq!(codes(&status), [CheckCode::NotSafeToStop]);
             let text = &status.checks[0].message;
-            assert!(text.starts_with("do not take a node away yet: waiting for an answer from n1"), "{text}");
+            assert!(text.starts_with("do not stop a node yet: no response from n1"), "{text}");
         }
     }
 

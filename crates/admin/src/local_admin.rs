@@ -1,9 +1,11 @@
-//! How a command proves to a node that it runs for its operator: for somebody who can read the node's key.
+//! Challenge-response authentication for local admin commands, which prove that they can read the node's
+//! private key.
 //!
-//! While a node is down, any other program of its machine may listen on its port, and get whatever a command sends there. So the
-//! key never leaves a process. The node first shows that it has it, by a MAC over a number that the command has drawn. Then the
-//! command signs its request: a MAC over the node's answer, the method, the target and the body. Whoever stands in between can
-//! pass that on as it is, once, and nothing else.
+//! While a node is down, any other process on its machine can listen on its port and receive the requests of
+//! a command. The key is therefore never sent. The node first proves that it has the key by returning a MAC
+//! over a nonce from the command. The command then signs its request with a MAC over the node's nonce, the
+//! method, the target and the body. A man in the middle can only forward the request unchanged, and only
+//! once.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -16,25 +18,25 @@ use hyper::http::header;
 use hyper::http::request::Parts;
 use serde::{Deserialize, Serialize};
 
-/// How long a command has to send its request.
+/// How long a nonce issued by the node is valid for signing a request.
 const NONCE_TTL: Duration = Duration::from_secs(30);
 /// The scheme of the `Authorization` header.
 const SCHEME: &str = "Operator";
 
-/// What is made of a node's key for this purpose.
+/// The MAC key for local admin authentication, derived from the node's private key.
 #[derive(Clone, Copy)]
 pub struct LocalAdminKey([u8; 32]);
 
-/// A node's answer to the number of a command.
+/// A node's response to the authentication challenge of a local admin command.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ChallengeResponse {
-    /// What the request must be signed with.
+    /// The node's nonce, which the request signature must cover.
     nonce: String,
-    /// That the node has the key.
+    /// The proof that the node has the key: a MAC over both nonces.
     mac: String,
 }
 
-/// A number that cannot be guessed.
+/// Returns a random 128-bit nonce in hexadecimal.
 pub fn random_nonce() -> String {
     format!("{:032x}", rand::random::<u128>())
 }
@@ -44,12 +46,15 @@ impl LocalAdminKey {
         Self(blake3::derive_key("gramme 2026 operator of a node", node_key.trim().as_bytes()))
     }
 
-    /// None of the parts contains a line break.
+    /// Computes the MAC of `parts`, which must not contain line breaks.
     fn mac(&self, parts: &[&str]) -> String {
         blake3::keyed_hash(&self.0, parts.join("\n").as_bytes()).to_hex().to_string()
     }
 
-    /// The `Authorization` of a request to the node that gave this answer to `asked`. `None` if it does not have the key.
+    /// Returns the `Authorization` header for a request to the node that responded to `client_nonce` with
+    /// `proof`.
+    ///
+    /// Returns `None` if `proof` does not show that the node has the key.
     pub fn sign(
         &self,
         (client_nonce, proof): (&str, &ChallengeResponse),
@@ -66,32 +71,37 @@ impl LocalAdminKey {
     }
 }
 
-/// Compares hashes, as the time that this takes says nothing about them.
+/// Compares two strings by their hashes, so that the timing reveals nothing about the strings.
 fn constant_time_eq(one: &str, other: &str) -> bool {
     hash_secret(one) == hash_secret(other)
 }
 
-/// A running node's side.
+/// Server side of the challenge-response authentication for local admin commands.
 pub struct LocalAdminAuth {
     key: LocalAdminKey,
     started_at: Instant,
-    /// Part of all its numbers.
+    /// A random prefix of all nonces, which invalidates them when the node restarts.
     run_id: String,
-    /// The numbers that requests were signed with lately.
+    /// The nonces of recently verified requests, kept to reject replays.
     used_nonces: Mutex<BTreeMap<String, Instant>>,
 }
 
 impl LocalAdminAuth {
+    /// Creates an authenticator that accepts requests signed with `key`.
     pub fn new(key: LocalAdminKey) -> Self {
         Self { key, started_at: Instant::now(), run_id: random_nonce(), used_nonces: Mutex::default() }
     }
 
+    /// Issues a nonce for one request, with a MAC that proves to the client that this node has the key.
     pub fn respond_to_challenge(&self, client_nonce: &str) -> ChallengeResponse {
         let nonce = format!("{}-{}-{}", self.run_id, self.started_at.elapsed().as_secs(), random_nonce());
         ChallengeResponse { mac: self.key.mac(&["node", &nonce, client_nonce]), nonce }
     }
 
-    /// The hash that the body must have, if the operator has signed this request.
+    /// Verifies the signature of a request and returns the hash that its body must have.
+    ///
+    /// Returns `None` if the signature is missing or invalid, or if its nonce has expired or was already
+    /// used.
     pub fn verify(&self, parts: &Parts) -> Option<String> {
         let words = parts.headers.get(header::AUTHORIZATION)?.to_str().ok()?.split(' ').collect::<Vec<_>>();
         let [SCHEME, nonce, body, mac] = words[..] else { return None };
@@ -109,7 +119,7 @@ impl LocalAdminAuth {
     }
 }
 
-/// What makes an admin of whoever can read the node's key, at that node.
+/// Reads the node's private key and derives the key that grants admin access to that node.
 pub fn local_admin_key(config: &Config) -> anyhow::Result<LocalAdminKey> {
     Ok(LocalAdminKey::from_node_key(&read_file(&config.key_file)?))
 }
@@ -131,20 +141,24 @@ mod tests {
         let node_id = LocalAdminAuth::new(key);
         let sign =
             |proof: &ChallengeResponse| key.sign((client_nonce, proof), "PUT", "/admin/users/ada?x", b"ada");
-        let signed = sign(&node_id.respond_to_challenge(client_nonce)).expect("it has the key");
+        let signed = sign(&node_id.respond_to_challenge(client_nonce)).expect("the node has the key");
         for (method, target) in [("DELETE", "/admin/users/ada?x"), ("PUT", "/admin/users/eve?x")] {
             assert_eq!(node_id.verify(&request(method, target, &signed)), None);
         }
         let body = blake3::hash(b"ada").to_hex().to_string();
         assert_eq!(node_id.verify(&request("PUT", "/admin/users/ada?x", &signed)), Some(body));
-        assert_eq!(node_id.verify(&request("PUT", "/admin/users/ada?x", &signed)), None, "a second time");
-        let old = sign(&node_id.respond_to_challenge(client_nonce)).expect("it has the key");
+        assert_eq!(
+            node_id.verify(&request("PUT", "/admin/users/ada?x", &signed)),
+            None,
+            "a replay is rejected"
+        );
+        let old = sign(&node_id.respond_to_challenge(client_nonce)).expect("the node has the key");
         assert_eq!(
             LocalAdminAuth::new(key).verify(&request("PUT", "/admin/users/ada?x", &old)),
             None,
-            "a restart"
+            "a nonce from before a restart is rejected"
         );
-        // Who does not have the key gets nothing to pass on, whatever the node has told him before.
+        // An impostor gets no signed request to forward, even if it replays an earlier response of the node.
         assert!(sign(&node_id.respond_to_challenge("2")).is_none());
         assert!(
             sign(

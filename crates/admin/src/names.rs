@@ -1,12 +1,13 @@
-//! Nodes by what people call them: commands take names, addresses and the beginnings of ids, and everybody who answers people
-//! does so with names.
+//! Translates between node IDs and node names.
+//!
+//! Commands accept names, HTTP addresses and ID prefixes. Output for operators uses names.
 
 use gramme_config::exit::{NOT_FOUND, USAGE, exit_error};
 use gramme_transport::Role;
 
 use crate::status::StatusResponse;
 
-/// The shortest beginning of an id that is accepted.
+/// The minimum length of an ID prefix that identifies a node.
 const MIN_ID_PREFIX_LEN: usize = 4;
 
 struct NodeName {
@@ -15,7 +16,7 @@ struct NodeName {
     http: String,
 }
 
-/// All nodes that a status names.
+/// A lookup table of the IDs, names and HTTP addresses of all nodes in a status response.
 #[derive(Default)]
 pub struct NodeNames(Vec<NodeName>);
 
@@ -32,13 +33,15 @@ impl NodeNames {
         Self(members.chain(unassigned).map(entry).collect())
     }
 
-    /// Knows a native client by its name, too.
+    /// Adds a native client, so that its ID is displayed as its name.
     pub fn add_client(&mut self, name: &str) {
         let id = Role::Client(name.to_owned()).id().to_string();
         self.0.push(NodeName { id, name: name.to_owned(), http: String::new() });
     }
 
-    /// The id of the node that is meant. An id that is not known is left to the node to judge.
+    /// Resolves a name, HTTP address, ID or ID prefix to a node ID.
+    ///
+    /// A complete ID that is not in the table is returned unchanged, for the server to validate.
     pub fn resolve_id(&self, input: &str) -> anyhow::Result<String> {
         let is_id = input.len() == 16 && input.bytes().all(|byte| byte.is_ascii_hexdigit());
         let is_exact = |entry: &&NodeName| [&entry.name, &entry.http, &entry.id].contains(&&input.to_owned());
@@ -53,19 +56,16 @@ impl NodeNames {
             [] => {
                 let all: Vec<_> =
                     self.0.iter().map(|entry| format!("{} ({})", entry.name, entry.http)).collect();
-                Err(exit_error(
-                    NOT_FOUND,
-                    format!("there is no node '{input}'; there are: {}", all.join(", ")),
-                ))
+                Err(exit_error(NOT_FOUND, format!("unknown node '{input}'; known nodes: {}", all.join(", "))))
             }
             _ => {
                 let ids: Vec<_> = candidates.iter().map(|entry| entry.id.as_str()).collect();
-                Err(exit_error(USAGE, format!("'{input}' may be any of these nodes: {}", ids.join(", "))))
+                Err(exit_error(USAGE, format!("'{input}' is ambiguous; matching nodes: {}", ids.join(", "))))
             }
         }
     }
 
-    /// Replaces ids where a name means one node only.
+    /// Replaces node IDs in `text` with node names, except for names that several nodes share.
     pub fn replace_ids(&self, text: &str) -> String {
         let mut text = text.to_owned();
         for NodeName { id, name, .. } in &self.0 {
@@ -102,9 +102,13 @@ mod tests {
         for input in ["n1", "h:1", "00aa1", "00aa11bb22cc33dd"] {
             assert_eq!(id(input).as_deref(), Ok("00aa11bb22cc33dd"), "{input}");
         }
-        assert_eq!(id("1234567890abcdef").as_deref(), Ok("1234567890abcdef"), "it may be gone for long");
-        assert!(id("x").is_err_and(|error| error.contains("any of these nodes: 00aa99bb22cc33dd, ff")));
-        assert!(id("00aa").is_err() && id("00a").is_err_and(|error| error.contains("there are: n1 (")));
+        assert_eq!(
+            id("1234567890abcdef").as_deref(),
+            Ok("1234567890abcdef"),
+            "an unknown ID may belong to a removed node"
+        );
+        assert!(id("x").is_err_and(|error| error.contains("matching nodes: 00aa99bb22cc33dd, ff")));
+        assert!(id("00aa").is_err() && id("00a").is_err_and(|error| error.contains("known nodes: n1 (")));
         assert_eq!(names.replace_ids("add 00aa11bb22cc33dd and ff"), "add n1 and ff");
     }
 }

@@ -81,14 +81,15 @@ pub struct DataLossResponse {
 /// The start of the description of a change that force-removes a node.
 pub const FORCE_REMOVE_PREFIX: &str = "force-remove ";
 
-pub const FORCE_REMOVE_WARNING: &str = "Do this only if these nodes are off for good: the cluster refuses them for ever. If they are only cut \
-    off, wait: they go on, and both sides get each other's writes when they meet.";
+/// The warning that is printed before nodes are force-removed.
+pub const FORCE_REMOVE_WARNING: &str = "Continue only if these nodes are permanently lost: the cluster will never accept them again. If this \
+     is a network partition, wait. Both sides keep running and exchange their writes when they reconnect.";
 
-/// Says what is lost with nodes that are gone for good.
+/// Formats the number of partitions that lose all or a majority of their replicas.
 pub fn render_data_loss(partitions: usize, lost_partitions: usize, quorum_lost: usize) -> String {
     format!(
-        "of {partitions} partitions, {lost_partitions} are lost completely; {quorum_lost} more lose most of their replicas, and may lack \
-         writes\n"
+        "{lost_partitions} of {partitions} partitions lose all replicas; {quorum_lost} more lose a \
+         majority of their replicas and may be missing writes\n"
     )
 }
 
@@ -110,7 +111,7 @@ pub fn render(view: &PlanResponse, names: &NodeNames) -> String {
     output += &format!("{}\n", table.trim_fmt());
     let BeforeAfter { before, after } = view.n;
     if before != after {
-        output += &format!("N goes from {before} to {after}\n");
+        output += &format!("N changes from {before} to {after}\n");
     }
     let BeforeAfter { before, after: total } = view.partition_count;
     if before != total {
@@ -120,12 +121,12 @@ pub fn render(view: &PlanResponse, names: &NodeNames) -> String {
     let weighted_nodes = view.nodes.iter().filter(|node| node.weight > 0).count();
     if after < DEFAULT_N && weighted_nodes >= usize::from(DEFAULT_N) {
         output += &format!(
-            "N = {after}: `gramme plan set-replicas {DEFAULT_N}` would keep every key on {DEFAULT_N} of these nodes\n"
+            "N = {after}; run `gramme plan set-replicas {DEFAULT_N}` to store each key on {DEFAULT_N} nodes\n"
         );
     }
     let replicas = view.replicas_moved;
     output += &format!(
-        "{} partitions change owners; {replicas} copies move, about {}\n",
+        "{} partitions change owners; {replicas} replicas move, about {}\n",
         view.partitions_moved,
         format_size(view.estimated_bytes)
     );
@@ -141,7 +142,8 @@ pub fn render(view: &PlanResponse, names: &NodeNames) -> String {
     if let Some(node) = without.first().filter(|_| !with.is_empty()) {
         let id = names.replace_ids(&node.id);
         output += &format!(
-            "nodes without a zone count as one more zone: `gramme plan set-zone {id} ZONE` gives {id} one\n"
+            "nodes without a zone are treated as one additional zone; assign one with `gramme plan \
+             set-zone {id} ZONE`\n"
         );
     }
     let imbalanced = view.zone_imbalanced;
@@ -153,7 +155,8 @@ pub fn render(view: &PlanResponse, names: &NodeNames) -> String {
     let moving = view.partitions_transferring;
     if moving > 0 {
         output += &format!(
-            "{moving} partitions are still moving; the plan can be committed once they have arrived\n"
+            "{moving} partitions are still being transferred; the plan can be committed when the \
+             transfers finish\n"
         );
     }
     output
@@ -193,12 +196,12 @@ mod tests {
         };
         let names = NodeNames::default();
         let output = render(&view, &names);
-        for part in ["add b, weight 100\n", "4 partitions change owners; 4 copies move, about 20 MB\n"] {
+        for part in ["add b, weight 100\n", "4 partitions change owners; 4 replicas move, about 20 MB\n"] {
             assert!(output.contains(part), "{output}");
         }
         assert!(
-            !output.contains("still moving")
-                && !output.contains("N goes")
+            !output.contains("still being transferred")
+                && !output.contains("N changes")
                 && !output.contains("plan set-zone"),
             "{output}"
         );

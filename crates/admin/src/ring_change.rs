@@ -1,10 +1,11 @@
-//! Changes to the cluster that an operator stages. The command line and the HTTP interface share these types, so that they
-//! cannot drift apart.
+//! The layout changes that an operator can stage in a plan.
+//!
+//! The CLI and the HTTP API share these types, so their definitions cannot diverge.
 
 use clap::Subcommand;
 use serde::{Deserialize, Serialize};
 
-/// The weight of a node if none is given.
+/// The default weight of a node.
 pub const DEFAULT_WEIGHT: u32 = 100;
 
 const fn default_weight() -> u32 {
@@ -18,15 +19,16 @@ pub struct Changes {
     pub changes: Vec<Change>,
 }
 
-/// A change to the members or the partitions.
+/// A change to the cluster layout that can be staged in a plan.
 #[derive(Debug, Clone, Subcommand, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Change {
-    /// Assign partitions to a node that has joined
+    /// Stage adding a node that has joined, which assigns partitions to it
     Add {
-        /// The node's name, address or id
+        /// The node's name, HTTP address, ID, or ID prefix of at least four digits
         node: String,
-        /// The node's failure zone, for example a rack or a room: replicas of a key are spread over zones
+        /// The node's failure zone, such as a rack or data center. The replicas of a key are spread across
+        /// zones
         #[arg(long, default_value = "")]
         #[serde(default)]
         zone: String,
@@ -35,53 +37,65 @@ pub enum Change {
         #[serde(default = "default_weight")]
         weight: u32,
     },
-    /// Move all partitions away from a node, then remove it
+    /// Stage removing a node after it has transferred all its partitions
     Remove {
-        /// The node's name, address or id
+        /// The node's name, HTTP address, ID, or ID prefix of at least four digits
         node: String,
     },
-    /// Continue without a node that does not answer and will never come back: other nodes take its place
+    /// Stage removing an unreachable node that is permanently lost
+    ///
+    /// Other nodes take over its partitions. Writes that only this node stored are lost, and the cluster
+    /// never accepts the node again. Do not use this command during a network partition.
     ForceRemove {
-        /// The node's name, address or id
+        /// The node's name, HTTP address, ID, or ID prefix of at least four digits
         node: String,
     },
-    /// Refuse all certificates of a native client, now and for ever. Issue new ones under another name
+    /// Stage revoking all certificates of a native client
+    ///
+    /// The revocation is permanent. Issue new certificates under a different client name.
     RevokeClient {
         /// The client's name, as in `gramme certificate issue-client NAME`
         client: String,
     },
-    /// Replace a node with another, which takes over its partitions; nothing else moves
+    /// Stage replacing a node with one that has joined
+    ///
+    /// The new node takes over the partitions of the old node, which then leaves the cluster. No other
+    /// partitions move. If the old node is permanently lost, also stage `gramme plan force-remove OLD`, or
+    /// the replacement waits for it indefinitely.
     Replace {
-        /// The node to remove, by name, address or id
+        /// The node to remove: its name, HTTP address, ID, or ID prefix of at least four digits
         old: String,
-        /// The node that takes its place
+        /// The replacement node: its name, HTTP address, ID, or ID prefix of at least four digits
         new: String,
     },
-    /// Change a node's weight
+    /// Stage changing a node's weight, which determines its share of the data
     SetWeight {
-        /// The node's name, address or id
+        /// The node's name, HTTP address, ID, or ID prefix of at least four digits
         node: String,
         /// The node's capacity relative to the other nodes
         weight: u32,
     },
-    /// Change a node's failure zone
+    /// Stage changing a node's failure zone
     SetZone {
-        /// The node's name, address or id
+        /// The node's name, HTTP address, ID, or ID prefix of at least four digits
         node: String,
-        /// The zone's name
+        /// The new zone, such as a rack or data center. The replicas of a key are spread across zones
         zone: String,
     },
-    /// Change how many copies of each key are kept
+    /// Stage changing the replication factor
     SetReplicas {
-        /// The number of copies (N)
+        /// The number of replicas of each key (N)
         n: u8,
     },
-    /// Split each partition in two, so that more nodes can share them evenly. No data moves
+    /// Stage splitting each partition in two
+    ///
+    /// More partitions can be spread evenly across more nodes. Both halves keep their owners, so no data
+    /// moves.
     Split,
 }
 
 impl Change {
-    /// The nodes that it names.
+    /// Returns mutable references to the node arguments of the change, so that names can be resolved to IDs.
     pub fn nodes(&mut self) -> Vec<&mut String> {
         match self {
             Self::Add { node, .. }

@@ -1,7 +1,7 @@
-//! The format of rows in backups, and between nodes and the command line.
+//! The binary row format used in backup files and by the `/admin/backup` API.
 //!
 //! ```text
-//! u32 length of the rest | u64 place | key | object (see gramme-object)
+//! u32 length of the rest | u64 key hash | key | object (see gramme-object)
 //! ```
 
 use std::io::{self, ErrorKind, Read};
@@ -10,13 +10,13 @@ use bytes::Bytes;
 use gramme_base::{Codec, structs};
 use gramme_object::{Key, limits};
 
-/// The largest row.
+/// The maximum size of an encoded row.
 const MAX_ROW_BYTES: usize = limits::MAX_STORED_OBJECT_BYTES as usize + (64 << 10);
 
 /// A key with all its versions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
-    /// The key's position in its cluster. Rows are sorted by it.
+    /// The hash of the key in the source cluster. Rows are sorted by this hash.
     pub hash: u64,
     pub key: Key,
     pub object: Bytes,
@@ -25,6 +25,7 @@ pub struct Row {
 structs! { Row { hash: u64, key: Key, object: Bytes } }
 
 impl Row {
+    /// Appends the length-prefixed encoding of the row to `out`.
     pub fn write_to(&self, out: &mut Vec<u8>) {
         let start = out.len();
         out.extend_from_slice(&[0; 4]);
@@ -34,7 +35,7 @@ impl Row {
         out[start..start + 4].copy_from_slice(&length.to_le_bytes());
     }
 
-    /// Reads the next row, or `None` at the end of the input.
+    /// Reads the next row. Returns `None` at the end of the input.
     pub fn read_from(input: &mut impl Read) -> io::Result<Option<Self>> {
         let mut length = [0; 4];
         // The input may end before a row, but not within its length.
@@ -60,20 +61,22 @@ impl Row {
     }
 }
 
-/// The last place that a response covers.
+/// The response header that holds the last key hash covered by a page of rows.
 pub const LAST_HASH_HEADER: &str = "x-gramme-last-hash";
 
-/// The last key of that place that it covers, unless it covers all. The next request names it as `after`.
+/// The response header that holds the last key of a page that ends in the middle of one key hash.
+///
+/// The next request passes this key as `after`.
 pub const NEXT_AFTER_HEADER: &str = "x-gramme-next-after";
 
-/// The owners that did not answer.
+/// The response header that lists the owners that did not respond.
 pub const MISSING_REPLICAS_HEADER: &str = "x-gramme-missing-replicas";
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// The row format in every backup.
+    /// Checks that the row encoding, which existing backups depend on, has not changed.
     #[test]
     fn encoding_matches_golden_bytes() {
         let key = Key::new("default", "b", "k").expect("a key");
@@ -85,7 +88,7 @@ mod tests {
         assert_eq!(hex, "1d00000007000000000000000c0000000764656661756c740100626b010000006f");
         assert_eq!(Row::read_all(&bytes).expect("two rows"), [row.clone(), row]);
         for end in (1..bytes.len()).filter(|end| *end != bytes.len() / 2) {
-            assert!(Row::read_all(&bytes[..end]).is_err(), "cut at {end}");
+            assert!(Row::read_all(&bytes[..end]).is_err(), "truncated at {end}");
         }
         assert!(Row::read_all(&[0xff; 8]).is_err(), "lengths are checked");
     }

@@ -1,29 +1,30 @@
-//! Text of strangers on a terminal.
+//! Escapes control characters in untrusted text before it is printed to a terminal.
 //!
-//! Names may have any characters in them. Some do not appear, but move the cursor, change the direction of writing, or make the
-//! terminal type something. So whoever may write a key could change what an operator reads.
+//! Key and bucket names can contain any character. Some characters move the cursor, change the text direction
+//! or inject terminal input. Without escaping, any client that can write a key could change the output that
+//! an operator sees.
 
 use std::fmt::Write;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
-/// Whether a character does something instead of being seen.
+/// Returns `true` if `character` is a control character or an invisible Unicode formatting character.
 pub fn is_control(character: char) -> bool {
     let is_format_control = matches!(character, '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}');
     is_format_control || character.is_control()
 }
 
-/// A name, percent-encoded if it has hidden characters.
+/// Returns `name`, percent-encoded if it contains control characters.
 pub fn printable_name(name: &str) -> String {
     if name.contains(is_control) { encode_segment(name.as_bytes()) } else { name.to_owned() }
 }
 
-/// One line for each name, whatever is in it.
+/// Formats each name on its own line, percent-encoding names that contain control characters.
 pub fn lines<'a>(names: impl Iterator<Item = &'a str>) -> String {
     names.map(|name| printable_name(name) + "\n").collect()
 }
 
-/// The same JSON with all hidden characters as numbers.
+/// Replaces the control characters in JSON text with `\uXXXX` escapes.
 pub fn escape_json(json: &str) -> String {
     let mut out = String::with_capacity(json.len());
     for character in json.chars() {
@@ -36,7 +37,7 @@ pub fn escape_json(json: &str) -> String {
     out
 }
 
-/// A text that may contain names. Only its line breaks keep their meaning.
+/// Escapes all control characters in `text` except line feeds.
 pub fn sanitize(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for character in text.chars() {
@@ -49,7 +50,7 @@ pub fn sanitize(text: &str) -> String {
     out
 }
 
-/// The characters that are not encoded in a path segment.
+/// The characters to percent-encode in a URL path segment: all except the unreserved characters.
 const SEGMENT_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
 /// Percent-encodes a path segment.

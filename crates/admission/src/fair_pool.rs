@@ -1,12 +1,13 @@
-//! Room for what many share, such as memory or connections, and nobody may have all of.
+//! A resource pool with per-client limits, for memory or connections.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// An amount of something that holders take shares of.
+/// A pool of a shared resource that limits each client to a fair share.
 ///
-/// Each may hold at most a third of what is then still free. So the first one gets a quarter of all, whoever comes later gets
-/// less, and there is always something left for those who hold nothing.
+/// A client may hold at most a third of the amount that remains free after its reservation. The first client
+/// can therefore get a quarter of the total, later clients get less, and some capacity always remains for
+/// clients that hold nothing. As an exception, an unused pool grants a reservation of any size.
 ///
 /// ```
 /// use gramme_admission::FairPool;
@@ -30,19 +31,21 @@ struct Usage<H> {
 }
 
 impl<H: Ord + Clone> FairPool<H> {
-    /// Room for `total`, all of it free.
+    /// Creates a pool with a capacity of `total`.
     #[must_use]
     pub fn new(total: u64) -> Arc<Self> {
         Arc::new(Self { total, usage: Mutex::new(Usage { total: 0, by_client: BTreeMap::new() }) })
     }
 
-    /// How much there is in all.
+    /// Returns the capacity of the pool.
     #[must_use]
     pub const fn total(&self) -> u64 {
         self.total
     }
 
-    /// Takes a share for a holder, if he may have that much. O(log holders).
+    /// Reserves `amount` for `client`. Returns `None` if that would exceed the client's fair share.
+    ///
+    /// Takes O(log n) time in the number of clients.
     #[must_use]
     pub fn try_acquire(self: &Arc<Self>, client: H, amount: u64) -> Option<Permit<H>> {
         let mut permit = Permit { pool: Arc::clone(self), client, amount: 0 };
@@ -50,14 +53,15 @@ impl<H: Ord + Clone> FairPool<H> {
     }
 
     fn fits(&self, usage: &Usage<H>, used: u64, additional: u64) -> bool {
-        // Where there is little room, one thing may need more than a quarter of it, or than all. It must be the only one.
+        // In a small pool, one reservation may exceed a quarter of the capacity, or even the capacity. Allow
+        // it only if the pool is unused.
         let is_pool_unused = usage.total == 0;
         let free = self.total.checked_sub(usage.total.saturating_add(additional));
         is_pool_unused || free.is_some_and(|free| used + additional <= (free / 3).max(1))
     }
 }
 
-/// A part of a [`FairPool`], which is free again when this is dropped.
+/// A reservation in a [`FairPool`], released when the permit is dropped.
 #[derive(Debug)]
 pub struct Permit<H: Ord> {
     pool: Arc<FairPool<H>>,
@@ -66,7 +70,9 @@ pub struct Permit<H: Ord> {
 }
 
 impl<H: Ord + Clone> Permit<H> {
-    /// Takes more, if the holder may have it. Call this before you allocate.
+    /// Grows the reservation by `additional`. Returns `false` if that would exceed the client's fair share.
+    ///
+    /// Call this method before you allocate.
     #[must_use]
     pub fn try_grow(&mut self, additional: u64) -> bool {
         let mut usage = self.pool.usage.lock().unwrap_or_else(PoisonError::into_inner);
@@ -80,7 +86,9 @@ impl<H: Ord + Clone> Permit<H> {
         fits
     }
 
-    /// Gives some back, or takes more if the holder may have the new amount. Otherwise the share stays as it is.
+    /// Shrinks or grows the reservation to `amount`.
+    ///
+    /// Returns `false` and leaves the reservation unchanged if growing would exceed the client's fair share.
     #[must_use]
     pub fn resize(&mut self, amount: u64) -> bool {
         let mut usage = self.pool.usage.lock().unwrap_or_else(PoisonError::into_inner);
@@ -124,14 +132,14 @@ mod tests {
         }
         assert!(used.values().all(|used| (10..=2_500).contains(used)) && used.len() == 20, "{used:?}");
         permits.clear();
-        let usage = pool.usage.lock().expect("no panic");
+        let usage = pool.usage.lock().expect("the lock is not poisoned");
         assert!(usage.total == 0 && usage.by_client.is_empty());
     }
 
     #[test]
     fn oversized_request_succeeds_only_in_unused_pool() {
         let pool = FairPool::new(100);
-        let mut large = pool.try_acquire(1, 90).expect("nobody else holds anything");
+        let mut large = pool.try_acquire(1, 90).expect("the pool is unused");
         assert!(!large.try_grow(1) && pool.try_acquire(2, 9).is_none() && pool.try_acquire(2, 1).is_some());
         assert!(pool.try_acquire(1, 101).is_none());
     }

@@ -1,20 +1,21 @@
-//! Adapts the rate of background work to the latency of foreground operations.
+//! Adapts the rate limit for background work to the latency of foreground operations.
 //!
-//! A fixed rate harms clients on a slow disk, and wastes hours on an idle node. So the rate is adapted in each period, as in
-//! section 6.5 of the Dynamo paper. If more than one in a hundred operations takes too long, the rate is halved. If
-//! latencies are low, it grows by a fixed step. If there are hardly any operations, it doubles. It never falls to zero,
-//! because a lack of repairs would harm clients too.
+//! A fixed rate harms clients on a slow disk and wastes hours on an idle node. The rate is therefore adjusted
+//! in each period, as in section 6.5 of the Dynamo paper. If the 99th percentile latency exceeds the target,
+//! the rate is halved. If latency is low, the rate grows by a fixed step. If the node is nearly idle, the
+//! rate doubles. It never falls to zero, because a lack of repairs would also harm clients.
 
 use hdrhistogram::Histogram;
 
-/// With fewer operations per period, the node counts as idle, unless these operations are slow.
+/// The number of operations per period below which the node is considered idle, unless the operations are
+/// slow.
 const IDLE_THRESHOLD_OPS: u64 = 32;
-/// Longer latencies are counted as this, in microseconds.
+/// The maximum recorded latency, in microseconds. Higher latencies are clamped to this value.
 const MAX_LATENCY_US: u64 = 60_000_000;
-/// The rate grows from zero to its maximum in this many steps.
+/// The number of additive increases that take the rate from zero to its maximum.
 const INCREASE_STEPS: u64 = 8;
 
-/// The limits of the rate, and the latency to aim for.
+/// The rate bounds and latency target of an [`AdaptiveThrottle`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ThrottleConfig {
     /// The minimum rate in bytes per second.
@@ -26,11 +27,14 @@ pub struct ThrottleConfig {
 }
 
 impl ThrottleConfig {
-    /// 1 to 64 MiB per second, and 20 milliseconds.
+    /// The default configuration: a rate of 1 to 64 MiB per second and a latency target of 20 milliseconds.
     pub const DEFAULT: Self = Self { min_rate: 1 << 20, max_rate: 64 << 20, target_p99: 20_000 };
 }
 
-/// The rate of background work. All operations are O(1), except for [`AdaptiveThrottle::update_rate`], which reads a few thousand counters.
+/// A controller that adjusts the rate limit for background work based on foreground latency.
+///
+/// All operations are O(1), except for [`AdaptiveThrottle::update_rate`], which reads a few thousand
+/// counters.
 ///
 /// ```
 /// use gramme_admission::{ThrottleConfig, AdaptiveThrottle};
@@ -51,7 +55,7 @@ pub struct AdaptiveThrottle {
 }
 
 impl AdaptiveThrottle {
-    /// Begins at the maximum rate.
+    /// Creates a throttle that starts at the maximum rate.
     #[must_use]
     pub fn new(config: ThrottleConfig) -> Self {
         let ThrottleConfig { min_rate, max_rate, target_p99 } = config;
@@ -71,9 +75,11 @@ impl AdaptiveThrottle {
         self.latencies.saturating_record(micros);
     }
 
-    /// Ends a period, which typically lasts a second, and returns the new rate. `waiting` is how long the oldest unfinished
-    /// operation has been waiting, in microseconds. It is needed to notice a disk that hangs, because then no operation
-    /// finishes.
+    /// Ends the current measurement period, typically one second, and returns the new rate in bytes per
+    /// second.
+    ///
+    /// `oldest_pending_us` is the age of the oldest unfinished operation, in microseconds. It is needed to
+    /// detect a stalled disk, on which no operation completes.
     pub fn update_rate(&mut self, oldest_pending_us: u64) -> u64 {
         let is_idle = self.latencies.len() < IDLE_THRESHOLD_OPS;
         let p99 = if self.latencies.is_empty() { 0 } else { self.latencies.value_at_quantile(0.99) };
@@ -82,7 +88,7 @@ impl AdaptiveThrottle {
         let ThrottleConfig { min_rate, max_rate, target_p99 } = self.config;
         self.rate = match self.p99 {
             p99 if p99 > target_p99 => self.rate / 2,
-            // Close to the target, keep the rate: another step might be too much.
+            // Keep the rate when latency is close to the target, because another increase might overshoot.
             p99 if p99 > target_p99 / 4 * 3 => self.rate,
             _ if is_idle => self.rate.saturating_mul(2),
             _ => self.rate.saturating_add(max_rate.div_ceil(INCREASE_STEPS)),
@@ -91,19 +97,20 @@ impl AdaptiveThrottle {
         self.rate
     }
 
-    /// The current rate in bytes per second.
+    /// Returns the current rate limit in bytes per second.
     #[must_use]
     pub const fn rate(&self) -> u64 {
         self.rate
     }
 
-    /// The 99th percentile of latencies in the last period, in microseconds, or 0 if there were no operations.
+    /// Returns the 99th percentile latency of the last period in microseconds, or 0 if there were no
+    /// operations.
     #[must_use]
     pub const fn p99(&self) -> u64 {
         self.p99
     }
 
-    /// The limits that were set.
+    /// Returns the configured rate bounds and latency target.
     #[must_use]
     pub const fn config(&self) -> ThrottleConfig {
         self.config

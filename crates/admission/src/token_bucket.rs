@@ -1,27 +1,28 @@
-//! A budget of bytes that fills at a fixed rate, up to one second's worth.
+//! A token bucket that limits a byte rate, with bursts of up to one second.
 
-/// The budget is kept in millionths of a byte, so that short times are not rounded down to nothing.
+/// The number of tokens per byte, and of microseconds per second. The fine unit keeps short refills from
+/// rounding down to zero.
 const MICROS_PER_UNIT: u64 = 1_000_000;
 
-/// A budget for background work. All operations are O(1).
+/// A token bucket that limits the byte rate of background work. All operations are O(1).
 #[derive(Debug)]
 pub struct TokenBucket {
     bytes_per_sec: u64,
-    /// Negative while the budget is in debt.
+    /// The token balance in millionths of a byte. Negative while the bucket is in debt.
     tokens: i64,
     last_refill: u64,
 }
 
 impl TokenBucket {
-    /// A full budget that fills at this rate.
+    /// Creates a full bucket that refills at `bytes_per_sec`.
     #[must_use]
     pub fn new(bytes_per_sec: u64) -> Self {
-        // With a rate of zero, nothing could ever be sent again.
+        // A rate of zero would block the caller permanently.
         let bytes_per_sec = bytes_per_sec.clamp(1, 1 << 40);
         Self { bytes_per_sec, tokens: (bytes_per_sec * MICROS_PER_UNIT).cast_signed(), last_refill: 0 }
     }
 
-    /// Changes the rate from `now` on.
+    /// Changes the refill rate, effective from the time `now` in microseconds.
     pub fn set_rate(&mut self, now: u64, bytes_per_sec: u64) {
         self.refill(now);
         self.bytes_per_sec = bytes_per_sec.clamp(1, 1 << 40);
@@ -32,27 +33,29 @@ impl TokenBucket {
         (self.bytes_per_sec * MICROS_PER_UNIT).cast_signed()
     }
 
-    /// Fills the budget for the time until `now`, in microseconds. Time must never go back.
+    /// Adds the tokens accrued up to the time `now`, in microseconds. `now` must be monotonic.
     pub fn refill(&mut self, now: u64) {
-        // A minute is always enough to fill it, so limit the time to prevent an overflow.
+        // Cap the elapsed time at one minute to prevent overflow. That is enough to fill the bucket.
         let elapsed = now.saturating_sub(self.last_refill).min(60 * MICROS_PER_UNIT);
         let added = saturating_i64(elapsed.saturating_mul(self.bytes_per_sec));
         self.tokens = self.tokens.saturating_add(added).min(self.capacity());
         self.last_refill = now;
     }
 
-    /// Whether anything may be sent now. If that is larger than the rest of the budget, the budget goes into debt.
+    /// Returns `true` if the token balance is positive, so that the caller may send.
+    ///
+    /// The caller may consume more than the balance, which puts the bucket into debt.
     #[must_use]
     pub const fn has_tokens(&self) -> bool {
         self.tokens > 0
     }
 
-    /// Takes bytes from the budget, which may go into debt.
+    /// Removes the tokens for `bytes` from the bucket. The balance may become negative.
     pub fn consume(&mut self, bytes: u64) {
         self.tokens = self.tokens.saturating_sub(saturating_i64(bytes.saturating_mul(MICROS_PER_UNIT)));
     }
 
-    /// When anything may be sent again, in microseconds.
+    /// Returns the time, in microseconds, at which the token balance becomes positive.
     #[must_use]
     pub const fn ready_at(&self) -> u64 {
         let deficit = self.tokens.saturating_neg();
@@ -84,12 +87,12 @@ mod tests {
         assert!(bucket.has_tokens());
         bucket.refill(1_000_000_000);
         bucket.consume(1_000);
-        assert!(!bucket.has_tokens(), "it saves at most one second's worth");
+        assert!(!bucket.has_tokens(), "the burst is limited to one second");
         assert_eq!(bucket.ready_at(), 1_000_000_001);
         let mut slower = TokenBucket::new(1_000);
         slower.set_rate(0, 10);
         slower.consume(10);
-        assert!(!slower.has_tokens(), "it saves at most one second's worth");
+        assert!(!slower.has_tokens(), "the burst is limited to one second");
         // No input causes an overflow.
         for bytes_per_sec in [0, 1, u64::MAX] {
             let mut bucket = TokenBucket::new(bytes_per_sec);

@@ -1,4 +1,6 @@
-//! A key's place: its hash and partition, computed once when the key arrives, and passed on from there.
+//! Hashed keys, and the mapping of hashes to shards and Merkle leaves.
+//!
+//! A key's hash and partition are computed once when the key arrives, and are passed along with the key.
 
 use std::cmp::Ordering;
 use std::hash::{Hash, Hasher};
@@ -9,17 +11,17 @@ use gramme_object::{Key, Object, clock_bytes};
 use gramme_ring::change::MAX_SPLITS;
 use gramme_ring::{KeyHash, Layout, NodeId, PartitionId};
 
-/// What an object is stored as.
+/// The storage namespace of an object: regular data, or hints for another node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Namespace {
     /// The node's own data.
     #[default]
     Data,
-    /// A hint for this node.
+    /// Hints to be delivered to the given node.
     Hints(NodeId),
 }
 
-/// A key, its hash, and the partition that the hash lies in.
+/// A key with its hash, its partition and its storage namespace.
 #[derive(Clone, Debug)]
 pub struct HashedKey {
     pub namespace: Namespace,
@@ -29,12 +31,12 @@ pub struct HashedKey {
 }
 
 impl HashedKey {
-    /// The number of the key's leaf in the partition's hash tree of 2^`bits` leaves.
+    /// Returns the index of the key's leaf in the partition's Merkle tree of 2^`bits` leaves.
     pub fn leaf(&self, bits: u8) -> u32 {
         gramme_merkle::leaf_of(self.hash.0 << self.partition.depth, bits)
     }
 
-    /// The sort key of places. It keeps the rows of a partition together, in the order of their hashes.
+    /// Returns the sort key, which keeps the rows of a partition contiguous and in hash order.
     fn sort_key(&self) -> (Namespace, KeyHash, &Key) {
         (self.namespace, self.hash, &self.key)
     }
@@ -50,7 +52,8 @@ impl Eq for HashedKey {}
 
 impl Hash for HashedKey {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        // `hash` is a hash of the key already, unless that is of a group. Collisions are left to equality.
+        // `hash` already covers the whole key, unless the key is in a key group. Equality resolves
+        // collisions.
         state.write_u64(self.hash.0);
         if self.key.group().is_some() {
             state.write(self.key.key());
@@ -70,20 +73,23 @@ impl Ord for HashedKey {
     }
 }
 
-/// The end of a page of rows. A hash alone cannot say it, since all keys of a group have the same.
+/// The inclusive upper bound of a page of rows in a scan.
+///
+/// A hash alone is not enough, because all keys of a key group have the same hash.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScanBound {
     pub hash: u64,
-    /// The last key of that hash. `None` for all of them.
+    /// The last included key with this hash. `None` includes all keys with this hash.
     pub key: Option<Key>,
 }
 
 impl ScanBound {
-    /// The end of all keys of a hash.
+    /// Creates a bound that includes all keys with `hash`.
     pub const fn end_of(hash: u64) -> Self {
         Self { hash, key: None }
     }
 
+    /// Creates a bound whose last included key is `hashed_key`.
     pub fn at(hashed_key: &HashedKey) -> Self {
         Self {
             hash: hashed_key.hash.0,
@@ -91,12 +97,14 @@ impl ScanBound {
         }
     }
 
-    /// Whether a row lies before it, or is the last one.
+    /// Returns `true` if `hashed_key` sorts at or before this bound.
     pub fn covers(&self, hashed_key: &HashedKey) -> bool {
         (hashed_key.hash.0, false, Some(&hashed_key.key)) <= self.order()
     }
 
-    /// The first hash of the next page, and the key after which that begins. `None` if nothing is left up to the hash `last`.
+    /// Returns the start of the next page: its first hash, and the key after which it begins.
+    ///
+    /// Returns `None` if no range remains up to and including the hash `last`.
     #[must_use]
     pub fn next(self, last: u64) -> Option<(u64, Option<Key>)> {
         let first = self.hash.checked_add(self.key.is_none().into()).filter(|first| *first <= last)?;
@@ -120,59 +128,69 @@ impl Ord for ScanBound {
     }
 }
 
-/// The most lanes that a node can have, and the number of parts of the ring for which hints are summed up: a node may have another
-/// number of lanes at each start.
+/// The maximum number of shards per node.
+///
+/// This is also the number of ring slices for which hints are summarized, because the number of shards can
+/// change at each restart.
 pub const MAX_SHARDS: u8 = 16;
 
-/// The sixteenth of the ring that a hash lies in.
+/// Returns the index of the ring slice (one sixteenth of the ring) that contains `hash`.
 #[must_use]
 pub const fn ring_slice(hash: KeyHash) -> u8 {
     (hash.0 >> 60) as u8
 }
 
-/// The lane of a partition, if 2^`bits` lanes share the ring. No split of partitions changes it. One that does not exist, as in a
-/// faulty message, has some lane, too.
+/// Returns the index of the shard that holds `partition` on a node with 2^`bits` shards.
+///
+/// Splitting partitions does not change the result. A nonexistent partition, as in a malformed message, also
+/// maps to a valid shard.
 pub fn shard_of(partition: PartitionId, bits: u8) -> usize {
     let extra_bits = partition.depth.saturating_sub(bits);
     let shard = partition.prefix.checked_shr(extra_bits.into()).unwrap_or(0);
     shard as usize % (1 << bits)
 }
 
-/// Whether a partition lies in a part of the ring that is named like a partition.
+/// Returns `true` if `partition` lies within `range`, a range of the ring given as a hash prefix.
 pub fn is_within(partition: PartitionId, range: PartitionId) -> bool {
     let extra_bits = partition.depth.checked_sub(range.depth);
     extra_bits.is_some_and(|extra_bits| partition.prefix.checked_shr(extra_bits.into()) == Some(range.prefix))
 }
 
-/// How many bits of the hash, after those of the partition, name a leaf of its hash tree: 64 leaves a partition. Each split
-/// of the partitions takes one bit. A leaf does not change by that, and is still named by the partition that it was made in.
+/// The number of hash bits after the partition prefix that select a Merkle leaf, giving 64 leaves per
+/// partition.
+///
+/// Each partition split uses up one bit. A split does not change a leaf, which remains identified by the
+/// partition in which it was created.
 pub const LEAF_BITS: u8 = 6;
 const _: () = assert!(LEAF_BITS >= MAX_SPLITS, "a partition has at least one leaf");
 
-/// How many bits name a leaf below a partition of this layout.
+/// Returns the number of hash bits that select a Merkle leaf within a partition of `layout`.
 pub const fn leaf_bits(layout: &Layout) -> u8 {
     LEAF_BITS - layout.splits()
 }
 
-/// The partition in which the leaves of `partition` were made, and the number that the first of them has there. `partition`
-/// itself has 2^`leaf_bits` leaves.
+/// Returns the ancestor of `partition` before any split, and the index of `partition`'s first Merkle leaf in
+/// that ancestor.
+///
+/// `partition` itself has 2^`leaf_bits` leaves.
 pub const fn origin_partition(partition: PartitionId, leaf_bits: u8) -> (PartitionId, u32) {
     let splits = LEAF_BITS - leaf_bits;
     (partition.ancestor(splits), (partition.prefix & ((1 << splits) - 1)) << leaf_bits)
 }
 
-/// The first and the last hash of a leaf, in a partition of 2^`bits` leaves.
+/// Returns the first and last hash of a Merkle leaf in a partition with 2^`bits` leaves.
 #[must_use]
 pub fn leaf_range(partition: PartitionId, bits: u8, leaf: u32) -> (u64, u64) {
     let depth = partition.depth + bits;
     PartitionId { prefix: partition.prefix << bits | leaf, depth }.range()
 }
 
-/// A key's digest in its leaf, or `EMPTY` if it has no version.
+/// Returns the digest that a key contributes to its Merkle leaf, or `Digest::EMPTY` if the key has no
+/// versions.
 #[must_use]
 pub fn digest_of(key: &Key, object: &Object) -> Digest {
     if object.versions().is_empty() {
-        // A node that never had the replaced versions does not need them.
+        // A replica that never had the superseded versions does not need them.
         return Digest::EMPTY;
     }
     Digest::new(key.as_bytes(), &clock_bytes(object))

@@ -1,4 +1,4 @@
-//! The properties of buckets: thresholds, durability, and whether siblings are kept.
+//! Bucket properties, such as quorum sizes, durability, and whether siblings are kept.
 
 use std::str::FromStr;
 
@@ -12,26 +12,27 @@ use crate::user::User;
 
 pub use gramme_object::DEFAULT_TYPE;
 
-/// The type whose scopes name users. It has no buckets.
+/// The reserved bucket type under which user accounts are stored. It has no buckets.
 pub const USERS: &str = "users";
-/// The type of buckets that show the last writer.
+/// The name of the built-in bucket type that resolves conflicts by last-writer-wins.
 pub const LWW_TYPE: &str = "lww";
 
-/// When a write counts as acknowledged.
+/// The durability that a write must reach before it is acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BucketDurability {
-    /// Each replica that acknowledges has synced the write, so that it survives a loss of power there.
+    /// Every acknowledging replica has synced the write to disk, so the write survives a power failure.
     Fsync,
-    /// At least one of them has (the paper's section 6.1).
+    /// At least one acknowledging replica has synced the write to disk (section 6.1 of the Dynamo paper).
     OneOfN,
-    /// Each has written it, so that it survives the end of the process.
+    /// Every acknowledging replica has passed the write to the operating system, so the write survives a
+    /// process crash.
     Buffered,
 }
 
 gramme_base::enums! { BucketDurability { Fsync = 1, OneOfN = 2, Buffered = 3 } }
 
 impl BucketDurability {
-    /// Its name in configuration.
+    /// Returns the name of this durability level as used in configuration.
     #[must_use]
     pub(crate) const fn name(self) -> &'static str {
         match self {
@@ -49,18 +50,18 @@ impl FromStr for BucketDurability {
         [Self::Fsync, Self::OneOfN, Self::Buffered]
             .into_iter()
             .find(|durability| durability.name() == name)
-            .ok_or_else(|| format!("durability is fsync, one-of-n or buffered, not '{name}'"))
+            .ok_or_else(|| format!("invalid durability '{name}': expected fsync, one-of-n or buffered"))
     }
 }
 
 impl BucketProperties {
-    /// What decides a write, see [`gramme_object::Object::apply`].
+    /// Returns the properties that control how a write is applied. See [`gramme_object::Object::apply`].
     pub const fn policy(&self) -> BucketPolicy {
         BucketPolicy { allow_mult: self.allow_mult, max_siblings: self.max_siblings, ttl: self.ttl }
     }
 }
 
-/// A property's value without its type, as in JSON.
+/// A dynamically typed value of a bucket property, as in JSON.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PropertyValue {
     Bool(bool),
@@ -68,9 +69,9 @@ pub enum PropertyValue {
     Text(String),
 }
 
-/// A type that properties can have.
+/// A Rust type that can be the value of a bucket property.
 trait PropertyType: Copy {
-    /// What is accepted, for people.
+    /// A description of the accepted values, for error messages.
     const EXPECTED: &str;
 
     fn to_value(self) -> PropertyValue;
@@ -133,26 +134,29 @@ impl PropertyType for BucketDurability {
     }
 }
 
-/// Declares the properties of buckets: for each its documentation, type and default. The table makes the structs, the stored form,
-/// and what interfaces show and read. Rows behind the semicolon are not in records of earlier versions.
+/// Declares the bucket properties, each with its documentation, type and default value.
+///
+/// The macro generates the structs, the stored encoding, and the accessors by name that the client interfaces
+/// use. Properties after the semicolon are optional trailing fields, which are absent from records of earlier
+/// versions.
 macro_rules! properties {
     ($($(#[doc = $help:literal])+ $name:ident: $type:ty = $default:expr,)* ; $($(#[doc = $later_help:literal])+ $later:ident: $later_type:ty = $later_default:expr,)*) => {
-        /// A bucket's properties.
+        /// The effective properties of a bucket.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub struct BucketProperties {
             $($(#[doc = $help])+ pub $name: $type,)*
             $($(#[doc = $later_help])+ pub $later: $later_type,)*
         }
 
-        /// Some properties: those that a bucket or a type sets itself.
+        /// A partial set of properties, holding the overrides of a bucket or a bucket type.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         pub struct PropertiesPatch {
             $(pub $name: Option<$type>,)*
             $(pub $later: Option<$later_type>,)*
         }
 
-        /// Later properties are left out behind the last one that is set, so that nodes of earlier versions understand all
-        /// records in which nobody uses them.
+        /// Omits the trailing properties after the last one that is set, so that nodes of earlier versions
+        /// can decode every record that does not use them.
         impl Codec for PropertiesPatch {
             const MIN_SIZE: usize = 0 $(+ <Option<$type> as Codec>::MIN_SIZE)*;
 
@@ -175,14 +179,14 @@ macro_rules! properties {
         }
 
         impl Default for BucketProperties {
-            /// The properties of a bucket that sets none, in the type `default`.
+            /// Returns the properties of a bucket of type `default` that has no overrides.
             fn default() -> Self {
                 Self { $($name: $default,)* $($later: $later_default,)* }
             }
         }
 
         impl BucketProperties {
-            /// What each property does, by its name.
+            /// The name and help text of each property.
             pub const HELP: &[(&str, &str)] = &[
                 $((stringify!($name), concat!($($help),+)),)*
                 $((stringify!($later), concat!($($later_help),+)),)*
@@ -190,13 +194,13 @@ macro_rules! properties {
         }
 
         impl PropertiesPatch {
-            /// A patch that sets each property to the value that it has in `all`.
+            /// Creates a patch that sets every property to its value in `all`.
             #[must_use]
             pub const fn from_properties(all: &BucketProperties) -> Self {
                 Self { $($name: Some(all.$name),)* $($later: Some(all.$later),)* }
             }
 
-            /// The properties that are set, by their names.
+            /// Returns the name and value of each property that is set.
             #[must_use]
             pub fn settings(&self) -> Vec<(&'static str, PropertyValue)> {
                 let settings = [
@@ -206,10 +210,10 @@ macro_rules! properties {
                 settings.into_iter().filter_map(|(name, setting)| Some((name, setting?))).collect()
             }
 
-            /// Sets a property by its name.
+            /// Sets a property by name.
             ///
             /// # Errors
-            /// What is wrong with the name or the value, for people.
+            /// Returns a human-readable message if the name is unknown or the value is invalid.
             pub fn set(&mut self, name: &str, setting: &PropertyValue) -> Result<(), String> {
                 match name {
                     $(stringify!($name) => self.$name = Some(read(setting)?),)*
@@ -219,12 +223,12 @@ macro_rules! properties {
                 Ok(())
             }
 
-            /// This patch, overridden by `newer`.
+            /// Returns this patch merged with `newer`, whose values take precedence.
             pub fn merge(&self, newer: &Self) -> Self {
                 Self { $($name: newer.$name.or(self.$name),)* $($later: newer.$later.or(self.$later),)* }
             }
 
-            /// `to` with this patch applied.
+            /// Returns the properties `to` with this patch applied.
             pub fn apply_to(&self, to: &BucketProperties) -> BucketProperties {
                 BucketProperties { $($name: self.$name.unwrap_or(to.$name),)* $($later: self.$later.unwrap_or(to.$later),)* }
             }
@@ -233,28 +237,30 @@ macro_rules! properties {
 }
 
 properties! {
-    /// number of replicas that must answer a read
+    /// number of replicas that must respond to a read
     r: Quorum = Quorum::Majority,
     /// number of replicas that must acknowledge a write
     w: Quorum = Quorum::Majority,
-    /// number of owners among those that answer a read
+    /// number of replicas responding to a read that must be owners (primaries) rather than fallbacks
     pr: Quorum = Quorum::Count(0),
-    /// number of owners among those that acknowledge a write
+    /// number of replicas acknowledging a write that must be owners (primaries) rather than fallbacks
     pw: Quorum = Quorum::Count(0),
-    /// keep siblings; if `false`, as in the type `lww`, a read shows only the last write
+    /// whether concurrent writes are kept as siblings; if `false`, as in the type `lww`, a read returns only
+    /// the last write
     allow_mult: bool = true,
-    /// `fsync`: every acknowledged copy is synced to disk. `one-of-n`: at least one is. `buffered`: writes survive the end of
-    /// the process, but not a power failure
+    /// durability of acknowledged writes. `fsync`: every acknowledging replica has synced to disk.
+    /// `one-of-n`: at least one has. `buffered`: writes survive a process crash, but not a power failure
     durability: BucketDurability = BucketDurability::Fsync,
-    /// most siblings of a key; a put that would exceed it is refused with 409
+    /// maximum number of siblings per key; a put that would exceed it is rejected with 409
     max_siblings: u32 = limits::DEFAULT_MAX_SIBLINGS,
-    /// whether fallbacks stand in for owners that cannot be reached ([healing](replication-and-repair.md))
+    /// whether fallback nodes replace unreachable owners in quorums ([sloppy
+    /// quorum](replication-and-repair.md))
     sloppy: bool = true,
-    /// default expiry of new values, in seconds; 0 for never. Existing values keep theirs
+    /// default time to live of new values, in seconds; 0 means no expiry. Existing values keep their expiry
     ttl: u32 = 0,
     ;
-    /// refuse puts, deletes and touches with 403; reads go on. Values still expire, and `gramme restore` and `gramme import`
-    /// still write
+    /// whether puts, deletes and touches are rejected with 403. Reads still work, values still expire, and
+    /// `gramme restore` and `gramme import` still write
     read_only: bool = false,
 }
 
@@ -262,19 +268,19 @@ fn read<T: PropertyType>(value: &PropertyValue) -> Result<T, String> {
     T::from_value(value).ok_or_else(|| format!("expected {}", T::EXPECTED))
 }
 
-/// A change of the properties that a bucket or a type overrides, or of a user.
+/// A change to a user account, or to the property overrides of a bucket or bucket type.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PropertiesChange {
-    /// Set these, and leave the others.
+    /// Sets the given properties and leaves the remaining ones unchanged.
     Set(PropertiesPatch),
-    /// Remove them all: the defaults apply again. Removes a user.
+    /// Removes all overrides so that the defaults apply again, or removes a user.
     Reset,
-    /// Add a user, or replace its account.
+    /// Adds a user, or replaces an existing account.
     User(User),
 }
 
 impl PropertiesPatch {
-    /// Whether each value that is set is possible with N replicas.
+    /// Checks that every property that is set is valid for a replication factor of `replicas`.
     pub fn validate(&self, replicas: u8) -> Result<(), PropertiesError> {
         let invalid = |name: &str, reason: String| PropertiesError::Invalid(format!("{name}: {reason}"));
         for (name, quorum) in [("r", self.r), ("w", self.w)] {
@@ -286,49 +292,55 @@ impl PropertiesPatch {
             checked.transpose().map_err(|error| invalid(name, error.to_string()))?;
         }
         if self.max_siblings == Some(0) {
-            return Err(invalid("max_siblings", "at least one".to_owned()));
+            return Err(invalid("max_siblings", "must be at least 1".to_owned()));
         }
         Ok(())
     }
 }
 
-/// A bucket or a bucket type. In the type [`USERS`], `bucket` is the name of a user.
+/// The bucket or bucket type to which properties apply.
+///
+/// In the type [`USERS`], `bucket` is a user name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Scope {
     pub bucket_type: String,
-    /// The bucket; `None` for the type itself.
+    /// The bucket name, or `None` for the bucket type itself.
     pub bucket: Option<Bytes>,
 }
 
 gramme_base::structs! { Scope { bucket_type: String, bucket: Option<Bytes> } }
 
-/// Why a bucket's properties were not read or changed.
+/// Error returned when bucket properties cannot be read or changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PropertiesError {
-    /// There is no such bucket type. Nothing was changed.
+    /// The bucket type does not exist. Nothing was changed.
     #[error("there is no bucket type '{0}'")]
     UnknownType(String),
-    /// A property has a value that it cannot have. Nothing was changed.
+    /// A property has an invalid value. Nothing was changed.
     #[error("{0}")]
     Invalid(String),
-    /// Not every node has acknowledged in time. The change takes effect at the others once they have received it.
+    /// Some nodes did not acknowledge the change in time. The change takes effect on them when they receive
+    /// it.
     #[error(
-        "not every node acknowledged the change in time; missing: {}; it takes effect there when they are back",
+        "not every node acknowledged the change in time (missing: {}); it takes effect on those nodes \
+         when they reconnect",
         list(missing)
     )]
     Unacknowledged {
         /// The nodes that have not acknowledged.
         missing: Vec<NodeId>,
     },
-    /// Another change was made at the same time and won. This one has no effect; make it again.
-    #[error("another change of properties was made at the same time and won; make this one again")]
+    /// A concurrent change took precedence. This change had no effect and can be retried.
+    #[error("a concurrent change of properties took precedence; this change had no effect, so retry it")]
     Conflict,
-    /// This node is making another change of the same bucket, or too many others. Nothing was changed.
-    #[error("other changes of properties are under way on this node; try again")]
+    /// This node is processing another change to the same bucket, or too many changes in total. Nothing was
+    /// changed.
+    #[error("other changes of properties are in progress on this node; try again")]
     Busy,
-    /// The limit of buckets with properties of their own is reached. Nothing was changed.
+    /// The maximum number of buckets with property overrides has been reached. Nothing was changed.
     #[error(
-        "{limit} buckets have properties of their own already; give buckets a type with the properties wanted"
+        "the limit of {limit} buckets with their own properties is reached; set the properties on a \
+         bucket type instead"
     )]
     TooMany { limit: usize },
 }

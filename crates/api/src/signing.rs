@@ -1,15 +1,16 @@
-//! Contexts as clients hold them: opaque and authenticated.
+//! Signs and verifies the opaque causal contexts that clients receive.
 //!
-//! A context decides what a put replaces. A context that was forged, mixed up or moved to another key could erase data
-//! without a trace, since all keys of a partition share their counters. So contexts leave the cluster under a seal: a keyed
-//! BLAKE3 hash of the key's full name and the context, with the id of the secret. Two secrets are valid at once, so that
-//! they can be changed without downtime. The cluster takes back any context that it gave out, however long.
+//! A context determines which versions a put supersedes. All keys of a partition share their counters, so a
+//! context that is forged, corrupted or used with another key could silently erase data. Every context sent
+//! to a client therefore carries a MAC and the ID of the signing secret. The MAC is a keyed BLAKE3 hash of
+//! the full key and the context. Two secrets are valid at a time, so that they can be rotated without
+//! downtime. The cluster accepts any context that it issued, regardless of length.
 //!
 //! ```text
-//! u8 version = 1 | u8 secret's id | seal (16) | context (see gramme-vclock)
+//! u8 version = 1 | u8 secret ID | MAC (16) | context (see gramme-vclock)
 //! ```
 //!
-//! The seal also covers the version and the id.
+//! The MAC also covers the version and the secret ID.
 
 use bytes::Bytes;
 use gramme_object::Key;
@@ -19,15 +20,15 @@ use smallvec::SmallVec;
 
 const VERSION: u8 = 1;
 const MAC_LEN: usize = 16;
-/// What precedes the context.
+/// The length of the version, secret ID and MAC that precede the encoded context.
 const HEADER_LEN: usize = 2 + MAC_LEN;
 
-/// The secrets under which contexts are sealed.
+/// The secrets that sign and verify causal contexts.
 #[derive(Clone)]
 pub struct SigningKeys {
-    /// New contexts are sealed under this one.
+    /// The ID and secret used to sign new contexts.
     pub current: (u8, [u8; 32]),
-    /// Contexts sealed under this one are still accepted.
+    /// The ID and secret from before the last rotation, still accepted for verification.
     pub previous: Option<(u8, [u8; 32])>,
 }
 
@@ -38,7 +39,7 @@ impl std::fmt::Debug for SigningKeys {
 }
 
 impl SigningKeys {
-    /// Seals `context` for `key`.
+    /// Encodes `context` and signs it for use with `key`.
     #[must_use]
     pub fn sign(&self, key: &Key, context: &Context) -> Bytes {
         let (id, secret) = &self.current;
@@ -51,10 +52,11 @@ impl SigningKeys {
         token.into()
     }
 
-    /// Opens a context that was sealed for `key`. An empty token is the empty context.
+    /// Verifies and decodes a context that was signed for `key`. An empty `token` is the empty context.
     ///
     /// # Errors
-    /// [`ContextError`] if the token was not sealed for this key, or its secret is no longer known.
+    /// Returns [`ContextError`] if `token` is malformed, was not signed for this key, or was signed with an
+    /// unknown secret.
     pub fn verify(&self, key: &Key, token: &[u8]) -> Result<Context, ContextError> {
         if token.is_empty() {
             return Ok(Context::new());
@@ -68,7 +70,7 @@ impl SigningKeys {
         let (_, secret) =
             known.into_iter().flatten().find(|(known, _)| *known == id).ok_or(ContextError::Expired)?;
         let expected = compute_mac(secret, id, key, encoded);
-        // In constant time: the comparison must not tell a forger how far it got.
+        // Compare in constant time, so that timing does not reveal how many bytes of a forged MAC match.
         let differ = expected.as_bytes().iter().zip(claimed).fold(0, |differ, (a, b)| differ | (a ^ b));
         if differ != 0 {
             return Err(ContextError::InvalidSignature);
@@ -114,7 +116,8 @@ mod tests {
         assert_eq!(signing_keys(1, None).verify(&key("a"), b""), Ok(Context::new()));
     }
 
-    /// If the differences were combined by XOR, two equal changes would cancel each other.
+    /// Checks that two identical changes to the MAC do not cancel out, as they would if differences were
+    /// combined by XOR.
     #[test]
     fn mac_detects_two_equal_changes() {
         let mut token = signing_keys(1, None).sign(&key("a"), &Context::new()).to_vec();
@@ -130,7 +133,10 @@ mod tests {
             let mut changed = token.to_vec();
             changed[at] ^= 1;
             assert!(signing_keys(1, None).verify(&key("a"), &changed).is_err(), "byte {at}");
-            assert!(signing_keys(1, None).verify(&key("a"), &token[..at.max(1)]).is_err(), "cut at {at}");
+            assert!(
+                signing_keys(1, None).verify(&key("a"), &token[..at.max(1)]).is_err(),
+                "truncated at {at}"
+            );
         }
     }
 }

@@ -1,28 +1,29 @@
-//! Users and their permissions.
+//! User accounts, roles and bucket permissions.
 //!
-//! A user authenticates with a secret of 256 random bits. The cluster keeps only its hash, in a record like those of bucket
-//! properties. So every node has it, and one change revokes it everywhere. A slow hash, as for passwords, would add nothing:
-//! 2^256 secrets cannot be tried.
+//! A user authenticates with a secret of 256 random bits. The cluster stores only the secret's hash, in a
+//! record that is replicated like bucket properties. Every node therefore has the record, and one change
+//! revokes the secret everywhere. A slow password hash would add nothing, because 2^256 secrets cannot be
+//! brute-forced.
 
 use std::collections::BTreeMap;
 
 use gramme_base::Codec;
 
-/// What a user may do. Each role may do what those before it may.
+/// A user's access level. Each role includes the permissions of the preceding roles.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// Read keys, and the state of the cluster.
+    /// Can read keys and the cluster status.
     Read,
-    /// Write keys.
+    /// Can also write keys.
     Write,
-    /// Change the cluster, its buckets and its users.
+    /// Can also change the cluster layout, bucket properties and users.
     Admin,
 }
 
 gramme_base::enums! { Role { Read = 1, Write = 2, Admin = 3 } }
 
 impl Role {
-    /// Its name in commands and JSON.
+    /// Returns the role's name as used in commands and JSON.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -40,39 +41,41 @@ impl std::str::FromStr for Role {
         let mut roles = [Self::Read, Self::Write, Self::Admin].into_iter();
         roles
             .find(|role| role.name() == name)
-            .ok_or_else(|| format!("a role is read, write or admin, not '{name}'"))
+            .ok_or_else(|| format!("invalid role '{name}': expected read, write or admin"))
     }
 }
 
-/// A user of the cluster.
+/// A user account with its role, bucket restrictions and secret hash.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct User {
     pub role: Role,
-    /// The buckets that the user may use, of any type: names, or prefixes followed by `*`. Empty for all.
+    /// The buckets that the user may access in any bucket type, as names or as prefixes followed by `*`.
+    /// Empty means all buckets.
     pub buckets: Vec<String>,
     /// The BLAKE3 hash of the secret.
     pub secret_hash: [u8; 32],
-    /// When the secret expires, in seconds since 1970. 0 for never.
+    /// The expiry of the secret as Unix time in seconds, or 0 if the secret never expires.
     pub expires_at: u64,
 }
 
 gramme_base::structs! { User { role: Role, buckets: Vec<String>, secret_hash: [u8; 32], expires_at: u64 } }
 
-/// All users.
+/// The user accounts of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Users {
-    /// By name.
+    /// The accounts by user name.
     pub users: BTreeMap<String, User>,
-    /// Whether there was ever a user. The cluster then stays closed to everybody else, even if all are removed.
+    /// Whether a user has ever been created. If so, authentication remains required even after all users are
+    /// removed.
     pub auth_enabled: bool,
 }
 
-/// Limits of an account: its bucket patterns, and its encoded bytes.
+/// The maximum number of bucket patterns per account.
 const MAX_BUCKET_PATTERNS: usize = 64;
 const MAX_ENCODED_BYTES: usize = 4_096;
 
 impl User {
-    /// Whether the user may use this bucket. `None` stands for all buckets together.
+    /// Returns `true` if the user may access `bucket`. `None` checks for access to all buckets.
     #[must_use]
     pub fn can_access(&self, bucket: Option<&[u8]>) -> bool {
         let matches_bucket = |pattern: &String| match (pattern.strip_suffix('*'), bucket) {
@@ -83,13 +86,19 @@ impl User {
         self.buckets.is_empty() || self.buckets.iter().any(matches_bucket)
     }
 
+    /// Checks that the account's bucket restrictions are valid.
+    ///
+    /// # Errors
+    /// Returns a human-readable message if an admin has bucket restrictions, or if the account exceeds its
+    /// size limits.
     pub fn validate(&self) -> Result<(), String> {
         if self.role == Role::Admin && !self.buckets.is_empty() {
-            return Err("an admin can change all buckets, and cannot be limited to some".to_owned());
+            return Err("an admin can change all buckets and cannot be restricted to some of them".to_owned());
         }
         if self.buckets.len() > MAX_BUCKET_PATTERNS || self.to_bytes().len() > MAX_ENCODED_BYTES {
             return Err(format!(
-                "a user can have at most {MAX_BUCKET_PATTERNS} buckets, with {MAX_ENCODED_BYTES} bytes together"
+                "a user can have at most {MAX_BUCKET_PATTERNS} buckets, with at most \
+                 {MAX_ENCODED_BYTES} bytes in total"
             ));
         }
         Ok(())

@@ -15,20 +15,20 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 pub use stats::Metric;
 
-// Public signatures have types of these.
+// Re-exported because its types appear in public signatures.
 pub use bytes;
 
-/// Why bytes are not a value. Nothing was changed.
+/// Error returned if bytes are not a valid encoding of a value. Nothing was changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The bytes end too early, or a length in them is larger than what follows.
-    #[error("the bytes end before the value does")]
+    /// The input ends too early, or a length prefix exceeds the remaining input.
+    #[error("unexpected end of input")]
     Truncated,
-    /// A value is out of its range or not in its canonical form, or bytes are left over.
-    #[error("the bytes are not well formed")]
+    /// A value is out of range or not in canonical form, or the input has trailing bytes.
+    #[error("malformed input")]
     Malformed,
-    /// Written in a format that this software does not know: by a newer version, most likely.
-    #[error("format version {0} is not one that this software knows")]
+    /// The format version is not supported. A newer release probably wrote the data.
+    #[error("unsupported format version {0}")]
     UnsupportedVersion(u8),
 }
 
@@ -38,30 +38,30 @@ impl From<bytes::TryGetError> for DecodeError {
     }
 }
 
-/// A value that can be encoded and decoded.
+/// A type with a binary encoding for storage and network messages.
 pub trait Codec: Sized {
-    /// The fewest bytes that a value takes. It bounds how many values a list may claim to hold.
+    /// The minimum encoded size in bytes, used to validate the length prefix of a list.
     const MIN_SIZE: usize;
 
-    /// Appends the value.
+    /// Appends the encoded value to `out`.
     fn encode_to(&self, out: &mut Vec<u8>);
 
-    /// Takes a value from the front.
+    /// Decodes a value from the front of `input` and advances past it.
     ///
     /// # Errors
-    /// [`DecodeError`] if the bytes are not a valid encoding.
+    /// Returns [`DecodeError`] if the bytes are not a valid encoding.
     fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError>;
 
-    /// Reads a value that takes up the whole input.
+    /// Decodes a value that occupies the whole input.
     ///
     /// # Errors
-    /// [`DecodeError`] if the bytes are not a valid encoding, or go on after it.
+    /// Returns [`DecodeError`] if the bytes are not a valid encoding or there are trailing bytes.
     fn decode_exact(mut input: Bytes) -> Result<Self, DecodeError> {
         let value = Self::decode_from(&mut input)?;
         if input.is_empty() { Ok(value) } else { Err(DecodeError::Malformed) }
     }
 
-    /// The encoded value alone.
+    /// Encodes the value into a new buffer.
     fn to_bytes(&self) -> Bytes {
         let mut out = Vec::new();
         self.encode_to(&mut out);
@@ -69,8 +69,9 @@ pub trait Codec: Sized {
     }
 }
 
-/// A field that earlier versions do not send. If the input ends before it, it has its default. So it must be the last thing
-/// that is read.
+/// An optional field at the end of a message, which earlier versions do not send.
+///
+/// The field decodes to its default if the input has ended, so it must be decoded last.
 ///
 /// ```
 /// use gramme_base::{Codec, TrailingField};
@@ -92,9 +93,9 @@ impl<T: Codec + Default> Codec for TrailingField<T> {
     }
 }
 
-/// Appends the length that precedes a byte string or a list.
+/// Appends the `u32` length prefix of a byte string or list.
 pub fn encode_length(length: usize, out: &mut Vec<u8>) {
-    // Nothing of 4 GiB is ever built: frames, keys and values are limited far below.
+    // The cast cannot truncate: frames, keys and values are limited to far less than 4 GiB.
     out.extend_from_slice(&(length as u32).to_le_bytes());
 }
 

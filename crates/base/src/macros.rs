@@ -1,8 +1,9 @@
-//! Tables that define how structs and enums are encoded.
+//! Macros that implement encoding for structs, enums and IDs.
 
-/// Implements [`Codec`](crate::Codec) for structs: their fields in the order in which the table names them. Fields behind a
-/// semicolon were added in a later version: if the input has ended before them, they have their defaults. So such a struct
-/// must be the last thing that is read.
+/// Implements [`Codec`](crate::Codec) for structs by encoding their fields in the listed order.
+///
+/// Fields after a semicolon were added in a later version, and decode to their defaults if the input has
+/// ended. A struct with such fields must be decoded last.
 ///
 /// ```
 /// #[derive(Debug, PartialEq)]
@@ -39,18 +40,18 @@ macro_rules! structs {
     )*};
 }
 
-/// Implements [`Codec`](crate::Codec) for enums: a byte that names the variant, then its fields.
+/// Implements [`Codec`](crate::Codec) for enums by encoding a tag byte followed by the variant's fields.
 ///
-/// With `| Variant`, a byte that is not in the table is read as that variant, so that an older version can go on. Without
-/// it, such a byte is an error.
+/// With `| Variant`, an unknown tag decodes to that variant, which lets an older version accept newer
+/// messages. Otherwise an unknown tag is an error.
 ///
 /// ```
 /// #[derive(Debug, PartialEq)]
-/// enum Answer { Yes, No(u8), Other }
-/// gramme_base::enums! { Answer { Yes = 1, No(reason) = 2, Other = 255 } | Other }
+/// enum Reply { Yes, No(u8), Other }
+/// gramme_base::enums! { Reply { Yes = 1, No(reason) = 2, Other = 255 } | Other }
 /// use gramme_base::Codec;
-/// assert_eq!(Answer::No(7).to_bytes(), [2, 7].as_slice());
-/// assert_eq!(Answer::decode_exact(vec![9].into()), Ok(Answer::Other));
+/// assert_eq!(Reply::No(7).to_bytes(), [2, 7].as_slice());
+/// assert_eq!(Reply::decode_exact(vec![9].into()), Ok(Reply::Other));
 /// ```
 #[macro_export]
 macro_rules! enums {
@@ -78,7 +79,7 @@ macro_rules! enums {
                         Ok(Self::$variant $(($($part),*))? $({$($field),*})?)
                     })*
                     $(_ => Ok(Self::$other),)?
-                    #[allow(unreachable_patterns, reason = "reached where the table has no other")]
+                    #[allow(unreachable_patterns, reason = "reachable if the enum has no fallback variant")]
                     _ => Err($crate::DecodeError::Malformed),
                 }
             }
@@ -86,8 +87,10 @@ macro_rules! enums {
     )*};
 }
 
-/// Implements serde's traits for an id of 64 bits. In formats for people it is hexadecimal text, since JavaScript rounds such
-/// numbers. The calling crate needs `serde` and `alloc`.
+/// Implements `Serialize` and `Deserialize` for a 64-bit ID.
+///
+/// Human-readable formats use a hexadecimal string, because JavaScript rounds large integers. The calling
+/// crate needs `serde` and `alloc`.
 #[macro_export]
 macro_rules! serde_id {
     ($id:ident) => {

@@ -1,25 +1,27 @@
-//! Deliberate bugs, which show whether the tests would notice them.
+//! Planted bugs: deliberate defects that verify that the tests can detect them.
 //!
-//! If a simulator finds no bugs, either there are none or it cannot see them. The only way to find out is to add a bug that it
-//! must find. But code behind a `#[cfg]` is normally not compiled, so it soon stops working.
+//! If a simulator finds no bugs, either there are none or it cannot detect them. The only way to find out is
+//! to add a bug that it must find. Code behind a `#[cfg]` is a poor fit, because it is normally not compiled
+//! and soon stops working.
 //!
-//! So `if planted!(ReturnStaged) { … }` is ordinary code, which is always compiled and linted. Without `--cfg gramme_planted`,
-//! the macro is the constant `false`, and the compiler removes the bug. Only one bug is active at a time. Bugs that can be
-//! simulated from outside a state machine, for example by dropping an input, are in the simulator instead.
+//! Instead, `if planted!(ReturnStaged) { … }` is ordinary code that is always compiled and linted. Without
+//! `--cfg gramme_planted`, the macro is the constant `false`, and the compiler removes the bug. Only one bug
+//! is active at a time. Bugs that can be simulated from outside a state machine, for example by dropping an
+//! input, are implemented in the simulator.
 
 use core::sync::atomic::{AtomicUsize, Ordering};
 
 macro_rules! bugs {
     ($($(#[doc = $doc:literal])* $variant:ident,)*) => {
-        /// A deliberate bug.
+        /// A deliberate bug that the simulator must detect.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Bug { $($(#[doc = $doc])* $variant,)* }
 
         impl Bug {
-            /// All bugs.
+            /// All planted bugs, in declaration order.
             pub const ALL: &'static [Self] = &[$(Self::$variant),*];
 
-            /// What the bug does.
+            /// Returns a one-line description of the bug.
             #[must_use]
             pub const fn description(self) -> &'static str {
                 match self { $(Self::$variant => concat!($($doc),*),)* }
@@ -29,172 +31,172 @@ macro_rules! bugs {
 }
 
 bugs! {
-    /// acknowledge before durable
+    /// acknowledge a write before it is durable
     AckBeforeDurable,
-    /// last write wins in the merge
+    /// merge concurrent versions by last-write-wins
     LastWriteWins,
-    /// answer a get from its first reply
+    /// complete a get after the first replica's reply
     FirstReply,
     /// reuse a dot after a crash
     ReuseDot,
-    /// keep the tenure after a rolled-back directory
+    /// keep the actor epoch after the data directory was rolled back
     KeepActorEpoch,
-    /// answer a put with the full context
+    /// return the key's full context from a put
     FullContext,
-    /// take a read error for "not found"
+    /// treat a read error as "not found"
     ReadErrorIsAbsent,
-    /// show a staged write before it is durable
+    /// return a staged write before it is durable
     ReturnStaged,
     /// apply a duplicated message twice
     ApplyTwice,
-    /// send a put again after a lost reply
+    /// resend a put after a lost reply
     SendAgain,
-    /// act on a reply of an older request
+    /// accept a reply to an earlier request
     OldReply,
     /// retry a failed fsync
     RetrySync,
-    /// take damage for a passing error of the disk
+    /// treat corruption as a transient disk error
     CorruptionAsTransient,
-    /// raise an entry without what replaced the older versions
+    /// advance a version vector entry without the versions that superseded the older ones
     AdvanceWithoutSuccessors,
-    /// hand a copy of a put on to another owner
+    /// forward a duplicate of a put to another owner
     ForwardDuplicate,
-    /// count an acknowledgement of one node twice
+    /// count one node's acknowledgment twice
     CountTwice,
-    /// ask another node after a put's outcome is unknown
+    /// retry a put on another node when its outcome is unknown
     RetryUnknown,
-    /// count what an amnesiac replica acknowledges
+    /// count a recovering replica's acknowledgment toward the quorum
     CountRecovering,
-    /// believe a directory that is older than what was acknowledged
+    /// trust a data directory that was rolled back past acknowledged writes
     IgnoreRollback,
-    /// take what a vector entry covers for seen
+    /// treat all dots that a version vector entry covers as seen
     SeenFromVector,
-    /// say that nothing was changed when too few acknowledged
+    /// report that nothing was changed when too few replicas acknowledged
     DenyChange,
-    /// raise a context to a dot that is added to it
+    /// advance a context's vector entry to a dot that is added to it
     AdvanceToDot,
-    /// forget a put as soon as it is answered
+    /// evict a put's deduplication entry as soon as the reply is sent
     EvictDedupEarly,
-    /// raise no entry where the stored object is large
+    /// skip advancing a version vector entry if the stored object is large
     DecideByStoredSize,
-    /// believe every clock and every stamp
+    /// trust all clocks and timestamps regardless of skew
     TrustClock,
-    /// leave out of a put's answer what one owner may still hold
+    /// shorten a put's returned context before every owner has merged the put
     ShortenAtQuorum,
-    /// delete a hinted copy as soon as it is sent
+    /// delete a hint as soon as it is sent
     DeleteHintEarly,
-    /// keep a fallback's actor after its copy was handed on
+    /// keep a fallback's actor after its hint was delivered
     KeepFallbackActor,
-    /// count an owner and whoever stands in for it as two
+    /// count an owner and its fallback as two replicas
     CountPositionTwice,
-    /// say in every exchange that all is the same
+    /// report no differences in every anti-entropy exchange
     AlwaysInSync,
-    /// forget a tombstone before every owner has seen it
+    /// collect a tombstone before every owner has seen it
     GcEarly,
-    /// forget the last writer's delete while fallbacks may hold older writes
+    /// collect a last-write-wins tombstone while fallbacks may hold older writes
     GcLwwEarly,
-    /// take a version that was seen and replaced for a new one
+    /// accept a superseded version as new
     AcceptSuperseded,
-    /// answer a read without asking what became of a version
+    /// complete a read without checking whether a version was superseded
     ReadUncovered,
-    /// show a value that has expired
+    /// return an expired value
     ReturnExpired,
-    /// a touch undoes a concurrent delete
+    /// let a touch undo a concurrent delete
     TouchUndoesDelete,
-    /// check a condition on the coordinator's copy alone
+    /// check a precondition on the coordinator's replica only
     TrustLocalReplica,
-    /// purge a value by one node's clock
+    /// purge an expired value based on one node's clock
     PurgeByOneClock,
-    /// show or store a value that was left out of an answer
+    /// return or store a value that was omitted from a reply
     ReturnOmitted,
-    /// answer a read with less than its session has seen
+    /// return an older state than the session has already seen
     IgnoreSession,
-    /// count again after a loss before everything was pulled
+    /// become quorum-eligible after data loss before the full sync completes
     FinishRecoveryEarly,
-    /// hear a node that was removed
+    /// accept messages from a removed node
     AcceptRemovedNode,
-    /// drop a partition before its owners have it
+    /// drop a partition before its owners have received it
     DropUnconfirmed,
-    /// show a partition to others while it is dropped
+    /// serve a partition to other nodes while it is being dropped
     ServeWhileDropping,
-    /// take a page of removed rows for the end of a partition that is dropped
+    /// treat a page of removed rows as the end of a partition that is being dropped
     StopAtGap,
-    /// let readers ask new owners before they have everything
+    /// read from new owners before their transfer is complete
     ReadNewEarly,
-    /// take a new owner for complete at once
+    /// mark a new owner's transfer as complete immediately
     CompleteEarly,
-    /// take a new owner for complete after one old owner's copy
+    /// mark a new owner's transfer as complete after syncing from one old owner
     OneSource,
-    /// count a copy that began before its source was fenced
+    /// accept a transfer that started before its source was fenced
     CountUnfenced,
-    /// count a layout before it is on the disk
+    /// treat a layout as stored before it is durable
     FenceEarly,
-    /// keep what was copied under a change that was taken back
+    /// keep data that was transferred for a canceled layout change
     KeepCancelledTransfer,
-    /// carry acknowledgements over from an earlier epoch
+    /// carry acknowledgments over from an earlier partition epoch
     CarryAcks,
-    /// take over what another has seen without comparing
+    /// merge another replica's seen-set without comparing data
     MergeSeenUncompared,
-    /// decide on a layout without a majority
+    /// commit a layout without a majority
     DecideWithoutMajority,
-    /// let both halves of a split partition go on with its tenure
+    /// let both halves of a split partition keep its actor epoch
     ShareEpochAfterSplit,
-    /// wait for owners that are gone for good
+    /// wait for owners that are permanently lost
     WaitForLostOwners,
-    /// only forget a plan that is aborted
+    /// abort a plan on the local node only
     AbortLocally,
-    /// let a node vote that may have lost its vote
+    /// let a node vote although it may have lost an earlier vote
     VoteTwice,
-    /// serve by an old ring file after the disk was lost
+    /// serve requests using a stale ring file after disk loss
     ServeOldRing,
-    /// believe a restored node that remembers a start from before a loss
+    /// trust a restored peer that reports a timeline from before a data loss
     TrustStaleTimeline,
-    /// say that all is well while copies do not count
+    /// report the cluster as healthy while replicas are not quorum-eligible
     HealthyTooSoon,
-    /// take any later layout
+    /// adopt any newer layout without validation
     TakeAnyLayout,
-    /// adopt a layout in one lane alone
+    /// adopt a layout in one shard only
     LayoutInOneShard,
-    /// notice a loss in one lane alone
+    /// handle data loss in one shard only
     DataLossInOneShard,
-    /// take a reply to the wrong lane
+    /// route a reply to the wrong shard
     WrongShard,
-    /// cut a page of an exchange at a hash
+    /// end a page of an anti-entropy exchange at a hash instead of a key
     EndPageAtHash,
-    /// show a page of a group as one owner has it
+    /// return a key group's range query from one owner only
     RangeFromOneOwner,
-    /// data types: keep an element that the other side has removed
+    /// data types: keep an element that the other replica has removed
     CrdtKeepRemoved,
-    /// data types: let a delete end only what it has heard of
+    /// data types: let a delete remove only the writes that it has observed
     CrdtDeleteObservedOnly,
-    /// data types: let a deadline end only what its node has heard of
+    /// data types: let expiry remove only the writes that its node has observed
     CrdtExpireObservedOnly,
     /// data types: keep the deadline of a key that has become empty
     CrdtKeepDeadline,
-    /// data types: show one of concurrent versions
+    /// data types: return one of several concurrent versions without merging
     CrdtNoMerge,
-    /// data types: let a delete leave no deadline
+    /// data types: drop the deadline on delete
     CrdtDropDeadline,
-    /// data types: give a count the stamp of its last increment
+    /// data types: give a count the timestamp of its last increment
     CrdtCounterTimestamp,
-    /// data types: count a lifetime from the clock, not from the stamp
+    /// data types: compute expiry from the wall clock instead of the write's timestamp
     CrdtTtlFromClock,
-    /// data types: remove or renew without a read at R
+    /// data types: remove or renew without a quorum read
     CrdtSkipQuorumRead,
-    /// data types: begin an expired key anew without a read at R
+    /// data types: recreate an expired key without a quorum read
     CrdtTrustLocalExpiry,
-    /// data types: collect a counter by overwriting it
+    /// data types: drain a counter by overwriting it
     CrdtOverwriteCounter,
-    /// data types: forget versions one by one
+    /// data types: garbage-collect versions individually
     CrdtPartialGc,
     /// data types: purge a version when it has expired
     CrdtPurgeVersion,
-    /// data types: begin a forgotten key without a floor
+    /// data types: recreate a garbage-collected key without a clear timestamp
     CrdtNoClearAfterGc,
 }
 
 impl Bug {
-    /// Whether the bug only has an effect when the ring changes.
+    /// Returns `true` if the bug only has an effect during ring changes.
     #[must_use]
     pub const fn affects_ring(self) -> bool {
         matches!(
@@ -224,18 +226,18 @@ impl Bug {
 
 static ACTIVE: AtomicUsize = AtomicUsize::new(usize::MAX);
 
-/// Activates a bug, and deactivates the previous one.
+/// Activates `bug` and deactivates the previously active bug.
 pub fn plant(bug: Bug) {
     ACTIVE.store(bug as usize, Ordering::Relaxed);
 }
 
-/// Whether this bug is active.
+/// Returns `true` if `bug` is the active planted bug.
 #[must_use]
 pub fn is_active(bug: Bug) -> bool {
     ACTIVE.load(Ordering::Relaxed) == bug as usize
 }
 
-/// Whether the bug with this name is active. Always `false` without `--cfg gramme_planted`.
+/// Evaluates to `true` if the named bug is active. Always `false` without `--cfg gramme_planted`.
 #[macro_export]
 macro_rules! planted {
     ($bug:ident) => {

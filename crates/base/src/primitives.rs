@@ -1,4 +1,4 @@
-//! Integers, byte strings, lists, options and tuples.
+//! `Codec` implementations for integers, byte strings, lists, options and tuples.
 
 use alloc::borrow::ToOwned;
 use alloc::boxed::Box;
@@ -96,7 +96,7 @@ impl<T: Codec> Codec for Vec<T> {
         if count.saturating_mul(T::MIN_SIZE.max(1)) > input.len() {
             return Err(DecodeError::Truncated);
         }
-        // A value may be far larger in memory than its fewest bytes.
+        // Limit preallocation: an item can be far larger in memory than its minimum encoded size.
         let mut items = Self::with_capacity(count.min(16));
         for _ in 0..count {
             items.push(T::decode_from(input)?);
@@ -105,7 +105,7 @@ impl<T: Codec> Codec for Vec<T> {
     }
 }
 
-/// As that of a `Vec`.
+/// Uses the same encoding as `Vec`.
 impl<A: Array<Item: Codec>> Codec for SmallVec<A> {
     const MIN_SIZE: usize = 4;
 

@@ -1,4 +1,4 @@
-//! The command line's arguments and their help texts.
+//! Command-line arguments and their help texts.
 
 mod endpoint;
 mod keys;
@@ -15,7 +15,7 @@ pub(crate) use endpoint::Endpoint;
 pub(crate) use keys::*;
 pub(crate) use time::parse_duration;
 
-/// Gramme: a leaderless, always-writable, replicated key-value store.
+/// Gramme: a distributed, leaderless key-value store
 #[derive(Debug, Parser)]
 #[command(name = "gramme", version, after_help = EXIT_CODES)]
 pub(crate) struct Cli {
@@ -35,121 +35,175 @@ Exit codes:
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Create a local test cluster and run it
+    /// Run a local cluster for development and testing
+    ///
+    /// Starts each node as a child process, writes `DIR/cluster.json` and prints `ready`. Other commands then
+    /// use this cluster by default. Each node logs to `node.log` in its directory. Ctrl-C stops all nodes.
     Dev(DevArgs),
-    /// Create a cluster with one node
+    /// Bootstrap a new cluster with one node
+    ///
+    /// Creates the certificate authority (CA), the node's certificate and the ring file. Start the node with
+    /// `gramme node`. Each key has one replica until you add nodes and run `gramme plan set-replicas`.
     Init(InitArgs),
-    /// Create tokens with which other nodes can join
+    /// Create join tokens for new nodes
     Token(TokenArgs),
-    /// Join a cluster with a token; the node owns no partitions until `gramme plan add`
+    /// Join a cluster with a join token
+    ///
+    /// Writes the node's certificate and ring file. Then start the node with `gramme node`, and assign
+    /// partitions to it with `gramme plan add`. You can safely repeat this command.
     Join(JoinArgs),
-    /// Run one node
+    /// Run a node
+    ///
+    /// On SIGTERM or Ctrl-C, the node finishes in-flight requests, checkpoints its store and exits. It
+    /// reloads its certificates on SIGHUP and when their files change.
     Node(NodeArgs),
-    /// Show, renew or issue certificates, or rotate the certificate authority
+    /// Show, renew or issue certificates, or rotate the certificate authority (CA)
     Certificate(CertificateArgs),
-    /// Read a key
+    /// Read a key and print its value
+    ///
+    /// If the key has siblings (concurrent versions) and you pass neither --sibling nor --output, lists the
+    /// siblings and exits with 4. Exits with 1 if the key has no value.
     Get(GetArgs),
-    /// Write a key
+    /// Write a value to a key
+    ///
+    /// Reads the key first and replaces the version that was read. If the key has siblings (concurrent
+    /// versions), lists them, writes nothing and exits with 4. Use --context or --blind to skip the read.
     Put(PutArgs),
-    /// Change when a key's value expires, without sending the value again
+    /// Change when a key expires without resending its value
+    ///
+    /// Exits with 4 if the key has siblings, which you must merge first, and with 1 if it has no value.
     Touch(TouchArgs),
     /// Delete a key
+    ///
+    /// Reads the key first and deletes the version that was read. If the key has siblings (concurrent
+    /// versions), lists them, deletes nothing and exits with 4. Use --context or --blind to skip the read.
     Delete(DeleteArgs),
-    /// Print the keys of a bucket, one per line. Unless they are of one group, this reads all data of the cluster
+    /// List the keys of a bucket, one per line
+    ///
+    /// Scans all data in the cluster; the result is unordered and weakly consistent. If --prefix selects one
+    /// key group, runs an ordered range query instead. Keys that are not printable text or contain `%` are
+    /// percent-encoded.
     Keys(KeysArgs),
-    /// Print the buckets that have keys, one per line. This reads all data of the cluster
+    /// List the buckets that contain keys, one per line. This scans all data in the cluster
     Buckets(BucketsArgs),
-    /// Show the properties of a bucket, and set some of them
+    /// Show or set the properties of a bucket, or the defaults of a bucket type
     Props(PropsArgs),
-    /// Show whether all is well, and every node
+    /// Show the health of the cluster and the state of each node
+    ///
+    /// Prints each health check as `SEVERITY code: message`. The cluster is healthy if any one node can be
+    /// stopped or lose its disk without losing acknowledged writes. Exits with 5 if it is not; warnings do
+    /// not count.
     Status(StatusArgs),
-    /// Show what each node stores for a key
+    /// Show the versions of a key on each owner and fallback, without merging or repairing them
     Explain(ExplainArgs),
-    /// Accept the loss of a node's data, so that the node counts towards quorums again
+    /// Make a node that lost data quorum-eligible without waiting for recovery
+    ///
+    /// Writes that only this node had are lost permanently. Select exactly one node with --endpoint or
+    /// --config.
     AcceptDataLoss(AcceptDataLossArgs),
-    /// Add, list and remove users of the cluster
+    /// Manage users and their secrets
     User(UserArgs),
-    /// Stage a change of members or replicas, review it, and commit it
+    /// Stage, review and commit changes to the cluster's members and replication
+    ///
+    /// Staged changes have no effect until you run `gramme plan commit`. Review them with `gramme plan show`.
     Plan(PlanArgs),
-    /// Show partitions that are moving to new owners
+    /// Show, pause, resume or cancel partition transfers
     Transfers(TransfersArgs),
-    /// Back up the cluster to a directory; an existing backup there is updated
+    /// Back up a running cluster to a directory
+    ///
+    /// The backup contains every write acknowledged before it started. A later backup to the same directory
+    /// copies only the changes. Exits with 5 if the backup finished but some nodes did not respond.
     Backup(BackupArgs),
-    /// Write a backup into a cluster of any size
+    /// Restore a backup into a running cluster of any size
+    ///
+    /// Skips values that already exist or are superseded, so you can safely repeat this command.
     Restore(RestoreArgs),
-    /// Print every value as a line of JSON
+    /// Print all values as JSON Lines
+    ///
+    /// Each line has the fields `type`, `bucket`, `key`, `value` (or `collection` for a hash or set),
+    /// `content_type`, `headers`, `expires` and `modified`. Data that is not UTF-8 is in `bucket_base64`,
+    /// `key_base64` or `value_base64`. Siblings are consecutive lines with the same key. Exits with 5 if some
+    /// nodes did not respond.
     Export(ExportArgs),
-    /// Write values from lines of JSON
+    /// Write values from JSON Lines in the format of `gramme export`
+    ///
+    /// Each line needs `bucket`, `key` and `value`. A value that is not a string is stored as JSON. If some
+    /// lines are rejected, reports them, writes the rest and exits with 6. You can safely repeat this
+    /// command.
     Import(ImportArgs),
-    /// Generate load on a cluster and measure it
+    /// Measure the throughput, latency and CPU time of a cluster started by `gramme dev`
     Bench(BenchArgs),
-    /// Print a script that completes commands: source it, or save it where the shell looks for such scripts
+    /// Print the completion script for SHELL, for example `source <(gramme completions bash)`
     Completions { shell: clap_complete::Shell },
-    /// Write a man page for each command into a directory
+    /// Write a man page for each command to the directory DIR
     Man { dir: PathBuf },
 }
 
 #[derive(Debug, Args)]
 #[command(
     args_conflicts_with_subcommands = true,
-    after_help = "Ports that are not named are picked from GRAMME_DEV_PORTS, such as 7000-7999."
+    after_help = "Unspecified ports are picked at random. Set GRAMME_DEV_PORTS to a range such as 7000-7999 to limit them."
 )]
 pub(crate) struct DevArgs {
     #[command(subcommand)]
     pub(crate) command: Option<DevCommand>,
-    /// How many nodes to create (default: 3, or 2 in each zone)
+    /// The number of nodes in a new cluster (default: 3, or 2 per zone)
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=200))]
     pub(crate) nodes: Option<u16>,
-    /// Divide the nodes among these zones, for example north,south. Two zones both go on during a cut
+    /// The zones to divide the nodes among, such as north,south. With two zones, N, R and W are set so that
+    /// both stay available during a network partition
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     pub(crate) zones: Vec<String>,
-    /// The cluster's directory (default: a temporary directory, deleted at the end)
+    /// The cluster's directory; a cluster already in it is restarted (default: a temporary directory, deleted
+    /// on exit)
     #[arg(long)]
     pub(crate) dir: Option<PathBuf>,
-    /// The first node's HTTP port; the other nodes use the ports after it
+    /// The first node's HTTP port; the other nodes use the following ports (default: free ports)
     #[arg(long)]
     pub(crate) http_port: Option<u16>,
-    /// The same for Redis clients
+    /// The first node's Redis port; the other nodes use the following ports (default: free ports)
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) redis_port: Option<u16>,
     /// The storage engine of a new cluster: fjall, sled or memory
     #[arg(long, default_value = "fjall")]
     pub(crate) engine: String,
-    /// The number of worker threads of each node (default: the nodes share the cores)
+    /// The number of worker threads per node (default: the CPU cores divided among the nodes)
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=16))]
     pub(crate) worker_threads: Option<u8>,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum DevCommand {
-    /// Add a node to a running cluster of `gramme dev`, and wait until its partitions have arrived
+    /// Add a node to a running development cluster, and wait until it has received its partitions
     Add {
         /// The cluster's directory (default: the cluster that was started last)
         #[arg(long)]
         dir: Option<PathBuf>,
-        /// The node's failure zone: replicas of a key are spread over zones
+        /// The node's failure zone. The replicas of a key are spread across zones
         #[arg(long, default_value = "")]
         zone: String,
         /// The node's capacity relative to the other nodes
         #[arg(long, default_value_t = DEFAULT_WEIGHT)]
         weight: u32,
     },
-    /// Move all partitions away from a node, then remove it
+    /// Transfer a node's partitions to other nodes, remove the node and delete its directory
     Remove(DevNode),
-    /// Kill a node's process, as if its machine had lost power
+    /// Kill a node's process with SIGKILL to simulate a crash
     Kill(DevNode),
-    /// Start a node's process again
+    /// Restart a stopped node, and wait until the other nodes see it as alive
     Start(DevNode),
-    /// Cut the network between these nodes and all others. Clients still reach every node
+    /// Create a network partition between the given nodes and all other nodes
+    ///
+    /// Clients can still reach every node. Network partitions accumulate until you run `gramme dev heal`.
     Isolate {
-        /// Nodes or zones, for example n3 n4, or south
+        /// The nodes or zones to isolate, such as `n3 n4` or `south`
         #[arg(required = true)]
         names: Vec<String>,
         /// The cluster's directory (default: the cluster that was started last)
         #[arg(long)]
         dir: Option<PathBuf>,
     },
-    /// End all cuts
+    /// End all network partitions, and wait until the nodes have reconnected
     Heal {
         /// The cluster's directory (default: the cluster that was started last)
         #[arg(long)]
@@ -159,7 +213,7 @@ pub(crate) enum DevCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct DevNode {
-    /// The node's name, for example n4, or its id
+    /// The node's name, such as n4, or its ID
     pub(crate) node: String,
     /// The cluster's directory (default: the cluster that was started last)
     #[arg(long)]
@@ -176,35 +230,37 @@ pub(crate) struct UserArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum UserCommand {
-    /// Add a user, and print the secret, which cannot be shown again
+    /// Add the user NAME and print the secret, which cannot be shown again. Add the first user with --config
     Add {
         name: String,
-        /// What the user may do: read, write, or everything
+        /// The user's role
         #[arg(long, value_parser = ["read", "write", "admin"], required = true)]
         role: Option<String>,
-        /// Only for this bucket, or for all whose names begin like this: 'session*'. May be repeated
+        /// A bucket, or a prefix such as 'session*', to restrict the user to. Can be repeated (default: all
+        /// buckets)
         #[arg(long = "bucket", value_name = "NAME")]
         buckets: Vec<String>,
-        /// How long the secret is valid, for example 90d (default: for ever)
+        /// The lifetime of the secret, such as 90d (default: never expires)
         #[arg(long, value_parser = parse_duration)]
         ttl: Option<Duration>,
     },
-    /// Replace a user's secret, and print the new one. The old secret is rejected from now on
+    /// Replace the secret of the user NAME and print the new one. The old secret is rejected from then on
     RotateSecret {
         name: String,
         /// The user's new role (default: unchanged)
         #[arg(long, value_parser = ["read", "write", "admin"])]
         role: Option<String>,
-        /// Restrict the user to this bucket, or to a prefix such as 'session*'. May be repeated (default: unchanged)
+        /// A bucket, or a prefix such as 'session*', to restrict the user to. Can be repeated (default:
+        /// unchanged)
         #[arg(long = "bucket", value_name = "NAME")]
         buckets: Vec<String>,
-        /// How long the new secret is valid, for example 90d (default: it expires when the old one would have)
+        /// The lifetime of the new secret, such as 90d (default: it expires when the old secret would have)
         #[arg(long, value_parser = parse_duration)]
         ttl: Option<Duration>,
     },
-    /// List all users
+    /// List all users with their roles, buckets and expiry times
     List,
-    /// Remove a user, whose secret is refused from now on
+    /// Remove the user NAME. The user's secret is rejected from then on
     Remove { name: String },
 }
 
@@ -214,7 +270,7 @@ pub(crate) struct PlanArgs {
     pub(crate) command: PlanCommand,
     #[command(flatten)]
     pub(crate) endpoint: Endpoint,
-    /// Print the node's JSON answer
+    /// Print the response as JSON
     #[arg(long, global = true)]
     pub(crate) json: bool,
 }
@@ -225,16 +281,22 @@ pub(crate) enum PlanCommand {
     Change(Change),
     /// Show the staged changes and their effect
     Show,
-    /// Commit the staged changes
+    /// Commit the staged changes and start the partition transfers
     Commit,
-    /// Discard the staged changes. After an uncertain commit, make sure that they do not take effect, or say that they did
+    /// Discard the staged changes
+    ///
+    /// After a commit with an unknown outcome, either ensures that it never takes effect or reports that it
+    /// did.
     Abort,
-    /// Continue without members that are lost for good, when the remaining members are no majority, or have lost their votes
-    /// with their disks
+    /// Recover a cluster that has permanently lost its voting majority
+    ///
+    /// Use this command only if the remaining members are not a majority, or have lost their votes with their
+    /// disks. Acknowledged writes can be lost, and the cluster never accepts the lost members again.
     UnsafeRecover {
-        /// The lost members, if any, by name, address or id
+        /// The permanently lost members, if any, by name, HTTP address or ID
         lost: Vec<String>,
-        /// Accept the loss of data that only these members had; without this option, only show what would be lost
+        /// Perform the recovery and lose the data that only these members had (default: only show what would
+        /// be lost)
         #[arg(long)]
         accept_data_loss: bool,
     },
@@ -244,10 +306,10 @@ pub(crate) enum PlanCommand {
 pub(crate) struct TransfersArgs {
     #[command(flatten)]
     pub(crate) endpoint: Endpoint,
-    /// Repeat every second until nothing moves
+    /// Refresh every second until all transfers have finished
     #[arg(long)]
     pub(crate) watch: bool,
-    /// Stop copying partitions: those that are not complete go back to their old owners
+    /// Cancel the transfers. Partitions that are still being copied return to their previous owners
     #[arg(long, conflicts_with = "watch")]
     pub(crate) cancel: bool,
     /// Pause copying to new owners; they still receive new writes
@@ -256,7 +318,7 @@ pub(crate) struct TransfersArgs {
     /// Resume copying to new owners
     #[arg(long, conflicts_with_all = ["watch", "cancel", "pause"])]
     pub(crate) resume: bool,
-    /// Print the node's JSON answer
+    /// Print the response as JSON
     #[arg(long, conflicts_with_all = ["watch", "cancel"])]
     pub(crate) json: bool,
 }
@@ -272,7 +334,7 @@ pub(crate) struct InitArgs {
     /// The initial number of partitions: a power of two from 64 to 65536
     #[arg(long, default_value_t = DEFAULT_PARTITIONS, value_parser = clap::value_parser!(u32).range(64..=1 << 16))]
     pub(crate) partitions: u32,
-    /// The node's failure zone, for example a rack or a room: replicas of a key are spread over zones
+    /// The node's failure zone, such as a rack or data center. The replicas of a key are spread across zones
     #[arg(long, default_value = "")]
     pub(crate) zone: String,
     /// The node's capacity relative to nodes that join later
@@ -288,15 +350,16 @@ pub(crate) struct TokenArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokenCommand {
-    /// Create a token with which a node can join. Run this on the machine of a running node
+    /// Create and print a join token for `gramme join`. Run this on a running node that has the CA key
     Create {
-        /// How long the token is valid, for example 30m or 2h
+        /// The lifetime of the join token, such as 30m or 2h
         #[arg(long, default_value = "1h", value_parser = parse_duration)]
         ttl: Duration,
-        /// How many nodes may join with it
+        /// The maximum number of nodes that can join with the token
         #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
         max_uses: u32,
-        /// Keep the key of the cluster's authority from the new node, so that it cannot let others join
+        /// Do not give the CA key to the new node. It then cannot create join tokens or renew its own
+        /// certificate
         #[arg(long)]
         no_ca_key: bool,
         /// The running node's configuration file
@@ -307,7 +370,7 @@ pub(crate) enum TokenCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct JoinArgs {
-    /// The token that `gramme token create` printed, or - to read it from standard input, hidden from other users
+    /// The join token from `gramme token create`, or - to read it from standard input and keep it out of `ps`
     pub(crate) token: String,
     /// The new node's configuration file
     #[arg(long, default_value = "gramme.toml")]
@@ -322,7 +385,7 @@ pub(crate) struct CertificateArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum CertificateCommand {
-    /// Show which node a certificate belongs to, and when it expires
+    /// Show the node ID, cluster and expiry time of a node's certificate
     Show {
         /// The node's configuration file
         #[arg(long, default_value = "gramme.toml")]
@@ -334,58 +397,63 @@ pub(crate) enum CertificateCommand {
         #[arg(long, default_value = "gramme.toml")]
         config: PathBuf,
     },
-    /// Renew a node's certificate now; running nodes renew theirs automatically before it expires
+    /// Renew a node's certificate now. Running nodes that have the CA key renew automatically before expiry
     Renew {
-        /// Let the node that made this token sign the certificate, because this node lacks the authority's key
+        /// A join token, if this node does not have the CA key. The node that created the token signs the
+        /// certificate
         #[arg(long)]
         token: Option<String>,
         /// The node's configuration file
         #[arg(long, default_value = "gramme.toml")]
         config: PathBuf,
     },
-    /// Give the cluster another certificate authority, because the old one's key may be in the wrong hands
+    /// Replace the cluster's CA, for example after its key was compromised, and print the remaining steps
     RotateCa {
         /// The node's configuration file
         #[arg(long, default_value = "gramme.toml")]
         config: PathBuf,
-        /// Trust only the new authority from now on, once all nodes have renewed their certificates
+        /// Stop trusting the old CA. Run this on each node after all nodes have renewed their certificates
         #[arg(long)]
         finish: bool,
     },
-    /// Issue a certificate for a native client
+    /// Issue a certificate for a native client. This requires the CA key
     IssueClient {
         /// The client's name
         name: String,
-        /// How long the certificate is valid, for example 30d
+        /// The lifetime of the certificate, such as 30d
         #[arg(long, default_value = "365d", value_parser = parse_duration)]
         ttl: Duration,
-        /// The directory for the certificate, its key and the cluster's CA certificate
+        /// The output directory for `client.pem`, `client.key` and `ca.pem`
         #[arg(long, default_value = ".")]
         dir: PathBuf,
-        /// The configuration file of any node
+        /// The configuration file of a node that has the CA key
         #[arg(long, default_value = "gramme.toml")]
         config: PathBuf,
     },
 }
 
+/// Arguments of `gramme node`.
 #[derive(Debug, Args)]
 pub struct NodeArgs {
     /// The node's configuration file
     #[arg(long, default_value = "gramme.toml")]
     pub config: PathBuf,
-    /// Override a setting of the file; may be repeated
+    /// A setting that overrides the configuration file and the environment. Can be repeated
     #[arg(long = "set", value_name = "KEY=VALUE")]
     pub set: Vec<String>,
-    /// Let HTTP listen on an address that other machines can reach, without encryption or passwords
+    /// Allow HTTP requests from other machines without TLS, and without authentication while there are no
+    /// users
     #[arg(long)]
     pub insecure_http: bool,
-    /// Start with an empty store because the disk was lost; the other nodes restore the data
+    /// Start with an empty store after a disk loss, and recover the data from other nodes. Fails if a store
+    /// exists
     #[arg(long)]
     pub lost_disk: bool,
-    /// Run although the cluster has given this node up, so that `gramme backup --partial` can save what only it has
+    /// Start a force-removed node so that you can back up its data with `gramme backup --partial`
     #[arg(long)]
     pub rescue: bool,
-    /// Also look for the other nodes at this address, if they have moved since this one last heard of them; may be repeated
+    /// An additional address at which to look for other nodes, if their addresses have changed. Can be
+    /// repeated
     #[arg(long = "seed", value_name = "HOST:PORT")]
     pub seeds: Vec<String>,
 }
@@ -394,16 +462,17 @@ pub struct NodeArgs {
 pub(crate) struct StatusArgs {
     #[command(flatten)]
     pub(crate) endpoint: Endpoint,
-    /// Repeat every second until interrupted
+    /// Refresh every second until interrupted
     #[arg(long, conflicts_with = "json")]
     pub(crate) watch: bool,
-    /// Print nothing, and succeed if the node can serve all keys now and its copies count: for health checks
+    /// Print nothing, and exit with 0 if the node is quorum-eligible and can serve all keys. For readiness
+    /// probes
     #[arg(long, conflicts_with_all = ["json", "watch"])]
     pub(crate) ready: bool,
-    /// Wait until all is well: before you stop the next node, or replace its disk
+    /// Wait until the cluster is healthy. Use this before you stop, upgrade or replace the next node
     #[arg(long, conflicts_with_all = ["json", "watch", "ready"])]
     pub(crate) wait: bool,
-    /// Print JSON
+    /// Print the status as JSON
     #[arg(long)]
     pub(crate) json: bool,
 }
@@ -412,7 +481,7 @@ pub(crate) struct StatusArgs {
 pub(crate) struct AcceptDataLossArgs {
     #[command(flatten)]
     pub(crate) endpoint: Endpoint,
-    /// Show what would be lost, and change nothing
+    /// Show what would be lost without changing anything
     #[arg(long)]
     pub(crate) dry_run: bool,
 }

@@ -15,9 +15,10 @@ use gramme_config::{environment, exit};
 pub use crate::cli::NodeArgs;
 use crate::cli::{Cli, Command};
 
-/// Runs the command that the process was started with.
+/// Parses the process's arguments, runs the command and returns its exit code.
 ///
-/// The binary supplies `run_node`, which runs `gramme node`, so that this crate does not depend on the server.
+/// The binary supplies `run_node`, which runs `gramme node`, so that this crate does not depend on the
+/// server.
 #[must_use]
 pub fn main(run_node: fn(&NodeArgs) -> anyhow::Result<()>) -> ExitCode {
     let cli = match Cli::try_parse() {
@@ -28,7 +29,7 @@ pub fn main(run_node: fn(&NodeArgs) -> anyhow::Result<()>) -> ExitCode {
             return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(exit::USAGE));
         }
     };
-    // `gramme node` reports these in its log, which may be JSON.
+    // `gramme node` reports unknown variables in its log, which may be JSON.
     if !matches!(cli.command, Command::Node(_)) {
         environment::unknown_variables().iter().for_each(|variable| eprintln!("gramme: {variable}"));
     }

@@ -1,10 +1,11 @@
-//! Writes logs to standard error, as text for people or as JSON for machines.
+//! Non-blocking, rate-limited logging to standard error, as text or JSON.
 //!
-//! Whoever reads them may be slow, or stuck: a terminal that was paused, a container engine that waits for its disk. Nothing may
-//! wait for that. So lines go through a queue to a thread of their own. What does not fit is dropped, and counted.
+//! The reader of the log can be slow or stuck, such as a paused terminal or a container engine waiting for
+//! its disk. Lines therefore go through a bounded queue to a dedicated thread. Overflowing lines are dropped
+//! and counted.
 //!
-//! Somebody who is refused a thousand times a second, or a peer that flaps, would fill the disk and hide everything else. So
-//! only the first warnings of each kind are written, and the others become a number.
+//! A flood of rejected requests or a flapping peer could fill the disk and hide other messages. Only the
+//! first warnings from each call site per period are written, and the rest are counted.
 
 use std::collections::HashMap;
 use std::fmt::Debug;
@@ -26,13 +27,12 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{fmt, registry};
 
-/// How many lines may wait for the reader.
 const QUEUE_CAPACITY: usize = 4_096;
-/// How long the end of the process waits for the reader.
+/// The maximum time to wait for queued log lines when the process exits.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
-/// How many warnings of one kind are written in one period.
+/// The maximum number of warnings written per call site and `RATE_LIMIT_PERIOD`.
 const MAX_LINES_PER_CALLSITE: u64 = 20;
-/// The same for those that tell who was refused. Twenty harmless ones must not hide an attack.
+/// The call-site limit for audit events. It is higher so that harmless ones cannot hide an attack.
 const MAX_AUDIT_LINES_PER_CALLSITE: u64 = 1_000;
 const RATE_LIMIT_PERIOD: Duration = Duration::from_secs(60);
 
@@ -41,7 +41,7 @@ static QUEUE: OnceLock<Queue> = OnceLock::new();
 /// Starts logging. `directives` filter the log, for example `info` or `warn,gramme_storage=debug`.
 pub fn start(format: LogFormat, directives: &str) -> anyhow::Result<()> {
     let filter: Targets = directives.parse()?;
-    // A handle of its own: a thread that is stuck in writing holds the lock of the usual one.
+    // Duplicate the descriptor, because a thread blocked on `io::stderr()` would hold its lock.
     let out = File::from(io::stderr().as_fd().try_clone_to_owned()?);
     let queue = Queue::start(out)?;
     let to = queue.clone();
@@ -57,17 +57,17 @@ pub fn start(format: LogFormat, directives: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Writes a line for people to standard error: through the queue if there is one, or this could wait for ever.
+/// Prints a sanitized line to standard error, through the log queue if there is one, to avoid blocking.
 pub(crate) fn print_stderr(line: &str) {
     let line = sanitize(line) + "\n";
-    // If nobody can be told, the exit code must do.
+    // If the write fails, only the exit code reports the error.
     let _ = match QUEUE.get() {
         Some(queue) => queue.clone().write_all(line.as_bytes()),
         None => io::stderr().write_all(line.as_bytes()),
     };
 }
 
-/// Waits until all lines are written, but not for long.
+/// Waits up to one second for all queued log lines to be written.
 pub fn flush() {
     let Some(queue) = QUEUE.get() else { return };
     let deadline = Instant::now() + FLUSH_TIMEOUT;
@@ -76,11 +76,11 @@ pub fn flush() {
     }
 }
 
-/// Takes lines, and never waits.
+/// A non-blocking log writer that queues lines for the log thread, and drops them if the queue is full.
 #[derive(Clone, Debug)]
 struct Queue {
     lines: SyncSender<Vec<u8>>,
-    /// Lines that were not written yet.
+    /// The number of queued lines that have not been written yet.
     pending: Arc<AtomicU64>,
     dropped: Arc<AtomicU64>,
 }
@@ -98,7 +98,7 @@ impl Queue {
 }
 
 impl Write for Queue {
-    /// Takes one line at a time, as the formatter writes them.
+    /// Queues one line. The formatter passes a complete line in each call.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         self.pending.fetch_add(1, Ordering::AcqRel);
         if self.lines.try_send(line.to_vec()).is_err() {
@@ -115,17 +115,17 @@ impl Write for Queue {
 
 fn write_all(mut out: File, queue: &Receiver<Vec<u8>>, pending: &AtomicU64, dropped: &AtomicU64) {
     for line in queue {
-        // The disk may be full, or the reader gone. Nobody can be told.
+        // The disk may be full or the reader gone. There is nowhere to report the error.
         let _ = out.write_all(&line);
         pending.fetch_sub(1, Ordering::AcqRel);
         let lines = dropped.swap(0, Ordering::Relaxed);
         if lines > 0 {
-            tracing::warn!(lines, "the reader of this log was too slow, and these lines are missing");
+            tracing::warn!(lines, "dropped log lines because the log reader was too slow");
         }
     }
 }
 
-/// Warnings, errors and audit lines by the place in the code that they come from.
+/// A tracing layer that rate-limits warnings, errors and audit events per call site.
 #[derive(Debug, Default)]
 struct RateLimiter(Mutex<HashMap<Identifier, CallsiteState>>);
 
@@ -160,17 +160,12 @@ impl<S: Subscriber> Layer<S> for RateLimiter {
         if suppressed > 0 {
             let mut message = Message::default();
             event.record(&mut message);
-            tracing::info!(
-                lines = suppressed,
-                example = message.0,
-                "lines were left out: too many of one kind"
-            );
+            tracing::info!(lines = suppressed, example = message.0, "suppressed repeated log lines");
         }
         true
     }
 }
 
-/// The text of an event.
 #[derive(Default)]
 struct Message(String);
 
@@ -186,14 +181,14 @@ impl Visit for Message {
 mod tests {
     use super::*;
 
-    /// Nobody reads this pipe until the queue is full.
+    /// Checks that writes do not block, and are counted as dropped, while the log pipe is not being read.
     #[test]
     fn blocked_reader_drops_and_counts_lines_without_blocking() {
         let (mut reader, writer) = io::pipe().expect("a pipe");
         let mut queue = Queue::start(File::from(std::os::fd::OwnedFd::from(writer))).expect("a thread");
         let line = [b"x".repeat(1_000), b"\n".to_vec()].concat();
         for _ in 0..2 * QUEUE_CAPACITY {
-            queue.write_all(&line).expect("it takes everything");
+            queue.write_all(&line).expect("writes never fail");
         }
         let dropped = queue.dropped.load(Ordering::Relaxed);
         assert!(dropped > 0 && dropped < 2 * QUEUE_CAPACITY as u64, "{dropped}");

@@ -1,11 +1,11 @@
-//! The shopping cart of the Dynamo paper: two people add items to the same cart at the same time, through different nodes,
-//! and no item is lost.
+//! The shopping cart from the Dynamo paper: two clients add items to the same cart concurrently, and no item
+//! is lost.
 //!
 //! ```text
 //! cargo run -- dev --dir /tmp/gramme-demo      # in one terminal
 //! cargo run --package gramme-client --example cart -- /tmp/gramme-demo/cluster.json
 //! ```
-#![allow(clippy::print_stdout, reason = "it is an example")]
+#![allow(clippy::print_stdout, reason = "examples print to standard output")]
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -14,8 +14,10 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use gramme_client::{Client, Config};
 
-/// A cart is a set of items. Carts are merged by union, so an added item is never lost. A removed item may come back, as the
-/// paper admits.
+/// A shopping cart: a set of items.
+///
+/// Carts are merged by union, so an added item is never lost. As the paper notes, a removed item can
+/// reappear.
 type Cart = BTreeSet<String>;
 
 fn merge_and_add(carts: Vec<Cart>, item: &str) -> Cart {
@@ -31,34 +33,34 @@ async fn main() -> anyhow::Result<()> {
 
     carts.update(&key, |carts| merge_and_add(carts, "book")).await?;
 
-    // Both read the same cart, and each adds an item without seeing the other's.
+    // Two writers read the same cart, and each adds an item without seeing the other write.
     let read = carts.get(&key).await?;
     let first_put = carts.put_json(&key, &merge_and_add(read.json()?, "pen")).context(read.context());
     let second_put = carts.put_json(&key, &merge_and_add(read.json()?, "ink")).context(read.context());
     tokio::try_join!(first_put, second_put)?;
     let siblings: Vec<Cart> = carts.get(&key).await?.json()?;
     println!("siblings: {siblings:?}");
-    ensure!(siblings.len() == 2, "two concurrent writes are two siblings");
+    ensure!(siblings.len() == 2, "two concurrent writes must create two siblings");
 
-    // The next writer merges the siblings. A cart that nobody looks at expires.
+    // The next write merges the siblings. The TTL makes an abandoned cart expire.
     let day = Duration::from_secs(86_400);
     carts.update(&key, |carts| merge_and_add(carts, "lamp")).ttl(day).await?;
     let read = carts.get(&key).await?;
     let merged: Vec<Cart> = read.json()?;
-    ensure!(merged.len() == 1 && merged[0].len() == 4, "an added item is lost: {merged:?}");
-    println!("merged, and nothing is lost: {:?}", merged[0]);
+    ensure!(merged.len() == 1 && merged[0].len() == 4, "an added item was lost: {merged:?}");
+    println!("merged without losing an item: {:?}", merged[0]);
     carts.touch(&key, 2 * day).await?;
-    let expires_at = read.siblings()[0].expires_at().context("the cart expires")?;
+    let expires_at = read.siblings()[0].expires_at().context("the cart has no expiry")?;
     ensure!(carts.get(&key).await?.siblings()[0].expires_at() > Some(expires_at));
 
-    // The cart becomes an order, which is counted.
+    // Store the cart as an order, delete the cart, and count the items sold.
     let (orders, sales) = (client.typed_bucket("grouped", "orders"), client.typed_bucket("redis", "0"));
     orders.put_json(format!("{key}/0001"), &merged[0]).await?;
     carts.delete(&key).await?;
     sales.increment(&key, 4).await?;
     let newest = orders.range(format!("{key}/")).reverse().limit(1).await?;
     ensure!(newest.items[0].1.json::<Cart>()? == merged && sales.counter(&key).await? == 4);
-    ensure!(carts.get(&key).await?.values().next().is_none(), "the cart is gone");
+    ensure!(carts.get(&key).await?.values().next().is_none(), "the cart was not deleted");
     client.close().await;
     Ok(())
 }

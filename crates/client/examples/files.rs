@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Prints each file's name after the cluster has acknowledged it.
-#![allow(clippy::print_stdout, reason = "it is an example")]
+#![allow(clippy::print_stdout, reason = "examples print to standard output")]
 
 use std::io::BufRead;
 use std::path::Path;
@@ -15,7 +15,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use gramme_client::{Bucket, Client, Config};
 
-/// How often a refused write is retried.
+/// The maximum number of attempts to store a file.
 const MAX_ATTEMPTS: usize = 20;
 
 #[tokio::main(flavor = "current_thread")]
@@ -45,7 +45,7 @@ async fn store(bucket: &Bucket, name: &str) -> anyhow::Result<()> {
     let bytes = std::fs::read(name).with_context(|| name.to_owned())?;
     let mut last_error = None;
     for _ in 0..MAX_ATTEMPTS {
-        // Read first: if an earlier attempt was stored after all, its version must be replaced.
+        // Read first: a failed earlier attempt may have been stored, and its version must be replaced.
         let attempt = async {
             let read = bucket.get(name).await?;
             bucket.put(name, &bytes).context(read.context()).await
@@ -67,7 +67,7 @@ async fn check(bucket: &Bucket, name: &str) -> anyhow::Result<()> {
     let bytes = std::fs::read(name).with_context(|| name.to_owned())?;
     let read = bucket.get(name).await.with_context(|| name.to_owned())?;
     let values: Vec<_> = read.values().collect();
-    ensure!(values.len() == 1, "{name}: {} values are stored", values.len());
+    ensure!(values.len() == 1, "{name}: expected one value, got {}", values.len());
     ensure!(*values[0] == bytes, "{name}: the stored content differs from the file");
     Ok(())
 }

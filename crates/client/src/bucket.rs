@@ -1,4 +1,4 @@
-//! Buckets, and the requests on them.
+//! The bucket handle and the builders for read and write requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
@@ -22,10 +22,12 @@ use crate::session::{MAX_CONTEXTS_PER_KEY, Session};
 
 const JSON: &str = "application/json";
 
-/// A request under way.
+/// The boxed future of an in-flight request.
 pub(crate) type RequestFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send + 'a>>;
 
-/// A bucket of a cluster. Cheap to clone.
+/// A handle for reading and writing the keys of one bucket.
+///
+/// Cloning a handle is cheap.
 #[derive(Clone, Debug)]
 pub struct Bucket {
     pub(crate) client: Client,
@@ -39,33 +41,42 @@ impl Bucket {
         Self { client, bucket_type, name, session: None }
     }
 
-    /// The same bucket, with reads that show at least what this session has read and written. A read that cannot do so
-    /// before its timeout fails with [`GetError::SessionNotSatisfied`](crate::GetError::SessionNotSatisfied).
+    /// Returns a handle to this bucket whose reads and writes are part of `session`.
+    ///
+    /// Reads return versions at least as recent as all earlier reads and writes in the session. A read that
+    /// cannot do so before its timeout fails with
+    /// [`GetError::SessionNotSatisfied`](crate::GetError::SessionNotSatisfied).
     #[must_use]
     pub fn with_session(&self, session: &Session) -> Self {
         Self { session: Some(session.clone()), ..self.clone() }
     }
 
-    /// Prepares a read of `key`.
+    /// Creates a request that reads `key`.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Get {
         let options = GetOptions { timeout_ms: millis(self.client.timeout()), ..GetOptions::default() };
         Get { bucket: self.clone(), key: to_bytes(key), options }
     }
 
-    /// Prepares a write of `value` under `key`. In a bucket that keeps siblings, existing versions stay unless [`Put::context`]
-    /// covers them.
+    /// Creates a request that writes `value` to `key`.
+    ///
+    /// In a bucket that keeps siblings, existing versions remain unless [`Put::context`] covers them.
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Put<'static> {
         self.write(key, Action::Put(Ok(to_bytes(value))))
     }
 
-    /// The same for a value as JSON, which [`Read::json`] decodes. JSON has no NaN: it becomes `null`.
+    /// Creates a request that writes `value` to `key` as JSON.
+    ///
+    /// [`GetResponse::json`] decodes the value. JSON cannot represent NaN, which is written as `null`.
     pub fn put_json(&self, key: impl AsRef<[u8]>, value: &(impl Serialize + ?Sized)) -> Put<'static> {
         self.write(key, Action::Put(json(value))).content_type(JSON)
     }
 
-    /// Prepares a read of all siblings of `key` as JSON, and a write of what `merge` makes of them in their place. A concurrent write
-    /// becomes a sibling, which the next update merges. **In the types `lww` and `redis` only the last of them stays.** As any put,
-    /// it sets the expiry and the headers anew. The read and the write each have the timeout.
+    /// Creates a read-modify-write request for a JSON value.
+    ///
+    /// The request reads all siblings of `key`, passes them to `merge`, and replaces them with the result. A
+    /// concurrent write becomes a sibling, which the next update merges. **In the bucket types `lww` and
+    /// `redis`, only the last concurrent write is kept.** Like any put, an update resets the expiry and the
+    /// headers. The timeout applies to the read and the write separately.
     pub fn update<'a, T: Serialize + DeserializeOwned>(
         &self,
         key: impl AsRef<[u8]>,
@@ -75,19 +86,25 @@ impl Bucket {
             .content_type(JSON)
     }
 
-    /// Prepares a delete of what [`Put::context`] covers, or else of what a read finds. In the type `redis` it is `DEL`.
+    /// Creates a request that deletes `key`.
+    ///
+    /// The request deletes the versions that [`Put::context`] covers. Without a context, it reads the key
+    /// first and deletes the versions that were read. In the bucket type `redis`, it is equivalent to `DEL`.
     pub fn delete(&self, key: impl AsRef<[u8]>) -> Put<'static> {
         self.write(key, Action::Other(WriteOp::Delete))
     }
 
-    /// Prepares a new lifetime for the value of `key`. It is [refused](crate::Refusal) if there is no value, or several. A
-    /// concurrent delete holds.
+    /// Creates a request that sets a new TTL on `key` without resending the value.
+    ///
+    /// The request is [rejected](crate::MutationError) if the key has no value or has siblings. A concurrent
+    /// delete wins over a touch.
     pub fn touch(&self, key: impl AsRef<[u8]>, ttl: Duration) -> Put<'static> {
         self.write(key, Action::Other(WriteOp::Touch)).ttl(ttl)
     }
 
-    /// Prepares commands on a key of the type `redis`. They run in order, and are stored together. [`PutResponse::replies`] has their
-    /// replies.
+    /// Creates a request that runs CRDT commands on a key in a bucket of type `redis`.
+    ///
+    /// The commands run in order and are stored atomically. [`PutResponse::replies`] returns their replies.
     pub fn execute(
         &self,
         key: impl AsRef<[u8]>,
@@ -115,9 +132,10 @@ impl Bucket {
     }
 }
 
-/// Counters, hashes and sets, in buckets of the type `redis`. Concurrent changes merge, so there are no contexts and no siblings.
+/// Methods for CRDT counters, hashes and sets, in buckets of type `redis`.
 ///
-/// [`Bucket::execute`] has all commands, with options.
+/// Concurrent changes merge automatically, so there are no contexts or siblings. [`Bucket::execute`] supports
+/// all commands and request options.
 ///
 /// ```no_run
 /// # async fn example(client: gramme_client::Client) -> Result<(), gramme_client::Error> {
@@ -128,19 +146,20 @@ impl Bucket {
 /// # Ok(()) }
 /// ```
 impl Bucket {
-    /// Adds to a counter, and returns the sum as its coordinator knows it. If it is repeated after an
-    /// [unknown outcome](Error::is_outcome_unknown), it may count twice.
+    /// Adds `by` to a counter, and returns the new value as seen by the coordinator.
+    ///
+    /// Retrying after an [unknown outcome](Error::is_outcome_unknown) can apply the increment twice.
     ///
     /// # Errors
-    /// [`Error`].
+    /// Fails if the write fails or the key does not hold an integer.
     pub async fn increment(&self, key: impl AsRef<[u8]>, by: i64) -> Result<i64, Error> {
         self.execute_for_integer(key, Command::Increment { field: None, by }).await
     }
 
-    /// Reads a counter. 0 if the key does not exist.
+    /// Returns the value of a counter, or 0 if the key does not exist.
     ///
     /// # Errors
-    /// [`Error`].
+    /// Fails if the read fails or the key does not hold an integer.
     pub async fn counter(&self, key: impl AsRef<[u8]>) -> Result<i64, Error> {
         let read = self.get(key).await?;
         let type_error =
@@ -148,10 +167,10 @@ impl Bucket {
         Ok(read.values().next().map_or(Some(0), |digits| parse_integer(digits)).ok_or(type_error)?)
     }
 
-    /// Writes fields of a hash, and returns how many are new.
+    /// Sets fields of a hash, and returns the number of fields that were added.
     ///
     /// # Errors
-    /// [`Error`].
+    /// Fails if the write fails or the key holds another type.
     pub async fn set_fields(
         &self,
         key: impl AsRef<[u8]>,
@@ -161,10 +180,10 @@ impl Bucket {
         self.execute_for_integer(key, Command::SetFields(fields)).await
     }
 
-    /// Removes fields of a hash, and returns how many existed.
+    /// Removes fields from a hash, and returns the number of fields that existed.
     ///
     /// # Errors
-    /// [`Error`].
+    /// Fails if the write fails or the key holds another type.
     pub async fn remove_fields(
         &self,
         key: impl AsRef<[u8]>,
@@ -173,27 +192,27 @@ impl Bucket {
         self.execute_for_integer(key, Command::RemoveFields(fields.into_iter().map(to_bytes).collect())).await
     }
 
-    /// Reads a hash. Empty if the key does not exist.
+    /// Returns all fields of a hash, or an empty map if the key does not exist.
     ///
     /// # Errors
-    /// [`Error`].
+    /// Fails if the read fails or the key holds another type.
     pub async fn fields(&self, key: impl AsRef<[u8]>) -> Result<BTreeMap<Bytes, Bytes>, Error> {
         self.collection(key, |value| if let Value::Hash(fields) = value { Some(fields) } else { None }).await
     }
 
-    /// The same for a hash of text.
+    /// Returns all fields of a hash as strings, or an empty map if the key does not exist.
     ///
     /// # Errors
-    /// [`Error`].
+    /// Fails if the read fails, the key holds another type, or a field name or value is not valid UTF-8.
     pub async fn text_fields(&self, key: impl AsRef<[u8]>) -> Result<BTreeMap<String, String>, Error> {
         let text = |bytes: Bytes| String::from_utf8(bytes.into()).map_err(|_| Error::InvalidUtf8);
         self.fields(key).await?.into_iter().map(|(field, value)| Ok((text(field)?, text(value)?))).collect()
     }
 
-    /// Adds members to a set, and returns how many are new.
+    /// Adds members to a set, and returns the number of members that were new.
     ///
     /// # Errors
-    /// [`Error`].
+    /// Fails if the write fails or the key holds another type.
     pub async fn add_members(
         &self,
         key: impl AsRef<[u8]>,
@@ -202,10 +221,10 @@ impl Bucket {
         self.execute_for_integer(key, Command::AddMembers(members.into_iter().map(to_bytes).collect())).await
     }
 
-    /// Removes members of a set, and returns how many existed.
+    /// Removes members from a set, and returns the number of members that existed.
     ///
     /// # Errors
-    /// [`Error`].
+    /// Fails if the write fails or the key holds another type.
     pub async fn remove_members(
         &self,
         key: impl AsRef<[u8]>,
@@ -215,10 +234,10 @@ impl Bucket {
             .await
     }
 
-    /// Reads a set. Empty if the key does not exist.
+    /// Returns all members of a set, or an empty set if the key does not exist.
     ///
     /// # Errors
-    /// [`Error`].
+    /// Fails if the read fails or the key holds another type.
     pub async fn members(&self, key: impl AsRef<[u8]>) -> Result<BTreeSet<Bytes>, Error> {
         self.collection(key, |value| if let Value::Set(members) = value { Some(members) } else { None }).await
     }
@@ -227,7 +246,7 @@ impl Bucket {
         match self.execute(key, [command]).await?.replies() {
             [Ok(Reply::Number(number))] => Ok(*number),
             [Err(error)] => Err((*error).into()),
-            other => Err(Error::Protocol(format!("{other:?} instead of a number"))),
+            other => Err(Error::Protocol(format!("expected a number, got {other:?}"))),
         }
     }
 
@@ -250,7 +269,9 @@ fn json(value: &(impl Serialize + ?Sized)) -> Result<Bytes, Error> {
     Ok(serde_json::to_vec(value)?.into())
 }
 
-/// NaN is written as `null`, after which every update of the key would fail.
+/// Serializes `value` as JSON and checks that the result can be deserialized again.
+///
+/// NaN is written as `null`, which would make every later update of the key fail.
 fn to_json_checked<T: Serialize + DeserializeOwned>(value: &T) -> Result<Bytes, Error> {
     let bytes = json(value)?;
     serde_json::from_slice::<T>(&bytes)?;
@@ -265,9 +286,11 @@ pub(crate) fn duration(millis: u32) -> Duration {
     Duration::from_millis(millis.into())
 }
 
-/// A read that has not been sent yet. A key that does not exist is not an error: the result has no siblings.
+/// A read request, which is sent when it is awaited.
+///
+/// A missing key is not an error: the response has no siblings.
 #[derive(Clone, Debug)]
-#[must_use = "nothing is read before `.await`"]
+#[must_use = "the read is not sent until it is awaited"]
 pub struct Get {
     bucket: Bucket,
     key: Bytes,
@@ -275,31 +298,33 @@ pub struct Get {
 }
 
 impl Get {
-    /// How many replicas must answer.
+    /// Sets the read quorum: the number of replicas that must respond.
     pub const fn r(mut self, r: Quorum) -> Self {
         self.options.r = r;
         self
     }
 
-    /// How many owners must answer.
+    /// Sets the primary read quorum: the number of owners (not fallbacks) that must respond.
     pub const fn pr(mut self, pr: Quorum) -> Self {
         self.options.pr = pr;
         self
     }
 
-    /// Sets the timeout.
+    /// Sets the timeout of this request.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.options.timeout_ms = millis(timeout);
         self
     }
 
-    /// Whether fallbacks may stand in for owners that cannot be reached. By default, the bucket decides.
+    /// Sets whether fallback nodes can replace unreachable owners (a sloppy quorum).
+    ///
+    /// The default is the bucket's setting.
     pub const fn sloppy(mut self, sloppy: bool) -> Self {
         self.options.sloppy = Some(sloppy);
         self
     }
 
-    /// In how many zones replicas must answer.
+    /// Sets the number of zones in which replicas must respond.
     pub const fn zones(mut self, zones: u8) -> Self {
         self.options.zones = zones;
         self
@@ -308,7 +333,7 @@ impl Get {
     async fn send(self) -> Result<GetResponse, Error> {
         let key = self.bucket.key(&self.key)?;
         if let Some(session) = &self.bucket.session {
-            // Writes without reads add one context each. A read merges them into one.
+            // Each write without a read adds one context to the session. A read merges them into one.
             while session.contexts(&key).len() > MAX_CONTEXTS_PER_KEY {
                 let contexts = session.contexts(&key).into_iter().take(MAX_CONTEXTS_PER_KEY).collect();
                 self.clone().send_with_contexts(key.clone(), contexts).await?;
@@ -318,7 +343,8 @@ impl Get {
         self.send_with_contexts(key, contexts).await
     }
 
-    /// Reads at least what the contexts in `had` cover, and replaces them in the session with the context of the result.
+    /// Sends a read whose result must cover `contexts`, and replaces them in the session with the result's
+    /// context.
     async fn send_with_contexts(self, key: Key, contexts: Vec<Bytes>) -> Result<GetResponse, Error> {
         let session = self.bucket.session.as_ref();
         let options = GetOptions { session: contexts.clone(), ..self.options };
@@ -333,7 +359,7 @@ impl Get {
                 }
                 Ok(GetResponse::new(result.context, &decode(&result.object)?))
             }
-            other => Err(Error::Protocol(format!("a {} instead of the answer to a get", other.name()))),
+            other => Err(Error::Protocol(format!("expected a get reply, got {}", other.name()))),
         }
     }
 }
@@ -347,8 +373,10 @@ impl IntoFuture for Get {
     }
 }
 
-/// A write that has not been sent yet. If it fails, see [`Error::is_outcome_unknown`].
-#[must_use = "nothing is written before `.await`"]
+/// A write request, which is sent when it is awaited.
+///
+/// A failed write may still be stored; see [`Error::is_outcome_unknown`].
+#[must_use = "the write is not sent until it is awaited"]
 pub struct Put<'a> {
     bucket: Bucket,
     key: Bytes,
@@ -362,25 +390,25 @@ pub struct Put<'a> {
 type Merge<'a> = Box<dyn FnOnce(&GetResponse) -> Result<Bytes, Error> + Send + 'a>;
 
 enum Action<'a> {
-    /// A value, which gets its headers when it is sent.
+    /// Writes a value. The headers are added when the request is sent.
     Put(Result<Bytes, Error>),
     Update(Merge<'a>),
     Other(WriteOp),
 }
 
 impl Put<'_> {
-    /// Replaces the versions that the context covers, and nothing else.
+    /// Sets the causal context. The write replaces exactly the versions that `context` covers.
     pub fn context(mut self, context: &Context) -> Self {
         self.context = Some(context.clone());
         self
     }
 
-    /// The value's content type. The default is `application/octet-stream`.
+    /// Sets the content type of the value. The default is `application/octet-stream`.
     pub fn content_type(self, content_type: &str) -> Self {
         self.header("content-type", content_type)
     }
 
-    /// Stores a header with the value. Replaces an earlier header with the same name.
+    /// Adds a header that is stored with the value, replacing any earlier header with the same name.
     pub fn header(mut self, name: &str, value: &str) -> Self {
         let name = to_bytes(name.to_ascii_lowercase());
         self.headers.retain(|(other, _)| *other != name);
@@ -388,62 +416,67 @@ impl Put<'_> {
         self
     }
 
-    /// Lets the value expire after `lifetime`, instead of the bucket's default. An expired value reads as deleted.
+    /// Makes the value expire after `ttl`, overriding the bucket's default. An expired value reads as
+    /// deleted.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.expiry = Expiry::After(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
         self
     }
 
-    /// Lets the value expire at this time, instead of the bucket's default.
+    /// Makes the value expire at `instant`, overriding the bucket's default.
     pub fn expires_at(mut self, instant: SystemTime) -> Self {
         let since = instant.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         self.expiry = Expiry::At(u64::try_from(since.as_millis()).unwrap_or(u64::MAX));
         self
     }
 
-    /// Lets the value never expire, instead of the bucket's default.
+    /// Makes the value never expire, overriding the bucket's default.
     pub const fn never_expires(mut self) -> Self {
         self.expiry = Expiry::Never;
         self
     }
 
-    /// How many replicas must acknowledge.
+    /// Sets the write quorum: the number of replicas that must acknowledge the write.
     pub const fn w(mut self, w: Quorum) -> Self {
         self.options.w = w;
         self
     }
 
-    /// How many owners must acknowledge.
+    /// Sets the primary write quorum: the number of owners (not fallbacks) that must acknowledge the write.
     pub const fn pw(mut self, pw: Quorum) -> Self {
         self.options.pw = pw;
         self
     }
 
-    /// How many replicas must have synced the write to disk.
+    /// Sets the durable write quorum: the number of replicas that must sync the write to disk.
     pub const fn dw(mut self, dw: Quorum) -> Self {
         self.options.dw = dw;
         self
     }
 
-    /// Sets the timeout.
+    /// Sets the timeout of this request.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.options.timeout_ms = millis(timeout);
         self
     }
 
-    /// Returns the stored versions with the response, see [`PutResponse::read`].
+    /// Includes the key's stored versions in the response. See [`PutResponse::read`].
     pub const fn return_body(mut self) -> Self {
         self.options.return_body = true;
         self
     }
 
-    /// Whether fallbacks may stand in for owners that cannot be reached. By default, the bucket decides.
+    /// Sets whether fallback nodes can replace unreachable owners (a sloppy quorum).
+    ///
+    /// The default is the bucket's setting.
     pub const fn sloppy(mut self, sloppy: bool) -> Self {
         self.options.sloppy = Some(sloppy);
         self
     }
 
-    /// In how many zones replicas must acknowledge. With two, the write survives the loss of a zone.
+    /// Sets the number of zones in which replicas must acknowledge the write.
+    ///
+    /// With two zones, the write survives the loss of one zone.
     pub const fn zones(mut self, zones: u8) -> Self {
         self.options.zones = zones;
         self
@@ -486,7 +519,7 @@ impl Put<'_> {
         {
             ClientMessage::PutReply(reply) => reply.outcome?,
             other => {
-                return Err(Error::Protocol(format!("a {} instead of the answer to a put", other.name())));
+                return Err(Error::Protocol(format!("expected a put reply, got {}", other.name())));
             }
         };
         if let Some(session) = &bucket.session {
@@ -494,7 +527,7 @@ impl Put<'_> {
         }
         if result.replies.len() < commands {
             return Err(Error::Protocol(
-                "the commands have run, but there was no room for their replies".to_owned(),
+                "the commands were executed, but their replies did not fit in the response".to_owned(),
             ));
         }
         let object = result.object.as_ref().map(decode).transpose()?;

@@ -1,4 +1,5 @@
-//! The client: sends each request to a node, and retries at another if that is safe.
+//! The client and its configuration. Routes each request to a node, and retries on another node if that is
+//! safe.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -25,12 +26,12 @@ use crate::bucket::Bucket;
 use crate::connections::Connections;
 use crate::error::{ConnectError, Error};
 
-/// How much longer than the node's timeout we wait, so that its answer can still arrive.
+/// The time that the client waits beyond the node's timeout, so that the node's response can still arrive.
 const TIMEOUT_GRACE: Duration = Duration::from_millis(250);
-/// How many seeds are asked at once.
+/// The maximum number of seed nodes that are contacted concurrently.
 const MAX_CONCURRENT_SEEDS: usize = 16;
 
-/// The settings of a client.
+/// The configuration of a [`Client`].
 #[derive(Debug)]
 pub struct Config {
     credentials: Arc<Credentials>,
@@ -40,40 +41,44 @@ pub struct Config {
 }
 
 impl Config {
-    /// A client with these credentials, which finds the cluster through any of the addresses in `seeds`.
+    /// Creates a configuration that authenticates with `credentials` and discovers the cluster through any of
+    /// `seeds`.
     #[must_use]
     pub fn new(credentials: Credentials, seeds: impl IntoIterator<Item = SocketAddr>) -> Self {
         let seeds = seeds.into_iter().collect();
         Self { credentials: Arc::new(credentials), seeds, timeout: Duration::from_secs(5), zone: None }
     }
 
-    /// The client's zone. Owners in other zones are then asked only if those in this one fail. Without it, the client prefers the
-    /// zone of the seed that answers first, unless others are much faster. On one machine that is any zone.
+    /// Sets the client's zone, so that owners in other zones are used only if the owners in this zone fail.
+    ///
+    /// By default, the client prefers the zone of the seed that responds first, unless other zones are much
+    /// faster. If all nodes run on one machine, that zone is arbitrary.
     #[must_use]
     pub fn zone(mut self, zone: impl Into<String>) -> Self {
         self.zone = Some(zone.into());
         self
     }
 
-    /// The timeout of requests. The default is 5 seconds.
+    /// Sets the default request timeout. The default is 5 seconds.
     #[must_use]
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// Configures a client for the cluster that `path` describes.
+    /// Loads the credentials and seeds from a `cluster.json` file written by `gramme dev`.
     ///
     /// # Errors
-    /// [`ConfigError`] if a file cannot be read or has the wrong content.
+    /// Returns [`ConfigError`] if a file cannot be read or is invalid.
     pub fn from_cluster_json(path: &Path) -> Result<Self, ConfigError> {
         let invalid =
             |reason: &str| ConfigError::Invalid { path: path.to_owned(), reason: reason.to_owned() };
         let cluster: Value =
             serde_json::from_slice(&read(path)?).map_err(|error| invalid(&error.to_string()))?;
         let file = |name: &str| {
-            let file =
-                cluster["client"][name].as_str().ok_or_else(|| invalid("the client's files are missing"))?;
+            let file = cluster["client"][name]
+                .as_str()
+                .ok_or_else(|| invalid("the paths of the client credentials are missing"))?;
             read(Path::new(file))
         };
         let credentials = Credentials::from_pem(&file("ca")?, &file("cert")?, &file("key")?)?;
@@ -81,18 +86,18 @@ impl Config {
         let addresses = nodes.iter().filter_map(|node| node["quic"].as_array()).flatten();
         let seeds: Vec<SocketAddr> = addresses.filter_map(|text| text.as_str()?.parse().ok()).collect();
         if seeds.is_empty() {
-            return Err(invalid("there are no addresses of nodes"));
+            return Err(invalid("no node addresses"));
         }
         Ok(Self::new(credentials, seeds))
     }
 }
 
-/// Why a client cannot be configured from a `cluster.json`.
+/// Error returned by [`Config::from_cluster_json`].
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     #[error("cannot read {path}: {error}")]
     Read { path: PathBuf, error: std::io::Error },
-    #[error("{path} does not describe a cluster: {reason}")]
+    #[error("{path} is not a valid cluster.json: {reason}")]
     Invalid { path: PathBuf, reason: String },
     #[error(transparent)]
     Credentials(#[from] CredentialError),
@@ -102,7 +107,9 @@ fn read(path: &Path) -> Result<Vec<u8>, ConfigError> {
     std::fs::read(path).map_err(|error| ConfigError::Read { path: path.to_owned(), error })
 }
 
-/// A connection to a cluster. Cheap to clone; all clones share their links.
+/// A client for a Gramme cluster, which sends each request directly to an owner of the key.
+///
+/// Cloning a client is cheap. All clones share their connections.
 #[derive(Clone, Debug)]
 pub struct Client {
     inner: Arc<Inner>,
@@ -113,7 +120,7 @@ struct Inner {
     connections: Arc<Connections>,
     state: Mutex<State>,
     timeout: Duration,
-    /// The random id of this client. With the number of a put, it identifies that put.
+    /// The random ID of this client. Together with a sequence number, it uniquely identifies a put.
     origin: u64,
     next_put_id: AtomicU64,
     started_at: Instant,
@@ -125,15 +132,15 @@ struct State {
     partitioner: Partitioner,
     cluster: String,
     refreshing: bool,
-    /// When the ring was last requested.
+    /// The time at which the ring was last requested.
     last_fetch: Instant,
 }
 
 impl Client {
-    /// Finds the cluster and fetches its ring. Must be called in a tokio runtime.
+    /// Connects to a seed node and fetches the ring. Must be called on a tokio runtime.
     ///
     /// # Errors
-    /// [`ConnectError`] if no seed answers, or no node is in the zone that was named.
+    /// Returns [`ConnectError`] if no seed responds, or if no node is in the configured zone.
     pub async fn connect(config: Config) -> Result<Self, ConnectError> {
         let connections = Arc::new(Connections::new(Arc::clone(&config.credentials)));
         let (nearest, ring) = fetch_initial_ring(&connections, &config).await?;
@@ -157,25 +164,25 @@ impl Client {
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// A bucket of the type `default`, which keeps siblings.
+    /// Returns a handle to a bucket of type `default`, which keeps concurrent writes as siblings.
     #[must_use]
     pub fn bucket(&self, name: impl AsRef<[u8]>) -> Bucket {
         self.typed_bucket("default", name)
     }
 
-    /// A bucket of another type, such as `lww`.
+    /// Returns a handle to a bucket of the given type, such as `lww`.
     #[must_use]
     pub fn typed_bucket(&self, bucket_type: &str, name: impl AsRef<[u8]>) -> Bucket {
         Bucket::new(self.clone(), bucket_type.to_owned(), Bytes::copy_from_slice(name.as_ref()))
     }
 
-    /// The cluster's name.
+    /// Returns the name of the cluster.
     #[must_use]
     pub fn cluster(&self) -> String {
         self.state().cluster.clone()
     }
 
-    /// The nodes for a key's requests, in the order in which they would be asked now.
+    /// Returns the nodes that a request for `key` would currently try, in order.
     #[must_use]
     pub fn route(&self, key: &Key) -> Vec<NodeId> {
         let state = self.state();
@@ -184,7 +191,7 @@ impl Client {
         self.inner.connections.order_disconnected_last(nodes)
     }
 
-    /// Closes all links. Returns when the nodes have been notified.
+    /// Closes all connections, and waits until the nodes have been notified.
     pub async fn close(&self) {
         self.inner.connections.close().await;
     }
@@ -193,7 +200,7 @@ impl Client {
         self.inner.timeout
     }
 
-    /// A unique identifier for a put.
+    /// Returns a unique ID for a put: the client ID and a sequence number.
     pub(crate) fn next_request_id(&self) -> (u64, u64) {
         (self.inner.origin, self.inner.next_put_id.fetch_add(1, Ordering::Relaxed))
     }
@@ -263,7 +270,7 @@ impl Client {
             },
             (RequestResult::Unreachable, _) => Err(Error::Unreachable(last_error)),
             (RequestResult::OutcomeUnknown, Operation::Read) => Err(Error::TimedOut),
-            // A node that reports an unknown outcome gives a more precise error than no answer at all.
+            // A node's report of an unknown outcome is a more precise error than a timeout.
             (RequestResult::OutcomeUnknown, Operation::Write) => match replies.pop() {
                 Some((node, (method, body)))
                     if classify_error(method, &body) == Some(AttemptResult::Unknown) =>
@@ -278,7 +285,7 @@ impl Client {
     async fn send_to_node(&self, node: NodeId, method: u16, body: Bytes, deadline: Instant) -> NodeResponse {
         let timeout = deadline.saturating_duration_since(Instant::now());
         let connected = tokio::time::timeout(timeout, self.inner.connections.rpc_client(node)).await;
-        let rpc = match connected.unwrap_or_else(|_| Err("no connection in time".to_owned())) {
+        let rpc = match connected.unwrap_or_else(|_| Err("timed out while connecting".to_owned())) {
             Ok(rpc) => rpc,
             Err(reason) => return NodeResponse { node, outcome: AttemptResult::NotSent, reply: Err(reason) },
         };
@@ -313,14 +320,15 @@ impl Client {
         Ok(reply)
     }
 
-    /// Fetches the ring from `node` if that node has a newer one.
+    /// Fetches the ring from `node` in the background if `version` is newer than the client's layout.
     fn refresh_ring(&self, node: NodeId, version: u64) {
         if version > self.state().router.layout().version() {
             self.fetch_from(node);
         }
     }
 
-    /// Fetches the ring from a random node from time to time, because the nodes that this client uses may have an old one.
+    /// Periodically fetches the ring from a random node, because the nodes that this client uses may have a
+    /// stale ring.
     fn refresh_topology(&self) {
         let node = {
             let state = self.state();
@@ -363,7 +371,7 @@ impl Client {
     }
 }
 
-/// A router that stays in this zone, or else prefers that of the node that has answered first.
+/// Creates a router that is pinned to `zone`, or else prefers the zone of the `nearest` node.
 fn router(layout: Layout, zone: Option<String>, nearest: &Role) -> Result<Router, ConnectError> {
     let nearest = layout.members().iter().find(|member| Role::Node(member.id) == *nearest).cloned();
     let zones: BTreeSet<_> = layout.members().iter().map(|member| member.zone.clone()).collect();
@@ -376,10 +384,12 @@ fn router(layout: Layout, zone: Option<String>, nearest: &Role) -> Result<Router
     Ok(router)
 }
 
-/// How often the ring is fetched while there are requests, even if no reply mentions a newer one (section 6.4 of the paper).
+/// The interval at which an active client fetches the ring even if no reply reports a newer version.
+///
+/// See section 6.4 of the Dynamo paper.
 const TOPOLOGY_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The result of asking one node: its reply, or why there is none.
+/// The result of sending a request to one node: its reply, or the reason why there is none.
 struct NodeResponse {
     node: NodeId,
     outcome: AttemptResult,
@@ -388,7 +398,7 @@ struct NodeResponse {
 
 type PendingAttempt<'a> = Pin<Box<dyn Future<Output = NodeResponse> + Send + 'a>>;
 
-/// Waits for the first answer. Never resolves if no node was asked.
+/// Waits for the first in-flight attempt to complete. Never resolves if `in_flight` is empty.
 async fn next_response(in_flight: &mut Vec<PendingAttempt<'_>>) -> NodeResponse {
     let (at, response) = std::future::poll_fn(|cx| {
         let polled =
@@ -403,11 +413,15 @@ async fn next_response(in_flight: &mut Vec<PendingAttempt<'_>>) -> NodeResponse 
     response
 }
 
-/// Larger replies are not checked for refusals, so that they are not decoded twice. Refusals are rarely larger, unless they
-/// list many nodes.
+/// The maximum size of a reply that is checked for a retryable error.
+///
+/// The limit avoids decoding large replies twice. Error replies are rarely larger, unless they list many
+/// nodes.
 const MAX_ERROR_REPLY_BYTES: usize = 256;
 
-/// The outcome if the reply is a refusal for which the node is responsible, so that another node may succeed.
+/// Classifies an error reply that is specific to the node, so that another node may succeed.
+///
+/// Returns `None` for successful replies and for invalid requests.
 fn classify_error(method: u16, body: &Bytes) -> Option<AttemptResult> {
     if body.len() > MAX_ERROR_REPLY_BYTES {
         return None;
@@ -416,7 +430,7 @@ fn classify_error(method: u16, body: &Bytes) -> Option<AttemptResult> {
         ClientMessage::GetReply(reply) => reply.outcome.err()?.retry_class(),
         ClientMessage::RangeQueryReply(reply) => reply.outcome.err()?.retry_class(),
         ClientMessage::PutReply(reply) => reply.outcome.err()?.retry_class(),
-        // An older version of the node. Nothing was changed, and another node may be newer.
+        // The node runs an older version. Nothing was changed, and another node may support the request.
         ClientMessage::Unsupported(_) => return Some(AttemptResult::Failed),
         _ => return None,
     };
@@ -428,12 +442,15 @@ fn classify_error(method: u16, body: &Bytes) -> Option<AttemptResult> {
     }
 }
 
-/// Asks the seeds at once, so that the nearest answers first, and none that is down costs time.
+/// Fetches the ring from the first seed to respond.
+///
+/// The seeds are queried concurrently, so the nearest one responds first and seeds that are down cause no
+/// delay.
 async fn fetch_initial_ring(
     connections: &Arc<Connections>,
     config: &Config,
 ) -> Result<(Role, RingReply), ConnectError> {
-    let mut last_error = "there are no seeds".to_owned();
+    let mut last_error = "no seeds are configured".to_owned();
     for seeds in config.seeds.chunks(MAX_CONCURRENT_SEEDS) {
         let query = |seed: &SocketAddr| query_seed(Arc::clone(connections), *seed, config.timeout);
         let mut in_flight: JoinSet<_> = seeds.iter().map(query).collect();
@@ -465,7 +482,7 @@ async fn fetch_ring(rpc: &RpcClient, timeout: Duration) -> Result<RingReply, Str
     let (method, body) = result.map_err(|error| error.to_string())?;
     match ClientMessage::decode(method, body) {
         Ok(ClientMessage::RingReply(ring)) => Ok(ring),
-        Ok(other) => Err(format!("a {} instead of a ring", other.name())),
+        Ok(other) => Err(format!("expected a ring, got {}", other.name())),
         Err(error) => Err(error.to_string()),
     }
 }

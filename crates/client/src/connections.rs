@@ -1,4 +1,4 @@
-//! Links to the nodes, which are opened when they are needed.
+//! The pool of connections to the nodes, which are opened on demand.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -28,19 +28,20 @@ impl Connections {
         }
     }
 
-    /// The client of whichever node answers at `address`.
+    /// Returns a transport client for the seed at `address`, whose node ID is not known yet.
     pub(crate) fn seed(&self, address: SocketAddr) -> Client {
         Client::new(&self.connector, None, vec![address.to_string()])
     }
 
-    /// The caller for the node `id`. Dials the node if there is no link.
+    /// Returns an RPC client for node `id`, connecting first if necessary.
     pub(crate) async fn rpc_client(&self, id: NodeId) -> Result<RpcClient, String> {
         let node = self.nodes.lock().unwrap_or_else(PoisonError::into_inner).get(&id).cloned();
         let node = node.ok_or_else(|| format!("{id} has no address"))?;
         node.rpc().await.map_err(|error| format!("{id}: {error}"))
     }
 
-    /// Moves nodes whose link was lost to the end. Dialling a dead node takes longer than a request may.
+    /// Moves disconnected nodes to the end of `order`, because dialing a dead node takes longer than a
+    /// request timeout.
     pub(crate) fn order_disconnected_last(&self, mut order: Vec<NodeId>) -> Vec<NodeId> {
         let (nodes, mut usable) = (self.nodes.lock().unwrap_or_else(PoisonError::into_inner), 0);
         let is_disconnected = |node: &mut NodeId| {

@@ -1,22 +1,22 @@
-//! Errors, and whether a failed write may have been stored.
+//! The client's error types, which indicate whether a failed write may have been stored.
 
 use std::collections::BTreeSet;
 
 use gramme_object::{CommandError, ContentError, KeyError};
 use gramme_quorum::{GetError, PutError, RetryClass};
 
-/// Why the client could not connect to a cluster.
+/// Error returned when the client cannot connect to a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
-    /// No node answered with a ring.
-    #[error("no node answered: {0}")]
+    /// No seed node returned the ring.
+    #[error("no node responded: {0}")]
     Unreachable(String),
-    /// No node is in the zone of [`Config::zone`](crate::Config::zone).
-    #[error("no node is in the zone '{zone}': name one of {zones:?}, or none")]
+    /// No node is in the zone set with [`Config::zone`](crate::Config::zone).
+    #[error("no node is in zone '{zone}'; use one of {zones:?}, or no zone")]
     Zone { zone: String, zones: BTreeSet<String> },
 }
 
-/// Why a request failed.
+/// Error returned by a failed request.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The length of the bucket or key is invalid. Nothing was sent.
@@ -28,26 +28,27 @@ pub enum Error {
     /// No node could be reached. Nothing was sent.
     #[error("no node could be reached: {0}")]
     Unreachable(String),
-    /// A read was sent, but no answer arrived in time.
-    #[error("no answer arrived in time")]
+    /// A read was sent, but timed out.
+    #[error("the read timed out")]
     TimedOut,
-    /// A write was sent, but no answer arrived in time. The write may be stored, now or later.
-    #[error("no answer arrived in time; the write may be stored and seen later")]
+    /// A write was sent, but no response arrived in time. The write may still be stored, now or later.
+    #[error("no response arrived in time; the write may still be stored and become visible later")]
     OutcomeUnknown,
-    /// The cluster could not answer the read.
+    /// The cluster could not serve the read.
     #[error(transparent)]
     Get(#[from] GetError),
     /// The cluster did not acknowledge the write.
     #[error(transparent)]
     Put(#[from] PutError),
-    /// The key holds something else than the request needs. Nothing was changed.
+    /// A CRDT command cannot be applied to the key's value, for example because of its type. Nothing was
+    /// changed.
     #[error(transparent)]
     Command(#[from] CommandError),
-    /// A value does not fit its type. Nothing was written.
-    #[error("a value cannot be converted from or to JSON: {0}")]
+    /// A value cannot be serialized to or deserialized from JSON. Nothing was written.
+    #[error("cannot convert a value to or from JSON: {0}")]
     Json(#[from] serde_json::Error),
-    /// A name or a value in a hash is not UTF-8.
-    #[error("the hash holds something that is not text; `fields` reads it as bytes")]
+    /// A field name or value in a hash is not valid UTF-8.
+    #[error("the hash contains invalid UTF-8; use `fields` to read it as bytes")]
     InvalidUtf8,
     /// A node sent an unexpected reply.
     #[error("a node sent an unexpected reply: {0}")]
@@ -55,7 +56,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether a write that failed with this error may still be stored and seen later.
+    /// Returns `true` if a write that failed with this error may still be stored and become visible later.
     #[must_use]
     pub fn is_outcome_unknown(&self) -> bool {
         match self {

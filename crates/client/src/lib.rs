@@ -20,7 +20,7 @@ pub use range::{Page, RangeQuery};
 pub use response::{Context, GetResponse, PutResponse, Sibling};
 pub use session::Session;
 
-// Public signatures have types of these.
+// Re-exported because public signatures use types from these crates.
 pub use bytes;
 pub use gramme_object;
 pub use gramme_quorum;

@@ -1,4 +1,4 @@
-//! Pages of a group: keys that stand together, read in order.
+//! Range queries, which read the keys of a key group in order, one page at a time.
 
 use std::time::Duration;
 
@@ -13,8 +13,10 @@ use crate::error::Error;
 use crate::response::GetResponse;
 
 impl Bucket {
-    /// Prepares a read of the keys that begin with `prefix`, with their values. The bucket must be of the type `grouped`, and the
-    /// prefix must name a group, with its `/`. A page reads at R, also in a session.
+    /// Creates a range query for the keys that start with `prefix`, and their values.
+    ///
+    /// The bucket must be of type `grouped`, and the prefix must include the key group and its `/`. A range
+    /// query uses the read quorum R and has no session guarantees.
     ///
     /// ```no_run
     /// # async fn example(client: gramme_client::Client) -> Result<(), gramme_client::Error> {
@@ -38,9 +40,9 @@ impl Bucket {
     }
 }
 
-/// A read of a page that has not been sent yet.
+/// A request for one page of keys from a key group, which is sent when it is awaited.
 #[derive(Clone, Debug)]
-#[must_use = "nothing is read before `.await`"]
+#[must_use = "the query is not sent until it is awaited"]
 pub struct RangeQuery {
     bucket: Bucket,
     prefix: Bytes,
@@ -50,41 +52,41 @@ pub struct RangeQuery {
     options: GetOptions,
 }
 
-/// Keys of a group.
+/// One page of the results of a [`RangeQuery`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
-    /// Keys that have a value, in the order of their bytes, each with what a get would return.
+    /// The keys that have a value, sorted bytewise, each with the response that a get would return.
     pub items: Vec<(Bytes, GetResponse)>,
-    /// For [`RangeQuery::after`]. `None` after the last page.
+    /// The key to pass to [`RangeQuery::after`] for the next page, or `None` on the last page.
     pub next: Option<Bytes>,
 }
 
 impl RangeQuery {
-    /// The greatest key comes first.
+    /// Returns keys in descending order.
     pub const fn reverse(mut self) -> Self {
         self.is_reversed = true;
         self
     }
 
-    /// The most keys: 1 to 1,000, by default 100.
+    /// Sets the maximum number of keys to return, from 1 to 1,000. The default is 100.
     pub const fn limit(mut self, limit: u32) -> Self {
         self.limit = limit;
         self
     }
 
-    /// Only keys that come after this one. It need not exist.
+    /// Starts the page after `key`, which does not have to exist.
     pub fn after(mut self, key: impl AsRef<[u8]>) -> Self {
         self.after = Some(to_bytes(key));
         self
     }
 
-    /// How many replicas must answer.
+    /// Sets the read quorum: the number of replicas that must respond.
     pub const fn r(mut self, r: Quorum) -> Self {
         self.options.r = r;
         self
     }
 
-    /// Sets the timeout.
+    /// Sets the timeout of this request.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.options.timeout_ms = millis(timeout);
         self
@@ -102,7 +104,9 @@ impl RangeQuery {
         });
         let page = match bucket.client.request(Operation::Read, &prefix, &message, timeout).await? {
             ClientMessage::RangeQueryReply(reply) => reply.outcome?,
-            other => return Err(Error::Protocol(format!("a {} instead of a page", other.name()))),
+            other => {
+                return Err(Error::Protocol(format!("expected a range query reply, got {}", other.name())));
+            }
         };
         let items = page.items.into_iter().map(|(key, found)| {
             Ok((to_bytes(key.key()), GetResponse::new(found.context, &decode(&found.object)?)))

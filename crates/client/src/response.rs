@@ -1,4 +1,4 @@
-//! The results of reads and writes.
+//! The responses to reads and writes.
 
 use std::time::{Duration, SystemTime};
 
@@ -10,12 +10,14 @@ use serde::de::DeserializeOwned;
 
 use crate::error::Error;
 
-/// Identifies the versions of a key that were read. Opaque, and valid only for that key.
+/// A causal context, which identifies the versions of a key that a client has seen.
+///
+/// A context is opaque and valid only for its key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Context(pub(crate) Bytes);
 
 impl Context {
-    /// The bytes of the context, to store or pass on.
+    /// Returns the context as bytes, for storage or transmission.
     #[must_use]
     pub const fn as_bytes(&self) -> &Bytes {
         &self.0
@@ -33,7 +35,7 @@ impl Context {
 pub struct GetResponse {
     pub(crate) context: Context,
     pub(crate) siblings: Vec<Sibling>,
-    /// The hash or the set, if the key holds one.
+    /// The CRDT hash or set, if the key holds one.
     pub(crate) collection: Option<Value>,
 }
 
@@ -47,30 +49,30 @@ pub struct Sibling {
 }
 
 impl Sibling {
-    /// The value, or `None` if this version is a delete. Empty for a hash or a set.
+    /// Returns the value, or `None` if this version is a tombstone. The value is empty for a hash or set.
     #[must_use]
     pub const fn body(&self) -> Option<&Bytes> {
         self.body.as_ref()
     }
 
-    /// Whether this version is a delete.
+    /// Returns `true` if this version is a tombstone, which records a delete.
     #[must_use]
     pub const fn is_tombstone(&self) -> bool {
         self.body.is_none()
     }
 
-    /// The headers that were stored with the value, by name and value.
+    /// Returns the names and values of the headers that were stored with the value.
     pub fn headers(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         self.headers.iter().map(|(name, value)| (&name[..], &value[..]))
     }
 
-    /// When the version was written, by its coordinator's clock. Do not use this to order versions.
+    /// Returns the time of the write according to its coordinator's clock. Do not use it to order versions.
     #[must_use]
     pub const fn last_modified(&self) -> SystemTime {
         self.last_modified
     }
 
-    /// When the value expires, if it does.
+    /// Returns the time at which the value expires, or `None` if it never expires.
     #[must_use]
     pub const fn expires_at(&self) -> Option<SystemTime> {
         self.expires_at
@@ -106,33 +108,33 @@ impl GetResponse {
         }
     }
 
-    /// The context with which a write replaces all versions of this read.
+    /// Returns the causal context. A write with this context replaces all versions in this response.
     #[must_use]
     pub const fn context(&self) -> &Context {
         &self.context
     }
 
-    /// All versions, including deletes.
+    /// Returns all versions of the key, including tombstones.
     #[must_use]
     pub fn siblings(&self) -> &[Sibling] {
         &self.siblings
     }
 
-    /// All values. There are none if the key does not exist or was deleted.
+    /// Returns the values of all siblings. There are none if the key does not exist or was deleted.
     pub fn values(&self) -> impl Iterator<Item = &Bytes> {
         self.siblings.iter().filter_map(Sibling::body)
     }
 
-    /// All values, decoded from JSON.
+    /// Deserializes the values of all siblings from JSON.
     ///
     /// # Errors
-    /// [`Error::Json`].
+    /// Returns [`Error::Json`] if a value is not valid JSON for `T`.
     pub fn json<T: DeserializeOwned>(&self) -> Result<Vec<T>, Error> {
         self.values().map(|body| Ok(serde_json::from_slice(body)?)).collect()
     }
 }
 
-/// A write that was acknowledged.
+/// The response to an acknowledged write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PutResponse {
     pub(crate) context: Context,
@@ -142,24 +144,26 @@ pub struct PutResponse {
 }
 
 impl PutResponse {
-    /// The replies to the commands of [`Bucket::execute`](crate::Bucket::execute), in their order.
+    /// Returns the replies to the commands passed to [`Bucket::execute`](crate::Bucket::execute), in order.
     pub fn replies(&self) -> &[Result<Reply, CommandError>] {
         &self.replies
     }
 
-    /// The context for the next write. It covers this write and what its writer had read, so no further read is needed.
+    /// Returns the causal context for the next write to the key.
+    ///
+    /// It covers this write and the versions that the writer had read, so no further read is needed.
     #[must_use]
     pub const fn context(&self) -> &Context {
         &self.context
     }
 
-    /// How many replicas acknowledged the write, and where.
+    /// Returns the write receipt, which reports how many replicas acknowledged the write, and where.
     #[must_use]
     pub const fn receipt(&self) -> &Receipt {
         &self.receipt
     }
 
-    /// The stored versions, if [`Put::return_body`](crate::Put::return_body) was used.
+    /// Returns the key's stored versions, if the request used [`Put::return_body`](crate::Put::return_body).
     #[must_use]
     pub const fn read(&self) -> Option<&GetResponse> {
         self.read.as_ref()

@@ -1,7 +1,8 @@
-//! Sessions: reads see your own writes, and never an older state than an earlier read.
+//! Client sessions, which provide read-your-writes and monotonic reads.
 //!
-//! Quorums alone guarantee neither, because the next read may reach other replicas. A session remembers the contexts of what
-//! was read and written, for each key. Each read includes these contexts, and waits for an answer that covers them.
+//! Quorums alone guarantee neither, because the next read may reach different replicas. A session stores the
+//! causal contexts of its reads and writes for each key. Each read includes these contexts and waits for a
+//! result that covers them.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -9,30 +10,33 @@ use std::sync::{Arc, Mutex, PoisonError};
 use bytes::Bytes;
 use gramme_object::Key;
 
-/// How many contexts of a key are kept before a read merges them.
+/// The maximum number of contexts sent with one read. If a key has more, additional reads merge them first.
 pub(crate) const MAX_CONTEXTS_PER_KEY: usize = 16;
 
-/// Remembers what was read and written through buckets that are [in this session](crate::Bucket::with_session). Clones share
-/// the same state. A session keeps every key that it was used with, so create one per user visit, not one per process.
+/// A session that provides read-your-writes and monotonic reads to the buckets [attached to
+/// it](crate::Bucket::with_session).
+///
+/// Clones share the same state. A session stores a context for every key that it was used with, so create one
+/// per user visit, not one per process.
 #[derive(Clone, Debug, Default)]
 pub struct Session {
     contexts_by_key: Arc<Mutex<BTreeMap<Key, Vec<Bytes>>>>,
 }
 
 impl Session {
-    /// A session without any reads or writes.
+    /// Creates an empty session.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The number of keys that the session remembers.
+    /// Returns the number of keys that the session tracks.
     #[must_use]
     pub fn len(&self) -> usize {
         self.with_lock(|contexts_by_key| contexts_by_key.len())
     }
 
-    /// Whether the session remembers no keys.
+    /// Returns `true` if the session tracks no keys.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
@@ -42,7 +46,7 @@ impl Session {
         self.with_lock(|contexts_by_key| contexts_by_key.get(key).cloned().unwrap_or_default())
     }
 
-    /// Replaces the contexts in `had` with the context of a read that covered them.
+    /// Replaces the `covered` contexts of `key` with the `context` of the read that covered them.
     pub(crate) fn record_read(&self, key: Key, covered: &[Bytes], context: Bytes) {
         self.with_lock(|contexts_by_key| {
             let contexts = contexts_by_key.entry(key).or_default();
@@ -51,7 +55,7 @@ impl Session {
         });
     }
 
-    /// Adds the context of a write.
+    /// Records the context of a write to `key`.
     pub(crate) fn record_write(&self, key: Key, context: Bytes) {
         self.with_lock(|contexts_by_key| contexts_by_key.entry(key).or_default().push(context));
     }

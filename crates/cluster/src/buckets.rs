@@ -1,16 +1,16 @@
-//! The properties of all buckets: one record for each bucket or type that overrides some.
+//! Replicated bucket properties and user accounts, stored as one record per bucket, bucket type or user.
 //!
-//! One version for the whole table would be simpler, but would lose changes: two changes of *different* buckets, made at the
-//! same time on two nodes, would compete for the next version. So each bucket has a record of its own, with a version and a
-//! random number. The greater pair replaces the lower one, in whatever order they arrive, and changes of different buckets
-//! never meet. Ties between equal versions are broken by a random number, not by node id: a node restored from an old disk
-//! could otherwise issue the same rank twice for different content.
+//! A single version number for all properties would be simpler, but would lose updates: concurrent changes to
+//! *different* buckets on two nodes would compete for the next version. Instead, each bucket has its own
+//! record, with a version and a random tiebreaker. The greater pair wins regardless of arrival order, and
+//! changes to different buckets never conflict. The tiebreaker is random because a node ID would not be
+//! unique: a node restored from an old disk could issue the same pair twice for different content.
 //!
-//! A record holds only what its bucket sets itself. The rest follows the type's record, and then the type's founding
-//! properties.
+//! A record holds only the properties that its bucket overrides. All other properties are inherited from the
+//! bucket type's record, and then from the type's initial properties.
 //!
 //! ```text
-//! u8 format = 1 | scope: type, optional bucket | u64 version | u64 lot | the optional properties,
+//! u8 format = 1 | scope: type, optional bucket | u64 version | u64 tiebreaker | the optional properties,
 //! or the optional account of a user
 //! ```
 
@@ -26,10 +26,10 @@ use gramme_object::{GROUPED_TYPE, REDIS_TYPE};
 use gramme_step::{MetaRecords, RecordKind};
 use gramme_wire::peer::PropertiesVersion;
 
-/// The records of buckets and types that set something themselves.
+/// The on-disk record kind for bucket property overrides and user accounts.
 pub const PROPERTIES: RecordKind<MetadataRecord> = RecordKind::new("properties/", 1);
 
-/// The overrides of one bucket or type, or a user's account.
+/// A versioned record that holds the property overrides of one bucket or bucket type, or a user account.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MetadataRecord {
     pub scope: Scope,
@@ -41,7 +41,7 @@ pub struct MetadataRecord {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Content {
     Properties(PropertiesPatch),
-    /// `None` if the user was removed.
+    /// A user account, or `None` if the user was removed.
     User(Option<User>),
 }
 
@@ -70,19 +70,19 @@ impl Codec for MetadataRecord {
 }
 
 impl MetadataRecord {
-    /// The record with the greater rank wins.
+    /// Returns the pair that orders records of the same scope. The greater pair wins.
     pub(crate) const fn precedence(&self) -> (u64, u64) {
         (self.version, self.tiebreaker)
     }
 
-    /// The record's part of `Buckets::digest`.
+    /// Returns the hash that this record contributes to `Buckets::digest`.
     fn digest(&self) -> u64 {
         let mut first = [0; 8];
         first.copy_from_slice(&blake3::hash(&PROPERTIES.encode(self)).as_bytes()[..8]);
         u64::from_le_bytes(first)
     }
 
-    /// The overridden properties. `None` for a user's record.
+    /// Returns the property overrides, or `None` for a user record.
     const fn patch(&self) -> Option<&PropertiesPatch> {
         if let Content::Properties(patch) = &self.content { Some(patch) } else { None }
     }
@@ -103,17 +103,19 @@ struct BucketType {
     buckets: BTreeMap<Bytes, MetadataRecord>,
 }
 
-/// The properties in force. Look-ups are O(log buckets) and allocate nothing.
+/// The current bucket properties and user accounts of the cluster.
+///
+/// Property lookups take O(log buckets) time and do not allocate.
 #[derive(Clone, Debug)]
 pub struct Buckets {
     types: BTreeMap<String, BucketType>,
-    /// The records of all users, by name.
+    /// The user records, by username.
     users: BTreeMap<Bytes, MetadataRecord>,
     digest: u64,
 }
 
 impl Buckets {
-    /// The properties of a new cluster: the built-in types, with nothing set.
+    /// Returns the properties of a new cluster: the built-in bucket types without overrides.
     pub(crate) fn initial() -> Self {
         let types = [(DEFAULT_TYPE, true), (LWW_TYPE, false), (REDIS_TYPE, false), (GROUPED_TYPE, true)].map(
             |(name, allow_mult)| {
@@ -124,14 +126,14 @@ impl Buckets {
         Self { types: types.into(), users: BTreeMap::new(), digest: 0 }
     }
 
-    /// Restores the stored records.
+    /// Loads bucket properties and users from the stored metadata records.
     pub fn from_meta(meta: &MetaRecords) -> Result<Self, DecodeError> {
         let mut buckets = Self::initial();
         PROPERTIES.all(meta)?.into_iter().for_each(|(_, record): (Scope, _)| buckets.insert(record));
         Ok(buckets)
     }
 
-    /// The properties of a bucket. `None` if there is no such type.
+    /// Returns the effective properties of a bucket, or `None` if the bucket type does not exist.
     pub fn get(&self, bucket_type: &str, bucket: &[u8]) -> Option<BucketProperties> {
         let type_entry = self.types.get(bucket_type)?;
         let properties = type_entry.properties();
@@ -139,6 +141,7 @@ impl Buckets {
         Some(patch.map_or(properties, |patch| patch.apply_to(&properties)))
     }
 
+    /// Returns the effective properties of a bucket or bucket type, or `None` if the type does not exist.
     pub fn for_scope(&self, scope: &Scope) -> Option<BucketProperties> {
         match &scope.bucket {
             Some(bucket) => self.get(&scope.bucket_type, bucket),
@@ -146,7 +149,7 @@ impl Buckets {
         }
     }
 
-    /// The record in force. `None` if this scope was never changed.
+    /// Returns the current record for `scope`, or `None` if the scope was never changed.
     pub(crate) fn record(&self, scope: &Scope) -> Option<&MetadataRecord> {
         if scope.bucket_type == USERS {
             return self.users.get(scope.bucket.as_ref()?);
@@ -158,7 +161,7 @@ impl Buckets {
         }
     }
 
-    /// All records, to send to a node that lacks some.
+    /// Returns all property and user records, for sending to a node that is out of date.
     pub(crate) fn records(&self) -> impl Iterator<Item = &MetadataRecord> {
         let type_entries = self.types.values();
         type_entries
@@ -166,19 +169,21 @@ impl Buckets {
             .chain(self.users.values())
     }
 
-    /// The overrides of each bucket and type.
+    /// Returns the property overrides of every bucket and bucket type.
     pub fn all_overrides(&self) -> Vec<(Scope, PropertiesPatch)> {
         self.records().filter_map(|record| Some((record.scope.clone(), *record.patch()?))).collect()
     }
 
-    /// The record that marks the user records as complete. Without it, a new directory would look like a cluster without users.
-    /// Every founder creates the same one.
+    /// Returns the marker record that shows that the set of user records is complete.
+    ///
+    /// Without the marker, an empty data directory would look like a cluster without users. All initial
+    /// members create an identical marker.
     pub fn users_marker() -> MetadataRecord {
         let scope = Scope { bucket_type: USERS.to_owned(), bucket: Some(Bytes::new()) };
         MetadataRecord { scope, version: 1, tiebreaker: 0, content: Content::User(None) }
     }
 
-    /// All users, by name. `None` until this node has received them.
+    /// Returns all users, or `None` if this node has not received the user records yet.
     pub(crate) fn users(&self) -> Option<Users> {
         self.record(&Self::users_marker().scope)?;
         let name = |name: &Bytes| String::from_utf8_lossy(name).into_owned();
@@ -187,17 +192,17 @@ impl Buckets {
         Some(Users { users: users.collect(), auth_enabled: self.users.len() > 1 })
     }
 
-    /// How many buckets have a record of their own.
+    /// Returns the number of buckets that have their own record.
     pub(crate) fn count(&self) -> usize {
         self.types.values().map(|type_entry| type_entry.buckets.len()).sum()
     }
 
-    /// A digest that is equal on nodes with the same records.
+    /// Returns a digest of all records, which is equal on nodes that have the same records.
     pub const fn digest(&self) -> u64 {
         self.digest
     }
 
-    /// Applies a record unless the present one is greater.
+    /// Applies `record` if it takes precedence over the current record for its scope.
     pub fn apply(&mut self, record: MetadataRecord) {
         if self.record(&record.scope).is_none_or(|current| current.precedence() < record.precedence()) {
             self.insert(record);
@@ -210,14 +215,16 @@ impl Buckets {
             (Some(type_entry), Some(bucket)) => type_entry.buckets.insert(bucket, record),
             (Some(type_entry), None) => type_entry.record.replace(record),
             (None, Some(user)) if record.scope.bucket_type == USERS => self.users.insert(user, record),
-            // The type belongs to a later version. No request here uses it.
+            // The bucket type comes from a newer release, so no request on this node uses it.
             (None, _) => return,
         };
         self.digest ^= digest;
         self.digest ^= before.map_or(0, |before| before.digest());
     }
 
-    /// The record that replaces `newest` after `change`. `lot` is a fresh random number.
+    /// Builds the record that results from applying `change` to `newest`.
+    ///
+    /// `tiebreaker` must be a fresh random number.
     pub(crate) fn next_record(
         &self,
         scope: &Scope,
@@ -238,7 +245,7 @@ impl Buckets {
                 patch.validate(replicas)?;
                 if scope.bucket_type == REDIS_TYPE && patch.allow_mult == Some(true) {
                     return Err(PropertiesError::Invalid(
-                        "allow_mult: data types merge, and have no siblings".to_owned(),
+                        "allow_mult: CRDTs merge automatically and have no siblings".to_owned(),
                     ));
                 }
                 Content::Properties(set.merge(patch))
@@ -283,7 +290,7 @@ mod tests {
         buckets.apply(record);
     }
 
-    /// The bytes on every disk.
+    /// Pins the on-disk encoding of a properties record.
     #[test]
     fn record_encoding_matches_golden() {
         let buckets = Buckets::initial();
@@ -296,17 +303,17 @@ mod tests {
         assert_eq!(
             hex(&record),
             record_encoding_matches_golden,
-            "records without new properties stay as they are on disks"
+            "the encoding of a record without newer properties must not change"
         );
         assert_eq!(PROPERTIES.decode(PROPERTIES.encode(&record)).as_ref(), Ok(&record));
-        // A later property only makes the record longer where it is set.
+        // A newer property only lengthens the records that set it.
         let patch = PropertiesPatch { read_only: Some(false), ..*record.patch().expect("properties") };
         let newer = MetadataRecord { content: Content::Properties(patch), ..record };
         assert_eq!(hex(&newer), format!("{record_encoding_matches_golden}0100"));
         assert_eq!(PROPERTIES.decode(PROPERTIES.encode(&newer)), Ok(newer));
     }
 
-    /// Users stand in the same table, and lose nothing in a restart.
+    /// User records are stored with the bucket properties and survive a restart.
     #[test]
     fn users_are_stored_alongside_properties() {
         let mut buckets = Buckets::initial();
@@ -314,7 +321,7 @@ mod tests {
             |name: &str| Scope { bucket_type: USERS.to_owned(), bucket: Some(name.to_owned().into()) };
         let user = |role| User { role, buckets: vec!["b*".to_owned()], secret_hash: [7; 32], expires_at: 0 };
         change(&mut buckets, &user_scope("web"), &PropertiesChange::User(user(Role::Write)));
-        assert_eq!(buckets.users(), None, "there may be others");
+        assert_eq!(buckets.users(), None, "the user list is incomplete without the marker");
         buckets.apply(Buckets::users_marker());
         assert!(buckets.users().is_some_and(|users| users.users.contains_key("web") && users.auth_enabled));
         let web = buckets.record(&user_scope("web")).expect("a record");
@@ -326,7 +333,7 @@ mod tests {
         );
         change(&mut buckets, &user_scope("web"), &PropertiesChange::Reset);
         let none = Users { users: BTreeMap::new(), auth_enabled: true };
-        assert_eq!(buckets.users(), Some(none), "it stays closed");
+        assert_eq!(buckets.users(), Some(none), "authentication stays enabled");
         assert!(buckets.all_overrides().is_empty(), "backups contain no users");
     }
 
@@ -348,7 +355,7 @@ mod tests {
             BatchOp::Meta { name, value } => (name, value),
             _ => panic!("a small record"),
         });
-        let restored = Buckets::from_meta(&rows.collect()).expect("its own records");
+        let restored = Buckets::from_meta(&rows.collect()).expect("stored records decode");
         assert_eq!((restored.digest(), quorums(&restored, "b")), (buckets.digest(), quorums(&buckets, "b")));
     }
 
@@ -373,7 +380,10 @@ mod tests {
             buckets.next_record(&scope("b"), None, &change, 1, 3).expect_err("refused")
         };
         let error = rejected(set(Some(Quorum::Count(4)), None));
-        assert_eq!(error, PropertiesError::Invalid("r: 4 replicas were asked for, and there are 3".into()));
+        assert_eq!(
+            error,
+            PropertiesError::Invalid("r: 4 replicas were requested, but there are only 3".into())
+        );
         assert!(matches!(rejected(set(None, Some(Quorum::Count(0)))), PropertiesError::Invalid(_)));
         let none = PropertiesPatch { max_siblings: Some(0), ..Default::default() };
         assert!(matches!(rejected(PropertiesChange::Set(none)), PropertiesError::Invalid(_)));

@@ -1,13 +1,14 @@
-//! Whether this node's clock is near those of its peers.
+//! Detects clock skew between this node and its peers.
 //!
-//! A bucket that shows the last writer trusts clocks. A node whose clock runs an hour ahead would win every conflict for an
-//! hour. Its peers refuse its stamps, but by then it has stored its own write, and a repair spreads that. So the node itself
-//! must notice before it writes.
+//! Last-write-wins buckets depend on clocks. A node whose clock is an hour ahead would win every conflict for
+//! an hour. Its peers reject its timestamps, but by then it has stored its own write, and repair would spread
+//! that write. The node must therefore detect the skew itself before it writes.
 //!
-//! Each hello carries its sender's clock. This node keeps the difference to its own *monotonic* time, so that a jump of its
-//! own clock shows at once and not with the next hello. A delayed hello makes its sender look slow, never fast, so the
-//! greatest of the last few differences counts. One peer with a wrong clock must not accuse the others, so the median
-//! decides.
+//! Each heartbeat carries the sender's wall clock. This node stores the offset from its own *monotonic*
+//! clock, so a jump of the local wall clock is detected immediately instead of at the next heartbeat. A
+//! delayed heartbeat makes its sender look slow, never fast, so the greatest of the last few offsets is used.
+//! Skew is measured against the median of the peers, so that one peer with a wrong clock does not cause
+//! healthy nodes to report skew.
 
 use std::collections::BTreeMap;
 
@@ -16,24 +17,27 @@ use gramme_object::TimeBounds;
 use gramme_ring::NodeId;
 use gramme_step::Now;
 
-/// How far off a clock may be, in microseconds: half of what a replica refuses.
+/// The maximum tolerated clock skew, in microseconds. This is half the skew at which replicas reject a
+/// timestamp.
 const MAX_SKEW_US: i64 = 5_000_000;
-/// How many hellos of each peer are compared.
+/// The number of recent clock samples kept for each peer.
 const SAMPLES_PER_PEER: usize = 3;
 
-/// The clocks that peers have reported.
+/// Tracks the wall clocks reported by peers to detect clock skew.
 #[derive(Debug)]
 pub struct ClockMonitor {
-    /// Whether there are no other members.
+    /// Whether this node is the only member of the cluster.
     is_alone: bool,
     peers: BTreeMap<NodeId, Samples>,
 }
 
 #[derive(Debug)]
 struct Samples {
-    /// The peer's clock less our monotonic time, in its last few hellos.
+    /// The peer's wall clock minus the local monotonic clock, in microseconds, for its most recent
+    /// heartbeats.
     last: [i64; SAMPLES_PER_PEER],
-    /// The peer has been down since. Its next hello replaces all samples, as its clock may have changed.
+    /// Whether the peer has been down since the last sample. If so, its next heartbeat replaces all samples,
+    /// because its clock may have changed.
     is_stale: bool,
 }
 
@@ -42,6 +46,7 @@ impl ClockMonitor {
         Self { is_alone, peers: BTreeMap::new() }
     }
 
+    /// Records the wall clock time reported in a peer's heartbeat.
     pub fn record_sample(&mut self, from: NodeId, wall_clock_us: u64, now: Now) {
         let sample = wall_clock_us.cast_signed().wrapping_sub(now.monotonic.0.cast_signed());
         let samples =
@@ -53,21 +58,27 @@ impl ClockMonitor {
         samples.last[SAMPLES_PER_PEER - 1] = sample;
     }
 
-    /// A peer is down. Its samples still count: a node that is cut off must not fall back to its own clock.
+    /// Marks the clock samples of an unreachable peer as stale.
+    ///
+    /// The samples remain in use, because an isolated node must not fall back to trusting its own clock.
     pub fn on_peer_down(&mut self, node: NodeId) {
         if let Some(samples) = self.peers.get_mut(&node) {
             samples.is_stale = true;
         }
     }
 
-    /// Drops the samples of removed nodes. A node that is left alone needs no comparison.
+    /// Drops the clock samples of removed nodes.
+    ///
+    /// If `is_alone` is set, this node is the only member and trusts its own clock.
     pub fn retain(&mut self, is_member: impl Fn(NodeId) -> bool, is_alone: bool) {
         self.peers.retain(|node, _| is_member(*node));
         self.is_alone |= is_alone;
     }
 
-    /// The slowest of these nodes' clocks and ours, in milliseconds since 1970. `None` unless most of them have reported their
-    /// clocks since this start. The clock of a node that is down is assumed to run on.
+    /// Returns the slowest clock among `nodes` and this node, as Unix time in milliseconds.
+    ///
+    /// Returns `None` unless a majority of these nodes, counting this one, have reported their clocks during
+    /// this run. The clock of an unreachable node is extrapolated from its last samples.
     pub fn slowest_ms(&self, nodes: impl Iterator<Item = NodeId>, now: Now) -> Option<u64> {
         let latest = |node| self.peers.get(&node).and_then(|samples| samples.last.iter().max());
         let ours = now.wall_clock_us.min(self.range(now).0 * 1_000);
@@ -84,34 +95,37 @@ impl ClockMonitor {
         (reported > unreported).then_some(slowest / 1_000)
     }
 
-    /// Whether a peer has reported its clock since this start, or there are no peers.
+    /// Returns `true` if a peer has reported its clock during this run, or if there are no peers.
     pub fn has_samples(&self) -> bool {
         self.is_alone || !self.peers.is_empty() || planted!(TrustClock)
     }
 
-    /// By how many microseconds each peer's clock is ahead of ours.
+    /// Returns how far each peer's clock is ahead of the local clock, in microseconds.
     fn offsets(&self, now: Now) -> impl Iterator<Item = i64> {
         let ours = now.wall_clock_us.cast_signed().wrapping_sub(now.monotonic.0.cast_signed());
         let latest = self.peers.values().filter_map(|samples| samples.last.iter().max());
         latest.map(move |theirs| theirs.wrapping_sub(ours))
     }
 
-    /// How far the median of the peers' clocks and `more` is ahead of ours, in microseconds. `None` if that is near.
+    /// Returns the median of the peers' clock offsets and the extra offset `more`, in microseconds, or `None`
+    /// if the median is within the tolerated skew.
     fn skewed_median(&self, now: Now, more: Option<i64>) -> Option<i64> {
-        // Usually no clock is far off, and sorting is not needed.
+        // Fast path: avoid sorting if no clock is skewed.
         if !self.offsets(now).any(exceeds_max_skew) {
             return None;
         }
         let mut ahead: Vec<i64> = self.offsets(now).chain(more).collect();
         ahead.sort_unstable();
-        // Of the two in the middle, the one that is nearer to our clock.
+        // Of the two middle values, use the one closer to the local clock.
         let (lower, upper) = (ahead[(ahead.len() - 1) / 2], ahead[ahead.len() / 2]);
         let median = if lower.unsigned_abs() < upper.unsigned_abs() { lower } else { upper };
         exceeds_max_skew(median).then_some(median)
     }
 
-    /// The earliest and the latest possible time, in milliseconds since 1970. They differ if our clock is far from that of the
-    /// only peer that has reported one. Without any report, every time is possible.
+    /// Returns lower and upper bounds on the current time, as Unix time in milliseconds.
+    ///
+    /// The bounds differ if exactly one peer has reported its clock and the local clock is skewed against it.
+    /// If there are peers but none has reported, the range is unbounded.
     pub fn range(&self, now: Now) -> (u64, u64) {
         if !self.has_samples() {
             return (0, u64::MAX);
@@ -122,7 +136,7 @@ impl ClockMonitor {
         (ours.min(theirs), ours.max(theirs))
     }
 
-    /// This range and [`Self::now_ms`], as plain data.
+    /// Returns the results of `range` and [`Self::now_ms`] as one value.
     pub fn time(&self, now: Now) -> TimeBounds {
         if self.has_samples() && !self.offsets(now).any(exceeds_max_skew) {
             return TimeBounds::exact(now.wall_clock_us / 1_000);
@@ -131,12 +145,16 @@ impl ClockMonitor {
         TimeBounds { earliest, now: self.now_ms(now), latest }
     }
 
-    /// By how much our clock is off, in microseconds, if that is far. A single peer is enough to doubt it.
+    /// Returns the offset of the peers' median clock from the local clock, in microseconds, if it exceeds the
+    /// tolerated skew.
+    ///
+    /// A single peer is enough to report skew.
     pub fn skew(&self, now: Now) -> Option<i64> {
         self.skewed_median(now, None)
     }
 
-    /// The difference of a peer's clock to [`Self::now_ms`], in microseconds, if it is large.
+    /// Returns the offset of a peer's clock from [`Self::now_ms`], in microseconds, if it exceeds the
+    /// tolerated skew.
     pub fn peer_skew(&self, node: NodeId, now: Now) -> Option<i64> {
         let latest = self.peers.get(&node).and_then(|samples| samples.last.iter().max())?;
         let theirs = now.monotonic.0.cast_signed().wrapping_add(*latest) / 1_000;
@@ -144,8 +162,10 @@ impl ClockMonitor {
         exceeds_max_skew(skew_us).then_some(skew_us)
     }
 
-    /// The time to use, in milliseconds since 1970: ours, unless it is far from that of most others. A single peer cannot
-    /// overrule our clock.
+    /// Returns the current Unix time in milliseconds, corrected if the local clock is skewed against most
+    /// other nodes.
+    ///
+    /// A single peer cannot override the local clock.
     pub fn now_ms(&self, now: Now) -> u64 {
         now.wall_clock_us.saturating_add_signed(self.skewed_median(now, Some(0)).unwrap_or_default()) / 1_000
     }
@@ -184,7 +204,11 @@ mod tests {
         assert!(fast.now_ms(NOW).abs_diff((NOW.wall_clock_us - HOUR_US) / 1_000) < 2);
         let single_peer = monitor_with(&[NOW.wall_clock_us + HOUR_US]);
         assert!(single_peer.skew(NOW).is_some());
-        assert_eq!(single_peer.now_ms(NOW), NOW.wall_clock_us / 1_000, "one peer is not enough to go by");
+        assert_eq!(
+            single_peer.now_ms(NOW),
+            NOW.wall_clock_us / 1_000,
+            "a single peer cannot override the local clock"
+        );
         assert_eq!(
             single_peer.range(NOW),
             (NOW.wall_clock_us / 1_000, (NOW.wall_clock_us + HOUR_US) / 1_000)
@@ -193,7 +217,7 @@ mod tests {
         assert_eq!(
             behind.slowest_ms(std::iter::empty(), NOW),
             Some((NOW.wall_clock_us - HOUR_US) / 1_000),
-            "it may be right"
+            "the peer's clock may be the correct one"
         );
         assert_eq!(monitor_with(&[]).slowest_ms(std::iter::empty(), NOW), Some(0));
         assert_eq!(
@@ -211,7 +235,7 @@ mod tests {
         let mut clock = monitor_with(&[NOW.wall_clock_us - HOUR_US, NOW.wall_clock_us - HOUR_US]);
         [1, 2].into_iter().for_each(|node| clock.on_peer_down(NodeId(node)));
         assert!(clock.skew(NOW).is_some() && clock.has_samples() && !monitor_with(&[]).has_samples());
-        // Back with another clock, they are believed at once.
+        // When the peers reconnect with different clocks, the new samples apply immediately.
         [1, 2].into_iter().for_each(|node| clock.record_sample(NodeId(node), NOW.wall_clock_us, NOW));
         assert_eq!(clock.skew(NOW), None);
     }

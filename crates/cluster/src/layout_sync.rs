@@ -1,8 +1,9 @@
-//! Requests layouts that this node has missed, and sends them to other nodes.
+//! Propagates cluster layouts to nodes that have an outdated one.
 //!
-//! A layout can have a megabyte, and several are decided each second while partitions move. So layouts are not broadcast. A
-//! node learns from hellos and replies that there is a later one, asks their sender, and receives the steps that it has missed.
-//! Only a node that has missed many gets the whole layout.
+//! A layout can be a megabyte in size, and several are committed per second while partitions move, so layouts
+//! are not broadcast. A node learns from a heartbeat or reply that a newer layout exists, requests it from
+//! the sender, and receives the deltas that it missed. Only a node that is far behind receives the full
+//! layout.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -14,43 +15,47 @@ use gramme_wire::peer::{GetLayout, LayoutDeltas, NewLayout};
 
 use crate::PartitionMap;
 
-/// The record of the layout in force.
+/// The on-disk record kind for the current layout.
 pub const LAYOUT: RecordKind<Layout> = RecordKind::new("layout", 1);
-/// Pause before a node is asked again, or sent a layout again, in microseconds.
+/// The minimum interval between layout requests, or repeated sends of a layout, to one node, in microseconds.
 const RESEND_INTERVAL_US: u64 = 200_000;
-/// Time to live of these messages, in microseconds.
+/// The time to live of layout messages, in microseconds.
 const MESSAGE_TTL_US: u64 = 5_000_000;
-/// Limit of moves in all remembered steps together.
+/// The maximum total number of partition changes in the retained layout deltas.
 const MAX_RETAINED_CHANGES: usize = 65_536;
 
+/// State for fetching newer layouts from peers and sending the current layout to outdated peers.
 #[derive(Debug, Default)]
 pub struct LayoutSync {
-    /// The layout that is on the disk.
+    /// The ID of the latest durable layout.
     fenced: LayoutId,
-    /// When each node was asked last.
+    /// The time of the last layout request to each node.
     requested_at: BTreeMap<NodeId, Instant>,
-    /// The rank last sent to each node, and when.
+    /// The ID of the layout last sent to each node, and the time it was sent.
     last_sent: BTreeMap<NodeId, (LayoutId, Instant)>,
-    /// The latest steps up to the layout in force, in order.
+    /// The most recent layout deltas, in order, ending at the current layout.
     deltas: VecDeque<LayoutDelta>,
 }
 
 impl LayoutSync {
-    /// Begins with the stored layout.
+    /// Creates the state for a node whose stored layout has the ID `fenced`.
     pub(crate) fn new(fenced: LayoutId) -> Self {
         Self { fenced, ..Self::default() }
     }
 
-    /// The durable layout. Even after a crash, this node refuses requests of earlier ones.
+    /// Returns the ID of the latest durable layout.
+    ///
+    /// This node rejects requests from earlier layouts, even after a crash.
     pub const fn fenced(&self) -> LayoutId {
         self.fenced
     }
 
+    /// Records that the layout with ID `layout_id` is durable.
     pub fn on_stored(&mut self, layout_id: LayoutId) {
         self.fenced = self.fenced.max(layout_id);
     }
 
-    /// This step has led to the layout in force.
+    /// Retains the delta that produced the current layout, so that it can be sent to outdated peers.
     pub fn record_delta(&mut self, delta: LayoutDelta) {
         if self.deltas.back().is_some_and(|last| last.layout_id.next() != delta.layout_id) {
             self.deltas.clear();
@@ -61,7 +66,7 @@ impl LayoutSync {
         }
     }
 
-    /// The steps from layout `known` to ours, if all are remembered.
+    /// Returns the deltas from layout `known` to layout `ours`, or `None` if any of them is not retained.
     fn deltas_after(&self, known: LayoutId, ours: LayoutId) -> Option<Vec<LayoutDelta>> {
         let first = self.deltas.iter().position(|delta| delta.layout_id == known.next())?;
         let is_last = self.deltas.back().is_some_and(|last| last.layout_id == ours);
@@ -72,14 +77,14 @@ impl LayoutSync {
         self.requested_at.get(&node).is_some_and(|at| cx.now.monotonic < *at + RESEND_INTERVAL_US)
     }
 
-    /// A node has a later layout than ours.
+    /// Schedules a global step that requests a newer layout from `from`, unless one was requested recently.
     pub fn schedule_request(&self, cx: &mut StepContext, from: NodeId) {
         if !self.was_recently_requested(cx, from) {
             cx.notify_global(ShardEvent::RequestLayout(from));
         }
     }
 
-    /// Asks a node for a later layout than ours, unless it was asked a moment ago.
+    /// Requests a layout newer than `ours` from `from`, unless one was requested recently.
     pub fn request_from(&mut self, cx: &mut StepContext, ours: &Layout, from: NodeId) {
         if self.was_recently_requested(cx, from) {
             return;
@@ -89,19 +94,19 @@ impl LayoutSync {
         cx.send(from, id, MESSAGE_TTL_US, PeerMessage::GetLayout(GetLayout { known: ours.id() }));
     }
 
-    /// Sends a node our layout, unless it was sent a moment ago.
+    /// Sends the current layout to `to`, unless it was sent recently.
     pub(crate) fn send_if_due(&mut self, cx: &mut StepContext, map: &PartitionMap, to: NodeId) {
         let (now, layout_id) = (cx.now.monotonic, map.layout().id());
         let was_sent =
             |(sent, at): &(LayoutId, Instant)| *sent == layout_id && now < *at + RESEND_INTERVAL_US;
         if !self.last_sent.get(&to).is_some_and(was_sent) {
             self.last_sent.insert(to, (layout_id, now));
-            // Its rank is unknown: it may run on an older directory.
+            // The peer's layout ID is unknown: the peer may be running on an older data directory.
             self.send(cx, map, to, LayoutId::default());
         }
     }
 
-    /// Sends our layout to a node that knows an earlier one.
+    /// Sends the current layout to a node that has layout `known`, as deltas if possible.
     pub(crate) fn send(&self, cx: &mut StepContext, map: &PartitionMap, to: NodeId, known: LayoutId) {
         let message = match self.deltas_after(known, map.layout().id()) {
             Some(deltas) => PeerMessage::LayoutDeltas(LayoutDeltas { deltas, digest: map.digest() }),
@@ -119,7 +124,8 @@ mod tests {
 
     use super::*;
 
-    /// The bytes on every disk. Those of the layout itself are checked by gramme-wire's golden file.
+    /// Pins the name and format byte of the on-disk layout record. The golden file in `gramme-wire` covers
+    /// the encoding of the layout itself.
     #[test]
     fn layout_record_matches_golden() {
         let layout = Layout::new(7, 0, 1, vec![Member::new(NodeId(3))], &[0]).expect("sound");

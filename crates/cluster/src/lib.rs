@@ -29,27 +29,30 @@ pub use partition_map::{PartitionMap, QuorumSpec};
 pub use peers::{HEARTBEAT_TTL_US, Peers};
 pub use rollback::{RollbackCheck, RollbackDetector, VERIFY_TIMEOUT_US};
 
-/// The longest time from a write's stamp to its arrival at a fallback, in milliseconds. Covers the duration of a request and
-/// the difference of clocks.
+/// The maximum time from a write's timestamp to its arrival at a fallback, in milliseconds.
+///
+/// This covers the request duration and clock skew.
 const MAX_WRITE_DELAY_MS: u64 = 30_000;
 
-/// What all lanes have together.
+/// Statistics summed over all shards of a node.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NodeTotals {
     pub keys: u64,
-    /// Bytes of all objects.
+    /// The total size of all objects, in bytes.
     pub bytes: u64,
-    /// Partitions that may lack acknowledged writes.
+    /// The number of recovering partitions, which may lack acknowledged writes.
     pub recovering: u64,
-    /// Partitions whose other owners have not confirmed this start yet.
+    /// The number of partitions whose other owners have not yet confirmed that this node was not rolled back.
     pub unverified: u64,
-    /// Whether all partitions count.
+    /// Whether all local replicas count toward quorums.
     pub all_eligible: bool,
 }
 
+/// A node's view of the cluster, shared by all of its shards: layout, membership, bucket properties and peer
+/// state.
 #[derive(Debug)]
 pub struct ClusterState {
-    /// As of the beginning of the last step of the whole node.
+    /// Node-wide statistics as of the start of the last global step.
     pub totals: NodeTotals,
     pub map: PartitionMap,
     pub buckets: Buckets,
@@ -62,6 +65,7 @@ pub struct ClusterState {
 }
 
 impl ClusterState {
+    /// Creates the cluster state from the components loaded at startup.
     pub fn new(
         map: PartitionMap,
         buckets: Buckets,
@@ -75,24 +79,26 @@ impl ClusterState {
         Self { totals, map, buckets, rollback_detector, clock, members, layouts, peers, updates }
     }
 
-    /// Reports the users to the driver, once they are known.
+    /// Reports the user accounts to the driver, if this node has received them.
     pub fn publish_users(&self, cx: &mut StepContext) {
         cx.out.extend(self.buckets.users().map(Effect::Users));
     }
 
-    /// The properties of a key's bucket. `None` if there is no such type.
+    /// Returns the properties of the key's bucket, or `None` if the bucket type does not exist.
     pub fn properties(&self, key: &Key) -> Option<BucketProperties> {
         self.buckets.get(key.bucket_type(), key.bucket())
     }
 
-    /// The time, in milliseconds since 1970, up to which every write to a partition has reached at least one of its owners.
-    /// Later ones may be only at fallbacks and former owners.
+    /// Returns the time before which every write to `partition` has reached at least one owner, as Unix time
+    /// in milliseconds.
+    ///
+    /// Later writes may exist only on fallbacks and former owners.
     pub fn stable_before(&self, local_id: NodeId, partition: PartitionId) -> u64 {
         if planted!(GcLwwEarly) {
             return u64::MAX;
         }
         let until = |reported: Option<&HandoffWatermark>| {
-            // Without a hello, hints may be of any age.
+            // Without a heartbeat, the node may hold hints of any age.
             let Some(HandoffWatermark { until_ms, exceptions }) = reported else { return 0 };
             let owners = exceptions.iter().filter(|(target, _)| self.map.may_have_owned(partition, *target));
             owners.map(|(_, until)| *until).fold(*until_ms, u64::min)
@@ -102,8 +108,10 @@ impl ClusterState {
         theirs.fold(until(Some(&self.peers.watermark)), u64::min).saturating_sub(MAX_WRITE_DELAY_MS)
     }
 
-    /// Since when no other member has kept hints for any owner of a partition. `None` if one does, or has not reported since
-    /// the last loss.
+    /// Returns the time since which no other member has held hints for any owner of `partition`.
+    ///
+    /// Returns `None` if a member still holds such hints, or has not reported since this node's last data
+    /// loss.
     pub fn hints_drained_since(&self, local_id: NodeId, partition: PartitionId) -> Option<Instant> {
         let owners: Vec<NodeId> =
             self.map.all_known_nodes().filter(|id| self.map.may_have_owned(partition, *id)).collect();
@@ -111,18 +119,19 @@ impl ClusterState {
         reported.try_fold(Instant::default(), |latest, reported| Some(latest.max(reported?)))
     }
 
-    /// Other members that keep hints for one of these owners, or have not reported since the last loss.
+    /// Returns the other members that hold hints for any of `owners`, or have not reported since this node's
+    /// last data loss.
     pub fn hint_holders(&self, local_id: NodeId, owners: &[NodeId]) -> Vec<NodeId> {
         self.map.others(local_id).filter(|node| self.peers.drained_since(*node, owners).is_none()).collect()
     }
 
-    /// [`Self::stable_before`] of a key's partition, if the key's bucket shows only the last writer.
+    /// Returns [`Self::stable_before`] for the key's partition if the key is in a last-write-wins bucket.
     pub fn lww_stable_before(&self, local_id: NodeId, hashed_key: &HashedKey) -> Option<u64> {
         let is_lww = self.properties(&hashed_key.key).is_some_and(|properties| !properties.allow_mult);
         is_lww.then(|| self.stable_before(local_id, hashed_key.partition))
     }
 
-    /// Whether another member has another layout of the same rank.
+    /// Returns `true` if another member reports a different layout with the same layout ID.
     pub fn has_layout_conflict(&self, local_id: NodeId, now: Instant) -> bool {
         let heartbeat_from = |other| self.peers.recent_heartbeat(other, now);
         self.map
@@ -130,19 +139,19 @@ impl ClusterState {
             .any(|other| heartbeat_from(other).is_some_and(|heartbeat| self.map.conflicts_with(heartbeat)))
     }
 
-    /// A node has an earlier layout than ours.
+    /// Sends the current layout to a node that has an older one, unless it was sent recently.
     pub fn send_layout(&mut self, cx: &mut StepContext, to: NodeId) {
         self.layouts.send_if_due(cx, &self.map, to);
     }
 
-    /// A node asks for a layout that is later than the one it knows.
+    /// Handles a peer's request for a layout newer than `known`.
     pub fn on_get_layout(&self, cx: &mut StepContext, from: NodeId, known: LayoutId) {
         if known < self.map.layout().id() {
             self.layouts.send(cx, &self.map, from, known);
         }
     }
 
-    /// Passes an event to gossip.
+    /// Passes an event to the gossip state machine.
     pub fn gossip(&mut self, cx: &mut StepContext, input: GossipInput) {
         self.members.gossip(cx, &mut self.peers, input);
     }

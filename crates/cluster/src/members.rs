@@ -1,8 +1,8 @@
-//! The members of the cluster, their addresses, and this node's opinion of them: gossip, and its effects here.
+//! Cluster membership: runs gossip to track the members, their addresses and their liveness.
 //!
-//! The ring file lists the founders of the cluster and their addresses at that time. From then on, gossip keeps the list. Each
-//! record is stored, so the next start continues with it. This node's opinion of a member only affects the order of requests,
-//! and the choice of fallbacks.
+//! The initial configuration lists the initial members and their addresses. After that, gossip maintains the
+//! list. Each member record is persisted and loaded after a restart. A member's state as seen by this node
+//! only affects the order of requests and the choice of fallbacks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,22 +22,23 @@ use rand::rngs::StdRng;
 
 use crate::peers::Peers;
 
-/// Gossip's record of each member.
+/// The on-disk record kind for gossip's member records.
 const MEMBER: RecordKind<MemberRecord> = RecordKind::new("member/", 1);
-/// Time to live of gossip messages, in microseconds. The sender of a ping has given up by then.
+/// The time to live of gossip messages, in microseconds. A ping has timed out by then.
 const MESSAGE_TTL_US: u64 = 1_000_000;
 
+/// The cluster's member list, maintained by gossip.
 #[derive(Debug)]
 pub struct Members {
     gossip: Gossip,
-    /// Gossip's effects. The allocation is reused.
+    /// A reusable buffer for gossip's effects.
     effects: Vec<GossipEffect>,
-    /// When the present timer is due.
+    /// The time at which the pending gossip timer fires.
     timer: Option<Instant>,
 }
 
 impl Members {
-    /// Continues with the stored records, or begins with the founders.
+    /// Creates the member list from the stored records and the members in the configuration.
     pub fn new(
         config: &Config,
         meta: &MetaRecords,
@@ -48,7 +49,7 @@ impl Members {
             let addresses = config.addresses.get(&node).cloned().unwrap_or_default();
             MemberRecord::joined(node, 0, addresses)
         };
-        // Nodes that have an address have joined, whether they own anything yet or not. So has this node.
+        // This node and every node with an address have joined, even if they own no partitions yet.
         let joined = config.addresses.keys().copied().chain([config.node]);
         let all: BTreeSet<NodeId> =
             config.layout.members().iter().map(|member| member.id).chain(joined).collect();
@@ -61,47 +62,50 @@ impl Members {
         Ok(Self { gossip, effects: Vec::new(), timer: None })
     }
 
+    /// Returns whether gossip considers `node` alive, suspect or down.
     pub fn state(&self, node: NodeId) -> MemberState {
         self.gossip.state(node)
     }
 
-    /// How many messages gossip has sent, and their bytes.
+    /// Returns the number of gossip messages sent and their total size in bytes.
     pub fn sent_totals(&self) -> (u64, u64) {
         (self.gossip.stats().messages, self.gossip.stats().bytes)
     }
 
-    /// A digest of the records of all members, equal on nodes with the same.
+    /// Returns a digest of all member records, which is equal on nodes that have the same records.
     pub fn digest(&self) -> u64 {
         self.gossip.root_hash()
     }
 
-    /// A member's addresses, as it sent them last.
+    /// Returns the addresses that a member last published.
     pub(crate) fn addresses(&self, node: NodeId) -> &[String] {
         self.gossip.record(node).map_or(&[], |record| &record.metadata.addresses)
     }
 
-    /// Whether a node's address is known.
+    /// Returns `true` if an address is known for `node`.
     pub fn has_joined(&self, node: NodeId) -> bool {
         !self.addresses(node).is_empty()
     }
 
-    /// Every node that has joined and was not removed.
+    /// Returns all nodes that have joined and have not been removed.
     pub fn joined(&self) -> impl Iterator<Item = NodeId> {
         self.gossip.records().filter(|record| record.is_member()).map(|record| record.node)
     }
 
-    /// The details that each joined node publishes.
+    /// Returns the metadata published by each joined node.
     pub fn metadata(&self) -> BTreeMap<NodeId, Bytes> {
         let members = self.gossip.records().filter(|record| record.is_member());
         members.map(|record| (record.node, record.metadata.user_data.clone())).collect()
     }
 
-    /// The addresses of each node that has joined, as far as known.
+    /// Returns the known addresses of each joined node.
     pub fn all_addresses(&self) -> Vec<(NodeId, Vec<String>)> {
         self.joined().map(|node| (node, self.addresses(node).to_vec())).collect()
     }
 
-    /// Publishes this node's addresses, and tells the driver those of the others. Returns the rows to store.
+    /// Publishes this node's addresses and reports the other members' addresses to the driver.
+    ///
+    /// Returns the rows to store.
     pub fn start_gossip(&mut self, cx: &mut StepContext, peers: &mut Peers) -> Vec<BatchOp> {
         let local_id = cx.local_id();
         for (node, addresses) in self.all_addresses().into_iter().filter(|(node, _)| *node != local_id) {
@@ -111,7 +115,8 @@ impl Members {
         self.step_gossip(cx, peers, GossipInput::Publish { addresses, metadata: cx.config.metadata.clone() })
     }
 
-    /// Adds the members of a layout to gossip if it lacks them, and removes the nodes that the layout has removed.
+    /// Updates gossip for a new layout: adds the missing members and removes the nodes that the layout has
+    /// removed.
     pub fn on_layout(&mut self, cx: &mut StepContext, peers: &mut Peers, layout: &Layout) {
         let local_id = cx.local_id();
         let is_new = |node: &NodeId| self.gossip.record(*node).is_none();
@@ -137,7 +142,7 @@ impl Members {
         }
     }
 
-    /// Performs gossip's effects. Returns the rows to store.
+    /// Steps the gossip state machine and performs its effects. Returns the rows to store.
     fn step_gossip(&mut self, cx: &mut StepContext, peers: &mut Peers, input: GossipInput) -> Vec<BatchOp> {
         if matches!(input, GossipInput::Timer) {
             self.timer = None;
@@ -153,7 +158,7 @@ impl Members {
 
 fn perform(cx: &mut StepContext, peers: &mut Peers, effect: GossipEffect) -> Option<BatchOp> {
     match effect {
-        // Not as background work: a ping behind a transfer would make a busy node look dead.
+        // Not sent at background priority: a ping queued behind a transfer would make a busy node look down.
         GossipEffect::Send { to, message } => {
             let id = cx.next_request_id();
             let gossip = peer::Gossip { message };

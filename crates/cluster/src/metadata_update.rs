@@ -1,8 +1,9 @@
-//! Changes bucket properties on every node, and receives other nodes' changes.
+//! Replicates changes of bucket properties and users to all nodes.
 //!
-//! A change creates the next version of one record. It is stored here, sent to all nodes, and done when every node has synced
-//! it. It builds on the newest record, even if that is not durable yet. Built on the stored one, it would undo a change that is
-//! acknowledged a moment later. A node that was away receives the records after its next hello.
+//! A change creates the next version of one record. The record is stored locally and sent to all nodes, and
+//! the change completes when every node has synced it. A change builds on the newest record, even if that
+//! record is not durable yet. Building on the durable record could undo a change that is about to be
+//! acknowledged. A node that was unreachable receives the records after its next heartbeat.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,35 +18,37 @@ use gramme_wire::peer::{self, DiskPressure, Priority, PropertiesReply, Propertie
 use crate::ClusterState;
 use crate::buckets::{Buckets, MetadataRecord, PROPERTIES};
 
-/// Records in one message.
+/// The maximum number of property records in one message.
 const MAX_RECORDS_PER_MESSAGE: usize = 256;
-/// Time to live of these messages, in microseconds.
+/// The time to live of property messages, in microseconds.
 const MESSAGE_TTL_US: u64 = 5_000_000;
-/// Limit of concurrent changes per node.
+/// The maximum number of concurrent property changes per node.
 const MAX_CONCURRENT_UPDATES: usize = 64;
-/// Limit of buckets with properties of their own. Every node keeps all of them in memory. A bucket that was reset to the
-/// defaults still counts, since its record is kept.
+/// The maximum number of buckets with their own properties.
+///
+/// Every node keeps all of them in memory. A bucket that was reset to the defaults still counts toward the
+/// limit, because its record is retained.
 const MAX_CUSTOM_BUCKETS: usize = 65_536;
 
-/// A change that this node makes.
+/// An in-flight property change coordinated by this node.
 #[derive(Debug)]
 struct PendingUpdate {
     request_id: ClientRequestId,
     precedence: (u64, u64),
     scope: Scope,
-    /// Nodes, this one included, that have not acknowledged the record yet.
+    /// The nodes that have not acknowledged the record yet, including this node.
     missing: BTreeSet<NodeId>,
     deadline: Instant,
 }
 
-/// A record that is not durable yet, and the requests to answer then.
+/// A property record that is not durable yet, with the peer requests to acknowledge once it is.
 #[derive(Debug)]
 struct UnsyncedRecord {
     record: MetadataRecord,
     waiters: Vec<(NodeId, RequestId)>,
 }
 
-/// The changes of properties that are under way.
+/// The property changes that are in progress on this node.
 #[derive(Debug, Default)]
 pub(crate) struct PendingUpdates {
     updates: BTreeMap<RequestId, PendingUpdate>,
@@ -53,6 +56,7 @@ pub(crate) struct PendingUpdates {
 }
 
 impl ClusterState {
+    /// Starts a client's change of bucket properties or of a user account. `timeout` is in milliseconds.
     pub fn start_property_change(
         &mut self,
         cx: &mut StepContext,
@@ -64,7 +68,8 @@ impl ClusterState {
         let changes = &self.updates.updates;
         let is_busy =
             changes.len() >= MAX_CONCURRENT_UPDATES || changes.values().any(|other| other.scope == scope);
-        // If the records may be lost here, a change would build on nothing, and could replace them.
+        // If this node may have lost its records, a change would be built without them and could overwrite
+        // them.
         let is_recovering_alone = self.totals.recovering > 0 && self.map.members().len() == 1;
         if is_busy
             || cx.disk_pressure != DiskPressure::Normal
@@ -86,7 +91,7 @@ impl ClusterState {
             Ok(record) => record,
             Err(error) => return cx.reply(request_id, Response::SetProperties(Err(error))),
         };
-        // Nodes that have joined and own nothing yet serve clients, too.
+        // Nodes that have joined but own no partitions yet also serve clients.
         let mut missing: BTreeSet<NodeId> = self.map.members().iter().map(|member| member.id).collect();
         missing.extend(self.peers.connected());
         let others: Vec<NodeId> = missing.iter().copied().filter(|node| *node != cx.local_id()).collect();
@@ -102,7 +107,7 @@ impl ClusterState {
         self.store_record(cx, record, None);
     }
 
-    /// The newest record of a bucket, stored or on its way to the disk.
+    /// Returns the newest record for `scope`, even if it is not durable yet.
     fn newest(&self, scope: &Scope) -> Option<&MetadataRecord> {
         let unsynced = self.updates.unsynced.get(scope).map(|unsynced| &unsynced.record);
         unsynced.or_else(|| self.buckets.record(scope))
@@ -116,7 +121,7 @@ impl ClusterState {
     ) {
         let (scope, precedence) = (record.scope.clone(), record.precedence());
         let row = PROPERTIES.keyed_row(&scope, &record);
-        // Nodes that wait for the replaced record get a reply for the newer one.
+        // Nodes waiting for the superseded record are acknowledged with the newer one.
         let before = self.updates.unsynced.remove(&scope);
         let waiters =
             before.map(|unsynced| unsynced.waiters).unwrap_or_default().into_iter().chain(waiters).collect();
@@ -125,8 +130,9 @@ impl ClusterState {
         cx.commit_and_notify(vec![row], DurabilityLevel::Synced, writer);
     }
 
-    /// An administrator accepts that all members have lost the user records. Ignored if a member is silent or has other
-    /// records.
+    /// Marks the user records as complete, after an operator has confirmed that all members lost them.
+    ///
+    /// Does nothing if any member has no recent heartbeat or has different records.
     pub fn accept_lost_users(&mut self, cx: &mut StepContext) {
         let (now, ours) = (cx.now.monotonic, self.buckets.digest());
         let has_same = |other| {
@@ -137,6 +143,7 @@ impl ClusterState {
         }
     }
 
+    /// Applies a property record that has become durable, and acknowledges it to the waiting nodes.
     pub fn on_record_stored(&mut self, cx: &mut StepContext, scope: &Scope, precedence: (u64, u64)) {
         if self.updates.unsynced.get(scope).is_none_or(|unsynced| unsynced.record.precedence() != precedence)
         {
@@ -154,7 +161,7 @@ impl ClusterState {
         self.on_record_acked(cx, cx.local_id(), scope, precedence);
     }
 
-    /// Another node sends records.
+    /// Handles property records sent by a peer.
     pub fn on_properties(
         &mut self,
         cx: &mut StepContext,
@@ -170,7 +177,9 @@ impl ClusterState {
         }
     }
 
-    /// Stores a record, unless a greater one is held. Returns the held version, if it is durable.
+    /// Stores a peer's record unless an equal or newer one exists locally.
+    ///
+    /// Returns the local version if it is at least as new and already durable.
     fn on_record(
         &mut self,
         cx: &mut StepContext,
@@ -189,7 +198,8 @@ impl ClusterState {
         {
             return Some(durable.to_version());
         }
-        // The sender repeats the record after a later hello. User records need no room: revoking is urgent.
+        // If the record is skipped, the sender repeats it after a later heartbeat. User records ignore disk
+        // pressure, because revoking access is urgent.
         let has_disk_space = cx.disk_pressure == DiskPressure::Normal || scope.bucket_type == USERS;
         if has_disk_space && !cx.commits.is_full(&cx.limits, Priority::Background, 0, 0) {
             self.store_record(cx, record, Some(from));
@@ -197,6 +207,7 @@ impl ClusterState {
         None
     }
 
+    /// Handles a peer's acknowledgment of property records.
     pub fn on_properties_reply(&mut self, cx: &mut StepContext, from: NodeId, reply: PropertiesReply) {
         for PropertiesVersion { scope, version, tiebreaker } in reply.versions {
             if let Ok(scope) = Scope::decode_exact(scope) {
@@ -205,7 +216,7 @@ impl ClusterState {
         }
     }
 
-    /// A node, perhaps this one, has a record on its disk.
+    /// Records that `node`, which may be this node, has durably stored a record.
     fn on_record_acked(&mut self, cx: &mut StepContext, node: NodeId, scope: &Scope, precedence: (u64, u64)) {
         let ours = self.updates.updates.iter_mut().find(|(_, change)| change.scope == *scope);
         let Some((&id, change)) = ours else { return };
@@ -220,6 +231,7 @@ impl ClusterState {
         }
     }
 
+    /// Fails a property change that some nodes did not acknowledge before its deadline.
     pub fn on_property_change_deadline(&mut self, cx: &mut StepContext, id: RequestId) {
         if let Some(change) = self.updates.updates.get(&id) {
             let missing = change.missing.iter().copied().collect();
@@ -234,7 +246,7 @@ impl ClusterState {
         }
     }
 
-    /// Sends all records to a node whose records differ.
+    /// Sends all property and user records to a node whose digest differs.
     pub fn send_all_records(&self, cx: &mut StepContext, node: NodeId) {
         let records: Vec<_> = self.buckets.records().map(|record| PROPERTIES.encode(record)).collect();
         records.chunks(MAX_RECORDS_PER_MESSAGE).for_each(|records| send_records(cx, node, records.to_vec()));

@@ -1,7 +1,7 @@
-//! The layout in force, as requests need it: each partition's owners and epoch.
+//! Maps keys to partitions, and partitions to their owners, epochs and quorums under the current layout.
 //!
-//! Every request about a partition carries its epoch. A replica that knows a later epoch refuses the request as stale. One
-//! that knows an earlier epoch first asks for the layout that it has missed (`layout_sync.rs`).
+//! Every request for a partition carries the partition epoch. A replica that has a later epoch rejects the
+//! request as stale. A replica that has an earlier epoch first fetches the missing layout (`layout_sync.rs`).
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
@@ -14,34 +14,40 @@ use gramme_ring::change::{Assignment, LayoutId};
 use gramme_ring::{Layout, Member, NodeId, PartitionId, Partitioner};
 use gramme_wire::peer::Heartbeat;
 
-/// R or W, not resolved to a number yet: the old and the new owners may differ in number.
+/// An R or W quorum that is not yet resolved to a number.
+///
+/// It is resolved per owner set, because the old and new owner sets of a moving partition can differ in size.
 #[derive(Clone, Copy, Debug)]
 pub struct QuorumSpec {
-    /// The request's threshold, or its bucket's.
+    /// The quorum given in the request, or the bucket's default.
     quorum: Quorum,
-    /// In how many zones the owners must be.
+    /// The minimum number of zones that the responding owners must span.
     zones: u8,
 }
 
 impl QuorumSpec {
+    /// Creates a spec from the `requested` quorum, or from the bucket's quorum if the request uses the
+    /// default.
     pub const fn new(requested: Quorum, bucket: Quorum) -> Self {
         Self { quorum: if matches!(requested, Quorum::Default) { bucket } else { requested }, zones: 0 }
     }
 
-    /// The same, in at least this many zones.
+    /// Requires the quorum to span at least `zones` zones.
     pub const fn with_zones(self, zones: u8) -> Self {
         Self { zones, ..self }
     }
 
-    /// How many of a set of `owners`. All of them if the set is too small.
+    /// Returns the quorum size for a set of `owners` nodes, capped at the size of the set.
     fn resolve(self, owners: usize) -> u8 {
-        // At most 255, as many as N can be.
+        // N is at most 255.
         let owners = owners as u8;
         self.quorum.resolve_positive(owners, Quorum::Majority).unwrap_or(owners)
     }
 
-    /// How many of a set must answer a read. While N decreases, the old owners are more than N, but a write may ask for only
-    /// W of them. So a read needs one more answer for each owner beyond N, or it might miss the write.
+    /// Returns the read quorum size for a set of `owners` nodes.
+    ///
+    /// While N is being decreased, there are more than N old owners, but a write may require only W of them.
+    /// A read therefore needs one extra response for each owner beyond N, or it could miss the write.
     fn resolve_for_read(self, owners: usize, replicas: u8) -> u8 {
         let more = owners.saturating_sub(usize::from(replicas));
         if more == 0 {
@@ -51,112 +57,122 @@ impl QuorumSpec {
         }
     }
 
-    /// How many of a set must acknowledge a write.
+    /// Returns the write quorum size for a set of `owners` nodes.
     fn resolve_for_write(self, owners: usize, replicas: u8) -> u8 {
-        // At most 255, as many as N can be.
+        // N is at most 255.
         preserve_majority(self.resolve(owners), self.resolve(replicas.into()), owners as u8, replicas)
     }
 }
 
-/// How many of `count` owners must acknowledge a write that wants `wanted` of N. A majority of N must also be a majority of
-/// `count`: if a decrease of N is cancelled, readers ask for no more than that.
+/// Raises the write quorum `required` to a majority of `count` owners if `wanted` is a majority of N and
+/// `count` exceeds N.
+///
+/// If a decrease of N is canceled, reads only require a majority of `count`, and must still overlap the
+/// write.
 fn preserve_majority(required: u8, wanted: u8, count: u8, replicas: u8) -> u8 {
     let is_strict = count > replicas && 2 * u16::from(wanted) > replicas.into();
     if is_strict { required.max(count / 2 + 1) } else { required }
 }
 
-/// The layout in force.
+/// The current layout, with the lookups that route a request to its replicas.
 #[derive(Clone, Debug)]
 pub struct PartitionMap {
     layout: Arc<Layout>,
-    /// Different for two layouts of one rank.
+    /// A hash of the layout, which distinguishes two layouts with the same ID.
     digest: u64,
     partitioner: Partitioner,
-    /// Fallbacks by partition, worked out at first use.
+    /// The fallback nodes of each partition, computed on first use.
     fallbacks: Box<[OnceLock<Box<[NodeId]>>]>,
 }
 
-/// How many nodes of the preference list may be a partition's fallbacks.
+/// The maximum number of fallback nodes per partition.
 const MAX_FALLBACKS: usize = 32;
 
 impl PartitionMap {
+    /// Creates a partition map for `layout`.
     pub fn new(layout: Layout, partitioner: Partitioner) -> Self {
         let fallbacks = layout.partitions().map(|_| OnceLock::new()).collect();
         let digest = partitioner.hash(&layout.to_bytes()).0;
         Self { layout: Arc::new(layout), digest, partitioner, fallbacks }
     }
 
-    /// What [`Self::digest`] is once this layout is in force.
+    /// Returns the value that [`Self::digest`] will have once `layout` is current.
     pub fn digest_of(&self, layout: &Layout) -> u64 {
         self.partitioner.hash(&layout.to_bytes()).0
     }
 
+    /// Returns a hash of the current layout, which distinguishes two layouts with the same ID.
     pub const fn digest(&self) -> u64 {
         self.digest
     }
 
-    /// Whether a node reports another layout of the same rank.
+    /// Returns `true` if `heartbeat` reports a different layout with the same layout ID.
     pub fn conflicts_with(&self, heartbeat: &Heartbeat) -> bool {
         heartbeat.layout == self.layout.id() && ![0, self.digest].contains(&heartbeat.layout_digest)
     }
 
-    /// All members, and all nodes that were removed.
+    /// Returns all current members and all removed nodes.
     pub fn all_known_nodes(&self) -> impl Iterator<Item = NodeId> + '_ {
         let removed = self.layout.roster().removed.iter().copied();
         self.members().iter().map(|member| member.id).chain(removed)
     }
 
-    /// Takes a later layout.
+    /// Replaces the current layout with a newer one.
     pub fn set_layout(&mut self, layout: Layout) {
         *self = Self::new(layout, self.partitioner.clone());
     }
 
-    /// The [`HashedKey`] of a key. Keys are hashed only here.
+    /// Hashes `key` and returns it as a [`HashedKey`]. This is the only place where keys are hashed.
     #[inline]
     pub fn hash_key(&self, key: Key) -> HashedKey {
         let hash = self.partitioner.hash(key.partition_key());
         HashedKey { namespace: Namespace::Data, partition: self.layout.partition_of(hash), hash, key }
     }
 
-    /// A number that cannot be computed without the cluster's placement key.
+    /// Returns a hash of `bytes` that cannot be computed without the cluster's placement key.
     pub(crate) fn keyed_digest(&self, bytes: &[u8]) -> u64 {
         self.partitioner.hash(bytes).0
     }
 
+    /// Returns the current layout.
     pub fn layout(&self) -> &Layout {
         &self.layout
     }
 
+    /// Returns a reference-counted handle to the current layout.
     pub fn shared_layout(&self) -> Arc<Layout> {
         Arc::clone(&self.layout)
     }
 
-    /// The first and the last hash of a leaf.
+    /// Returns the first and last key hash covered by a Merkle tree leaf.
     pub fn leaf_range(&self, partition: PartitionId, leaf: u32) -> (u64, u64) {
         leaf_range(partition, leaf_bits(&self.layout), leaf)
     }
 
-    /// Whether there is such a partition.
+    /// Returns `true` if `partition` exists in the current layout.
     pub fn contains(&self, partition: PartitionId) -> bool {
         self.layout.assignment(partition).is_some()
     }
 
+    /// Returns the members in the current layout.
     pub fn members(&self) -> &[Member] {
         self.layout.members()
     }
 
-    /// Whether a member is leaving. It takes no new hints: once it has reported that all are delivered, this must stay true
-    /// until it is removed.
+    /// Returns `true` if `node` is being removed from the cluster.
+    ///
+    /// A leaving member accepts no new hints: once it has reported that all its hints are delivered, that
+    /// must remain true until it is removed.
     pub fn is_leaving(&self, node: NodeId) -> bool {
         self.layout.roster().leaving.contains(&node)
     }
 
-    /// The members other than `me`.
+    /// Returns all members except `local_id`.
     pub fn others(&self, local_id: NodeId) -> impl Iterator<Item = NodeId> + '_ {
         self.members().iter().map(|member| member.id).filter(move |id| *id != local_id)
     }
 
-    /// A node's zone as a number: the index of the zone's first member.
+    /// Returns a numeric ID for the node's zone: the index of the zone's first member.
     pub fn zone(&self, node: NodeId) -> u16 {
         let zone = self.layout.member(node).map(|member| &member.zone);
         let first = self.members().iter().position(|member| Some(&member.zone) == zone);
@@ -164,31 +180,34 @@ impl PartitionMap {
         first.unwrap_or(0) as u16
     }
 
-    /// N.
+    /// Returns the replication factor, N.
     pub fn replication_factor(&self) -> u8 {
         self.layout.replication_factor()
     }
 
-    /// The owners that readers ask.
+    /// Returns the owners that serve reads of `partition`.
     pub fn read_owners(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> + '_ {
         self.layout.read_owners(partition)
     }
 
-    /// All owners, old and new.
+    /// Returns all owners of `partition`, including both old and new owners during a transfer.
     pub fn all_owners(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> + '_ {
         self.layout.all_owners(partition)
     }
 
-    /// Whether a node owns a partition, or may have owned it. Former owners are not recorded.
+    /// Returns `true` if `node` owns `partition` or may have owned it earlier.
+    ///
+    /// Former owners are not recorded, so this is `true` for every node once the partition epoch has changed.
     pub fn may_have_owned(&self, partition: PartitionId, node: NodeId) -> bool {
         self.layout.is_any_owner(partition, node) || self.layout.epoch(partition).version > 1
     }
 
+    /// Returns `true` if `partition` exists and is not being transferred.
     pub fn is_stable(&self, partition: PartitionId) -> bool {
         self.layout.assignment(partition).is_some_and(Assignment::is_stable)
     }
 
-    /// The partition's possible fallbacks, in the order of the preference list.
+    /// Returns the partition's candidate fallbacks, in preference list order.
     pub fn fallbacks(&self, partition: PartitionId) -> &[NodeId] {
         let layout = &self.layout;
         let listed = || {
@@ -199,7 +218,8 @@ impl PartitionMap {
         known.map_or(&[], |known| known.get_or_init(listed))
     }
 
-    /// Where a fallback keeps a hint for the owner of this seat. `None` if there is no such owner.
+    /// Returns the key under which a fallback stores a hint for the owner at `position`, or `None` if there
+    /// is no such owner.
     pub fn hint_key(&self, hashed_key: &HashedKey, position: ReplicaPosition) -> Option<HashedKey> {
         let (first, second) = self.owner_sets(hashed_key.partition);
         let set = if position.set == 0 { Some(first) } else { second.filter(|_| position.set == 1) };
@@ -207,8 +227,10 @@ impl PartitionMap {
         Some(HashedKey { namespace: Namespace::Hints(owner), ..hashed_key.clone() })
     }
 
-    /// The owners that readers ask, and the other set if the partition moves. Seats are numbered in these sets. If one of the
-    /// two has no owner left, only the other is used.
+    /// Returns the owner set that serves reads and, during a transfer, the other owner set.
+    ///
+    /// Replica positions index into these sets. If all owners in one set have been removed, only the other
+    /// set is returned.
     fn owner_sets(&self, partition: PartitionId) -> (&[NodeId], Option<&[NodeId]>) {
         let (current, pending) = match self.layout.assignment(partition) {
             None => return (&[], None),
@@ -224,7 +246,7 @@ impl PartitionMap {
         }
     }
 
-    /// The owners that a read of the partition asks.
+    /// Returns the owners to query for a read of `partition`, and the required quorum.
     pub fn read_sets(&self, partition: PartitionId, r: QuorumSpec) -> QuorumSets {
         let owners = match self.layout.assignment(partition) {
             Some(Assignment::WriteBothReadOld { to, .. }) if planted!(ReadNewEarly) => to,
@@ -234,26 +256,28 @@ impl PartitionMap {
         QuorumSets { current, pending: None, zones: self.zone_requirement(r) }
     }
 
-    /// The owners that were not removed, and how many of them must answer: `need`, or all if fewer are left, but at least one.
-    /// Removed owners get no fallbacks: one old owner and such fallbacks would pass for a quorum that no reader asks.
+    /// Builds a replica set from the `owners` that have not been removed.
+    ///
+    /// The quorum is `required`, capped at the number of remaining owners, and at least one. Removed owners
+    /// get no fallbacks: one old owner plus such fallbacks would form a write quorum that no read overlaps.
     fn replica_set(&self, owners: &[NodeId], required: u8) -> ReplicaSet {
         let owners: Vec<NodeId> = self.surviving(owners).collect();
         let required = required.min(owners.len() as u8).max(1);
         ReplicaSet { owners, required }
     }
 
-    /// The owners in a set that were not removed.
+    /// Returns the nodes in `owners` that have not been removed from the cluster.
     fn surviving<'a>(&'a self, owners: &'a [NodeId]) -> impl Iterator<Item = NodeId> + 'a {
         owners.iter().copied().filter(|owner| !self.layout.is_removed(*owner))
     }
 
-    /// How many owners must answer to find every write that more than half of them acknowledged.
+    /// Returns the number of owners that must respond to observe every write acknowledged by a majority.
     pub fn quorum(&self, partition: PartitionId) -> usize {
         let (owners, _) = self.owner_sets(partition);
         (owners.len() / 2 + 1).min(self.surviving(owners).count()).max(1)
     }
 
-    /// How many owners must answer a read that wants `pr` of N.
+    /// Returns the number of owners that must respond to a read with the primary quorum `pr`.
     pub fn read_primaries(&self, partition: PartitionId, pr: u8) -> u8 {
         let (set, _) = self.owner_sets(partition);
         let owners = set.len();
@@ -261,13 +285,15 @@ impl PartitionMap {
         (usize::from(pr) + more).min(self.surviving(set).count()) as u8
     }
 
-    /// Whether a node is an owner in every set: while the partition moves, an old and a new one.
+    /// Returns `true` if `node` is in every owner set of `partition`: both the old and the new set during a
+    /// transfer.
     pub fn is_in_all_sets(&self, partition: PartitionId, node: NodeId) -> bool {
         let (current, pending) = self.owner_sets(partition);
         current.contains(&node) && pending.is_none_or(|pending| pending.contains(&node))
     }
 
-    /// How many owners of each set must acknowledge a write that wants `pw` of N.
+    /// Returns the number of owners in each owner set that must acknowledge a write with the primary quorum
+    /// `pw`.
     pub fn write_primaries(&self, partition: PartitionId, pw: u8) -> [u8; 2] {
         let (current, pending) = self.owner_sets(partition);
         let replicas = self.replication_factor();
@@ -278,7 +304,8 @@ impl PartitionMap {
         })
     }
 
-    /// The owners that a write of the partition goes to: while it moves, old ones and new ones.
+    /// Returns the owners that receive a write to `partition`, and the required quorums. During a transfer,
+    /// both old and new owners receive it.
     pub fn write_sets(&self, partition: PartitionId, w: QuorumSpec) -> QuorumSets {
         let (current, pending) = self.owner_sets(partition);
         let set = |owners: &[NodeId]| {
@@ -287,14 +314,15 @@ impl PartitionMap {
         QuorumSets { current: set(current), pending: pending.map(set), zones: self.zone_requirement(w) }
     }
 
-    /// The members' zones, if the request asks for more than one.
+    /// Builds the zone requirement for `spec`. The members' zones are listed only if more than one zone is
+    /// required.
     fn zone_requirement(&self, spec: QuorumSpec) -> ZoneRequirement {
         let zone = |member: &Member| (member.id, self.zone(member.id));
         let node_zones = if spec.zones > 1 { self.members().iter().map(zone).collect() } else { Vec::new() };
         ZoneRequirement { required: spec.zones, node_zones }
     }
 
-    /// Refuses a request for more zones than a key can lie in.
+    /// Checks that the replicas of a key can span the `requested` number of zones.
     pub fn check_zones(&self, requested: u8) -> Result<(), QuorumError> {
         if requested <= 1 {
             return Ok(());
@@ -304,8 +332,10 @@ impl PartitionMap {
         if requested > zones { Err(QuorumError::Zones { count: requested, zones }) } else { Ok(()) }
     }
 
-    /// The epoch of a partition. One that was split counts as changed by the present layout, so that requests for it are
-    /// refused as stale.
+    /// Returns the partition epoch.
+    ///
+    /// A partition that has been split gets the current layout ID as its epoch, so that requests for it are
+    /// rejected as stale.
     pub fn epoch(&self, partition: PartitionId) -> LayoutId {
         let is_split = partition.depth < self.layout.depth();
         if is_split { self.layout.id() } else { self.layout.epoch(partition) }
@@ -320,7 +350,8 @@ mod tests {
 
     const P: PartitionId = PartitionId { prefix: 0, depth: 0 };
 
-    /// A cluster of five in which N goes from `from` to `to`, and the only partition begins to move.
+    /// Builds a five-node cluster whose only partition has started a transfer that changes N from `from` to
+    /// `to`.
     fn map_changing_n(from: u8, to: u8) -> PartitionMap {
         let members = (1..=5).map(|id| Member::new(NodeId(id))).collect();
         let indexes: Vec<u16> = (0..from.into()).collect();
@@ -331,22 +362,25 @@ mod tests {
             changes: vec![(0, PartitionChange::Start(owners))],
             ..layout.empty_delta()
         };
-        PartitionMap::new(layout.apply(&delta).expect("it follows"), Partitioner::new([0; 32]))
+        PartitionMap::new(layout.apply(&delta).expect("delta applies"), Partitioner::new([0; 32]))
     }
 
-    /// N goes from 5 to 3 and back: what two of three acknowledged is met by any three of five.
+    /// After a change of N from 5 to 3 is canceled, a majority read still overlaps a write that was made with
+    /// W = 2.
     #[test]
     fn quorums_overlap_after_n_change_is_reverted() {
         let map = map_changing_n(5, 3);
         let written = map.write_sets(P, QuorumSpec::new(Quorum::Count(2), Quorum::Default)).current.required;
-        let reverted =
-            map.layout.apply(&map.layout.cancel_transfers().expect("it moves")).expect("it follows");
+        let reverted = map
+            .layout
+            .apply(&map.layout.cancel_transfers().expect("a transfer is in progress"))
+            .expect("delta applies");
         let reverted = PartitionMap::new(reverted, Partitioner::new([0; 32]));
         let read = reverted.read_sets(P, QuorumSpec::new(Quorum::Default, Quorum::Majority)).current;
         assert!(usize::from(read.required + written) > read.owners.len());
     }
 
-    /// If R and W together are more than N, readers and writers of the old owners have one in common.
+    /// If R + W > N, read and write quorums among the old owners overlap while N changes.
     #[test]
     fn readers_and_writers_overlap_while_n_changes() {
         for (from, to) in [(5, 3), (3, 5), (5, 1), (1, 3), (3, 2), (2, 3)] {

@@ -1,7 +1,7 @@
-//! The last reports of the other nodes, and whether they answer.
+//! Tracks each peer's liveness and last heartbeat.
 //!
-//! Whether a node is alive, suspect or down is this node's own opinion. It only affects routing: no data moves because of
-//! it.
+//! Whether a peer is alive, suspect or down is a local decision. It only affects request routing and never
+//! causes data to move.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,50 +11,55 @@ use gramme_ring::{NodeId, PartitionId};
 use gramme_step::{Instant, StepContext};
 use gramme_wire::peer::{HandoffWatermark, Heartbeat};
 
-/// How long a node's last hello is valid, in microseconds.
+/// The time for which a peer's last heartbeat remains valid, in microseconds.
 pub const HEARTBEAT_TTL_US: u64 = 5_000_000;
 
 #[derive(Debug, Default)]
 struct Peer {
-    /// Whether there is a connection with a common protocol version.
+    /// Whether the peer is connected with a compatible protocol version.
     is_connected: bool,
     gossip_state: MemberState,
-    /// Since when the peer is in its present state.
+    /// The time at which the peer entered its current state.
     since: Instant,
     heartbeat: Option<(Heartbeat, Instant)>,
-    /// When this node learned of the peer's last restart or loss of data.
+    /// The time at which this node learned of the peer's last restart or data loss.
     restart_seen_at: Option<Instant>,
-    /// The time up to which its hints here have been delivered.
+    /// The time up to which the hints that this node held for the peer have been delivered.
     delivered: Option<Instant>,
-    /// Whether it is connected, and belongs to another history of the cluster.
+    /// Whether the peer is connected and belongs to the other side of a split brain.
     is_split_brain: bool,
-    /// While this node is amnesiac: the targets for which the peer keeps no hints, and since when.
+    /// The nodes for which the peer holds no hints, and since when. Tracked while this node is recovering.
     drained_since: BTreeMap<NodeId, Instant>,
 }
 
 impl Peer {
     const fn state(&self) -> MemberState {
         match (self.is_connected, self.gossip_state) {
-            // Nothing can be sent to it, but it may be back in a moment.
+            // The peer is unreachable, but may reconnect shortly.
             (false, MemberState::Alive) => MemberState::Suspect,
             (_, gossip_state) => gossip_state,
         }
     }
 }
 
+/// The connection state, liveness and last heartbeat of each peer.
 #[derive(Debug, Default)]
 pub struct Peers {
     peers: BTreeMap<NodeId, Peer>,
-    /// When an operator has last paused or resumed copying to new owners, and whether it is paused.
+    /// The time at which an operator last paused or resumed partition transfers, and whether they are paused.
     pub transfer_pause: (u64, bool),
-    /// How far this node has delivered its hints, as its last hellos said.
+    /// This node's hinted handoff progress, as reported in its latest heartbeats.
     pub watermark: HandoffWatermark,
-    /// The members that had lost their votes when this node forced its layout, each with its start and number of losses.
+    /// The members that had lost their Paxos acceptor state when this node forced a layout, each with its
+    /// boot time and data loss count.
     waived: BTreeMap<NodeId, (u64, u64)>,
 }
 
 impl Peers {
-    /// This node forces a layout. Votes that were lost before cannot have been about a later one.
+    /// Waives the Paxos votes that members have lost so far, when this node forces a layout (unsafe
+    /// recovery).
+    ///
+    /// Votes that were lost before the forced layout cannot apply to a later layout.
     pub fn waive_lost_votes(&mut self) {
         let reported =
             self.peers.iter().filter_map(|(node, peer)| Some((*node, &peer.heartbeat.as_ref()?.0)));
@@ -63,17 +68,18 @@ impl Peers {
             has_lost.map(|(node, heartbeat)| (node, (heartbeat.boot, heartbeat.data_loss_count))).collect();
     }
 
-    /// Whether the pardon covers a member's present start and losses.
+    /// Returns `true` if the member's lost votes were waived and it has not restarted or lost data since.
     pub fn is_waived(&self, node: NodeId) -> bool {
         let reported = self.heartbeat(node).map(|heartbeat| (heartbeat.boot, heartbeat.data_loss_count));
         reported.is_some() && self.waived.get(&node).copied() == reported
     }
 
-    /// Whether a node answers, as far as this one can tell.
+    /// Returns whether this node considers `node` alive, suspect or down.
     pub fn state(&self, node: NodeId) -> MemberState {
         self.peers.get(&node).map_or(MemberState::Suspect, Peer::state)
     }
 
+    /// Returns the peers that are currently connected.
     pub fn connected(&self) -> Vec<NodeId> {
         self.peers.iter().filter(|(_, peer)| peer.is_connected).map(|(node, _)| *node).collect()
     }
@@ -82,6 +88,7 @@ impl Peers {
         self.update(node, now, |peer| peer.gossip_state = gossip_state);
     }
 
+    /// Records that the connection to `node` was established or lost.
     pub fn set_connected(&mut self, node: NodeId, is_connected: bool, now: Instant) {
         self.update(node, now, |peer| {
             peer.is_connected = is_connected;
@@ -89,11 +96,14 @@ impl Peers {
         });
     }
 
-    /// A connected node has sent a layout of another history. Returns whether this is new.
+    /// Records that a connected peer sent a layout from the other side of a split brain.
+    ///
+    /// Returns `true` if the peer was not already marked.
     pub fn mark_split_brain(&mut self, node: NodeId) -> bool {
         !std::mem::replace(&mut self.peers.entry(node).or_default().is_split_brain, true)
     }
 
+    /// Returns `true` if any connected peer is on the other side of a split brain.
     pub fn sees_split_brain(&self) -> bool {
         self.peers.values().any(|peer| peer.is_split_brain)
     }
@@ -107,11 +117,12 @@ impl Peers {
         }
     }
 
+    /// Returns the last heartbeat from `node`, regardless of its age.
     pub fn heartbeat(&self, node: NodeId) -> Option<&Heartbeat> {
         self.peers.get(&node)?.heartbeat.as_ref().map(|(heartbeat, _)| heartbeat)
     }
 
-    /// A node's last hello, if it answers this start and its latest loss.
+    /// Returns the peer's last heartbeat if it acknowledges this node's current run and latest data loss.
     pub fn current_heartbeat(&self, node: NodeId, cx: &StepContext) -> Option<&Heartbeat> {
         let is_current = |heartbeat: &&Heartbeat| {
             (heartbeat.acked_boot, heartbeat.acked_data_loss_count) == (cx.boot, cx.stats.data_loss_events)
@@ -119,24 +130,27 @@ impl Peers {
         self.heartbeat(node).filter(is_current)
     }
 
-    /// Whether a node answers, and has sent a hello since it came back.
+    /// Returns `true` if `node` is alive and has sent a heartbeat since it became alive.
     pub fn has_heartbeat(&self, node: NodeId) -> bool {
         let peer = self.peers.get(&node).filter(|peer| peer.state() == MemberState::Alive);
         peer.is_some_and(|peer| peer.heartbeat.as_ref().is_some_and(|(_, at)| *at >= peer.since))
     }
 
-    /// Whether a node answers, and recently reported that all its copies count.
+    /// Returns `true` if `node` is alive and recently reported that all its replicas count toward quorums.
     pub fn is_quorum_eligible(&self, node: NodeId, now: Instant) -> bool {
         self.recent_heartbeat(node, now).is_some_and(|heartbeat| heartbeat.is_quorum_eligible)
     }
 
-    /// A node's partitions that do not count. `None` if it is silent, or has many of them.
+    /// Returns the partitions on `node` that do not count toward quorums.
+    ///
+    /// Returns `None` if the node has no recent heartbeat, or has too many such partitions to list.
     pub fn ineligible(&self, node: NodeId, now: Instant) -> Option<&[PartitionId]> {
         let heartbeat = self.recent_heartbeat(node, now)?;
         (heartbeat.is_quorum_eligible || !heartbeat.ineligible.is_empty()).then_some(&heartbeat.ineligible)
     }
 
-    /// Whether a node answers, and has not said lately that its copy of a partition does not count.
+    /// Returns `true` if `node` is alive and has not recently reported its replica of `partition` as
+    /// ineligible for quorums.
     pub fn is_eligible_for(&self, node: NodeId, partition: PartitionId, now: Instant) -> bool {
         let Some(heartbeat) = self.recent_heartbeat(node, now) else {
             return self.state(node) == MemberState::Alive;
@@ -145,27 +159,32 @@ impl Peers {
             || !heartbeat.ineligible.is_empty() && !heartbeat.ineligible.contains(&partition)
     }
 
+    /// Returns the last heartbeat from `node` if the node is alive and the heartbeat has not expired.
     pub fn recent_heartbeat(&self, node: NodeId, now: Instant) -> Option<&Heartbeat> {
         let peer = self.peers.get(&node).filter(|peer| peer.state() == MemberState::Alive)?;
         let recent = peer.heartbeat.as_ref().filter(|(_, at)| now.since(*at) < HEARTBEAT_TTL_US);
         recent.map(|(heartbeat, _)| heartbeat)
     }
 
-    /// Since when a node is in its present state, and when its last hello came.
+    /// Returns the time at which `node` entered its current state, and the time of its last heartbeat.
     pub fn times(&self, node: NodeId) -> (Instant, Option<Instant>) {
         let peer = self.peers.get(&node);
         let received_at = peer.and_then(|peer| peer.heartbeat.as_ref()).map(|(_, at)| *at);
         (peer.map_or(Instant(0), |peer| peer.since), received_at)
     }
 
-    /// The starts of nodes, as tenures. None of their own tenures is earlier.
+    /// Returns each node's boot time as an actor epoch, which is a lower bound on the node's current actor
+    /// epochs.
     pub fn run_epochs(&self, nodes: impl Iterator<Item = NodeId>) -> Vec<(NodeId, ActorEpoch)> {
         let run_epoch =
             |node| Some((node, ActorEpoch { actor: None, started_at_us: self.heartbeat(node)?.boot }));
         nodes.filter_map(run_epoch).collect()
     }
 
-    /// Stores a node's hello. `answered` lists all known nodes if the hello answers this node's latest loss, else none.
+    /// Stores a peer's heartbeat and updates the set of nodes for which the peer holds no hints.
+    ///
+    /// `known_nodes` must list all known nodes if the heartbeat acknowledges this node's latest data loss,
+    /// and be empty otherwise.
     pub fn record_heartbeat(
         &mut self,
         from: NodeId,
@@ -186,12 +205,14 @@ impl Peers {
         peer.heartbeat = Some((heartbeat, now));
     }
 
-    // Hints and their targets.
+    // Hinted handoff progress.
 
-    /// The targets whose hints here may include writes that `node` acknowledged before its last restart or loss. Hints that
-    /// arrived after this node learned of it cannot: their acknowledgements name the owners' starts, and an owner's earlier
-    /// acknowledgements do not count with them. If newer hints were reported too, a node whose keys are written all the time
-    /// could never prove that its data is complete.
+    /// Returns the `targets` whose local hints may include writes that `node` acknowledged before its last
+    /// restart or data loss.
+    ///
+    /// Hints that arrived after this node learned of the restart cannot include such writes: their
+    /// acknowledgments carry the owners' boot times, which invalidate an owner's earlier acknowledgments. If
+    /// newer hints were also reported, a node under a constant write load could never finish recovery.
     pub fn hint_targets_before_restart(
         &self,
         node: NodeId,
@@ -206,14 +227,16 @@ impl Peers {
         targets.filter(is_older).collect()
     }
 
-    /// All hints that were kept for a node at this time have been delivered.
+    /// Records that all hints held for `target` at time `at` have been delivered.
     pub fn record_delivered(&mut self, target: NodeId, at: Instant) {
         if let Some(peer) = self.peers.get_mut(&target) {
             peer.delivered = peer.delivered.max(Some(at));
         }
     }
 
-    /// This node keeps hints for `targets` only. For others, all have been delivered up to `until`, in milliseconds since 1970.
+    /// Updates the handoff watermark, given that this node holds hints only for `targets`.
+    ///
+    /// Hints for all other nodes have been delivered up to `until_ms` (Unix time in milliseconds).
     pub fn update_watermark(&mut self, targets: &BTreeSet<NodeId>, now: Instant, until_ms: u64) {
         for (_, peer) in self.peers.iter_mut().filter(|(node, _)| !targets.contains(node)) {
             peer.delivered = Some(now);
@@ -225,12 +248,13 @@ impl Peers {
         self.watermark = HandoffWatermark { until_ms, exceptions: targets.iter().map(exception).collect() };
     }
 
-    /// Data was lost: the others must report again that they keep no hints.
+    /// Discards the peers' reports that they hold no hints. After a local data loss, they must report again.
     pub fn reset_drained(&mut self) {
         self.peers.values_mut().for_each(|peer| peer.drained_since.clear());
     }
 
-    /// Since when, after the last loss, a node has reported no hints for any of these owners.
+    /// Returns the time since which `node` has reported no hints for any of `owners`, counting only reports
+    /// after the last local data loss.
     pub(crate) fn drained_since(&self, node: NodeId, owners: &[NodeId]) -> Option<Instant> {
         let peer = self.peers.get(&node);
         let since = |owner: &NodeId| {

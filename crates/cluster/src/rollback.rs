@@ -1,25 +1,38 @@
-//! Detects a data directory that is older than what this node has acknowledged, or that belongs to another node.
+//! Rollback detection: finds a data directory that is older than the writes this node has acknowledged, or
+//! that belongs to another node.
 //!
-//! A lost disk or a restored snapshot cannot be detected locally: it looks like a younger node. The node would still count
-//! towards R and W without the data that it has acknowledged. Only other nodes can tell.
+//! # Problem
 //!
-//! Comparing counts of batches is not enough. A directory that fell back by ten batches, and then writes ten new ones, has the
-//! right count. So *histories* are compared. Each start draws a random name. The directory's record lists its starts, each with
-//! the log position where the next one began. A start's name and a position are a point of the history. Each node sends its
-//! latest point with every request and reply, and in its hellos. The recipients store it durably, and send it back in their own
-//! hellos. If a returned point is not in our history, because its start is unknown or had ended earlier, data was lost. From
-//! then on all partitions here are *amnesiac*: they take writes, merge repairs and add their data to reads, but do not count
-//! towards R or W.
+//! A lost disk or a restored snapshot cannot be detected locally, because the node just looks younger. It
+//! would still count toward R and W without the data that it acknowledged. Only other nodes can detect the
+//! rollback.
 //!
-//! A new start does not count before other owners have answered it ([`RollbackDetector::is_verified`]). Otherwise it would take part in
-//! quorums until one of them reported a contradiction. It waits for all other owners of a partition. After [`VERIFY_TIMEOUT_US`],
-//! one of them is enough, so that a node can serve while another is down. A rollback that only an absent node knows of is
-//! detected when that node is back.
+//! Comparing batch counts is not enough: a directory that is rolled back by ten batches and then writes ten
+//! new ones has the expected count.
 //!
-//! A witness can be out of date, too. Restored from a snapshot, it returns a start from before a loss that this node has made up
-//! for long ago. That is no new loss ([`RollbackCheck::StalePeer`]): otherwise one old snapshot would take two nodes out of the quorums.
+//! # Design
 //!
-//! Stored and returned points carry a keyed digest, so that one damaged record cannot make a whole cluster amnesiac.
+//! Nodes compare *timeline histories*. Each run draws a random timeline ID. The data directory lists its
+//! timelines, each with the sequence number at which the next one began. A timeline ID and a sequence number
+//! form a log position. Each node sends its latest log position with every request, reply and heartbeat.
+//! Recipients store it durably and echo it in their own heartbeats. If an echoed position is not in the local
+//! history, because its timeline is unknown or ended earlier, data was lost. All local partitions then become
+//! *recovering*: they accept writes, merge repairs and contribute their data to reads, but do not count
+//! toward R or W.
+//!
+//! After a restart, a replica does not count toward quorums until other owners have responded
+//! ([`RollbackDetector::is_verified`]). Otherwise it would take part in quorums until one of them reported
+//! the rollback. It waits for all other owners of the partition. After [`VERIFY_TIMEOUT_US`], one of them is
+//! enough, so that a node can serve while another is down. A rollback that only an unreachable node can
+//! detect is found when that node reconnects.
+//!
+//! The reporting peer can also be out of date. If it was restored from a snapshot, it echoes a timeline from
+//! before a data loss that this node has already recovered from. This is not treated as a new loss
+//! ([`RollbackCheck::StalePeer`]), because one old snapshot would otherwise remove two nodes from the
+//! quorums.
+//!
+//! Stored and echoed positions carry a MAC, so that one corrupt record cannot put the whole cluster into
+//! recovery.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -31,30 +44,33 @@ use gramme_wire::peer::{Heartbeat, LogPosition, SignedPosition, Timeline};
 
 use crate::partition_map::PartitionMap;
 
-/// The record of the directory's starts, and that of the last points of other nodes.
+/// The on-disk record kind for this data directory's timeline history.
 const TIMELINES: RecordKind<Vec<Timeline>> = RecordKind::new("lineage", 0);
 const PEER_POSITIONS: RecordKind<Vec<(NodeId, SignedPosition)>> = RecordKind::new("heard", 0);
-/// Limit of remembered starts. If another node's last point of this one is of an earlier start, that counts as data loss.
+/// The maximum number of timelines retained in the history. A peer that echoes a position on an older
+/// timeline triggers data loss recovery.
 const MAX_TIMELINES: usize = 1_024;
-/// The end of a start that this directory has lost and another node remembers.
+/// The `end` value that marks a timeline which this directory has lost but a peer still has on record.
 const LOST_TIMELINE_END: u64 = u64::MAX - 1;
-/// How long a start waits for others after the first answer, in microseconds.
+/// The time that a restarted node waits for the remaining owners after the first confirmation, in
+/// microseconds.
 pub const VERIFY_TIMEOUT_US: u64 = 2_000_000;
 
-/// The result of checking a returned point.
+/// The result of checking a log position that a peer echoed against the local timeline history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RollbackCheck {
-    /// It lies in our history, or is known to be lost.
+    /// The position is in the local history, or its timeline is already marked as lost.
     Consistent,
-    /// It does not lie in our history: we have lost data.
+    /// The position is not in the local history, so this node has lost data.
     RolledBack,
-    /// It does not lie in our history, but before a point whose loss was conceded already, and its witness is known.
+    /// The peer is out of date: the position predates a data loss that was already recorded, and the peer is
+    /// known to this node.
     StalePeer,
-    /// It is damaged or forged.
+    /// The position is corrupt or forged.
     InvalidMac,
 }
 
-/// The last point that another node has sent.
+/// The latest log position received from a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct PeerPosition {
     timeline: u64,
@@ -72,27 +88,30 @@ impl PeerPosition {
     }
 }
 
-/// This node's history, and the last points of other nodes.
+/// Detects rollbacks of the data directory by tracking this node's timeline history and the peers' latest log
+/// positions.
 #[derive(Debug)]
 pub struct RollbackDetector {
-    /// The starts of this directory, the present one last.
+    /// The timelines of this data directory, ending with the current one.
     timelines: Vec<Timeline>,
-    /// The position at which this start began.
+    /// The log sequence number at which this run began.
     base: u64,
-    /// How far the log is synced, in batches since its very first. Each lane learns it by itself.
+    /// The sequence number of the last synced batch, counted from the creation of the log. Each shard updates
+    /// it independently.
     sequence: AtomicU64,
-    /// Under this node's own id: the youngest point whose loss was conceded.
+    /// The latest log position of each peer. The entry for this node's own ID is the most recent position
+    /// that it has recorded as lost.
     peer_positions: BTreeMap<NodeId, PeerPosition>,
-    /// Whether `heard` has changed since it was stored.
+    /// Whether `peer_positions` has changed since it was last stored.
     is_dirty: bool,
-    /// The nodes that have answered a hello of this start.
+    /// The peers that have acknowledged a heartbeat from this run.
     confirmed_by: BTreeSet<NodeId>,
-    /// Whether [`VERIFY_TIMEOUT_US`] has passed.
+    /// Whether [`VERIFY_TIMEOUT_US`] has elapsed.
     deadline_passed: bool,
 }
 
 impl RollbackDetector {
-    /// Continues the stored history with a new start named `fresh`.
+    /// Loads the stored timeline history and appends a new timeline with the ID `timeline_id`.
     pub fn new(map: &PartitionMap, recovered: &StoredState, timeline_id: u64) -> Result<Self, DecodeError> {
         let mut timelines = TIMELINES.find(&recovered.meta)?.unwrap_or_default();
         let reported = PEER_POSITIONS.find(&recovered.meta)?.unwrap_or_default();
@@ -115,24 +134,28 @@ impl RollbackDetector {
         })
     }
 
-    /// The record of the directory's starts.
+    /// Returns the row that persists the timeline history.
     pub fn record(&self) -> BatchOp {
         TIMELINES.row(&self.timelines)
     }
 
-    /// The directory's latest point. Its start is 0 until that is stored: after a crash, another start might take its place.
+    /// Returns this node's latest synced log position.
+    ///
+    /// The timeline ID is 0 until the current timeline is durable, because after a crash another timeline
+    /// could replace it.
     pub fn log_position(&self) -> LogPosition {
         let sequence = self.sequence.load(Ordering::Relaxed);
         let current = self.timelines.last().filter(|_| sequence > self.base);
         LogPosition { timeline: current.map_or(0, |timeline| timeline.id), sequence }
     }
 
-    /// The batches of this start are synced up to this one.
+    /// Records that this run's batches are synced up to and including batch `through`.
     pub fn on_synced(&self, through: u64) {
         self.sequence.fetch_max(self.base + through, Ordering::Relaxed);
     }
 
-    /// The starts to send to another node: from `remembered` on, or all if that one is unknown here.
+    /// Returns the timelines to send to a peer: those from `known_timeline` onward, or all if that timeline
+    /// is unknown.
     pub fn timelines_for(&self, known_timeline: Option<u64>) -> Vec<Timeline> {
         if self.log_position().timeline == 0 {
             return Vec::new();
@@ -141,8 +164,11 @@ impl RollbackDetector {
         self.timelines[from.unwrap_or(0)..].to_vec()
     }
 
-    /// Records another node's history, and returns whether its last start is new. A history that does not continue the known
-    /// one is ignored. The old point is kept, and returned to that node.
+    /// Records the timeline history in a peer's heartbeat. Returns `true` if the peer's current timeline is
+    /// new.
+    ///
+    /// A history that does not extend the known one is ignored. The old position is kept and echoed to the
+    /// peer.
     pub fn record_heartbeat(&mut self, from: NodeId, heartbeat: &Heartbeat) -> bool {
         let Some(current) = heartbeat.timelines.last() else { return false };
         let known = self.peer_positions.get(&from).copied();
@@ -165,7 +191,8 @@ impl RollbackDetector {
         same.is_none()
     }
 
-    /// Records a later point of the known start. New starts are only taken from hellos.
+    /// Advances a peer's log position within its known timeline. New timelines are accepted only from
+    /// heartbeats.
     pub fn record_position(&mut self, from: NodeId, timeline: u64, sequence: u64) {
         if let Some(known) = self.peer_positions.get_mut(&from)
             && known.timeline == timeline
@@ -176,30 +203,34 @@ impl RollbackDetector {
         }
     }
 
-    /// A node's last point, sealed.
+    /// Returns the latest known log position of `node`, signed with a MAC.
     pub fn signed_position(&self, map: &PartitionMap, node: NodeId) -> Option<SignedPosition> {
         self.peer_positions.get(&node).map(|known| sign(map, node, known))
     }
 
-    /// Another node has answered a hello of this start. Returns whether it is the first.
+    /// Records that a peer has acknowledged a heartbeat from this run. Returns `true` if no peer had done so
+    /// before.
     pub fn record_confirmation(&mut self, from: NodeId) -> bool {
         let is_first = self.confirmed_by.is_empty();
         self.confirmed_by.insert(from);
         is_first
     }
 
+    /// Records that the verification timeout has elapsed, after which one confirmation is enough.
     pub const fn on_deadline(&mut self) {
         self.deadline_passed = true;
     }
 
-    /// Whether enough of the other owners have answered this start.
+    /// Returns `true` if enough of the other owners have confirmed that this node was not rolled back.
     pub fn is_verified(&self, mut others: impl Iterator<Item = NodeId> + Clone) -> bool {
         let has_others = others.clone().next().is_some();
         let all = others.clone().all(|node| self.confirmed_by.contains(&node));
         all || !has_others || self.deadline_passed && others.any(|node| self.confirmed_by.contains(&node))
     }
 
-    /// Checks whether a point returned to us is in our history. Call this before [`Self::record_heartbeat`].
+    /// Checks whether a log position echoed by a peer is in the local timeline history.
+    ///
+    /// Call this before [`Self::record_heartbeat`].
     pub fn check(
         &self,
         map: &PartitionMap,
@@ -210,7 +241,8 @@ impl RollbackDetector {
         if verify(map, local_id, reported).is_none() {
             return RollbackCheck::InvalidMac;
         }
-        // The present start ends where the log stands now: a machine may have been rolled back while it ran.
+        // The current timeline ends at the current log position: a machine can be rolled back while it is
+        // running.
         let end = |timeline: &Timeline| timeline.end.min(self.log_position().sequence);
         let contains = |timeline: &Timeline| {
             timeline.id == reported.log_position.timeline && reported.log_position.sequence <= end(timeline)
@@ -218,7 +250,8 @@ impl RollbackDetector {
         let is_marked_lost = |timeline: &Timeline| {
             timeline.id == reported.log_position.timeline && timeline.end == LOST_TIMELINE_END
         };
-        // Only clocks say which of two starts came first. A witness that we have never met may know a later one, of a copy.
+        // Timelines are ordered only by wall clocks. A peer that this node has never seen may know a later
+        // timeline, from a copy of the directory.
         let last_loss =
             self.peer_positions.get(&local_id).filter(|_| self.peer_positions.contains_key(&reporter));
         if self.timelines.iter().any(|timeline| contains(timeline) || is_marked_lost(timeline)) {
@@ -230,8 +263,10 @@ impl RollbackDetector {
         }
     }
 
-    /// Records the start in `heard` as lost, so that this loss is detected only once. A new start, named `fresh`, begins here,
-    /// since the present one may have lost a part of its own past.
+    /// Marks the timeline in `reported` as lost, so that the loss is detected only once.
+    ///
+    /// Also starts a new timeline with the ID `timeline_id`, because part of the current timeline may have
+    /// been lost.
     pub fn record_data_loss(&mut self, local_id: NodeId, reported: &SignedPosition, timeline_id: u64) {
         let sequence = self.log_position().sequence;
         if let Some(current) = self.timelines.last_mut() {
@@ -245,7 +280,8 @@ impl RollbackDetector {
         }
     }
 
-    /// Records an earlier start than the present one as lost, so that whoever remembers it takes our history again.
+    /// Marks an earlier timeline as lost, so that peers that have it on record accept this node's history
+    /// again.
     pub fn mark_timeline_lost(&mut self, reported: &SignedPosition) {
         self.timelines.retain(|timeline| timeline.id != reported.log_position.timeline);
         let before_current = self.timelines.len().saturating_sub(1);
@@ -253,7 +289,7 @@ impl RollbackDetector {
             .insert(before_current, Timeline { id: reported.log_position.timeline, end: LOST_TIMELINE_END });
     }
 
-    /// The row with the last points of other nodes, if they have changed.
+    /// Returns the row that persists the peers' log positions, if they have changed since the last call.
     pub fn take_dirty_row(&mut self, map: &PartitionMap) -> Option<BatchOp> {
         if !std::mem::take(&mut self.is_dirty) {
             return None;
@@ -302,13 +338,13 @@ mod tests {
         PartitionMap::new(plan(&request).expect("a plan").layout, Partitioner::new([5; 32]))
     }
 
-    /// A start on what a record and a log of so many batches hold.
+    /// Simulates a restart from the timeline history of `before` and a log of `sequence` batches.
     fn start_run(before: Option<&RollbackDetector>, sequence: u64, timeline_id: u64) -> RollbackDetector {
         let mut recovered = StoredState { position: sequence, ..StoredState::default() };
         if let Some(BatchOp::Meta { name, value }) = before.map(RollbackDetector::record) {
             recovered.meta.insert(name, value);
         }
-        RollbackDetector::new(&map(), &recovered, timeline_id).expect("its own record")
+        RollbackDetector::new(&map(), &recovered, timeline_id).expect("stored record decodes")
     }
 
     fn heartbeat(owner: &RollbackDetector) -> Heartbeat {
@@ -341,7 +377,7 @@ mod tests {
     }
 
     fn check_against(peer: &RollbackDetector, owner: &RollbackDetector) -> RollbackCheck {
-        owner.check(&map(), ME, B, &peer.signed_position(&map(), ME).expect("it was heard"))
+        owner.check(&map(), ME, B, &peer.signed_position(&map(), ME).expect("position was recorded"))
     }
 
     #[test]
@@ -365,11 +401,15 @@ mod tests {
         let mut rolled_back = start_run(Some(&node), 9, 2);
         rolled_back.on_synced(1_000);
         assert_eq!(check_against(&peer, &rolled_back), RollbackCheck::RolledBack);
-        // Nor is its new history accepted as a continuation of the old one.
+        // The new history is not accepted as an extension of the old one either.
         assert!(!peer.record_heartbeat(ME, &heartbeat(&rolled_back)));
         assert_eq!(check_against(&peer, &rolled_back), RollbackCheck::RolledBack);
-        // Once it has conceded, it is found out only once, and remembered by its new start.
-        rolled_back.record_data_loss(ME, &peer.signed_position(&map(), ME).expect("it was heard"), 22);
+        // Once the loss is recorded, it is not detected again, and the peer accepts the new timeline.
+        rolled_back.record_data_loss(
+            ME,
+            &peer.signed_position(&map(), ME).expect("position was recorded"),
+            22,
+        );
         assert_eq!(check_against(&peer, &rolled_back), RollbackCheck::Consistent);
         assert!(peer.record_heartbeat(ME, &heartbeat(&rolled_back)));
         let restarted = start_run(Some(&rolled_back), rolled_back.log_position().sequence, 3);
@@ -387,11 +427,15 @@ mod tests {
         };
         let mut emptied = start_run(None, 0, 4);
         assert_eq!(check_against(&reporter(1, 10), &emptied), RollbackCheck::RolledBack);
-        emptied.record_data_loss(ME, &reporter(2, 20).signed_position(&map(), ME).expect("it was heard"), 5);
+        emptied.record_data_loss(
+            ME,
+            &reporter(2, 20).signed_position(&map(), ME).expect("position was recorded"),
+            5,
+        );
         assert_eq!(
             check_against(&reporter(1, 10), &emptied),
             RollbackCheck::RolledBack,
-            "a stranger says so"
+            "the reporting peer is unknown"
         );
         emptied.record_heartbeat(B, &heartbeat(&reporter(7, 10)));
         assert_eq!(check_against(&reporter(1, 10), &emptied), RollbackCheck::StalePeer);
@@ -417,7 +461,7 @@ mod tests {
         let node = start_run(None, 0, 1);
         node.on_synced(1);
         peer.record_heartbeat(ME, &heartbeat(&node));
-        let mut reported = peer.signed_position(&map(), ME).expect("it was heard");
+        let mut reported = peer.signed_position(&map(), ME).expect("position was recorded");
         reported.log_position.sequence = u64::MAX;
         assert_eq!(node.check(&map(), ME, B, &reported), RollbackCheck::InvalidMac);
     }
@@ -434,6 +478,6 @@ mod tests {
         assert!(is_verified(&node));
         let mut alone = start_run(None, 0, 1);
         alone.on_deadline();
-        assert!(!is_verified(&alone), "at least one of the others");
+        assert!(!is_verified(&alone), "at least one peer must confirm");
     }
 }

@@ -1,6 +1,7 @@
-//! Creates a cluster, and the files of its nodes: their identity, the ring with its secrets, and an empty store.
+//! Bootstraps a cluster and creates each node's files: its identity, the ring file and an empty store.
 //!
-//! Clusters are created only when an operator asks for it. A node that finds no cluster never creates one.
+//! A cluster is created only by an explicit operator command. A node that finds no cluster never bootstraps
+//! one.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -19,13 +20,13 @@ use crate::files::{create_private_dir, write_private};
 use crate::ring_file::RingFile;
 use crate::{certificates, removal};
 
-/// The default number of partitions (Q).
+/// The default number of partitions (Q in the Dynamo paper).
 pub const DEFAULT_PARTITIONS: u32 = 1 << 10;
 
-/// A file that marks a data directory as the replacement of a lost one. It can stay after the data is restored.
+/// The file that marks a data directory as the replacement for a lost one. It can remain after recovery.
 pub const LOST_DISK_MARKER: &str = "lost-disk.txt";
 
-/// A node to create on this machine.
+/// The name and listen addresses of a node to create on this machine.
 pub struct NodeSpec {
     pub name: String,
     pub http: SocketAddr,
@@ -33,22 +34,25 @@ pub struct NodeSpec {
     pub quic: SocketAddr,
 }
 
-/// A node's certificate and key, and the cluster's authority, as PEM.
+/// A node's certificate and private key and the cluster's CA, in PEM format.
 pub struct Identity<'a> {
     pub ca: &'a str,
-    /// Empty if the node is not to let others join.
+    /// The CA's private key, or an empty string if the node must not admit other nodes.
     pub ca_key: &'a str,
     pub certificate: &'a str,
     pub key: &'a str,
 }
 
 impl<'a> Identity<'a> {
+    /// Creates the identity of a node that has a certificate issued by `ca` and a copy of the CA key.
     pub fn new(ca: &'a CertificateAuthority, issued: &'a IssuedCertificate) -> Self {
         Self { ca: ca.certificate(), ca_key: ca.key(), certificate: &issued.certificate, key: &issued.key }
     }
 }
 
-/// Creates a cluster in `directory`: one subdirectory per node, and the certificate of a client. Each plot has its zone.
+/// Creates a local cluster in `directory`, with one subdirectory per node and a client certificate.
+///
+/// `zones` holds the zone of each node in `specs`.
 pub fn bootstrap(
     directory: &Path,
     cluster: &str,
@@ -80,19 +84,20 @@ pub fn bootstrap(
     Ok(())
 }
 
+/// Computes the first layout of a new cluster. Fails unless `partitions` is a power of two.
 pub fn initial_layout(members: &[Member], replicas: u8, partitions: u32) -> anyhow::Result<Layout> {
     ensure!(partitions.is_power_of_two(), "the number of partitions must be a power of two");
     let depth = partitions.trailing_zeros() as u8;
     Ok(plan(&PlanRequest { members, replicas, depth, previous: None })?.layout)
 }
 
-/// The ring of a new cluster, with new random secrets.
+/// Creates the ring file contents for a new cluster, with random placement and signing keys.
 pub fn initial_ring(cluster: &str, addresses: Vec<(NodeId, Vec<String>)>, layout: Layout) -> RingFile {
     let ring = RingReply { cluster: cluster.to_owned(), placement_key: rand::random(), addresses, layout };
     RingFile { ring, signing_keys: SigningKeys { current: (1, rand::random()), previous: None } }
 }
 
-/// Creates a node's directory and settings atomically. `fill` adds the files that the settings name.
+/// Atomically creates a node's directory and configuration file. `fill` writes the node's other files.
 pub fn create_node_dir<T>(
     parent: &Path,
     spec: &NodeSpec,
@@ -114,24 +119,26 @@ pub fn create_node_dir<T>(
     let path = parent.join(name);
     fs::rename(&unfinished, &path)
         .and_then(|()| gramme_log::raw::sync_parent(&path))
-        .with_context(|| format!("cannot make {}", path.display()))?;
+        .with_context(|| format!("cannot create {}", path.display()))?;
     Ok(created)
 }
 
-/// Refuses a node that already belongs to a cluster or has data.
+/// Fails if the node already belongs to a cluster or has data.
+///
+/// If the node was removed from its cluster, archives its old files first.
 pub fn ensure_uninitialized(config: &Config) -> anyhow::Result<()> {
     let reject = |message: String| Err(crate::exit::exit_error(crate::exit::REJECTED, message));
     for moved_to in removal::archive_files(config)? {
         eprintln!(
-            "gramme: this node was removed from its cluster; moved its files to {}",
+            "gramme: this node was removed from its cluster; moved its old files to {}",
             moved_to.display()
         );
     }
     if config.ring_file.exists() {
         let cluster = RingFile::read(&config.ring_file)?.ring.cluster;
         return reject(format!(
-            "this node already belongs to the cluster '{cluster}'; start it with `gramme node`. To take it out of that cluster, \
-             stop it, and move {} and {} away",
+            "this node already belongs to cluster '{cluster}'; start it with `gramme node`. To use it \
+             for another cluster, stop it and move {} and {} elsewhere",
             config.ring_file.display(),
             config.data_dir.display()
         ));
@@ -139,17 +146,18 @@ pub fn ensure_uninitialized(config: &Config) -> anyhow::Result<()> {
     let directory = &config.data_dir;
     if has_store(directory) || has_unknown_files(directory)? {
         let path = directory.display();
-        return reject(format!("{path} is not empty: move its files away, or set another data_dir"));
+        return reject(format!("{path} is not empty; move its files elsewhere, or set a different data_dir"));
     }
     Ok(())
 }
 
-/// Whether there is a store in a directory.
+/// Returns `true` if `directory` contains a store.
 pub fn has_store(directory: &Path) -> bool {
     directory.join("IDENTITY").exists()
 }
 
-/// Whether a directory without a store contains other files than locks and those of a new file system.
+/// Returns `true` if `directory` has no store but contains files other than the lock, the lost-disk marker
+/// and `lost+found`.
 pub fn has_unknown_files(directory: &Path) -> anyhow::Result<bool> {
     if has_store(directory) {
         return Ok(false);
@@ -163,7 +171,7 @@ pub fn has_unknown_files(directory: &Path) -> anyhow::Result<bool> {
     Ok(entries.flatten().any(|entry| !is_ignored(&entry.file_name())))
 }
 
-/// Writes a node's files where its settings say, and creates an empty store.
+/// Writes a node's certificates, keys and ring file to the configured paths, and creates an empty store.
 pub fn write_node_files(config: &Config, identity: &Identity<'_>, ring: &RingFile) -> anyhow::Result<()> {
     let texts = [
         (&config.ca_file, identity.ca),
@@ -178,12 +186,15 @@ pub fn write_node_files(config: &Config, identity: &Identity<'_>, ring: &RingFil
     let key = fs::File::options().write(true).open(&config.key_file)?;
     key.lock().with_context(|| format!("cannot lock {}", config.key_file.display()))?;
     ring.write(&config.ring_file)?;
-    // The store comes last: a node without one refuses to start and explains what to do.
+    // Create the store last: a node without a store fails to start and explains how to recover.
     Store::create(&config.data_dir, rand::random(), &Options::new(config.engine, LEAF_BITS))?;
     Ok(())
 }
 
-/// Waits for a [`write_node_files`] of another process that has written the ring file. Until its end there is no store, as after a lost disk.
+/// Waits until a [`write_node_files`] call in another process has finished.
+///
+/// After that call has written the ring file and before it has created the store, the node looks as if it had
+/// lost its disk.
 pub fn wait_for_node_files(config: &Config) {
     // A key that cannot be read is reported later.
     let _ = fs::File::open(&config.key_file).and_then(|key| key.lock_shared());

@@ -1,7 +1,8 @@
-//! A node's certificate: reads it, renews it before it expires, and reloads it when its file has changed.
+//! Loads, renews and reloads a node's certificate, and rotates the cluster's certificate authority (CA).
 //!
-//! Expired certificates have stopped whole clusters. So a node that has the authority's key renews its own certificate when
-//! a third of its lifetime is left. It also checks this at every start, in case it was down for long.
+//! Expired certificates can stop an entire cluster. A node that has the CA key therefore renews its own
+//! certificate when a third of its lifetime remains. It also checks at every startup, in case it was down for
+//! a long time.
 
 use std::fs;
 use std::path::Path;
@@ -15,19 +16,19 @@ use crate::config::Config;
 use crate::files::{ensure_private, write_private};
 use crate::time::unix_time;
 
-/// A certificate is renewed this many seconds before it expires: a third of a year.
+/// The remaining lifetime at which a certificate is renewed: a third of a year.
 const RENEW_BEFORE_EXPIRY_SECS: u64 = 122 * 86_400;
-/// How often a node checks whether the file has changed.
+/// The interval at which a node checks its certificate files for changes.
 pub const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// How often a node checks whether its certificate is due for renewal.
+/// The interval at which a node checks whether its certificate is due for renewal.
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(6 * 3_600);
 
-/// Reads a PEM file. The error names the path.
+/// Reads a PEM file. Errors include the path.
 pub fn read_file(path: &Path) -> anyhow::Result<String> {
     fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
-/// The node's credentials as they are on its disk.
+/// Loads the node's TLS credentials from disk. Fails if other users can access a private key file.
 pub fn read(config: &Config) -> anyhow::Result<Credentials> {
     ensure_private(&config.key_file)?;
     if config.ca_key_file.exists() {
@@ -38,7 +39,7 @@ pub fn read(config: &Config) -> anyhow::Result<Credentials> {
     Ok(Credentials::from_pem(ca.as_bytes(), cert.as_bytes(), key.as_bytes())?)
 }
 
-/// Encrypts HTTP, by default with the node's own certificate.
+/// Creates the TLS server for HTTPS and Redis clients, which by default uses the node's own certificate.
 pub fn https_server(config: &Config) -> anyhow::Result<TlsServer> {
     let (chain, key) = https_files(config)?;
     Ok(TlsServer::from_pem(chain.as_bytes(), key.as_bytes())?)
@@ -55,27 +56,31 @@ fn https_files(config: &Config) -> anyhow::Result<(String, String)> {
     Ok((read_file(&config.tls_cert_file)?, read_file(&config.tls_key_file)?))
 }
 
-/// When the node's certificate expires, in seconds since 1970.
+/// Returns the expiry of the node's certificate, as Unix time in seconds.
 pub fn not_after(config: &Config) -> anyhow::Result<u64> {
     Ok(read(config)?.not_after())
 }
 
-/// The node that the certificate belongs to.
+/// Returns the node ID in the node's certificate.
 pub fn node_id(config: &Config) -> anyhow::Result<NodeId> {
     match *read(config)?.role() {
         Role::Node(node_id) => Ok(node_id),
-        Role::Client(_) => bail!("{} is a client's certificate, not a node's", config.cert_file.display()),
+        Role::Client(_) => {
+            bail!("{} is a client certificate, not a node certificate", config.cert_file.display())
+        }
     }
 }
 
-/// The cluster's authority. Fails if this node does not have its key.
+/// Loads the cluster's CA. Fails if this node does not have the CA key.
 pub fn load_ca(config: &Config) -> anyhow::Result<CertificateAuthority> {
-    let key = read_file(&config.ca_key_file)
-        .context("the key of the cluster's authority is needed, and another node has it (docs/production-guide.md, What to guard); if it is lost, `gramme certificate rotate-ca` makes another authority")?;
+    let key = read_file(&config.ca_key_file).context(
+        "this node does not have the CA key; use a node that has it (see docs/production-guide.md), or \
+             if the key is lost, create a new CA with `gramme certificate rotate-ca`",
+    )?;
     Ok(CertificateAuthority::load(read(config)?.cluster(), read_file(&config.ca_file)?, key)?)
 }
 
-/// The hosts that a node's certificate names, so that HTTPS clients can check it: those in its addresses, and its own machine.
+/// Returns the host names for a node's certificate: the hosts in `addresses`, and the loopback names.
 pub fn hosts(addresses: &[String]) -> Vec<String> {
     let advertised = addresses.iter().filter_map(|address| address.rsplit_once(':'));
     let advertised = advertised.map(|(host, _)| host.trim_matches(['[', ']']).to_owned());
@@ -86,52 +91,54 @@ pub fn hosts(addresses: &[String]) -> Vec<String> {
     hosts
 }
 
-/// The hosts under which clients may reach this node.
+/// Returns all host names under which clients can reach this node, which its certificate must include.
 pub fn own_hosts(config: &Config) -> Vec<String> {
-    // Without an address in its settings, other nodes know the one in the ring.
+    // If no address is configured, other nodes use the address in the ring.
     let mut hosts = hosts(&config.addresses().unwrap_or_default());
     hosts.extend(config.http_allowed_hosts.iter().cloned());
     hosts
 }
 
-/// Replaces the certificate with a new one for the same key.
+/// Replaces the node's certificate with a new one for the same private key.
 pub fn renew(config: &Config) -> anyhow::Result<()> {
     let key = read_file(&config.key_file)?;
     let issued = load_ca(config)?.renew_node(&key, &own_hosts(config))?;
-    // The key of an authority that is trusted no more would cut this node off.
+    // A certificate signed by a CA that is no longer trusted would isolate this node.
     Credentials::from_pem(
         read_file(&config.ca_file)?.as_bytes(),
         issued.certificate.as_bytes(),
         key.as_bytes(),
     )?
     .verify()
-    .context("the key of the cluster's authority here does not belong to its certificate")?;
+    .context("this node's CA key does not match a trusted CA certificate")?;
     write_private(&config.cert_file, issued.certificate.as_bytes())
 }
 
-/// Gives the cluster another authority, beginning with this node. It still trusts the old one.
+/// Creates a new CA and installs it on this node, which continues to trust the old CA.
 pub fn rotate_ca(config: &Config) -> anyhow::Result<()> {
-    // The old key may be lost.
+    // The old CA key is not needed, since it may be lost.
     let old = read_file(&config.ca_file)?;
     let new = CertificateAuthority::create(read(config)?.cluster())?;
     write_private(&config.ca_file, (new.certificate().to_owned() + &old).as_bytes())?;
     write_private(&config.ca_key_file, new.key().as_bytes())
 }
 
-/// Trusts only the newest authority from now on.
+/// Removes all CA certificates except the newest from the node's trust file.
 pub fn drop_old_cas(config: &Config) -> anyhow::Result<()> {
     const END: &str = "-----END CERTIFICATE-----\n";
     let all = read_file(&config.ca_file)?;
     let first = all.split_inclusive(END).next().unwrap_or_default();
-    // If this node's own certificate is not of that authority, it would be cut off.
+    // The node would be isolated if its own certificate was not issued by the newest CA.
     let (cert, key) = (read_file(&config.cert_file)?, read_file(&config.key_file)?);
-    Credentials::from_pem(first.as_bytes(), cert.as_bytes(), key.as_bytes())?.verify().context(
-        "this node's certificate is of the old authority: renew it first (`gramme certificate renew`)",
-    )?;
+    Credentials::from_pem(first.as_bytes(), cert.as_bytes(), key.as_bytes())?
+        .verify()
+        .context("this node's certificate was issued by the old CA; run `gramme certificate renew` first")?;
     write_private(&config.ca_file, first.as_bytes())
 }
 
-/// Renews the certificate if it expires soon, or the node has got another address. If that fails, the current one stays in use.
+/// Renews the node's certificate if it expires soon or lacks one of the node's host names.
+///
+/// If renewal fails, the current certificate stays in use.
 pub(crate) fn renew_if_due(config: &Config) {
     // The caller that needs the certificate reports the error.
     let Ok(credentials) = read(config) else { return };
@@ -146,32 +153,38 @@ pub(crate) fn renew_if_due(config: &Config) {
     let days = remaining_secs / 86_400;
     match renew(config) {
         Ok(()) => {
-            tracing::info!(days, "renewed the certificate: the old one expired soon, or named other hosts");
+            tracing::info!(
+                days,
+                "renewed the certificate because it was close to expiry or lacked a host name"
+            );
         }
         Err(error) => tracing::error!(
             days,
-            "cannot renew the certificate, which expires soon or lacks a host of this node: {error:#}"
+            "cannot renew the certificate, which is close to expiry or lacks a host name: {error:#}"
         ),
     }
 }
 
-/// Keeps the certificate of a running node valid.
+/// A poller that renews a running node's certificate and detects changes to its certificate files.
 #[derive(Debug)]
 pub struct CertRenewer {
-    /// When the certificates of the node, of the authority and for HTTPS were changed.
+    /// The modification times of the node certificate, the CA certificate, and the HTTPS certificate and key.
     modified: [Option<SystemTime>; 4],
-    /// When renewal was last considered.
+    /// The time of the last check for renewal.
     last_check: Instant,
 }
 
 impl CertRenewer {
-    /// Renews the certificate if it is due, as part of a node's start.
+    /// Creates the renewer at node startup, and renews the certificate if it is due.
     pub fn new(config: &Config) -> Self {
         renew_if_due(config);
         Self { modified: modified(config), last_check: Instant::now() }
     }
 
-    /// Renews the certificate if it is due. Returns whether the file has changed, by this or by any other program.
+    /// Renews the certificate if it is due, and returns `true` if any certificate file changed since the last
+    /// call.
+    ///
+    /// Changes by other processes are included.
     pub fn poll(&mut self, config: &Config) -> bool {
         if self.last_check.elapsed() > RENEWAL_CHECK_INTERVAL {
             self.last_check = Instant::now();

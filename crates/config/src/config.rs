@@ -1,6 +1,7 @@
-//! A node's settings, from flags, then `GRAMME_*`, then `gramme.toml`, then defaults.
+//! Loads a node's settings from flags, `GRAMME_*` variables, `gramme.toml` and defaults, in that order of
+//! precedence.
 //!
-//! All mistakes are reported at once, each with the setting's name and where it was set.
+//! All errors are reported together, each with the setting's name and its source.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -31,43 +32,44 @@ pub struct Config {
     pub cert_file: PathBuf,
     pub key_file: PathBuf,
     pub ring_file: PathBuf,
-    /// A file with a token. A node that belongs to no cluster waits for it, and joins.
+    /// The path of a join token. A node that belongs to no cluster waits for this file and then joins.
     pub join_token_file: Option<PathBuf>,
-    /// `None` keeps the engine of the store.
+    /// The storage engine, or `None` to keep the store's current engine.
     pub engine: Option<EngineKind>,
     pub log_level: String,
     pub log_format: LogFormat,
     pub max_value_bytes: usize,
     pub max_concurrent_requests: usize,
-    /// How many threads share the keys.
+    /// The number of worker threads.
     pub worker_threads: u8,
     pub background: ThrottleConfig,
     pub scrub_interval_hours: usize,
     pub insecure_http: bool,
-    /// Whether the node runs although its cluster has given it up. Not a setting.
+    /// Whether the node runs in rescue mode after it was force-removed. Set only by `--rescue`.
     pub is_rescue_mode: bool,
-    /// Whether HTTP is encrypted.
+    /// Whether the HTTP listener uses TLS.
     pub http_tls: bool,
-    /// The certificates and the key for that, beginning with the node's.
+    /// The certificate chain for HTTP and Redis clients, starting with the server certificate.
     pub tls_cert_file: PathBuf,
     pub tls_key_file: PathBuf,
-    /// Where Redis clients are served, if anywhere.
+    /// The listen address for Redis clients, or `None` to disable the Redis interface.
     pub redis_addr: Option<SocketAddr>,
-    /// The same as for HTTP. The certificate is that of HTTP.
+    /// Whether remote Redis clients can connect without TLS, and without authentication while there are no
+    /// users.
     pub insecure_redis: bool,
     pub redis_tls: bool,
-    /// Where to look for all other nodes, beside the addresses that they are known to have.
+    /// Additional addresses at which to look for other nodes.
     pub seeds: Vec<String>,
-    /// Host names under which browsers may reach the node, beside its own.
+    /// Additional host names under which browsers can reach the node.
     pub http_allowed_hosts: Vec<String>,
 }
 
-/// The configuration file, unless another is named.
+/// The default path of the configuration file.
 pub const DEFAULT_CONFIG_FILE: &str = "gramme.toml";
-/// The longest name of a node, in bytes.
+/// The maximum length of a node name, in bytes.
 const MAX_NAME_LEN: usize = 64;
 
-/// A setting's name and default. In the environment, the name is in capitals and prefixed with `GRAMME_`.
+/// A setting's name and default value. Its environment variable is `GRAMME_` and the name in uppercase.
 struct Setting {
     name: &'static str,
     default: &'static str,
@@ -109,12 +111,12 @@ const SETTINGS: [Setting; 29] = [
     setting("seeds", ""),
 ];
 
-/// All mistakes in a configuration.
+/// Error that lists all invalid settings of a configuration.
 #[derive(Debug, thiserror::Error)]
-#[error("the configuration has {} mistake{}:\n{}", .0.len(), if .0.len() == 1 { "" } else { "s" }, .0.iter().map(|line| format!("  {line}")).collect::<Vec<_>>().join("\n"))]
+#[error("the configuration has {} error{}:\n{}", .0.len(), if .0.len() == 1 { "" } else { "s" }, .0.iter().map(|line| format!("  {line}")).collect::<Vec<_>>().join("\n"))]
 pub struct ConfigErrors(Vec<String>);
 
-/// A setting's value and where it was set.
+/// A setting's unparsed value and its source, such as a file and line.
 struct RawSetting {
     value: String,
     source: String,
@@ -138,14 +140,14 @@ pub(crate) fn setting_names() -> impl Iterator<Item = &'static str> {
     SETTINGS.iter().map(|setting| setting.name)
 }
 
-/// Reads the settings that a command needs of a node.
+/// Loads a node's settings from `path` and the environment, for a CLI command. Failures are usage errors.
 pub fn load(path: &Path) -> anyhow::Result<Config> {
     let config = Config::load(path, &[], |name| std::env::var(name).ok());
     config.map_err(|errors| exit_error(USAGE, errors.to_string()))
 }
 
 impl Config {
-    /// The addresses where other nodes reach this node.
+    /// Returns the addresses at which other nodes can reach this node.
     pub fn addresses(&self) -> anyhow::Result<Vec<String>> {
         match &self.advertise_addr {
             Some(advertised) => Ok(advertised.clone()),
@@ -160,7 +162,7 @@ impl Config {
         }
     }
 
-    /// Reads the settings of a node from the file at `path`. `overrides` are names and values from the command line.
+    /// Loads a node's settings from the file at `path`, the environment, and the command-line `overrides`.
     pub fn load(
         path: &Path,
         overrides: &[(String, String)],
@@ -168,7 +170,7 @@ impl Config {
     ) -> Result<Self, ConfigErrors> {
         let base = path.parent().unwrap_or(Path::new("")).to_owned();
         let mut reader = ConfigReader { raw_settings: BTreeMap::new(), base, errors: Vec::new() };
-        // Containers have no file, but an environment.
+        // In a container, the environment can replace the configuration file.
         if path != Path::new(DEFAULT_CONFIG_FILE) || path.exists() || !env_configures_node(&environment) {
             reader.read_file(path);
         }
@@ -303,7 +305,10 @@ impl ConfigReader {
         })
     }
 
-    /// Whether an interface is open to strangers, and whether it is encrypted.
+    /// Parses the `insecure_{name}` and `{name}_tls` settings of the HTTP or Redis interface.
+    ///
+    /// TLS is on by default if the address is not a loopback address and the interface is not marked
+    /// insecure.
     fn security_settings(
         &mut self,
         name: &str,
@@ -318,7 +323,8 @@ impl ConfigReader {
         let has_tls = self
             .parse(&setting, |value| if value.is_empty() { Ok(exposed.is_some()) } else { boolean(value) });
         if let (Some(address), Some(false)) = (exposed, has_tls) {
-            self.error(&setting, &format!("{address} can be reached from other machines, which would see all data and secrets; encrypt it, listen on 127.0.0.1, or {insecure_hint}"));
+            self.error(&setting, &format!("{address} is reachable from other machines, and would send data and secrets unencrypted; \
+                 enable TLS, listen on 127.0.0.1, or {insecure_hint}"));
         }
         (is_insecure, has_tls)
     }
@@ -336,7 +342,7 @@ impl ConfigReader {
         }
     }
 
-    /// Paths are relative to the directory of the settings file.
+    /// Parses a path setting, relative to the directory of the configuration file.
     fn path(&mut self, name: &str) -> Option<PathBuf> {
         let path = self.parse(name, text)?;
         Some(self.base.join(path))
@@ -357,7 +363,7 @@ fn scalar(value: &DeValue<'_>) -> Option<String> {
     }
 }
 
-/// A name for people, by default that of the machine.
+/// Validates the node name, which defaults to the machine's host name.
 fn name(value: &str) -> Result<String, String> {
     let is_allowed = |letter: char| letter.is_alphanumeric() || "-_.".contains(letter);
     if value.is_empty() {
@@ -377,15 +383,14 @@ fn address(value: &str) -> Result<SocketAddr, String> {
     value.parse().map_err(|_| format!("expected an address like 127.0.0.1:8098, not '{value}'"))
 }
 
-/// Parses addresses for other nodes to connect to, separated by spaces: host names or IP addresses, each with a port.
-/// Returns `None` if there are none.
+/// Parses space-separated `HOST:PORT` addresses. Returns `None` if there are none.
 fn advertised(value: &str) -> Result<Option<Vec<String>>, String> {
     let addresses: Vec<String> = value.split_whitespace().map(str::to_owned).collect();
     check_addresses(&addresses)?;
     Ok((!addresses.is_empty()).then_some(addresses))
 }
 
-/// Checks that these look like addresses that a node can connect to.
+/// Checks that the addresses have the form `HOST:PORT`, and are within the limits on their number and length.
 pub fn check_addresses(addresses: &[String]) -> Result<(), String> {
     let is_connectable = |address: &String| {
         let port = address.rsplit_once(':').filter(|(host, _)| !host.is_empty()).map(|(_, port)| port);
@@ -393,7 +398,7 @@ pub fn check_addresses(addresses: &[String]) -> Result<(), String> {
             && port.is_some_and(|port| port.parse::<u16>().is_ok_and(|port| port > 0))
     };
     if addresses.len() > MAX_ADDRESSES {
-        return Err(format!("at most {MAX_ADDRESSES} addresses"));
+        return Err(format!("expected at most {MAX_ADDRESSES} addresses"));
     }
     match addresses.iter().find(|address| !is_connectable(address)) {
         Some(invalid) => Err(format!("expected addresses like n1.example.org:7098, not '{invalid}'")),
@@ -407,9 +412,9 @@ fn hosts(value: &str) -> Result<Vec<String>, String> {
     let is_allowed =
         |host: &String| host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
     match hosts.iter().find(|host| !is_allowed(host)) {
-        Some(invalid) => Err(format!(
-            "expected host names like store.example.org, of ASCII letters and without ports, not '{invalid}'"
-        )),
+        Some(invalid) => {
+            Err(format!("expected ASCII host names without ports, like store.example.org, not '{invalid}'"))
+        }
         None => Ok(hosts),
     }
 }
@@ -419,7 +424,7 @@ fn number(value: &str, min: usize, max: usize) -> Result<usize, String> {
     parsed.ok_or_else(|| format!("expected a number from {min} to {max}, not '{value}'"))
 }
 
-/// By default, one lane for each processor.
+/// Parses the number of worker threads. The default is one per CPU core, up to `MAX_SHARDS`.
 fn parse_worker_threads(value: &str) -> Result<u8, String> {
     let max = usize::from(MAX_SHARDS);
     let worker_threads = match value {
@@ -429,7 +434,10 @@ fn parse_worker_threads(value: &str) -> Result<u8, String> {
     Ok(worker_threads as u8)
 }
 
-/// Checks what to log. A word alone would mean a part of the program, and turn off everything else.
+/// Validates a log filter.
+///
+/// Every directive needs a level. A misspelled level would otherwise be read as a target and disable all
+/// other logging.
 fn log_filter(value: &str) -> Result<String, String> {
     let is_known = |part: &str| {
         let level = part.rsplit_once('=').map_or(part, |(_, level)| level).trim();
@@ -438,7 +446,7 @@ fn log_filter(value: &str) -> Result<String, String> {
     match value.split(',').find(|part| !is_known(part)) {
         Some(invalid) => {
             let levels = "off, error, warn, info, debug or trace";
-            Err(format!("expected {levels}, or PART=LEVEL, separated by commas, not '{invalid}'"))
+            Err(format!("expected {levels}, or TARGET=LEVEL, separated by commas, not '{invalid}'"))
         }
         None => Ok(value.to_owned()),
     }
@@ -510,13 +518,12 @@ mod tests {
             .expect_err("mistakes");
         assert_eq!(
             error,
-            "the configuration has 6 mistakes:\n  \
-             gramme.toml:4: colour: unknown setting\n  \
-             gramme.toml:5: log_level: expected a string, an integer or true/false\n  \
-             command line: shape: unknown setting\n  \
-             gramme.toml:1: http_addr: expected an address like 127.0.0.1:8098, not 'nowhere'\n  \
-             gramme.toml:2: engine: unknown engine 'rocks'; choose one of fjall, sled, memory\n  \
-             GRAMME_MAX_CONCURRENT_REQUESTS: max_concurrent_requests: expected a number from 1 to 1000000, not 'none'"
+            "the configuration has 6 errors:\n  gramme.toml:4: colour: unknown setting\n  \
+             gramme.toml:5: log_level: expected a string, an integer or true/false\n  command line: \
+             shape: unknown setting\n  gramme.toml:1: http_addr: expected an address like \
+             127.0.0.1:8098, not 'nowhere'\n  gramme.toml:2: engine: unknown engine 'rocks'; choose \
+             one of fjall, sled, memory\n  GRAMME_MAX_CONCURRENT_REQUESTS: max_concurrent_requests: \
+             expected a number from 1 to 1000000, not 'none'"
         );
     }
 

@@ -1,19 +1,19 @@
 //! The exit codes of the `gramme` binary.
 
-/// The key or node does not exist.
+/// Exit code: the key, user or node does not exist.
 pub const NOT_FOUND: u8 = 1;
-/// The arguments or settings are wrong.
+/// Exit code: the arguments or settings are invalid.
 pub const USAGE: u8 = 2;
-/// No node could be reached. Nothing was changed.
+/// Exit code: no node could be reached. Nothing was changed.
 pub const UNREACHABLE: u8 = 3;
-/// The request was rejected, or a local error occurred. Nothing in the cluster was changed.
+/// Exit code: the request was rejected, or a local error occurred. Nothing in the cluster was changed.
 pub const REJECTED: u8 = 4;
-/// The cluster is unhealthy.
+/// Exit code: the cluster is unhealthy.
 pub const UNHEALTHY: u8 = 5;
-/// The command may have taken effect, fully or in part.
+/// Exit code: the command may have taken effect, fully or in part.
 pub const OUTCOME_UNKNOWN: u8 = 6;
 
-/// An error with the process's exit code.
+/// An error that carries the exit code of the process.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct ExitError {
@@ -21,12 +21,12 @@ pub struct ExitError {
     message: String,
 }
 
-/// An error that ends the process with `code`.
+/// Creates an error that makes the process exit with `code`.
 pub fn exit_error(code: u8, message: impl Into<String>) -> anyhow::Error {
     ExitError { code, message: message.into() }.into()
 }
 
-/// The same error with another text.
+/// Transforms the message of an [`ExitError`], keeping its exit code. Other errors are returned unchanged.
 pub fn map_message(error: anyhow::Error, map: impl FnOnce(&str) -> String) -> anyhow::Error {
     match error.downcast::<ExitError>() {
         Ok(ExitError { code, message }) => exit_error(code, map(&message)),

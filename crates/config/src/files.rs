@@ -1,4 +1,4 @@
-//! Files and directories that only their owner can access. Errors name the path.
+//! Helpers for files and directories that only their owner can access. Errors include the path.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -14,13 +14,17 @@ pub fn write_private(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
 
 /// Creates a directory that only its owner may enter. An existing directory keeps its permissions.
 pub fn create_private_dir(directory: &Path) -> anyhow::Result<()> {
-    raw::create_directories(directory).with_context(|| format!("cannot make {}", directory.display()))
+    raw::create_directories(directory).with_context(|| format!("cannot create {}", directory.display()))
 }
 
-/// Refuses a file that other users may read, because it contains a key.
+/// Fails if other users can access the file at `path`, which contains a secret key.
 pub(crate) fn ensure_private(path: &Path) -> anyhow::Result<()> {
     let metadata = fs::metadata(path).with_context(|| format!("cannot read {}", path.display()))?;
     let mode = metadata.permissions().mode() & 0o777;
-    ensure!(mode & 0o077 == 0, "{} can be read by other users (mode {mode:o}); make it 0600", path.display());
+    ensure!(
+        mode & 0o077 == 0,
+        "{} is accessible to other users (mode {mode:o}); set its mode to 0600",
+        path.display()
+    );
     Ok(())
 }

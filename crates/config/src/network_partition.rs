@@ -1,43 +1,47 @@
-//! The cut of `gramme dev isolate`: a file that says which nodes are on which side.
+//! The simulated network partition of `gramme dev isolate`, stored as a file that lists the nodes on each
+//! side.
 //!
-//! Each node of that `gramme dev` reads it before its first datagram, and then again and again. It drops what it would send to
-//! another side. Nothing else in the node knows of the cut, so it has to find out as it would in earnest.
+//! Each node of the development cluster reads the file before it sends its first datagram, and then polls it.
+//! The node drops all datagrams addressed to another side. No other component has access to the file, so the
+//! node must detect the failure as it would in production.
 
 use std::net::SocketAddr;
 use std::path::Path;
 
 use crate::files::write_private;
 
-/// `gramme dev` sets this to its process id, so that its nodes stop when it is gone.
+/// The environment variable that holds the process ID of `gramme dev`, so that its nodes stop when it exits.
 pub const DEV_PARENT_ENV: &str = "GRAMME_DEV_PARENT";
-/// `gramme dev` sets this to the file's path. Other nodes are never cut off.
+/// The environment variable that holds the path of the network partition file. Nodes without it are never
+/// isolated.
 pub const PATH_ENV: &str = "GRAMME_DEV_NETWORK_PARTITION_FILE";
-/// The file's name in the cluster's directory. `gramme dev` removes it when it starts.
+/// The name of the network partition file in the cluster's directory. `gramme dev` deletes it at startup.
 pub const FILE_NAME: &str = "network-partition.json";
 
-/// The QUIC addresses of the nodes on each side. Clients are on no side, and reach all.
+/// A simulated network partition: the QUIC addresses of the nodes on each side. Clients can reach all sides.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct NetworkPartition {
     pub sides: Vec<Vec<SocketAddr>>,
 }
 
 impl NetworkPartition {
-    /// Without a readable file, there is no cut.
+    /// Reads the network partition from `path`. A missing or invalid file means that there is none.
     pub fn read(path: &Path) -> Self {
         let sides = std::fs::read(path).ok().and_then(|text| serde_json::from_slice(&text).ok());
         Self { sides: sides.unwrap_or_default() }
     }
 
-    /// The cut that this process is under.
+    /// Reads the network partition that applies to this process, from the file named by [`PATH_ENV`].
     pub fn current() -> Self {
         std::env::var_os(PATH_ENV).map(|path| Self::read(path.as_ref())).unwrap_or_default()
     }
 
+    /// Atomically writes the network partition to `path`.
     pub fn write(&self, path: &Path) -> anyhow::Result<()> {
         write_private(path, &serde_json::to_vec(&self.sides)?)
     }
 
-    /// This cut, and one more between `named` and the rest of `all`.
+    /// Returns this network partition with an additional split between `isolated` and the rest of `all`.
     pub fn with_isolated(&self, isolated: &[SocketAddr], all: Vec<SocketAddr>) -> Self {
         let unpartitioned = [all];
         let sides = if self.sides.is_empty() { &unpartitioned[..] } else { &self.sides };
@@ -45,7 +49,7 @@ impl NetworkPartition {
         Self { sides: halves.flat_map(<[Vec<_>; 2]>::from).filter(|side| !side.is_empty()).collect() }
     }
 
-    /// The nodes that this one cannot reach.
+    /// Returns the addresses that `node` cannot reach.
     pub fn unreachable_from(&self, node: SocketAddr) -> Vec<SocketAddr> {
         self.sides.iter().filter(|side| !side.contains(&node)).flatten().copied().collect()
     }

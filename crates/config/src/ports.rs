@@ -1,5 +1,6 @@
-//! Picks free ports outside the kernel's range for client connections. A port in that range could be taken by a connection
-//! while its node is down.
+//! Picks free ports for local clusters, outside the kernel's ephemeral port range.
+//!
+//! An outgoing connection could take a port in the ephemeral range while the port's node is down.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::ops::RangeInclusive;
@@ -8,22 +9,26 @@ use anyhow::bail;
 
 use crate::exit::{USAGE, exit_error};
 
-/// Names the ports to pick from. Two clusters with different ones never take those of each other's stopped nodes.
+/// The environment variable that sets the range of ports to pick from.
+///
+/// Clusters with disjoint ranges never take the ports of each other's stopped nodes.
 pub(crate) const PORT_RANGE_ENV: &str = "GRAMME_DEV_PORTS";
 const DEFAULT_PORT_RANGE: &str = "10000-65535";
 const MAX_ATTEMPTS: usize = 1_000;
 
-/// `count` different ports, each currently free for TCP and UDP on this machine, and not `taken` by a node that does not run.
+/// Returns `count` distinct ports that are currently free for TCP and UDP.
+///
+/// `taken` lists ports to avoid, such as those of stopped nodes.
 pub fn pick(count: usize, taken: &[u16]) -> anyhow::Result<Vec<u16>> {
     let range = std::env::var_os(PORT_RANGE_ENV)
         .map_or_else(|| DEFAULT_PORT_RANGE.into(), |range| range.display().to_string());
     let Some(ports) = parse(&range) else {
         return Err(exit_error(
             USAGE,
-            format!("{PORT_RANGE_ENV}: expected ports such as 7000-7999, not '{range}'"),
+            format!("{PORT_RANGE_ENV}: expected a port range such as 7000-7999, not '{range}'"),
         ));
     };
-    // Whoever names ports gets them.
+    // An explicit range is used even if it overlaps the ephemeral range.
     let (low, high) = if range == DEFAULT_PORT_RANGE { ephemeral_range() } else { (0, 0) };
     let mut picked = Vec::new();
     for _ in 0..MAX_ATTEMPTS + 4 * count {
@@ -36,7 +41,7 @@ pub fn pick(count: usize, taken: &[u16]) -> anyhow::Result<Vec<u16>> {
             return Ok(picked);
         }
     }
-    bail!("could not find {count} free ports in {range}; name others in {PORT_RANGE_ENV}")
+    bail!("cannot find {count} free ports in {range}; set another range in {PORT_RANGE_ENV}")
 }
 
 fn parse(range: &str) -> Option<RangeInclusive<u16>> {
@@ -44,7 +49,7 @@ fn parse(range: &str) -> Option<RangeInclusive<u16>> {
     Some(first.parse().ok()?..=last.parse().ok()?).filter(|ports| *ports.start() > 0 && !ports.is_empty())
 }
 
-/// Whether the port is free for TCP and UDP.
+/// Returns `true` if `port` is free for TCP and UDP on the loopback interface.
 pub fn is_free(port: u16) -> bool {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
     TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok()

@@ -1,9 +1,10 @@
 //! Prevents a node that was removed from its cluster from starting again.
 //!
-//! The remaining nodes refuse it, but only when it contacts them. Suppose that several lost nodes come back together after
-//! the others gave them up. They would still have a quorum in their old layout, and acknowledge writes that nobody else ever
-//! sees. So a node that learns of its removal records it beside its ring file, and refuses to start from then on. The data
-//! directory would be the wrong place: it may be deleted, and the rest would then pass for a node that lost its disk.
+//! The remaining nodes reject a removed node, but only when it contacts them. If several force-removed nodes
+//! restart together, they can still form a quorum in their old layout and acknowledge writes that the cluster
+//! never sees. A node that detects its removal therefore writes a marker file next to its ring file, and
+//! fails to start from then on. The marker is not in the data directory, because deleting that directory
+//! would make the node look like a member that lost its disk.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,27 +18,28 @@ fn marker_path(ring: &Path) -> PathBuf {
     ring.with_extension("removed")
 }
 
-/// The message for the operator.
+/// Returns the message that explains to the operator why a removed node cannot start, and how to proceed.
 pub const fn reason(is_force_removed: bool) -> &'static str {
     if is_force_removed {
-        "this node was given up as lost, or is an old copy of one that was removed. Only in the first case may it have writes that \
-         the cluster lacks. To save them, start it with `gramme node --rescue`, and run `gramme backup saved --partial` there and \
-         `gramme restore saved` in the cluster; that also brings back values that were deleted or replaced since. `gramme join` lets the machine \
-         join again as a new node, and moves its old files aside"
+        "this node was force-removed, or is an old copy of a removed node. Only a force-removed node \
+         can have writes that the cluster is missing. To save them, start it with `gramme node \
+         --rescue`, run `gramme backup saved --partial` against it, and run `gramme restore saved` \
+         against the cluster; this also restores values that were deleted or overwritten since. To \
+         rejoin as a new node, run `gramme join`, which archives the old files"
     } else {
-        "this node was removed from the cluster, and its data directory can be deleted. `gramme join` lets the machine join \
-         again as a new node, and moves its old files aside"
+        "this node was removed from the cluster, and its data directory can be deleted. To rejoin as a \
+         new node, run `gramme join`, which archives the old files"
     }
 }
 
-/// Records the removal beside the ring file.
+/// Writes the removal marker, which contains `reason`, next to the ring file.
 pub fn record(ring: &Path, reason: &str) {
     if let Err(error) = fs::write(marker_path(ring), reason) {
         tracing::error!(%error, "cannot record that this node was removed; do not start it again");
     }
 }
 
-/// When the node was removed from its cluster, if it was.
+/// Returns the time at which the node recorded its removal, or `None` if it was not removed.
 pub(crate) fn removed_at(ring: &Path) -> Option<SystemTime> {
     fs::metadata(marker_path(ring)).and_then(|marker| marker.modified()).ok()
 }
@@ -45,7 +47,7 @@ pub(crate) fn removed_at(ring: &Path) -> Option<SystemTime> {
 /// Checks that the node was not removed from its cluster.
 ///
 /// # Errors
-/// The reason why the node must not start.
+/// Fails with the recorded reason if the removal marker exists.
 pub fn check(ring: &Path) -> anyhow::Result<()> {
     match fs::read_to_string(marker_path(ring)) {
         Ok(reason) => bail!("{reason}"),
@@ -53,7 +55,7 @@ pub fn check(ring: &Path) -> anyhow::Result<()> {
     }
 }
 
-/// Moves the files of a removed node aside, so that its machine can belong to a cluster again. Returns the new names.
+/// Renames the files of a removed node, so that its machine can join a cluster again. Returns the new paths.
 pub(crate) fn archive_files(config: &Config) -> anyhow::Result<Vec<PathBuf>> {
     let marker = marker_path(&config.ring_file);
     if !marker.exists() {
@@ -65,7 +67,7 @@ pub(crate) fn archive_files(config: &Config) -> anyhow::Result<Vec<PathBuf>> {
         name.push(format!(".removed-{number}"));
         PathBuf::from(name)
     };
-    // The note goes last: without it, the rest would pass for a member.
+    // Move the marker last: without it, the remaining files would look like those of a member.
     let files = [data_dir, ca_file, ca_key_file, cert_file, key_file, ring_file, &marker];
     let number = (1..)
         .find(|number| !files.iter().any(|file| with_suffix(file, *number).exists()))
@@ -74,17 +76,18 @@ pub(crate) fn archive_files(config: &Config) -> anyhow::Result<Vec<PathBuf>> {
     for file in files.into_iter().filter(|file| file.exists()) {
         let aside = with_suffix(file, number);
         fs::rename(file, &aside).with_context(|| {
-            format!("cannot move {} aside; if it is a mount point, mount it elsewhere", file.display())
+            format!("cannot archive {}; if it is a mount point, mount it elsewhere", file.display())
         })?;
         archived.push(aside);
     }
     Ok(archived)
 }
 
-/// What it means that a node has met another history of its cluster.
-pub const SPLIT_BRAIN_MESSAGE: &str = "this cluster has become two, which go on without each other's writes: nodes that were \
-    removed here have gone on by themselves, or old copies of nodes were started. Choose the one that stays. At the other, run \
-    `gramme backup`, and stop its nodes for good. Then run `gramme restore` here";
+/// The message that describes a split brain and how to resolve it.
+pub const SPLIT_BRAIN_MESSAGE: &str = "two groups of nodes are accepting writes independently. Either removed nodes kept running as their \
+     own cluster, or old copies of nodes were started. Choose the group to keep. Run `gramme backup` \
+     against the other group and stop its nodes permanently. Then run `gramme restore` against the group \
+     that you keep.";
 
 #[cfg(test)]
 mod tests {
@@ -96,6 +99,6 @@ mod tests {
         let ring = directory.path().join("cluster.ring");
         assert!(check(&ring).is_ok());
         record(&ring, reason(true));
-        assert!(check(&ring).unwrap_err().to_string().contains("given up"));
+        assert!(check(&ring).unwrap_err().to_string().contains("force-removed"));
     }
 }

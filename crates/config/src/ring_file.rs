@@ -1,7 +1,7 @@
-//! The ring file on a node's disk: the members, the layout, and the cluster's secrets.
+//! The ring file on a node's disk, which stores the members, the layout and the cluster's secrets.
 //!
 //! ```text
-//! "GRMRING3" | u8 secret's id | secret (32) | ring reply (see gramme-wire) | u32 CRC-32
+//! "GRMRING3" | u8 signing key ID | signing key (32) | ring reply (see gramme-wire) | u32 CRC-32
 //! ```
 
 use std::fs;
@@ -17,7 +17,7 @@ use crate::files::{ensure_private, write_private};
 
 const MAGIC: &[u8; 8] = b"GRMRING3";
 
-/// The content of a ring file.
+/// The contents of a ring file: the ring, and the keys that sign causal contexts.
 #[derive(Clone, Debug)]
 pub struct RingFile {
     pub ring: RingReply,
@@ -35,29 +35,31 @@ impl RingFile {
     }
 
     fn decode(bytes: &Bytes) -> anyhow::Result<Self> {
-        let body = bytes.len().checked_sub(4).context("it is too short")?;
+        let body = bytes.len().checked_sub(4).context("the file is too short")?;
         let checksum = bytes.slice(body..).get_u32_le();
         let mut rest = bytes.slice(..body);
         ensure!(
             crc32fast::hash(&rest) == checksum && rest.starts_with(MAGIC),
-            "it is damaged or not a ring file"
+            "the file is corrupt or not a ring file"
         );
         rest.advance(MAGIC.len());
         let id = u8::decode_from(&mut rest)?;
         let secret = <[u8; 32]>::decode_from(&mut rest)?;
         let ring = RingReply::decode_from(&mut rest)?;
-        ensure!(rest.is_empty(), "there is unexpected data after the ring");
+        ensure!(rest.is_empty(), "unexpected data after the ring");
         Ok(Self { ring, signing_keys: SigningKeys { current: (id, secret), previous: None } })
     }
 
+    /// Reads a ring file. Fails if the file is corrupt or accessible to other users.
     pub fn read(path: &Path) -> anyhow::Result<Self> {
         let read = || {
             ensure_private(path)?;
             Self::decode(&fs::read(path)?.into())
         };
-        read().with_context(|| format!("cannot read the ring in {}", path.display()))
+        read().with_context(|| format!("cannot read the ring file {}", path.display()))
     }
 
+    /// Atomically writes the ring file, readable only by its owner.
     pub fn write(&self, path: &Path) -> anyhow::Result<()> {
         write_private(path, &self.encode())
     }
@@ -83,15 +85,15 @@ mod tests {
         RingFile { ring, signing_keys: SigningKeys { current: (1, [2; 32]), previous: None } }
     }
 
-    /// The format of the ring files on every node's disk.
+    /// Checks that the on-disk format of the ring file has not changed.
     #[test]
     fn format_matches_golden_file() {
         let hex: String = file().encode().iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(hex, include_str!("../tests/golden/ring-3.hex").trim());
         let bytes = Bytes::from(file().encode());
-        assert_eq!(RingFile::decode(&bytes).expect("its own bytes").ring, file().ring);
+        assert_eq!(RingFile::decode(&bytes).expect("a valid ring file").ring, file().ring);
         for end in 0..bytes.len() {
-            assert!(RingFile::decode(&bytes.slice(..end)).is_err(), "cut at {end}");
+            assert!(RingFile::decode(&bytes.slice(..end)).is_err(), "truncated at {end}");
         }
     }
 
@@ -104,6 +106,6 @@ mod tests {
         assert!(RingFile::read(&path).is_ok());
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).expect("permissions");
         let error = RingFile::read(&path).expect_err("refused");
-        assert!(format!("{error:#}").contains("make it 0600"), "{error:#}");
+        assert!(format!("{error:#}").contains("set its mode to 0600"), "{error:#}");
     }
 }

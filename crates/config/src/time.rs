@@ -1,18 +1,19 @@
-//! The time of day, for timestamps that are stored or shown. The replica gets its time from the driver instead.
+//! Wall-clock helpers for timestamps that are stored or displayed. The replica gets its time from the driver
+//! instead.
 
 use std::time::{Duration, SystemTime};
 
-/// The time since 1970, or zero if the clock is set to an earlier date.
+/// Returns the current Unix time, or zero if the clock is set to before the Unix epoch.
 pub fn unix_time() -> Duration {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
 }
 
-/// The time in seconds. One that is too short for that is still not none.
+/// Returns a duration in whole seconds, rounded up so that a nonzero duration never becomes zero.
 pub const fn ceil_secs(time: Duration) -> u64 {
     time.as_secs() + (time.subsec_nanos() > 0) as u64
 }
 
-/// A duration for people, such as `2m 5s`, in the form that commands take.
+/// Formats a duration in the syntax that commands accept, such as `2m 5s`.
 pub fn format_duration(time: Duration) -> String {
     let all = time.as_secs();
     let parts = [(all / 86_400, "d"), (all / 3_600 % 24, "h"), (all / 60 % 60, "m"), (all % 60, "s")];

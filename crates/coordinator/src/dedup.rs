@@ -1,12 +1,12 @@
-//! Duplicate puts.
+//! Deduplicates puts.
 //!
-//! A put must be applied once, even if the network repeats it: a second copy would appear as a sibling that no client wrote.
-//! So a node records the identity of each put that it takes until some seconds after the deadline, and answers duplicates
-//! like the first. Later duplicates cannot occur: the transport repeats no message, and messages on a broken connection are
-//! lost.
+//! A put must be applied only once, even if it arrives twice. Otherwise the duplicate would appear as a
+//! sibling that no client wrote. A node therefore records the ID of each put that it accepts until a few
+//! seconds after the deadline, and responds to duplicates with the original outcome. Later duplicates cannot
+//! occur: the transport never repeats a message, and messages on a broken connection are lost.
 //!
-//! Tens of thousands are remembered, and each is touched again only when it is forgotten. So they stand in one queue, whose slots are
-//! used again, and keep nothing else in memory.
+//! The table holds tens of thousands of entries, and a completed entry is usually not accessed again until it
+//! is evicted. Entries are therefore stored in a single ring buffer and keep no other allocations alive.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::BuildHasher;
@@ -21,25 +21,28 @@ use gramme_vclock::Context;
 use gramme_wire::peer::{ForwardResult, Put};
 use smallvec::SmallVec;
 
-/// The most puts remembered at once. Beyond that the oldest are forgotten early.
+/// The maximum number of puts in the deduplication table. Beyond this, the oldest are evicted early.
 const MAX_ENTRIES: usize = 1 << 16;
 
-/// The most replies to commands that are remembered with a put.
+/// The maximum number of CRDT command replies stored for one put.
 const MAX_STORED_REPLIES: usize = 4;
 
-/// The most entries checked at once. All those of a second would delay every request.
+/// The maximum number of entries examined per eviction. Evicting a full second's entries in one step would
+/// delay all requests.
 const EVICTION_BATCH_SIZE: usize = 4;
 
-/// A recipient of a put's outcome.
+/// A client or peer that is waiting for the outcome of a put.
 #[derive(Clone, Debug)]
 pub(crate) enum PutRequester {
-    /// A client of this node, with the key that its new context is sealed for.
+    /// A client of this node, with the key for which its new context is signed.
     Client(ClientRequestId, Key),
     /// A node that forwarded the put.
     Peer(NodeId, RequestId),
 }
 
-/// Identifies a put: its origin, the origin's start, and its number there. The number comes first, as it tells most of them apart.
+/// The unique ID of a put: its origin node, that node's boot time, and a request number.
+///
+/// The request number is the first field because it decides most comparisons.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PutId {
     pub(crate) request: u64,
@@ -48,21 +51,22 @@ pub(crate) struct PutId {
 }
 
 type Outcome = Result<ForwardResult, PutError>;
-/// Usually one.
+/// The requesters waiting for one put. There is usually only one.
 type Requesters = SmallVec<[PutRequester; 1]>;
 
 #[derive(Debug)]
 struct Entry {
     put_id: PutId,
     expires_at: Instant,
-    /// A hash of the key. The key itself would keep the whole request in memory.
+    /// A hash of the key. Storing the key itself would keep the whole request buffer alive.
     key: u64,
     state: State,
 }
 
 #[derive(Debug)]
 enum State {
-    /// `read` is the writer's context, if it wants to see the new state.
+    /// The put has not completed. `writer_context` is the writer's context if `return_body` is set, and empty
+    /// otherwise.
     InFlight {
         writer_context: Context,
         requesters: Requesters,
@@ -70,30 +74,32 @@ enum State {
     Done(Outcome),
 }
 
-/// How long a put is remembered, in microseconds of monotonic time.
+/// The retention period of a put in the deduplication table, in monotonic time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DedupWindow {
     pub(crate) now: Instant,
     pub(crate) expires_at: Instant,
-    /// Whether there is room for one more waiting request.
+    /// Whether the request limit allows one more waiting request.
     pub(crate) may_wait: bool,
 }
 
-/// What is known of an incoming put.
+/// The result of looking up an incoming put in the deduplication table.
 pub(crate) enum DedupResult {
     New,
-    /// It is under way. The new asker gets the same answer.
+    /// The put is in flight. The new requester will receive the same outcome.
     InFlight,
-    /// It is under way, and too many wait already.
+    /// The put is in flight, and too many requests are already waiting.
     TooManyWaiters(PutRequester),
-    /// Another key had this identity, so the sender is faulty or hostile.
+    /// The put ID was already used for a different key, so the sender is faulty or malicious.
     Reused(PutRequester),
     Done(PutRequester, Box<Outcome>),
 }
 
-/// A duplicate is answered without the object, since objects can be large and outcomes are kept. Its context must then not
-/// cover the object's versions, which the writer has not seen.
-/// If replies to commands are large, a duplicate learns only that the put may be stored.
+/// Reduces a put's result to the outcome that is stored for duplicates.
+///
+/// The object is dropped because it can be large. The context must then not cover the object's other
+/// versions, which the writer has not seen. If the command replies are large, a duplicate gets an error
+/// meaning that the put may have been stored.
 fn outcome_for_duplicates(done: ForwardResult, writer_context: Context) -> Outcome {
     if done.replies.len() > MAX_STORED_REPLIES
         || done.replies.iter().any(|reply| matches!(reply, Ok(Reply::String(Some(_)))))
@@ -108,15 +114,15 @@ fn outcome_for_duplicates(done: ForwardResult, writer_context: Context) -> Outco
 
 #[derive(Debug, Default)]
 pub(crate) struct DedupTable {
-    /// The oldest first.
+    /// The entries, oldest first.
     entries: VecDeque<Entry>,
-    /// The number of the oldest entry, and those of all.
+    /// The sequence number of the oldest entry. `index` maps put IDs to these sequence numbers.
     first: usize,
     index: BTreeMap<PutId, usize>,
 }
 
 impl DedupTable {
-    /// Looks up whether a put was seen before.
+    /// Checks whether a put is a duplicate, and registers it as in flight if it is new.
     pub(crate) fn check(
         &mut self,
         put_id: PutId,
@@ -150,7 +156,7 @@ impl DedupTable {
         }
     }
 
-    /// Records the outcome, and returns its recipients. A second outcome changes nothing.
+    /// Records the outcome of a put and returns the waiting requesters. A second outcome is ignored.
     pub(crate) fn complete(&mut self, put_id: PutId, outcome: &Outcome) -> Requesters {
         let Some(Entry { state, .. }) = self.entry(put_id) else { return Requesters::new() };
         let State::InFlight { writer_context, requesters } = state else { return Requesters::new() };
@@ -172,8 +178,10 @@ impl DedupTable {
         self.entries.push_back(entry);
     }
 
-    /// Forgets concluded puts that have expired, or for which there is no room. Puts under way stay, because their askers wait. The
-    /// limit on requests bounds them.
+    /// Evicts completed puts that have expired or exceed the table's capacity.
+    ///
+    /// In-flight puts are kept because requesters are waiting for them. The request limit bounds their
+    /// number.
     fn evict(&mut self, now: Instant) {
         for _ in 0..EVICTION_BATCH_SIZE {
             let is_full = self.entries.len() >= MAX_ENTRIES;
@@ -197,7 +205,7 @@ mod tests {
 
     use super::*;
 
-    /// Even if no put expires, and the oldest ones are still under way.
+    /// The table stays bounded even if no put expires and the oldest puts are still in flight.
     #[test]
     fn dedup_table_size_is_bounded() {
         let key = Key::new("default", "b", "k").expect("valid parts");
@@ -218,7 +226,7 @@ mod tests {
                 window,
             );
             assert!(matches!(result, DedupResult::New));
-            // The first ten stay under way.
+            // The first ten puts stay in flight.
             if request >= 10 {
                 dedup.complete(put_id, &Err(PutError::Overloaded));
             }

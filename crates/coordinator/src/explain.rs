@@ -1,7 +1,7 @@
-//! Shows each node's copy of a key, to explain the result of a read.
+//! Explain requests, which report each node's replica of a key to diagnose the result of a read.
 //!
-//! All owners and possible fallbacks are asked. A node that has not answered in time is listed with its state. Nothing is
-//! merged or repaired.
+//! All owners and candidate fallbacks are queried. A node that does not respond in time is listed with its
+//! member state. Nothing is merged or repaired.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,15 +19,15 @@ use gramme_wire::peer::{Read, ReadReply};
 use crate::Coordinator;
 use crate::get::to_get_reply;
 
-/// Limit of concurrent explanations.
+/// The maximum number of concurrent explain requests.
 const MAX_CONCURRENT_EXPLAINS: usize = 64;
 
-/// An explanation under way.
+/// An in-flight explain request.
 #[derive(Debug)]
 pub(crate) struct PendingExplain {
     request_id: ClientRequestId,
     pub(crate) hashed_key: HashedKey,
-    /// The nodes asked, in the order of the preference list, and what they have answered.
+    /// The queried nodes, in preference list order.
     queried: Vec<NodeId>,
     contents: BTreeMap<NodeId, ReplicaContent>,
     gc_blockers: Option<Vec<GcBlocker>>,
@@ -35,6 +35,7 @@ pub(crate) struct PendingExplain {
 }
 
 impl Coordinator {
+    /// Starts an explain request for `key`. `timeout` is in milliseconds.
     pub fn start_explain(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -75,7 +76,7 @@ impl Coordinator {
         );
     }
 
-    /// Takes a reply, if it belongs to an explanation.
+    /// Handles a read reply if it belongs to an explain request.
     pub(crate) fn on_explain_reply(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -127,6 +128,7 @@ impl Coordinator {
         }
     }
 
+    /// Completes an explain request, reporting the nodes that have not responded as timed out.
     pub fn on_explain_deadline(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(mut explain) = self.explains.remove(&id) else { return };
         let ShardContext { cx, cluster, .. } = local;

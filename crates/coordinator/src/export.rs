@@ -1,14 +1,17 @@
-//! Excerpts: the rows of a partition's owners between two hashes. Backups and exports are made of them.
+//! Export requests, which read a hash range of a partition from its owners for backups and exports.
 //!
-//! One owner's copy is not enough, since it may lack acknowledged writes. Copies that were read at different moments cannot
-//! be merged: if one owner has already forgotten that a version was replaced, that version would reappear. So all owners are
-//! asked, as in an exchange ([`CompareRange`] without keys). Rows on which they agree are returned. Of the others only the keys are
-//! returned, and the requester reads them as any client would. Without concurrent writes there are none. A backup matters
-//! most when most owners are down. So the requester may accept the copy of a single owner, and is told which owners are
-//! missing.
+//! One replica is not enough, because it may lack acknowledged writes. Replicas that were read at different
+//! times cannot be merged: if one owner has already garbage-collected the record that a version was
+//! superseded, that version would reappear. All owners are therefore queried, as in an anti-entropy exchange
+//! ([`CompareRange`] without keys). Rows on which they agree are returned. For the other rows only the keys
+//! are returned, and the requester fetches them with ordinary reads. Without concurrent writes there are no
+//! such rows.
 //!
-//! The leaves of the owners' hash trees can be requested first. Those that have not changed since the last backup need not
-//! be read.
+//! A backup matters most when most owners are down. The requester may therefore accept a single replica, and
+//! the response lists the missing owners.
+//!
+//! The leaves of the owners' Merkle trees can be requested first. Leaves that have not changed since the last
+//! backup need not be read.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,35 +28,36 @@ use gramme_wire::peer::{CompareRange, CompareRangeReply, Leaves, LeavesReply, Ra
 
 use crate::Coordinator;
 
-/// Limit of concurrent excerpts.
+/// The maximum number of concurrent export requests.
 const MAX_CONCURRENT_EXPORTS: usize = 64;
 
-/// An owner's copy of a key, with the digest of its versions.
+/// One owner's row for a key: the digest of its versions and the encoded object.
 type ReplicaRow = (Option<u128>, Bytes);
 
-/// A client's request for an excerpt.
+/// A client request to export part of a partition.
 #[derive(Clone, Debug)]
 pub struct ClientExport {
-    /// Of the first hash, only the keys after this one.
+    /// The key to resume after. It applies only to keys that have the first hash of the range.
     pub after: Option<Key>,
     pub partition: PartitionId,
     pub kind: ExportKind,
-    /// Whether one owner is enough, instead of a quorum.
+    /// Whether a response from one owner is enough, instead of a quorum.
     pub is_partial: bool,
-    /// How long the client waits, in milliseconds.
+    /// The client's timeout, in milliseconds.
     pub timeout_ms: u32,
 }
 
-/// What an excerpt asks of each owner.
+/// The kind of data that an export request reads from each owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExportKind {
-    /// The leaves of its hash tree.
+    /// The leaves of the partition's Merkle tree.
     Leaves,
-    /// Its rows between two hashes, both included.
+    /// The rows in an inclusive hash range.
     Rows(u64, u64),
 }
 
 impl Coordinator {
+    /// Starts an export request by querying the partition's owners.
     pub fn start_export(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -62,7 +66,7 @@ impl Coordinator {
     ) {
         let ClientExport { partition, kind, is_partial, timeout_ms, .. } = request;
         let exists = local.cluster.map.layout().assignment(partition).is_some();
-        // Refused if the pace would hold the response back for more than half of the timeout.
+        // Reject the request if throttling would delay the response by more than half of the timeout.
         let is_late = self.next_export_at > local.cx.now.monotonic + u64::from(timeout_ms) * 500;
         if !exists || is_late || self.exports.len() >= MAX_CONCURRENT_EXPORTS {
             let error = if exists { GetError::Overloaded } else { GetError::Other };
@@ -92,7 +96,7 @@ impl Coordinator {
         }
     }
 
-    /// Takes a reply if it belongs to an excerpt. Returns whether it does.
+    /// Handles an owner's rows for an export request. Returns `false` if `id` is not a pending export.
     pub fn on_export_rows(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -101,7 +105,7 @@ impl Coordinator {
         reply: &mut CompareRangeReply,
     ) -> bool {
         let Some(export) = self.exports.get(&id) else { return false };
-        // A node that was given up never learns whether its data is complete.
+        // A force-removed node can never verify that its data is complete.
         let is_accepted = !reply.is_corrupt || export.is_partial && from == local.cx.local_id();
         match to_replica_error(reply.header.status) {
             Some(reason) => self.on_export_failure(local, id, from, reason),
@@ -117,7 +121,8 @@ impl Coordinator {
         true
     }
 
-    /// The same for leaves.
+    /// Handles an owner's Merkle leaves for an export request. Returns `false` if `id` is not a pending
+    /// export.
     pub fn on_export_leaves(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -161,7 +166,7 @@ impl Coordinator {
         self.complete_export(local, id);
     }
 
-    /// An excerpt of a partition that was split is aborted.
+    /// Aborts the exports of partitions that a new layout has split.
     pub(crate) fn on_export_layout(&mut self, local: &mut ShardContext<'_>) {
         let is_obsolete = |export: &PendingExport| {
             !local.cluster.map.contains(export.partition) && export.throttled_response.is_none()
@@ -173,7 +178,8 @@ impl Coordinator {
         }
     }
 
-    /// The deadline has come, or the pace allows the response.
+    /// Handles an export's timer: sends the throttled response, or times out the owners that have not
+    /// responded.
     pub fn on_export_timer(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(export) = self.exports.get_mut(&id) else { return };
         if let Some(response) = export.throttled_response.take() {
@@ -186,7 +192,8 @@ impl Coordinator {
         self.complete_export(local, id);
     }
 
-    /// Responds once all owners answered or failed, at the rate of background work.
+    /// Responds to an export once every owner has responded or failed, throttled to the background rate
+    /// limit.
     fn complete_export(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(export) = self.exports.get_mut(&id).filter(|export| export.waiting.is_empty()) else {
             return;
@@ -194,7 +201,7 @@ impl Coordinator {
         if export.throttled_response.is_some() {
             return;
         }
-        // The owners read at the same time, so only the largest part counts.
+        // The owners read concurrently, so only the largest part is charged.
         let bytes = export.parts.values().map(ExportPart::bytes).max().unwrap_or_default();
         let response = export.response(local);
         let ShardContext { cx, .. } = local;
@@ -213,7 +220,7 @@ impl Coordinator {
     }
 }
 
-/// An owner's part of an excerpt.
+/// One owner's response to an export request.
 #[derive(Debug)]
 enum ExportPart {
     Leaves(Vec<(u32, RangeDigest)>),
@@ -231,19 +238,19 @@ impl ExportPart {
     }
 }
 
-/// An excerpt under way.
+/// An in-flight export request.
 #[derive(Debug)]
 pub(crate) struct PendingExport {
     request_id: ClientRequestId,
     partition: PartitionId,
     kind: ExportKind,
-    /// Whether one owner is enough, instead of a quorum.
+    /// Whether a response from one owner is enough, instead of a quorum.
     is_partial: bool,
     pub(crate) waiting: BTreeSet<NodeId>,
     parts: BTreeMap<NodeId, ExportPart>,
     failed: Vec<(NodeId, ReplicaError)>,
     deadline: Instant,
-    /// The response, while the pace of background work holds it back.
+    /// The finished response, while the background throttle delays it.
     throttled_response: Option<Response>,
 }
 
@@ -266,7 +273,8 @@ impl PendingExport {
         }
     }
 
-    /// The sums of the leaves that are not empty. `None` where the owners that answered differ.
+    /// Returns the digest of each non-empty Merkle leaf, with `None` for leaves on which the responding
+    /// owners disagree.
     fn agreed_leaves(&self) -> Vec<(u32, Option<RangeDigest>)> {
         let mut found: BTreeMap<u32, Vec<RangeDigest>> = BTreeMap::new();
         for part in self.parts.values() {
@@ -298,7 +306,7 @@ impl PendingExport {
                 }
             }
         }
-        // At most as many as there are slots.
+        // A partition has at most 255 owners.
         let responded = count as u8;
         let mut page = ExportPage { rows: Vec::new(), divergent: Vec::new(), through, responded, missing };
         for ((hash, key), mut replicas) in found {
@@ -340,7 +348,9 @@ fn send_request(local: &mut ShardContext<'_>, owner: NodeId, id: RequestId, requ
     cx.send(owner, id, u64::from(timeout_ms) * 1_000, message);
 }
 
-/// The hash range of a request, if it lies within the partition.
+/// Returns the inclusive hash range `first..=last`, or `None` if it is empty or not within `partition`.
+///
+/// The bounds default to those of the partition.
 pub fn hash_range_in(partition: PartitionId, first: Option<u64>, last: Option<u64>) -> Option<(u64, u64)> {
     let (begin, end) = partition.range();
     let (first, last) = (first.unwrap_or(begin), last.unwrap_or(end));

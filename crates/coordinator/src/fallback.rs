@@ -1,8 +1,9 @@
-//! Fallbacks for owners that cannot be reached (sections 4.5 and 4.6 of the paper).
+//! Selects fallbacks for unreachable owners (sections 4.5 and 4.6 of the Dynamo paper).
 //!
-//! A request goes to the first N *healthy* nodes of the preference list. A silent owner is asked all the same, beside its
-//! fallback, because silence proves nothing. An owner that cannot take a request gets a fallback at once. An overloaded
-//! owner does not: its load would move to another node, and then to the next.
+//! A request goes to the first N *healthy* nodes of the preference list. An unresponsive owner still receives
+//! the request in addition to its fallback, because a missing response does not prove that it is down. An
+//! owner that cannot accept a request gets a fallback immediately. An overloaded owner does not, because its
+//! load would cascade from node to node.
 
 use gramme_cluster::ClusterState;
 use gramme_gossip::MemberState;
@@ -10,10 +11,10 @@ use gramme_quorum::ReplicaPosition;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_shard::ShardContext;
 
-/// A request that counts seats.
+/// A get or put state machine whose replica positions can be filled by fallbacks.
 pub(crate) trait QuorumRequest {
     fn position_of(&self, node: NodeId) -> Option<ReplicaPosition>;
-    /// Assigns a node to a seat. Returns false if that is not allowed.
+    /// Assigns `node` as the fallback for `position`. Returns `false` if that is not allowed.
     fn assign_fallback(&mut self, position: ReplicaPosition, node: NodeId) -> bool;
 }
 
@@ -37,15 +38,16 @@ impl QuorumRequest for gramme_quorum::GetFsm {
     }
 }
 
-/// The most fallbacks of one request: two for each owner. If disks are full everywhere, more would not help, and each would
-/// be sent the write.
+/// Returns the maximum number of fallbacks for one request: two per owner.
+///
+/// If all disks are full, more fallbacks would not help, and each would still be sent the write.
 pub(crate) fn max_fallbacks(cluster: &ClusterState, partition: PartitionId) -> u8 {
     let max = 2 * usize::from(cluster.map.replication_factor());
-    // The list has at most 32.
+    // The fallback list has at most 32 entries.
     cluster.map.fallbacks(partition).len().min(max) as u8
 }
 
-/// Assigns the next reachable node to a seat. `None` if there is none.
+/// Assigns the next live fallback to a replica position. Returns `None` if none is available.
 pub(crate) fn assign_fallback(
     local: &mut ShardContext<'_>,
     partition: PartitionId,
@@ -59,7 +61,7 @@ pub(crate) fn assign_fallback(
     request.assign_fallback(position, next).then_some(next)
 }
 
-/// Assigns fallbacks to the seats of owners that are not alive, except for the seat `taken`.
+/// Assigns fallbacks to the positions of all owners that are not alive, except `own_position`.
 pub(crate) fn assign_fallbacks_for_unreachable(
     local: &mut ShardContext<'_>,
     partition: PartitionId,

@@ -1,8 +1,9 @@
-//! Puts that this node forwards to an owner, because it is no owner itself or cannot take them.
+//! Forwards puts to an owner when this node is not an owner or cannot coordinate them.
 //!
-//! A put must be forwarded until an owner accepts it, but never be coordinated by two. So it goes to the next owner only if
-//! the last one has certainly not begun: the message was not sent, or the owner reported that. If the message was sent and
-//! no reply arrives, the client is told that the outcome is unknown.
+//! A put must be forwarded until an owner accepts it, but must never be coordinated by two nodes. It
+//! therefore goes to the next owner only if the previous one definitely did not start it: either the message
+//! was not sent, or the owner's reply reported that it was not started. If the message was sent and no reply
+//! arrives, the client receives an error that the outcome is unknown.
 
 use gramme_api::HashedKey;
 use gramme_cluster::ClusterState;
@@ -18,24 +19,24 @@ use crate::Coordinator;
 use crate::dedup::{PutId, PutRequester};
 use crate::memory::MemoryPermit;
 
-/// A put that this node has forwarded.
+/// An in-flight put that this node has forwarded to an owner.
 #[derive(Debug)]
 pub(crate) struct PendingForward {
     pub(crate) hashed_key: HashedKey,
     put_id: PutId,
     put: peer::Put,
-    /// Owners not yet tried, the next one last.
+    /// The owners not yet tried, in reverse order.
     candidates: Vec<NodeId>,
     failed: Vec<(NodeId, ReplicaError)>,
-    /// The owner that has it now.
+    /// The owner that is currently handling the put.
     sent_to: Option<NodeId>,
     deadline: Instant,
     _memory: MemoryPermit,
 }
 
-/// Whether fallbacks may stand in for a put's owners.
+/// Returns `true` if the put uses a sloppy quorum, in which fallbacks may replace owners.
 fn is_sloppy(cluster: &ClusterState, put: &peer::Put) -> bool {
-    // The coordinator refuses unknown bucket types.
+    // The coordinator rejects unknown bucket types.
     let bucket_default = || cluster.properties(&put.key).is_some_and(|properties| properties.sloppy);
     put.options.sloppy.unwrap_or_else(bucket_default)
 }
@@ -57,11 +58,11 @@ impl Coordinator {
         let mut candidates: Vec<NodeId> =
             cluster.map.layout().other_owners(hashed_key.partition, cx.local_id()).collect();
         if is_sloppy(cluster, &put) && !store.owns(hashed_key.partition) {
-            // Skip owners that do not answer: they could hold the put until its deadline, and this node can act as a
-            // fallback now.
+            // Skip unresponsive owners: they could hold the put until its deadline, and this node can act as
+            // a fallback now.
             candidates.retain(|&owner| cluster.peers.state(owner) == MemberState::Alive);
         }
-        // Taken from the end: owners that answer come first, in the order of their slots.
+        // Candidates are popped from the end: live owners first, in replica index order.
         candidates.reverse();
         candidates.sort_by_key(|&owner| std::cmp::Reverse(cluster.peers.state(owner)));
         let (id, deadline) = (cx.next_request_id(), cx.deadline_after(put.options.timeout_ms));
@@ -88,7 +89,7 @@ impl Coordinator {
                 return self.complete_forward(local.cx, id, Err(PutError::Overloaded));
             }
             if let Some(rejection) = rejection.filter(|_| forward.failed.is_empty()) {
-                // No owner was asked, so the reason is this node's own.
+                // No owner was tried, so return this node's own error.
                 return self.complete_forward(local.cx, id, Err(rejection));
             }
             let not_met = QuorumNotMet { required: 1, responded: Vec::new(), failed: forward.failed.clone() };
@@ -98,7 +99,7 @@ impl Coordinator {
         forward.sent_to = Some(owner);
         let ttl = forward.deadline.since(cx.now.monotonic);
         let mut put = forward.put.clone();
-        // The owner gives up a tenth earlier than we do, so that its reply still arrives in time.
+        // The owner gets 90% of the remaining time, so that its reply still arrives before the deadline.
         put.options.timeout_ms = (ttl * 9 / 10_000) as u32;
         let PutId { origin, boot, request } = forward.put_id;
         let header = request_header(cluster, forward.hashed_key.partition);
@@ -106,14 +107,14 @@ impl Coordinator {
         cx.send(owner, id, ttl, PeerMessage::Forward(Box::new(forward)));
     }
 
-    /// Whether this node may coordinate a put that no owner can take.
+    /// Returns `true` if this node may act as a fallback and coordinate a put that no owner accepted.
     fn can_act_as_fallback(&self, local: &mut ShardContext<'_>, id: RequestId) -> bool {
         let Some(PendingForward { hashed_key, put, failed, .. }) = self.forwards.get(&id) else {
             return false;
         };
         let allows_fallback = failed.iter().all(|(_, failure)| failure.allows_fallback());
         let is_fallback = is_sloppy(local.cluster, put) && local.is_fallback(hashed_key.partition);
-        // An amnesiac node does not coordinate, since it may lack versions that it has written. The same holds for owners.
+        // As with owners, a recovering node does not coordinate, because it may lack versions that it wrote.
         let is_recovered = local.store.check_eligible(hashed_key.partition) != Err(Ineligible::Recovering);
         let hint_key = local.cluster.map.hint_key(hashed_key, ReplicaPosition::default());
         let bytes = put.mutation.size() as u64;
@@ -133,7 +134,7 @@ impl Coordinator {
         self.start_put(local, put_id, hashed_key, put);
     }
 
-    /// Another node forwards a put to this one.
+    /// Handles a put forwarded by another node.
     pub fn on_forward(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -145,7 +146,8 @@ impl Coordinator {
         let hashed_key = local.cluster.map.hash_key(put.key.clone());
         let requester = PutRequester::Peer(from, id);
         let put_id = PutId { origin, boot, request };
-        // Check for duplicates first. Answering a duplicate `Overloaded` would say that nothing was written, which may be false.
+        // Check for duplicates first. Responding to a duplicate with `Overloaded` would claim that nothing
+        // was written, which may be false.
         if !self.register_put(local.cx, put_id, &put, requester) {
             return;
         }
@@ -155,6 +157,7 @@ impl Coordinator {
         }
     }
 
+    /// Handles an owner's reply to a forwarded put, and tries the next owner if the put was not started.
     pub fn on_forward_reply(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -181,7 +184,7 @@ impl Coordinator {
         }
     }
 
-    /// The owner has certainly not begun: try the next one.
+    /// Forwards a put to the next owner after `node` definitely did not start it.
     pub(crate) fn on_forward_not_started(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -215,6 +218,7 @@ impl Coordinator {
         self.complete_forward(cx, id, Err(PutError::OutcomeUnknown(node)));
     }
 
+    /// Fails a forwarded put with an unknown outcome when its deadline expires.
     pub fn on_forward_deadline(&mut self, cx: &mut StepContext, id: RequestId) {
         if let Some(node) = self.forwards.get(&id).and_then(|forward| forward.sent_to) {
             self.fail_forward_as_unknown(cx, id, node);

@@ -1,7 +1,8 @@
-//! Gets that this node coordinates.
+//! Coordinates get requests.
 //!
-//! [`Coordinator::on_get`] is the life of a get from top to bottom: all owners or their fallbacks are asked, the client is
-//! answered at R, and owners are repaired that late replies show to lack something.
+//! [`Coordinator::on_get`] drives a get from start to finish. The coordinator queries all owners or their
+//! fallbacks, responds to the client after R replies, and sends read repairs to the owners whose replies,
+//! including late ones, show that they are out of date.
 
 use bytes::Bytes;
 use gramme_api::{BucketProperties, ClientGet, GetResult, HashedKey, Response};
@@ -22,33 +23,34 @@ use crate::put::PutEvent;
 use crate::range::{RangeEvent, ReplicaRows, rows_bytes};
 use crate::{Coordinator, LINGER_US};
 
-/// How long a repair is worth sending, in microseconds.
+/// The time to live of a read repair message, in microseconds.
 const READ_REPAIR_TTL_US: u64 = 5_000_000;
-/// The first and the longest pause before all are asked again for what a session needs, in microseconds.
+/// The initial backoff before a get is retried because its session guarantee was not met, in microseconds.
 const SESSION_MIN_BACKOFF_US: u64 = 20_000;
 const SESSION_MAX_BACKOFF_US: u64 = 1_000_000;
-/// How long the first node may take to send a large value before another is asked, in microseconds.
+/// The time to wait for a large value from one replica before requesting it from another, in microseconds.
 const VALUE_TIMEOUT_US: u64 = 25_000;
-/// How many nodes other than owners are asked for what a session needs.
+/// The maximum number of non-owners queried for the versions that a session requires.
 const MAX_OBSERVERS: usize = 8;
-/// The most contexts that a session may bring, and the most dots in them.
+/// The maximum number of session contexts in one get.
 const MAX_SESSION_CONTEXTS: usize = 64;
 const MAX_SESSION_DOTS: usize = 4_096;
 
-/// From how many bytes on a value may be left out (0 for never), and what else is asked of a replica.
+/// The parameters of a replica read: the size in bytes above which values may be omitted (0 for never), and
+/// optional extras.
 type ReadParams = (u32, Option<Box<peer::ReadExtras>>);
 
-/// A question of a get about versions.
+/// An in-flight follow-up query from a get to one replica about specific versions.
 #[derive(Debug)]
 pub(crate) struct Reading {
     get: RequestId,
     pub(crate) query: DotQuery,
-    /// Whether it was asked for values, not for the fate of versions.
+    /// Whether the query fetches omitted values, as opposed to checking whether the versions were superseded.
     is_value_fetch: bool,
 }
 
 impl Reading {
-    /// Tells the get of the answer.
+    /// Passes the reply to this query to the get's state machine.
     fn apply_reply(&self, get: &mut GetFsm, reply: GetReply, superseded: &[Dot]) -> GetAction {
         match self.is_value_fetch {
             true => get.on_values(self.query.node, reply, superseded),
@@ -57,7 +59,7 @@ impl Reading {
     }
 }
 
-/// The checked parameters of a get.
+/// The validated parameters of a get.
 struct GetParams {
     r: QuorumSpec,
     pr: u8,
@@ -66,38 +68,38 @@ struct GetParams {
     session: Context,
 }
 
-/// Who waits for a get.
+/// The client or operation that is waiting for the result of a get.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum GetRequester {
     Client(ClientRequestId),
-    /// A put that depends on the present value.
+    /// A put that depends on the current value.
     PendingPut(RequestId),
-    /// A page, for the replicas' rows.
+    /// A range query that is waiting for the replicas' rows.
     Range(RequestId),
-    /// A page, for a key on which they differ.
+    /// A range query that is waiting for one key on which the replicas disagree.
     Item(RequestId),
 }
 
-/// A get under way.
+/// An in-flight get coordinated by this node.
 #[derive(Debug)]
 pub(crate) struct PendingGet {
     requester: GetRequester,
     pub(crate) hashed_key: HashedKey,
-    /// Whether a reader sees siblings, or the last writer among them.
+    /// Whether the read returns siblings, as opposed to only the last write.
     allow_mult: bool,
-    /// What the client's session has read or written.
+    /// The versions that the client's session has already read or written.
     session: Context,
     r: QuorumSpec,
     pr: u8,
     sloppy: bool,
-    /// Whether nodes that may keep hints are asked as well.
+    /// Whether nodes that may hold hints have also been queried.
     includes_fallbacks: bool,
-    /// Pause before all are asked again for versions that the session needs, in microseconds.
+    /// The backoff before the get is retried to meet its session guarantee, in microseconds.
     backoff_us: u64,
     pub(crate) fsm: GetFsm,
-    /// The last state that a replica has sent.
+    /// The last object received from a replica, kept to avoid decoding identical replies again.
     last: StoredObject,
-    /// For a page: the rows that are asked for in place of the key, and each replica's reply.
+    /// For a range query, the key range to read instead of a single key, and the rows from each replica.
     key_range: Option<Box<(KeyRange, Vec<ReplicaRows>)>>,
     deadline: Instant,
     memory: MemoryPermit,
@@ -108,7 +110,7 @@ impl PendingGet {
         local.get_result(&self.hashed_key.key, object, self.allow_mult, self.fsm.owners_responded())
     }
 
-    /// Forgets all replies.
+    /// Discards all replies so that the get can be sent again.
     fn restart(&mut self, cluster: &ClusterState) {
         self.fsm = new_get_fsm(cluster, self.hashed_key.partition, self.r, self.pr);
         self.includes_fallbacks = false;
@@ -117,7 +119,7 @@ impl PendingGet {
         self.memory.release();
     }
 
-    /// What owners are asked beyond the key's object.
+    /// Returns the session context and key range to include in replica reads, if there are any.
     fn read_extras(&self) -> Option<Box<peer::ReadExtras>> {
         let build = || {
             Box::new(peer::ReadExtras {
@@ -131,6 +133,7 @@ impl PendingGet {
 }
 
 impl Coordinator {
+    /// Starts a get for a client of this node.
     pub fn start_client_get(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -188,7 +191,7 @@ impl Coordinator {
         self.read_from_all(local, id);
     }
 
-    /// Asks all owners or their fallbacks.
+    /// Sends the read to all owners and assigned fallbacks.
     fn read_from_all(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(get) = self.gets.get_mut(&id) else { return };
         get.fsm.require_session(get.session.clone());
@@ -205,8 +208,7 @@ impl Coordinator {
         }
     }
 
-    /// The life of a get from top to bottom, after all owners were asked. Called with what follows from each reply, failure and
-    /// pause.
+    /// Performs the next action of a get's state machine after a reply, failure or timeout.
     fn on_get(&mut self, local: &mut ShardContext<'_>, id: RequestId, action: GetAction) {
         let Some(get) = self.gets.get_mut(&id) else { return };
         let cx = &mut *local.cx;
@@ -215,7 +217,7 @@ impl Coordinator {
             GetAction::WaitForValue => {
                 cx.timers.set(cx.now.monotonic + VALUE_TIMEOUT_US, Timer::GetValue(id));
             }
-            // A fallback that takes a seat may have what is missing.
+            // A fallback for an unfilled position may have the missing versions.
             GetAction::SessionNotSatisfied if get.fsm.next_unfilled().is_some() => {
                 return self.assign_get_fallbacks(local, id);
             }
@@ -248,7 +250,7 @@ impl Coordinator {
         }
     }
 
-    /// Notes something about a get, and does what follows.
+    /// Applies `update` to a get's state machine and performs the resulting action.
     fn update_get(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -261,8 +263,9 @@ impl Coordinator {
         }
     }
 
-    /// No replica heard so far has all that the session needs. Asks other nodes that may keep it, and after a while all
-    /// again.
+    /// Handles a get whose replies so far lack versions that the session requires.
+    ///
+    /// Queries other nodes that may hold those versions, and then retries the whole get after a backoff.
     fn on_session_not_satisfied(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(get) = self.gets.get_mut(&id) else { return };
         if local.cx.now.monotonic >= get.deadline {
@@ -287,19 +290,20 @@ impl Coordinator {
         observers.into_iter().for_each(|to| self.read_from(local, id, to));
     }
 
-    /// What a session needs may have arrived meanwhile.
+    /// Retries a get after its backoff, because the versions that its session requires may have arrived.
     pub fn on_get_retry(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(get) = self.gets.get_mut(&id).filter(|get| !get.fsm.has_responded()) else { return };
         if local.cx.now.monotonic >= get.deadline {
             return;
         }
-        // Replies to earlier questions are dropped.
+        // Ignore replies to earlier follow-up queries.
         self.queries.retain(|_, pending| pending.get != id);
         get.restart(local.cluster);
         self.read_from_all(local, id);
     }
 
-    /// Partitions have other owners. Gets of their keys begin again under new numbers, so that late replies do not count.
+    /// Restarts the gets whose partitions changed owners, under new request IDs so that late replies are
+    /// ignored.
     pub(crate) fn on_get_layout(&mut self, local: &mut ShardContext<'_>, changed: &[PartitionId]) {
         let is_changed = |get: &PendingGet| changed.binary_search(&get.hashed_key.partition).is_ok();
         let affected: Vec<RequestId> =
@@ -320,19 +324,19 @@ impl Coordinator {
         }
     }
 
-    /// A large value has not come for a while.
+    /// Handles a get's timeout while it is waiting for a large value.
     pub fn on_get_value_timeout(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         self.update_get(local, id, GetFsm::on_value_timeout);
     }
 
-    /// Asks a node, perhaps this one, for what it has of a get's key.
+    /// Sends a get's read to one node, which may be this node.
     fn read_from(&mut self, local: &mut ShardContext<'_>, id: RequestId, to: NodeId) {
         if let Some(get) = self.gets.get(&id) {
             send_read(local, id, get, to, (0, get.read_extras()));
         }
     }
 
-    /// Has fallbacks asked in place of owners that cannot answer.
+    /// Sends a get's read to fallbacks in place of the owners that failed.
     fn assign_get_fallbacks(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         while let Some(get) = self.gets.get_mut(&id).filter(|get| !get.fsm.has_responded())
             && let Some(position) = get.fsm.next_unfilled()
@@ -344,7 +348,7 @@ impl Coordinator {
         }
     }
 
-    /// A node is silent: others are asked as well.
+    /// Sends the gets that are waiting for a suspect node to fallbacks as well.
     pub(crate) fn on_get_peer_suspect(&mut self, local: &mut ShardContext<'_>, node: NodeId) {
         let is_waiting = |get: &PendingGet| get.fsm.is_pending(node) && !get.fsm.has_responded();
         let waiting = self.gets.iter().filter(|(_, get)| is_waiting(get));
@@ -359,7 +363,7 @@ impl Coordinator {
         self.abandon_queries(local, node);
     }
 
-    /// A node does not answer questions about versions. Others may.
+    /// Fails the follow-up queries pending at `node`, so that the gets can query other replicas.
     fn abandon_queries(&mut self, local: &mut ShardContext<'_>, node: NodeId) {
         let pending = self.queries.iter().filter(|(_, pending)| pending.query.node == node);
         for query_id in pending.map(|(query_id, _)| *query_id).collect::<Vec<_>>() {
@@ -390,6 +394,7 @@ impl Coordinator {
         Ok(GetParams { r, pr, allow_mult, sloppy, session })
     }
 
+    /// Handles a replica's reply to a get, a follow-up query or an explain request.
     pub fn on_read_reply(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -400,12 +405,12 @@ impl Coordinator {
         if let Some(pending) = self.queries.remove(&id) {
             return self.on_query_reply(local, from, pending, reply);
         }
-        // Replies that come after the end say nothing that is not in the next hello.
+        // A reply to a finished get can be ignored: the next heartbeat carries the same information.
         let Some(get) = self.gets.get(&id) else { return self.on_explain_reply(local, from, id, reply) };
         let partition = get.hashed_key.partition;
         let has_newer_layout = local.observe_reply(from, partition, &reply.header);
         if has_newer_layout && reply.header.status == ReplicaStatus::StaleEpoch {
-            // The get begins again once this node has that layout.
+            // The get restarts once this node has the newer layout.
             return;
         }
         let rows = reply.extras.as_ref().map_or(0, |extras| rows_bytes(&extras.range_rows));
@@ -419,7 +424,7 @@ impl Coordinator {
             let is_eligible_owner = get.fsm.is_owner(from) && to_replica_error(reply.header.status).is_none();
             key_range.1.push((std::mem::take(&mut extras.range_rows), is_eligible_owner));
         }
-        // Most replicas have the same state, which is decoded once.
+        // Most replicas return the same object, so it is decoded only once.
         if get.last != reply.object {
             get.last = reply.object;
         }
@@ -431,13 +436,13 @@ impl Coordinator {
         self.on_get(local, id, action);
     }
 
-    /// Counts what a get has been sent, if there is room for it.
+    /// Charges a reply's `bytes` to a get. Returns `false` if that would exceed the memory limit.
     fn reserve_memory(&mut self, cx: &StepContext, get: RequestId, bytes: usize) -> bool {
         let max = cx.limits.in_flight_bytes;
         self.gets.get_mut(&get).is_none_or(|get| get.memory.try_grow(bytes, max))
     }
 
-    /// Asks for the fate of versions, or for their values.
+    /// Sends follow-up queries that check whether versions were superseded, or that fetch their values.
     fn send_queries(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -485,7 +490,7 @@ impl Coordinator {
         });
     }
 
-    /// If `id` is a question about versions, it will not be answered.
+    /// Fails the follow-up query with ID `id`, if there is one.
     pub(crate) fn on_query_failure(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -511,7 +516,9 @@ impl Coordinator {
         self.update_get(local, id, |request| request.on_reply(node, GetReply::Failed(failure)));
     }
 
-    /// Answers whoever waits for a get. A client is shown what it may see, a put gets all that was found.
+    /// Delivers the result of a get to its requester.
+    ///
+    /// A client receives only the visible versions. A put receives the full merged object.
     fn respond_get(&mut self, local: &mut ShardContext<'_>, id: RequestId, result: Result<Object, GetError>) {
         let Some(get) = self.gets.get_mut(&id) else { return };
         match get.requester {
@@ -537,7 +544,7 @@ impl Coordinator {
         }
     }
 
-    /// Everybody has been heard: sends the replicas what they lack.
+    /// Removes a completed get and sends read repairs to the out-of-date replicas.
     fn finish_get(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(get) = self.gets.remove(&id) else { return };
         self.queries.retain(|_, pending| pending.get != id);
@@ -546,7 +553,8 @@ impl Coordinator {
         for repair in get.fsm.read_repairs() {
             let stored = Bytes::from(repair.object.encode());
             if stored.len() as u64 > limits::MAX_STORED_OBJECT_BYTES {
-                // No replica could store it or pass it on. A reader sees all of it, and can replace it.
+                // No replica could store or forward the object. A reader still sees all of it and can
+                // overwrite it.
                 cx.stats.repairs_too_large += 1;
                 continue;
             }
@@ -560,6 +568,7 @@ impl Coordinator {
         }
     }
 
+    /// Handles the expiry of a get's deadline.
     pub fn on_get_deadline(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         self.update_get(local, id, GetFsm::on_deadline);
     }
@@ -578,8 +587,9 @@ impl Coordinator {
     }
 }
 
-/// The owner that sends its values whatever their size: this node if it is an owner whose copy counts, else an owner that
-/// answers.
+/// Chooses the owner that must send values regardless of their size.
+///
+/// This is the local node if it is a quorum-eligible owner and not overloaded, and otherwise a live owner.
 fn value_source(local: &ShardContext<'_>, get: &PendingGet) -> NodeId {
     let (local_id, request) = (local.cx.local_id(), &get.fsm);
     let is_alive =
@@ -589,7 +599,7 @@ fn value_source(local: &ShardContext<'_>, get: &PendingGet) -> NodeId {
     if request.is_owner(local_id) && request.is_pending(local_id) && is_eligible {
         return local_id;
     }
-    // Owners in this node's own zone first, where the way is short.
+    // Prefer owners in this node's zone, which have lower latency.
     let (map, mut owners) =
         (&local.cluster.map, request.participants().filter(|&node| request.is_owner(node)));
     let is_same_zone = |node: &NodeId| map.zone(*node) == map.zone(local_id);
@@ -598,7 +608,7 @@ fn value_source(local: &ShardContext<'_>, get: &PendingGet) -> NodeId {
     near.or_else(|| owners.find(is_alive)).unwrap_or(local_id)
 }
 
-/// All that a session's contexts cover.
+/// Verifies a session's signed contexts and joins them into one.
 fn session_context(cx: &StepContext, key: &Key, contexts: &[Bytes]) -> Result<Context, GetError> {
     let mut session = Context::new();
     for context in contexts.iter().take(MAX_SESSION_CONTEXTS + 1) {
@@ -610,7 +620,7 @@ fn session_context(cx: &StepContext, key: &Key, contexts: &[Bytes]) -> Result<Co
     Ok(session)
 }
 
-/// A replica's reply, as it is counted.
+/// Converts a replica's reply into an input for the get state machine.
 pub(crate) fn to_get_reply(header: &ReplyHeader, object: &mut StoredObject) -> GetReply {
     match (to_replica_error(header.status), object.object()) {
         (None, Ok(object)) => GetReply::Object(object),
@@ -645,7 +655,7 @@ fn send_read(
     cx.send(to, id, ttl, PeerMessage::Read(read));
 }
 
-/// A get that asks a partition's owners for R replies, of which `pr` must come from owners themselves.
+/// Creates the state machine for a get that requires R replies, `pr` of them from owners.
 fn new_get_fsm(cluster: &ClusterState, partition: PartitionId, r: QuorumSpec, pr: u8) -> GetFsm {
     GetFsm::new(&cluster.map.read_sets(partition, r), cluster.map.read_primaries(partition, pr))
 }

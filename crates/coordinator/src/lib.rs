@@ -32,14 +32,14 @@ pub use export::{ClientExport, ExportKind, hash_range_in};
 pub use memory::RequestMemory;
 pub use put::PutEvent;
 
-/// Time for which a request waits for late replies after its quorum, in microseconds.
+/// The time that a request waits for late replies after reaching its quorum, in microseconds.
 const LINGER_US: u64 = 2_000_000;
 
-/// All requests that this node coordinates or forwards, by number.
+/// The state of all requests that one shard coordinates or forwards, by request ID.
 #[derive(Debug, Default)]
 pub struct Coordinator {
     gets: BTreeMap<RequestId, Box<PendingGet>>,
-    /// Open questions of gets about versions, by number.
+    /// The in-flight follow-up queries of gets, by request ID.
     queries: BTreeMap<RequestId, Reading>,
     puts: BTreeMap<RequestId, Box<PendingPut>>,
     forwards: BTreeMap<RequestId, PendingForward>,
@@ -47,37 +47,38 @@ pub struct Coordinator {
     ranges: BTreeMap<RequestId, PendingRange>,
     explains: BTreeMap<RequestId, PendingExplain>,
     exports: BTreeMap<RequestId, PendingExport>,
-    /// When the pace of background work allows the next excerpt.
+    /// The earliest time at which the background throttle allows the next export response.
     next_export_at: Instant,
     dedup: DedupTable,
-    /// Nodes that have asked for this node's progress, each with the puts that must end first.
+    /// The peers that requested this node's replication progress, each with the puts that must finish first.
     progress_waiters: Vec<(ReplyTo, BTreeSet<PutId>)>,
     memory: RequestMemory,
 }
 
 impl Coordinator {
-    /// Counts the bytes of its requests with those of other lanes.
+    /// Creates a coordinator that shares the request memory counter `memory` with the other shards.
     pub fn new(memory: RequestMemory) -> Self {
         Self { memory, ..Self::default() }
     }
 
-    /// How many requests are under way, including answered ones that still listen for late replies.
+    /// Returns the number of in-flight requests, including requests that have responded and are waiting for
+    /// late replies.
     pub fn in_flight(&self) -> usize {
         let reads = self.gets.len() + self.lists.len() + self.explains.len() + self.exports.len();
         reads + self.puts.len() + self.forwards.len()
     }
 
-    /// Whether no further request may begin.
+    /// Returns `true` if new requests must be rejected because of load.
     ///
-    /// Only unanswered requests count fully. One slow replica keeps many answered requests open, and that must not make a
-    /// healthy quorum refuse work.
+    /// Only requests that have not responded yet count fully toward the limit. One slow replica keeps many
+    /// completed requests open, which must not make a healthy quorum reject work.
     fn is_overloaded(&self, cx: &StepContext) -> bool {
         let max = cx.max_requests();
         let is_full = self.memory.is_full(cx.limits.in_flight_bytes);
         cx.open_requests > max || self.in_flight() >= 4 * max || is_full
     }
 
-    /// A request has certainly not been done by `to`.
+    /// Handles a request that `to` definitely did not execute.
     pub fn on_undelivered(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -94,13 +95,14 @@ impl Coordinator {
         self.on_explain_failure(local, id, to, failure);
     }
 
-    /// A node is silent, so others are asked as well.
+    /// Sends the gets and puts that are waiting for a suspect node to fallbacks as well.
     pub fn on_peer_suspect(&mut self, local: &mut ShardContext<'_>, node: NodeId) {
         self.on_get_peer_suspect(local, node);
         self.on_put_peer_suspect(local, node);
     }
 
-    /// A node is gone, and will not answer. What it was asked to write may have been done.
+    /// Fails all replica requests pending at a node that is down. Writes sent to it may still have been
+    /// applied.
     pub fn on_peer_down(&mut self, local: &mut ShardContext<'_>, node: NodeId) {
         self.on_forward_peer_down(local, node);
         for id in self.waiting_for(node) {
@@ -108,7 +110,7 @@ impl Coordinator {
         }
     }
 
-    /// The requests that wait for a node's answer, without forwarded puts.
+    /// Returns the requests that are waiting for a reply from `node`, excluding forwarded puts.
     fn waiting_for(&self, node: NodeId) -> Vec<RequestId> {
         let queries = self.queries.iter().filter(|(_, pending)| pending.query.node == node);
         let gets = self.gets.iter().filter(|(_, get)| get.fsm.is_pending(node));
@@ -119,7 +121,8 @@ impl Coordinator {
         ids.chain(exports.map(|(id, _)| id)).chain(queries.map(|(id, _)| id)).copied().collect()
     }
 
-    /// The partitions `changed`, in ascending order, have other owners: requests for their keys begin again.
+    /// Restarts the requests for partitions whose owners changed. `changed` must be sorted in ascending
+    /// order.
     pub fn on_layout(&mut self, local: &mut ShardContext<'_>, changed: &[PartitionId]) {
         self.update_partitions(local.cluster.map.layout());
         self.on_get_layout(local, changed);
@@ -128,7 +131,7 @@ impl Coordinator {
         self.on_export_layout(local);
     }
 
-    /// Partitions may have been split: updates where the keys are.
+    /// Recomputes the partition of each in-flight request, because partitions may have been split.
     fn update_partitions(&mut self, layout: &Layout) {
         let gets = self.gets.values_mut().map(|get| &mut get.hashed_key);
         let puts = self.puts.values_mut().map(|put| &mut put.hashed_key);
@@ -139,7 +142,8 @@ impl Coordinator {
         }
     }
 
-    /// This node's own copies turn out not to count. Then neither does what they have answered.
+    /// Stops counting this node's own replies toward quorums for the partitions that are no longer
+    /// quorum-eligible.
     pub fn exclude_own_replies(&mut self, local: &mut ShardContext<'_>) {
         self.exclude_own_reads(local);
         self.exclude_own_acks(local);

@@ -1,11 +1,11 @@
-//! Listing the keys of a bucket, or of a type: partition by partition, a page of rows at a time.
+//! Lists the keys of a bucket or bucket type, one partition and one page of rows at a time.
 //!
-//! For each partition one owner is asked: this node, or one that is alive. So a listing is weak: it shows what one replica
-//! has, and concurrent writes may or may not appear. It is also costly, because every row is read. It needs no more memory
-//! than one page at either end.
+//! One owner is queried per partition: this node if possible, or else a live owner. A listing is therefore
+//! weakly consistent: it reflects a single replica, and concurrent writes may or may not appear. It is also
+//! expensive, because every row is read. It needs memory for only one page on each side.
 //!
-//! Each page is requested under a new number, which becomes the listing's number. Under one number for all pages, a late or
-//! repeated reply would pass for the next page, and keys would show twice.
+//! Each page is requested under a new request ID, which becomes the listing's ID. With one ID for all pages,
+//! a late or duplicate reply would be mistaken for the next page, and keys would appear twice.
 
 use bytes::Bytes;
 use gramme_api::{ClientListKeys, Cursor, HashedKey, KeysPage, Response};
@@ -21,18 +21,18 @@ use gramme_wire::peer::{ListKeys, ListKeysReply, ReplicaStatus};
 
 use crate::Coordinator;
 
-/// Rows after which a page of keys is returned, however few of them match.
+/// The number of scanned rows after which a listing responds, however few keys matched.
 const MAX_ROWS_PER_RESPONSE: usize = 8 * PAGE_ROWS;
 
-/// A page of a listing under way.
+/// An in-flight request for one page of a key listing.
 #[derive(Debug)]
 pub(crate) struct PendingList {
     request_id: ClientRequestId,
     bucket_type: String,
     bucket: Option<Bytes>,
-    /// Where the listing stands.
+    /// The position from which the listing continues.
     cursor: Cursor,
-    /// Owners of the present partition that have not been asked, the next one last.
+    /// The owners of the current partition that have not been tried, in reverse order.
     candidates: Vec<NodeId>,
     pub(crate) sent_to: Option<NodeId>,
     failed: Vec<(NodeId, ReplicaError)>,
@@ -48,6 +48,7 @@ impl PendingList {
 }
 
 impl Coordinator {
+    /// Starts a client's request for one page of a key listing.
     pub fn start_list(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -83,7 +84,7 @@ impl Coordinator {
         self.list_partition(local, id);
     }
 
-    /// Begins with the present partition: sorts its owners, the best one last.
+    /// Starts listing the current partition at its most suitable owner.
     fn list_partition(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(list) = self.lists.get_mut(&id) else { return };
         let partition = list.partition(local.cluster);
@@ -102,7 +103,7 @@ impl Coordinator {
         self.list_next(local, id);
     }
 
-    /// Adapts listings to a new layout. In partitions with new owners, these are asked.
+    /// Redirects key listings to the new owners of the partitions in `changed`.
     pub(crate) fn on_list_layout(&mut self, local: &mut ShardContext<'_>, changed: &[PartitionId]) {
         let is_changed = |list: &PendingList| changed.binary_search(&list.partition(local.cluster)).is_ok();
         let lists = self.lists.iter().filter(|(_, list)| is_changed(list));
@@ -111,7 +112,7 @@ impl Coordinator {
         }
     }
 
-    /// Asks the next owner for a page.
+    /// Requests a page of keys from the next candidate owner.
     fn list_next(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(list) = self.lists.get_mut(&id) else { return };
         let Some(owner) = list.candidates.pop() else {
@@ -143,6 +144,7 @@ impl Coordinator {
         );
     }
 
+    /// Handles an owner's page of keys for a listing.
     pub fn on_list_keys_reply(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -153,7 +155,7 @@ impl Coordinator {
         let Some(list) = self.lists.get_mut(&id).filter(|list| list.sent_to == Some(from)) else { return };
         let has_newer_layout = local.observe_epoch(from, list.partition(local.cluster), &reply.header);
         if has_newer_layout && reply.header.status == ReplicaStatus::StaleEpoch {
-            // This page is requested again once this node has that layout.
+            // The page is requested again once this node has the newer layout.
             return;
         }
         if let Some(failure) = to_replica_error(reply.header.status) {
@@ -165,7 +167,8 @@ impl Coordinator {
         self.on_page(local, id, next);
     }
 
-    /// A page has arrived. `next` is where the partition continues, if it does.
+    /// Advances a listing after a page has arrived. `next` is the key to resume after, or `None` at the end
+    /// of the partition.
     fn on_page(&mut self, local: &mut ShardContext<'_>, id: RequestId, next: Option<HashedKey>) {
         let Some(list) = self.lists.get_mut(&id) else { return };
         let has_more = next.is_some();
@@ -178,7 +181,7 @@ impl Coordinator {
             return self.complete_list(local.cx, id, Ok(KeysPage { keys, next: None }));
         };
         list.cursor = next;
-        // The next page may be for another lane.
+        // The next page may belong to another shard.
         if !local.cx.contains(list.partition(local.cluster))
             || list.rows >= MAX_ROWS_PER_RESPONSE
             || list.keys.len() >= PAGE_ROWS
@@ -201,11 +204,13 @@ impl Coordinator {
     ) {
         if let Some(list) = self.lists.get_mut(&id).filter(|list| list.sent_to == Some(node)) {
             list.failed.push((node, failure));
-            // Another owner has other rows, but in the same order, so it continues from the same key.
+            // Another owner may have different rows, but in the same order, so it continues from the same
+            // key.
             self.list_next(local, id);
         }
     }
 
+    /// Fails a key listing whose deadline has expired.
     pub fn on_list_deadline(&mut self, cx: &mut StepContext, id: RequestId) {
         if let Some(list) = self.lists.get(&id) {
             let failed = list.sent_to.map(|node| (node, ReplicaError::Timeout)).into_iter().collect();

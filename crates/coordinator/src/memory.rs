@@ -1,26 +1,28 @@
-//! Limits the memory of requests under way.
+//! Limits the memory used by in-flight requests.
 //!
-//! Their number is limited, but a value may have a byte or a megabyte. While a disk or a replica is slow, thousands of
-//! requests for large values would fill the memory. So the bytes of clients' writes and of replies to reads are counted
-//! until the request is answered. After that, it waits at most two seconds for the last replicas.
+//! The number of requests is limited, but a value can be anything from a byte to a megabyte. While a disk or
+//! replica is slow, thousands of requests for large values would exhaust memory. The bytes of client writes
+//! and read replies are therefore tracked until the response is sent. After that, a request waits at most two
+//! seconds for the remaining replicas.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Replies up to this size in bytes are always taken: they report a request's outcome.
+/// The maximum size in bytes of a reply that is accepted regardless of the memory limit. Small replies carry
+/// a request's outcome.
 const SMALL_REPLY_BYTES: u64 = 4 << 10;
 
-/// The bytes of all requests of a node.
+/// A node-wide counter of the bytes held by in-flight requests.
 #[derive(Clone, Debug, Default)]
 pub struct RequestMemory(Arc<AtomicU64>);
 
 impl RequestMemory {
-    /// Whether `most` bytes or more are taken.
+    /// Returns `true` if at least `max_bytes` are in use.
     pub(crate) fn is_full(&self, max_bytes: u64) -> bool {
         self.0.load(Ordering::Relaxed) >= max_bytes
     }
 
-    /// Counts the bytes of one request until the result is dropped.
+    /// Charges `bytes` for one request until the returned permit is dropped.
     pub(crate) fn acquire(&self, bytes: usize) -> MemoryPermit {
         let mut permit = MemoryPermit { total: Arc::clone(&self.0), bytes: 0 };
         permit.add(bytes as u64);
@@ -28,7 +30,7 @@ impl RequestMemory {
     }
 }
 
-/// The bytes of one request.
+/// The memory charged to one request, released on drop.
 #[derive(Debug)]
 pub(crate) struct MemoryPermit {
     total: Arc<AtomicU64>,
@@ -41,7 +43,8 @@ impl MemoryPermit {
         self.total.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Takes more, unless all requests together would then have more than `most` bytes.
+    /// Charges `bytes` more to the request. Returns `false` if the node's total would exceed `max_bytes`,
+    /// unless the reply is small.
     pub(crate) fn try_grow(&mut self, bytes: usize, max_bytes: u64) -> bool {
         let bytes = bytes as u64;
         let fits = bytes <= SMALL_REPLY_BYTES || self.total.load(Ordering::Relaxed) + bytes <= max_bytes;
@@ -51,7 +54,7 @@ impl MemoryPermit {
         fits
     }
 
-    /// The request is answered.
+    /// Releases all bytes charged to the request.
     pub(crate) fn release(&mut self) {
         self.total.fetch_sub(std::mem::take(&mut self.bytes), Ordering::Relaxed);
     }

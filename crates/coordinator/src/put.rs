@@ -1,28 +1,27 @@
-//! Puts that this node coordinates, as an owner of the key, or as a fallback if no owner can be reached.
+//! Coordinates put requests, as an owner of the key or, if no owner is reachable, as a fallback.
 //!
-//! [`Coordinator::on_put`] is the life of a put from top to bottom: read the present value if the write depends on it, decide
-//! ([`gramme_object::Object::apply`]), store here and at the other owners, answer at W, and go on until all have been heard.
+//! [`Coordinator::on_put`] drives a put from start to finish. It reads the current value if the write depends
+//! on it, applies the mutation ([`gramme_object::Object::apply`]), stores the result locally and on the other
+//! owners, responds after W acknowledgments, and then waits for the remaining replicas.
 //!
 //! # Admission
 //!
-//! Whether this node may take a put, and what the put needs. What it cannot do soon and well is left to another owner.
+//! A put that this node cannot coordinate promptly and safely is left to another owner.
 //!
-//! # Response
+//! # Response context
 //!
-//! When a put is answered, and with which context.
-//!
-//! A writer's new context covers what it had read and its own write, no more. If its version is the only live one, it gets
-//! the object's context, which means the same and does not grow. If another version remains beside its own, and the writer
-//! goes on from its own answers, the versions that it has replaced are left out of the context once every owner has merged
-//! and synced the write. Until then a loss of power could bring them back, so they must be named.
+//! The context returned to a writer covers only the versions that it had read and its own write. If its
+//! version is the only live one, it gets the object's context, which is equivalent and does not grow. If a
+//! sibling remains and the writer chains puts using the returned contexts, the versions that it superseded
+//! are omitted from the context once every owner has merged and synced the write. Until then a power failure
+//! could bring them back, so the context must list them.
 //!
 //! # Layout changes
 //!
-//! Puts that are under way when their partitions get other owners.
-//!
-//! What the old owners acknowledged says nothing about the new ones. So a put counts from zero, with the same dot, under a
-//! new number, so that late replies do not count. A put that has written nothing begins from the start, because even the
-//! place to store it may have changed.
+//! When a partition changes owners while a put is in flight, acknowledgments from the old owners prove
+//! nothing about the new ones. The put therefore restarts its quorum with the same dot, under a new request
+//! ID so that late replies are ignored. A put that has written nothing yet restarts from the beginning,
+//! because even its local storage location may have changed.
 
 use std::sync::Arc;
 
@@ -56,65 +55,69 @@ use crate::get::GetRequester;
 use crate::memory::MemoryPermit;
 use crate::{Coordinator, LINGER_US};
 
-/// How long a put is remembered after its deadline, in microseconds: a duplicate may be late.
+/// The time for which a put stays in the deduplication table after its deadline, in microseconds. A duplicate
+/// may arrive late.
 const DEDUP_GRACE_US: u64 = 5_000_000;
-/// How long a put waits for owners beyond its quorum so that its context gets shorter, in microseconds.
+/// The time that a put waits for the owners beyond its quorum in order to return a shorter context, in
+/// microseconds.
 const SHORT_CONTEXT_TIMEOUT_US: u64 = 100_000;
-/// How long a batch that somebody waits for may take before new puts are refused, in microseconds.
+/// The maximum time that a batch with waiters may remain unsynced before new puts are rejected, in
+/// microseconds.
 const MAX_DISK_LAG_US: u64 = 1_000_000;
-/// How long the answer to a forwarded put is worth sending, in microseconds.
+/// The time to live of the reply to a forwarded put, in microseconds.
 const REPLY_TTL_US: u64 = 5_000_000;
-/// A writer whose context has at most this many dots does not wait for a shorter one.
+/// The maximum number of extra dots in a writer's context for which a put does not wait to shorten the
+/// context.
 const SHORT_CONTEXT_DOTS: usize = 16;
 
-/// What a put hears.
+/// An event that advances a put's state machine.
 pub enum PutEvent {
-    /// It begins.
+    /// The put has started.
     Started,
-    /// The present value was read from R owners, or could not be.
+    /// The quorum read of the current value succeeded or failed.
     ReadCompleted(Result<Object, GetError>),
-    /// Its key is loaded, or cannot be read.
+    /// Loading the key from local storage succeeded or failed.
     Loaded(Result<(), LoadFailed>),
-    /// A replica has answered, or will not.
+    /// A replica responded or failed.
     ReplicaResponded(PutAction),
 }
 
-/// A put under way.
+/// An in-flight put coordinated by this node.
 #[derive(Debug)]
 pub(crate) struct PendingPut {
     put_id: PutId,
     pub(crate) hashed_key: HashedKey,
-    /// The requested change, until it is decided.
+    /// The requested mutation, until it is applied.
     mutation: Option<Mutation>,
     /// The value read from R owners, if the mutation depends on it.
     current: Option<Object>,
     properties: BucketProperties,
-    /// Whether fallbacks may stand in.
+    /// Whether fallbacks may replace owners.
     sloppy: bool,
     quorum: QuorumSpec,
     options: PutOptions,
-    /// How the present value is read.
+    /// The options for reading the current value.
     read_options: GetOptions,
     pub(crate) fsm: PutFsm,
     durability: PutDurability,
     deadline: Instant,
-    /// Earliest possible time of the write, in milliseconds since 1970.
+    /// The earliest possible time of the write, as Unix time in milliseconds.
     applied_at_ms: u64,
-    /// The write as it was sent. `None` before that.
+    /// The write that was sent to the replicas, or `None` if it has not been sent yet.
     pub(crate) write: Option<PreparedWrite>,
-    /// The acknowledgements known at the quorum, until the answer is sent.
+    /// The acknowledgments known when the quorum was reached. Cleared once the response is sent.
     receipt: Option<Receipt>,
     memory: MemoryPermit,
 }
 
 impl PendingPut {
-    /// Notes that owners which have not answered may lack the write.
+    /// Marks the replicas that have not responded as possibly missing the write.
     fn mark_pending_stale(&self, cx: &mut StepContext) {
         let unresponsive = self.fsm.participants().filter(|node| self.fsm.is_pending(*node));
         unresponsive.for_each(|node| cx.mark_stale(node));
     }
 
-    /// Has fallbacks, perhaps this node, take the seats of owners that have not answered lately.
+    /// Assigns fallbacks, possibly including this node, to the positions of unresponsive owners.
     fn assign_initial_fallbacks(&mut self, local: &mut ShardContext<'_>) {
         if !self.sloppy {
             return;
@@ -128,7 +131,7 @@ impl PendingPut {
         assign_fallbacks_for_unreachable(local, partition, &mut self.fsm, own_position);
     }
 
-    /// Whether the put's own version is the only live one.
+    /// Returns `true` if the put's own version is the only live version of the key.
     fn is_only_version(&self) -> bool {
         self.write.as_ref().is_some_and(|prepared| prepared.state.versions().len() == 1)
     }
@@ -139,7 +142,7 @@ impl PendingPut {
         })
     }
 
-    /// Whether the answer must wait although the quorum is reached.
+    /// Returns `true` if the response must be delayed even though the quorum was reached.
     fn must_wait(&self) -> bool {
         let is_stored = self.write.as_ref().is_some_and(|prepared| prepared.is_stored);
         match self.options.return_body || self.should_shorten_context() && self.is_only_version() {
@@ -149,21 +152,22 @@ impl PendingPut {
     }
 }
 
-/// A write, kept to be sent again with the same dot: in a later epoch, or to a fallback.
+/// A write that is retained so that it can be resent with the same dot, in a later partition epoch or to a
+/// fallback.
 #[derive(Debug)]
 pub(crate) struct PreparedWrite {
     dot: Dot,
-    /// The writer's context.
+    /// The context that the writer supplied.
     writer_context: Context,
     object: Bytes,
-    /// The state that is stored here.
+    /// The key's state as stored on this node.
     state: Arc<Object>,
-    /// Whether it is as durable here as requested.
+    /// Whether the local write has reached the requested durability.
     is_stored: bool,
     replies: Replies,
 }
 
-/// How durable the copies of a put must be before they are acknowledged.
+/// The durability that the local and remote replicas must reach before they acknowledge a put.
 #[derive(Clone, Copy, Debug)]
 struct PutDurability {
     own: DurabilityLevel,
@@ -177,8 +181,9 @@ impl PutDurability {
         if is_own { self.own } else { self.others }
     }
 
-    /// The bucket's durability, raised if the request wants `synced` acknowledgements. The first of these is the
-    /// coordinator's own, if its copy `counts`.
+    /// Returns the bucket's durability, raised if the request requires `synced` synced acknowledgments.
+    ///
+    /// If `is_eligible` is set, the coordinator's own replica provides the first of them.
     const fn for_bucket(durability: BucketDurability, synced: u8, is_eligible: bool) -> Self {
         let others = synced > if is_eligible { 1 } else { 0 };
         let (own, others) = match durability {
@@ -195,9 +200,9 @@ const fn level(synced: bool) -> DurabilityLevel {
 }
 
 impl Coordinator {
-    /// The life of a put, from top to bottom. Called with each event of it.
+    /// Advances a put's state machine with `event`.
     pub fn on_put(&mut self, local: &mut ShardContext<'_>, id: RequestId, event: PutEvent) {
-        // The put may have been given up meanwhile.
+        // The put may already have been abandoned.
         let Some(put) = self.puts.get_mut(&id) else { return };
         let action = match event {
             PutEvent::Started if put.mutation.as_ref().is_some_and(Mutation::depends_on_value) => {
@@ -225,7 +230,7 @@ impl Coordinator {
                 }
                 Ok(CommandOutcome::Changed(result, replies)) => {
                     store_and_replicate(local, id, put, result, replies);
-                    // A touch came without the value that it now keeps in memory.
+                    // A touch arrives without a value, but now holds the value in memory.
                     let bytes = put.write.as_ref().map_or(0, |prepared| prepared.object.len());
                     put.memory = self.memory.acquire(bytes);
                     PutAction::Wait
@@ -250,13 +255,14 @@ impl Coordinator {
             }
         }
         self.respond_put(local.cx, id);
-        // Also after the client is answered, since there should be as many copies as slots.
+        // Continue after the response, so that every replica position receives the write.
         self.assign_put_fallbacks(local, id);
         if self.puts.get(&id).is_some_and(|put| put.fsm.is_complete() && put.receipt.is_none()) {
             self.finish_put(local.cx, id);
         }
     }
 
+    /// Starts a put for a client of this node, forwarding it if this node cannot coordinate it.
     pub fn start_client_put(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -281,7 +287,8 @@ impl Coordinator {
         if !self.register_put(local.cx, put_id, &put, requester) {
             return;
         }
-        // After the duplicates: the first copy of a put may have been stored before the bucket became read-only.
+        // Checked after deduplication: the original put may have been stored before the bucket became
+        // read-only.
         if !restores && local.cluster.properties(&put.key).is_some_and(|properties| properties.read_only) {
             return self.complete(local.cx, put_id, Err(PutError::ReadOnly));
         }
@@ -291,8 +298,11 @@ impl Coordinator {
         }
     }
 
-    /// Whether a put is not a duplicate. The sender of a duplicate gets the first one's answer. This is checked before a put
-    /// is coordinated and before it is forwarded: two copies of one put must not reach two owners.
+    /// Registers a put for deduplication. Returns `false` if it is a duplicate, whose sender gets the
+    /// original's outcome.
+    ///
+    /// This runs before a put is coordinated or forwarded, so that duplicates cannot reach two different
+    /// owners.
     pub(crate) fn register_put(
         &mut self,
         cx: &mut StepContext,
@@ -306,7 +316,7 @@ impl Coordinator {
             DedupResult::New => return true,
             DedupResult::Reused(requester) => send_outcome(cx, requester, Err(PutError::RequestReused)),
             DedupResult::InFlight => cx.stats.puts_deduplicated += 1,
-            // Not `Overloaded`, which would say that nothing was begun: the first one was.
+            // Not `Overloaded`, which would claim that nothing was started. The original put was.
             DedupResult::TooManyWaiters(requester) => {
                 let local_id = cx.local_id();
                 send_outcome(cx, requester, Err(PutError::OutcomeUnknown(local_id)));
@@ -319,7 +329,7 @@ impl Coordinator {
         false
     }
 
-    /// Whether this node may coordinate a put, or why another owner should.
+    /// Checks whether this node can coordinate a put as an owner. An error means that another owner should.
     pub(crate) fn check_can_coordinate(
         &self,
         local: &ShardContext<'_>,
@@ -340,15 +350,15 @@ impl Coordinator {
         self.check_can_write(local, put)
     }
 
-    /// Whether this node's disk and clock allow it to coordinate a put.
+    /// Checks whether this node's disk and clock allow it to coordinate a put.
     pub(crate) fn check_can_write(&self, local: &ShardContext<'_>, put: &peer::Put) -> Result<(), PutError> {
         let ShardContext { cx, cluster, store } = local;
         let has_value = !put.mutation.op.is_delete();
         if !cx.has_disk_space_for(has_value) {
             return Err(PutError::DiskFull);
         }
-        // If the disk is more than a second behind, refuse now with `Overloaded`, so that another owner or a retry can serve the
-        // put.
+        // If the disk is more than a second behind, reject the put now with `Overloaded`, so that another
+        // owner or a retry can serve it.
         let is_disk_lagging =
             cx.oldest_unsynced_at.is_some_and(|since| since + MAX_DISK_LAG_US <= cx.now.monotonic);
         if is_disk_lagging || store.is_full(cx, Priority::Foreground) {
@@ -358,14 +368,15 @@ impl Coordinator {
         let depends_on_clock = properties.is_some_and(|properties| {
             !properties.allow_mult || has_value && put.mutation.expiry.expires_at(properties.ttl, 0).is_some()
         });
-        // A start that has met nobody cannot know. Its copy does not count anyway.
+        // A node that has not reached any peer since it started cannot check its clock. Its replica is not
+        // quorum-eligible anyway.
         if depends_on_clock && (!cluster.clock.has_samples() || cluster.clock.skew(cx.now).is_some()) {
             return Err(PutError::ClockSkew);
         }
         Ok(())
     }
 
-    /// Coordinates a put.
+    /// Starts coordinating a put on this node.
     pub(crate) fn start_put(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -379,7 +390,7 @@ impl Coordinator {
                 Err(error) => return self.complete(local.cx, put_id, Err(error)),
             };
         local.cx.stats.puts_coordinated += 1;
-        // A fallback keeps what it coordinates as a hint for the owner of the first slot.
+        // A fallback stores the puts that it coordinates as hints for the first owner.
         let hashed_key = match local.store.owns(hashed_key.partition) {
             true => hashed_key,
             false => {
@@ -387,7 +398,8 @@ impl Coordinator {
             }
         };
         let peer::Put { mutation, options, read_options, .. } = request;
-        // While the partition moves, each set of owners needs a synced copy, and this node may be in only one of them.
+        // During a transfer, each owner set needs a synced replica, and this node may be in only one of the
+        // sets.
         let is_in_all = local.cluster.map.is_in_all_sets(hashed_key.partition, local.cx.local_id());
         let is_eligible = local.store.check_eligible(hashed_key.partition).is_ok() && is_in_all;
         let durability = match mutation
@@ -395,7 +407,8 @@ impl Coordinator {
             .as_ref()
             .is_some_and(|read| should_shorten_context(read, options.return_body))
         {
-            // About every sixteenth put of a chain. The answer may then be short, whatever durability the bucket has.
+            // This applies to about every sixteenth put in a chain. Syncing allows a short context regardless
+            // of the bucket's durability.
             true => PutDurability::SYNCED,
             false => PutDurability::for_bucket(properties.durability, requirements.dw, is_eligible),
         };
@@ -445,7 +458,7 @@ impl Coordinator {
         Ok((properties, quorum, requirements))
     }
 
-    /// Reads the value that a put depends on, as a client would.
+    /// Starts a quorum read of the value that a put depends on.
     fn read_for_put(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(put) = self.puts.get(&id) else { return };
         let timeout_ms = (put.deadline.since(local.cx.now.monotonic) / 1_000) as u32;
@@ -454,6 +467,7 @@ impl Coordinator {
         self.start_get(local, GetRequester::PendingPut(id), key, &read_options);
     }
 
+    /// Handles a replica's reply to a put.
     pub fn on_write_reply(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -462,7 +476,7 @@ impl Coordinator {
         reply: WriteReply,
     ) {
         let id = if planted!(OldReply) { self.other_put(id, from) } else { id };
-        // Replies that come after the end say nothing that is not in the next hello.
+        // A reply to a finished put can be ignored: the next heartbeat carries the same information.
         let Some(put) = self.puts.get_mut(&id) else { return };
         let partition = put.hashed_key.partition;
         let is_own = from == local.cx.local_id();
@@ -471,10 +485,10 @@ impl Coordinator {
         }
         let has_newer_layout = local.observe_reply(from, partition, &reply.header);
         let status = to_replica_error(reply.header.status);
-        // A write that was done under a later layout may have come too late for the new owners' copy.
+        // A write applied under a newer layout may have been too late for the transfer to the new owners.
         let is_void = has_newer_layout && matches!(status, None | Some(ReplicaError::StaleEpoch));
         if is_void || !put.fsm.is_pending(from) {
-            // The put begins again once this node has that layout.
+            // The put restarts once this node has the newer layout.
             return;
         }
         let zone = local.cluster.map.zone(from);
@@ -488,14 +502,14 @@ impl Coordinator {
         self.on_put(local, id, PutEvent::ReplicaResponded(action));
     }
 
-    /// With the planted bug: the put that an old reply is taken for.
+    /// Returns the put that a late reply is wrongly attributed to. Used only by the planted bug `OldReply`.
     fn other_put(&self, id: RequestId, from: NodeId) -> RequestId {
         let is_old = !self.puts.contains_key(&id);
         let other = self.puts.iter().find(|(_, put)| is_old && put.fsm.is_pending(from));
         other.map_or(id, |(other, _)| *other)
     }
 
-    /// Has fallbacks write in place of owners that cannot.
+    /// Sends a put's write to fallbacks in place of the owners that failed.
     fn assign_put_fallbacks(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         while let Some(put) = self.puts.get_mut(&id).filter(|put| put.write.is_some())
             && let Some(position) = put.fsm.next_unfilled()
@@ -510,7 +524,7 @@ impl Coordinator {
         }
     }
 
-    /// A node is silent, so a fallback writes as well.
+    /// Sends the puts that are waiting for a suspect node to fallbacks as well.
     pub(crate) fn on_put_peer_suspect(&mut self, local: &mut ShardContext<'_>, node: NodeId) {
         let waiting = self.puts.iter().filter(|(_, put)| put.write.is_some() && put.fsm.is_pending(node));
         for id in waiting.map(|(id, _)| *id).collect::<Vec<_>>() {
@@ -548,7 +562,7 @@ impl Coordinator {
         }
     }
 
-    /// Answers a put whose quorum is reached, once the state that the answer shows is durable.
+    /// Responds to a put that has reached its quorum, once the state that the response exposes is durable.
     fn respond_put(&mut self, cx: &mut StepContext, id: RequestId) {
         let Some(put) = self.puts.get_mut(&id) else { return };
         let Some(receipt) = put.receipt else { return };
@@ -565,13 +579,15 @@ impl Coordinator {
         }
     }
 
+    /// Handles the expiry of a put's deadline.
     pub fn on_put_deadline(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(put) = self.puts.get_mut(&id) else { return };
         if put.write.is_none() {
             // The key was never loaded, so nothing was written.
             return self.abandon_put(local.cx, id, PutError::Disk);
         }
-        // The quorum was reached, but the state that the answer shows did not become durable in time.
+        // The quorum was reached, but the state that the response would expose did not become durable in
+        // time.
         let (late, put_id) = (put.receipt.take(), put.put_id);
         if let Some(receipt) = late {
             let outcome = match put.options.return_body {
@@ -592,7 +608,7 @@ impl Coordinator {
         self.complete_unwritten(cx, id, Err(error));
     }
 
-    /// Ends a put of which nothing was written.
+    /// Completes a put that wrote nothing.
     fn complete_unwritten(
         &mut self,
         cx: &mut StepContext,
@@ -605,7 +621,7 @@ impl Coordinator {
         }
     }
 
-    /// Tells everybody who waits for this put its outcome, and remembers it for duplicates.
+    /// Sends a put's outcome to all waiting requesters and stores it for duplicates.
     pub(crate) fn complete(
         &mut self,
         cx: &mut StepContext,
@@ -620,7 +636,7 @@ impl Coordinator {
         }
     }
 
-    /// Ends a put that was answered.
+    /// Removes a put that has already responded.
     fn finish_put(&mut self, cx: &mut StepContext, id: RequestId) {
         let Some(put) = self.puts.remove(&id) else { return };
         cx.timers.cancel(put.deadline, Timer::Put(id));
@@ -631,8 +647,10 @@ impl Coordinator {
         self.notify_puts_ended(cx);
     }
 
-    /// A node asks for this node's progress. The answer waits for the writes that not all owners have acknowledged: this node may
-    /// have their only copy, and an owner that lacks them is known only when they end.
+    /// Handles a peer's request for this node's replication progress.
+    ///
+    /// The reply waits for the writes that some owners have not acknowledged yet. This node may have their
+    /// only replica, and the owners that missed them are known only when the puts finish.
     pub fn on_get_progress(&mut self, cx: &mut StepContext, reply_to: ReplyTo) {
         let pending = self.puts.values().filter(|put| put.write.is_some() && !put.fsm.is_complete());
         let pending = pending.map(|put| put.put_id).collect();
@@ -646,7 +664,7 @@ impl Coordinator {
         ended.for_each(|(reply_to, _)| cx.notify_global(ShardEvent::PutsEnded(reply_to.node, reply_to.id)));
     }
 
-    /// Partitions have other owners: puts of their keys begin again.
+    /// Restarts the puts whose partitions changed owners.
     pub(crate) fn on_put_layout(&mut self, local: &mut ShardContext<'_>, changed: &[PartitionId]) {
         let is_changed = |put: &PendingPut| changed.binary_search(&put.hashed_key.partition).is_ok();
         let affected: Vec<RequestId> =
@@ -664,7 +682,8 @@ impl Coordinator {
         }
     }
 
-    /// Begins a put again from the start. Nothing of it was written, and the place to store it may have changed.
+    /// Restarts a put that has written nothing from the beginning, because its storage location may have
+    /// changed.
     fn retry_from_start(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         let Some(put) = self.puts.remove(&id) else { return };
         local.cx.timers.cancel(put.deadline, Timer::Put(id));
@@ -680,8 +699,8 @@ impl Coordinator {
         let hashed_key = local.cluster.map.hash_key(hashed_key.key);
         match self.check_can_coordinate(local, &hashed_key, &put) {
             Ok(()) => self.start_put(local, put_id, hashed_key, put),
-            // The node that forwarded the put tries another owner. Forwarded from here, the put could return to that node,
-            // which waits for it.
+            // Let the forwarding node try another owner. If this node forwarded the put, it could loop back
+            // to that node, which is waiting for it.
             Err(error) if put_id.origin != local.cx.local_id().0 => {
                 self.complete(local.cx, put_id, Err(error));
             }
@@ -703,7 +722,8 @@ impl Coordinator {
             reset_quorum(local, &mut put);
             put.fsm.participants().for_each(|to| send_write(local.cx, local.cluster, id, &put, to));
         }
-        // If the quorum is reached, only this node's own copy was waited for. If that no longer counts, it is not either.
+        // If the quorum was reached, only the local write was pending. Do not wait for it either if this node
+        // is no longer a participant.
         let is_waiting = !has_responded && put.fsm.is_pending(local.cx.local_id());
         put.write.iter_mut().for_each(|prepared| prepared.is_stored = !is_waiting);
         self.puts.insert(id, put);
@@ -726,14 +746,16 @@ fn put_requirements(
     Ok(PutRequirements { pw, dw: synced.max(min) })
 }
 
-/// Moves a put's deadline to `within` microseconds from now, unless it is earlier.
+/// Moves a put's deadline to `delay_us` from now, unless it is already earlier.
 fn reschedule(cx: &mut StepContext, id: RequestId, put: &mut PendingPut, delay_us: u64) {
     cx.timers.cancel(put.deadline, Timer::Put(id));
     put.deadline = put.deadline.min(cx.now.monotonic + delay_us);
     cx.timers.set(put.deadline, Timer::Put(id));
 }
 
-/// Whether a small command sends a large value. Many of them arrive faster than any network can send what they write.
+/// Returns `true` if a small CRDT command would replicate a much larger value.
+///
+/// Such commands can arrive faster than the network can send the resulting writes.
 fn is_amplified(local: &ShardContext<'_>, put: &PendingPut) -> bool {
     let request_bytes = put.mutation.as_ref().map_or(0, Mutation::size);
     let siblings =
@@ -743,12 +765,12 @@ fn is_amplified(local: &ShardContext<'_>, put: &PendingPut) -> bool {
     put.hashed_key.key.is_crdt() && stored > 2 * request_bytes + (16 << 10)
 }
 
-/// The key is loaded: decides the write on its newest state.
+/// Applies a put's mutation to the newest local state of its key, which must be loaded.
 fn apply_mutation(local: &mut ShardContext<'_>, put: &mut PendingPut) -> Result<CommandOutcome, PutError> {
     let ShardContext { cx, cluster, store } = local;
     let object = store.cached(&put.hashed_key).map(|cached| Arc::clone(&cached.object));
     let (Some(mut object), Some(mutation)) = (object, put.mutation.take()) else {
-        debug_assert!(false, "a put is decided twice, or its key is not loaded");
+        debug_assert!(false, "put was applied twice, or its key is not loaded");
         return Err(PutError::Disk);
     };
     if cx.commits.is_over_hard_limit(&cx.limits) {
@@ -756,7 +778,8 @@ fn apply_mutation(local: &mut ShardContext<'_>, put: &mut PendingPut) -> Result<
     }
     let (partition, local_id, is_read) = (put.hashed_key.partition, cx.local_id(), put.current.is_some());
     if let Some(found) = put.current.take().filter(|_| !planted!(TrustLocalReplica)) {
-        // What was seen here and is not live here was replaced, whoever still shows it.
+        // A version that was seen locally and is not live was superseded, even if another replica still
+        // returns it.
         let is_new = |dot: &_| object.versions().is_live(*dot) || !store.has_seen(partition, *dot);
         let found = found.filter_versions(is_new);
         Arc::make_mut(&mut object).merge(&found);
@@ -802,13 +825,13 @@ fn apply_mutation(local: &mut ShardContext<'_>, put: &mut PendingPut) -> Result<
     if !matches!(outcome, Ok(CommandOutcome::Changed(..))) {
         store.release_dot(partition);
     }
-    // Another owner may know the time.
+    // Another owner may have a correct clock.
     outcome.map_err(|rejection| {
         if rejection == MutationError::ClockSkew { PutError::ClockSkew } else { rejection.into() }
     })
 }
 
-/// Stores a key's new state here, and sends it to the other owners.
+/// Stores a key's new state locally and sends it to the other replicas.
 fn store_and_replicate(
     local: &mut ShardContext<'_>,
     id: RequestId,
@@ -856,7 +879,7 @@ fn send_write(cx: &mut StepContext, cluster: &ClusterState, id: RequestId, put: 
 }
 
 fn to_ack(from: NodeId, zone: u16, requested: DurabilityLevel, header: ReplyHeader) -> Ack {
-    // A version that was seen and replaced counts as durable as the write asked.
+    // A version that was already seen and superseded is treated as having the requested durability.
     let synced = match header.status {
         ReplicaStatus::Superseded => requested == DurabilityLevel::Synced,
         status => status == ReplicaStatus::DoneSynced,
@@ -865,12 +888,13 @@ fn to_ack(from: NodeId, zone: u16, requested: DurabilityLevel, header: ReplyHead
     Ack { node: from, zone, synced, actor_epoch, known_epochs: header.known_epochs }
 }
 
-/// Whether a writer that had read this should get a shorter context than that and its own write.
+/// Returns `true` if the writer's context `read` has grown enough that the put should try to return a shorter
+/// one.
 fn should_shorten_context(read: &Context, return_body: bool) -> bool {
     !return_body && read.extra_dots().len() > SHORT_CONTEXT_DOTS
 }
 
-/// The answer to a put. `None` before it was written.
+/// Builds the result of a put, or returns `None` if nothing has been written yet.
 fn build_result(put: &PendingPut, receipt: Receipt) -> Option<ForwardResult> {
     let prepared = put.write.as_ref()?;
     let visible = (put.options.return_body && prepared.is_stored).then(|| {
@@ -889,8 +913,9 @@ fn build_result(put: &PendingPut, receipt: Receipt) -> Option<ForwardResult> {
         None => {
             let mut context = prepared.writer_context.clone();
             context.insert(prepared.dot);
-            // Versions that this put has replaced at every owner need not be named again. If one owner has not merged the
-            // put, a replaced version may still be live there, and the writer's next put would become its sibling.
+            // Versions that this put superseded on every owner can be omitted. If an owner has not merged the
+            // put, a superseded version may still be live there, and the writer's next put would become its
+            // sibling.
             if put.should_shorten_context() && (put.fsm.is_unanimous() || planted!(ShortenAtQuorum)) {
                 context.retain_extra_dots(|dot| prepared.state.versions().is_live(dot));
             }
@@ -907,7 +932,7 @@ fn build_result(put: &PendingPut, receipt: Receipt) -> Option<ForwardResult> {
     })
 }
 
-/// Tells one asker the outcome of a put.
+/// Sends the outcome of a put to one requester.
 fn send_outcome(cx: &mut StepContext, requester: PutRequester, outcome: Result<ForwardResult, PutError>) {
     match requester {
         PutRequester::Client(request_id, key) => {
@@ -916,7 +941,7 @@ fn send_outcome(cx: &mut StepContext, requester: PutRequester, outcome: Result<F
         }
         PutRequester::Peer(node, id) => {
             let status = if outcome.is_ok() { ReplicaStatus::DoneBuffered } else { ReplicaStatus::Rejected };
-            // What the owner knows of the partition goes with its replies to reads and writes.
+            // The owner's partition state is reported in replies to reads and writes instead.
             let header = empty_header(status);
             let message = PeerMessage::ForwardReply(Box::new(ForwardReply { header, outcome }));
             cx.send(node, id, REPLY_TTL_US, message);
@@ -933,7 +958,7 @@ fn put_response(cx: &StepContext, key: &Key, outcome: Result<ForwardResult, PutE
     }))
 }
 
-/// Counts from zero over the present owners.
+/// Restarts a put's quorum with the current owners, discarding earlier acknowledgments.
 fn reset_quorum(local: &mut ShardContext<'_>, put: &mut PendingPut) {
     let (map, partition) = (&local.cluster.map, put.hashed_key.partition);
     put.fsm.restart(&map.write_sets(partition, put.quorum));

@@ -1,8 +1,11 @@
-//! Pages of a group: keys that stand next to each other at the same owners, with their values (`docs/key-groups.md`).
+//! Range queries, which return a page of adjacent keys and their values from a key group
+//! (`docs/key-groups.md`).
 //!
-//! One owner's rows may lack acknowledged writes, and a get for each key would cost fifty times as much. So a page is one get that
-//! asks for rows in place of a key: R, fallbacks and changes of owners count as for any other. Where the replicas agree, that is the
-//! answer. Other keys are read by gets of their own, which merge, ask what became of a version, and repair.
+//! One owner's rows may lack acknowledged writes, and a separate get for each key would cost fifty times as
+//! much. A page is therefore read by a single get that requests rows instead of a key. R, fallbacks and
+//! ownership changes apply as for any other get. Rows on which the replicas agree are returned directly. Each
+//! remaining key is read by its own get, which merges versions, checks whether they were superseded, and
+//! performs read repair.
 
 use std::collections::VecDeque;
 
@@ -20,23 +23,23 @@ use crate::Coordinator;
 use crate::get::GetRequester;
 use crate::memory::MemoryPermit;
 
-/// A page ends early after so many bytes, or so many rounds through deleted keys.
+/// The size in bytes after which a range query page ends early.
 const MAX_PAGE_BYTES: usize = 1 << 20;
 const MAX_ROUNDS: u32 = 20;
-/// The most gets of one page at the same time.
+/// The maximum number of concurrent gets for one range query.
 const MAX_CONCURRENT_GETS: usize = 16;
 
-/// A page of a group under way.
+/// An in-flight range query for one page of a key group.
 #[derive(Debug)]
 pub(crate) struct PendingRange {
     request_id: ClientRequestId,
-    /// The request. Its span begins after the last key that was dealt with.
+    /// The query, with its key range advanced past the keys that were already processed.
     query: RangeQuery,
     items: Vec<(Key, GetResult)>,
-    /// The bytes of `items`, and how many keys were looked at for them.
+    /// The total size of the values in `items`, in bytes.
     bytes: usize,
     rounds: u32,
-    /// The next keys, and the key up to which these are all.
+    /// The keys that remain to be processed. The list is complete up to `through`.
     rows: VecDeque<(Key, RangeRowState)>,
     through: Option<Key>,
     deadline: Instant,
@@ -65,7 +68,8 @@ impl PendingRange {
         Ok(())
     }
 
-    /// Lines up the replicas' rows, as far as all have sent theirs.
+    /// Compares the replicas' rows up to the last key covered by all replies, and queues each key as resolved
+    /// or divergent.
     fn compare(
         &mut self,
         local: &ShardContext<'_>,
@@ -77,7 +81,7 @@ impl PendingRange {
             &self.query.key_range,
             replica_rows.iter().filter(|(_, is_eligible_owner)| *is_eligible_owner).count(),
         );
-        debug_assert!(owners > 0, "fallbacks cannot know which keys are missing");
+        debug_assert!(owners > 0, "at least one owner must respond: fallbacks cannot detect missing keys");
         self.through = replica_rows
             .iter()
             .filter_map(|(range_rows, _)| range_rows.through.clone())
@@ -92,7 +96,7 @@ impl PendingRange {
         let allow_mult =
             local.cluster.properties(&self.query.prefix).is_none_or(|properties| properties.allow_mult);
         for replicas in replicas.chunk_by(|one, other| one.0 == other.0) {
-            // If a fallback lacks a key, that says nothing.
+            // A key that is missing on a fallback is not a divergence.
             let (key, is_everywhere) = (
                 replicas[0].0,
                 replicas.iter().filter(|(.., is_eligible_owner)| *is_eligible_owner).count() == owner_count,
@@ -107,7 +111,7 @@ impl PendingRange {
         Ok(())
     }
 
-    /// The keys that are to be read now.
+    /// Returns the next divergent keys to read individually, and marks them as being read.
     fn take_divergent(&mut self) -> Vec<Key> {
         let unresolved = self
             .rows
@@ -123,7 +127,7 @@ impl PendingRange {
     }
 }
 
-/// What is known of a key of a page.
+/// The resolution state of one key in a range query.
 #[derive(Debug)]
 enum RangeRowState {
     Divergent,
@@ -131,17 +135,18 @@ enum RangeRowState {
     Resolved(GetResult),
 }
 
-/// A replica's rows, and whether it is an owner whose copy counts.
+/// A replica's rows for a range query, and whether the replica is a quorum-eligible owner.
 pub(crate) type ReplicaRows = (RangeRows, bool);
 
 pub(crate) enum RangeEvent {
-    /// R replicas have sent their rows, so many owners among them.
+    /// The rows from R replicas, and the number of owners among those replicas.
     Rows(Vec<ReplicaRows>, u8),
-    /// A key was read on which they differed.
+    /// The result of reading one key on which the replicas disagreed.
     Item(Key, GetResult),
 }
 
 impl Coordinator {
+    /// Starts a client's range query on a key group.
     pub fn start_range(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -160,7 +165,7 @@ impl Coordinator {
             return local.cx.reply(request_id, Response::Range(Err(GetError::InvalidRange)));
         }
         local.cx.stats.range_queries_coordinated += 1;
-        // A context is of one key.
+        // A session context applies to a single key.
         query.options.session.clear();
         let (id, deadline, prefix) = (
             local.cx.next_request_id(),
@@ -185,7 +190,7 @@ impl Coordinator {
         self.read_for_range(local, GetRequester::Range(id), prefix);
     }
 
-    /// The life of a page, from top to bottom. Called with the outcome of each of its gets.
+    /// Advances a range query with the outcome of one of its gets.
     pub(crate) fn on_range_event(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -225,8 +230,10 @@ impl Coordinator {
         self.read_for_range(local, GetRequester::Range(id), prefix);
     }
 
-    /// The rows that a get must ask for. One more than the page lacks shows whether it is the last. Each round asks for twice as
-    /// many, to get through deleted keys.
+    /// Returns the key range that a range query's next get must request.
+    ///
+    /// The limit is one more than the page still needs, to detect whether it is the last page. The limit
+    /// doubles with each round to skip past deleted keys.
     pub(crate) fn key_range_for(&self, requester: GetRequester) -> Option<KeyRange> {
         let GetRequester::Range(id) = requester else { return None };
         let PendingRange { query, items, bytes, rounds, .. } = self.ranges.get(&id)?;
@@ -255,7 +262,7 @@ impl Coordinator {
     }
 }
 
-/// The object, if all copies have the same versions.
+/// Returns the merged object if all replicas have the same versions.
 fn agreed_object<'a>(mut replicas: impl Iterator<Item = &'a Bytes>) -> Option<Object> {
     let first = replicas.next()?;
     let mut object = Object::decode(first).ok()?;

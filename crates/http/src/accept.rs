@@ -2,7 +2,8 @@
 
 use hyper::http::{HeaderMap, header};
 
-/// The client's preference for a media type, from 0 (not accepted) to 1000. Without `Accept`, everything is accepted.
+/// Returns the `Accept` quality of a media type, from 0 (not acceptable) to 1000. Without an `Accept` header,
+/// returns 1000.
 pub(crate) fn weight(headers: &HeaderMap, kind: &str, subtype: &str) -> u32 {
     let lines = headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok());
     let mut best = None;
@@ -21,7 +22,7 @@ pub(crate) fn weight(headers: &HeaderMap, kind: &str, subtype: &str) -> u32 {
                 _ => continue,
             };
         let weight = parts.find_map(quality).unwrap_or(1_000);
-        // The most specific range decides.
+        // The most specific range takes precedence.
         best = best.max(Some((specific, weight)));
     }
     match best {

@@ -1,4 +1,6 @@
-//! Status, health checks and metrics. Each answers in under a second, whatever state the cluster is in.
+//! Status, health check and metrics endpoints.
+//!
+//! Each endpoint responds within `STATUS_TIMEOUT` (1.4 seconds), regardless of the state of the cluster.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -28,7 +30,10 @@ use crate::accept;
 use crate::error::HttpError;
 use crate::path::Page;
 
-/// Timeout for the status. It may wait for two rounds of reports, each of half a second if a member has just died.
+/// The timeout for a status request.
+///
+/// The request may wait for two rounds of reports, each of which takes half a second if a member has just
+/// failed.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(1_400);
 
 pub(crate) async fn get(handle: &Handle, page: Page, headers: &HeaderMap) -> Result<Response, HttpError> {
@@ -52,7 +57,7 @@ pub(crate) async fn get(handle: &Handle, page: Page, headers: &HeaderMap) -> Res
                 HttpError::new(StatusCode::INTERNAL_SERVER_ERROR, "metrics", "cannot render the metrics")
             })?;
             let wants_openmetrics = accept::weight(headers, "application", "openmetrics-text") > 0;
-            // Older readers understand the text, too, except for the types of counters.
+            // Older Prometheus scrapers can also parse this text, except for the types of counters.
             Ok(text(
                 if wants_openmetrics { metrics::CONTENT_TYPE } else { "text/plain; version=0.0.4" },
                 rendered,
@@ -71,13 +76,15 @@ fn ready(handle: &Handle) -> Result<Response, HttpError> {
     let message = if handle.shared.stopping.load(Ordering::Acquire) {
         "the node is shutting down"
     } else {
-        "the copies of this node do not count yet, or some keys have no quorum of owners that can be reached and count; \
-         `gramme status` says what to do"
+        "this node's replicas are not quorum-eligible yet, or some keys have no quorum of reachable, \
+         eligible owners; run `gramme status` for details"
     };
     Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "not-ready", message))
 }
 
-/// What the node's partitions may lack. With `is_accepted`, accepts the loss, so that they count towards quorums again.
+/// Responds with the node's partitions that may lack data.
+///
+/// If `is_accepted` is set, also accepts the data loss, so that the partitions count toward quorums again.
 pub(crate) async fn losses(handle: &Handle, is_accepted: bool) -> Result<Response, HttpError> {
     let request = if is_accepted { ClientRequest::AcceptDataLoss } else { ClientRequest::RecoveryStatus };
     let users_lost = handle.shared.users().is_none();
@@ -114,7 +121,8 @@ pub(crate) fn id_strings(nodes: &[NodeId]) -> Vec<String> {
 /// Returns the status of the cluster, including its health checks.
 pub(crate) async fn status(handle: &Handle) -> Result<StatusResponse, HttpError> {
     let request = async {
-        // What the others say may be seconds old, and somebody may be about to take the next node away.
+        // Refresh the other members' reports first. They may be seconds old, and an operator may be about to
+        // stop the next node.
         handle.request(ClientRequest::Transfers).await?;
         handle.request(ClientRequest::Status).await
     };
@@ -129,7 +137,7 @@ pub(crate) fn timeout_error() -> HttpError {
     HttpError::new(
         StatusCode::SERVICE_UNAVAILABLE,
         "node-timeout",
-        "the node's thread did not answer in time",
+        "the node's thread did not respond in time",
     )
 }
 
@@ -201,7 +209,7 @@ fn seconds_until(expires_at: u64) -> Option<u64> {
     (expires_at > 0).then(|| expires_at.saturating_sub(unix_time().as_secs()))
 }
 
-/// An id that tells clusters with the same name apart.
+/// Derives an ID that distinguishes clusters with the same name.
 fn cluster_id(placement_key: &[u8; 32]) -> String {
     let id = blake3::derive_key("gramme 2026 cluster id", placement_key);
     id[..8].iter().map(|byte| format!("{byte:02x}")).collect()
@@ -209,7 +217,7 @@ fn cluster_id(placement_key: &[u8; 32]) -> String {
 
 fn render_node(node: &NodeStatus, status: &ClusterStatus) -> MemberStatus {
     let millis = |micros: u64| micros / 1_000;
-    // If a node does not answer, its last known figures are shown, with the time since when they are out of date.
+    // For an unreachable node, report its last known metrics together with their age.
     let last_seen_ago_ms = (node.state != MemberState::Alive)
         .then(|| millis(node.heartbeat_age_us.unwrap_or(node.state_age_us)));
     let NodeInfo { name, http, version, cert_expires_at } = node_info(node.id, status);
@@ -292,7 +300,9 @@ fn index() -> Value {
     })
 }
 
-/// The groups that are too large. A group's name is a part of its keys, so only those see it who may read its bucket.
+/// Returns the oversized key groups that the requesting user may see.
+///
+/// A group name is part of its keys, so it is visible only to users who may read the bucket.
 fn large_groups(status: &ClusterStatus, handle: &Handle) -> Vec<LargeGroup> {
     let users = handle.shared.users().unwrap_or_default();
     let user = if let gramme_runtime::driver::ClientId::User(name) = &handle.client_id {

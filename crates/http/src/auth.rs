@@ -1,7 +1,8 @@
-//! Checks who sends a request, and whether he may.
+//! Authentication and authorization of HTTP requests.
 //!
-//! A secret comes as `Authorization: Bearer SECRET`, or as the password of Basic authentication, which Riak's clients and
-//! browsers know. The user's name does not matter there: the secret alone says who it is.
+//! A client sends its secret as `Authorization: Bearer SECRET`, or as the password in Basic authentication,
+//! which Riak clients and browsers support. The user name in Basic authentication is ignored, because the
+//! secret alone identifies the user.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -15,16 +16,16 @@ use crate::context::RequestContext;
 use crate::error::HttpError;
 use crate::path::{Page, Resource};
 
-/// What a proxy on this machine adds to the requests of others.
+/// Headers that mark a request as forwarded by a proxy, so that it is not treated as local.
 static PROXY_HEADERS: [HeaderName; 3] =
     [header::FORWARDED, HeaderName::from_static("x-forwarded-for"), header::VIA];
 
-/// How many bytes of a path are logged.
+/// The maximum number of bytes of a request path in the audit log.
 const MAX_LOGGED_PATH_BYTES: usize = 256;
 
-/// Lets a request pass if its sender may make it. The audit log says who has changed the cluster, and who was refused.
+/// Authorizes a request, and records cluster changes and denied requests in the audit log.
 ///
-/// Returns the user's name, if there are users.
+/// Returns the user's name if authentication is enabled.
 pub(crate) async fn check(
     context: &RequestContext,
     parts: &Parts,
@@ -34,7 +35,8 @@ pub(crate) async fn check(
     let permission = required_permission(resource, &parts.method);
     let allowed = match is_local_admin {
         true => Ok(Some("the operator of this node".to_owned())),
-        // A proxy on this machine may pass on what strangers send, and they would shut everybody out.
+        // A local proxy may forward requests from untrusted clients, which could create the first user and
+        // lock out all other clients.
         false if matches!(resource, Resource::User(_)) && has_no_users(context) => Err(AuthError::FirstUser),
         false => authorize(context, &parts.headers, permission),
     };
@@ -44,24 +46,25 @@ pub(crate) async fn check(
             if permission == Permission::Cluster(Role::Admin)
                 && !matches!(*method, Method::GET | Method::HEAD)
             {
-                tracing::info!(target: AUDIT_TARGET, user = user.as_deref().unwrap_or("-"), %peer, %method, path = redact_path(path), "audit: a change is asked for");
+                tracing::info!(target: AUDIT_TARGET, user = user.as_deref().unwrap_or("-"), %peer, %method, path = redact_path(path), "audit: change requested");
             }
             Ok(user)
         }
         Err(auth_error) => {
-            tracing::warn!(target: AUDIT_TARGET, %peer, %method, path = redact_path(path), "audit: refused: {auth_error}");
+            tracing::warn!(target: AUDIT_TARGET, %peer, %method, path = redact_path(path), "audit: denied: {auth_error}");
             tokio::time::sleep(AUTH_FAILURE_DELAY).await;
             Err(auth_error.into())
         }
     }
 }
 
-/// Whether nobody needs a secret, as there are no users.
+/// Returns `true` if authentication is disabled because no user has been created.
 pub(crate) fn has_no_users(context: &RequestContext) -> bool {
     context.handle.shared.users().is_some_and(|users| !users.requires_auth())
 }
 
-/// Whether the sender may do what needs this. Returns the user's name, if there are users.
+/// Checks that the request's credentials grant `permission`. Returns the user's name if authentication is
+/// enabled.
 pub(crate) fn authorize(
     context: &RequestContext,
     headers: &HeaderMap,
@@ -79,12 +82,12 @@ pub(crate) fn authorize(
     }
 }
 
-/// Users, for `gramme user list`.
+/// Returns the cluster's user accounts, for `gramme user list`.
 pub(crate) fn users(context: &RequestContext) -> Result<std::sync::Arc<Authorizer>, HttpError> {
     context.handle.shared.users().ok_or_else(|| AuthError::UsersUnknown.into())
 }
 
-/// The beginning of a path, without the key: keys may be secret, and the log is not.
+/// Truncates a request path for logging and removes the object key, which may be confidential.
 fn redact_path(path: &str) -> &str {
     let end = ["/keys/", "/explain/"].iter().filter_map(|before| path.find(before)).min();
     // Paths are ASCII, or they would not have been parsed.
@@ -123,7 +126,7 @@ fn required_permission<'a>(resource: &'a Resource, method: &Method) -> Permissio
         {
             Permission::Cluster(Role::Read)
         }
-        // Backups read all buckets, and plans change them.
+        // Backups read all buckets, and plans affect all buckets.
         _ => Permission::Cluster(Role::Admin),
     }
 }
@@ -139,7 +142,7 @@ impl From<AuthError> for HttpError {
             AuthError::Role { .. } => Self::new(StatusCode::FORBIDDEN, "forbidden", message),
             AuthError::NoSecret | AuthError::WrongSecret => {
                 let error = Self::new(StatusCode::UNAUTHORIZED, "unauthorized", message);
-                // Browsers only understand one.
+                // Send a single challenge, because browsers support only one.
                 let challenge = HeaderValue::from_static("Basic realm=\"gramme\"");
                 error.with_header(header::WWW_AUTHENTICATE, challenge)
             }
@@ -165,7 +168,8 @@ mod tests {
         }
     }
 
-    /// Whoever may read one bucket learns nothing of others, and only an admin changes what belongs to all.
+    /// Checks that access to one bucket reveals nothing about other buckets, and that only admins can change
+    /// cluster-wide state.
     #[test]
     fn resources_require_expected_roles() {
         let required = |method: Method, target: &str| {

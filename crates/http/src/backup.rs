@@ -22,10 +22,10 @@ use crate::error::HttpError;
 use crate::params::Params;
 use crate::{memory, props};
 
-/// The largest body of rows. It has room for one row of the maximum size.
+/// The maximum body size of a restore request, large enough for one row of the maximum size.
 const MAX_BODY_BYTES: usize = limits::MAX_STORED_OBJECT_BYTES as usize + (1 << 20);
 
-/// The value of a hexadecimal query parameter.
+/// Parses the hexadecimal query parameter `wanted`, if present.
 fn hex_param(uri: &Uri, wanted: &str) -> Result<Option<u64>, HttpError> {
     let mut pairs = uri.query().unwrap_or_default().split('&').filter_map(|pair| pair.split_once('='));
     let Some((_, value)) = pairs.find(|(name, _)| *name == wanted) else { return Ok(None) };
@@ -38,8 +38,10 @@ fn hex_param(uri: &Uri, wanted: &str) -> Result<Option<u64>, HttpError> {
     u64::from_str_radix(value, 16).map(Some).map_err(bad)
 }
 
-/// The requested partition. Clients also send the number of partitions that they know of, because the partition may have
-/// been split since.
+/// Parses the requested partition from the query string.
+///
+/// Clients also send the partition count that they expect, because the partitions may have been split since
+/// they read it.
 fn partition(uri: &Uri) -> Result<PartitionId, HttpError> {
     let (prefix, partition_count) = (hex_param(uri, "partition")?, hex_param(uri, "partition_count")?);
     let partition_count = partition_count
@@ -52,12 +54,12 @@ fn partition(uri: &Uri) -> Result<PartitionId, HttpError> {
     Ok(PartitionId { prefix: prefix as u32, depth: partition_count.trailing_zeros() as u8 })
 }
 
-/// Whether what one owner has is enough.
+/// Returns `true` if the query has `partial=true`, which accepts data from one owner instead of a quorum.
 fn is_partial(uri: &Uri) -> bool {
     uri.query().unwrap_or_default().split('&').any(|pair| pair == "partial=true")
 }
 
-/// The digests of a partition's leaves.
+/// Responds with the digests of a partition's Merkle leaves.
 pub(crate) async fn leaves(handle: &Handle, parts: &Parts) -> Result<Response, HttpError> {
     let timeout = Params::parse(&parts.uri)?.get.timeout_ms;
     let found = requests::leaves(handle, partition(&parts.uri)?, is_partial(&parts.uri), timeout).await?;
@@ -68,7 +70,7 @@ pub(crate) async fn leaves(handle: &Handle, parts: &Parts) -> Result<Response, H
     Ok(response)
 }
 
-/// The next rows of a partition.
+/// Responds with the next page of a partition's rows, for a backup.
 pub(crate) async fn rows(handle: &Handle, parts: &Parts) -> Result<Response, HttpError> {
     let Params { get: read_options, after, .. } = Params::parse(&parts.uri)?;
     let after = after.map(|after| Key::from_bytes(after.into())).transpose()?;
@@ -93,17 +95,17 @@ pub(crate) async fn rows(handle: &Handle, parts: &Parts) -> Result<Response, Htt
     Ok(response)
 }
 
-/// Node ids, separated by spaces.
+/// Formats node IDs as a space-separated header value.
 fn names(nodes: &[NodeId]) -> HeaderValue {
     header_value(&nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "))
 }
 
-/// The text is plain ASCII, so it is always valid.
+/// Converts `text` to a header value. Callers pass only printable ASCII, which is always valid.
 fn header_value(text: &str) -> HeaderValue {
     HeaderValue::from_str(text).unwrap_or_else(|_| HeaderValue::from_static(""))
 }
 
-/// Writes rows into the cluster.
+/// Restores the backup rows in the request body into the cluster.
 pub(crate) async fn restore(handle: &Handle, parts: &Parts, body: Body) -> Result<Response, HttpError> {
     let read_options = Params::parse(&parts.uri)?.get;
     let (body, _permit) =
@@ -115,7 +117,7 @@ pub(crate) async fn restore(handle: &Handle, parts: &Parts, body: Body) -> Resul
     for (key, failed) in restored.failed {
         let error = HttpError::from(failed);
         if error.is_transient() {
-            // The whole batch is sent again. What is written already is then found there.
+            // The client retries the whole batch. Values that were already written are then skipped.
             return Err(error.with_may_be_stored());
         }
         rejected.push(RejectedKey { key: key.to_string(), reason: error.message().to_owned() });
@@ -123,7 +125,8 @@ pub(crate) async fn restore(handle: &Handle, parts: &Parts, body: Body) -> Resul
     Ok(json_response(&RestoreResponse { written: restored.written, skipped: restored.skipped, rejected }))
 }
 
-/// The properties that were set for buckets and types, each with the path and the body to set it again.
+/// Responds with the property overrides of all buckets and bucket types, each with the path and body that
+/// restore it.
 pub(crate) async fn properties(handle: &Handle) -> Result<Response, HttpError> {
     let Some(NodeResponse::AllProperties(all)) = handle.request(ClientRequest::AllProperties).await else {
         return Err(HttpError::shutting_down(false));

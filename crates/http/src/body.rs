@@ -1,8 +1,8 @@
-//! Reads request bodies, and rejects those that are too large.
+//! Reads HTTP request bodies and enforces their size limits.
 //!
-//! A client that waits for `100 Continue` can be rejected before it sends the body. Other clients are already sending. If we
-//! closed the connection now, they would not read the error response. So their body is read and discarded first, up to a
-//! limit.
+//! A client that waits for `100 Continue` can be rejected before it sends the body. Other clients are already
+//! sending, and would not read the error response if the connection were closed immediately. Their bodies are
+//! therefore read and discarded first, up to a limit.
 
 use std::time::Duration;
 
@@ -17,31 +17,31 @@ use hyper::http::{HeaderMap, StatusCode, header};
 use crate::error::HttpError;
 use crate::memory::{self, MemoryPermit, UNTRACKED_BYTES};
 
-/// How much of a rejected body is read and discarded.
+/// The maximum number of bytes of a rejected body that are read and discarded.
 const MAX_DRAIN_BYTES: u64 = 128 << 20;
-/// The largest signed body. All that the command line sends are smaller.
+/// The maximum size of a signed request body. Every body that the CLI sends is smaller.
 const MAX_SIGNED_BODY_BYTES: usize = 64 << 20;
-/// Timeout for receiving a body.
+/// The timeout for receiving a request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A response without a body.
+/// Creates a response with the given status and no body.
 pub(crate) fn empty(status: StatusCode) -> Response {
     status.into_response()
 }
 
-/// Reads a body whose hash was signed, and passes it on if it is the one.
+/// Reads the body of a signed request, and returns it if it matches the signed `hash`.
 pub(crate) async fn verify_signed(handle: &Handle, body: PendingBody, hash: &str) -> Result<Body, HttpError> {
     let (bytes, _permit) = body.read(handle, MAX_SIGNED_BODY_BYTES, Vec::new()).await?;
     if blake3::hash(&bytes).to_hex().as_str() == hash {
         return Ok(Body::from(bytes));
     }
-    Err(bad_body("this is not the body that was signed"))
+    Err(bad_body("the body does not match the signed hash"))
 }
 
-/// A body that has not been read yet.
+/// A request body that has not been read yet.
 pub(crate) struct PendingBody {
     body: Body,
-    /// The client waits for `100 Continue`, which is sent when we begin to read.
+    /// Whether the client is waiting for `100 Continue`, which is sent when reading starts.
     expects_continue: bool,
 }
 
@@ -54,7 +54,7 @@ impl PendingBody {
         }
     }
 
-    /// Makes sure that the client will read the error, and returns it.
+    /// Discards the body if necessary so that the client will read the error response, and returns `error`.
     pub(crate) async fn reject(self, error: HttpError) -> HttpError {
         if !self.expects_continue {
             drain_body(self.body).await;
@@ -62,7 +62,9 @@ impl PendingBody {
         error
     }
 
-    /// Reads a body of at most `limit` bytes, and appends it to `before`. Its memory is counted as long as the share is kept.
+    /// Reads a body of at most `limit` bytes and appends it to `prefix`.
+    ///
+    /// The body counts against the memory limit until the returned permit is dropped.
     pub(crate) async fn read(
         self,
         handle: &Handle,
@@ -86,19 +88,19 @@ async fn read(
 ) -> Result<(Bytes, Option<MemoryPermit>), HttpError> {
     let (start, mut bytes, mut permit) = (prefix.len(), prefix, None::<MemoryPermit>);
     let read = async {
-        // All of what the client says that it will send, before it can send it slowly.
+        // Reserve the full declared length up front, in case the client sends the body slowly.
         if size_hint > UNTRACKED_BYTES {
             permit = Some(memory::acquire(handle, size_hint)?);
         }
         bytes.reserve_exact(size_hint);
         while let Some(frame) = body.frame().await {
-            let frame = frame.map_err(|_| bad_body("the request's body ended early"))?;
+            let frame = frame.map_err(|_| bad_body("the request body ended early"))?;
             let Ok(data) = frame.into_data() else { continue };
             if bytes.len() - start + data.len() > limit {
                 return Err(HttpError::too_large(limit));
             }
             if bytes.len() + data.len() > bytes.capacity() {
-                // A body of unknown length, which doubles what it takes.
+                // The body has an unknown length, so double the buffer.
                 let more = bytes.capacity().max(data.len());
                 let acquired = permit.as_mut().is_some_and(|permit| permit.try_grow(more as u64));
                 if !acquired && bytes.len() + more > UNTRACKED_BYTES {
@@ -111,7 +113,7 @@ async fn read(
         }
         Ok(())
     };
-    let late = |_| bad_body("the request's body did not arrive in time");
+    let late = |_| bad_body("timed out reading the request body");
     let read = tokio::time::timeout(BODY_TIMEOUT, read).await.map_err(late);
     if let Err(error) = read.and_then(std::convert::identity) {
         drop((bytes, permit));
@@ -125,7 +127,8 @@ fn bad_body(message: &str) -> HttpError {
     HttpError::bad_request("bad-body", message)
 }
 
-/// Many large bodies may arrive at once. Each is read in small parts, or a health check would have to wait for all.
+/// Yields to the scheduler after a large read, so that many concurrent large bodies do not delay health
+/// checks.
 async fn yield_if_large(read: usize) {
     if read > UNTRACKED_BYTES {
         tokio::task::yield_now().await;
@@ -144,6 +147,6 @@ async fn drain_body(mut body: Body) {
             yield_if_large(length as usize).await;
         }
     };
-    // A client that takes longer may not see the error.
+    // A client that is still sending after the timeout may not see the error.
     let _ = tokio::time::timeout(BODY_TIMEOUT, drain).await;
 }

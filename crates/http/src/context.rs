@@ -1,4 +1,4 @@
-//! What handlers of requests share.
+//! State shared by the HTTP request handlers.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -8,13 +8,14 @@ use gramme_runtime::driver::Handle;
 
 use crate::origin::OriginCheck;
 
+/// The node handle, security settings and client address available to every HTTP request handler.
 #[derive(Clone)]
 pub struct RequestContext {
     pub handle: Handle,
     pub origin_check: Arc<OriginCheck>,
-    /// Whether other machines may send requests although there are no users.
+    /// Whether remote clients are allowed even though no users are configured.
     pub is_insecure: bool,
-    /// Who is connected, and whether that is this machine.
+    /// The IP address of the connected client.
     pub peer: IpAddr,
     pub is_local: bool,
     pub local_admin: Arc<LocalAdminAuth>,

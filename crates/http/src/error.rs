@@ -1,4 +1,4 @@
-//! Error responses: a status, a stable code, a message, and details for programs.
+//! HTTP error responses, each with a status, a stable error code, a message and machine-readable details.
 
 use axum_core::body::Body;
 use axum_core::response::Response;
@@ -28,7 +28,7 @@ impl HttpError {
         Self { status, code, message, detail: Box::default(), headers: Vec::new() }
     }
 
-    /// Whether the same request may succeed later.
+    /// Returns `true` if the same request may succeed when retried.
     pub(crate) fn is_transient(&self) -> bool {
         self.status == StatusCode::TOO_MANY_REQUESTS || self.status.is_server_error()
     }
@@ -89,13 +89,14 @@ impl HttpError {
         Self::new(StatusCode::PRECONDITION_FAILED, "precondition-failed", message)
     }
 
-    /// The node is shutting down, or its thread has ended.
+    /// Creates the error for a request that failed because the node is shutting down or its thread has
+    /// exited.
     pub(crate) fn shutting_down(is_write: bool) -> Self {
         let code = if is_write { "outcome-unknown" } else { "shutting-down" };
         let message = if is_write {
-            "the node is shutting down; the write may be stored and seen later"
+            "the node is shutting down; the write may be stored and become visible later"
         } else {
-            "the node is shutting down; ask another node"
+            "the node is shutting down; retry on another node"
         };
         let error = Self::new(StatusCode::SERVICE_UNAVAILABLE, code, message);
         if is_write { error.with_detail(ErrorDetail::outcome_unknown()) } else { error }
@@ -128,7 +129,7 @@ impl HttpError {
     }
 }
 
-/// Whether the client prefers plain text to JSON.
+/// Returns `true` if the client prefers plain text to JSON.
 pub(crate) fn wants_text(headers: &HeaderMap) -> bool {
     headers.contains_key(header::ACCEPT)
         && accept::weight(headers, "text", "plain") > accept::weight(headers, "application", "json")
@@ -163,7 +164,8 @@ impl From<RequestError> for HttpError {
             RequestError::UnknownPartition => Self::new(
                 StatusCode::CONFLICT,
                 "no-such-partition",
-                "there is no such partition, or these places are not in it; `/admin/status` shows the number of partitions",
+                "there is no such partition, or the hash range is outside it; `/admin/status` shows \
+                 the number of partitions",
             ),
             RequestError::MalformedRow(key) => {
                 Self::bad_request("bad-body", format!("the object for {key} is malformed"))
@@ -219,7 +221,7 @@ impl From<PutError> for HttpError {
     }
 }
 
-/// A write that was decided on the key's present state.
+/// Converts the rejection of a write, based on the key's current state, to an HTTP error.
 fn from_mutation_error(mutation_error: MutationError, code: &str, message: String) -> HttpError {
     let (status, detail) = match mutation_error {
         MutationError::PreconditionFailed(_) => (StatusCode::PRECONDITION_FAILED, ErrorDetail::default()),

@@ -1,4 +1,4 @@
-//! Conditional requests: parses `If-Match` and similar headers.
+//! Parses the headers of conditional requests, such as `If-Match`.
 
 use bytes::Bytes;
 use gramme_object::{ETag, Precondition};
@@ -10,17 +10,18 @@ use crate::params::decode_context;
 const IF_NOT_MODIFIED: HeaderName = HeaderName::from_static("x-gramme-if-not-modified");
 const RIAK_IF_NOT_MODIFIED: HeaderName = HeaderName::from_static("x-riak-if-not-modified");
 
-/// The tag in quotes, as headers contain it.
+/// Wraps an entity tag in double quotes, as HTTP headers require.
 pub(crate) fn quoted(tag: &str) -> String {
     ["\"", tag, "\""].concat()
 }
 
-/// The context that must cover every present version, if the client wants that.
+/// Parses the `X-Gramme-If-Not-Modified` header or its Riak alias: a context that must cover every current
+/// version.
 pub(crate) fn covered_by(headers: &HeaderMap) -> Result<Option<Bytes>, HttpError> {
     headers.get(IF_NOT_MODIFIED).or_else(|| headers.get(RIAK_IF_NOT_MODIFIED)).map(decode_context).transpose()
 }
 
-/// The other conditions of a request. A header may be repeated.
+/// Parses the standard HTTP conditional headers. `If-Match` and `If-None-Match` may be repeated.
 pub(crate) fn precondition(headers: &HeaderMap) -> Result<Precondition, HttpError> {
     Ok(Precondition {
         if_match: tags(headers, &header::IF_MATCH)?,
@@ -47,7 +48,7 @@ fn tags(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Vec<ETag>>, Htt
     if is_mixed { Err(bad(name)) } else { Ok(all) }
 }
 
-/// Splits off the first tag of a list. A comma inside quotes belongs to the tag.
+/// Splits the first entity tag off a comma-separated list. A comma inside quotes belongs to the tag.
 fn next_tag(list: &str) -> Option<(ETag, &str)> {
     let (tag, after) = if let Some(after) = list.strip_prefix('*') {
         (ETag::Any, after)
@@ -63,14 +64,14 @@ fn next_tag(list: &str) -> Option<(ETag, &str)> {
     }
 }
 
-/// Parses a date. Invalid dates are ignored.
+/// Parses a date header as Unix time in seconds. Invalid dates are ignored.
 fn time(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
     let date = httpdate::parse_http_date(headers.get(name)?.to_str().ok()?).ok()?;
     date.duration_since(std::time::UNIX_EPOCH).ok().map(|since| since.as_secs())
 }
 
 fn bad(name: &HeaderName) -> HttpError {
-    HttpError::bad_request("bad-header", format!("{name}: expected tags in quotes, or *"))
+    HttpError::bad_request("bad-header", format!("{name}: expected quoted entity tags or *"))
 }
 
 #[cfg(test)]

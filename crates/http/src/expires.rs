@@ -1,4 +1,4 @@
-//! The `X-Gramme-Expires` header.
+//! Parses and formats the `X-Gramme-Expires` header, which sets when a value expires.
 
 use std::time::{Duration, SystemTime};
 
@@ -10,7 +10,7 @@ use crate::error::HttpError;
 
 pub(crate) const EXPIRES: HeaderName = HeaderName::from_static("x-gramme-expires");
 
-/// The expiry that a write requests: seconds from now, a date, or `never`.
+/// Parses the expiry requested by a write: a number of seconds from now, a date, or `never`.
 pub(crate) fn expiry(headers: &HeaderMap) -> Result<Expiry, HttpError> {
     let mut values = headers.get_all(EXPIRES).iter();
     let Some(value) = values.next() else { return Ok(Expiry::BucketDefault) };
@@ -35,7 +35,7 @@ fn parse(text: &str) -> Option<Expiry> {
     Some(Expiry::At(u64::try_from(since.as_millis()).ok()?))
 }
 
-/// Formats a time in milliseconds since 1970 as an HTTP date.
+/// Formats a Unix time in milliseconds as an HTTP date.
 pub(crate) fn http_date(millis: u64) -> String {
     httpdate::fmt_http_date(SystemTime::UNIX_EPOCH + Duration::from_millis(millis.min(MAX_EXPIRY_MS)))
 }

@@ -1,4 +1,6 @@
-//! Shows what each node stores for a key. Answers in under a second, even if nodes are down.
+//! The explain endpoint, which shows the versions of a key on each replica.
+//!
+//! The endpoint responds in under a second, even if nodes are down.
 
 use std::time::Duration;
 
@@ -14,9 +16,9 @@ use crate::admin::{json_response, node_state, timeout_error};
 use crate::error::HttpError;
 use crate::path::ObjectName;
 
-/// Timeout for the other nodes' answers, in milliseconds.
+/// The timeout for responses from other nodes, in milliseconds.
 const REPLICA_TIMEOUT_MS: u32 = 700;
-/// Timeout for the whole request.
+/// The overall timeout for an explain request.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(950);
 
 pub(crate) async fn get(handle: &Handle, name: &ObjectName) -> Result<Response, HttpError> {
@@ -82,7 +84,7 @@ fn versions(object: &Object) -> Vec<VersionInfo> {
     siblings.collect()
 }
 
-/// Whether all owners have the same versions, or `None` if an owner has not answered.
+/// Returns whether all owners have the same versions, or `None` if an owner did not respond.
 fn are_equal(replicas: &[ReplicaInfo]) -> Option<bool> {
     let owners = replicas.iter().filter(|replica| replica.index.is_some());
     let dots = |replica: &ReplicaInfo| match &replica.content {

@@ -4,7 +4,7 @@ use hyper::http::{HeaderMap, HeaderName, HeaderValue, Uri};
 
 use crate::{accept, etag, expires, params, path, props, render};
 
-/// Parses `input` as a request's target and headers.
+/// Runs the HTTP request parsers on `input`, interpreted as a request target followed by header lines.
 pub fn request(input: &[u8]) {
     let mut lines = input.split(|byte| *byte == b'\n');
     if let Ok(uri) = Uri::try_from(lines.next().unwrap_or_default()) {

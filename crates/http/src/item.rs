@@ -1,4 +1,4 @@
-//! A key's versions as JSON: an item of a page, or the siblings of one key.
+//! The JSON representation of a key's versions, used for range query items and for siblings.
 
 use std::borrow::Cow;
 
@@ -11,7 +11,7 @@ use serde::Serialize;
 pub(crate) struct Item<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<String>,
-    /// The only value.
+    /// The value, if the key has exactly one.
     #[serde(flatten)]
     only: Option<ValueJson<'a>>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -23,7 +23,7 @@ pub(crate) struct Item<'a> {
 struct ValueJson<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<&'a str>,
-    /// In place of a value that is not text.
+    /// The base64-encoded value, used instead of `value` if the value is not text.
     #[serde(skip_serializing_if = "Option::is_none")]
     value_base64: Option<String>,
     content_type: Cow<'a, str>,
@@ -47,7 +47,7 @@ impl<'a> Item<'a> {
 impl<'a> ValueJson<'a> {
     fn from_content(content: &'a Content) -> Self {
         let header = |name: &str| content.header(name.as_bytes()).map(String::from_utf8_lossy);
-        // JSON needs six bytes for each of the others.
+        // Treat other control characters as binary, because JSON needs six bytes to escape each.
         let is_text = |text: &&str| text.bytes().all(|byte| byte >= b' ' || byte.is_ascii_whitespace());
         let value = std::str::from_utf8(content.as_body()).ok().filter(is_text);
         Self {

@@ -52,7 +52,7 @@ async fn handle_request(context: &RequestContext, request: Request) -> Response 
     response
 }
 
-/// Checks that apply to every request, required by the HTTP standard.
+/// Validates the `Host` and `Transfer-Encoding` headers, as the HTTP standard requires for every request.
 fn check_headers(parts: &Parts) -> Result<(), HttpError> {
     let bad = |message: &str| Err(HttpError::bad_request("bad-header", message));
     let headers = &parts.headers;
@@ -73,7 +73,7 @@ async fn route(context: &RequestContext, request: Request) -> Result<Response, H
     check_headers(&parts)?;
     origin_check.check(&parts, auth::has_no_users(context))?;
     if parts.method == Method::OPTIONS {
-        // Some load balancers ask in this way whether a server is there.
+        // Some load balancers use `OPTIONS` as a health check.
         return admin::get(&context.handle, Page::Readyz, &parts.headers).await;
     }
     let resource = path::parse(parts.uri.path())?;
@@ -90,12 +90,13 @@ async fn route(context: &RequestContext, request: Request) -> Result<Response, H
     match (&resource, &parts.method) {
         (Resource::Object(name), &Method::GET | &Method::HEAD) => object::get(handle, name, &parts).await,
         (Resource::Object(name), &Method::PUT) => object::put(handle, name, &parts, body).await,
-        // A future is as large as its largest step, and is copied for each request.
+        // Box the less common routes, because a future is as large as its largest state and is copied for
+        // each request.
         _ => Box::pin(route_others(context, handle, resource, parts, body)).await,
     }
 }
 
-/// All but the gets and puts of keys.
+/// Routes every request other than a `GET`, `HEAD` or `PUT` of an object.
 async fn route_others(
     context: &RequestContext,
     handle: &Handle,

@@ -1,5 +1,8 @@
-//! Lists keys and buckets. This is expensive, because it reads every row of every partition. It is also weakly consistent,
-//! because each partition is read from only one owner. The keys of one group are the exception: they are read in order, at R.
+//! Key listings, bucket listings and range queries.
+//!
+//! A listing is expensive, because it reads every row of every partition. It is also weakly consistent,
+//! because each partition is read from only one owner. The keys of a single key group are the exception: they
+//! are read in order from R replicas.
 
 use std::collections::BTreeSet;
 
@@ -26,25 +29,29 @@ use crate::memory::{self, MemoryPermit};
 use crate::params::Params;
 use crate::path::BucketName;
 
-/// The maximum number of buckets in a listing: their names are kept in memory until it is complete.
+/// The maximum number of buckets in a listing. Bucket names are kept in memory until the listing is complete.
 const MAX_BUCKETS: usize = 100_000;
 
-/// What the pages of a listing take that are on their way: at most three, each with a thousand names of two kilobytes.
+/// The memory reserved for the in-flight pages of one listing: up to three pages of 1,000 names of 2 KiB
+/// each.
 const PAGE_BUFFER_BYTES: usize = 6 << 20;
 
-/// The keys in a page of a group, unless the request says otherwise.
+/// The default number of keys per page of a range query.
 const DEFAULT_LIMIT: u32 = 100;
 
 type BodySender = Sender<Bytes, std::io::Error>;
 
-/// Lists keys: `?keys=true` returns one JSON object, `?keys=stream` a sequence of them. Both are sent page by page.
+/// Lists the keys of a bucket, or runs a range query on a key group.
+///
+/// `?keys=true` returns one JSON object, and `?keys=stream` returns a sequence of objects. Both are sent page
+/// by page.
 pub(crate) async fn keys(handle: &Handle, bucket: &BucketName, parts: &Parts) -> Result<Response, HttpError> {
     let params = Params::parse(&parts.uri)?;
     let is_paged = params.reverse || params.limit.is_some() || params.after.is_some();
     let is_stream = match params.keys.as_deref() {
         Some("true") => false,
-        // In HTTP/1.0, a body ends with the connection, so a client could not tell an interrupted stream from a complete
-        // one.
+        // In HTTP/1.0, closing the connection ends the body, so a client could not distinguish an interrupted
+        // stream from a complete one.
         Some("stream") => parts.version >= Version::HTTP_11,
         None if bucket.bucket_type == GROUPED_TYPE || is_paged => {
             return page(handle, range_query(bucket, &params)?).await;
@@ -59,7 +66,10 @@ pub(crate) async fn keys(handle: &Handle, bucket: &BucketName, parts: &Parts) ->
     let (bucket_type, name) = (bucket.bucket_type.clone(), Some(bucket.bucket.clone().into()));
     let source = match range_query(bucket, &Params { limit: Some(limits::MAX_PAGE_KEYS), ..params.clone() }) {
         _ if params.limit.is_some() => {
-            return Err(HttpError::bad_request("bad-parameter", "limit: it is for pages; leave out `keys`"));
+            return Err(HttpError::bad_request(
+                "bad-parameter",
+                "limit: applies only to range queries; omit `keys`",
+            ));
         }
         Ok(page) => Source::Group(page),
         Err(error) if is_paged => return Err(error),
@@ -70,9 +80,9 @@ pub(crate) async fn keys(handle: &Handle, bucket: &BucketName, parts: &Parts) ->
             timeout_ms: params.get.timeout_ms,
         }),
     };
-    // Read the first page before answering, so that an error can still set the status.
+    // Read the first page before responding, so that an error can still set the status.
     let (mut keys, mut next) = source.read(handle).await?;
-    // One page waits here, one in the connection, and one is being read.
+    // One page is buffered in this channel, one is in the connection, and one is being read.
     let (mut sender, body) = Channel::<Bytes, std::io::Error>::new(1);
     let handle = handle.clone();
     tokio::spawn(async move {
@@ -81,7 +91,7 @@ pub(crate) async fn keys(handle: &Handle, bucket: &BucketName, parts: &Parts) ->
         loop {
             keys.retain(|key| key.key().starts_with(&params.prefix));
             let chunk = writer.chunk(&keys, next.is_none());
-            // Skip empty pieces: an empty chunk would end the body.
+            // Skip empty chunks, which would end the body.
             let is_sent = chunk.is_empty() || sender.send_data(chunk).await.is_ok();
             let Some(source) = next.filter(|_| is_sent) else { return };
             match source.read(&handle).await {
@@ -93,7 +103,7 @@ pub(crate) async fn keys(handle: &Handle, bucket: &BucketName, parts: &Parts) ->
     Ok(json_response(Body::new(body)))
 }
 
-/// The request for the next keys of a listing.
+/// The request that fetches the next page of a key listing.
 enum Source {
     All(ClientListKeys),
     Group(RangeQuery),
@@ -119,14 +129,14 @@ impl Source {
     }
 }
 
-/// The page that a request asks for, if its prefix names a group.
+/// Builds a range query from the request parameters. Fails unless the prefix names a key group.
 fn range_query(bucket: &BucketName, params: &Params) -> Result<RangeQuery, HttpError> {
     let key = |name| Key::new(&bucket.bucket_type, &bucket.bucket, name);
     let prefix = key(&params.prefix)
         .ok()
         .filter(|prefix| prefix.group().is_some())
         .ok_or(RequestError::Get(GetError::InvalidRange))?;
-    // It is written as keys are shown.
+    // `after` is percent-encoded in the same way as the keys in a listing.
     let after: Option<Vec<u8>> =
         params.after.as_ref().map(|encoded| percent_encoding::percent_decode(encoded).collect());
     let after = after.as_ref().map(key).transpose()?;
@@ -134,7 +144,7 @@ fn range_query(bucket: &BucketName, params: &Params) -> Result<RangeQuery, HttpE
     Ok(RangeQuery { prefix, key_range: range, options: params.get.clone() })
 }
 
-/// Keys of a group with their values and contexts.
+/// Runs a range query, and responds with one page of keys with their values and contexts.
 async fn page(handle: &Handle, query: RangeQuery) -> Result<Response, HttpError> {
     #[derive(Serialize)]
     struct RangeResponse<'a> {
@@ -147,16 +157,15 @@ async fn page(handle: &Handle, query: RangeQuery) -> Result<Response, HttpError>
         page.items.iter().map(|(key, found)| Item::new(Some(text(key.key())), &found.object, &found.context));
     let range_response =
         RangeResponse { items: items.collect(), next: page.next.as_ref().map(|key| text(key.key())) };
-    // Strings and lists always have a JSON form.
+    // Serializing strings and lists cannot fail.
     let body = serde_json::to_vec(&range_response).unwrap_or_default().into_boxed_slice();
     memory::track_response(handle, json_response(Bytes::from(body).into()), 0).await
 }
 
-/// A place among the listings, and memory for its pages.
+/// Acquires a permit for one concurrent listing, and a memory permit for its pages.
 fn acquire_listing(handle: &Handle) -> Result<(MemoryPermit, MemoryPermit), HttpError> {
     let slot = handle.shared.listing_pool.try_acquire(handle.client_id.clone(), 1);
-    let slot =
-        slot.ok_or_else(|| HttpError::busy("too many keys are being listed at the same time".to_owned()))?;
+    let slot = slot.ok_or_else(|| HttpError::busy("too many key listings are in progress".to_owned()))?;
     Ok((slot, memory::acquire(handle, PAGE_BUFFER_BYTES)?))
 }
 
@@ -165,7 +174,7 @@ fn abort_body(sender: BodySender) {
     sender.abort(std::io::Error::other("the listing could not be finished"));
 }
 
-/// Writes a listing page by page. Pages may be empty.
+/// An incremental JSON encoder for a key listing. Pages may be empty.
 struct ListingWriter {
     is_stream: bool,
     has_started: bool,
@@ -177,7 +186,7 @@ impl ListingWriter {
         Self { is_stream, has_started: false, has_names: false }
     }
 
-    /// The part of the body for one page.
+    /// Encodes one page of keys as a chunk of the response body.
     fn chunk(&mut self, keys: &[Key], is_last: bool) -> Bytes {
         let names = keys.iter().map(|key| json!(text(key.key())));
         if self.is_stream {
@@ -200,13 +209,16 @@ impl ListingWriter {
     }
 }
 
-/// A name for JSON. It is percent-encoded if it is not UTF-8, and also if it contains a `%`: two names must never look the same.
+/// Converts a key or bucket name to a JSON string.
+///
+/// The name is percent-encoded if it is not UTF-8 or contains `%`, so that distinct names never have the same
+/// encoding.
 fn text(name: &[u8]) -> String {
     let text = std::str::from_utf8(name).ok().filter(|text| !text.contains('%'));
     text.map_or_else(|| encode_segment(name), str::to_owned)
 }
 
-/// Lists the buckets that contain a key with a value: `?buckets=true`.
+/// Lists the buckets that contain at least one key with a value (`?buckets=true`).
 pub(crate) async fn buckets(
     handle: &Handle,
     bucket_type: &str,
@@ -228,10 +240,10 @@ pub(crate) async fn buckets(
                 size += key.bucket().len() as u64;
             }
         }
-        // They are copied twice on their way into the response.
+        // The names are copied twice while the response is built.
         if !permit.try_grow(3 * std::mem::take(&mut size)) {
             return Err(HttpError::busy(
-                "the buckets' names need more memory than one client may have".to_owned(),
+                "the bucket names exceed the memory limit for one client".to_owned(),
             ));
         }
         if names.len() > MAX_BUCKETS {

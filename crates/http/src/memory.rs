@@ -1,8 +1,10 @@
-//! Memory for what is under way: bodies until their requests are answered, and responses until they are sent.
+//! Memory accounting for in-flight request bodies and responses.
 //!
-//! The number of connections is limited, but four thousand clients that send or read large values slowly would still fill the
-//! memory. So they share a room for it ([`gramme_admission::FairPool`]), in which no user and no address gets more than a quarter.
-//! Beyond that, requests are refused with a response that always fits. What counts is what is allocated, not what has arrived.
+//! A body is counted until its request completes, and a response until it is sent. The number of connections
+//! is limited, but 4,000 clients that slowly send or read large values could still exhaust memory. All
+//! clients therefore share a [`gramme_admission::FairPool`], in which no user or address gets more than a
+//! quarter. Requests beyond that limit are rejected with a response that is too small to need a permit. The
+//! pool counts allocated bytes, not received bytes.
 
 use axum_core::body::Body;
 use axum_core::response::Response;
@@ -13,7 +15,9 @@ use hyper::body::Body as _;
 
 use crate::error::HttpError;
 
-/// So much of a body or a response is not counted. All connections together cannot fill the memory with it.
+/// The size up to which a body or response needs no memory permit.
+///
+/// Even the maximum number of connections cannot exhaust memory at this size.
 pub(crate) const UNTRACKED_BYTES: usize = 8 << 10;
 
 pub(crate) type MemoryPermit = gramme_admission::Permit<ClientId>;
@@ -29,24 +33,28 @@ impl AsRef<[u8]> for AccountedBytes {
     }
 }
 
-/// Takes a share of the memory for the sender of a request, or says that others have it.
+/// Reserves `bytes` of memory for the requesting client, or returns a 429 error if that exceeds its share.
 pub(crate) fn acquire(handle: &Handle, bytes: usize) -> Result<MemoryPermit, HttpError> {
     let pool = &handle.shared.memory_pool;
     pool.try_acquire(handle.client_id.clone(), bytes as u64).ok_or_else(|| {
         let (bytes, all) = (bytes >> 10, pool.total() >> 20);
         HttpError::busy(format!(
-            "{bytes} KiB are needed, and too much of the {all} MiB for requests on their way is taken; nobody may have more \
-             than a quarter"
+            "the request needs {bytes} KiB, but too much of the {all} MiB of memory for in-flight \
+             requests is in use; each client is limited to a quarter"
         ))
     })
 }
 
-/// The same for objects that were found, unless they are small. Call this before they are rendered.
+/// Reserves `bytes` of memory for the requesting client, unless `bytes` is at most `UNTRACKED_BYTES`.
+///
+/// Call this function before rendering the objects that a read returned.
 pub(crate) fn acquire_if_large(handle: &Handle, bytes: usize) -> Result<Option<MemoryPermit>, HttpError> {
     if bytes <= UNTRACKED_BYTES { Ok(None) } else { acquire(handle, bytes).map(Some) }
 }
 
-/// Counts a response until it is sent. `bytes` are what its objects take, which it may be a part of.
+/// Counts a response against the memory limit until it is sent.
+///
+/// `bytes` is the size of the objects whose buffers the response may keep alive.
 pub(crate) async fn track_response(
     handle: &Handle,
     response: Response,
@@ -56,11 +64,11 @@ pub(crate) async fn track_response(
     Ok(attach(response, acquire_if_large(handle, length.max(bytes))?).await)
 }
 
-/// Keeps a share until a response is sent.
+/// Attaches a memory permit to a response, so that the permit is held until the response is sent.
 pub(crate) async fn attach(response: Response, permit: Option<MemoryPermit>) -> Response {
     let Some(permit) = permit else { return response };
     let (parts, body) = response.into_parts();
-    // It is in memory already, and in one piece.
+    // The body is already in memory as a single buffer.
     let bytes = body.collect().await.map(http_body_util::Collected::to_bytes).unwrap_or_default();
     Response::from_parts(parts, Body::from(Bytes::from_owner(AccountedBytes { bytes, _permit: permit })))
 }

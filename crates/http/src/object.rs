@@ -1,4 +1,4 @@
-//! Get, put and delete of a key.
+//! HTTP handlers that get, put and delete a single key.
 
 use std::time::UNIX_EPOCH;
 
@@ -69,8 +69,10 @@ pub(crate) async fn put(
     write_response(handle, &result, &format, StatusCode::NO_CONTENT).await
 }
 
-/// The response to a write, with the object if that was wanted. If there is no memory for it, the write is done all the same.
-/// Then the object is left out, and with it the context, which covers siblings that the writer does not see.
+/// Builds the response to a successful write, including the object if the client requested it.
+///
+/// If there is no memory for the object, the write still succeeds. The response then omits the object and
+/// also the context, which would cover siblings that the client has not seen.
 async fn write_response(
     handle: &Handle,
     result: &PutResult,
@@ -90,14 +92,16 @@ async fn write_response(
     Ok(response)
 }
 
-/// The memory that an object takes, of which a response is a part.
+/// Estimates the memory needed for a response that contains `object`, in bytes.
 fn size(object: &Object) -> usize {
     // In JSON, one byte of a hash or a set may become six.
     let size = |content: &Content| content.as_bytes().len() * if content.is_crdt() { 6 } else { 1 };
     object.siblings().iter().filter_map(|(_, sibling)| sibling.content.as_ref().map(size)).sum()
 }
 
-/// Writes a value under a new key behind the prefix: a random one, which in groups begins with the time.
+/// Writes a value under a generated key that starts with the `prefix` parameter.
+///
+/// The generated part is random. In a key group, it starts with the current time.
 pub(crate) async fn post(
     handle: &Handle,
     bucket: &BucketName,
@@ -107,7 +111,8 @@ pub(crate) async fn post(
     let Params { touch, prefix, .. } = Params::parse(&parts.uri)?;
     let has_group = prefix.iter().position(|byte| *byte == b'/') > Some(0);
     if touch || bucket.bucket_type == GROUPED_TYPE && !has_group {
-        let no_group = || HttpError::bad_request("bad-key", "name the new key's group, such as ?prefix=ann/");
+        let no_group =
+            || HttpError::bad_request("bad-key", "specify the new key's group, for example ?prefix=ann/");
         let error = if touch { bad_touch("a touch needs a key") } else { no_group() };
         return Err(body::PendingBody::new(&parts.headers, body).reject(error).await);
     }
@@ -167,14 +172,15 @@ impl WriteRequest {
         Ok(request)
     }
 
-    /// Checks that a touch sets the expiry, and has no context.
+    /// Checks that a touch request sets an expiry and has no context.
     fn check_touch(&self) -> Result<(), HttpError> {
         if self.expiry == Expiry::BucketDefault {
             return Err(bad_touch("a touch needs an X-Gramme-Expires header"));
         }
         if !self.context.is_empty() {
             return Err(bad_touch(
-                "a touch takes no context, because it replaces the current value; use If-Match for a condition",
+                "a touch must not have a context, because it replaces the current value; use If-Match \
+                 for a condition",
             ));
         }
         Ok(())
@@ -216,7 +222,7 @@ async fn write(
     };
     let pairs: Vec<(&[u8], &[u8])> =
         request.stored_headers.iter().map(|(name, value)| (&name[..], &value[..])).collect();
-    // The value follows its headers, so that it need not be copied.
+    // Read the value directly after its encoded headers, to avoid a copy.
     let prefix = match Content::new(&pairs, &[]) {
         Ok(headers) => headers.as_bytes().to_vec(),
         Err(error) => {

@@ -1,20 +1,20 @@
 openapi: 3.1.0
 info:
   title: Gramme
-  summary: A leaderless, always-writable, replicated key-value store
+  summary: A leaderless, replicated key-value store
   description: >
-    Any node takes any request. A read returns a context in X-Gramme-Context; a write with that context replaces what was read,
-    and a write without one is kept beside it, as a sibling. Send `Accept: application/json` to get siblings as JSON.
-    docs/http-api.md explains everything.
+    Any node accepts any request. A read returns a causal context in X-Gramme-Context. A write with that context
+    supersedes the versions that were read, and a write without a context is stored as a sibling. Send
+    `Accept: application/json` to receive siblings as JSON. See docs/http-api.md for details.
   version: VERSION
   license: { name: MIT OR Apache-2.0, identifier: MIT OR Apache-2.0 }
 servers: [{ url: / }]
 security: [{}, { token: [] }, { password: [] }]
 tags:
-  - { name: objects, description: Keys and their values }
-  - { name: buckets, description: "What keys there are, and what a bucket promises" }
-  - { name: cluster, description: "Its state, and who owns what" }
-  - { name: node, description: Health and figures of the node that is asked }
+  - { name: objects, description: Read and write keys }
+  - { name: buckets, description: Key listings and bucket properties }
+  - { name: cluster, description: "Cluster status, layout, users and backups" }
+  - { name: node, description: Health checks and metrics of the queried node }
 
 paths:
   /buckets/{bucket}/keys/{key}:
@@ -29,25 +29,25 @@ paths:
         - { $ref: "#/components/parameters/pr" }
         - { $ref: "#/components/parameters/sloppy" }
         - { name: r_zones, in: query, schema: { type: integer, minimum: 0, maximum: 255 } }
-        - { name: vtag, in: query, description: Only the sibling with this tag, schema: { type: string } }
-        - { name: X-Gramme-Session, in: header, description: Read at least what this context has seen, schema: { type: string, minLength: 1 } }
+        - { name: vtag, in: query, description: Return only the sibling with this tag, schema: { type: string } }
+        - { name: X-Gramme-Session, in: header, description: A context from an earlier response. The read reflects at least the writes that it covers, schema: { type: string, minLength: 1 } }
       responses:
         "200":
-          description: The value, with the content type and the headers that were stored with it
-          headers: &context { X-Gramme-Context: { description: For the next write of this key, schema: { type: string } } }
+          description: "The value, with its stored content type and headers"
+          headers: &context { X-Gramme-Context: { description: The causal context to send with the next write of this key, schema: { type: string } } }
           content: &value { application/octet-stream: &bytes { schema: { type: string, format: binary } }, "*/*": {} }
         "300":
-          description: Siblings, in the form that Accept names. As text, only their tags
+          description: "The siblings, in the format selected by Accept. The text format lists only their tags"
           headers: *context
           content: &siblings
             { application/json: { schema: { $ref: "#/components/schemas/Siblings" } }, multipart/mixed: {}, text/plain: {} }
-        "304": { description: The condition in the request says that the client has this version }
+        "304": { description: Not modified. The conditional headers match the current version }
         "404": { $ref: "#/components/responses/error" }
         default: { $ref: "#/components/responses/error" }
     put: &put
       operationId: putValue
       tags: [objects]
-      summary: Write a key, or change when its value expires
+      summary: "Write a key, or change its expiry"
       parameters: &writing
         - { $ref: "#/components/parameters/timeout" }
         - { $ref: "#/components/parameters/w" }
@@ -57,33 +57,33 @@ paths:
         - { name: w_zones, in: query, schema: { type: integer, minimum: 0, maximum: 255 } }
         - { name: returnbody, in: query, schema: { type: boolean } }
         - { name: touch, in: query, description: Change only the expiry, schema: { type: boolean } }
-        - { name: X-Gramme-Context, in: header, description: Replace what this context covers, schema: { type: string, minLength: 1 } }
+        - { name: X-Gramme-Context, in: header, description: The causal context from an earlier response. The write supersedes the versions that it covers, schema: { type: string, minLength: 1 } }
         - name: X-Gramme-Expires
           in: header
-          description: Seconds from now, an instant such as 2030-01-31T12:00:00Z, or never
+          description: "The expiry as seconds from now, a time such as 2030-01-31T12:00:00Z, or never"
           schema: { type: string, minLength: 1 }
       requestBody: { description: "The value, of any content type", content: { application/octet-stream: *bytes } }
       responses: &written
-        "200": { description: What a read would now return, headers: *context, content: *value }
+        "200": { description: The value or siblings that a read would return after the write, headers: *context, content: *value }
         "204": { description: The write is stored, headers: *context }
-        "300": { description: What a read would now return, headers: *context, content: *siblings }
+        "300": { description: The value or siblings that a read would return after the write, headers: *context, content: *siblings }
         "409": { $ref: "#/components/responses/error" }
         default: { $ref: "#/components/responses/error" }
     post: { <<: *put, operationId: postValue }
     delete: &delete
       operationId: deleteValue
       tags: [objects]
-      summary: Delete what the context covers, or else what a read finds
+      summary: "Delete the versions that the context covers, or without a context, the versions that a read finds"
       parameters: *writing
       responses:
-        "204": { description: The key has no value any more, unless others have written }
+        "204": { description: The key is deleted. Concurrent writes are kept }
         default: { $ref: "#/components/responses/error" }
   /buckets/{bucket}/keys:
     parameters: [{ $ref: "#/components/parameters/bucket" }]
     get: &keys
       operationId: listKeys
       tags: [buckets]
-      summary: List the keys of a bucket. This reads all data of the cluster
+      summary: List the keys of a bucket. This scans all data in the cluster
       parameters:
         - { name: keys, in: query, required: true, schema: { enum: ["true", stream] } }
         - { name: prefix, in: query, schema: { type: string } }
@@ -96,23 +96,23 @@ paths:
     post: &post
       operationId: createValue
       tags: [objects]
-      summary: Write a new key, which the server names
+      summary: Write a value under a server-generated key
       parameters: *writing
       requestBody: { description: "The value, of any content type", content: { application/octet-stream: *bytes } }
       responses:
-        "201": { description: The key is in the header Location, headers: { Location: { schema: { type: string } } } }
+        "201": { description: The value is stored. The Location header contains the new key, headers: { Location: { schema: { type: string } } } }
         default: { $ref: "#/components/responses/error" }
   /buckets:
     get: &buckets
       operationId: listBuckets
       tags: [buckets]
-      summary: List the buckets that have keys. This reads all data of the cluster
+      summary: List the buckets that have keys. This scans all data in the cluster
       parameters:
         - { name: buckets, in: query, required: true, schema: { enum: ["true"] } }
         - { $ref: "#/components/parameters/timeout" }
       responses:
         "200":
-          description: The names
+          description: The bucket names
           content: { application/json: { schema: { $ref: "#/components/schemas/Buckets" } } }
         default: { $ref: "#/components/responses/error" }
   /buckets/{bucket}/props:
@@ -120,7 +120,7 @@ paths:
     get: &properties
       operationId: getProperties
       tags: [buckets]
-      summary: What a bucket promises, or all of a type
+      summary: Get the properties of a bucket or bucket type
       responses:
         "200":
           description: All properties
@@ -129,14 +129,14 @@ paths:
     put: &set
       operationId: setProperties
       tags: [buckets]
-      summary: Set some properties
+      summary: Set the given properties and leave the rest unchanged
       requestBody:
         required: true
         content: { application/json: { schema: { $ref: "#/components/schemas/Properties" } } }
       responses: &done
         "204": { description: Every node has stored the change }
         default: { $ref: "#/components/responses/error" }
-    delete: &reset { operationId: resetProperties, tags: [buckets], summary: Go back to the defaults, responses: *done }
+    delete: &reset { operationId: resetProperties, tags: [buckets], summary: Reset all properties to their defaults, responses: *done }
   /types/{type}/props:
     parameters: [{ $ref: "#/components/parameters/type" }]
     get: { <<: *properties, operationId: getTypeProperties }
@@ -147,28 +147,28 @@ paths:
     get:
       operationId: queryRange
       tags: [objects]
-      summary: Read keys of a group in order, with their values
+      summary: "Read a range of keys in a key group, in order and with their values"
       parameters:
-        - &group { name: prefix, in: query, required: true, description: "The group, its /, and perhaps more", schema: { type: string } }
+        - &group { name: prefix, in: query, required: true, description: The key group name followed by / and an optional key prefix, schema: { type: string } }
         - { name: reverse, in: query, schema: { type: boolean } }
         - { name: limit, in: query, schema: { type: integer, minimum: 1, maximum: 1000, default: 100 } }
-        - { name: after, in: query, description: The next of the page before, schema: { type: string } }
+        - { name: after, in: query, description: The value of the next field in the previous page, schema: { type: string } }
         - { $ref: "#/components/parameters/r" }
         - { $ref: "#/components/parameters/timeout" }
       responses:
-        "200": { description: A page, content: { application/json: { schema: { $ref: "#/components/schemas/Page" } } } }
+        "200": { description: One page of keys with their values, content: { application/json: { schema: { $ref: "#/components/schemas/Page" } } } }
         default: { $ref: "#/components/responses/error" }
-    post: { operationId: appendToGroup, <<: *post, summary: Write a new key of a group that sorts by the clock, parameters: [*group] }
+    post: { operationId: appendToGroup, <<: *post, summary: "Append a value to a key group under a generated, time-ordered key", parameters: [*group] }
   /types/redis/buckets/{bucket}/keys/{key}:
     parameters: [{ $ref: "#/components/parameters/bucket" }, { $ref: "#/components/parameters/key" }]
     post:
       operationId: runOperations
       tags: [objects]
-      summary: Change a counter, a hash or a set
+      summary: "Update a CRDT counter, hash or set"
       parameters: *writing
       requestBody: { required: true, content: { application/json: { schema: { $ref: "#/components/schemas/Operations" } } } }
       responses:
-        "200": { description: The reply to each under its name, content: { application/json: { schema: { type: object } } } }
+        "200": { description: "The result of each operation, keyed by operation name", content: { application/json: { schema: { type: object } } } }
         default: { $ref: "#/components/responses/error" }
   /types/{type}/buckets/{bucket}/keys/{key}:
     parameters:
@@ -196,20 +196,20 @@ paths:
     get:
       operationId: getStatus
       tags: [cluster]
-      summary: Whether all is well, and every node, as this one sees it
+      summary: "Get the health of the cluster and the status of each node, as seen by this node"
       responses:
         "200":
-          description: The state of the cluster
+          description: The cluster status
           content: { application/json: { schema: { $ref: "#/components/schemas/Status" } } }
         default: { $ref: "#/components/responses/error" }
   /admin/ring:
     get:
       operationId: getRing
       tags: [cluster]
-      summary: The members, and how many partitions each owns
+      summary: List the members and the number of partitions that each owns
       responses:
         "200":
-          description: The layout in force
+          description: The current layout
           content: { application/json: { schema: { $ref: "#/components/schemas/Ring" } } }
         default: { $ref: "#/components/responses/error" }
   /admin/explain/{bucket}/{key}:
@@ -217,7 +217,7 @@ paths:
     get: &explain
       operationId: explain
       tags: [cluster]
-      summary: What each node holds of a key
+      summary: Show the versions of a key on each replica
       responses:
         "200":
           description: The key's preference list, with the versions that each node holds
@@ -233,16 +233,16 @@ paths:
     get:
       operationId: getPlan
       tags: [cluster]
-      summary: The changes that are staged at this node, and their effect
+      summary: Get the layout changes staged on this node and their effects
       responses: &plan
         "200":
-          description: The plan
+          description: The plan and its effects
           content: { application/json: { schema: { $ref: "#/components/schemas/Plan" } } }
         default: { $ref: "#/components/responses/error" }
     post:
       operationId: stageChanges
       tags: [cluster]
-      summary: Stage changes
+      summary: Stage layout changes
       requestBody:
         required: true
         content:
@@ -252,20 +252,20 @@ paths:
               required: [changes]
               properties: { changes: { type: array, items: { $ref: "#/components/schemas/Change" } } }
       responses: *plan
-    delete: { operationId: abortPlan, tags: [cluster], summary: Drop the plan, responses: *plan }
+    delete: { operationId: abortPlan, tags: [cluster], summary: Discard the staged plan, responses: *plan }
   /admin/plan/commit:
     post:
       operationId: commitPlan
       tags: [cluster]
-      summary: Have the members decide on the plan
-      # Without this content type, any web page could send it.
+      summary: Commit the staged plan by a majority vote of the members
+      # The JSON content type is required to prevent cross-site request forgery.
       requestBody: &nothing { required: true, content: { application/json: { schema: { type: object, maxProperties: 0 } } } }
       responses: *plan
   /admin/plan/unsafe-recover:
     post:
       operationId: unsafeRecover
       tags: [cluster]
-      summary: Go on without members when a majority is gone for good
+      summary: Remove permanently lost members when no majority remains
       requestBody:
         required: true
         content:
@@ -275,15 +275,15 @@ paths:
               required: [lost]
               properties:
                 lost: { type: array, items: { $ref: "#/components/schemas/NodeId" } }
-                accept_data_loss: { type: boolean, default: false, description: "Without it, only what would be lost is said" }
+                accept_data_loss: { type: boolean, default: false, description: "If false, nothing is changed and the response only estimates the data loss" }
       responses:
-        "200": { description: What is lost, content: { application/json: { schema: { type: object } } } }
+        "200": { description: "The estimated data loss, or the applied plan if accept_data_loss is true", content: { application/json: { schema: { type: object } } } }
         default: { $ref: "#/components/responses/error" }
   /admin/transfers:
     get:
       operationId: getTransfers
       tags: [cluster]
-      summary: Which partitions move
+      summary: Get the progress of partition transfers
       responses: &transfers
         "200":
           description: The progress of each node
@@ -292,21 +292,21 @@ paths:
     post:
       operationId: pauseTransfers
       tags: [cluster]
-      summary: Pause or resume copying to new owners
+      summary: Pause or resume partition transfers
       requestBody:
         required: true
         content:
           application/json: { schema: { type: object, required: [paused], properties: { paused: { type: boolean } } } }
       responses: *transfers
-    delete: { operationId: cancelTransfers, tags: [cluster], summary: Return partitions that are being copied to their old owners, responses: *plan }
+    delete: { operationId: cancelTransfers, tags: [cluster], summary: Cancel unfinished transfers and return their partitions to the old owners, responses: *plan }
   /admin/users:
     get:
       operationId: listUsers
       tags: [cluster]
-      summary: The users
+      summary: List the users
       responses:
         "200":
-          description: Their roles and buckets
+          description: The users with their roles and buckets
           content: { application/json: { schema: { $ref: "#/components/schemas/Users" } } }
         default: { $ref: "#/components/responses/error" }
   /admin/users/{name}:
@@ -314,7 +314,7 @@ paths:
     put:
       operationId: addUser
       tags: [cluster]
-      summary: Add a user, or give a known one another secret
+      summary: "Add a user, or replace an existing user's secret and permissions"
       requestBody:
         required: true
         content: { application/json: { schema: { $ref: "#/components/schemas/NewUser" } } }
@@ -324,76 +324,76 @@ paths:
     get:
       operationId: getRecoveryStatus
       tags: [node]
-      summary: The partitions whose copies here do not count, because this node has lost data
+      summary: List the partitions that are not quorum-eligible because this node has lost data
       responses: &recovery
         "200":
-          description: What may be missing
+          description: The recovering partitions and the nodes that may have their missing data
           content: { application/json: { schema: { $ref: "#/components/schemas/RecoveryStatus" } } }
         default: { $ref: "#/components/responses/error" }
     post:
       operationId: acceptDataLoss
       tags: [node]
-      summary: Let them count again, whatever they lack
+      summary: Accept the data loss and make the recovering partitions quorum-eligible again
       requestBody: *nothing
       responses: *recovery
   /admin/backup/properties:
     get:
       operationId: getBackupProperties
       tags: [cluster]
-      summary: The properties that were set for buckets and types, with the requests that set them
+      summary: Export the property overrides of all buckets and bucket types
       responses:
-        "200": { description: One for each, content: { application/json: { schema: { type: array, items: { type: object } } } } }
+        "200": { description: The path and request body that restore each set of overrides, content: { application/json: { schema: { type: array, items: { type: object } } } } }
         default: { $ref: "#/components/responses/error" }
   /admin/backup/digests:
     get:
       operationId: getBackupDigests
       tags: [cluster]
-      summary: Digests of a partition's keys, for backups
+      summary: "Get the Merkle leaf digests of a partition, for backups"
       parameters: &partition
-        - { name: partition, in: query, required: true, description: Hexadecimal, schema: { type: string, pattern: "^[0-9a-f]+$" } }
+        - { name: partition, in: query, required: true, description: The partition number in hexadecimal, schema: { type: string, pattern: "^[0-9a-f]+$" } }
         - name: partition_count
           in: query
           required: true
-          description: The number of partitions, hexadecimal
+          description: The number of partitions in hexadecimal
           schema: { type: string, pattern: "^[0-9a-f]+$" }
-        - { name: partial, in: query, description: Whether one owner is enough instead of a quorum, schema: { type: boolean } }
+        - { name: partial, in: query, description: Whether a response from one owner is sufficient instead of a quorum, schema: { type: boolean } }
       responses:
-        "200": { description: One for each leaf that is not empty, content: { application/json: { schema: { type: object } } } }
+        "200": { description: The digest of each non-empty Merkle leaf, content: { application/json: { schema: { type: object } } } }
         default: { $ref: "#/components/responses/error" }
   /admin/backup/objects:
     get:
       operationId: getBackupObjects
       tags: [cluster]
-      summary: The rows of a partition, for backups
+      summary: "Export the rows of a partition, for backups"
       parameters:
         - { name: partition, in: query, required: true, schema: &hexadecimal { type: string, pattern: "^[0-9a-f]+$" } }
-        - { name: partition_count, in: query, required: true, description: The number of partitions, schema: *hexadecimal }
-        - { name: first, in: query, description: The first place, schema: *hexadecimal }
-        - { name: last, in: query, description: The last place, schema: *hexadecimal }
-        - { name: after, in: query, description: X-Gramme-Next-After of an answer that ended within the first place, schema: { type: string } }
-        - { name: partial, in: query, description: Whether one owner is enough instead of a quorum, schema: { type: boolean } }
+        - { name: partition_count, in: query, required: true, description: The number of partitions in hexadecimal, schema: *hexadecimal }
+        - { name: first, in: query, description: The first key hash of the range, schema: *hexadecimal }
+        - { name: last, in: query, description: The last key hash of the range, schema: *hexadecimal }
+        - { name: after, in: query, description: "The X-Gramme-Next-After header of the previous page, if that page ended among the keys with the first hash", schema: { type: string } }
+        - { name: partial, in: query, description: Whether a response from one owner is sufficient instead of a quorum, schema: { type: boolean } }
       responses:
-        "200": { description: Rows in the format of backups, content: { application/octet-stream: *bytes } }
+        "200": { description: Rows in the backup format, content: { application/octet-stream: *bytes } }
         default: { $ref: "#/components/responses/error" }
     post:
       operationId: restoreObjects
       tags: [cluster]
-      summary: Write rows of a backup
+      summary: Restore rows from a backup
       requestBody: { required: true, content: { application/octet-stream: *bytes } }
       responses:
-        "200": { description: How many were written, content: { application/json: { schema: { type: object } } } }
+        "200": { description: "The numbers of written and skipped values, and the rejected keys", content: { application/json: { schema: { type: object } } } }
         default: { $ref: "#/components/responses/error" }
 
   /admin/auth/challenge/{nonce}:
     get:
       operationId: authChallenge
       tags: [node]
-      summary: Proves to a command of the node's operator that this is the node
+      summary: Authenticate the node to a local admin command
       security: []
       parameters: [{ name: nonce, in: path, required: true, schema: { type: string } }]
       responses:
         "200":
-          description: The number with which the operator's secret is made, and a MAC over both
+          description: "The node's nonce, from which the admin credential is derived, and a MAC over both nonces"
           content: { application/json: { schema: { type: object } } }
         default: { $ref: "#/components/responses/error" }
 
@@ -401,74 +401,74 @@ paths:
     get:
       operationId: isLive
       tags: [node]
-      summary: Whether the process runs
+      summary: Check that the process is running
       security: []
       responses: &text
-        "200": { description: "Yes", content: { text/plain: {} } }
+        "200": { description: The check passed, content: { text/plain: {} } }
         default: { $ref: "#/components/responses/error" }
   /readyz:
-    get: { operationId: isReady, tags: [node], summary: Whether every key has a quorum of owners, security: [], responses: *text }
+    get: { operationId: isReady, tags: [node], summary: Check that this node is quorum-eligible and every key has a quorum of owners, security: [], responses: *text }
   /ping:
-    get: { operationId: ping, tags: [node], summary: Says OK, security: [], responses: *text }
+    get: { operationId: ping, tags: [node], summary: Return OK, security: [], responses: *text }
   /metrics:
     get:
       operationId: getMetrics
       tags: [node]
-      summary: Figures for Prometheus
+      summary: Get metrics for Prometheus
       responses:
-        "200": { description: In the text format of OpenMetrics, content: { application/openmetrics-text: {}, text/plain: {} } }
+        "200": { description: The metrics in the OpenMetrics text format, content: { application/openmetrics-text: {}, text/plain: {} } }
         default: { $ref: "#/components/responses/error" }
   /stats:
     get:
       operationId: getStats
       tags: [node]
-      summary: The same counters as JSON
+      summary: Get the node's counters and gauges as JSON
       responses:
-        "200": { description: Names and numbers, content: { application/json: { schema: { type: object } } } }
+        "200": { description: The metric values by name, content: { application/json: { schema: { type: object } } } }
         default: { $ref: "#/components/responses/error" }
   /console.css:
-    get: { operationId: getConsoleStyle, tags: [node], summary: For the console, security: [], responses: { "200": { description: Its style, content: { text/css: {} } } } }
+    get: { operationId: getConsoleStyle, tags: [node], summary: Get the web console's stylesheet, security: [], responses: { "200": { description: The stylesheet, content: { text/css: {} } } } }
   /console.js:
     get:
       operationId: getConsoleScript
       tags: [node]
-      summary: For the console
+      summary: Get the web console's script
       security: []
-      responses: { "200": { description: Its script, content: { text/javascript: {} } } }
+      responses: { "200": { description: The script, content: { text/javascript: {} } } }
   /openapi.yaml:
     get:
       operationId: getOpenapi
       tags: [node]
-      summary: This description
+      summary: Get this OpenAPI description
       security: []
-      responses: { "200": { description: In YAML, content: { application/yaml: {}, text/yaml: {} } } }
+      responses: { "200": { description: The description in YAML, content: { application/yaml: {}, text/yaml: {} } } }
   /:
     get:
       operationId: getResources
       tags: [node]
-      summary: The console for browsers, and a list of resources for others
+      summary: Get the web console (HTML) or a list of resources (JSON)
       responses:
-        "200": { description: The resources, content: { application/json: { schema: { type: object } }, text/html: {} } }
+        "200": { description: The web console or the list of resources, content: { application/json: { schema: { type: object } }, text/html: {} } }
         default: { $ref: "#/components/responses/error" }
 
 components:
   securitySchemes:
-    token: { type: http, scheme: bearer, description: The secret of a user }
-    password: { type: http, scheme: basic, description: The same secret as a password }
+    token: { type: http, scheme: bearer, description: A user's secret as a bearer token }
+    password: { type: http, scheme: basic, description: A user's secret as the password. The user name is ignored }
   parameters:
     bucket: { name: bucket, in: path, required: true, description: "1 to 1,024 bytes, percent-encoded", schema: { type: string, minLength: 1 } }
     key: { name: key, in: path, required: true, description: "1 to 1,024 bytes, percent-encoded", schema: { type: string, minLength: 1 } }
     type: { name: type, in: path, required: true, schema: { enum: [default, lww, redis, grouped] } }
-    timeout: { name: timeout, in: query, description: In milliseconds, schema: { type: integer, minimum: 1, maximum: 600000, default: 5000 } }
-    sloppy: { name: sloppy, in: query, description: Whether fallbacks may stand in for owners, schema: { type: boolean } }
-    r: { name: r, in: query, description: How many replicas must answer, schema: { $ref: "#/components/schemas/Quorum" } }
-    pr: { name: pr, in: query, description: How many owners must be among them, schema: { $ref: "#/components/schemas/Threshold" } }
-    w: { name: w, in: query, description: How many replicas must acknowledge, schema: { $ref: "#/components/schemas/Quorum" } }
-    pw: { name: pw, in: query, description: How many owners must be among them, schema: { $ref: "#/components/schemas/Threshold" } }
-    dw: { name: dw, in: query, description: How many must have it on disk, schema: { $ref: "#/components/schemas/Threshold" } }
+    timeout: { name: timeout, in: query, description: The request timeout in milliseconds, schema: { type: integer, minimum: 1, maximum: 600000, default: 5000 } }
+    sloppy: { name: sloppy, in: query, description: Whether fallback nodes may replace unreachable owners in the quorum, schema: { type: boolean } }
+    r: { name: r, in: query, description: The number of replicas that must respond to a read, schema: { $ref: "#/components/schemas/Quorum" } }
+    pr: { name: pr, in: query, description: The number of responding replicas that must be owners (primaries), schema: { $ref: "#/components/schemas/Threshold" } }
+    w: { name: w, in: query, description: The number of replicas that must acknowledge a write, schema: { $ref: "#/components/schemas/Quorum" } }
+    pw: { name: pw, in: query, description: The number of acknowledging replicas that must be owners (primaries), schema: { $ref: "#/components/schemas/Threshold" } }
+    dw: { name: dw, in: query, description: The number of replicas that must sync the write to disk, schema: { $ref: "#/components/schemas/Threshold" } }
   responses:
     error:
-      description: What went wrong, and whether anything was changed
+      description: "An error, including whether anything was changed"
       content:
         application/json: { schema: { $ref: "#/components/schemas/Error" } }
         text/plain: {}
@@ -477,8 +477,8 @@ components:
       type: object
       required: [error, message, detail]
       properties:
-        error: { type: string, description: "For programs, such as not-found" }
-        message: { type: string, description: For people }
+        error: { type: string, description: "A stable error code, such as not-found" }
+        message: { type: string, description: A human-readable description }
         detail: { type: object }
     Quorum: { anyOf: [{ type: integer, minimum: 1 }, { enum: [one, quorum, all, default] }] }
     Threshold: { anyOf: [{ type: integer, minimum: 0 }, { enum: [one, quorum, all, default] }] }
@@ -488,7 +488,7 @@ components:
       type: object
       properties: &sibling
         value: { type: string }
-        value_base64: { type: string, description: In place of a value that is not text }
+        value_base64: { type: string, description: "The base64-encoded value, used instead of value if it is not text" }
         content_type: { type: string }
         content_encoding: { type: string }
     Siblings:
@@ -515,7 +515,7 @@ components:
         unset: &names { type: array, items: { type: string } }
         add: *names
         remove: *names
-        base64: { type: boolean, description: Whether all names and values are in base64 }
+        base64: { type: boolean, description: Whether all names and values are base64-encoded }
     Keys: { type: object, required: [keys], properties: { keys: { type: array, items: { type: string } } } }
     Buckets: { type: object, required: [buckets], properties: { buckets: { type: array, items: { type: string } } } }
     Properties:
@@ -533,15 +533,15 @@ components:
             durability: { enum: [fsync, one-of-n, buffered] }
             max_siblings: { type: integer, minimum: 1 }
             sloppy: { type: boolean }
-            ttl: { type: integer, minimum: 0, description: In seconds }
+            ttl: { type: integer, minimum: 0, description: "The default time to live of new values in seconds, or 0 for no expiry" }
             read_only: { type: boolean }
     Status:
       type: object
       required: [healthy, ready, checks, cluster, n, r, w, partitions, layout_version, nodes, unassigned_nodes]
       properties:
-        healthy: { type: boolean, description: "Any one node may be taken away now, with its disk, and nothing is lost" }
+        healthy: { type: boolean, description: Whether any one node can be stopped or lose its disk without losing acknowledged writes }
         ready: { type: boolean }
-        checks: { type: array, description: Most urgent first, items: { $ref: "#/components/schemas/HealthCheck" } }
+        checks: { type: array, description: "The health checks, most urgent first", items: { $ref: "#/components/schemas/HealthCheck" } }
         cluster: { type: string }
         n: { type: integer }
         partitions: { type: integer }
@@ -623,7 +623,7 @@ components:
             required: [node, replica_index, state, versions, ineligible_reason, error]
             properties:
               node: { $ref: "#/components/schemas/NodeId" }
-              replica_index: { type: [integer, "null"], description: Null for a fallback }
+              replica_index: { type: [integer, "null"], description: "The replica index of an owner, or null for a fallback" }
               state: { $ref: "#/components/schemas/MemberState" }
     Change: { oneOf: [{ const: split }, { $ref: "#/components/schemas/PlanChange" }] }
     PlanChange:
@@ -675,14 +675,14 @@ components:
       type: object
       required: [auth_enabled, users]
       properties:
-        auth_enabled: { type: boolean, description: Whether everybody needs a secret }
+        auth_enabled: { type: boolean, description: Whether every client must authenticate }
         users: { type: array, items: { type: object, required: [name, role, buckets, expires_at] } }
     NewUser:
       type: object
       required: [role, secret_hash]
       properties:
         role: { enum: [read, write, admin] }
-        secret_hash: { type: string, pattern: "^[0-9a-f]{64}$", description: The BLAKE3 hash of a secret }
+        secret_hash: { type: string, pattern: "^[0-9a-f]{64}$", description: The BLAKE3 hash of the user's secret }
         buckets: { type: array, items: { type: string } }
         expires_at: { type: integer, description: "Unix time in seconds, or 0 if the secret never expires" }
     RecoveryStatus:

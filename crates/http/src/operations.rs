@@ -1,4 +1,4 @@
-//! Changes of counters, hashes and sets: a POST to a key of the type `redis` (`docs/crdts.md`).
+//! Updates to CRDT counters, hashes and sets, sent as a POST to a key of the type `redis` (`docs/crdts.md`).
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ use crate::object::WriteRequest;
 use crate::path::ObjectName;
 use crate::{admin, memory, render};
 
-/// How many times its own size a body takes as commands, at most.
+/// An upper bound on the memory of the parsed commands, as a multiple of the body size.
 const PARSE_MEMORY_FACTOR: usize = 16;
 
 #[derive(Default, Deserialize)]
@@ -30,11 +30,11 @@ struct Operations {
     increment_fields: BTreeMap<String, i64>,
     remove: Option<Vec<String>>,
     add: Option<Vec<String>>,
-    /// Whether names and values are in base64.
+    /// Whether names and values are base64-encoded.
     base64: bool,
 }
 
-/// Where a command's reply stands in the answer: under the operation's name, and perhaps a field's.
+/// The location of a command's reply in the JSON response: an operation name and an optional field name.
 type Label = (&'static str, Option<String>);
 
 impl Operations {
@@ -51,7 +51,7 @@ impl Operations {
             ("set", set.map(|fields| decode_pairs(&fields, base64).map(Command::SetFields))),
             ("add", add.map(|members| decode_names(&members, base64).map(Command::AddMembers))),
         ];
-        // Last, since a key loses its deadline with its last field or member.
+        // Apply removals last, because removing a key's last field or member also clears its expiry.
         let removals = [
             ("unset", unset.map(|fields| decode_names(&fields, base64).map(Command::RemoveFields))),
             ("remove", remove.map(|members| decode_names(&members, base64).map(Command::RemoveMembers))),
@@ -102,7 +102,7 @@ pub(crate) async fn post(
                 let rest = if result.context.is_empty() {
                     "nothing was changed"
                 } else {
-                    "the rest of the request was done"
+                    "the other operations in the request were applied"
                 };
                 return Err(HttpError::new(StatusCode::CONFLICT, code, format!("{name}: {error}; {rest}")));
             }

@@ -1,10 +1,13 @@
-//! Protects the node from web pages.
+//! Protects the node against cross-site request forgery and DNS rebinding.
 //!
-//! A browser lets any web page send requests to any address that the browser's machine can reach, including this node. A
-//! form could POST a plan that removes nodes. With DNS rebinding, a page can even read the responses: its host name suddenly
-//! resolves to 127.0.0.1. But browsers always say where a request comes from (`Origin`) and which host they mean (`Host`),
-//! and they do not send JSON to another site without asking it first. So we refuse requests from other origins, requests for
-//! unknown hosts, and changes below `/admin/` whose content type any page could send.
+//! A browser lets any web page send requests to any address that the browser's machine can reach, including
+//! this node. A form could POST a plan that removes nodes. With DNS rebinding, in which the page's host name
+//! starts to resolve to 127.0.0.1, the page can even read the responses.
+//!
+//! However, browsers always send the request's origin (`Origin`) and target host (`Host`), and they do not
+//! send JSON to another site without a CORS preflight request. The node therefore rejects cross-origin
+//! requests, requests for unknown hosts, and changes below `/admin/` with a content type that any page could
+//! send.
 
 use std::net::IpAddr;
 
@@ -16,35 +19,39 @@ use crate::error::HttpError;
 
 const CROSS_ORIGIN_RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
 
-/// Checks requests for signs of foreign web pages.
+/// A filter that rejects cross-origin and DNS-rebinding requests from browsers.
 #[derive(Debug)]
 pub struct OriginCheck {
-    /// The host names under which other nodes reach this one.
+    /// The host names that this node advertises to other nodes.
     advertised: Vec<String>,
-    /// The host names that the operator has allowed, such as that of a proxy.
+    /// The host names that the operator has allowed, such as the name of a proxy.
     allowed: Vec<String>,
 }
 
 impl OriginCheck {
+    /// Creates a filter that accepts the advertised and allowed host names in `config`.
     pub fn new(config: &Config) -> Self {
         let advertised = config.advertise_addr.iter().flatten().map(|address| host_of(address).to_owned());
         Self { advertised: advertised.collect(), allowed: config.http_allowed_hosts.clone() }
     }
 
-    /// `is_insecure` says that the request needs no secret, which a foreign page could not have.
+    /// Validates the `Origin`, `Host` and `Content-Type` headers of a request.
+    ///
+    /// `is_unauthenticated` means that the request needs no secret, so a foreign web page could send it.
     pub(crate) fn check(&self, parts: &Parts, is_unauthenticated: bool) -> Result<(), HttpError> {
         let text = |name: HeaderName| Some(parts.headers.get(name)?.to_str().unwrap_or_default());
         let host = text(header::HOST).unwrap_or_default();
         let origin = text(header::ORIGIN).map(|origin| origin.split_once("://").map_or("", |(_, from)| from));
         if origin.is_some_and(|from| from.is_empty() || from != host && !is_in(&self.allowed, from)) {
-            let message = "this request comes from another site's web page; if that page is yours, add its host to \
-                           `http_allowed_hosts` in the node's settings";
+            let message = "cross-origin request rejected; if the web page is yours, add its host to \
+                 `http_allowed_hosts` in the node's configuration";
             return Err(HttpError::new(StatusCode::FORBIDDEN, "origin-not-allowed", message));
         }
         let is_admin = parts.uri.path() == "/" || parts.uri.path().starts_with("/admin/");
         if (is_unauthenticated || is_admin || origin.is_some()) && !self.is_own_host(host) {
             let message = format!(
-                "'{host}' is not a name of this node: use its IP address, or add the name to `http_allowed_hosts` in its settings"
+                "'{host}' is not a name of this node; use its IP address, or add the name to \
+                 `http_allowed_hosts` in its configuration"
             );
             return Err(HttpError::new(StatusCode::MISDIRECTED_REQUEST, "host-not-allowed", message));
         }
@@ -66,7 +73,9 @@ impl OriginCheck {
         Ok(())
     }
 
-    /// Whether `host` is this node. HTTP/1.0 clients may omit the host; browsers always send it.
+    /// Returns `true` if `host` refers to this node or is empty.
+    ///
+    /// HTTP/1.0 clients may omit the host, but browsers always send it.
     fn is_own_host(&self, host: &str) -> bool {
         let name = host_of(host);
         let is_address = name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
@@ -75,12 +84,13 @@ impl OriginCheck {
     }
 }
 
-/// Keeps a stored value from acting as a page of this node. It may be HTML that somebody else has written, and its scripts
-/// would pass the guard.
+/// Adds response headers that stop browsers from running a stored value as a page of this node.
+///
+/// A value may be untrusted HTML, and its scripts would pass the origin check.
 pub(crate) fn add_security_headers(headers: &mut HeaderMap) {
     headers.entry(header::CONTENT_SECURITY_POLICY).or_insert(HeaderValue::from_static("sandbox"));
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    // Pages of other sites may not embed it either, and so learn what it is.
+    // Also prevent other sites from embedding the response, which could leak its content.
     headers.insert(CROSS_ORIGIN_RESOURCE_POLICY, HeaderValue::from_static("same-origin"));
 }
 
@@ -102,7 +112,7 @@ mod tests {
 
     use super::*;
 
-    /// A guard, and whether there are no users.
+    /// Returns an `OriginCheck` together with the `is_unauthenticated` flag to pass to it.
     fn origin_check(is_unauthenticated: bool, advertised: &str, allowed: &str) -> (OriginCheck, bool) {
         (
             OriginCheck { advertised: vec![advertised.to_owned()], allowed: vec![allowed.to_owned()] },
@@ -110,7 +120,7 @@ mod tests {
         )
     }
 
-    /// The error for a refused request, or an empty text.
+    /// Returns the error text if the request is rejected, or an empty string if it is accepted.
     fn rejection(
         (checker, is_unauthenticated): &(OriginCheck, bool),
         method: &str,

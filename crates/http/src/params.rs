@@ -1,4 +1,4 @@
-//! Query parameters and context headers.
+//! Parses query parameters and causal context headers.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -22,13 +22,13 @@ pub(crate) struct Params {
     /// Whether a write only changes the value's expiry.
     pub(crate) touch: bool,
     pub(crate) vtag: Option<String>,
-    /// The beginning of the keys that are listed, or of one that the node picks.
+    /// The prefix of the keys to list, or of the key that the node generates.
     pub(crate) prefix: Vec<u8>,
     /// The key after which a page begins.
     pub(crate) after: Option<Vec<u8>>,
     pub(crate) reverse: bool,
     pub(crate) limit: Option<u32>,
-    /// The key that the console explains.
+    /// The key to look up in the web console.
     pub(crate) key: Option<String>,
     /// The requested format of a key or bucket listing.
     pub(crate) keys: Option<String>,
@@ -53,7 +53,7 @@ impl Params {
         let pairs = uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
         for pair in pairs {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            // As forms, and most libraries, write a space.
+            // HTML forms and most libraries encode a space as `+`.
             let value = value.replace('+', " ");
             let value = percent_decode_str(&value);
             match name {
@@ -92,7 +92,8 @@ impl Params {
             "key" => self.key = Some(value.to_owned()),
             "keys" => self.keys = Some(value.to_owned()),
             "buckets" => self.buckets = Some(value.to_owned()),
-            // Riak's notfound_ok and basic_quorum are ignored too: they cannot be changed here.
+            // Riak's `notfound_ok` and `basic_quorum` are also ignored, because that behavior is not
+            // configurable.
             _ => {}
         }
         Ok(())
@@ -122,18 +123,19 @@ fn parse_timeout(value: &str) -> Result<u32, HttpError> {
     })
 }
 
-/// The sealed context of a write, or nothing. Riak's header is accepted as well.
+/// Returns the signed context from `X-Gramme-Context` or `X-Riak-Vclock`, or empty bytes if neither header is
+/// set.
 pub(crate) fn context(headers: &HeaderMap) -> Result<Bytes, HttpError> {
     let Some(value) = headers.get(CONTEXT).or_else(|| headers.get(VCLOCK)) else { return Ok(Bytes::new()) };
     decode_context(value)
 }
 
-/// The contexts that a read must cover. The header may be repeated.
+/// Returns the session contexts that a read must cover, from the repeatable `X-Gramme-Session` header.
 pub(crate) fn session(headers: &HeaderMap) -> Result<Vec<Bytes>, HttpError> {
     headers.get_all(SESSION).iter().map(decode_context).collect()
 }
 
-/// Decodes the sealed context in a header's value.
+/// Decodes the base64 signed context in a header value.
 pub(crate) fn decode_context(value: &HeaderValue) -> Result<Bytes, HttpError> {
     let malformed = || HttpError::bad_request("context-malformed", "the context is not base64");
     let decoded = STANDARD.decode(value.as_bytes()).map_err(|_| malformed())?;

@@ -1,11 +1,13 @@
-//! Parses paths. Bucket and key are percent-encoded bytes, so `/` in a name is written `%2F`.
+//! Parses URL paths into resources.
+//!
+//! Buckets and keys are percent-encoded bytes, so `/` in a name is written as `%2F`.
 
 use gramme_admin::sanitize::encode_segment;
 use percent_encoding::percent_decode_str;
 
 use crate::error::HttpError;
 
-/// A bucket of a type.
+/// The bucket type and bucket name from a request path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct BucketName {
     pub(crate) bucket_type: String,
@@ -14,21 +16,21 @@ pub(crate) struct BucketName {
     has_type: bool,
 }
 
-/// A key of a bucket.
+/// The bucket and key from a request path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ObjectName {
     pub(crate) bucket: BucketName,
     pub(crate) key: Vec<u8>,
 }
 
-/// A page about the node or the cluster.
+/// A read-only endpoint with a fixed path, such as the status, the metrics or a console asset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Page {
     Index,
-    /// What the page at `/` needs.
+    /// The web console's stylesheet.
     Style,
     Script,
-    /// The description of this interface for programs.
+    /// The OpenAPI description of the HTTP API.
     Openapi,
     Ping,
     Stats,
@@ -43,34 +45,34 @@ pub(crate) enum Resource {
     Object(ObjectName),
     Keys(BucketName),
     Properties(BucketName),
-    /// A type's properties.
+    /// The properties of a bucket type.
     TypeProperties(String),
-    /// The buckets of a type.
+    /// The list of buckets in a bucket type.
     Buckets(String),
     Admin(Page),
-    /// What the nodes hold of a key.
+    /// The versions of a key on each replica.
     Explain(ObjectName),
-    /// Shows or accepts a node's loss of data.
+    /// The endpoint that reports or accepts a node's data loss.
     AcceptDataLoss,
-    /// The staged plan.
+    /// The staged plan of layout changes.
     Plan,
-    /// Commits the plan.
+    /// The endpoint that commits the staged plan.
     Commit,
-    /// Continues without a majority of the members.
+    /// The endpoint that removes lost members without a majority vote.
     UnsafeRecover,
-    /// The progress of transfers.
+    /// The progress of partition transfers.
     Transfers,
     /// The members, and the partitions that they own.
     Ring,
     /// Raw rows, for backups.
     Rows,
-    /// The digests of rows, for backups.
+    /// The Merkle leaf digests of a partition, for backups.
     Leaves,
-    /// The properties that were set for buckets and types.
+    /// The property overrides of all buckets and bucket types, for backups.
     AllProperties,
     Users,
     User(String),
-    /// Proves to a command of this node's operator that this is the node.
+    /// The challenge with which a local admin command verifies the node's identity. Holds the nonce.
     AuthChallenge(String),
 }
 
@@ -109,7 +111,7 @@ pub(crate) fn parse(path: &str) -> Result<Resource, HttpError> {
     }
     if let Some(name) = path.strip_prefix("/admin/users/") {
         let name = String::from_utf8(decode(name)?);
-        return Ok(Resource::User(name.map_err(|_| HttpError::bad_path("a user's name must be UTF-8"))?));
+        return Ok(Resource::User(name.map_err(|_| HttpError::bad_path("a user name must be UTF-8"))?));
     }
     if let Some(nonce) = path.strip_prefix("/admin/auth/challenge/") {
         return Ok(Resource::AuthChallenge(nonce.to_owned()));
@@ -176,7 +178,7 @@ fn decode(segment: &str) -> Result<Vec<u8>, HttpError> {
 }
 
 impl ObjectName {
-    /// The path of this object.
+    /// Returns the percent-encoded URL path of this object.
     pub(crate) fn path(&self) -> String {
         let BucketName { bucket_type, bucket, has_type } = &self.bucket;
         let prefix = if *has_type {

@@ -1,4 +1,4 @@
-//! The properties of buckets and types, as JSON.
+//! HTTP handlers that read and change the properties of buckets and bucket types as JSON.
 
 use axum_core::body::Body;
 use axum_core::response::Response;
@@ -19,17 +19,17 @@ use crate::error::HttpError;
 use crate::params::Params;
 use crate::path::BucketName;
 
-/// The largest accepted body.
+/// The maximum body size of a request that sets properties.
 const MAX_BODY_BYTES: usize = 64 << 10;
 
-/// The scope of a bucket's properties.
+/// Validates a bucket name, and returns the scope of the bucket's properties.
 pub(crate) fn bucket_scope(bucket: &BucketName) -> Result<Scope, HttpError> {
     // Validates the bucket's name with an arbitrary key.
     Key::new(&bucket.bucket_type, &bucket.bucket, b"-")?;
     Ok(Scope { bucket_type: bucket.bucket_type.clone(), bucket: Some(bucket.bucket.clone().into()) })
 }
 
-/// The scope of a type's properties.
+/// Returns the scope of a bucket type's properties.
 pub(crate) fn type_scope(bucket_type: String) -> Scope {
     Scope { bucket_type, bucket: None }
 }
@@ -49,7 +49,7 @@ pub(crate) async fn get(handle: &Handle, scope: Scope) -> Result<Response, HttpE
     Ok(response)
 }
 
-/// The properties that are set, as a request body that sets them again.
+/// Converts property overrides to a request body that sets them.
 pub(crate) fn render_patch(patch: &PropertiesPatch) -> PropertiesBody {
     PropertiesBody { props: settings(patch) }
 }
@@ -121,14 +121,14 @@ fn parse_props(props: &Map<String, Value>) -> Result<PropertiesPatch, HttpError>
     let mut patch = PropertiesPatch::default();
     for (name, value) in props {
         if name == "n_val" {
-            return Err(bad("n_val: it applies to the whole cluster and cannot be set for a bucket"));
+            return Err(bad("n_val: applies to the whole cluster and cannot be set for a bucket"));
         }
         let setting = match value {
             Value::Bool(flag) => Some(PropertyValue::Bool(*flag)),
             Value::String(text) => Some(PropertyValue::Text(text.clone())),
             value => value.as_u64().and_then(|number| u32::try_from(number).ok()).map(PropertyValue::Number),
         };
-        let setting = setting.ok_or_else(|| bad(format!("{name}: no property can be {value}")))?;
+        let setting = setting.ok_or_else(|| bad(format!("{name}: {value} is not a valid property value")))?;
         patch.set(name, &setting).map_err(|reason| bad(format!("{name}: {reason}, not {value}")))?;
     }
     Ok(patch)
@@ -145,7 +145,7 @@ mod tests {
 
     use super::*;
 
-    /// The table in docs/http-api.md is made of the table in the code.
+    /// Checks that the table of bucket properties in `docs/http-api.md` matches the help texts in the code.
     #[test]
     fn each_property_is_documented() {
         let documentation = include_str!("../../../docs/http-api.md");
@@ -157,7 +157,7 @@ mod tests {
         }
     }
 
-    /// A backup restores the properties that were set.
+    /// Checks that property overrides survive rendering and parsing, which backups rely on.
     #[test]
     fn rendered_patch_round_trips() {
         for body in [
@@ -166,7 +166,7 @@ mod tests {
         ] {
             let patch = parse(body.as_bytes()).expect("valid");
             let rendered = json!(render_patch(&patch)).to_string();
-            assert_eq!(parse(rendered.as_bytes()).expect("its own"), patch, "{rendered}");
+            assert_eq!(parse(rendered.as_bytes()).expect("the rendered patch parses"), patch, "{rendered}");
         }
     }
 

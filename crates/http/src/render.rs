@@ -1,4 +1,4 @@
-//! Formats the result of a read as a response.
+//! Formats objects and write results as HTTP responses.
 
 use axum_core::body::Body;
 use axum_core::response::Response;
@@ -24,23 +24,23 @@ const META: &str = "x-gramme-meta-";
 const RIAK_META: &str = "x-riak-meta-";
 const RECEIPT: HeaderName = HeaderName::from_static("x-gramme-receipt");
 const TOMBSTONES: HeaderName = HeaderName::from_static("x-gramme-tombstones");
-/// A response has room for so many from the start.
+/// The initial capacity of a response's header map.
 const INITIAL_HEADER_CAPACITY: usize = 12;
 
-/// How a client wants to receive siblings.
+/// The client's requested representation of siblings.
 #[derive(Clone, Debug)]
 pub(crate) struct SiblingFormat {
-    /// All siblings in one multipart body.
+    /// Whether to return all siblings in one multipart body.
     pub(crate) multipart: bool,
-    /// Otherwise, all siblings as JSON.
+    /// Whether to return all siblings as JSON. `multipart` takes precedence.
     json: bool,
-    /// Only the sibling with this tag.
+    /// The tag of the only sibling to return, if any.
     pub(crate) vtag: Option<String>,
 }
 
 impl SiblingFormat {
     pub(crate) fn from_headers(headers: &HeaderMap, vtag: Option<String>) -> Self {
-        // A client that names neither gets a list of tags, like in Riak.
+        // A client that accepts neither format explicitly gets a list of tags, as in Riak.
         let accepts = |name: &str, kind, subtype| {
             let names = |accept: &HeaderValue| {
                 accept.to_str().is_ok_and(|accept| accept.to_ascii_lowercase().contains(name))
@@ -56,7 +56,7 @@ impl SiblingFormat {
     }
 }
 
-/// The response to a read: 200 for a value, 300 for siblings, 404 for nothing or a tombstone.
+/// Builds the response to a read: 200 for one value, 300 for siblings, and 404 for a missing or deleted key.
 pub(crate) fn object(
     object: &Object,
     context: &Bytes,
@@ -79,7 +79,9 @@ pub(crate) fn object(
     }
 }
 
-/// One value with concurrent deletes. The response shows the value, but its context and tag also cover the deletes.
+/// Builds the response for a key that has one value and concurrent tombstones.
+///
+/// The response contains the value, and its context and entity tag also cover the tombstones.
 fn value_with_tombstones(
     object: &Object,
     dot: &Dot,
@@ -164,7 +166,7 @@ fn multipart(object: &Object, boundary: &str) -> Vec<u8> {
     body
 }
 
-/// The headers of one version: its stored headers, its tag and its time.
+/// Returns the response headers for one version: its stored headers, entity tag and modification time.
 fn version_headers(dot: Dot, sibling: &Sibling) -> HeaderMap {
     let mut headers = HeaderMap::with_capacity(INITIAL_HEADER_CAPACITY);
     match &sibling.content {
@@ -184,10 +186,11 @@ fn version_headers(dot: Dot, sibling: &Sibling) -> HeaderMap {
     headers
 }
 
-/// Adds a stored header. User metadata is returned under both prefixes, ours and Riak's.
+/// Adds a stored header to a response. User metadata is returned under both the Gramme and the Riak prefix.
 fn put_stored(headers: &mut HeaderMap, name: &[u8], value: &[u8]) {
     let Ok(value) = HeaderValue::from_bytes(value) else { return };
-    // Native clients can store arbitrary headers. Others than these could be mistaken for headers of the response.
+    // Native clients can store arbitrary headers. Return only these, because other names could be mistaken
+    // for headers set by the server.
     if let Some(rest) = name.strip_prefix(RIAK_META.as_bytes()) {
         let names =
             [RIAK_META, META].map(|prefix| HeaderName::from_bytes(&[prefix.as_bytes(), rest].concat()));
@@ -199,11 +202,12 @@ fn put_stored(headers: &mut HeaderMap, name: &[u8], value: &[u8]) {
     }
 }
 
-/// Names and values of stored headers.
+/// The names and values of the headers stored with a value.
 pub(crate) type HeaderPairs = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// The headers to store with a value: content type, encoding and user metadata. The latter is always stored with Riak's
-/// prefix. Repeated headers are an error.
+/// Extracts the request headers to store with a value: content type, content encoding and user metadata.
+///
+/// User metadata is always stored with the Riak prefix. A repeated header is an error.
 pub(crate) fn stored_headers(headers: &HeaderMap) -> Result<HeaderPairs, HttpError> {
     let mut stored: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
     for (name, value) in headers {
@@ -223,7 +227,7 @@ pub(crate) fn stored_headers(headers: &HeaderMap) -> Result<HeaderPairs, HttpErr
     Ok(stored)
 }
 
-/// Adds the context and the receipt of a successful write.
+/// Adds the context and receipt headers of a successful write.
 pub(crate) fn put_write_headers(headers: &mut HeaderMap, context: &Bytes, receipt: &Receipt) {
     let Receipt { acks, primaries, fallbacks, zones, synced } = receipt;
     let receipt =

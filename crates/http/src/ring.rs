@@ -1,4 +1,5 @@
-//! Shows the cluster's members and partitions, and changes them: stages and commits plans, and reports transfers.
+//! HTTP handlers for the cluster layout: they list members, stage and commit plans, and report partition
+//! transfers.
 
 use axum_core::body::Body;
 use axum_core::response::Response;
@@ -24,7 +25,7 @@ use crate::admin::{id_strings, json_response, node_state};
 use crate::body::PendingBody;
 use crate::error::HttpError;
 
-/// The largest accepted body.
+/// The maximum body size of a plan or transfer request.
 const MAX_BODY_BYTES: usize = 1 << 20;
 
 fn id(text: &str) -> Result<NodeId, HttpError> {
@@ -68,7 +69,7 @@ pub(crate) async fn plan(handle: &Handle, command: PlanCommand) -> Result<Respon
         PlanCommand::Stage(_) => Some("staged"),
         PlanCommand::Commit => Some("committed"),
         PlanCommand::Discard => Some("discarded"),
-        PlanCommand::Cancel => Some("transfers were cancelled"),
+        PlanCommand::Cancel => Some("transfers were canceled"),
         PlanCommand::UnsafeRecover(_) => Some("forced"),
     };
     match handle.request(ClientRequest::Plan(command)).await {
@@ -111,7 +112,9 @@ fn plan_error(error: &PlanError) -> HttpError {
     HttpError::new(status, code, error.to_string())
 }
 
-/// Continues without members that are lost for good, or describes the data that would be lost.
+/// Removes permanently lost members without a majority vote.
+///
+/// Unless the request sets `accept_data_loss`, only reports the data that would be lost.
 pub(crate) async fn unsafe_recover(
     handle: &Handle,
     parts: &Parts,
@@ -144,7 +147,7 @@ pub(crate) async fn get(handle: &Handle) -> Result<Response, HttpError> {
     }
 }
 
-/// Pauses or resumes copying to new owners.
+/// Pauses or resumes partition transfers.
 pub(crate) async fn hold(handle: &Handle, parts: &Parts, body: Body) -> Result<Response, HttpError> {
     let PauseRequest { paused } = parse(handle, parts, body).await?;
     transfers(handle, ClientRequest::PauseTransfers(paused)).await

@@ -27,21 +27,24 @@ use tokio_util::io::{InspectReader, InspectWriter};
 
 use crate::{RequestContext, handle_request};
 
-/// Timeout for receiving a request's headers, and therefore also for idle connections. Load balancers keep those for up to ten
-/// minutes, and take it for an error if the other side closes them first.
+/// The timeout for receiving a request's headers, which is also the idle timeout of a connection.
+///
+/// Load balancers keep idle connections for up to ten minutes, and treat it as an error if the server closes
+/// them first.
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(620);
-/// How requests for health checks begin.
+/// The request line prefixes that identify health checks.
 const HEALTH_CHECK_PREFIXES: [&[u8]; 2] = [b"GET /livez", b"GET /readyz"];
-/// As many bytes as tell them from others.
+/// The number of bytes needed to distinguish a health check from other requests.
 const PEEK_BYTES: usize = 11;
 const PLAINTEXT_ERROR_RESPONSE: &[u8] =
     b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-type: text/plain\r\n\r\n\
     this port speaks HTTPS; `gramme certificate show-ca` prints the certificate for --cacert\n";
 
-/// Serves until `stop` resolves, then waits for the current requests. Without `tls`, requests come in plain text.
+/// Serves HTTP until `stop` resolves, and then waits for in-flight requests. Serves plaintext if `tls` is
+/// `None`.
 ///
-/// Requests are answered on other `threads` than the caller's: however many arrive at once, health checks in
-/// plain text need not wait for them.
+/// Requests run on `threads`, while plaintext health checks run on the caller's thread, so that load does not
+/// delay them.
 pub async fn serve(
     listener: TcpListener,
     tls: Option<Arc<TlsServer>>,
@@ -77,16 +80,16 @@ pub async fn serve(
     }
 }
 
-/// A connection on which something has arrived. Its socket belongs to no runtime yet.
+/// A connection that has received its first bytes. Its socket is not yet registered with a runtime.
 struct AcceptedConnection {
     stream: std::net::TcpStream,
     peer: IpAddr,
     permit: ConnectionPermit,
-    /// Whether its first request is a health check.
+    /// Whether the connection's first request is a health check.
     is_health_check: bool,
 }
 
-/// Waits for the first bytes of a client.
+/// Waits for a client's first bytes without consuming them, and detects plaintext health checks.
 async fn peek_first_bytes(
     stream: TcpStream,
     peer: IpAddr,
@@ -103,7 +106,7 @@ async fn peek_first_bytes(
     Some(AcceptedConnection { stream: stream.into_std().ok()?, peer, permit, is_health_check })
 }
 
-/// Answers the requests of one connection.
+/// Serves the HTTP requests of one connection until it is closed or evicted.
 async fn serve_connection(
     accepted: AcceptedConnection,
     context: RequestContext,
@@ -117,10 +120,10 @@ async fn serve_connection(
     let context = Arc::new(RequestContext { handle, peer, is_local, ..context });
     let permit = Arc::new(permit);
     let task_permit = Arc::clone(&permit);
-    // A task of its own, so that its place is not looked at for each request. It ends when the set is dropped.
+    // Use a separate task, so that eviction is not polled for each request. Dropping the set aborts the task.
     let mut task = JoinSet::from_iter([async move {
         if let Some(stream) = sockets::open(stream, tls.as_deref(), PLAINTEXT_ERROR_RESPONSE).await {
-            // The client broke off the connection.
+            // An error means that the client aborted the connection.
             let _ = watcher.watch(connection(stream, context, task_permit, !is_health_check)).await;
         }
     }]);
@@ -130,7 +133,9 @@ async fn serve_connection(
     }
 }
 
-/// One for a health check ends with the answer, so that other requests can't follow it to its thread.
+/// Creates the hyper HTTP/1 connection for `stream`.
+///
+/// `keep_alive` is `false` for health checks, so that later requests cannot run on the health check thread.
 fn connection(
     stream: Box<dyn Stream>,
     context: Arc<RequestContext>,

@@ -1,4 +1,4 @@
-//! The users of the cluster: lists, adds and removes them.
+//! HTTP handlers that list, add and remove the cluster's users.
 
 use axum_core::body::Body;
 use axum_core::response::Response;
@@ -14,9 +14,9 @@ use crate::body::empty;
 use crate::context::RequestContext;
 use crate::error::HttpError;
 
-/// The largest accepted body.
+/// The maximum body size of a request that adds a user.
 const MAX_BODY_BYTES: usize = 16 << 10;
-/// How long a change may take, in milliseconds.
+/// The timeout for replicating a user change to all nodes, in milliseconds.
 const UPDATE_TIMEOUT_MS: u32 = 5_000;
 
 pub(crate) fn list(context: &RequestContext) -> Result<Response, HttpError> {
@@ -31,7 +31,7 @@ pub(crate) fn list(context: &RequestContext) -> Result<Response, HttpError> {
     Ok(json_response(&UsersResponse { users: list, auth_enabled: users.requires_auth() }))
 }
 
-/// Adds a user, or gives a known one another secret and role.
+/// Adds a user, or replaces an existing user's secret and permissions.
 pub(crate) async fn put(context: &RequestContext, name: String, body: Body) -> Result<Response, HttpError> {
     let bad = |reason: String| HttpError::bad_request("bad-body", reason);
     let body = Limited::new(body, MAX_BODY_BYTES)
@@ -44,7 +44,7 @@ pub(crate) async fn put(context: &RequestContext, name: String, body: Body) -> R
     let secret_hash =
         blake3::Hash::from_hex(&secret_hash).map_err(|error| bad(format!("secret_hash: {error}")))?;
     if expires_at > limits::MAX_EXPIRY_MS / 1_000 {
-        return Err(bad("expires_at: at most the end of the year 9999".to_owned()));
+        return Err(bad("expires_at: must not be later than the end of the year 9999".to_owned()));
     }
     let entry = User { role, buckets, secret_hash: *secret_hash.as_bytes(), expires_at };
     change(context, name, PropertiesChange::User(entry)).await?;
@@ -61,7 +61,7 @@ pub(crate) async fn delete(context: &RequestContext, name: String) -> Result<Res
 
 async fn change(context: &RequestContext, name: String, change: PropertiesChange) -> Result<(), HttpError> {
     if name.is_empty() || name.len() > limits::MAX_NAME_BYTES || name.contains(char::is_control) {
-        return Err(HttpError::bad_path("expected the name of a user"));
+        return Err(HttpError::bad_path("expected a user name"));
     }
     let scope = Scope { bucket_type: USERS.to_owned(), bucket: Some(name.into()) };
     match context

@@ -1,4 +1,4 @@
-//! What a [`Log`](crate::Log) puts into one frame: records that count together or not at all.
+//! Batch encoding: a group of records that a [`Log`](crate::Log) writes atomically in one frame.
 //!
 //! ```text
 //! batch  u8 kind: 1 changes, 2 snapshot | (u32 length | record)*
@@ -11,16 +11,17 @@ use crate::error::AppendError;
 const KIND_CHANGES: u8 = 1;
 const KIND_SNAPSHOT: u8 = 2;
 
-/// A valid batch, as it is on the disk.
+/// A validated batch of records in its on-disk encoding.
 pub(crate) struct Batch(Bytes);
 
 impl Batch {
-    /// Records that change the state.
+    /// Creates a batch of records that modify the current state.
     pub(crate) fn changes(records: impl IntoIterator<Item: AsRef<[u8]>>) -> Result<Self, AppendError> {
         Self::new(KIND_CHANGES, records)
     }
 
-    /// Records that build the state from its default, and so replace all earlier ones.
+    /// Creates a snapshot batch, whose records rebuild the state from its default and replace all earlier
+    /// records.
     pub(crate) fn snapshot(records: Vec<Vec<u8>>) -> Result<Self, AppendError> {
         Self::new(KIND_SNAPSHOT, records)
     }
@@ -36,7 +37,7 @@ impl Batch {
         Ok(Self(bytes.into()))
     }
 
-    /// `None` if these bytes are no batch.
+    /// Validates an encoded batch. Returns `None` if it is malformed.
     pub(crate) fn decode(bytes: Bytes) -> Option<Self> {
         matches!(bytes.first()?, &(KIND_CHANGES | KIND_SNAPSHOT)).then_some(Self(bytes)).filter(|batch| {
             1 + batch.records().map(|record| 4 + record.len()).sum::<usize>() == batch.0.len()

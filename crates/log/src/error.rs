@@ -1,14 +1,14 @@
-//! Errors, with one enum per operation.
+//! Error types for opening a log and appending to it.
 
 use std::io;
 use std::path::PathBuf;
 
 use rustix::io::Errno;
 
-/// Why a log could not be opened. No record was changed.
+/// Error returned if a log cannot be opened. No record was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    #[error("{0} is in use by another process; stop that one first")]
+    #[error("{0} is in use by another process; stop that process first")]
     Locked(PathBuf),
     /// A part of the log is missing or unreadable.
     #[error("{path}: {reason}; the log may lack acknowledged records")]
@@ -18,14 +18,14 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    /// A file cannot be read, because it is damaged or for another reason.
+    /// Returns a function that converts a read error on `path` to `Corrupt` or `Io`, depending on its cause.
     pub fn unreadable(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         move |error| {
             if is_corruption(&error) { Self::corrupt(path, error.to_string()) } else { Self::io(path)(error) }
         }
     }
 
-    /// A file has other contents than it should.
+    /// Creates an error for a file with invalid contents.
     pub fn corrupt(path: impl Into<PathBuf>, reason: impl Into<String>) -> Self {
         Self::Corrupt { path: path.into(), reason: reason.into() }
     }
@@ -35,25 +35,27 @@ impl OpenError {
     }
 }
 
-/// Whether an error of the operating system says that a file is damaged: it is missing or too short, a sector cannot be read,
-/// or the file system has found damage itself.
+/// Returns `true` if an I/O error indicates file corruption.
+///
+/// This includes a missing or truncated file, an unreadable sector, and corruption that the file system
+/// detected.
 pub fn is_corruption(error: &io::Error) -> bool {
     const CORRUPTION_ERRNOS: [Errno; 5] =
         [Errno::NOENT, Errno::IO, Errno::BADMSG, Errno::ILSEQ, Errno::NODATA];
     match error.raw_os_error() {
         Some(code) => CORRUPTION_ERRNOS.contains(&Errno::from_raw_os_error(code)),
-        // A library has decoded something.
+        // Errors without an OS code come from a library that decodes the file.
         None => matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData),
     }
 }
 
-/// Why records could not be appended.
+/// Error returned if records cannot be appended to the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AppendError {
-    #[error("the disk is full, and the log is unchanged; make room, and open it again")]
+    #[error("the disk is full; the log is unchanged. Free disk space and reopen the log")]
     DiskFull,
-    #[error("the disk failed, or a thread panicked; open the log again to see whether the record is there")]
+    #[error("the disk failed or a thread panicked; the record may still be stored. Reopen the log to check")]
     Poisoned,
-    #[error("what is appended at once must be smaller than 4 GiB; the log is unchanged")]
+    #[error("the records of one append must total less than 4 GiB; the log is unchanged")]
     TooLarge,
 }

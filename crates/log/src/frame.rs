@@ -1,12 +1,12 @@
-//! A frame of the log: a header with its own checksum, followed by a batch.
+//! Log frame encoding: a checksummed header followed by a batch.
 //!
 //! ```text
 //! frame  "GRFM" | u32 length | u64 sequence | u64 synced | u32 CRC-32 of the header | u32 CRC-32 of the batch | batch
 //! ```
 //!
-//! Both checksums include the store's random id, so a client's value can never look like a frame of this log. Because the
-//! header has its own checksum, it is usable even if the batch is damaged. Then the whole frame can be skipped, whatever its
-//! content and size.
+//! Both checksums include the store's random ID, so a client's value cannot be mistaken for a frame of this
+//! log. The header has its own checksum and remains usable if the batch is corrupt. Recovery can then skip
+//! the whole frame, regardless of its content and size.
 
 use bytes::{Buf, BufMut, Bytes};
 
@@ -45,18 +45,18 @@ fn checksum(store_id: &[u8; 16], bytes: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// The header of a frame, with a valid checksum.
+/// A frame header whose checksum has been verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
     length: usize,
     pub(crate) sequence: u64,
-    /// Everything up to this sequence was synced when the frame was written.
+    /// The highest sequence number that was synced when the frame was written.
     pub(crate) synced: u64,
     batch_checksum: u32,
 }
 
 impl Header {
-    /// The header at the start of `bytes`, if it is valid.
+    /// Decodes the header at the start of `bytes`. Returns `None` if it is invalid.
     pub(crate) fn decode(store_id: &[u8; 16], bytes: &[u8]) -> Option<Self> {
         let header = bytes.get(..HEADER_BYTES).filter(|header| header.starts_with(MAGIC))?;
         let (checked, mut checksums) = header.split_at(CHECKSUMMED_HEADER_BYTES);
@@ -69,7 +69,7 @@ impl Header {
         Some(Self { length, sequence, synced, batch_checksum: checksums.get_u32_le() })
     }
 
-    /// The size of the whole frame in bytes.
+    /// Returns the size of the frame in bytes, including the header.
     pub(crate) const fn size(&self) -> usize {
         HEADER_BYTES + self.length
     }
@@ -81,7 +81,8 @@ pub struct Frame {
     pub batch: Bytes,
 }
 
-/// Takes a complete, valid frame from the front of `rest`.
+/// Decodes a frame from the front of `rest` and advances past it. Returns `None` if it is incomplete or
+/// invalid.
 pub(crate) fn decode_frame(store_id: &[u8; 16], rest: &mut Bytes) -> Option<Frame> {
     let header = Header::decode(store_id, rest)?;
     let batch = rest.get(HEADER_BYTES..header.size())?;
@@ -92,7 +93,7 @@ pub(crate) fn decode_frame(store_id: &[u8; 16], rest: &mut Bytes) -> Option<Fram
     Some(Frame { sequence: header.sequence, batch })
 }
 
-/// Decodes any bytes as a frame, and as its content.
+/// Fuzzing entry point that decodes arbitrary bytes as a frame and round-trips them as a frame's batch.
 pub fn fuzz(bytes: &Bytes) {
     let store_id = [1; 16];
     let _ = decode_frame(&store_id, &mut bytes.clone());
@@ -105,7 +106,7 @@ pub fn fuzz(bytes: &Bytes) {
 mod tests {
     use super::*;
 
-    /// The format of all logs.
+    /// The frame format must stay compatible with existing logs.
     #[test]
     fn frame_format_matches_golden_file() {
         let mut out = Vec::new();
@@ -113,10 +114,13 @@ mod tests {
         let hex: String = out.iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(hex, include_str!("../tests/golden/frame-2.hex").trim());
         let mut bytes = Bytes::from(out);
-        assert!(decode_frame(&[8; 16], &mut bytes.clone()).is_none(), "a frame of another store");
-        let header = Header::decode(&[7; 16], &bytes).expect("a header");
+        assert!(
+            decode_frame(&[8; 16], &mut bytes.clone()).is_none(),
+            "a frame of another store must be rejected"
+        );
+        let header = Header::decode(&[7; 16], &bytes).expect("valid header");
         assert_eq!((header.sequence, header.synced, header.size()), (3, 2, bytes.len()));
-        let frame = decode_frame(&[7; 16], &mut bytes).expect("a frame");
+        let frame = decode_frame(&[7; 16], &mut bytes).expect("valid frame");
         assert_eq!((frame.sequence, &frame.batch[..], bytes.len()), (3, &b"batch"[..], 0));
     }
 }

@@ -13,5 +13,5 @@ mod writer;
 pub use error::{AppendError, OpenError};
 pub use log::Log;
 
-// Public signatures have types of these.
+// Re-exported because its types appear in public signatures.
 pub use bytes;

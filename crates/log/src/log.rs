@@ -1,9 +1,10 @@
-//! The log alone, for programs that keep their state in memory.
+//! A standalone write-ahead log for applications that keep their state in memory.
 //!
-//! Such a program needs one thing of a disk: that what it acknowledged is there after a crash. Syncing each record alone makes
-//! that slow. So appending threads share syncs: whoever comes first writes for all that wait (group commit). And if each thread
-//! changed the state itself, memory and log could have different orders. So whoever writes also applies, with the function that
-//! replays (Birrell, Jones and Wobber, "A simple and efficient implementation for small databases", SOSP 1987).
+//! Such an application needs acknowledged records to survive a crash. Syncing each record separately is slow,
+//! so appending threads share syncs: the first thread writes for all waiting threads (group commit). If each
+//! thread then updated the state itself, memory and log could order records differently. The writing thread
+//! therefore also applies the records, using the same function as log replay (Birrell, Jones and Wobber, "A
+//! simple and efficient implementation for small databases", SOSP 1987).
 
 use std::hash::{BuildHasher, RandomState};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -17,46 +18,49 @@ use crate::frame::encode_frame;
 use crate::recover::{FirstSegment, first_segment, resume, scan};
 use crate::writer::LogWriter;
 
-/// A new file begins when the current one reaches this size, in bytes.
+/// The size in bytes at which the log rotates to a new segment file.
 const MAX_SEGMENT_BYTES: u64 = 32 << 20;
 
 type Apply<S> = Box<dyn Fn(&mut S, &[u8]) + Send + Sync>;
 
-/// A durable log of records, which are bytes, and the state `S` that they add up to.
+/// A durable log of byte records, together with the in-memory state `S` that results from applying them.
 pub struct Log<S> {
     state: RwLock<S>,
     apply: Apply<S>,
     pending: Mutex<PendingBatches>,
     written: Condvar,
-    /// Only locked by the thread whose turn it is.
+    /// Locked only by the thread that leads the current group commit.
     writer: Mutex<LogWriter>,
     _lock: std::fs::File,
 }
 
-/// Batches that are not on the disk yet.
+/// The queue of batches that are waiting for group commit.
 #[derive(Default)]
 struct PendingBatches {
     batches: Vec<Batch>,
-    /// How many batches there have been since the log was opened, and how many of them are synced and applied.
+    /// The number of batches appended since the log was opened. `applied` counts those synced and applied.
     appended: u64,
     applied: u64,
     is_writing: bool,
-    /// Compactions that wait for their turn. They go first, and write for the others too.
+    /// The number of compactions waiting to write. They have priority, and also commit the pending batches.
     waiting_compactions: usize,
     failed: Option<AppendError>,
 }
 
 impl<S: Default> Log<S> {
-    /// Opens the log in a directory of its own, or creates it. The state begins as its default. `apply` gets each record, in the
-    /// order of the log: now those that are there, and later each new one as soon as it is durable. It must not panic, or will
-    /// do so at each opening: check a record before you append it.
+    /// Opens or creates a log in a dedicated directory and replays its records.
     ///
-    /// What a crash has cut off was never acknowledged, and is dropped. Damage looks the same if it leaves no later write
-    /// readable: in the very last write, or if the newest file has lost its end, or is gone while older ones are there.
+    /// The state starts as `S::default()`. `apply` is called for each record in log order: for existing
+    /// records during this call, and for each new record as soon as it is durable. Validate records before
+    /// appending them, because a record that makes `apply` panic does so every time the log is opened.
+    ///
+    /// A torn tail left by a crash was never acknowledged and is discarded. Corruption is indistinguishable
+    /// from a torn tail if no later write is readable. This is the case if it affects the last write, if the
+    /// newest file is truncated, or if the newest file is missing while older files exist.
     ///
     /// # Errors
-    /// [`OpenError`] if another process uses the log, if other users may enter its directory,
-    /// or if an acknowledged record is damaged or missing.
+    /// Returns [`OpenError`] if another process is using the log, other users can access its directory, or an
+    /// acknowledged record is corrupt or missing.
     pub fn open(
         path: impl AsRef<Path>,
         apply: impl Fn(&mut S, &[u8]) + Send + Sync + 'static,
@@ -65,21 +69,22 @@ impl<S: Default> Log<S> {
         let absolute = std::path::absolute(path).map_err(OpenError::io(path))?;
         let new = absolute.ancestors().take_while(|directory| !directory.exists()).count();
         create_private_dir(path).map_err(OpenError::io(path))?;
-        // Otherwise the whole log could be gone after a loss of power.
+        // Sync the parents of new directories, or the whole log could disappear after a power loss.
         absolute.ancestors().skip(1).take(new).try_for_each(sync_directory).map_err(OpenError::io(path))?;
         let lock = lock(path)?;
         let (state, writer) = match first_segment(path)? {
             Some(oldest) => replay(path, &oldest, &apply)?,
             None if lock.metadata().map_err(OpenError::io(path))?.len() > 0 => {
-                return Err(OpenError::corrupt(path, "its files are missing"));
+                return Err(OpenError::corrupt(path, "all log segments are missing"));
             }
             None => {
-                // Nobody may guess it: a record that looks like a frame of this log would hide damage.
+                // The ID must be unpredictable: a record that imitates a frame of this log could mask
+                // corruption.
                 let store_id = (u128::from(random()) << 64 | u128::from(random())).to_le_bytes();
                 (S::default(), LogWriter::create(path, store_id, 1, 0).map_err(OpenError::io(path))?)
             }
         };
-        // A lock file that is not empty says that there has been a log.
+        // A non-empty lock file records that a log has been created in this directory.
         lock.set_len(1).and_then(|()| lock.sync_all()).map_err(OpenError::io(path))?;
         Ok(Self {
             state: RwLock::new(state),
@@ -91,27 +96,28 @@ impl<S: Default> Log<S> {
         })
     }
 
-    /// Looks at the state, which has all acknowledged records and only durable ones. Appends wait meanwhile, so `look` must not use
-    /// the log.
+    /// Calls `f` with the current state, which includes all acknowledged records and only durable records.
+    ///
+    /// Appends block while `f` runs, so `f` must not use the log.
     ///
     /// # Panics
-    /// If `apply` has panicked, and so left the state half changed.
+    /// Panics if `apply` has panicked, because the state may be partially updated.
     pub fn read<T>(&self, f: impl FnOnce(&S) -> T) -> T {
         f(&self.state.read().expect("`apply` has panicked"))
     }
 
-    /// Returns when the record survives a loss of power, and is applied. Threads that append at the same time share a sync.
+    /// Appends a record and blocks until it is durable and applied. Concurrent appends share one sync.
     ///
     /// # Errors
-    /// [`AppendError`], which says whether the record may be there.
+    /// Returns an [`AppendError`], which indicates whether the record may have been stored.
     pub fn append(&self, record: impl AsRef<[u8]>) -> Result<(), AppendError> {
         self.append_all([record])
     }
 
-    /// Appends records as one: readers, and a start after a crash, find all of them or none.
+    /// Appends several records atomically. Readers and crash recovery see either all of the records or none.
     ///
     /// # Errors
-    /// As for [`Log::append`].
+    /// See [`Log::append`].
     pub fn append_all(&self, records: impl IntoIterator<Item: AsRef<[u8]>>) -> Result<(), AppendError> {
         let batch = Batch::changes(records)?;
         let mut pending = self.pending();
@@ -130,12 +136,14 @@ impl<S: Default> Log<S> {
         Ok(())
     }
 
-    /// Makes the log short: replaces all records by those that `records` returns, which must build the same state from its default.
-    /// They must be smaller than 4 GiB together, and are in memory three times. Appends wait meanwhile, so `records` must not use
-    /// the log. After a crash the log has the old records or the new ones.
+    /// Compacts the log by replacing all records with the snapshot that `records` returns.
+    ///
+    /// The snapshot's records must rebuild the current state from its default. They must total less than 4
+    /// GiB, and are held in memory three times. Appends block during compaction, so `records` must not use
+    /// the log. After a crash, the log contains either the old records or the new ones.
     ///
     /// # Errors
-    /// [`AppendError`]. No record is lost.
+    /// Returns an [`AppendError`] if the snapshot cannot be written. No record is lost.
     pub fn compact(&self, records: impl FnOnce(&S) -> Vec<Vec<u8>>) -> Result<(), AppendError> {
         let mut pending = self.pending();
         pending.waiting_compactions += 1;
@@ -152,7 +160,7 @@ impl<S: Default> Log<S> {
         pending.failed.map_or(fits, Err)
     }
 
-    /// Writes and applies what all threads have appended by now, and does `then` before anybody else writes.
+    /// Writes and applies all pending batches, then runs `then` before any other thread writes.
     fn commit_group<'a>(
         &'a self,
         mut pending: MutexGuard<'a, PendingBatches>,
@@ -161,7 +169,7 @@ impl<S: Default> Log<S> {
         pending.is_writing = true;
         let (batches, mut applied) = (std::mem::take(&mut pending.batches), 0);
         drop(pending);
-        // The caller's functions may panic, and the other threads must not wait for ever then.
+        // Catch panics in the caller's closures, so that waiting threads do not block forever.
         let outcome = catch_unwind(AssertUnwindSafe(|| {
             let mut writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
             write(&mut writer, &batches)?;
@@ -193,11 +201,11 @@ fn replay<S: Default>(
     oldest: &FirstSegment,
     apply: &impl Fn(&mut S, &[u8]),
 ) -> Result<(S, LogWriter), OpenError> {
-    // A crash may leave the later part of the records that a snapshot replaces. They mean nothing without the earlier part.
+    // A crash during compaction may leave a suffix of the replaced records. Skip those until the snapshot.
     let mut state = (oldest.first_sequence == 1).then(S::default);
     let scan_result = scan(path, oldest.store_id, oldest.number, oldest.first_sequence - 1, |frame| {
         let unknown =
-            || OpenError::corrupt(path, "another program, or a later version, has written this log");
+            || OpenError::corrupt(path, "the log was written by another application or a newer version");
         let batch = Batch::decode(frame.batch).ok_or_else(unknown)?;
         if batch.is_snapshot() {
             state = Some(S::default());
@@ -206,11 +214,13 @@ fn replay<S: Default>(
         Ok(())
     })?;
     let state = state
-        .ok_or_else(|| OpenError::corrupt(path, "its snapshot is damaged, or earlier files are missing"))?;
+        .ok_or_else(|| OpenError::corrupt(path, "the snapshot is corrupt or earlier segments are missing"))?;
     Ok((state, resume(path, oldest.store_id, scan_result)?.writer))
 }
 
-/// Never tries again after a failed sync: the kernel may have dropped the data, and would then report success.
+/// Appends and syncs batches, and rotates the segment if it is full.
+///
+/// A failed sync is never retried: the kernel may have dropped the data and would then report success.
 fn write(writer: &mut LogWriter, batches: &[Batch]) -> Result<(), AppendError> {
     let (mut frames, synced) = (Vec::new(), writer.last_sequence());
     for (sequence, batch) in (synced + 1..).zip(batches) {
@@ -219,7 +229,7 @@ fn write(writer: &mut LogWriter, batches: &[Batch]) -> Result<(), AppendError> {
         });
     }
     let appended = writer.append(&frames, synced + batches.len() as u64);
-    // Also if the disk is full: what was taken back must not be there after a loss of power.
+    // Sync even if the disk is full, so that truncated frames cannot reappear after a power loss.
     writer.sync().map_err(|_| AppendError::Poisoned)?;
     appended?;
     if writer.open_bytes() > MAX_SEGMENT_BYTES {
@@ -229,7 +239,7 @@ fn write(writer: &mut LogWriter, batches: &[Batch]) -> Result<(), AppendError> {
     }
 }
 
-/// Writes a snapshot into a new file, and deletes the files before it.
+/// Writes a snapshot to a new segment and deletes all earlier segments.
 fn write_snapshot(writer: &mut LogWriter, snapshot: Batch) -> Result<(), AppendError> {
     let is_full = |error: &std::io::Error| error.kind() == std::io::ErrorKind::StorageFull;
     writer
@@ -237,7 +247,7 @@ fn write_snapshot(writer: &mut LogWriter, snapshot: Batch) -> Result<(), AppendE
         .map_err(|error| if is_full(&error) { AppendError::DiskFull } else { AppendError::Poisoned })?;
     let needed = writer.first_needed_segment(writer.last_sequence());
     write(writer, &[snapshot])?;
-    // One by one, so that a loss of power leaves no gap.
+    // Delete and sync one segment at a time, so that a power loss cannot leave a gap.
     let mut numbers = writer.first_segment_number() + 1..=needed;
     let dropped = numbers.try_for_each(|at| {
         writer.delete_segments_before(at).and_then(|()| sync_directory(&writer.directory))
@@ -245,7 +255,7 @@ fn write_snapshot(writer: &mut LogWriter, snapshot: Batch) -> Result<(), AppendE
     dropped.map_err(|_| AppendError::Poisoned)
 }
 
-/// Each `RandomState` has keys of its own.
+/// Returns a random number, using the fact that each `RandomState` has different keys.
 fn random() -> u64 {
     RandomState::new().hash_one(0)
 }

@@ -1,9 +1,9 @@
-//! Reads a log after a restart, and distinguishes torn tails from damage.
+//! Log replay after a restart, which distinguishes a torn tail from corruption.
 //!
-//! A torn tail is normal after a crash: the missing data was never synced, so no sync was acknowledged. Damage in the middle
-//! of the log is not normal, and must not be mistaken for a torn tail. So each frame records up to which sequence the log
-//! was *synced* when the frame was written. If a frame is bad, but a later header says that it was synced, the log is
-//! damaged. Otherwise the bad frame begins the torn tail.
+//! A torn tail is normal after a crash: the missing data was never synced, so it was never acknowledged.
+//! Corruption in the middle of the log must not be mistaken for a torn tail. Each frame therefore records the
+//! highest sequence number that was *synced* when the frame was written. If a frame is invalid but a later
+//! header shows that it was synced, the log is corrupt. Otherwise the invalid frame starts the torn tail.
 
 use std::collections::VecDeque;
 use std::fs::{self, File};
@@ -17,17 +17,18 @@ use crate::files::{create_private_dir, private_options, sync_directory};
 use crate::frame::{self, Frame, Header, decode_frame};
 use crate::writer::{HEADER_BYTES, LogWriter, MAGIC, Segment, segment_path};
 
-/// Where a log begins.
+/// The header fields of a log's oldest segment.
 pub(crate) struct FirstSegment {
-    /// The number of the segment.
     pub(crate) number: u64,
     pub(crate) store_id: [u8; 16],
-    /// The sequence of its first frame.
+    /// The sequence number of the segment's first frame.
     pub(crate) first_sequence: u64,
 }
 
-/// The oldest segment of a log, or `None` if there is no log yet. A crash may have interrupted the creation of the first
-/// segment, before its header was durable. Then nothing was ever appended, and it is removed.
+/// Reads the header of the oldest segment. Returns `None` if no log exists yet.
+///
+/// If a crash interrupted the creation of the first segment before its header was durable, nothing was ever
+/// appended, and the segment is removed.
 pub(crate) fn first_segment(directory: &Path) -> Result<Option<FirstSegment>, OpenError> {
     let numbers = list_segments(directory)?;
     let Some(&number) = numbers.first() else { return Ok(None) };
@@ -44,18 +45,19 @@ pub(crate) fn first_segment(directory: &Path) -> Result<Option<FirstSegment>, Op
     let store_id = header.get(16..32).and_then(|store_id| store_id.try_into().ok()).unwrap_or_default();
     match read_header(&header.into(), store_id, number) {
         Some(first_sequence) => Ok(Some(FirstSegment { number, store_id, first_sequence })),
-        None => Err(OpenError::corrupt(path, "it is not a segment of a log")),
+        None => Err(OpenError::corrupt(path, "invalid log segment header")),
     }
 }
 
-/// The result of reading a log.
+/// A log that has been replayed and is open for appending.
 pub struct RecoveredLog {
     pub last_sequence: u64,
     pub writer: LogWriter,
 }
 
-/// Reads the log from segment `first` on and passes each frame after `after` to `replay`. Then cuts off a torn tail and
-/// opens the log for appending.
+/// Replays the log, truncates any torn tail, and opens the log for appending.
+///
+/// Reading starts at segment `first`. `replay` is called for each frame with a sequence number above `after`.
 pub fn recover(
     directory: &Path,
     store_id: [u8; 16],
@@ -66,17 +68,17 @@ pub fn recover(
     resume(directory, store_id, scan(directory, store_id, first, after, replay)?)
 }
 
-/// What is valid in a log.
+/// The valid segments and frames found by scanning a log.
 pub(crate) struct ScanResult {
     segments: VecDeque<Segment>,
-    /// The newest segment, without a torn tail.
+    /// The contents of the newest segment, excluding any torn tail.
     open_bytes: Bytes,
     newest: u64,
     first: u64,
     last: u64,
 }
 
-/// The part of [`recover`] that reads, and changes no frame.
+/// Validates and replays the log without modifying any frame. This is the read phase of [`recover`].
 pub(crate) fn scan(
     directory: &Path,
     store_id: [u8; 16],
@@ -103,7 +105,10 @@ pub(crate) fn scan(
                 sync_directory(directory).map_err(OpenError::io(directory))?;
                 break;
             }
-            return Err(OpenError::corrupt(path, "it is not a segment of this store's log"));
+            return Err(OpenError::corrupt(
+                path,
+                "the segment header is invalid or belongs to another store",
+            ));
         };
         if last.is_some_and(|last| first_sequence != last + 1) || first_sequence > after + 1 && last.is_none()
         {
@@ -133,7 +138,8 @@ pub(crate) fn scan(
     Ok(ScanResult { newest: open.number, segments, open_bytes, first, last })
 }
 
-/// The part of [`recover`] that writes.
+/// Truncates any torn tail, deletes stale segments and opens the writer. This is the write phase of
+/// [`recover`].
 pub(crate) fn resume(
     directory: &Path,
     store_id: [u8; 16],
@@ -154,8 +160,7 @@ pub(crate) fn resume(
     })
 }
 
-/// Begins a new segment behind a log that is damaged. The segments before it are deleted by the next checkpoint, like any that
-/// are no longer needed.
+/// Starts a new segment after a corrupt log. The next checkpoint deletes the earlier segments.
 pub fn resume_after_corruption(
     directory: &Path,
     store_id: [u8; 16],
@@ -172,9 +177,10 @@ pub fn resume_after_corruption(
     Ok(writer)
 }
 
-/// Opens the newest segment for appending after its valid bytes, and makes these durable. It writes them again, because a
-/// sync may have failed before the restart. Then the kernel may consider them clean although they never reached the device,
-/// and another sync would do nothing.
+/// Opens the newest segment for appending, truncates it to its valid bytes, and makes them durable.
+///
+/// The bytes are rewritten because a sync may have failed before the restart. The kernel may then consider
+/// the pages clean although they never reached the device, and another sync would do nothing.
 fn reopen(path: &Path, valid: &[u8]) -> io::Result<File> {
     let mut file = private_options().open(path)?;
     file.write_all(valid)?;
@@ -195,7 +201,7 @@ fn list_segments(directory: &Path) -> Result<Vec<u64>, OpenError> {
     Ok(numbers)
 }
 
-/// The first sequence in a segment, from its header. Returns `None` if the header is invalid.
+/// Returns the first sequence number from a segment's header, or `None` if the header is invalid.
 fn read_header(bytes: &Bytes, store_id: [u8; 16], number: u64) -> Option<u64> {
     let header = bytes.get(..HEADER_BYTES)?;
     let (body, checksum) = header.split_last_chunk::<4>()?;
@@ -204,11 +210,11 @@ fn read_header(bytes: &Bytes, store_id: [u8; 16], number: u64) -> Option<u64> {
     let ours = rest.get_u64_le() == number && rest.starts_with(&store_id);
     rest.advance(16);
     let first_sequence = rest.get_u64_le();
-    // Sequences start at 1.
+    // Sequence numbers start at 1.
     (is_intact && ours && first_sequence > 0).then_some(first_sequence)
 }
 
-/// A segment that is being read.
+/// A reader that validates and replays the frames of one segment.
 struct SegmentReader<'a> {
     path: &'a Path,
     store_id: &'a [u8; 16],
@@ -216,7 +222,7 @@ struct SegmentReader<'a> {
 }
 
 impl SegmentReader<'_> {
-    /// Replays all valid frames. Returns where they end, and the sequence of the last one.
+    /// Replays all valid frames. Returns the end offset and sequence number of the last valid frame.
     fn replay(
         &self,
         bytes: &Bytes,
@@ -236,7 +242,7 @@ impl SegmentReader<'_> {
                 }
                 _ if self.is_newest && self.max_synced_sequence(&rest) <= last => return Ok((offset, last)),
                 _ => {
-                    let reason = format!("a synced batch is damaged, at byte {offset}");
+                    let reason = format!("a synced batch is corrupt at byte {offset}");
                     return Err(OpenError::corrupt(self.path, reason));
                 }
             }
@@ -244,8 +250,9 @@ impl SegmentReader<'_> {
         Ok((bytes.len(), last))
     }
 
-    /// The highest sequence that a later header reports as synced. Headers have their own checksums, so this can search all
-    /// remaining bytes without reading batches.
+    /// Returns the highest sequence number that any frame header in `rest` reports as synced.
+    ///
+    /// Headers have their own checksums, so the search does not need to read batches.
     fn max_synced_sequence(&self, rest: &[u8]) -> u64 {
         let (mut highest, mut offset) = (0, 0);
         while let Some(remaining) = rest.get(offset..).filter(|remaining| !remaining.is_empty()) {
@@ -254,7 +261,7 @@ impl SegmentReader<'_> {
                     highest = highest.max(header.synced);
                     offset += header.size();
                 }
-                // Mostly a megabyte of zeros.
+                // Skip to the next possible header. The rest is usually a megabyte of preallocated zeros.
                 None => {
                     offset += 1 + remaining[1..].iter().take_while(|byte| **byte != frame::MAGIC[0]).count();
                 }

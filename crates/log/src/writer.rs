@@ -1,4 +1,4 @@
-//! The end of the log, where frames are appended and synced.
+//! The log writer, which appends and syncs frames and manages segment files.
 
 use std::collections::VecDeque;
 use std::fs::{self, File};
@@ -13,40 +13,41 @@ use crate::files::{private_options, sync_directory};
 
 pub(crate) const MAGIC: &[u8; 8] = b"GRMLOG02";
 pub(crate) const HEADER_BYTES: usize = 8 + 8 + 16 + 8 + 4;
-/// How many zeros are written ahead at once.
+/// The number of zero bytes to preallocate at a time.
 const PREALLOCATE_BYTES: usize = 1 << 20;
 static ZEROS: [u8; PREALLOCATE_BYTES] = [0; PREALLOCATE_BYTES];
 
 #[derive(Debug)]
 pub(crate) struct Segment {
     pub(crate) number: u64,
-    /// The last sequence in the segment. If it is empty, the last one before it.
+    /// The last sequence number in the segment, or the preceding sequence number if the segment is empty.
     pub(crate) last: u64,
     pub(crate) bytes: u64,
 }
 
-/// Appends to the log and deletes old segments.
+/// A writer that appends frames to the log, rotates segments and deletes old ones.
 #[derive(Debug)]
 pub struct LogWriter {
     pub(crate) directory: PathBuf,
     pub(crate) store_id: [u8; 16],
     pub(crate) file: File,
-    /// The length of the open segment's file, including the zeros.
+    /// The file length of the open segment, including preallocated zeros.
     pub(crate) reserved: u64,
     /// The segments, oldest first. The last one is open.
     pub(crate) segments: VecDeque<Segment>,
 }
 
 impl LogWriter {
-    /// Creates segment `number`, whose first frame will follow the sequence `last`.
+    /// Creates segment `number`, whose first frame will have sequence number `last + 1`.
     pub fn create(directory: &Path, store_id: [u8; 16], number: u64, last: u64) -> io::Result<Self> {
         let file = create_segment(directory, store_id, number, last)?;
         let segments = [Segment { number, last, bytes: HEADER_BYTES as u64 }].into();
         Ok(Self { directory: directory.to_owned(), store_id, file, reserved: HEADER_BYTES as u64, segments })
     }
 
-    /// Appends complete frames, the last of which has the sequence `last`. After [`AppendError::DiskFull`], the log is
-    /// unchanged.
+    /// Appends encoded frames, ending with sequence number `last`, without syncing them.
+    ///
+    /// The log is unchanged after [`AppendError::DiskFull`].
     pub fn append(&mut self, frames: &[u8], last: u64) -> Result<(), AppendError> {
         let Some(open) = self.segments.back_mut() else { return Err(AppendError::Poisoned) };
         let end = open.bytes + frames.len() as u64;
@@ -68,11 +69,12 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Writes zeros after `end` if the next frames would make the file longer. Skips this for large frames, for which it
-    /// would only write everything twice.
+    /// Preallocates zeros after `end` if another append of the same size would extend the file.
+    ///
+    /// Large frames skip preallocation, because it would only double the bytes written.
     fn preallocate(&mut self, frames: usize, end: u64) {
         if self.reserved < end + frames as u64 && frames < PREALLOCATE_BYTES / 4 {
-            // If there is no room for zeros, there may still be room for frames. Do not try again before the next segment.
+            // Frames may still fit if the zeros do not. After a failure, do not retry until the next segment.
             let is_written = self.file.write_all_at(&ZEROS, end).is_ok();
             self.reserved = if is_written { end + PREALLOCATE_BYTES as u64 } else { u64::MAX };
         }
@@ -83,27 +85,27 @@ impl LogWriter {
         self.file.sync_data()
     }
 
-    /// The sequence of the last frame.
+    /// Returns the sequence number of the last appended frame.
     pub(crate) fn last_sequence(&self) -> u64 {
         self.segments.back().map_or(0, |open| open.last)
     }
 
-    /// The number of the oldest segment.
+    /// Returns the number of the oldest segment.
     pub(crate) fn first_segment_number(&self) -> u64 {
         self.segments.front().map_or(1, |oldest| oldest.number)
     }
 
-    /// The size of the open segment in bytes.
+    /// Returns the size of the open segment in bytes.
     pub fn open_bytes(&self) -> u64 {
         self.segments.back().map_or(0, |segment| segment.bytes)
     }
 
-    /// The size of all segments in bytes.
+    /// Returns the total size of all segments in bytes.
     pub fn total_bytes(&self) -> u64 {
         self.segments.iter().map(|segment| segment.bytes).sum()
     }
 
-    /// Syncs the open segment and begins the next one. If the disk has no room for that, the open one goes on.
+    /// Syncs the open segment and starts a new one. If the disk is full, the current segment stays open.
     pub fn rotate(&mut self) -> io::Result<()> {
         self.reserved = self.open_bytes();
         self.file.set_len(self.reserved)?;
@@ -111,7 +113,7 @@ impl LogWriter {
         let (number, last) = self.segments.back().map_or((1, 0), |open| (open.number + 1, open.last));
         let next = create_segment(&self.directory, self.store_id, number, last);
         if next.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::StorageFull) {
-            // Its name is needed when there is room. If even the file could not be made, there is nothing to remove.
+            // Remove the partial file so that a retry can reuse its name. The file may not have been created.
             let _ = fs::remove_file(segment_path(&self.directory, number));
         }
         self.file = next?;
@@ -120,7 +122,8 @@ impl LogWriter {
         Ok(())
     }
 
-    /// The first segment with a frame after `sequence`, or the open one if there is none.
+    /// Returns the number of the first segment with a frame after `sequence`, or of the open segment if there
+    /// is none.
     pub fn first_needed_segment(&self, sequence: u64) -> u64 {
         let open = self.segments.back().map_or(1, |open| open.number);
         self.segments.iter().find(|segment| segment.last > sequence).map_or(open, |segment| segment.number)
@@ -162,26 +165,26 @@ mod tests {
     use super::*;
 
     fn length(log: &LogWriter) -> u64 {
-        log.file.metadata().expect("an open file").len()
+        log.file.metadata().expect("read file metadata").len()
     }
 
     #[test]
     fn segment_is_preallocated_only_for_small_frames() {
-        let directory = tempfile::tempdir().expect("a temporary directory");
-        let mut log = LogWriter::create(directory.path(), [1; 16], 1, 0).expect("a log");
+        let directory = tempfile::tempdir().expect("create temporary directory");
+        let mut log = LogWriter::create(directory.path(), [1; 16], 1, 0).expect("create log");
         let frame = vec![1; 60_000];
         for sequence in 1..100 {
-            log.append(&frame, sequence).expect("room on the disk");
+            log.append(&frame, sequence).expect("append");
             let free = length(&log) - log.open_bytes();
             assert!(
                 free >= frame.len() as u64,
-                "the next frame would make the file longer: {free} bytes are free"
+                "the next frame would extend the file: only {free} bytes are preallocated"
             );
-            assert!(free <= PREALLOCATE_BYTES as u64, "{free} bytes are written ahead");
+            assert!(free <= PREALLOCATE_BYTES as u64, "too much preallocation: {free} bytes");
         }
-        log.rotate().expect("a next segment");
+        log.rotate().expect("rotate");
         assert_eq!(length(&log), HEADER_BYTES as u64);
-        log.append(&vec![1; PREALLOCATE_BYTES / 4], 100).expect("room on the disk");
+        log.append(&vec![1; PREALLOCATE_BYTES / 4], 100).expect("append");
         assert_eq!(length(&log), log.open_bytes());
     }
 }

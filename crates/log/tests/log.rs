@@ -1,4 +1,5 @@
-//! The log alone: what was appended is there after a crash, in order, and damage is told from a torn tail.
+//! Tests that `Log` keeps appended records in order across crashes and distinguishes corruption from a torn
+//! tail.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,7 +15,8 @@ fn replayed(path: &Path) -> Result<Vec<String>, OpenError> {
 }
 
 fn segment_files(path: &Path) -> Vec<PathBuf> {
-    let segment_files = fs::read_dir(path).expect("a directory").map(|entry| entry.expect("an entry").path());
+    let segment_files =
+        fs::read_dir(path).expect("read directory").map(|entry| entry.expect("read directory entry").path());
     let mut segment_files: Vec<_> =
         segment_files.filter(|path| path.extension().is_some_and(|end| end == "log")).collect();
     segment_files.sort();
@@ -22,25 +24,24 @@ fn segment_files(path: &Path) -> Vec<PathBuf> {
 }
 
 fn newest_segment(path: &Path) -> PathBuf {
-    segment_files(path).pop().expect("a file")
+    segment_files(path).pop().expect("at least one segment")
 }
 
 #[test]
 fn concurrent_appends_have_same_order_in_memory_and_on_disk() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("create temporary directory");
     let path = directory.path().join("log");
-    let log = open(&path).expect("a log");
+    let log = open(&path).expect("open log");
     std::thread::scope(|scope| {
         for thread in 0..8 {
             let log = &log;
             scope.spawn(move || {
                 for at in 0..50 {
                     let record = format!("{thread} {at}");
-                    log.append(&record).expect("room on the disk");
+                    log.append(&record).expect("append");
                     assert!(log.read(|all| all.contains(&record)));
                     if at == 5 * thread {
-                        log.compact(|all| all.iter().cloned().map(Vec::from).collect())
-                            .expect("room on the disk");
+                        log.compact(|all| all.iter().cloned().map(Vec::from).collect()).expect("compact");
                     }
                 }
             });
@@ -49,21 +50,21 @@ fn concurrent_appends_have_same_order_in_memory_and_on_disk() {
     assert!(matches!(open(&path), Err(OpenError::Locked(_))));
     let records = log.read(Vec::clone);
     drop(log);
-    assert_eq!(replayed(&path).expect("its own log"), records);
+    assert_eq!(replayed(&path).expect("replay log"), records);
     for thread in 0..8 {
         let own = records.iter().filter_map(|record| record.strip_prefix(&format!("{thread} ")));
         assert!(own.eq((0..50).map(|at| at.to_string()).collect::<Vec<_>>().iter().map(String::as_str)));
     }
 }
 
-/// Whatever the last write left behind: no record is wrong, none is missing in between, and appending goes on.
+/// Truncating the log at any byte leaves a prefix of whole batches, and the log still accepts appends.
 #[test]
 fn torn_tail_is_dropped_and_corruption_is_reported() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("create temporary directory");
     let intact = directory.path().join("whole");
-    let log = open(&intact).expect("a log");
+    let log = open(&intact).expect("open log");
     for records in [&["one"][..], &["two", "three"], &["four"]] {
-        log.append_all(records).expect("room on the disk");
+        log.append_all(records).expect("append");
     }
     drop(log);
     let bytes = fs::read(newest_segment(&intact)).expect("readable");
@@ -71,81 +72,87 @@ fn torn_tail_is_dropped_and_corruption_is_reported() {
     let all = ["one", "two", "three", "four"];
     let path = directory.path().join("cut");
     for length in 0..end {
-        drop(open(&path).expect("a log"));
+        drop(open(&path).expect("open log"));
         fs::write(newest_segment(&path), &bytes[..length]).expect("writable");
-        // As after a crash in the first opening.
+        // Simulate a crash while the log was first opened.
         fs::write(path.join("LOCK"), "").expect("writable");
-        let records = replayed(&path).unwrap_or_else(|error| panic!("isolate at {length}: {error}"));
-        assert!(records == all[..records.len()] && records.len() != 2, "cut at {length}");
-        open(&path).expect("its own log").append("next").expect("room on the disk");
-        assert_eq!(replayed(&path).expect("its own log").len(), records.len() + 1);
+        let records = replayed(&path).unwrap_or_else(|error| panic!("truncated at {length}: {error}"));
+        assert!(records == all[..records.len()] && records.len() != 2, "truncated at {length}");
+        open(&path).expect("reopen log").append("next").expect("append");
+        assert_eq!(replayed(&path).expect("replay log").len(), records.len() + 1);
         fs::remove_dir_all(&path).expect("removable");
     }
     fs::write(intact.join("db.log"), "another program's").expect("writable");
-    assert_eq!(replayed(&intact).expect("its own log"), all);
+    assert_eq!(replayed(&intact).expect("replay log"), all);
     fs::remove_file(intact.join("db.log")).expect("removable");
-    // Later frames say that the first one was synced.
-    let at = bytes.windows(3).position(|part| part == b"one").expect("the record");
+    // Later frames record that the first frame was synced.
+    let at = bytes.windows(3).position(|part| part == b"one").expect("find record");
     let mut corrupt = bytes.clone();
     corrupt[at] ^= 1;
     fs::write(newest_segment(&intact), corrupt).expect("writable");
     assert!(matches!(replayed(&intact), Err(OpenError::Corrupt { .. })));
-    // A lost first sector is no log that has not begun.
+    // A zeroed first sector must not be mistaken for a log that was never initialized.
     let mut corrupt = bytes;
     corrupt[..64].fill(0);
     fs::write(newest_segment(&intact), corrupt).expect("writable");
     assert!(matches!(replayed(&intact), Err(OpenError::Corrupt { .. })));
 }
 
-/// A sum would show any record that is applied twice, or not at all.
+/// The state is a sum, which exposes any record that is applied twice or skipped.
 #[test]
 fn compaction_frees_space_and_survives_crash_at_any_point() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("create temporary directory");
     let (path, backup_dir) = (directory.path().join("log"), directory.path());
     let open = || Log::open(&path, |sum: &mut u8, record| *sum += record[0]);
     let sum = || open().map(|log| log.read(|sum| *sum));
-    let log = open().expect("a log");
+    let log = open().expect("open log");
     for record in [vec![1; 33 << 20], vec![2]] {
-        log.append(record).expect("room on the disk");
+        log.append(record).expect("append");
     }
     let old: Vec<_> =
         segment_files(&path).into_iter().zip([backup_dir.join("first"), backup_dir.join("second")]).collect();
-    old.iter().for_each(|(file, link)| fs::hard_link(file, link).expect("a link"));
-    log.compact(|sum| vec![vec![*sum]]).expect("room on the disk");
+    old.iter().for_each(|(file, link)| fs::hard_link(file, link).expect("create hard link"));
+    log.compact(|sum| vec![vec![*sum]]).expect("compact");
     drop(log);
     assert_eq!((old.len(), segment_files(&path).len(), sum().ok()), (2, 1, Some(3)));
 
     let intact = fs::read(newest_segment(&path)).expect("readable");
     let mut corrupt = intact.clone();
-    corrupt[intact.windows(6).position(|part| part == [2, 1, 0, 0, 0, 3]).expect("the snapshot") + 5] ^= 4;
+    corrupt[intact.windows(6).position(|part| part == [2, 1, 0, 0, 0, 3]).expect("find snapshot") + 5] ^= 4;
     for corrupt in [&corrupt, &intact[..intact.len() / 2]] {
         fs::write(newest_segment(&path), corrupt).expect("writable");
         assert!(matches!(sum(), Err(OpenError::Corrupt { .. })));
         assert_eq!(
             fs::read(newest_segment(&path)).expect("readable"),
             corrupt,
-            "it is left for whoever can mend it"
+            "the corrupt segment must be left unchanged for manual repair"
         );
     }
 
     fs::write(newest_segment(&path), &intact).expect("writable");
     for (file, link) in old.iter().rev() {
-        fs::hard_link(link, file).expect("a link");
-        assert_eq!(sum().ok(), Some(3), "{} was not deleted yet", file.display());
+        fs::hard_link(link, file).expect("create hard link");
+        assert_eq!(sum().ok(), Some(3), "crash before {} was deleted", file.display());
     }
     fs::write(newest_segment(&path), &intact[..intact.len() / 2]).expect("writable");
-    assert_eq!(sum().ok(), Some(3), "the snapshot was not written yet");
+    assert_eq!(sum().ok(), Some(3), "crash before the snapshot was written");
     fs::remove_file(&old[0].0).expect("removable");
-    assert!(matches!(sum(), Err(OpenError::Corrupt { .. })), "the beginning is lost");
+    assert!(matches!(sum(), Err(OpenError::Corrupt { .. })), "the first segment is missing");
     segment_files(&path).into_iter().try_for_each(fs::remove_file).expect("removable");
-    assert!(matches!(sum(), Err(OpenError::Corrupt { .. })), "everything is lost");
+    assert!(matches!(sum(), Err(OpenError::Corrupt { .. })), "all segments are missing");
 }
 
 #[test]
 fn panic_in_apply_poisons_log_without_blocking_other_threads() {
-    let directory = tempfile::tempdir().expect("a directory");
-    let log = open(&directory.path().join("log")).expect("a log");
-    assert!(std::thread::scope(|scope| scope.spawn(|| log.append([0xff])).join().is_err()), "it is no text");
+    let directory = tempfile::tempdir().expect("create temporary directory");
+    let log = open(&directory.path().join("log")).expect("open log");
+    assert!(
+        std::thread::scope(|scope| scope.spawn(|| log.append([0xff])).join().is_err()),
+        "`apply` must panic on invalid UTF-8"
+    );
     assert_eq!(log.append("next"), Err(AppendError::Poisoned));
-    assert!(std::thread::scope(|scope| scope.spawn(|| log.read(Vec::len)).join().is_err()), "half a state");
+    assert!(
+        std::thread::scope(|scope| scope.spawn(|| log.read(Vec::len)).join().is_err()),
+        "reading a partially updated state must panic"
+    );
 }

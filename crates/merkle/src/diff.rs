@@ -1,26 +1,28 @@
-//! Finds the leaves in which two trees differ, without sending the trees.
+//! Finds the leaves in which two Merkle trees differ, without sending either tree.
 //!
-//! The side that wants to know asks for the sums of subtrees, from the root down, and only goes on below those that differ. Each
-//! round goes down four levels, since a round costs more than a few sums. It asks for a limited number of subtrees at a time,
-//! so that two trees with nothing in common need no more memory than two that are nearly equal.
+//! The initiator requests subtree sums from the root down, and descends only into subtrees that differ. Each
+//! round descends four levels, because a round trip costs more than a few extra sums. The number of subtrees
+//! per request is limited, so comparing two completely different trees needs no more memory than comparing
+//! two nearly equal ones.
 
 use alloc::vec::Vec;
 
 use crate::{Leaf, Tree};
 
-/// How many levels a round goes down.
+/// The number of tree levels that each round trip descends.
 const LEVELS_PER_ROUND: u8 = 4;
-/// The most subtrees in a question.
+/// The maximum number of subtrees in one request.
 const MAX_SUBTREES_PER_REQUEST: usize = 256;
 
-/// All keys whose hash begins with the `depth` bits of `prefix`. Depth 0 is the whole tree.
+/// A Merkle subtree, covering all keys whose hash starts with the `depth` bits of `prefix`. Depth 0 is the
+/// whole tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Subtree {
     pub depth: u8,
     pub prefix: u32,
 }
 
-/// The search for differences between our tree and another one of as many bits.
+/// A state machine that finds the differing leaves of a local and a remote tree with the same number of bits.
 ///
 /// ```
 /// use gramme_merkle::{Tree, TreeDiff};
@@ -29,16 +31,16 @@ pub struct Subtree {
 ///     ours.add(&key.to_le_bytes(), b"1");
 ///     theirs.add(&key.to_le_bytes(), if key == 77 { b"2" } else { b"1" });
 /// }
-/// let (mut walk, mut leaves) = (TreeDiff::new(), Vec::new());
-/// while let Some(question) = walk.next_request() {
-///     let answer = theirs.sums(question); // Over the network.
-///     leaves.extend(walk.handle_response(&ours, &answer));
+/// let (mut diff, mut leaves) = (TreeDiff::new(), Vec::new());
+/// while let Some(request) = diff.next_request() {
+///     let response = theirs.sums(request); // Over the network.
+///     leaves.extend(diff.handle_response(&ours, &response));
 /// }
 /// assert_eq!(leaves, [ours.leaf_of_key(&77_u32.to_le_bytes())]);
 /// ```
 #[derive(Clone, Debug)]
 pub struct TreeDiff {
-    /// Subtrees that may differ.
+    /// Subtrees that may differ and have not been requested yet.
     pending: Vec<Subtree>,
     in_flight: Vec<Subtree>,
 }
@@ -50,14 +52,16 @@ impl Default for TreeDiff {
 }
 
 impl TreeDiff {
-    /// A walk that begins at the root.
+    /// Creates a comparison that starts at the root.
     #[must_use]
     pub fn new() -> Self {
         Self { pending: [Subtree { depth: 0, prefix: 0 }].into(), in_flight: Vec::new() }
     }
 
-    /// The subtrees whose sums the other side should send next ([`Tree::sums`]). `None` at the end of the walk. Asks again if
-    /// the last question was not answered.
+    /// Returns the subtrees whose sums to request from the remote tree ([`Tree::sums`]), or `None` when
+    /// finished.
+    ///
+    /// Returns the same request again if no response has been handled since the last call.
     pub fn next_request(&mut self) -> Option<&[Subtree]> {
         if self.in_flight.is_empty() {
             self.in_flight =
@@ -66,8 +70,9 @@ impl TreeDiff {
         (!self.in_flight.is_empty()).then_some(&self.in_flight)
     }
 
-    /// Takes the answer to the last question, and returns the leaves that are known to differ by now. A sum that is missing in
-    /// the answer counts as different.
+    /// Processes the response to the last request and returns the differing leaves that it reveals.
+    ///
+    /// A sum that is missing from the response is treated as different.
     pub fn handle_response(&mut self, ours: &Tree, theirs: &[Leaf]) -> Vec<u32> {
         let mut leaves = Vec::new();
         for (index, subtree) in core::mem::take(&mut self.in_flight).into_iter().enumerate() {
@@ -89,8 +94,10 @@ impl TreeDiff {
 }
 
 impl Tree {
-    /// The sums of subtrees, in the order of the question. O(leaves below them). Ends early if the question is too long or comes
-    /// from a tree with more bits, so that everything counts as different there.
+    /// Returns the sum of each requested subtree, in request order.
+    ///
+    /// Takes O(leaves in the subtrees) time. The response is truncated if the request is too long or comes
+    /// from a tree with more bits. The requester then treats the remaining subtrees as different.
     #[must_use]
     pub fn sums(&self, request: &[Subtree]) -> Vec<Leaf> {
         let valid =

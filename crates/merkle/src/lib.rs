@@ -12,22 +12,23 @@ use alloc::vec::Vec;
 pub use diff::{Subtree, TreeDiff};
 use smallvec::SmallVec;
 
-/// The largest number of hash bits that a tree's leaves may tell apart.
+/// The maximum number of hash bits used to select a leaf, which is the maximum depth of a tree.
 pub const MAX_BITS: u8 = 24;
 
-/// What one key adds to its leaf: 128 bits of the hash of its name and its clock.
+/// A 128-bit hash of a key and its version clock, which the key contributes to its leaf's sum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Digest(pub u128);
 
 impl Digest {
-    /// The digest of a row that adds nothing to its leaf and is not counted there: a key without a version. Replicas are
-    /// equal whether or not they have already forgotten such a key.
+    /// The digest of a key without versions, which affects neither the sum nor the count of its leaf.
+    ///
+    /// Replicas compare equal whether or not they have already garbage-collected such a key.
     pub const EMPTY: Self = Self(0);
 
-    /// The digest of `key` with the versions that `clock` encodes.
+    /// Computes the digest of `key` with the versions that `clock` encodes.
     #[must_use]
     pub fn new(key: &[u8], clock: &[u8]) -> Self {
-        // One call costs less than a hasher that is fed in parts.
+        // Hashing one buffer is faster than incremental hashing.
         let mut row = SmallVec::<[u8; 256]>::from_elem(0, 8 + key.len() + clock.len());
         row[..8].copy_from_slice(&(key.len() as u64).to_le_bytes());
         row[8..8 + key.len()].copy_from_slice(key);
@@ -38,17 +39,18 @@ impl Digest {
     }
 }
 
-/// A bucket of keys: how many there are, and the sum of their digests.
+/// A Merkle leaf, which summarizes a hash range by its key count and the sum of the keys' digests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Leaf {
-    /// Keys in the bucket.
+    /// The number of keys in the leaf.
     pub count: u64,
-    /// The sum of their digests, modulo 2^128.
+    /// The sum of the keys' digests, modulo 2^128.
     pub sum: u128,
 }
 
 impl Leaf {
-    /// Replaces `old` by `new`. `None` means that the key is not there, and so does [`Digest::EMPTY`].
+    /// Replaces a key's digest `old` with `new`. Both `None` and [`Digest::EMPTY`] mean that the key is
+    /// absent.
     pub fn replace(&mut self, old: Option<Digest>, new: Option<Digest>) {
         if let Some(old) = old.filter(|old| *old != Digest::EMPTY) {
             self.count = self.count.wrapping_sub(1);
@@ -60,13 +62,13 @@ impl Leaf {
         }
     }
 
-    /// Adds the keys of another bucket.
+    /// Adds the count and sum of `other` to this leaf.
     pub const fn add(&mut self, other: Self) {
         self.count = self.count.wrapping_add(other.count);
         self.sum = self.sum.wrapping_add(other.sum);
     }
 
-    /// The stored form: count and sum, little-endian.
+    /// Encodes the leaf as its count and sum in little-endian order.
     #[must_use]
     pub fn to_bytes(self) -> [u8; 24] {
         let mut bytes = [0; 24];
@@ -75,7 +77,7 @@ impl Leaf {
         bytes
     }
 
-    /// Reads the stored form. `None` if it has another length.
+    /// Decodes a leaf. Returns `None` if `bytes` is not 24 bytes long.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (count, sum) = bytes.split_at_checked(8)?;
@@ -84,9 +86,9 @@ impl Leaf {
     }
 }
 
-/// The tree: 2^bits leaves. What is above them is added up when it is asked for.
+/// An incrementally updated Merkle tree with 2^bits leaves. Inner nodes are computed on demand.
 ///
-/// Memory: nothing for an empty tree, 32 bytes a leaf otherwise.
+/// An empty tree does not allocate. Otherwise the tree uses 32 bytes per leaf.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tree {
     bits: u8,
@@ -94,7 +96,7 @@ pub struct Tree {
 }
 
 impl Tree {
-    /// An empty tree whose leaves tell apart the first `bits` bits of a hash (at most [`MAX_BITS`]).
+    /// Creates an empty tree that selects leaves by the first `bits` bits of a hash (capped at [`MAX_BITS`]).
     #[must_use]
     pub const fn new(bits: u8) -> Self {
         Self { bits: if bits < MAX_BITS { bits } else { MAX_BITS }, leaves: Vec::new() }
@@ -105,19 +107,21 @@ impl Tree {
         self.replace(hash_key(key), None, Some(Digest::new(key, version)));
     }
 
-    /// Takes a version of a key out, which must be in the tree. The tree only keeps sums: if a version is added twice, or one is
-    /// subtracted that is not there, its leaf is wrong from now on, and nothing notices.
+    /// Removes a version of a key, which must be in the tree.
+    ///
+    /// The tree stores only sums. Adding a version twice or subtracting an absent version silently and
+    /// permanently corrupts its leaf.
     pub fn subtract(&mut self, key: &[u8], version: &[u8]) {
         self.replace(hash_key(key), Some(Digest::new(key, version)), None);
     }
 
-    /// The number of the leaf that a key is in.
+    /// Returns the index of the leaf that contains `key`.
     #[must_use]
     pub fn leaf_of_key(&self, key: &[u8]) -> u32 {
         self.leaf_of(hash_key(key))
     }
 
-    /// The leaves, to be changed. They are allocated at the first change.
+    /// Returns the leaves for modification, allocating them on first use.
     fn leaves_mut(&mut self) -> &mut [Leaf] {
         if self.leaves.is_empty() {
             self.leaves = vec![Leaf::default(); 1 << self.bits];
@@ -125,42 +129,45 @@ impl Tree {
         &mut self.leaves
     }
 
-    /// How many bits of the hash name a leaf.
+    /// Returns the number of hash bits that select a leaf.
     #[must_use]
     pub const fn bits(&self) -> u8 {
         self.bits
     }
 
-    /// The number of the leaf that `hash` lies in.
+    /// Returns the index of the leaf that contains `hash`.
     #[must_use]
     pub const fn leaf_of(&self, hash: u64) -> u32 {
         leaf_of(hash, self.bits)
     }
 
-    /// Replaces a key's digest, and returns its leaf's number. For those who hash keys and versions themselves.
+    /// Replaces a key's digest and returns its leaf index, for callers that hash keys and versions
+    /// themselves.
     ///
-    /// `old` must be the digest that is in the tree: otherwise the leaf is wrong from now on, and nothing notices.
+    /// `old` must be the digest that is in the tree. Otherwise the leaf is silently and permanently
+    /// corrupted.
     pub fn replace(&mut self, hash: u64, old: Option<Digest>, new: Option<Digest>) -> u32 {
         let leaf = self.leaf_of(hash);
         self.leaves_mut()[leaf as usize].replace(old, new);
         leaf
     }
 
-    /// The leaf with this number. Empty for a number out of range.
+    /// Returns the leaf at the given index, or an empty leaf if the index is out of range.
     #[must_use]
     pub fn leaf(&self, leaf: u32) -> Leaf {
         self.leaves.get(leaf as usize).copied().unwrap_or_default()
     }
 
-    /// Sets a leaf, as when a stored tree is loaded. A number out of range changes nothing.
+    /// Overwrites a leaf, for example when loading a stored tree. An out-of-range index is ignored.
     pub fn set_leaf(&mut self, leaf: u32, value: Leaf) {
         if let Some(slot) = self.leaves_mut().get_mut(leaf as usize) {
             *slot = value;
         }
     }
 
-    /// The trees of the lower and the upper half of the hashes: the same leaves, numbered with one bit less. A tree of a
-    /// single leaf becomes itself and an empty tree.
+    /// Splits the tree into trees for the lower and upper halves of the hash space, each with one bit fewer.
+    ///
+    /// A tree with a single leaf splits into itself and an empty tree.
     #[must_use]
     pub fn split(mut self) -> [Self; 2] {
         let bits = self.bits.saturating_sub(1);
@@ -168,7 +175,8 @@ impl Tree {
         [self.leaves, upper].map(|leaves| Self { bits, leaves })
     }
 
-    /// The sum of all keys below the node `prefix` at `depth`. O(leaves below it).
+    /// Returns the key count and digest sum of the subtree `prefix` at `depth`. Takes O(leaves in the
+    /// subtree) time.
     #[must_use]
     pub fn total(&self, depth: u8, prefix: u32) -> Leaf {
         let mut total = Leaf::default();
@@ -181,12 +189,12 @@ impl Tree {
     }
 }
 
-/// Where a key lies: the first 64 bits of its hash.
+/// Returns the first 64 bits of the key's BLAKE3 hash, which determine its leaf.
 fn hash_key(key: &[u8]) -> u64 {
     blake3::hash(key).as_bytes().first_chunk().map_or(0, |first| u64::from_be_bytes(*first))
 }
 
-/// The number of the leaf that `hash` lies in, in a tree of `bits` bits.
+/// Returns the index of the leaf that contains `hash` in a tree of `bits` bits.
 #[must_use]
 pub const fn leaf_of(hash: u64, bits: u8) -> u32 {
     if bits == 0 { 0 } else { (hash >> (64 - bits)) as u32 }

@@ -1,4 +1,5 @@
-//! The incremental tree equals one built from scratch, and a walk finds exactly where two differ.
+//! Tests that an incrementally updated tree equals a rebuilt one, and that a diff finds exactly the differing
+//! leaves.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,7 +46,7 @@ proptest! {
     }
 }
 
-/// The leaves in which two trees differ, and the number of sums that were sent.
+/// Returns the leaves in which two trees differ and the number of sums that were sent.
 fn diff_trees(ours: &Tree, theirs: &Tree) -> (BTreeSet<u32>, usize) {
     let (mut diff, mut leaves, mut sums) = (TreeDiff::new(), BTreeSet::new(), 0);
     while let Some(request) = diff.next_request() {
@@ -86,9 +87,9 @@ fn diff_traffic_grows_with_difference() {
     assert_eq!(diff_trees(&ours, &theirs), (BTreeSet::new(), 1));
     theirs.subtract(&7_u32.to_le_bytes(), b"1");
     theirs.add(&7_u32.to_le_bytes(), b"2");
-    // The root, and sixteen for each four of the twelve levels.
+    // One sum for the root, and 16 for each of the three rounds of four levels.
     assert_eq!(diff_trees(&ours, &theirs), (BTreeSet::from([ours.leaf_of_key(&7_u32.to_le_bytes())]), 49));
-    // No answer at all: everything may differ, and nothing is found to be equal.
+    // An empty response marks every requested subtree as possibly different.
     let mut diff = TreeDiff::new();
     diff.next_request();
     assert!(
@@ -100,7 +101,7 @@ fn diff_traffic_grows_with_difference() {
 #[test]
 fn digest_separates_key_from_clock() {
     assert_ne!(Digest::new(b"ab", b"c"), Digest::new(b"a", b"bc"));
-    // These bytes are stored, so they are fixed for ever.
+    // Digests are persisted, so this value must never change.
     assert_eq!(Digest::new(b"key", b"clock").0, GOLDEN);
 }
 

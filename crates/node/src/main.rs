@@ -12,7 +12,10 @@ use gramme_server::server::{Control, Server, StartOptions, is_reopen_request};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
-/// Objects are allocated and freed by different threads for months. The system's allocator is slow at that and fragments.
+/// The global allocator, mimalloc.
+///
+/// A node allocates and frees objects on different threads for months. The system allocator is slow at this
+/// workload and fragments memory.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -64,7 +67,8 @@ fn load_config(args: &NodeArgs) -> anyhow::Result<Config> {
     if args.rescue && gramme_config::removal::check(&config.ring_file).is_ok() {
         return Err(exit_error(
             USAGE,
-            "--rescue is for a node that has ended since it was given up; start this one without it",
+            "--rescue is only for a node that exited because it was force-removed; start this node \
+             without --rescue",
         ));
     }
     config.is_rescue_mode = args.rescue;
@@ -92,11 +96,12 @@ fn forward_signals() -> std::io::Result<mpsc::Receiver<Control>> {
     Ok(controls)
 }
 
-/// Starts the program again in the same process, so that no supervisor is needed for it. Only returns if that fails.
+/// Restarts the node by replacing the process with `exec`, so that no supervisor is needed. Returns only on
+/// failure.
 fn restart_process(cause: &anyhow::Error) -> anyhow::Error {
     tracing::error!("{cause:#}");
     logging::flush();
-    // After an upgrade there is another program, or none, at the path. Linux still has the one that is running.
+    // An upgrade may have replaced or deleted the binary. Linux keeps the running one at `/proc/self/exe`.
     let binary = std::env::current_exe();
     let binary = binary.map(|path| if path.exists() { path } else { "/proc/self/exe".into() });
     let arguments = std::env::args_os().skip(1).filter(|argument| argument != "--lost-disk");

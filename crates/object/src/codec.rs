@@ -1,14 +1,15 @@
-//! The stored form of an object, on disk and on the wire.
+//! The binary encoding of an object, used on disk and on the wire.
 //!
 //! ```text
 //! u8 version = 1 | u8 flags = 0
 //! context (see gramme-vclock)
-//! u32 siblings | (u64 actor, u64 counter, u8 flags: 1 = tombstone, 2 = expires, 4 = past, 8 = table, u64 stamp, u64 write-id,
-//!                 with flag 2: u64 milliseconds since 1970 of the expiry, with flag 4: a context, u32 length, content)*
-//! u32 CRC-32 of all that precedes
+//! u32 siblings | (u64 actor, u64 counter, u8 flags: 1 = tombstone, 2 = expires, 4 = origin, 8 = CRDT,
+//!                 u64 timestamp, u64 write ID, with flag 2: u64 expiry in Unix milliseconds,
+//!                 with flag 4: a context, u32 length, content)*
+//! u32 CRC-32 of all preceding bytes
 //! ```
 //!
-//! Little-endian. A decoder accepts exactly what the encoder writes.
+//! Integers are little-endian. The decoder accepts exactly the byte strings that the encoder produces.
 
 use bytes::{Buf, BufMut, Bytes, TryGetError};
 use gramme_vclock::{Actor, Context, Dot, VersionSet};
@@ -16,7 +17,7 @@ use gramme_vclock::{Actor, Context, Dot, VersionSet};
 use crate::crdt_state::CrdtState;
 use crate::{Content, ContentError, Object, Sibling, Timestamp};
 
-/// The version that this crate writes, and the only one so far.
+/// The version of the object encoding. No other version exists yet.
 pub const FORMAT_VERSION: u8 = 1;
 
 const FLAG_TOMBSTONE: u8 = 1;
@@ -25,17 +26,19 @@ const FLAG_PAST: u8 = 4;
 const FLAG_CRDT: u8 = 8;
 const SIBLING_HEADER_BYTES: usize = 8 + 8 + 1 + 8 + 8 + 4;
 
-/// Why bytes are not an object. Read from a disk, such bytes are damage, and never "no object".
+/// Error returned if bytes are not a valid encoded object.
+///
+/// For bytes read from disk, this indicates corruption and must never be treated as "not found".
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The checksum does not fit the bytes.
-    #[error("the object's checksum does not fit its bytes")]
+    /// The checksum does not match the data.
+    #[error("object checksum mismatch")]
     Checksum,
-    /// Written by a newer version of this software.
-    #[error("the object has format version {0}, this software knows {FORMAT_VERSION}")]
+    /// The object was written by a newer release.
+    #[error("unsupported object format version {0}; this release supports version {FORMAT_VERSION}")]
     UnsupportedVersion(u8),
-    /// The bytes are cut off or not in their canonical order.
-    #[error("the object's bytes are not well formed")]
+    /// The encoding is truncated or not canonical.
+    #[error("malformed object")]
     Malformed,
 }
 
@@ -58,7 +61,7 @@ impl From<ContentError> for DecodeError {
 }
 
 impl Object {
-    /// The stored form.
+    /// Encodes the object for storage or transmission.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let values: usize = self.siblings().iter().map(|(_, sibling)| encoded_content(sibling).len()).sum();
@@ -72,7 +75,7 @@ impl Object {
         out.put_u8(FORMAT_VERSION);
         out.put_u8(0);
         self.context().encode(&mut out);
-        // Siblings are limited to far fewer, and a content to MAX_VALUE.
+        // The casts cannot truncate: the sibling count and content size (`MAX_VALUE_BYTES`) are limited.
         out.put_u32_le(siblings as u32);
         for (dot, sibling) in self.siblings() {
             let content = encoded_content(sibling);
@@ -100,10 +103,11 @@ impl Object {
         out
     }
 
-    /// Reads the stored form. Values share the memory of `bytes`.
+    /// Decodes an object. Its values share the memory of `bytes`.
     ///
     /// # Errors
-    /// [`DecodeError`] if the checksum fails, the version is unknown or the bytes are not canonical.
+    /// Returns [`DecodeError`] if the checksum does not match, the version is unknown or the encoding is not
+    /// canonical.
     pub fn decode(bytes: &Bytes) -> Result<Self, DecodeError> {
         let (body, checksum) = bytes.split_last_chunk::<4>().ok_or(DecodeError::Malformed)?;
         if crc32fast::hash(body) != u32::from_le_bytes(*checksum) {

@@ -1,6 +1,7 @@
-//! The commands of the data types: one set for the Redis protocol, HTTP and the native client.
+//! CRDT commands, shared by the Redis protocol, HTTP and the native client.
 //!
-//! A command runs at the key's coordinator, on the join of all versions there. Its reply is what that node knows.
+//! A command runs on the key's coordinator, against the merge of all versions stored there. Its reply
+//! reflects that node's state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,49 +14,51 @@ use crate::crdt_state::{
 };
 use crate::{Content, Expiry, Timestamp};
 
-/// How long the counts of a collected counter are kept, in milliseconds: a node that is cut off may still add to its own.
+/// How long a drained counter's counts are retained, in milliseconds. An isolated node may still increment
+/// its own.
 const DRAINED_COUNTER_TTL_MS: u64 = 7 * 86_400_000;
-/// The least that a stored field or member takes beside its name, in bytes.
+/// The minimum encoded size of a hash field or set member, excluding its name, in bytes.
 const MIN_ELEMENT_OVERHEAD_BYTES: usize = 14;
 
-/// A change of a string, a counter, a hash or a set.
+/// An update to a CRDT string, counter, hash or set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Replaces the key by a string. Replies 1, or 0 if the condition does not hold.
+    /// Replaces the key's value with a string. Replies with 1, or 0 if the condition is not met.
     Set {
         content: Content,
-        /// `None` keeps the present deadline.
+        /// The new expiry. `None` keeps the current deadline.
         expiry: Option<Expiry>,
-        /// Whether the key must exist, or must not.
+        /// Requires the key to exist (`true`) or to be absent (`false`).
         if_exists: Option<bool>,
-        /// Whether the reply is the previous string. A counter that is set to 0 in this way keeps concurrent increments.
+        /// If `true`, replies with the previous string. A counter set to 0 this way keeps concurrent
+        /// increments.
         return_previous: bool,
     },
-    /// Ends the key, with all older writes. Replies 1 if it existed.
+    /// Deletes the key, including all older writes. Replies with 1 if the key existed.
     Delete,
-    /// Replies with the string, and deletes it. A counter keeps concurrent increments.
+    /// Deletes a string and replies with its value. A counter keeps concurrent increments.
     GetDel,
-    /// Gives the key another deadline. Replies 1, or 0 if the key is absent or a condition does not hold.
+    /// Sets the key's expiry deadline. Replies with 1, or 0 if the key is absent or a condition is not met.
     Expire {
         expiry: Expiry,
-        /// Whether the key must have a deadline, or must have none.
+        /// Requires the key to have a deadline (`true`) or no deadline (`false`).
         if_expires: Option<bool>,
-        /// Whether the new deadline must be later than the present one, or earlier.
+        /// Requires the new deadline to be later (`true`) or earlier (`false`) than the current one.
         if_later: Option<bool>,
     },
-    /// Replies with the string, and gives it another deadline.
+    /// Sets a string's expiry deadline and replies with its value.
     GetEx(Expiry),
-    /// Adds to a counter, or to a field of a hash. Replies with the sum.
+    /// Increments a counter or a hash field. Replies with the new value.
     Increment { field: Option<Bytes>, by: i64 },
-    /// Writes fields of a hash. Replies how many are new.
+    /// Sets hash fields. Replies with the number of new fields.
     SetFields(Vec<(Bytes, Bytes)>),
-    /// Writes a field unless it exists. Replies 1 if it is new.
+    /// Sets a hash field unless it exists. Replies with 1 if the field is new.
     SetFieldIfAbsent(Bytes, Bytes),
-    /// Replies how many of the fields existed.
+    /// Removes hash fields. Replies with the number of fields that existed.
     RemoveFields(Vec<Bytes>),
-    /// Adds members to a set. Replies how many are new.
+    /// Adds members to a set. Replies with the number of new members.
     AddMembers(Vec<Bytes>),
-    /// Replies how many of the members existed.
+    /// Removes members from a set. Replies with the number of members that existed.
     RemoveMembers(Vec<Bytes>),
 }
 
@@ -63,22 +66,23 @@ pub enum Command {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     Number(i64),
-    /// `None` if the key did not exist.
+    /// A string value, or `None` if the key did not exist.
     String(Option<Bytes>),
 }
 
-/// Why a [`Command`] has changed nothing. The other commands of its write run all the same.
+/// Error returned by a [`Command`] that failed and changed nothing. Other commands in the same write still
+/// run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CommandError {
-    #[error("the key holds another data type; delete it first")]
+    #[error("the key holds a different data type; delete it first")]
     WrongType,
-    #[error("the value is not an integer, so nothing was added")]
+    #[error("the value is not an integer; nothing was added")]
     NotAnInteger,
-    #[error("the sum would not fit into 64 bits, so nothing was added")]
+    #[error("the increment would overflow a 64-bit integer; nothing was added")]
     Overflow,
 }
 
-/// The replies to the commands of one write, in their order.
+/// The replies to the commands of one write, in command order.
 pub type Replies = Vec<Result<Reply, CommandError>>;
 
 gramme_base::enums! {
@@ -100,19 +104,19 @@ gramme_base::enums! {
 }
 
 impl Command {
-    /// A [`Self::Set`] without conditions.
+    /// Creates an unconditional [`Self::Set`].
     #[must_use]
     pub const fn set(content: Content, expiry: Expiry) -> Self {
         Self::Set { content, expiry: Some(expiry), if_exists: None, return_previous: false }
     }
 
-    /// An [`Self::Expire`] without conditions.
+    /// Creates an unconditional [`Self::Expire`].
     #[must_use]
     pub const fn expire(expiry: Expiry) -> Self {
         Self::Expire { expiry, if_expires: None, if_later: None }
     }
 
-    /// The commands that replace a key by this value.
+    /// Returns the commands that replace a key's contents with `value`.
     #[must_use]
     pub fn replace(value: Value, expiry: Expiry) -> Vec<Self> {
         let fill = match value {
@@ -123,7 +127,8 @@ impl Command {
         vec![Self::Delete, fill, Self::expire(expiry)]
     }
 
-    /// The bytes of its values, fields and members, with the least that each of a list takes beside them.
+    /// Returns the size in bytes of the command's values, fields and members, plus the minimum overhead per
+    /// list item.
     #[must_use]
     pub fn size(&self) -> usize {
         match self {
@@ -141,13 +146,14 @@ impl Command {
         }
     }
 
-    /// Whether its reply is a string, which may be large.
+    /// Returns `true` if the command replies with a string, which may be large.
     #[must_use]
     pub const fn returns_string(&self) -> bool {
         matches!(self, Self::Set { return_previous: true, .. } | Self::GetDel | Self::GetEx(_))
     }
 
-    /// Whether its effect depends on the present value, which must then be read from R owners.
+    /// Returns `true` if the command's effect depends on the current value, which must then be read from R
+    /// owners.
     pub(crate) fn depends_on_value(&self) -> bool {
         let is_blind = matches!(
             self,
@@ -159,7 +165,7 @@ impl Command {
         !is_blind && !planted!(CrdtSkipQuorumRead)
     }
 
-    /// Whether it may make a hash or a set larger.
+    /// Returns `true` if the command can make a hash or set larger.
     pub(crate) const fn can_grow(&self) -> bool {
         matches!(
             self,
@@ -170,7 +176,7 @@ impl Command {
         )
     }
 
-    /// The kind of key that it needs, if it needs one.
+    /// Returns the data type that the command requires, or `None` if it accepts any type.
     const fn kind(&self) -> Option<Kind> {
         match self {
             Self::Set { return_previous: false, .. } | Self::Delete | Self::Expire { .. } => None,
@@ -186,19 +192,21 @@ impl Command {
     }
 }
 
-/// The value of a key in a bucket of the type `redis`.
+/// The string, hash or set stored under a key in a bucket of type `redis`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value {
-    /// Any bytes. A counter is a string of decimal digits.
+    /// A binary-safe string. A counter is a string of decimal digits.
     String(Content),
-    /// Fields with their values. Never empty.
+    /// A non-empty map from fields to values.
     Hash(BTreeMap<Bytes, Bytes>),
-    /// Members. Never empty.
+    /// A non-empty set of members.
     Set(BTreeSet<Bytes>),
 }
 
 impl Value {
-    /// The content of a version that holds this value alone. `expires` is in milliseconds since 1970. `None` if nothing is left.
+    /// Encodes the value as the content of a new version, or returns `None` if it is empty or has expired.
+    ///
+    /// `expires` is in Unix milliseconds.
     #[must_use]
     pub fn into_content(self, actor: Actor, timestamp: Timestamp, expires: Option<u64>) -> Option<Content> {
         let origin = WriteOrigin { actor, timestamp: timestamp.next(0) };
@@ -216,7 +224,7 @@ impl Value {
     }
 }
 
-/// The number that these bytes spell, in the only way that Redis accepts.
+/// Parses a decimal integer in the canonical form that Redis requires.
 ///
 /// ```
 /// use gramme_object::parse_integer;
@@ -233,21 +241,21 @@ pub fn parse_integer(bytes: &[u8]) -> Option<i64> {
     }
 }
 
-/// A table while the commands of one write change it.
+/// Applies the commands of one write to a key's CRDT state.
 pub(crate) struct CommandExecutor {
     pub(crate) state: CrdtState,
     pub(crate) origin: WriteOrigin,
-    /// The bucket's lifetime of new keys, in seconds. 0 for ever.
+    /// The bucket's default TTL for new keys, in seconds. 0 means no expiry.
     pub(crate) ttl: u32,
-    /// The time from which lifetimes count, in milliseconds since 1970.
+    /// The base time for TTLs, in Unix milliseconds.
     pub(crate) now: u64,
     pub(crate) is_changed: bool,
 }
 
 impl CommandExecutor {
-    /// Runs one command. O(elements).
+    /// Runs one command in O(elements) time.
     pub(crate) fn run(&mut self, command: &Command) -> Result<Reply, CommandError> {
-        // An earlier delete may have left a deadline for those who have not heard of it.
+        // An earlier delete may have left a deadline that applies to concurrent writes.
         let leftover_deadline = self.state.latest_instant(&ElementKey::Deadline).unwrap_or(NEVER);
         self.state.expire(self.origin.timestamp.millis());
         let kind = self.state.kind();
@@ -279,7 +287,7 @@ impl CommandExecutor {
                 }
                 Some(1)
             }
-            // Also if nothing is here: the key may have been written where this node cannot hear of it.
+            // Delete even if the key is absent locally: it may have been written on an unreachable node.
             Command::Delete | Command::GetDel => {
                 self.delete(if exists { deadline } else { leftover_deadline });
                 Some(exists.into())
@@ -342,7 +350,9 @@ impl CommandExecutor {
         self.retain_deadline(deadline);
     }
 
-    /// Leaves the deadline of a key that has ended to concurrent writes. Otherwise a rate limit that is reset would never expire.
+    /// Keeps a deleted key's deadline so that it applies to concurrent writes.
+    ///
+    /// Otherwise a rate limit counter that is reset would never expire.
     fn retain_deadline(&mut self, deadline: u64) {
         if (self.now + 1..NEVER).contains(&deadline) && !planted!(CrdtDropDeadline) {
             self.state.write(ElementKey::Deadline, ElementValue::Instant(deadline), self.origin);
@@ -357,7 +367,8 @@ impl CommandExecutor {
         }
     }
 
-    /// Brings a counter to 0 by subtracting what is known here. Returns whether the string is a number.
+    /// Resets a counter to 0 by subtracting its locally observed value. Returns `false` if the string is not
+    /// a number.
     fn drain_counter(&mut self) -> bool {
         let Some(number) = self.state.number(None).filter(|_| !planted!(CrdtOverwriteCounter)) else {
             return false;
@@ -375,7 +386,7 @@ impl CommandExecutor {
         Ok(sum)
     }
 
-    /// Returns whether the field is new.
+    /// Sets a hash field. Returns `true` if the field is new.
     fn set_field(&mut self, field: &Bytes, value: &Bytes) -> bool {
         let existed = self.remove_field(field);
         self.state.write(ElementKey::Field(field.clone()), ElementValue::Bytes(value.clone()), self.origin);
@@ -387,7 +398,7 @@ impl CommandExecutor {
     }
 }
 
-/// For how many items a change returns true.
+/// Calls `change` on each item and returns the number of calls that returned `true`.
 fn count_true<T>(items: &[T], change: impl FnMut(&T) -> bool) -> i64 {
     items.iter().map(change).map(i64::from).sum()
 }

@@ -1,4 +1,5 @@
-//! A write to a key with data types: joins all versions, runs the commands, and leaves one version in their place.
+//! The write path for CRDT keys: merges all versions, runs the commands, and replaces the versions with a
+//! single one.
 
 use gramme_base::planted;
 
@@ -9,48 +10,51 @@ use crate::{
     Sibling, TimeBounds, Timestamp, WriteOp, limits, write_id,
 };
 
-/// The circumstances of a write at its coordinator.
+/// The coordinator's inputs to a CRDT write: time, new version, freshness and bucket settings.
 #[derive(Clone, Copy, Debug)]
 pub struct CommandContext {
     pub time: TimeBounds,
-    /// The dot is spent only if the key changes.
+    /// The identity of the version to create. Its dot is used only if the key changes.
     pub new_version: NewVersion,
     pub freshness: Freshness,
-    /// The time up to which all writes of the key have reached this node, in milliseconds since 1970. 0 if unknown.
+    /// The time up to which this node has received all writes to the key, in Unix milliseconds. 0 if unknown.
     pub stable_before_ms: u64,
-    /// The bucket's lifetime of new keys, in seconds. 0 for ever.
+    /// The bucket's default TTL for new keys, in seconds. 0 means no expiry.
     pub ttl: u32,
-    /// The largest hash or set, in bytes.
+    /// The maximum size of a hash or set, in bytes.
     pub max_collection_bytes: usize,
 }
 
-/// What a coordinator's state of a key includes.
+/// The freshness of the coordinator's state for a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Freshness {
-    /// Perhaps nothing: it is a fallback, or the partition is on its way to it.
+    /// The state may lack any write, because the coordinator is a fallback or is still receiving the
+    /// partition.
     Unknown,
-    /// Every write, unless one is under way or a message was lost.
+    /// The state includes every write, unless one is in flight or a message was lost.
     Local,
-    /// What R replicas have just shown.
+    /// The state includes the result of a quorum read from R replicas that has just completed.
     Quorum,
 }
 
 /// The outcome of [`Object::apply_commands`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[allow(clippy::large_enum_variant, reason = "the large one is the usual one")]
+#[allow(clippy::large_enum_variant, reason = "the large variant is the common case")]
 pub enum CommandOutcome {
-    /// This state may be outdated in a way that matters. Read the key from R owners, and run the write again.
+    /// The result could be affected by stale state. Read the key from R owners and retry the write.
     NeedsQuorumRead,
-    /// The commands leave the key as it is.
+    /// The commands did not change the key.
     Unchanged(Replies),
     Changed(MutationResult, Replies),
 }
 
 impl Object {
-    /// [`Self::apply`] for a key with data types. A put, a delete and a touch are commands like the others.
+    /// Applies a write to a CRDT key, like [`Self::apply`] does for other keys.
+    ///
+    /// Puts, deletes and touches are converted to commands.
     ///
     /// # Errors
-    /// [`MutationError`] says why none of the commands has run.
+    /// Returns [`MutationError`] if the write is rejected. None of the commands takes effect.
     pub fn apply_commands(
         &self,
         mutation: &Mutation,
@@ -72,7 +76,8 @@ impl Object {
         let overwrites = commands
             .first()
             .is_some_and(|first| matches!(first, Command::Set { .. }) && !first.depends_on_value());
-        // Where no version is, all older writes have ended. Another owner may not have forgotten them yet.
+        // If no version exists, all older writes were deleted or expired, but another owner may still store
+        // them.
         let cleared_at = Timestamp::from_millis(if planted!(CrdtNoClearAfterGc) {
             0
         } else {
@@ -81,9 +86,9 @@ impl Object {
         let mut crdt = if overwrites { None } else { self.merged_crdt() }
             .unwrap_or_else(|| CrdtState::with_cleared_at(cleared_at));
         crdt.clamp_timestamps(timestamp);
-        // Another owner may have given the key more time.
+        // Another owner may have extended the deadline.
         let has_expired = crdt.has_expired(timestamp.millis()) && !planted!(CrdtTrustLocalExpiry);
-        // By a slow clock, a deadline could lie before elements that it is meant to end.
+        // With a slow wall clock, a deadline could precede the elements that it should expire.
         let now = if planted!(CrdtTtlFromClock) { time.now } else { timestamp.millis() };
         let mut executor = CommandExecutor { state: crdt, origin, ttl, now, is_changed: false };
         let replies: Replies = commands.iter().map(|command| executor.run(command)).collect();
@@ -106,7 +111,7 @@ impl Object {
         }
         let (content, expires_at_ms) = executor.state.into_version(origin);
         let bytes = content.as_ref().map_or(0, |content| content.body().len());
-        // Merges grow a key beyond the limit, and a restore must be able to put such a key back.
+        // Merges can grow a key beyond the limit, and a restore must be able to write such a key back.
         let limit = if commands.first() == Some(&Command::Delete) {
             limits::MAX_VALUE_BYTES.max(max_collection_bytes + 1_024)
         } else {
@@ -122,14 +127,14 @@ impl Object {
             content,
             origin: None,
         };
-        // A version replaces exactly those that it contains, whatever its writer has read.
+        // The new version supersedes exactly the versions merged into it, regardless of the client's context.
         let context = self.context().clone();
         let (state, delta) = self.apply_version(&context, new_version.dot, sibling);
         debug_assert!(state.siblings().len() == 1 && delta.is_none());
         Ok(CommandOutcome::Changed(MutationResult { dot: new_version.dot, context, state, delta }, replies))
     }
 
-    /// Checks the conditions and limits that concern the whole write.
+    /// Checks the preconditions and limits that apply to the whole write.
     fn check_write(
         &self,
         mutation: &Mutation,

@@ -1,7 +1,7 @@
-//! The versions of a key with data types, taken together: what a reader is shown, and what may be forgotten.
+//! Merges the siblings of a CRDT key for reads, and decides when the key can be garbage-collected.
 //!
-//! One version may hold the deadline, or the delete, that ends the elements of another. So no version expires or is forgotten by
-//! itself: the key goes as a whole.
+//! One version may hold the deadline or delete that removes the elements of another. Versions therefore never
+//! expire or get collected individually, only the key as a whole.
 
 use gramme_base::planted;
 use gramme_vclock::{Context, VersionSet};
@@ -9,17 +9,18 @@ use gramme_vclock::{Context, VersionSet};
 use crate::crdt_state::{CrdtState, Kind, NEVER};
 use crate::{Content, Key, Object, Sibling, Timestamp};
 
-/// How long an expired string keeps its bytes if its key cannot be forgotten yet, in milliseconds.
+/// How long an expired string's bytes are retained if its key cannot be garbage-collected yet, in
+/// milliseconds.
 const EXPIRED_VALUE_RETENTION_MS: u64 = 3_600_000;
 
 impl Object {
-    /// The join of all versions. `None` if there are none.
+    /// Returns the merged CRDT state of all versions, or `None` if there are no versions.
     pub(crate) fn merged_crdt(&self) -> Option<CrdtState> {
         let states = self.siblings().iter().map(|(dot, sibling)| CrdtState::from_sibling(dot.actor, sibling));
         states.reduce(|one, other| if planted!(CrdtNoMerge) { other } else { one.merge(other) })
     }
 
-    /// Whether it has at most one version, and that is a string or a tombstone as in any bucket.
+    /// Returns `true` if the object has no version, or a single plain (non-CRDT) value or tombstone.
     pub(crate) fn is_plain(&self) -> bool {
         match self.siblings() {
             [(_, sibling)] => !sibling.content.as_ref().is_some_and(Content::is_crdt),
@@ -27,8 +28,11 @@ impl Object {
         }
     }
 
-    /// The joined value at a time between `earliest` and `latest`, as the first version. `None` if it expires in between. The other
-    /// versions become tombstones that end nothing: tags and conditions need their dots.
+    /// Returns the object with its merged CRDT value, as visible between `earliest` and `latest`, in the
+    /// first version.
+    ///
+    /// Returns `None` if the value expires within that interval. The other versions become placeholder
+    /// tombstones that delete nothing, because ETags and preconditions need their dots.
     pub(crate) fn crdt_value_at(mut self, earliest: u64, latest: u64) -> Option<Self> {
         let mut state = self.merged_crdt().unwrap_or_default();
         state.expire(if planted!(ReturnExpired) { 0 } else { earliest });
@@ -54,7 +58,8 @@ impl Object {
         Some(self)
     }
 
-    /// From when on nothing is left of a key with data types, in milliseconds since 1970. 0 if nothing is left already.
+    /// Returns the time at which all of a CRDT key's data has expired, in Unix milliseconds, or 0 if it is
+    /// already empty.
     #[must_use]
     pub fn fully_expires_at(&self) -> Option<u64> {
         match self.siblings() {
@@ -63,7 +68,9 @@ impl Object {
         }
     }
 
-    /// When a value of this key may be [purged](Self::purge), in milliseconds since 1970. Of data types, only a lone string is.
+    /// Returns the time at which an expired value may be [purged](Self::purge), in Unix milliseconds.
+    ///
+    /// A CRDT key is purged only if its single version is a plain string.
     #[must_use]
     pub fn purgeable_at(&self, key: &Key) -> Option<u64> {
         let expires = self.next_expiry()?;
@@ -75,7 +82,8 @@ impl Object {
         }
     }
 
-    /// The next time after this one at which a part of this key may be purged or forgotten, in milliseconds since 1970.
+    /// Returns the first time after `after` at which part of the key may be purged or collected, in Unix
+    /// milliseconds.
     #[must_use]
     pub fn next_purge_at(&self, key: &Key, after: u64) -> Option<u64> {
         if key.is_crdt() {
@@ -89,8 +97,10 @@ impl Object {
         values.filter_map(|sibling| sibling.expires_at_ms).filter(|at| *at > after).min()
     }
 
-    /// [`Self::after_gc`] for a key with data types, if all writes up to `settled` are here, in milliseconds since 1970. Several
-    /// versions that matter stay as they are, until the next write makes one of them.
+    /// Returns the state of a CRDT key after tombstone GC, like [`Self::after_gc`] does for other keys.
+    ///
+    /// All writes up to `stable_before` (in Unix milliseconds) must have been received. If several versions
+    /// still contribute to the value, they are kept until the next write merges them.
     #[must_use]
     pub fn gc_crdt(&self, stable_before: u64) -> Self {
         if planted!(CrdtPartialGc) {

@@ -1,14 +1,16 @@
-//! Strings, counters, hashes and sets that merge (`docs/crdts.md`).
+//! The CRDT state for strings, counters, hashes and sets (`docs/crdts.md`).
 //!
-//! Two nodes may change one key without hearing of each other. If the last writer won, an increment or a member would be lost. So
-//! each version holds the whole value as a *table* of elements, each with its writer and its stamp, and concurrent tables are joined.
-//! A table contains everything that it replaces. So the store may deliver, replace or forget a version without looking into it.
+//! Two nodes may update one key concurrently. With last-write-wins, an increment or a set member would be
+//! lost. Each version therefore holds the whole value as a map of elements, each with its actor and
+//! timestamp, and concurrent states are merged. A state includes everything that it supersedes, so the store
+//! can replicate, replace or collect a version without inspecting it.
 //!
-//! The join is that of an observed-remove set without tombstones (Bieniusa and others, 2012), with stamps for counters. The `floor`
-//! is ours: it lets a delete end writes that it has not heard of, as a log-out must.
+//! The merge is that of an observed-remove set without tombstones (Bieniusa et al., 2012), with timestamps in
+//! place of counters. `cleared_at` is an extension: it lets a delete remove writes that it has not observed,
+//! as a logout requires.
 //!
 //! ```text
-//! u64 floor | u32 actors | (u64 actor, u64 heard, u32 elements, (name, u64 stamp, data)*)*
+//! u64 cleared_at | u32 actors | (u64 actor, u64 observed, u32 elements, (key, u64 timestamp, value)*)*
 //! ```
 
 use std::collections::BTreeMap;
@@ -21,37 +23,40 @@ use crate::{Content, Sibling, Timestamp, Value, limits, parse_integer};
 
 /// The deadline of a key that does not expire.
 pub(crate) const NEVER: u64 = u64::MAX;
-/// How many actors without an element a table remembers.
+/// The maximum number of actors without elements that an encoded CRDT state retains.
 const MAX_IDLE_ACTORS: usize = 32;
 
-/// The whole value of a key.
+/// The mergeable state of a CRDT key: its elements and the causal metadata needed to merge them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CrdtState {
-    /// Every element up to this stamp has ended, heard of or not.
+    /// All elements with a timestamp up to this one are deleted, whether or not they were observed.
     cleared_at: Timestamp,
-    /// Every element that an actor wrote up to this stamp is here, or has ended.
+    /// The latest observed timestamp of each actor. Its elements up to that timestamp are either stored or
+    /// removed.
     observed: BTreeMap<Actor, Timestamp>,
-    /// Each actor's last element of each name.
+    /// Each actor's latest element for each element key.
     elements: BTreeMap<(ElementKey, Actor), Element>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ElementKey {
-    /// The bytes of a string.
+    /// The contents of a string value.
     Value,
-    /// The sum of an actor's increments of the string.
+    /// The sum of one actor's increments to a string counter.
     Count,
     Field(Bytes),
     FieldCount(Bytes),
     Member(Bytes),
-    /// A counter was collected, so a sum of 0 is no key. Its instant is the deadline unless there is another.
+    /// Marks a drained counter, for which a sum of 0 means that the key is absent.
+    ///
+    /// The marker's instant is the key's deadline unless a `Deadline` element exists.
     CounterReset,
     Deadline,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Element {
-    /// The time of the write. For a count, that of its first increment.
+    /// The timestamp of the write. For a count, the timestamp of its first increment.
     timestamp: Timestamp,
     value: ElementValue,
 }
@@ -61,9 +66,10 @@ pub(crate) enum ElementValue {
     Empty,
     Content(Content),
     Bytes(Bytes),
-    /// Wider than a counter: one actor may add for ever while another subtracts.
+    /// One actor's running total. Wider than a counter, because one actor may keep adding while another
+    /// subtracts.
     Total(i128),
-    /// Milliseconds since 1970.
+    /// A time in Unix milliseconds.
     Instant(u64),
 }
 
@@ -73,7 +79,7 @@ gramme_base::enums! {
 }
 gramme_base::structs! { Element { timestamp: Timestamp, value: ElementValue } }
 
-/// The stored form: the floor, and each actor with its elements.
+/// The encoded form of a CRDT state: `cleared_at`, then each actor with its observed timestamp and elements.
 type EncodedState = (Timestamp, Vec<((Actor, Timestamp), Vec<(ElementKey, Element)>)>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -83,7 +89,7 @@ pub(crate) enum Kind {
     Set,
 }
 
-/// The writer of a new version.
+/// The actor and timestamp of a new write.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WriteOrigin {
     pub(crate) actor: Actor,
@@ -116,15 +122,17 @@ impl ElementKey {
 }
 
 impl CrdtState {
-    /// A table in which everything up to `floor` has ended.
+    /// Creates an empty state in which all elements up to `cleared_at` are deleted.
     pub(crate) fn with_cleared_at(cleared_at: Timestamp) -> Self {
         Self { cleared_at, ..Self::default() }
     }
 
     // Merging.
 
-    /// Both of two concurrent tables. An element of one side stays unless the other has heard of it. An element of both sides is
-    /// taken from the side that has heard more of its actor.
+    /// Merges two concurrent CRDT states.
+    ///
+    /// An element on only one side is kept unless the other side has observed it. An element on both sides is
+    /// taken from the side with the later observed timestamp for its actor.
     pub(crate) fn merge(mut self, mut other: Self) -> Self {
         let is_unobserved = |observed: &BTreeMap<Actor, Timestamp>, actor: &Actor, element: &Element| {
             observed.get(actor).is_none_or(|observed| *observed < element.timestamp)
@@ -152,22 +160,23 @@ impl CrdtState {
         self
     }
 
-    /// Drops what has ended at a time, in milliseconds since 1970. Readers and commands begin with this.
+    /// Removes the elements that have expired at `now` (in Unix milliseconds). Runs before every read and
+    /// command.
     pub(crate) fn expire(&mut self, now: u64) {
         if self.has_expired(now) {
-            // As if the key had been deleted at that instant.
+            // Treat expiry as a delete at the deadline.
             let end = Timestamp::from_millis(self.deadline()).prev();
             self.elements
                 .retain(|(name, _), element| *name != ElementKey::Deadline && element.timestamp > end);
             self.cleared_at =
                 if planted!(CrdtExpireObservedOnly) { self.cleared_at } else { self.cleared_at.max(end) };
         }
-        // Only concurrent writes leave several kinds.
+        // Keep only the newest data type. Several types can coexist only after concurrent writes.
         let (newest, exists) = (self.newest_kind(), self.kind().is_some() || planted!(CrdtKeepDeadline));
         self.elements.retain(|(name, _), _| name.kind().map_or(exists, |kind| Some(kind) == newest));
     }
 
-    /// Whether it says anything beside a table with that one's floor.
+    /// Returns `true` if this state has observed a write later than `other.cleared_at`.
     pub(crate) fn has_writes_after_clear(&self, other: &Self) -> bool {
         self.observed.values().any(|observed| *observed > other.cleared_at)
     }
@@ -183,27 +192,27 @@ impl CrdtState {
         self.elements_for(name).next().is_some()
     }
 
-    /// The last writer's data.
+    /// Returns the value with the latest timestamp among all actors' elements for `name`.
     fn latest_value(&self, name: &ElementKey) -> Option<&ElementValue> {
         self.elements_for(name)
             .max_by_key(|(_, element)| element.timestamp)
             .map(|(_, element)| &element.value)
     }
 
-    /// The kind of the newest element.
+    /// Returns the data type of the newest element.
     fn newest_kind(&self) -> Option<Kind> {
         let kinds =
             self.elements.iter().filter_map(|((name, _), element)| Some((element.timestamp, name.kind()?)));
         kinds.max().map(|(_, kind)| kind)
     }
 
-    /// The key's kind. `None` if there is no key. O(elements).
+    /// Returns the key's data type, or `None` if the key is absent. Takes O(elements) time.
     pub(crate) fn kind(&self) -> Option<Kind> {
         let is_reset = || self.has(&ElementKey::CounterReset) && self.number(None) == Some(0);
         self.newest_kind().filter(|kind| *kind != Kind::String || !is_reset())
     }
 
-    /// The latest of concurrent instants, in milliseconds since 1970.
+    /// Returns the latest time stored by any actor under `name`, in Unix milliseconds.
     pub(crate) fn latest_instant(&self, name: &ElementKey) -> Option<u64> {
         let instant = |(_, element): (_, &Element)| match element.value {
             ElementValue::Instant(millis) => Some(millis),
@@ -212,7 +221,7 @@ impl CrdtState {
         self.elements_for(name).filter_map(instant).max()
     }
 
-    /// When the key expires, in milliseconds since 1970.
+    /// Returns the key's expiry time in Unix milliseconds, or `NEVER`.
     pub(crate) fn deadline(&self) -> u64 {
         let reset_deadline = || {
             self.latest_instant(&ElementKey::CounterReset)
@@ -225,7 +234,7 @@ impl CrdtState {
         self.deadline() <= now.min(limits::MAX_EXPIRY_MS)
     }
 
-    /// From when on nothing is left of it, in milliseconds since 1970. 0 if nothing is left already.
+    /// Returns the time at which all elements have expired, in Unix milliseconds, or 0 if there are none.
     pub(crate) fn fully_expires_at(&self) -> Option<u64> {
         let value_elements = self.elements.iter().filter(|((name, _), _)| name.kind().is_some());
         let Some(written) = value_elements.map(|(_, element)| element.timestamp.millis()).max() else {
@@ -234,7 +243,9 @@ impl CrdtState {
         Some(self.deadline()).filter(|deadline| *deadline != NEVER && written < *deadline)
     }
 
-    /// The string or a field as a number, with its counts. 0 if it is absent, `None` if it is other text.
+    /// Returns the integer value of the string or of a hash field, including all increments.
+    ///
+    /// Returns 0 if the value is absent, and `None` if it is not an integer.
     pub(crate) fn number(&self, field: Option<&Bytes>) -> Option<i64> {
         let [written, count] = value_and_count_keys(field);
         let written = match self.latest_value(&written) {
@@ -248,7 +259,7 @@ impl CrdtState {
         Some(sum.clamp(i64::MIN.into(), i64::MAX.into()) as i64)
     }
 
-    /// The digits of the string or of a field, if it was counted.
+    /// Returns the decimal value of the string or of a hash field, if it has been incremented.
     fn counter_digits(&self, field: Option<&Bytes>) -> Option<String> {
         let [_, count] = value_and_count_keys(field);
         self.has(&count).then(|| self.number(field))?.map(|number| number.to_string())
@@ -288,25 +299,27 @@ impl CrdtState {
 
     // Writing.
 
-    /// Ends everything older than this write, heard of or not.
+    /// Deletes all elements older than this write, including elements that have not been observed.
     pub(crate) fn clear(&mut self, origin: WriteOrigin) {
         *self = Self::with_cleared_at(origin.timestamp.prev());
     }
 
-    /// Removes all actors' elements of a name. Returns whether there were any.
+    /// Removes all actors' elements for `name`. Returns `true` if any existed.
     pub(crate) fn remove(&mut self, name: &ElementKey) -> bool {
         let all = (name.clone(), Actor(0))..=(name.clone(), Actor(u64::MAX));
         self.elements.extract_if(all, |_, _| true).count() > 0
     }
 
-    /// Replaces all actors' elements of a name. Returns whether there were any.
+    /// Replaces all actors' elements for `name` with `value`. Returns `true` if any existed.
     pub(crate) fn write(&mut self, name: ElementKey, value: ElementValue, origin: WriteOrigin) -> bool {
         let existed = self.remove(&name);
         self.elements.insert((name, origin.actor), Element { timestamp: origin.timestamp, value });
         existed
     }
 
-    /// Adds to the author's own count. That keeps its first stamp, so that a reset elsewhere ends all of it.
+    /// Adds `delta` to the writing actor's count.
+    ///
+    /// The count keeps its first timestamp, so that a reset on another node removes the entire count.
     pub(crate) fn add(&mut self, field: Option<&Bytes>, delta: i128, origin: WriteOrigin) {
         let [_, count] = value_and_count_keys(field);
         let first = Element { timestamp: origin.timestamp, value: ElementValue::Total(0) };
@@ -319,7 +332,9 @@ impl CrdtState {
         }
     }
 
-    /// Lowers all stamps to that of a new write. Only clocks that were set back leave later ones, which would outlive any delete.
+    /// Caps all timestamps in the state at `to`, the timestamp of a new write.
+    ///
+    /// Later timestamps exist only after a clock was set back, and their elements would survive every delete.
     pub(crate) fn clamp_timestamps(&mut self, to: Timestamp) {
         self.cleared_at = self.cleared_at.min(to.prev());
         let timestamps = self.elements.values_mut().map(|element| &mut element.timestamp);
@@ -328,7 +343,8 @@ impl CrdtState {
 
     // Versions.
 
-    /// The table that a version holds. A plain value or tombstone stands for the table that its write leaves.
+    /// Returns the CRDT state of a version. A plain value or tombstone converts to the state that its write
+    /// produces.
     pub(crate) fn from_sibling(actor: Actor, sibling: &Sibling) -> Self {
         if let Some(state) = sibling.content.as_ref().and_then(Self::from_content) {
             return state;
@@ -351,7 +367,10 @@ impl CrdtState {
         state
     }
 
-    /// The content and the expiry of the author's version. It is plain if it can be, and otherwise expires at [`Self::end`].
+    /// Converts the state to the content and expiry time of the version that `origin` writes.
+    ///
+    /// The content is a plain value if possible. Otherwise it is the encoded state, which expires at
+    /// [`Self::fully_expires_at`].
     pub(crate) fn into_version(mut self, origin: WriteOrigin) -> (Option<Content>, Option<u64>) {
         self.observed.insert(origin.actor, origin.timestamp);
         self.observed.retain(|_, observed| *observed > self.cleared_at || planted!(CrdtDeleteObservedOnly));
@@ -372,7 +391,7 @@ impl CrdtState {
         for ((name, actor), element) in &self.elements {
             match actors.binary_search_by_key(actor, |((actor, _), _)| *actor) {
                 Ok(at) => actors[at].1.push((name.clone(), element.clone())),
-                Err(_) => debug_assert!(false, "a table has not heard of its own element"),
+                Err(_) => debug_assert!(false, "an element's actor is missing from `observed`"),
             }
         }
         actors.sort_by_key(|((_, observed), elements)| (elements.is_empty(), std::cmp::Reverse(*observed)));
@@ -381,7 +400,7 @@ impl CrdtState {
         Content::from_body(&stored.to_bytes()).marked_as_crdt()
     }
 
-    /// Marks a stored content as a table, if it is one.
+    /// Validates stored content as an encoded CRDT state and marks it as such.
     pub(crate) fn validate(content: Content) -> Result<Content, DecodeError> {
         let (_, actors) = EncodedState::decode_exact(content.body())?;
         let is_valid = actors.iter().all(|((_, observed), elements)| {
@@ -393,7 +412,7 @@ impl CrdtState {
     }
 
     fn from_content(content: &Content) -> Option<Self> {
-        // A content is marked as a table only by `encode`, or by `checked`.
+        // Only `encode` and `validate` mark content as CRDT state.
         let (cleared_at, actors) =
             content.is_crdt().then(|| EncodedState::decode_exact(content.body()))?.ok()?;
         let observed = actors.iter().map(|(observed, _)| *observed).collect();
@@ -404,7 +423,7 @@ impl CrdtState {
     }
 }
 
-/// The names of the written value and of the counts, for a field or for the string.
+/// Returns the element keys of the assigned value and of the increments, for a hash field or for the string.
 pub(crate) fn value_and_count_keys(field: Option<&Bytes>) -> [ElementKey; 2] {
     field.map_or([ElementKey::Value, ElementKey::Count], |field| {
         [ElementKey::Field(field.clone()), ElementKey::FieldCount(field.clone())]
@@ -412,7 +431,9 @@ pub(crate) fn value_and_count_keys(field: Option<&Bytes>) -> [ElementKey; 2] {
 }
 
 impl Content {
-    /// The value in a content that a reader was [shown](crate::Object::visible). O(n log n) for n fields or members.
+    /// Decodes the string, hash or set in content returned by [`visible`](crate::Object::visible).
+    ///
+    /// Takes O(n log n) time for n fields or members.
     #[must_use]
     pub fn value(&self) -> Value {
         CrdtState::from_content(self)

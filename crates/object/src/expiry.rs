@@ -1,15 +1,17 @@
-//! Values that expire.
+//! Expiry times (TTLs) for values.
 //!
-//! A timer on each replica would fight anti-entropy: a replica that has dropped a value looks outdated to one that has not,
-//! gets the value back, and drops it again (riak#981). So the instant is part of the version, the same on every replica, and
-//! from then on the value is deleted for readers, whether a replica has dropped it or not. Dropping it only saves space: the
-//! version stays with its dot, as a tombstone, and is reclaimed like any other.
+//! A timer on each replica would conflict with anti-entropy: a replica that has dropped a value appears stale
+//! to one that has not, receives the value again, and drops it again (riak#981). Instead, the expiry time is
+//! part of the version and is identical on every replica. From that time on, readers treat the value as
+//! deleted, whether or not a replica has dropped it. Dropping the value only saves space: the version remains
+//! with its dot as a tombstone, and is garbage-collected like any other.
 //!
-//! The instant is fixed once, by the write's coordinator. A lifetime would begin anew with every copy.
+//! The write's coordinator fixes the absolute expiry time once. A relative TTL would restart whenever the
+//! value is replicated.
 
 use crate::limits::MAX_EXPIRY_MS;
 
-/// When a write's value is to expire.
+/// The expiry setting of a write.
 ///
 /// ```
 /// use gramme_object::Expiry;
@@ -20,22 +22,24 @@ use crate::limits::MAX_EXPIRY_MS;
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Expiry {
-    /// As the bucket says.
+    /// Uses the bucket's default TTL.
     #[default]
     BucketDefault,
-    /// Never, whatever the bucket says.
+    /// Never expires, regardless of the bucket's default TTL.
     Never,
-    /// This many milliseconds after the write.
+    /// Expires the given number of milliseconds after the write.
     After(u64),
-    /// At this time, in milliseconds since 1970.
+    /// Expires at the given time, in Unix milliseconds.
     At(u64),
 }
 
 gramme_base::enums! { Expiry { BucketDefault = 0, Never = 1, After(millis) = 2, At(millis) = 3 } }
 
 impl Expiry {
-    /// When a value expires that was written at `now`, in milliseconds since 1970, if it does. `ttl` is the lifetime in
-    /// seconds that the bucket gives its values, 0 for ever. Never later than [`MAX_EXPIRY_MS`].
+    /// Returns the expiry time of a value written at `now`, or `None` if it never expires.
+    ///
+    /// Times are in Unix milliseconds, and the result is capped at [`MAX_EXPIRY_MS`]. `ttl` is the bucket's
+    /// default TTL in seconds, where 0 means no expiry.
     #[must_use]
     pub fn expires_at(self, ttl: u32, now: u64) -> Option<u64> {
         let instant = match self {

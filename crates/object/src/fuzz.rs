@@ -1,10 +1,11 @@
-//! What the fuzzer `fuzz/targets/object.rs` calls. Not part of the crate's API.
+//! Entry points for the fuzz target `fuzz/targets/object.rs`. Not part of the crate's API.
 use bytes::Bytes;
 
 use crate::{Content, Key, Object};
 
-/// Reads a stored object, which must be written as it was read, or an error. Does so again with the right checksum, as the
-/// code behind the checksum would otherwise never be reached.
+/// Checks that arbitrary input either fails to decode as an object or re-encodes to the same bytes.
+///
+/// The check is repeated with a valid checksum appended, to reach the code after checksum verification.
 pub fn objects(input: &[u8]) {
     read(Bytes::copy_from_slice(input));
     read([input, &crc32fast::hash(input).to_le_bytes()].concat().into());
@@ -34,12 +35,14 @@ fn read(bytes: Bytes) {
 mod tests {
     extern crate std;
 
-    /// Inputs that the fuzzers found interesting run as an ordinary test.
+    /// Runs the saved fuzzing corpus as a regression test.
     #[test]
     fn fuzz_corpus_does_not_panic() {
         let corpus = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/corpus/object");
-        for entry in std::fs::read_dir(corpus).expect("a corpus") {
-            super::objects(&std::fs::read(entry.expect("an entry").path()).expect("an input"));
+        for entry in std::fs::read_dir(corpus).expect("read corpus directory") {
+            super::objects(
+                &std::fs::read(entry.expect("read directory entry").path()).expect("read corpus file"),
+            );
         }
     }
 }

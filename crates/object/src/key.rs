@@ -1,4 +1,4 @@
-//! The full name of an object.
+//! Object keys, which consist of a bucket type, a bucket and a key.
 
 use std::fmt;
 
@@ -7,15 +7,18 @@ use gramme_base::{Codec, DecodeError};
 
 use crate::limits;
 
-/// The type of buckets whose keys hold strings, counters, hashes and sets that merge.
+/// The bucket type whose keys hold CRDT strings, counters, hashes and sets.
 pub const REDIS_TYPE: &str = "redis";
 
-/// The type of buckets that keep siblings.
+/// The default bucket type, which keeps concurrent writes as siblings.
 pub const DEFAULT_TYPE: &str = "default";
-/// The type of buckets in which keys stand together, in order, if they are the same up to their first `/`.
+/// The bucket type with key groups: keys that share the prefix before their first `/` are stored together, in
+/// order.
 pub const GROUPED_TYPE: &str = "grouped";
 
-/// Bucket type, bucket and key. Bucket and key are any bytes; a type's name is text.
+/// The fully qualified name of an object: bucket type, bucket and key.
+///
+/// The bucket and key are arbitrary bytes. The bucket type is UTF-8.
 ///
 /// ```
 /// use gramme_object::Key;
@@ -26,35 +29,36 @@ pub const GROUPED_TYPE: &str = "grouped";
 /// ```
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key {
-    /// `type length u8 | type | bucket length u16 | bucket | key`: unambiguous, so it can be hashed.
+    /// The encoding `type length u8 | type | bucket length u16 | bucket | key`, which is unambiguous and safe
+    /// to hash.
     encoded: Bytes,
 }
 
-/// Why parts do not name an object.
+/// Error returned if a bucket type, bucket or key is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
-    /// A bucket of no bytes or more than [`limits::MAX_NAME_BYTES`].
-    #[error("a bucket's name has 1 to 1,024 bytes, this one {0}")]
+    /// The bucket name is empty or longer than [`limits::MAX_NAME_BYTES`].
+    #[error("a bucket name must be 1 to 1,024 bytes long, got {0}")]
     Bucket(usize),
-    /// A key of no bytes or more than [`limits::MAX_NAME_BYTES`].
-    #[error("a key has 1 to 1,024 bytes, this one {0}")]
+    /// The key is empty or longer than [`limits::MAX_NAME_BYTES`].
+    #[error("a key must be 1 to 1,024 bytes long, got {0}")]
     Key(usize),
-    /// A type's name of no bytes or more than [`limits::MAX_BUCKET_TYPE_BYTES`].
-    #[error("a bucket type's name has 1 to 255 bytes, this one {0}")]
+    /// The bucket type name is empty or longer than [`limits::MAX_BUCKET_TYPE_BYTES`].
+    #[error("a bucket type name must be 1 to 255 bytes long, got {0}")]
     Type(usize),
-    /// A key of the [`GROUPED_TYPE`] begins with `/`.
-    #[error("a key of the type `grouped` begins with the name of its group, as in ann/17, and not with /")]
+    /// A key of the [`GROUPED_TYPE`] starts with `/`.
+    #[error("a key of type `grouped` must not start with /; start it with the group name, as in alice/17")]
     Group,
-    /// The bytes are not an encoded key.
-    #[error("the bytes are not an encoded key")]
+    /// The bytes are not a valid encoded key.
+    #[error("malformed key encoding")]
     Malformed,
 }
 
 impl Key {
-    /// Checks the parts' lengths and puts them together.
+    /// Creates a key from a bucket type, bucket and key.
     ///
     /// # Errors
-    /// [`KeyError`] names the part whose length is out of range.
+    /// Returns a [`KeyError`] that identifies the invalid part.
     pub fn new(bucket_type: &str, bucket: impl AsRef<[u8]>, key: impl AsRef<[u8]>) -> Result<Self, KeyError> {
         let (bucket, key) = (bucket.as_ref(), key.as_ref());
         validate_parts(bucket_type.as_bytes(), bucket, key)?;
@@ -68,10 +72,10 @@ impl Key {
         Ok(Self { encoded: encoded.into() })
     }
 
-    /// Takes the bytes that [`Key::as_bytes`] gave.
+    /// Decodes a key from the output of [`Key::as_bytes`].
     ///
     /// # Errors
-    /// [`KeyError`] if they are not an encoded key, or one with parts out of range.
+    /// Returns [`KeyError`] if the encoding is malformed or a part is invalid.
     pub fn from_bytes(encoded: Bytes) -> Result<Self, KeyError> {
         let (bucket_type, bucket, key) = split(&encoded).ok_or(KeyError::Malformed)?;
         if bucket_type != DEFAULT_TYPE.as_bytes() {
@@ -81,16 +85,17 @@ impl Key {
         Ok(Self { encoded })
     }
 
-    /// The encoded form: what is stored.
+    /// Returns the encoded key as it is stored.
     #[must_use]
     pub const fn as_bytes(&self) -> &Bytes {
         &self.encoded
     }
 
-    /// The bucket type's name.
+    /// Returns the name of the bucket type.
     #[must_use]
     pub fn bucket_type(&self) -> &str {
-        // A request asks several times, and comparing is quicker than validating.
+        // Fast path: this is called several times per request, and comparing is cheaper than UTF-8
+        // validation.
         if self.has_type(DEFAULT_TYPE) {
             DEFAULT_TYPE
         } else {
@@ -98,25 +103,27 @@ impl Key {
         }
     }
 
-    /// The bucket.
+    /// Returns the bucket name.
     #[must_use]
     pub fn bucket(&self) -> &[u8] {
         self.parts().1
     }
 
-    /// The key within its bucket.
+    /// Returns the key within its bucket.
     #[must_use]
     pub fn key(&self) -> &[u8] {
         self.parts().2
     }
 
-    /// Whether it is of the [`REDIS_TYPE`].
+    /// Returns `true` if the key holds a CRDT, that is, its bucket type is [`REDIS_TYPE`].
     #[must_use]
     pub fn is_crdt(&self) -> bool {
         self.has_type(REDIS_TYPE)
     }
 
-    /// What stands before its first `/`, if it has one and is of the [`GROUPED_TYPE`].
+    /// Returns the key group name, which is the prefix before the first `/`.
+    ///
+    /// Returns `None` if the key has no `/` or is not of the [`GROUPED_TYPE`].
     #[must_use]
     #[inline]
     pub fn group(&self) -> Option<&[u8]> {
@@ -124,11 +131,11 @@ impl Key {
         Some(&key[..key.iter().position(|byte| *byte == b'/')?])
     }
 
-    /// The bytes whose hash is its place in the ring.
+    /// Returns the bytes that are hashed to determine the key's position on the ring.
     ///
     /// ```
     /// use gramme_object::Key;
-    /// let [one, other] = ["ann/1", "ann/2/3"].map(|key| Key::new("grouped", "orders", key));
+    /// let [one, other] = ["alice/1", "alice/2/3"].map(|key| Key::new("grouped", "orders", key));
     /// assert_eq!(one?.partition_key(), other?.partition_key());
     /// # Ok::<(), gramme_object::KeyError>(())
     /// ```
@@ -146,12 +153,12 @@ impl Key {
     }
 
     fn parts(&self) -> (&[u8], &[u8], &[u8]) {
-        // Both constructors have checked that the bytes split.
+        // Both constructors validate the encoding.
         split(&self.encoded).unwrap_or_default()
     }
 }
 
-/// Up to how many bytes behind it a key may share its memory with.
+/// The maximum remaining input size at which a decoded key shares the input buffer instead of being copied.
 const MAX_SHARED_BUFFER_BYTES: usize = 1 << 10;
 
 fn validate_parts(bucket_type: &[u8], bucket: &[u8], key: &[u8]) -> Result<(), KeyError> {
@@ -200,7 +207,7 @@ impl Codec for Key {
     fn decode_from(input: &mut Bytes) -> Result<Self, DecodeError> {
         let mut encoded = Bytes::decode_from(input)?;
         if input.len() > MAX_SHARED_BUFFER_BYTES {
-            // Keys are kept for long, and this one would keep a large message in memory.
+            // Keys are long-lived, and sharing the buffer would keep a large message in memory.
             encoded = Bytes::copy_from_slice(&encoded);
         }
         Self::from_bytes(encoded).map_err(|_| DecodeError::Malformed)

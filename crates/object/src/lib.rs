@@ -34,6 +34,6 @@ pub use sibling::{Content, ContentError, Sibling, write_id};
 pub use stored::StoredObject;
 pub use timestamp::Timestamp;
 
-// Public signatures have types of these.
+// Re-exported because their types appear in public signatures.
 pub use bytes;
 pub use gramme_vclock;

@@ -1,12 +1,13 @@
-//! Writes as values, and the one function that decides them.
+//! Write requests (mutations) and the pure function that applies them to an object.
 //!
-//! What becomes of a key depends on its present state, on what the writer wants and has read, on what its bucket allows, and on
-//! the time. All of that comes together here, so a write is decided in one step, wherever it runs, and can be tested without a
-//! node.
+//! The result of a write depends on the key's current state, the requested operation, the client's context,
+//! the bucket's policy and the time. This module takes all of them as inputs, so a write is decided in one
+//! step on any node and can be tested without a node.
 //!
-//! A write that depends on the present value (a touch, a condition, a delete without a context) must be given a
-//! state that R owners have shown. It replaces what it was decided on, and nothing later: a concurrent write becomes a sibling.
-//! Only a touch gives way to a concurrent delete ([`Object::merge`]), or people who have logged out would be logged in again.
+//! A write that depends on the current value (a touch, a conditional write, or a delete without a context)
+//! must be applied to a state read from R owners. It supersedes only that state, so a concurrent write
+//! becomes a sibling. The exception is a touch, which loses to a concurrent delete ([`Object::merge`]).
+//! Otherwise a touch could restore a session after logout.
 
 use gramme_base::planted;
 use gramme_vclock::{Context, Dot};
@@ -15,26 +16,28 @@ use crate::precondition::PreconditionFailed;
 use crate::sibling::write_id;
 use crate::{Command, Content, Expiry, Key, Object, Precondition, Sibling, Timestamp, limits};
 
-/// Up to how many bytes the siblings that remain are sent along with a new version.
+/// The maximum size in bytes of the remaining siblings that are replicated together with a new version.
 const MAX_FULL_STATE_BYTES: u64 = 64 << 10;
-/// If the context has more dots than this outside its vector, they are sent along whatever their size.
+/// The number of extra dots in a context above which the full state is replicated regardless of its size.
 const MAX_EXTRA_DOTS: usize = 64;
 
-/// What a write does to a key.
+/// The operation that a write performs on a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WriteOp {
     /// Stores a value with its headers.
     Put(Content),
-    /// Deletes what the writer has read.
+    /// Deletes the versions that the client has read.
     Delete,
-    /// Gives the present value another expiry.
+    /// Changes the expiry of the current value.
     Touch,
-    /// Changes a string, a counter, a hash or a set. At most [`limits::MAX_COMMANDS`], which are stored together.
+    /// Updates a CRDT string, counter, hash or set. Up to [`limits::MAX_COMMANDS`] commands are stored
+    /// atomically.
     Commands(Vec<Command>),
 }
 
 impl WriteOp {
-    /// Whether it leaves a tombstone, for which even a nearly full disk has room.
+    /// Returns `true` if the operation leaves a tombstone. Deletes are accepted even when the disk is nearly
+    /// full.
     #[must_use]
     pub fn is_delete(&self) -> bool {
         match self {
@@ -44,19 +47,19 @@ impl WriteOp {
     }
 }
 
-/// What readers are shown of concurrent versions.
+/// The strategy for presenting concurrent versions of a key to readers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConflictResolution {
-    /// All of them.
+    /// Returns all concurrent versions as siblings.
     Siblings,
-    /// The one with the greatest stamp.
+    /// Returns only the version with the highest timestamp.
     LastWriteWins,
-    /// One value of a data type, with what each has written.
+    /// Merges all versions into one CRDT value.
     CrdtMerge,
 }
 
 impl ConflictResolution {
-    /// That of a key whose bucket has this property `allow_mult`.
+    /// Returns the conflict resolution strategy for `key`, given its bucket's `allow_mult` property.
     #[must_use]
     pub fn for_key(key: &Key, allow_mult: bool) -> Self {
         if key.is_crdt() { Self::CrdtMerge } else { Self::from_allow_mult(allow_mult) }
@@ -67,16 +70,18 @@ impl ConflictResolution {
     }
 }
 
-/// A write as its writer asks for it.
+/// A client's write request: the operation with its expiry, causal context and precondition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mutation {
     pub op: WriteOp,
-    /// When the value is to expire.
+    /// The expiry of the written value.
     pub expiry: Expiry,
-    /// What the writer has read, and therefore replaces. Without that, a write that depends on the present value replaces the
-    /// present state, and any other replaces nothing.
+    /// The causal context of the client's earlier read, whose versions the write supersedes.
+    ///
+    /// Without a context, a write that depends on the current value supersedes the current state, and any
+    /// other write supersedes nothing.
     pub context: Option<Context>,
-    /// What must be true of the present state.
+    /// The precondition that the key's current state must satisfy.
     pub condition: Precondition,
 }
 
@@ -84,13 +89,14 @@ gramme_base::enums! { WriteOp { Put(content) = 1, Delete = 2, Touch = 3, Command
 gramme_base::structs! { Mutation { op: WriteOp, expiry: Expiry, context: Option<Context>, condition: Precondition } }
 
 impl Mutation {
-    /// A write without a context or conditions.
+    /// Creates a write without a context or precondition.
     #[must_use]
     pub fn new(op: WriteOp) -> Self {
         Self { op, expiry: Expiry::BucketDefault, context: None, condition: Precondition::default() }
     }
 
-    /// Whether its outcome depends on the present value, which must then be read from R owners.
+    /// Returns `true` if the write's outcome depends on the current value, which must then be read from R
+    /// owners.
     #[must_use]
     pub fn depends_on_value(&self) -> bool {
         match &self.op {
@@ -105,12 +111,13 @@ impl Mutation {
         }
     }
 
-    /// Whether the key gets a deadline after its commands, unless all of them fail.
+    /// Returns `true` if the write sets an expiry after its CRDT commands. No expiry is set if all commands
+    /// fail.
     pub(crate) fn has_expiry_for_commands(&self) -> bool {
         matches!(self.op, WriteOp::Commands(_)) && self.expiry != Expiry::BucketDefault
     }
 
-    /// The bytes of its value.
+    /// Returns the size of the write's value or commands, in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
         match &self.op {
@@ -121,99 +128,102 @@ impl Mutation {
     }
 }
 
-/// What a bucket allows.
+/// The bucket properties that govern writes: sibling handling and default TTL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BucketPolicy {
-    /// Whether readers see siblings, or the last writer among them.
+    /// If `true`, reads return all siblings. Otherwise the last write wins.
     pub allow_mult: bool,
-    /// The most siblings that a key may have.
+    /// The maximum number of siblings per key.
     pub max_siblings: u32,
-    /// The lifetime of values that ask for none, in seconds. 0 for ever.
+    /// The TTL of values written without an expiry, in seconds. 0 means no expiry.
     pub ttl: u32,
 }
 
-/// The time as a node knows it, in milliseconds since 1970. The three differ if its clock is far from another's.
+/// A node's estimate of the current time with lower and upper bounds, in Unix milliseconds.
+///
+/// The three values differ only if there is significant clock skew between nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimeBounds {
     pub earliest: u64,
-    /// The time to go by.
+    /// The best estimate of the current time.
     pub now: u64,
     pub latest: u64,
 }
 
 impl TimeBounds {
-    /// A time that is certain.
+    /// Creates bounds with no uncertainty.
     #[must_use]
     pub const fn exact(millis: u64) -> Self {
         Self { earliest: millis, now: millis, latest: millis }
     }
 }
 
-/// What the coordinator gives to a new version.
+/// The dot, timestamp and random number that the coordinator assigns to a new version.
 #[derive(Clone, Copy, Debug)]
 pub struct NewVersion {
     pub dot: Dot,
-    /// Later than all stamps that the coordinator has seen.
+    /// The version's timestamp, which is later than all timestamps that the coordinator has seen.
     pub stamp: Timestamp,
-    /// For the write's id.
+    /// The random number from which the write ID is derived.
     pub random: u64,
 }
 
-/// The outcome of a write.
+/// The result of applying a write: the key's new state and the data to replicate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MutationResult {
     /// The new version's dot.
     pub dot: Dot,
-    /// What the writer had read, or what its write was decided on.
+    /// The client's causal context, or the context of the state that the write was evaluated against.
     pub context: Context,
-    /// The key's whole new state.
+    /// The key's complete state after the write.
     pub state: Object,
-    /// What other replicas are to merge, if that is not the whole state.
+    /// The partial state to send to other replicas, or `None` to send the complete state.
     pub delta: Option<Object>,
 }
 
-/// Why a write is refused. Nothing is changed.
+/// Error returned if a write is rejected because of the key's state or a limit. Nothing was changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MutationError {
-    /// Its condition does not hold.
+    /// The write's precondition is not met.
     #[error(transparent)]
     PreconditionFailed(#[from] PreconditionFailed),
-    /// There is no value to be touched.
-    #[error("there is no value whose expiry could be changed")]
+    /// A touch found no value.
+    #[error("cannot change the expiry because the key has no value")]
     NotFound,
-    /// There are several values, and a touch repeats one.
+    /// A touch requires a single value, but the key has the given number of siblings.
     #[error(
-        "the key has {0} siblings, so its expiry was not changed: read the key, merge the values, and write the result with the \
-         context of that read"
-    )]
-    HasSiblings(u32),
-    /// The value would expire at once.
-    #[error("the value would expire at once: its instant is not in the future; nothing was changed")]
-    ExpiryInPast,
-    /// The key has as many siblings as its bucket allows.
-    #[error(
-        "the key has {siblings} siblings and its bucket allows {limit}: read it, merge the values, and write the result with the \
-         context of that read"
-    )]
-    TooManySiblings { siblings: u32, limit: u32 },
-    /// The key's siblings together would be larger than can be read at once.
-    #[error(
-        "the key's siblings would have {bytes} bytes together, and {limit} can be read at once: read it, merge the values, and \
+        "the key has {0} siblings; its expiry was not changed. Read the key, merge the values, and \
          write the result with the context of that read"
     )]
-    SiblingsTooLarge { bytes: u64, limit: u64 },
-    /// The nodes' clocks are far apart, and a value has expired by one of them.
-    #[error("the clocks of the nodes are far apart, and this one cannot tell whether the value has expired")]
-    ClockSkew,
-    /// The write has commands, and the key's bucket has no data types.
-    #[error("counters, hashes and sets are kept in buckets of the type `redis`; nothing was changed")]
-    NotCrdtBucket,
-    /// The write has more than [`limits::MAX_COMMANDS`].
-    #[error("a write has at most {} commands; nothing was changed", limits::MAX_COMMANDS)]
-    TooManyCommands,
-    /// A hash or a set would be over the node's limit.
+    HasSiblings(u32),
+    /// The expiry time is not in the future.
+    #[error("the expiry time is not in the future; nothing was changed")]
+    ExpiryInPast,
+    /// The write would exceed the bucket's sibling limit.
     #[error(
-        "a hash or a set has at most {limit} bytes: remove some of it, or use several keys; nothing was changed"
+        "the key would have {siblings} siblings, but its bucket allows {limit}. Read the key, merge \
+         the values, and write the result with the context of that read"
+    )]
+    TooManySiblings { siblings: u32, limit: u32 },
+    /// The total size of the key's siblings would exceed the limit for a single read.
+    #[error(
+        "the key's siblings would total {bytes} bytes, but a read can return at most {limit}. Read the \
+         key, merge the values, and write the result with the context of that read"
+    )]
+    SiblingsTooLarge { bytes: u64, limit: u64 },
+    /// Clock skew between nodes makes it uncertain whether a value has expired.
+    #[error("cannot determine whether the value has expired because of clock skew between nodes")]
+    ClockSkew,
+    /// The write contains CRDT commands, but the key is not in a CRDT bucket.
+    #[error("counters, hashes and sets require a bucket of type `redis`; nothing was changed")]
+    NotCrdtBucket,
+    /// The write has more than [`limits::MAX_COMMANDS`] commands.
+    #[error("a write can contain at most {} commands; nothing was changed", limits::MAX_COMMANDS)]
+    TooManyCommands,
+    /// A hash or set would exceed the node's size limit.
+    #[error(
+        "the hash or set would exceed the limit of {limit} bytes; nothing was changed. Remove elements \
+         or split it across several keys"
     )]
     TooLarge { limit: u64 },
 }
@@ -233,7 +243,7 @@ gramme_base::enums! {
     }
 }
 
-/// The value that a touch repeats, with the write that it came from.
+/// The value that a touch rewrites, with the timestamp and dot of the original write.
 struct TouchedValue {
     content: Option<Content>,
     stamp: Timestamp,
@@ -241,8 +251,10 @@ struct TouchedValue {
 }
 
 impl Object {
-    /// What a reader is shown: no expired value, and in a bucket that goes by the last writer no other. `None` if the nodes'
-    /// clocks are far apart and a value has expired by one of them: if it were hidden, the reader's next write could replace it.
+    /// Returns the object as a reader sees it, with conflicts resolved and expired values hidden.
+    ///
+    /// Returns `None` if clock skew makes it uncertain whether a value has expired. Hiding such a value would
+    /// let the reader's next write supersede it.
     #[must_use]
     pub fn visible(self, resolution: ConflictResolution, time: TimeBounds) -> Option<Self> {
         let mut visible = match resolution {
@@ -261,10 +273,12 @@ impl Object {
         Some(visible)
     }
 
-    /// Decides a write on this state. `mint` is called if it is accepted.
+    /// Evaluates a write against this object and returns the new state.
+    ///
+    /// `new_version` is called only if the write is accepted.
     ///
     /// # Errors
-    /// [`MutationError`] says why the write is refused.
+    /// Returns [`MutationError`] if the write is rejected.
     pub fn apply(
         &self,
         mutation: Mutation,
@@ -303,17 +317,17 @@ impl Object {
         if policy.allow_mult {
             self.check_limits(&context, content.as_ref(), policy.max_siblings)?;
         } else {
-            // The new stamp is greater than those of all siblings here.
+            // Last-write-wins: the new timestamp is higher than that of every local sibling.
             self.versions().dots().for_each(|dot| superseded.insert(dot));
         }
         let version = new_version();
         let needs_no_tombstone =
             expires_at_ms.is_some_and(|expires| self.fully_expires_by(&superseded, expires));
-        // A deleter's past is what it had read, a touch's the write that it repeats.
+        // The origin of a delete is the superseded context. The origin of a touch is the original write.
         let deleted = || (content.is_none() && !superseded.is_empty()).then(|| Box::new(superseded.clone()));
         let origin = origin.or_else(deleted);
         let sibling = Sibling {
-            // With a new stamp, a touch would win over what others have written or deleted since.
+            // A touch keeps the original timestamp, or it would win over later writes and deletes.
             timestamp: timestamp.unwrap_or(version.stamp),
             write_id: write_id(version.random, needs_no_tombstone),
             expires_at_ms,
@@ -324,7 +338,7 @@ impl Object {
         Ok(MutationResult { dot: version.dot, context, state, delta })
     }
 
-    /// The only value that a reader is shown.
+    /// Returns the single visible value for a touch to rewrite, or an error if there are none or several.
     fn touched_value(&self) -> Result<TouchedValue, MutationError> {
         let mut values = self.siblings().iter().filter(|(_, sibling)| !sibling.is_tombstone());
         let (dot, sibling) = values.next().ok_or(MutationError::NotFound)?;
@@ -332,12 +346,12 @@ impl Object {
             0 => {}
             others => return Err(MutationError::HasSiblings(1 + others)),
         }
-        // Of several touches one after the other, the last still repeats the first write.
+        // A touch of a touch still refers to the original write.
         let origin = sibling.origin.clone().unwrap_or_else(|| Box::new(Context::from_iter([*dot])));
         Ok(TouchedValue { content: sibling.content.clone(), stamp: sibling.timestamp, origin })
     }
 
-    /// Checks that a key whose siblings are kept has room for one more.
+    /// Checks that a write does not exceed the limits on the number and total size of siblings.
     fn check_limits(
         &self,
         read: &Context,
@@ -354,7 +368,8 @@ impl Object {
         if siblings > limit { Err(MutationError::TooManySiblings { siblings, limit }) } else { Ok(()) }
     }
 
-    /// Whether all that the key holds ends by then, and a write that has read this replaces nothing else.
+    /// Returns `true` if a write with context `read` supersedes exactly the stored state, and all of it
+    /// expires by `expires`.
     fn fully_expires_by(&self, read: &Context, expires: u64) -> bool {
         let expires_in_time = |(dot, sibling): &(Dot, Sibling)| {
             read.covers(*dot)
@@ -365,12 +380,13 @@ impl Object {
         !has_only_context && self.context().includes(read) && siblings.iter().all(expires_in_time)
     }
 
-    /// The state after a write, and what is sent if that is not the whole state.
+    /// Adds a version and returns the new state, plus a delta if the full state is too large to replicate.
     ///
-    /// In the whole state the coordinator's own vector entry is raised to the write's dot, as contexts would otherwise grow by a
-    /// dot with every write. A replica that merges it drops every older version by this coordinator that the state does not list.
-    /// So the state must also contain the versions that replaced them. Normally only the new version is left. If large siblings
-    /// remain, the new version is sent alone and raises nothing, as long as the context is short.
+    /// In the full state, the coordinator's version vector entry is advanced to the write's dot. Otherwise
+    /// contexts would grow by one dot per write. A replica that merges this state drops every older version
+    /// from this coordinator that the state does not list, so the state must also contain the versions that
+    /// superseded them. Usually only the new version remains. If large siblings remain and the context is
+    /// short, only the new version is sent, and the vector is not advanced.
     pub(crate) fn apply_version(&self, read: &Context, dot: Dot, sibling: Sibling) -> (Self, Option<Self>) {
         let mut state = self.clone();
         state.versions_mut().put(read, dot, sibling.clone());

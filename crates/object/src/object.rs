@@ -1,4 +1,4 @@
-//! All versions of one key.
+//! Objects: all versions of one key, and how they are merged.
 
 use std::ops::Deref;
 
@@ -8,20 +8,20 @@ use smallvec::SmallVec;
 
 use crate::{Content, Sibling, Timestamp};
 
-/// The siblings of a key under one causal context.
+/// The stored state of a key: its concurrent versions (siblings) and their causal context.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Object {
     versions: VersionSet<Sibling>,
 }
 
 impl Object {
-    /// The object of a key that nobody has written.
+    /// Creates an empty object, the state of a key that has never been written.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// A state that holds one new write and what it replaces: what a coordinator sends to replicas.
+    /// Creates an object with one new version that supersedes `read`, as a coordinator sends it to replicas.
     #[must_use]
     pub fn from_write(read: &Context, dot: Dot, sibling: Sibling) -> Self {
         let mut versions = VersionSet::new();
@@ -29,56 +29,59 @@ impl Object {
         Self { versions }
     }
 
-    /// One of its versions alone, with its dot and nothing that it replaced.
+    /// Returns an object with only the version `dot` and a context that covers only that dot.
     #[must_use]
     pub fn single_version(&self, dot: Dot) -> Self {
         let live = self.siblings().iter().filter(|(other, _)| *other == dot).cloned().collect();
         Self { versions: VersionSet::from_parts(Context::new(), live) }
     }
 
-    /// The versions with their dots and context.
+    /// Returns the versions with their dots and causal context.
     #[must_use]
     pub const fn versions(&self) -> &VersionSet<Sibling> {
         &self.versions
     }
 
-    /// The versions, to be changed.
+    /// Returns a mutable reference to the versions.
     pub const fn versions_mut(&mut self) -> &mut VersionSet<Sibling> {
         &mut self.versions
     }
 
-    /// Everything that was ever merged into it.
+    /// Returns the causal context, which covers every version that was merged into the object.
     #[must_use]
     pub const fn context(&self) -> &Context {
         self.versions.context()
     }
 
-    /// The siblings with their dots, tombstones included.
+    /// Returns the siblings with their dots, including tombstones.
     #[must_use]
     pub fn siblings(&self) -> &[(Dot, Sibling)] {
         self.versions.versions()
     }
 
-    /// The version of this dot, if it is live.
+    /// Returns the version with the given dot, if it is live.
     fn sibling(&self, dot: Dot) -> Option<&Sibling> {
         let at = self.siblings().binary_search_by_key(&dot, |(dot, _)| *dot).ok()?;
         Some(&self.siblings()[at].1)
     }
 
-    /// Whether a live version of this dot is here that is not equal to `sibling`: one of the two has been purged.
+    /// Returns `true` if the live version for `dot` differs from `sibling`, which happens if one of them was
+    /// purged.
     #[must_use]
     pub fn differs(&self, dot: Dot, sibling: &Sibling) -> bool {
         self.sibling(dot).is_some_and(|ours| ours != sibling)
     }
 
-    /// Whether a reader finds a value: some sibling is not a tombstone.
+    /// Returns `true` if at least one sibling is not a tombstone.
     #[must_use]
     pub fn has_value(&self) -> bool {
         self.versions.values().any(|sibling| !sibling.is_tombstone())
     }
 
-    /// Merges all that `other` knows. Commutative and idempotent, and associative but for touches, which give way to a delete
-    /// only where both meet. What one replica has ended then ends at all.
+    /// Merges another replica's state of the same key into this object.
+    ///
+    /// Merging is commutative and idempotent. It is associative except for touches: a delete cancels a
+    /// concurrent touch only on a replica that holds both. The cancellation then propagates to all replicas.
     pub fn merge(&mut self, other: &Self) {
         self.versions.merge(&other.versions);
         for (dot, theirs) in other.siblings() {
@@ -94,9 +97,11 @@ impl Object {
         }
     }
 
-    /// Ends touches that have become pointless. A delete that knew the repeated value holds, whatever happened meanwhile to
-    /// the value's expiry. Of several touches of one write only the one that lives longest stays, since all have the same
-    /// value. All other concurrent versions stay.
+    /// Removes touches that are canceled by a delete or outlived by another touch.
+    ///
+    /// A delete that observed the touched value wins, regardless of concurrent changes to the value's expiry.
+    /// Several touches of one write have the same value, so only the one that expires last is kept. All other
+    /// concurrent versions are kept.
     pub(crate) fn drop_obsolete_touches(&mut self) {
         let siblings = self.siblings();
         if siblings.len() < 2 || siblings.iter().all(|(_, sibling)| sibling.origin.is_none()) {
@@ -113,15 +118,17 @@ impl Object {
         }
     }
 
-    /// The object as a last-write-wins bucket reads it: of the siblings, which are concurrent with each other, only the one
-    /// with the greatest stamp, then the latest expiry, then the greatest dot. Stamps too far ahead of `wall_millis` to be
-    /// believed come last. The context stays whole, so a write after this read replaces the losers too.
+    /// Resolves siblings by last-write-wins and returns an object with only the winning version.
+    ///
+    /// Siblings are ordered by timestamp, then expiry, then dot. Timestamps that exceed the maximum clock
+    /// skew relative to `wall_millis` rank lowest. The full context is kept, so a write after this read also
+    /// supersedes the losing versions.
     #[must_use]
     pub fn resolve_lww(&self, wall_millis: u64) -> Self {
         let is_trusted =
             |timestamp: Timestamp| planted!(TrustClock) || !timestamp.exceeds_max_skew(wall_millis);
         let lww_order = |(dot, sibling): &&(Dot, Sibling)| {
-            // Of two touches of one version, which both have its stamp, the later expiry wins.
+            // Two touches of one version have the same timestamp, so the later expiry wins.
             let expires = sibling.expires_at_ms.unwrap_or(u64::MAX);
             (is_trusted(sibling.timestamp), sibling.timestamp, expires, *dot)
         };
@@ -131,7 +138,7 @@ impl Object {
         self.filter_versions(|dot| *dot == winner)
     }
 
-    /// The object with only those siblings that `is_wanted` selects. Its context stays whole.
+    /// Returns a copy with only the siblings whose dots match `predicate`. The full context is kept.
     #[must_use]
     pub fn filter_versions(&self, predicate: impl Fn(&Dot) -> bool) -> Self {
         let mut filtered = self.clone();
@@ -139,8 +146,10 @@ impl Object {
         filtered
     }
 
-    /// The object without its values of more than `limit` bytes, and the dots of those versions. They stay with an empty
-    /// value, which gives way to the real one in any merge. The result must not be stored.
+    /// Returns a copy with values larger than `limit` bytes omitted, and the dots of the affected versions.
+    ///
+    /// These versions keep an empty placeholder value, which loses to the real value in any merge. The result
+    /// must not be stored.
     #[must_use]
     pub fn omit_large_values(&self, limit: usize) -> (Self, Vec<Dot>) {
         let is_large = |content: &Content| content.as_bytes().len() > limit;
@@ -156,15 +165,18 @@ impl Object {
         (stripped, dots)
     }
 
-    /// What a reader is shown at a time, in milliseconds since 1970: expired values are deletes.
+    /// Returns the object as a reader sees it at `millis` (Unix milliseconds), with expired values as
+    /// tombstones.
     #[must_use]
     pub fn visible_at(mut self, millis: u64) -> Self {
         self.purge(millis);
         self
     }
 
-    /// Drops the values that have expired at this time, in milliseconds since 1970, and returns how many. Their versions
-    /// stay as tombstones with the same dots, so replicas that do this at different times are equal all the while.
+    /// Drops the values that have expired at `millis` (Unix milliseconds) and returns their number.
+    ///
+    /// Their versions remain as tombstones with the same dots, so replicas that purge at different times
+    /// still compare equal.
     pub fn purge(&mut self, millis: u64) -> usize {
         let expired = self.siblings().iter().filter(|(_, sibling)| sibling.has_expired(millis));
         let expired: Vec<_> = expired.map(|(dot, sibling)| (*dot, sibling.clone())).collect();
@@ -175,29 +187,31 @@ impl Object {
         purged
     }
 
-    /// When the first of its values expires, in milliseconds since 1970.
+    /// Returns the earliest expiry time of the object's values, in Unix milliseconds.
     #[must_use]
     pub fn next_expiry(&self) -> Option<u64> {
         let values = self.versions.values().filter(|sibling| !sibling.is_tombstone());
         values.filter_map(|sibling| sibling.expires_at_ms).min()
     }
 
-    /// The greatest stamp of its siblings.
+    /// Returns the highest timestamp among the siblings.
     #[must_use]
     pub fn newest_timestamp(&self) -> Timestamp {
         self.versions.values().map(|sibling| sibling.timestamp).max().unwrap_or_default()
     }
 
-    /// What is left once every replica has seen all that the object covers: its values. Tombstones go, and so does the
-    /// context except for the values' own dots, since replicas refuse what they have seen replaced. For a last-write-wins
-    /// bucket, call this on the [`Self::resolve_lww`]: a loser must not come back when a tombstone goes.
+    /// Returns the object after tombstone GC, which is safe once every replica has seen its whole context.
+    ///
+    /// Tombstones are removed and the context shrinks to the dots of the remaining values, because replicas
+    /// reject versions that they have seen superseded. For a last-write-wins bucket, call this on the result
+    /// of [`Self::resolve_lww`], so that a losing version cannot reappear when a tombstone is removed.
     #[must_use]
     pub fn after_gc(&self) -> Self {
         let values = self.siblings().iter().filter(|(_, sibling)| !sibling.is_tombstone());
         Self { versions: VersionSet::from_parts(Context::new(), values.cloned().collect()) }
     }
 
-    /// Whether it has no version and covers nothing.
+    /// Returns `true` if the object has no versions and an empty context.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.versions.is_empty() && self.context().is_empty()
@@ -208,16 +222,20 @@ impl Object {
     }
 }
 
-/// Of two siblings under one dot the greater one stays: the purged one, whose value is gone. Otherwise one dot names one
-/// value. If that rule was broken, all replicas choose the same value.
+/// Returns the sort key that decides between two different siblings with the same dot. The greater sibling
+/// wins.
+///
+/// A purged sibling wins over an unpurged one. Otherwise a dot identifies exactly one value, but if that
+/// invariant is violated, all replicas still choose the same value.
 fn conflict_order(sibling: &Sibling) -> impl Ord + '_ {
     let content = sibling.content.as_ref().map(Content::as_bytes);
     (sibling.is_purged(), sibling.expires_at_ms, sibling.timestamp, sibling.write_id, content)
 }
 
-/// What a key's digest in the hash tree covers: the live dots, tombstones included, and when each expires. Replicas with the
-/// same dots hold the same values, except for those that one of them has purged, which is no difference. Raw contexts may
-/// differ between replicas that agree.
+/// Returns the input to a key's Merkle digest: the live dots, including tombstones, and their expiry times.
+///
+/// Replicas with the same dots hold the same values, except for purged values, which do not count as a
+/// difference. Contexts are excluded because they can differ between replicas that agree.
 #[must_use]
 pub fn clock_bytes(object: &Object) -> impl Deref<Target = [u8]> {
     let mut bytes = SmallVec::<[u8; 48]>::new();

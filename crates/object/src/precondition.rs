@@ -1,22 +1,23 @@
-//! Conditions of requests, and the tags that identify states.
+//! Preconditions for conditional requests, and the ETags that they compare.
 
 use gramme_vclock::{Context, Dot};
 
 use crate::Object;
 
-/// The tag of one version.
+/// Returns the ETag of a single version.
 #[must_use]
 pub fn version_etag(dot: Dot) -> String {
     short_hash(dot.to_string().as_bytes())
 }
 
-/// The tag of a key's present state: that of its only version, or a digest of all siblings' dots.
+/// Returns the ETag of a key's current state: the ETag of its only version, or a hash of all siblings' dots.
 #[must_use]
 pub fn object_etag(object: &Object) -> String {
     match object.siblings() {
         [(dot, _)] => version_etag(*dot),
         siblings => {
-            // When a value expires, the state changes but the dots do not. The context may differ between equal replicas.
+            // Include the tombstone flag, since expiry keeps the dots. Exclude the context, which may differ
+            // between replicas.
             let part = |(dot, sibling): &(Dot, crate::Sibling)| format!("{dot} {} ", sibling.is_tombstone());
             short_hash(siblings.iter().map(part).collect::<String>().as_bytes())
         }
@@ -27,46 +28,49 @@ fn short_hash(bytes: &[u8]) -> String {
     blake3::hash(bytes).to_hex()[..22].to_owned()
 }
 
-/// A tag in a condition.
+/// An entity tag in an `If-Match` or `If-None-Match` precondition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ETag {
-    /// `*`: any value.
+    /// The wildcard `*`, which matches any existing value.
     Any,
-    /// The tag of a state.
+    /// A strong tag, which identifies one state of a key.
     Strong(String),
     /// A weak tag, which never matches in `If-Match`.
     Weak(String),
 }
 
-/// The conditions of a request, with the meaning that HTTP gives them. Those that are `None` always hold.
+/// The preconditions of a request, with HTTP semantics. A field that is `None` is always satisfied.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Precondition {
-    /// The present state has one of these tags.
+    /// Requires the current state to match one of these ETags.
     pub if_match: Option<Vec<ETag>>,
-    /// The present state has none of these tags.
+    /// Requires the current state to match none of these ETags.
     pub if_none_match: Option<Vec<ETag>>,
-    /// The value was not written after this time, in seconds since 1970. Ignored if `matches` is given.
+    /// Requires that the value was not modified after this time, in Unix seconds. Ignored if `if_match` is
+    /// set.
     pub unmodified_since: Option<u64>,
-    /// The value was written after this time, in seconds since 1970. For reads only, and ignored if `if_none_match` is given.
+    /// Requires that the value was modified after this time, in Unix seconds.
+    ///
+    /// Applies only to reads, and is ignored if `if_none_match` is set.
     pub modified_since: Option<u64>,
-    /// Every present version is covered by this context.
+    /// Requires that this causal context covers every current version.
     pub covered_by: Option<Context>,
 }
 
-/// Why a condition does not hold.
+/// Error that identifies the precondition that a request did not meet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PreconditionFailed {
-    /// The state has none of the wanted tags.
-    #[error("the current version does not match the condition's tags")]
+    /// The current state matches none of the ETags in `if_match`.
+    #[error("the current version matches none of the ETags in the precondition")]
     IfMatch,
-    /// The state has a tag that is excluded.
-    #[error("the current version matches a tag that the condition excludes")]
+    /// The current state matches an ETag in `if_none_match`.
+    #[error("the current version matches an ETag that the precondition excludes")]
     IfNoneMatch,
-    /// The value was written later.
-    #[error("the value was written after the time in the condition")]
+    /// The value was modified after `unmodified_since`.
+    #[error("the value was modified after the time in the precondition")]
     IfUnmodifiedSince,
-    /// There is another version.
-    #[error("there is a version that the condition's context does not cover")]
+    /// The key has a version that `covered_by` does not cover.
+    #[error("the key has a version that the precondition's context does not cover")]
     IfNotModified,
 }
 
@@ -83,7 +87,8 @@ gramme_base::structs! {
 }
 
 impl Precondition {
-    /// Whether a write with this condition depends on the present state.
+    /// Returns `true` if any precondition that applies to writes is set, so a write depends on the current
+    /// state.
     #[must_use]
     pub const fn applies_to_write(&self) -> bool {
         self.if_match.is_some()
@@ -92,10 +97,10 @@ impl Precondition {
             || self.covered_by.is_some()
     }
 
-    /// Checks the condition of a write against what a reader is shown.
+    /// Checks a write's preconditions against the visible state of the key.
     ///
     /// # Errors
-    /// [`PreconditionFailed`] names the part that does not hold.
+    /// Returns the [`PreconditionFailed`] variant for the precondition that is not met.
     pub fn check_write(&self, visible: &Object) -> Result<(), PreconditionFailed> {
         self.check_read(visible)?;
         if self.if_none_match.as_ref().is_some_and(|tags| any_etag_matches(tags, visible, true)) {
@@ -109,10 +114,11 @@ impl Precondition {
         }
     }
 
-    /// Checks the condition of a read. [`Self::is_not_modified`] handles values that were not modified.
+    /// Checks a read's `if_match` and `unmodified_since` preconditions. [`Self::is_not_modified`] checks for
+    /// HTTP 304.
     ///
     /// # Errors
-    /// [`PreconditionFailed`] names the part that does not hold.
+    /// Returns the [`PreconditionFailed`] variant for the precondition that is not met.
     pub fn check_read(&self, visible: &Object) -> Result<(), PreconditionFailed> {
         match (&self.if_match, self.unmodified_since) {
             (Some(tags), _) if !any_etag_matches(tags, visible, false) => Err(PreconditionFailed::IfMatch),
@@ -123,7 +129,8 @@ impl Precondition {
         }
     }
 
-    /// Whether the client already has the state with this tag.
+    /// Returns `true` if the client's cached copy is current (HTTP 304). `tag` is the ETag of the current
+    /// state.
     #[must_use]
     pub fn is_not_modified(&self, visible: &Object, tag: &str) -> bool {
         match (&self.if_none_match, self.modified_since) {
@@ -148,7 +155,7 @@ fn any_etag_matches(tags: &[ETag], object: &Object, allow_weak: bool) -> bool {
     object.has_value() && tags.iter().any(|wanted| etag_matches(wanted, &tag, allow_weak))
 }
 
-/// When the key was last written, or when a version of it expired, in seconds since 1970, the resolution of HTTP dates.
+/// Returns the time of the key's last write or expiry, in Unix seconds (the resolution of HTTP dates).
 fn last_modified_secs(object: &Object) -> u64 {
     let expired = object.versions().values().filter(|sibling| sibling.is_purged());
     let expired = expired.filter_map(|sibling| sibling.expires_at_ms).max().unwrap_or_default();
@@ -162,7 +169,7 @@ mod tests {
     use super::*;
     use crate::{Content, Sibling, Timestamp};
 
-    /// A version that never expires, and one that does.
+    /// Returns an object with two siblings, only one of which expires.
     fn siblings() -> Object {
         let version = |number, expires_at_ms| {
             let content = Some(Content::from_body(b"v"));

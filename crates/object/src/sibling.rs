@@ -1,4 +1,4 @@
-//! One version of a key.
+//! Siblings (single versions of a key) and their content.
 
 use bytes::{Buf, BufMut, Bytes};
 use gramme_base::{Codec, DecodeError};
@@ -6,32 +6,39 @@ use gramme_vclock::Context;
 
 use crate::{Timestamp, limits};
 
-/// One version: a value with its headers, or a tombstone.
+/// A single version of a key, which is either a value with headers or a tombstone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sibling {
-    /// When it was written, as its coordinator saw it.
+    /// The time of the write, according to its coordinator's clock.
     pub timestamp: Timestamp,
-    /// The writer's random id for this write. It tells two writes of equal bytes apart, for `explain`, and for tests that
-    /// must not trust the clocks they test. See [`write_id`].
+    /// A random ID that distinguishes writes with identical bytes. See [`write_id`].
+    ///
+    /// Used by `explain`, and by tests that cannot rely on the causal metadata that they verify.
     pub write_id: u64,
-    /// From when on the value counts as deleted, in milliseconds since 1970. `None` for never. It stays when the content is
-    /// purged.
+    /// The time from which the value is treated as deleted, in Unix milliseconds, or `None` if it never
+    /// expires.
+    ///
+    /// The time is kept when the content is purged.
     pub expires_at_ms: Option<u64>,
-    /// What was written. `None` is a tombstone.
+    /// The written value, or `None` for a tombstone.
     pub content: Option<Content>,
-    /// For a delete, what it replaced. For a touch, the write whose value it repeats. Never empty.
+    /// The versions that a delete superseded, or the original write of a touched value. Never an empty
+    /// context.
     pub origin: Option<Box<Context>>,
 }
 
 impl Sibling {
-    /// Whether a concurrent touch gives way to this: a delete whose writer had read the touched value.
+    /// Returns `true` if this version is a delete that observed the touched value, and so cancels the
+    /// concurrent `touch`.
     pub(crate) fn cancels_touch(&self, touch: &Self) -> bool {
         let is_delete = self.content.is_none() && self.expires_at_ms.is_none();
         let (Some(read), Some(touched)) = (&self.origin, &touch.origin) else { return false };
         is_delete && touch.content.is_some() && read.includes(touched)
     }
 
-    /// Whether this touch repeats the same write as another one, and expires later, or at the same time if `is_greater`.
+    /// Returns `true` if both versions are touches of the same write and this one expires later.
+    ///
+    /// `is_greater` breaks a tie.
     pub(crate) fn expires_later_than(&self, touch: &Self, is_greater: bool) -> bool {
         let expires_at = |sibling: &Self| sibling.expires_at_ms.unwrap_or(u64::MAX);
         let are_touches = self.is_touch() && touch.is_touch();
@@ -40,41 +47,46 @@ impl Sibling {
             && (expires_at(self), is_greater) > (expires_at(touch), false)
     }
 
-    /// A touch has a value, or had one before that expired.
+    /// Returns `true` if this version was written by a touch: it has an origin and a live or purged value.
     const fn is_touch(&self) -> bool {
         self.origin.is_some() && (self.content.is_some() || self.expires_at_ms.is_some())
     }
 
-    /// Whether it says that the key was deleted.
+    /// Returns `true` if this version is a tombstone, that is, it has no content.
     #[must_use]
     pub const fn is_tombstone(&self) -> bool {
         self.content.is_none()
     }
 
-    /// Whether it has a value that counts as deleted at this time, in milliseconds since 1970.
+    /// Returns `true` if this version has a value that has expired at `millis` (Unix milliseconds).
     #[must_use]
     pub fn has_expired(&self, millis: u64) -> bool {
         self.content.is_some() && self.expires_at_ms.is_some_and(|expires| expires <= millis)
     }
 
-    /// Whether nothing has to be remembered of its key once it has expired: any earlier version that may come back has expired, too.
+    /// Returns `true` if the key can be dropped without a tombstone once this version expires.
+    ///
+    /// This is safe if every earlier version that could reappear has also expired by then.
     #[must_use]
     pub const fn needs_no_tombstone(&self) -> bool {
         self.expires_at_ms.is_some() && self.write_id >> 32 == NO_TOMBSTONE_MARKER >> 32
     }
 
-    /// Whether it had a value that expired and was purged.
+    /// Returns `true` if this version's value has expired and was purged.
     #[must_use]
     pub const fn is_purged(&self) -> bool {
         self.content.is_none() && self.expires_at_ms.is_some()
     }
 }
 
-/// In the upper half of a write's id: whatever the write has replaced had an expiry, and an earlier one.
+/// A marker in the upper half of a write ID, set if everything that the write superseded expires no later
+/// than it.
 const NO_TOMBSTONE_MARKER: u64 = 0x656e_6473 << 32;
 
-/// The id of a write, from a random number. `needs_no_tombstone` says that the value expires, and that nothing that the write has replaced
-/// lives longer, see [`Sibling::needs_no_tombstone`].
+/// Builds a write ID from a random number.
+///
+/// Set `needs_no_tombstone` if the value expires and no superseded version outlives it. See
+/// [`Sibling::needs_no_tombstone`].
 #[must_use]
 pub const fn write_id(random: u64, needs_no_tombstone: bool) -> u64 {
     let low_bits = random & u32::MAX as u64;
@@ -85,34 +97,34 @@ pub const fn write_id(random: u64, needs_no_tombstone: bool) -> u64 {
     }
 }
 
-/// A value and the headers that are kept with it.
+/// A value's body together with its stored headers.
 ///
-/// Encoded as `headers u16 | (name length u16, name, value length u16, value)* | body`. Cheap to clone: all
-/// parts share one buffer once it has been encoded.
+/// Encoded as `headers u16 | (name length u16, name, value length u16, value)* | body`. Cloning is cheap
+/// because all parts share one buffer.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Content {
     encoded: Bytes,
     body_offset: u32,
-    /// Whether the body is a table. Only a stored object says so, so that no client can write one.
+    /// Whether the body is encoded CRDT state. The flag is stored in the object, so clients cannot forge it.
     is_crdt: bool,
 }
 
-/// Why bytes or headers are not a content.
+/// Error returned if content is malformed or its headers are too large.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ContentError {
-    /// Over [`limits::MAX_HEADER_BYTES`].
-    #[error("the headers have {0} bytes together, the limit is 16,384")]
+    /// The headers exceed [`limits::MAX_HEADER_BYTES`].
+    #[error("the headers total {0} bytes, but the limit is 16,384")]
     HeadersTooLarge(usize),
-    /// The bytes are not an encoded content.
-    #[error("the bytes are not a value with headers")]
+    /// The bytes are not validly encoded content.
+    #[error("malformed value or headers")]
     Malformed,
 }
 
 impl Content {
-    /// Puts headers (name and value, in order) and a body together.
+    /// Creates content from an ordered list of header names and values, and a body.
     ///
     /// # Errors
-    /// [`ContentError::HeadersTooLarge`] if the headers are over [`limits::MAX_HEADER_BYTES`].
+    /// Returns [`ContentError::HeadersTooLarge`] if the headers exceed [`limits::MAX_HEADER_BYTES`].
     pub fn new(headers: &[(&[u8], &[u8])], body: &[u8]) -> Result<Self, ContentError> {
         let size: usize = headers.iter().map(|(name, value)| 4 + name.len() + value.len()).sum();
         if size > limits::MAX_HEADER_BYTES {
@@ -129,7 +141,7 @@ impl Content {
         Ok(Self { body_offset: 2 + size as u32, is_crdt: false, encoded: encoded.into() })
     }
 
-    /// A body without headers.
+    /// Creates content with a body and no headers.
     #[must_use]
     pub fn from_body(body: &[u8]) -> Self {
         let mut encoded = Vec::with_capacity(2 + body.len());
@@ -138,10 +150,10 @@ impl Content {
         Self { body_offset: 2, is_crdt: false, encoded: encoded.into() }
     }
 
-    /// Takes the bytes that [`Content::as_bytes`] gave.
+    /// Decodes content from the output of [`Content::as_bytes`].
     ///
     /// # Errors
-    /// [`ContentError`] if they are not an encoded content.
+    /// Returns [`ContentError`] if the encoding is invalid.
     pub fn from_bytes(encoded: Bytes) -> Result<Self, ContentError> {
         let mut rest = &encoded[..];
         let headers = rest.try_get_u16_le().map_err(|_| ContentError::Malformed)?;
@@ -159,38 +171,38 @@ impl Content {
         Self { is_crdt: true, ..self }
     }
 
-    /// Whether its body is the inner form of a data type, which [`Self::value`] reads.
+    /// Returns `true` if the body is encoded CRDT state, which [`Self::value`] decodes.
     #[must_use]
     pub const fn is_crdt(&self) -> bool {
         self.is_crdt
     }
 
-    /// The encoded form.
+    /// Returns the encoded headers and body.
     #[must_use]
     pub const fn as_bytes(&self) -> &Bytes {
         &self.encoded
     }
 
-    /// The value itself.
+    /// Returns the body without headers, sharing the underlying buffer.
     #[must_use]
     pub fn body(&self) -> Bytes {
         self.encoded.slice(self.body_offset as usize..)
     }
 
-    /// The same, borrowed.
+    /// Returns the body without headers as a borrowed slice.
     #[must_use]
     pub fn as_body(&self) -> &[u8] {
         &self.encoded[self.body_offset as usize..]
     }
 
-    /// The headers, in order.
+    /// Returns an iterator over the header names and values, in stored order.
     pub fn headers(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
-        // `from_bytes` and `new` have checked that the parts are whole.
+        // `from_bytes` and `new` have validated the header encoding.
         let mut rest = &self.encoded[2..self.body_offset as usize];
         std::iter::from_fn(move || Some((take_part(&mut rest)?, take_part(&mut rest)?)))
     }
 
-    /// The value of the first header of this name (compared without regard to ASCII case).
+    /// Returns the value of the first header called `name`, ignoring ASCII case.
     #[must_use]
     pub fn header(&self, name: &[u8]) -> Option<&[u8]> {
         self.headers().find(|(candidate, _)| candidate.eq_ignore_ascii_case(name)).map(|(_, value)| value)
@@ -239,7 +251,7 @@ mod tests {
         assert!(!sibling(write_id(u64::MAX, true), None).needs_no_tombstone());
         assert!(
             !sibling(write_id(write_id(7, true), false), Some(1)).needs_no_tombstone(),
-            "a random number like it"
+            "a random number that collides with the marker must not set it"
         );
         assert_eq!(write_id(u64::MAX, false), u64::MAX);
     }

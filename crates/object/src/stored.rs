@@ -1,7 +1,7 @@
-//! An object together with its stored form.
+//! An encoded object with a cache of its decoded form.
 //!
-//! A node answers its own questions with the same messages as those of others. There the object itself travels with its bytes, so
-//! that nothing is decoded that was never sent.
+//! A node sends requests to itself with the same messages that it sends to peers. Local messages carry the
+//! decoded object along with its bytes, which avoids decoding data that never left the process.
 
 use std::sync::Arc;
 
@@ -10,7 +10,9 @@ use gramme_base::Codec;
 
 use crate::{DecodeError, Object};
 
-/// The stored form of an object, which is empty if nothing is stored, and the object itself if that is at hand. Cheap to clone.
+/// An encoded object, with its decoded form cached if available.
+///
+/// The bytes are empty if nothing is stored. Cloning is cheap.
 ///
 /// ```
 /// use gramme_object::{Object, StoredObject};
@@ -23,22 +25,22 @@ pub struct StoredObject {
 }
 
 impl StoredObject {
-    /// An object whose stored form is known.
+    /// Creates a stored object from an object and its encoding.
     #[must_use]
     pub fn new(object: Arc<Object>, bytes: Bytes) -> Self {
         Self { bytes, object: Some(object) }
     }
 
-    /// The stored form.
+    /// Returns the encoded object.
     #[must_use]
     pub const fn as_bytes(&self) -> &Bytes {
         &self.bytes
     }
 
-    /// The object itself. It is decoded once.
+    /// Returns the decoded object, decoding and caching it on first use.
     ///
     /// # Errors
-    /// [`DecodeError`] if the bytes are not an object.
+    /// Returns [`DecodeError`] if the bytes are not a valid object.
     pub fn object(&mut self) -> Result<Arc<Object>, DecodeError> {
         let object = match self.object.take() {
             Some(object) => object,

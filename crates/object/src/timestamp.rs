@@ -1,13 +1,15 @@
-//! Hybrid logical time.
+//! Hybrid logical clock timestamps.
 
 use bytes::Bytes;
 use gramme_base::{Codec, DecodeError};
 
-/// When a version was written, as its coordinator saw it: milliseconds since 1970 in the upper 48 bits, and a
-/// counter below that orders what one clock could not (Kulkarni and others, 2014).
+/// A hybrid logical clock timestamp that records when a coordinator wrote a version.
 ///
-/// Stamps decide nothing about causality. Last-write-wins buckets read the greatest among *concurrent*
-/// siblings, and HTTP shows it as `Last-Modified`.
+/// The upper 48 bits are Unix milliseconds. The lower bits are a counter that orders events that the wall
+/// clock cannot (Kulkarni et al., 2014).
+///
+/// Timestamps do not determine causality. Last-write-wins buckets return the highest among *concurrent*
+/// siblings, and HTTP reports it as `Last-Modified`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timestamp(pub u64);
 
@@ -24,28 +26,31 @@ impl Codec for Timestamp {
 }
 
 impl Timestamp {
-    /// How far ahead of our clock another's stamp may be before it is refused, in milliseconds. A clock that
-    /// runs away would otherwise win every conflict for ever.
+    /// The maximum time by which a remote timestamp may be ahead of the local clock, in milliseconds.
+    ///
+    /// Later timestamps are rejected. Otherwise a clock that is far ahead would win every conflict
+    /// indefinitely.
     pub const MAX_SKEW_MS: u64 = 10_000;
 
-    /// The first stamp of a millisecond.
+    /// Returns the first timestamp of the given Unix millisecond.
     #[must_use]
     pub const fn from_millis(millis: u64) -> Self {
         Self(millis << 16)
     }
 
-    /// Its milliseconds since 1970.
+    /// Returns the physical time in Unix milliseconds.
     #[must_use]
     pub const fn millis(self) -> u64 {
         self.0 >> 16
     }
 
-    /// The last stamp before it.
+    /// Returns the immediately preceding timestamp.
     pub(crate) const fn prev(self) -> Self {
         Self(self.0.saturating_sub(1))
     }
 
-    /// A stamp after `self`, at `wall_millis` if that is later: never goes back, whatever the clock does.
+    /// Returns a timestamp that is later than `self` and at least `wall_millis`, even if the wall clock went
+    /// backward.
     ///
     /// ```
     /// use gramme_object::Timestamp;
@@ -59,14 +64,17 @@ impl Timestamp {
         if wall.0 > self.0 { wall } else { Self(self.0.saturating_add(1)) }
     }
 
-    /// Whether it is so far ahead of `wall_millis` that our own stamps should not follow it. Half of what is
-    /// refused, so that what we write after it is not refused elsewhere.
+    /// Returns `true` if the timestamp is so far ahead of `wall_millis` that the local clock should not
+    /// advance to it.
+    ///
+    /// The threshold is half the maximum skew, so that other nodes do not reject subsequent local writes.
     #[must_use]
     pub const fn is_ahead(self, wall_millis: u64) -> bool {
         self.millis() > wall_millis.saturating_add(Self::MAX_SKEW_MS / 2)
     }
 
-    /// Whether it is too far ahead of `wall_millis` to be believed.
+    /// Returns `true` if the timestamp is more than `MAX_SKEW_MS` ahead of `wall_millis` and cannot be
+    /// trusted.
     #[must_use]
     pub const fn exceeds_max_skew(self, wall_millis: u64) -> bool {
         self.millis() > wall_millis.saturating_add(Self::MAX_SKEW_MS)

@@ -1,4 +1,4 @@
-//! Objects: their bytes, and how they read.
+//! Tests of object encoding, merging and conflict resolution.
 
 use bytes::Bytes;
 use gramme_base::Codec;
@@ -9,7 +9,8 @@ use gramme_vclock::{Actor, Context, Dot};
 use proptest::prelude::*;
 
 fn sibling(millis: u64, body: &str) -> Sibling {
-    let content = Content::new(&[(b"content-type", b"text/plain")], body.as_bytes()).expect("small headers");
+    let content = Content::new(&[(b"content-type", b"text/plain")], body.as_bytes())
+        .expect("headers are within the limit");
     Sibling {
         timestamp: Timestamp::from_millis(millis),
         write_id: 7,
@@ -37,7 +38,7 @@ fn two_siblings() -> Object {
     object
 }
 
-/// The bytes on every disk. A change here is a new format version.
+/// Pins the on-disk encoding. Any change requires a new format version.
 #[test]
 fn object_encoding_matches_golden_file() {
     let hex: String = two_siblings().encode().iter().map(|byte| format!("{byte:02x}")).collect();
@@ -47,7 +48,7 @@ fn object_encoding_matches_golden_file() {
     assert_eq!(Object::decode(&bytes.into()), Ok(two_siblings()));
 }
 
-/// A value that expires, and one that has expired and was purged.
+/// Returns an object with one value that will expire and one that has expired and was purged.
 fn expiring() -> Object {
     let expires = |sibling: Sibling, at| Sibling { expires_at_ms: Some(at), ..sibling };
     let mut object =
@@ -56,7 +57,7 @@ fn expiring() -> Object {
     object
 }
 
-/// A purged value keeps its expiry, because its hash must not change.
+/// A purged value keeps its expiry time, because its Merkle digest must not change.
 #[test]
 fn expiring_object_encoding_matches_golden_file() {
     let hex: String = expiring().encode().iter().map(|byte| format!("{byte:02x}")).collect();
@@ -83,7 +84,7 @@ fn purged_value_stays_purged_in_either_merge_order() {
     }
 }
 
-/// One dot names one value. If that rule is broken, replicas still agree.
+/// Replicas converge even if the invariant that a dot identifies one value is violated.
 #[test]
 fn merge_is_commutative_with_different_values_for_one_dot() {
     let with_version = |expires_at_ms, body| {
@@ -113,7 +114,7 @@ fn encode_allocates_exact_capacity() {
     }
 }
 
-/// What hash trees hash. A change here makes replicas of two versions look different to each other.
+/// Pins the input of Merkle digests. A change makes equal replicas on different releases appear to differ.
 #[test]
 fn clock_bytes_contain_only_live_dots() {
     let mut bytes = Vec::new();
@@ -152,8 +153,9 @@ fn lww_resolution_keeps_full_context() {
     assert_eq!(read.context(), object.context());
 }
 
-/// A stamp that is too far in the future wins only if nothing else is left. Our own stamps stop following others at half
-/// that distance.
+/// A timestamp beyond the maximum skew wins only if there is no other version.
+///
+/// The local clock stops advancing to remote timestamps at half that skew.
 #[test]
 fn timestamp_beyond_max_skew_loses_lww() {
     let (now, max_skew) = (1_000_000, Timestamp::MAX_SKEW_MS);
@@ -182,7 +184,7 @@ fn decode_detects_bit_flips_and_truncation() {
         let mut flipped = original.clone();
         flipped[at] ^= 0x10;
         assert!(Object::decode(&flipped.into()).is_err(), "byte {at}");
-        assert!(Object::decode(&original[..at].to_vec().into()).is_err(), "cut at {at}");
+        assert!(Object::decode(&original[..at].to_vec().into()).is_err(), "truncated at {at}");
     }
 }
 
@@ -198,7 +200,7 @@ fn decode_reports_unsupported_format_version() {
 
 #[test]
 fn key_encoding_is_unambiguous() {
-    let key = Key::new("default", b"a/b", b"c\0\xff").expect("valid parts");
+    let key = Key::new("default", b"a/b", b"c\0\xff").expect("valid key");
     assert_eq!(
         (format!("{key}"), format!("{key:?}")),
         (r"a/b/c\x00\xff".into(), r"default/a/b/c\x00\xff".into())
@@ -212,7 +214,8 @@ fn key_encoding_is_unambiguous() {
 
 #[test]
 fn headers_are_returned_in_order() {
-    let content = Content::new(&[(b"Content-Type", b"a"), (b"x", b"")], b"body").expect("small headers");
+    let content =
+        Content::new(&[(b"Content-Type", b"a"), (b"x", b"")], b"body").expect("headers are within the limit");
     assert_eq!(content.headers().collect::<Vec<_>>(), [(&b"Content-Type"[..], &b"a"[..]), (b"x", b"")]);
     assert_eq!((content.header(b"content-type"), content.body()), (Some(&b"a"[..]), Bytes::from("body")));
     assert!(Content::new(&[(b"x", &[0; 20_000])], b"").is_err());
@@ -232,7 +235,7 @@ proptest! {
         }
     }
 
-    /// A random object survives. A random cut of its *inside*, with the right checksum, never panics.
+    /// Decoding never panics if a byte is overwritten and the checksum is recomputed.
     #[test]
     fn decode_does_not_panic_on_corruption_with_valid_checksum(at in 0..200_usize, byte in any::<u8>()) {
         let object = if at % 2 == 0 { two_siblings() } else { expiring() };
@@ -247,7 +250,7 @@ proptest! {
     }
 }
 
-/// As documented, and as every stored object was checked against.
+/// Pins the limits, which are documented and which existing stored objects were validated against.
 #[test]
 fn limits_match_documentation() {
     assert_eq!(
@@ -261,16 +264,16 @@ fn limits_match_documentation() {
     );
 }
 
-/// A key may be kept for much longer than the message that brought it.
+/// A key may live much longer than the message that it was decoded from.
 #[test]
 fn decoded_key_does_not_retain_large_message_buffer() {
-    let key = Key::new("default", "b", "k").expect("valid parts");
+    let key = Key::new("default", "b", "k").expect("valid key");
     let mut message = Vec::new();
     key.encode_to(&mut message);
     message.resize(1 << 20, 0);
     let mut rest = Bytes::from(message);
     let original = rest.as_ptr_range();
-    let parsed = Key::decode_from(&mut rest).expect("a key");
+    let parsed = Key::decode_from(&mut rest).expect("decode key");
     assert_eq!(parsed, key);
     assert!(!original.contains(&parsed.as_bytes().as_ptr()));
 }

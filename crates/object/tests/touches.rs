@@ -1,4 +1,4 @@
-//! Touches at the same moment as other writes.
+//! Tests of touches (expiry updates) that are concurrent with other writes.
 
 use gramme_object::{
     BucketPolicy, Content, Expiry, Mutation, NewVersion, Object, TimeBounds, Timestamp, WriteOp,
@@ -12,7 +12,7 @@ fn apply(state: &Object, mutation: Mutation, actor: u64, counter: u64) -> Object
     let (dot, timestamp) = (Dot::new(Actor(actor), counter), Timestamp::from_millis(1_000_000));
     state
         .apply(mutation, POLICY, NOW, || NewVersion { dot, stamp: timestamp, random: 7 })
-        .expect("it is accepted")
+        .expect("write is accepted")
         .state
 }
 

@@ -1,24 +1,25 @@
-//! The voter, which never breaks a promise.
+//! The Paxos acceptor role.
 
 use bytes::Bytes;
 
 use crate::message::{Ballot, Message};
 
-/// A node's persistent state. It must be durable before any message that depends on it is sent.
+/// A node's persistent Paxos state, which must be durable before any message that depends on it is sent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AcceptorState {
-    /// The voter refuses all earlier ballots.
+    /// The highest promised ballot. The acceptor rejects all lower ballots.
     pub promised: Ballot,
-    /// The last accepted value, and its ballot.
+    /// The most recently accepted value and its ballot.
     pub accepted: Option<(Ballot, Bytes)>,
-    /// The last round of this node's own proposals. After a crash, the node must not reuse a ballot for another value.
+    /// The last round in which this node proposed. Prevents reusing a ballot for a different value after a
+    /// crash.
     pub last_round: u64,
 }
 
 gramme_base::structs! { AcceptorState { promised: Ballot, accepted: Option<(Ballot, Bytes)>, last_round: u64 } }
 
 impl AcceptorState {
-    /// Handles a request for a promise. Returns the answer, and whether the vote has changed.
+    /// Handles a `Prepare` request. Returns the reply and whether the acceptor's state changed.
     pub(crate) fn on_prepare(&mut self, ballot: Ballot) -> (Message, bool) {
         if ballot < self.promised {
             return (Message::Nack { ballot, promised: self.promised }, false);
@@ -28,7 +29,8 @@ impl AcceptorState {
         (Message::Promise { ballot, accepted: self.accepted.clone() }, is_new)
     }
 
-    /// Accepts a value, unless a later ballot was promised. Returns the answer, and whether the vote has changed.
+    /// Accepts a value unless a higher ballot was promised. Returns the reply and whether the acceptor's
+    /// state changed.
     pub(crate) fn on_accept(&mut self, ballot: Ballot, value: Bytes) -> (Message, bool) {
         if ballot < self.promised {
             return (Message::Nack { ballot, promised: self.promised }, false);

@@ -10,7 +10,7 @@ pub use acceptor::AcceptorState;
 pub use message::{Ballot, Message};
 pub use paxos::{Config, Effect, Input, Paxos};
 
-// Public signatures have types of these.
+// Re-exported because their types appear in public signatures.
 pub use bytes;
 pub use gramme_ring;
 pub use rand;

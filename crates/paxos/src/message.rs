@@ -1,19 +1,19 @@
-//! The messages between proposers and voters.
+//! Ballots and the messages between Paxos proposers and acceptors.
 
 use bytes::Bytes;
 use gramme_ring::NodeId;
 
-/// The number of an attempt. Every attempt of every proposer has a different one.
+/// A Paxos ballot number, which is unique across all attempts of all proposers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ballot {
-    /// Grows with each attempt.
+    /// The round number, which increases with each attempt.
     pub round: u64,
-    /// The proposer.
+    /// The ID of the proposer.
     pub node: NodeId,
 }
 
 impl Default for Ballot {
-    /// The lowest ballot.
+    /// Returns the lowest ballot.
     fn default() -> Self {
         Self { round: 0, node: NodeId(0) }
     }
@@ -21,28 +21,28 @@ impl Default for Ballot {
 
 gramme_base::structs! { Ballot { round: u64, node: NodeId } }
 
-/// A message. Late, lost and duplicate messages do no harm.
+/// A Paxos protocol message. Delayed, lost and duplicate messages do not affect safety.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message {
-    /// Asks for a promise to ignore earlier ballots.
+    /// Phase 1a: requests a promise to reject lower ballots.
     Prepare(Ballot),
-    /// The promise, with the value that the voter has accepted last.
+    /// Phase 1b: promises to reject lower ballots, and reports the acceptor's most recently accepted value.
     Promise {
         ballot: Ballot,
         /// The accepted value and its ballot, if any.
         accepted: Option<(Ballot, Bytes)>,
     },
-    /// Asks the voter to accept a value.
+    /// Phase 2a: requests that the acceptor accept a value.
     Accept { ballot: Ballot, value: Bytes },
-    /// The voter has accepted the value of this ballot.
+    /// Phase 2b: reports that the acceptor has accepted the value of this ballot.
     Accepted(Ballot),
-    /// The voter has promised a later ballot to another proposer.
+    /// Rejects a request because the acceptor has promised a higher ballot.
     Nack {
         ballot: Ballot,
-        /// The ballot that was promised.
+        /// The higher ballot that the acceptor has promised.
         promised: Ballot,
     },
-    /// The decision.
+    /// Announces the decided value.
     Decided(Bytes),
 }
 

@@ -1,4 +1,4 @@
-//! A decision from the point of view of one node: its vote, its proposal if it has one, and the result.
+//! One node's single-decree Paxos state machine, which combines the acceptor, proposer and learner roles.
 
 use bytes::Bytes;
 use gramme_base::planted;
@@ -9,63 +9,63 @@ use crate::acceptor::AcceptorState;
 use crate::message::{Ballot, Message};
 use crate::proposer::{Progress, Proposer};
 
-/// The waiting time between attempts doubles at most this many times.
+/// The maximum number of times that the retry backoff doubles.
 const MAX_BACKOFF_DOUBLINGS: u32 = 5;
 
-/// The participants of a decision.
+/// The configuration of one Paxos instance: its participants and timeout.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// This node's id.
+    /// This node's ID.
     pub local_id: NodeId,
-    /// All voters. This must be the same on all nodes. A node can propose without being a voter.
+    /// All acceptors. The list must be identical on all nodes. A node can propose without being an acceptor.
     pub acceptors: Vec<NodeId>,
-    /// The timeout of an attempt in microseconds. It should allow for some round trips and syncs.
+    /// The timeout of an attempt, in microseconds. It should allow for several round trips and disk syncs.
     pub timeout: u64,
 }
 
-/// An event.
+/// An event that advances the Paxos state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
-    /// Proposes a value, in place of an earlier one of this node. Another one may be decided instead.
+    /// Proposes a value, replacing this node's earlier proposal. A different value may be decided instead.
     Propose(Bytes),
-    /// A message from a node, possibly from this node itself.
+    /// A message received from a peer or from this node itself.
     Message {
         /// The authenticated sender.
         from: NodeId,
         message: Message,
     },
-    /// The time of [`Paxos::next_timer`] has been reached.
+    /// The deadline returned by [`Paxos::next_timer`] has passed.
     Timer,
 }
 
-/// An action for the caller. Effects must be handled in order.
+/// An action that the Paxos state machine requires the caller to perform. Effects must be handled in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Replace the stored vote. The effects after this one must wait until the vote is durable.
+    /// Persist the acceptor state. Subsequent effects must wait until it is durable.
     Store(AcceptorState),
-    /// Send a message. A message to this node itself must be returned as an input.
+    /// Send a message. A message addressed to this node must be fed back as an input.
     Send { to: NodeId, message: Message },
-    /// The decision, which another node may have proposed. Reported once.
+    /// A value was decided, possibly one that another node proposed. Emitted once.
     Decided(Bytes),
 }
 
-/// A state machine for one decision. See the crate's documentation.
+/// A sans-I/O state machine for one instance of single-decree Paxos. See the crate documentation.
 #[derive(Debug)]
 pub struct Paxos<R> {
     config: Config,
     acceptor: AcceptorState,
     proposer: Option<Proposer>,
     decided: Option<Bytes>,
-    /// The values that this node has asked voters to accept.
+    /// The values that this node has sent in `Accept` requests.
     offered: Vec<Bytes>,
-    /// The highest round that this node knows of.
+    /// The highest round that this node has observed.
     highest_round: u64,
     timer: Option<u64>,
     rng: R,
 }
 
 impl<R: Rng> Paxos<R> {
-    /// An open decision, with this node's stored vote, or the default if there is none.
+    /// Creates an undecided instance from this node's stored acceptor state (the default if none is stored).
     pub fn new(config: Config, acceptor: AcceptorState, rng: R, now: u64) -> Self {
         let highest_round = acceptor.promised.round.max(acceptor.last_round);
         let mut paxos = Self {
@@ -84,14 +84,15 @@ impl<R: Rng> Paxos<R> {
         paxos
     }
 
-    /// The decision, if this node knows it.
+    /// Returns the decided value, if this node has learned it.
     #[must_use]
     pub const fn decided(&self) -> Option<&Bytes> {
         self.decided.as_ref()
     }
 
-    /// Stops proposing a value, unless a voter may have accepted it already. Says whether it is certain that this value will
-    /// not be decided.
+    /// Stops proposing `value`, unless an acceptor may already have accepted it.
+    ///
+    /// Returns `true` if the value is guaranteed not to be decided.
     pub fn withdraw(&mut self, value: &Bytes) -> bool {
         let is_accepted = self.acceptor.accepted.as_ref().is_some_and(|(_, accepted)| accepted == value);
         if is_accepted || self.offered.contains(value) || self.decided.as_ref() == Some(value) {
@@ -105,19 +106,19 @@ impl<R: Rng> Paxos<R> {
         true
     }
 
-    /// When the next [`Input::Timer`] is due, in microseconds.
+    /// Returns the time at which the next [`Input::Timer`] is due, in microseconds.
     #[must_use]
     pub const fn next_timer(&self) -> Option<u64> {
         self.timer
     }
 
-    /// Handles an event, and appends the resulting effects to `out`.
+    /// Handles an event and appends the resulting effects to `out`.
     pub fn step(&mut self, now: u64, input: Input, out: &mut Vec<Effect>) {
         match input {
             Input::Propose(value) => {
                 match &mut self.proposer {
                     _ if self.decided.is_some() => {}
-                    // The attempt under way proposes it, unless it has gone too far.
+                    // The current attempt uses the new value, unless it is already in the accept phase.
                     Some(proposer) => proposer.proposed_value = value,
                     None => self.start_attempt(now, value, 0, out),
                 }
@@ -142,7 +143,7 @@ impl<R: Rng> Paxos<R> {
         out.extend(self.config.acceptors.iter().map(|&to| Effect::Send { to, message: message.clone() }));
     }
 
-    /// Sets the timer. The time grows with each attempt, and is random to separate rivals.
+    /// Sets the retry timer, with exponential backoff and random jitter to separate competing proposers.
     fn schedule_retry(&mut self, now: u64, attempts: u32) {
         let backoff = self.config.timeout.max(1) << attempts.min(MAX_BACKOFF_DOUBLINGS);
         self.timer = Some(now + backoff + self.rng.random_range(0..=backoff));
@@ -157,7 +158,7 @@ impl<R: Rng> Paxos<R> {
             (Some(proposer), _) => {
                 self.start_attempt(now, proposer.proposed_value, proposer.attempts + 1, out);
             }
-            // The proposer of this value may be gone.
+            // The value's proposer may have failed, so complete its proposal.
             (None, Some((_, value))) => self.start_attempt(now, value.clone(), 0, out),
             (None, None) => {}
         }
@@ -207,7 +208,7 @@ impl<R: Rng> Paxos<R> {
         }
     }
 
-    /// Answers as a voter. Does nothing if this node is not one.
+    /// Runs an acceptor handler and sends its reply. Does nothing if this node is not an acceptor.
     fn respond(
         &mut self,
         to: NodeId,

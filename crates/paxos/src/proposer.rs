@@ -1,4 +1,4 @@
-//! The proposer: collects promises, then acceptances of one value.
+//! The Paxos proposer role, which collects promises and then acceptances for one value.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,32 +7,32 @@ use gramme_ring::NodeId;
 
 use crate::message::{Ballot, Message};
 
-/// The phase of an attempt.
+/// The phase of a proposer's current attempt.
 #[derive(Debug)]
 enum Phase {
-    /// The voters that have promised, with the values that they had accepted.
+    /// Phase 1. Holds the acceptors that have promised, with their previously accepted values.
     Preparing(BTreeMap<NodeId, Option<(Ballot, Bytes)>>),
-    /// The value, and the voters that have accepted it.
+    /// Phase 2. Holds the proposed value and the acceptors that have accepted it.
     Accepting(Bytes, BTreeSet<NodeId>),
-    /// Another proposer has a later ballot.
+    /// Another proposer has a higher ballot.
     Preempted,
 }
 
 #[derive(Debug)]
 pub(crate) struct Proposer {
     pub(crate) ballot: Ballot,
-    /// The value to propose if no voter has accepted one yet.
+    /// The value to propose if no acceptor has accepted one yet.
     pub(crate) proposed_value: Bytes,
     /// The number of earlier attempts.
     pub(crate) attempts: u32,
     phase: Phase,
 }
 
-/// What follows from an answer.
+/// The proposer's next step after an acceptor's reply.
 #[derive(Debug)]
 pub(crate) enum Progress {
     Pending,
-    /// Send this message to all voters.
+    /// Send this message to all acceptors.
     Broadcast(Message),
     Decided(Bytes),
 }
@@ -42,7 +42,7 @@ impl Proposer {
         Self { ballot, proposed_value, attempts, phase: Phase::Preparing(BTreeMap::new()) }
     }
 
-    /// Handles a voter's promise.
+    /// Handles an acceptor's `Promise`, and starts the accept phase once a majority has promised.
     pub(crate) fn on_promise(
         &mut self,
         from: NodeId,
@@ -58,14 +58,14 @@ impl Proposer {
         if promises.len() < majority {
             return Progress::Pending;
         }
-        // If a value was already decided, a majority has accepted it, so at least one of these voters has.
+        // If a value was already decided, a majority accepted it, including at least one of these acceptors.
         let accepted = promises.values().flatten().max_by_key(|(ballot, _)| *ballot);
         let value = accepted.map_or_else(|| self.proposed_value.clone(), |(_, value)| value.clone());
         self.phase = Phase::Accepting(value.clone(), BTreeSet::new());
         Progress::Broadcast(Message::Accept { ballot, value })
     }
 
-    /// Handles a voter's acceptance of the value.
+    /// Handles an acceptor's `Accepted`, and decides the value once a majority has accepted it.
     pub(crate) fn on_accepted(&mut self, from: NodeId, ballot: Ballot, majority: usize) -> Progress {
         let Phase::Accepting(value, accepted) = &mut self.phase else { return Progress::Pending };
         if ballot != self.ballot {
@@ -75,7 +75,7 @@ impl Proposer {
         if accepted.len() < majority { Progress::Pending } else { Progress::Decided(value.clone()) }
     }
 
-    /// Handles a refusal. It only matters if it is for the current ballot.
+    /// Handles a `Nack`, which preempts the attempt if it refers to the current ballot.
     pub(crate) fn on_nack(&mut self, ballot: Ballot) {
         if ballot == self.ballot {
             self.phase = Phase::Preempted;

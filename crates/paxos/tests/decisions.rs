@@ -1,5 +1,7 @@
-//! Makes many decisions while the network loses, duplicates and reorders messages, nodes crash and forget what was not
-//! stored, and proposers compete. At most one value may be decided, and when the faults end, all nodes must learn it.
+//! Randomized tests of Paxos safety and liveness.
+//!
+//! The network loses, duplicates and reorders messages, nodes crash and lose unstored state, and proposers
+//! compete. At most one value may be decided, and all nodes must learn it once the faults stop.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -12,7 +14,7 @@ use rand::{RngExt, SeedableRng};
 
 const ATTEMPT_TIMEOUT_US: u64 = 1_000;
 
-/// A node whose disk takes some time. Effects after a store have to wait for it.
+/// A simulated node with disk latency. Effects that follow a `Store` wait for it to complete.
 struct Node {
     paxos: Option<Paxos<StdRng>>,
     disk: AcceptorState,
@@ -44,7 +46,7 @@ fn config(local_id: NodeId, acceptors: &[NodeId]) -> Config {
 }
 
 impl Cluster {
-    /// The last node is not a voter, but it proposes values.
+    /// Creates a cluster of random size, whose last node proposes values but is not an acceptor.
     fn new(seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let acceptors: Vec<NodeId> = (1..=rng.random_range(1..=6)).map(NodeId).collect();
@@ -82,15 +84,15 @@ impl Cluster {
     fn start(&mut self, id: NodeId) {
         *self.run_ids.entry(id).or_default() += 1;
         let rng = StdRng::seed_from_u64(self.rng.random());
-        let node = self.nodes.get_mut(&id).expect("a node");
+        let node = self.nodes.get_mut(&id).expect("node exists");
         if node.paxos.is_none() {
-            let state = AcceptorState::decode_exact(node.disk.to_bytes()).expect("what was stored");
+            let state = AcceptorState::decode_exact(node.disk.to_bytes()).expect("decode stored state");
             node.paxos = Some(Paxos::new(config(id, &self.acceptors), state, rng, self.now));
         }
     }
 
     fn crash(&mut self, id: NodeId) {
-        let node = self.nodes.get_mut(&id).expect("a node");
+        let node = self.nodes.get_mut(&id).expect("node exists");
         if node.paxos.take().is_some() {
             node.pending_effects.clear();
             node.is_storing = false;
@@ -102,7 +104,7 @@ impl Cluster {
 
     fn step(&mut self, id: NodeId, input: Input) {
         let now = self.now;
-        let node = self.nodes.get_mut(&id).expect("a node");
+        let node = self.nodes.get_mut(&id).expect("node exists");
         let Some(paxos) = &mut node.paxos else { return };
         let mut effects = Vec::new();
         paxos.step(now, input, &mut effects);
@@ -110,7 +112,7 @@ impl Cluster {
         self.process_effects(id);
     }
 
-    /// Handles the effects that do not have to wait for the disk.
+    /// Processes a node's pending effects until one has to wait for the disk.
     fn process_effects(&mut self, id: NodeId) {
         while let Some(node) = self.nodes.get_mut(&id).filter(|node| !node.is_storing)
             && let Some(effect) = node.pending_effects.front().cloned()
@@ -124,7 +126,7 @@ impl Cluster {
                 Effect::Send { to, message } => self.send(id, to, &message),
                 Effect::Decided(value) => drop(self.decided.insert(value)),
             }
-            self.nodes.get_mut(&id).expect("a node").pending_effects.pop_front();
+            self.nodes.get_mut(&id).expect("node exists").pending_effects.pop_front();
         }
     }
 
@@ -135,7 +137,7 @@ impl Cluster {
         }
         let copies = if self.is_healed { 1 } else { self.rng.random_range(1..3) };
         for _ in 0..copies {
-            // Some messages arrive after their attempt is over.
+            // Some messages arrive after their attempt has timed out.
             let max_delay = if !self.is_healed && self.rng.random_range(0..8) == 0 { 20_000 } else { 300 };
             let after = self.rng.random_range(1..max_delay);
             self.push(after, Event::Deliver(from, to, body.clone()));
@@ -160,7 +162,7 @@ impl Cluster {
                     self.step(id, Input::Timer);
                 }
                 (_, Some(at)) if at <= until => {
-                    let (_, event) = self.events.pop_first().expect("an event");
+                    let (_, event) = self.events.pop_first().expect("queue is not empty");
                     self.now = self.now.max(at);
                     self.handle(event);
                 }
@@ -172,11 +174,11 @@ impl Cluster {
     fn handle(&mut self, event: Event) {
         match event {
             Event::Deliver(from, to, body) => {
-                let message = Message::decode_exact(body).expect("a message");
+                let message = Message::decode_exact(body).expect("decode message");
                 self.step(to, Input::Message { from, message });
             }
             Event::Stored(id, run_id) if self.run_ids[&id] == run_id => {
-                let node = self.nodes.get_mut(&id).expect("a node");
+                let node = self.nodes.get_mut(&id).expect("node exists");
                 if let Some(Effect::Store(state)) = node.pending_effects.pop_front() {
                     node.disk = state;
                 }
@@ -210,7 +212,7 @@ fn exactly_one_value_is_decided_under_faults() {
         assert!(cluster.decided.len() <= 1, "seed {seed}: {:?}", cluster.decided);
         early += cluster.decided.len();
         contended += usize::from(cluster.proposed.len() > 1);
-        // After the faults, every node that proposes something learns the decision.
+        // After the faults stop, every node that proposes a value learns the decision.
         cluster.is_healed = true;
         cluster.run_until(cluster.now + 30_000);
         let ids: Vec<NodeId> = cluster.nodes.keys().copied().collect();
@@ -219,15 +221,18 @@ fn exactly_one_value_is_decided_under_faults() {
         let all: Vec<_> =
             cluster.nodes.values().filter_map(|node| node.paxos.as_ref()?.decided().cloned()).collect();
         assert_eq!(cluster.decided.len(), 1, "seed {seed}: {:?}", cluster.decided);
-        assert!(cluster.proposed.is_superset(&cluster.decided), "seed {seed}: nobody wanted that");
-        assert_eq!(all.len(), cluster.nodes.len(), "seed {seed}: some never hear of it");
+        assert!(
+            cluster.proposed.is_superset(&cluster.decided),
+            "seed {seed}: the decided value was never proposed"
+        );
+        assert_eq!(all.len(), cluster.nodes.len(), "seed {seed}: some nodes did not learn the decision");
         assert!(all.iter().all(|value| cluster.decided.contains(value)), "seed {seed}");
     }
-    // Many runs must reach a decision in spite of the faults, and many must have rivals.
+    // Many runs must reach a decision despite the faults, and many must have competing proposers.
     assert!(early > 1_000 && contended > 1_000, "{early} {contended}");
 }
 
-/// A minority keeps proposing, but never decides.
+/// A minority of acceptors keeps retrying but never decides a value.
 #[test]
 fn minority_cannot_decide() {
     let mut cluster = Cluster::new(1);
@@ -240,14 +245,14 @@ fn minority_cannot_decide() {
     cluster.propose(NodeId(1));
     let mut messages = 0;
     while messages < 50 {
-        let (_, event) = cluster.events.pop_first().expect("it goes on trying");
+        let (_, event) = cluster.events.pop_first().expect("proposer keeps retrying");
         if let Event::Deliver(_, NodeId(3 | 4), _) = event {
             messages += 1;
         } else {
             cluster.handle(event);
         }
         let timer =
-            cluster.nodes[&NodeId(1)].paxos.as_ref().and_then(Paxos::next_timer).expect("it tries again");
+            cluster.nodes[&NodeId(1)].paxos.as_ref().and_then(Paxos::next_timer).expect("retry timer is set");
         if cluster.events.is_empty() {
             cluster.now = timer;
             cluster.step(NodeId(1), Input::Timer);
@@ -256,7 +261,6 @@ fn minority_cannot_decide() {
     assert!(cluster.decided.is_empty());
 }
 
-/// Promises of nodes that are not voters do not count.
 #[test]
 fn promises_from_non_acceptors_are_ignored() {
     let acceptors = [NodeId(1), NodeId(2), NodeId(3)];
@@ -265,7 +269,7 @@ fn promises_from_non_acceptors_are_ignored() {
     let mut effects = Vec::new();
     paxos.step(0, Input::Propose(Bytes::from_static(b"it")), &mut effects);
     let Some(Effect::Send { message: Message::Prepare(ballot), .. }) = effects.pop() else {
-        panic!("it asks")
+        panic!("expected a Prepare message")
     };
     for non_acceptor in 4..9 {
         let promise = Message::Promise { ballot, accepted: None };
@@ -276,7 +280,7 @@ fn promises_from_non_acceptors_are_ignored() {
     );
 }
 
-/// One of three nodes, whose messages the test handles itself.
+/// One of three Paxos nodes, whose messages the test delivers manually.
 struct ManualNode {
     paxos: Paxos<StdRng>,
     stored: AcceptorState,
@@ -307,14 +311,14 @@ impl ManualNode {
 
     fn propose(&mut self, value: &'static [u8]) -> Ballot {
         self.step(0, Input::Propose(Bytes::from_static(value)));
-        self.prepared_ballot().expect("it asks for promises")
+        self.prepared_ballot().expect("node sends Prepare")
     }
 
     fn receive(&mut self, from: u64, message: Message) {
         self.step(1, Input::Message { from: NodeId(from), message });
     }
 
-    /// The ballot for which the node requests promises.
+    /// Returns the ballot of the `Prepare` that the node sent in its last step.
     fn prepared_ballot(&self) -> Option<Ballot> {
         self.effects.iter().find_map(|effect| match effect {
             Effect::Send { message: Message::Prepare(ballot), .. } => Some(*ballot),
@@ -322,7 +326,7 @@ impl ManualNode {
         })
     }
 
-    /// The value that the node asks voters to accept.
+    /// Returns the value of the `Accept` that the node sent in its last step.
     fn proposed_value(&self) -> Option<Bytes> {
         self.effects.iter().find_map(|effect| match effect {
             Effect::Send { message: Message::Accept { value, .. }, .. } => Some(value.clone()),
@@ -353,7 +357,7 @@ fn proposer_adopts_value_of_highest_accepted_ballot() {
 fn ballot_is_not_reused_after_retry_or_crash() {
     let mut node = ManualNode::new(AcceptorState::default());
     let first = node.propose(b"one");
-    let second = node.time_out().expect("it tries again");
+    let second = node.time_out().expect("node retries");
     let third = ManualNode::new(node.stored).propose(b"another");
     assert!(first < second && second < third, "{first:?} {second:?} {third:?}");
 }
@@ -365,13 +369,13 @@ fn acceptor_completes_abandoned_proposal() {
     node.receive(3, Message::Accept { ballot, value: value.clone() });
     // This must also work after a restart.
     for mut node in [ManualNode::new(node.stored.clone()), node] {
-        let ballot = node.time_out().expect("it proposes by itself");
+        let ballot = node.time_out().expect("acceptor starts its own attempt");
         [2, 3].into_iter().for_each(|from| node.receive(from, Message::Promise { ballot, accepted: None }));
         assert_eq!(node.proposed_value(), Some(value.clone()));
     }
 }
 
-/// Before anybody was asked to accept a value, it can be withdrawn for certain. Afterwards it cannot.
+/// A proposal can be withdrawn safely only until the first `Accept` request for it is sent.
 #[test]
 fn withdraw_succeeds_only_before_accept_phase() {
     let mine = Bytes::from_static(b"mine");
@@ -385,9 +389,9 @@ fn withdraw_succeeds_only_before_accept_phase() {
     [2, 3].into_iter().for_each(|from| node.receive(from, Message::Promise { ballot, accepted: None }));
     assert_eq!(node.proposed_value(), Some(mine.clone()));
     assert!(!node.paxos.withdraw(&mine));
-    // Another value takes its place, if nobody has accepted it yet.
+    // A new proposal replaces the value if no acceptor has accepted it yet.
     node.step(1, Input::Propose(Bytes::from_static(b"nothing")));
-    let ballot = node.time_out().expect("it tries again");
+    let ballot = node.time_out().expect("node retries");
     [2, 3].into_iter().for_each(|from| node.receive(from, Message::Promise { ballot, accepted: None }));
     assert_eq!(node.proposed_value(), Some(Bytes::from_static(b"nothing")));
 }
@@ -396,7 +400,7 @@ fn withdraw_succeeds_only_before_accept_phase() {
 fn responses_to_earlier_ballot_are_ignored() {
     let mut node = ManualNode::new(AcceptorState::default());
     let old = node.propose(b"mine");
-    let new = node.time_out().expect("it tries again");
+    let new = node.time_out().expect("node retries");
     for from in [2, 3] {
         node.receive(from, Message::Promise { ballot: old, accepted: None });
         assert_eq!(node.proposed_value(), None);
@@ -427,7 +431,10 @@ fn message_encoding_matches_golden_file() {
     let mut lines: Vec<String> = messages.iter().map(|message| hex(message.to_bytes())).collect();
     lines.push(hex(AcceptorState { promised: ballot, accepted, last_round: 9 }.to_bytes()));
     let lines = lines.join("\n") + "\n";
-    assert!(lines == include_str!("golden/messages-1.txt"), "the format has changed; it is now\n{lines}");
+    assert!(
+        lines == include_str!("golden/messages-1.txt"),
+        "the message encoding has changed; it is now:\n{lines}"
+    );
     for message in messages {
         assert_eq!(Message::decode_exact(message.to_bytes()), Ok(message));
     }

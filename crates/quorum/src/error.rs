@@ -1,4 +1,4 @@
-//! How a request can fail: what happened, and whether anything may have changed.
+//! Error types for gets and puts, which report the cause and whether anything may have changed.
 
 use std::fmt;
 
@@ -7,38 +7,39 @@ use gramme_ring::NodeId;
 
 use crate::QuorumError;
 
-/// Why one replica did not do its part.
+/// The reason that one replica failed to serve a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ReplicaError {
-    /// It did not answer in time, or the connection broke after the request was sent. It may have done it.
+    /// The replica did not respond in time, or the connection broke after sending. The request may have been
+    /// executed.
     Timeout,
-    /// There is no connection to it, so it has done nothing.
+    /// There is no connection to the replica, so the request was not executed.
     Down,
-    /// It is overloaded and has done nothing. Busy is not down.
+    /// The replica is overloaded and did not execute the request. It is not considered down.
     Overloaded,
-    /// It cannot read or write its disk.
+    /// The replica cannot read or write its disk.
     Disk,
-    /// It takes no writes, because its disk is nearly full.
+    /// The replica rejects writes because its disk is nearly full.
     DiskFull,
-    /// It may lack acknowledged writes, so its copy does not count.
+    /// The replica may lack acknowledged writes, so it does not count toward quorums.
     Recovering,
-    /// It knows a later epoch of the partition.
+    /// The replica has a newer partition epoch than the request.
     StaleEpoch,
-    /// It does not own the partition.
+    /// The replica does not own the partition.
     NotOwner,
-    /// It refused the write: the stamp is too far ahead of its clock, or the writer's tenure is closed.
+    /// The replica rejected the write because its timestamp is too far in the future or its actor is retired.
     Rejected,
-    /// It has started, and other members have not yet confirmed that its data is not outdated.
+    /// The replica has restarted, and other members have not yet verified that its data was not rolled back.
     Unverified,
-    /// The object that it would have to store or send is too large.
+    /// The object is too large for the replica to store or send.
     TooLarge,
-    /// It runs a version that does not know the request.
+    /// The replica runs a version that does not support the request.
     Unsupported,
-    /// Its clock is far from the others'.
+    /// The replica's clock is skewed relative to the other nodes.
     ClockSkew,
-    /// It is a fallback, and its limit of hints for the owner is reached.
+    /// The replica is a fallback and has reached its hint limit for the owner.
     HintsFull,
-    /// It gave a reason that this version does not know.
+    /// The replica returned an error that this version does not recognize.
     Other,
 }
 
@@ -85,8 +86,10 @@ impl fmt::Display for ReplicaError {
 }
 
 impl ReplicaError {
-    /// Whether a fallback may stand in for a replica after this failure. Not if the replica is busy, since more load does
-    /// not help an overloaded cluster, and not if every other node would fail alike.
+    /// Returns `true` if a fallback may replace a replica that failed with this error.
+    ///
+    /// Overload does not qualify, because more requests do not help an overloaded cluster. Neither do errors
+    /// that every other node would also return.
     #[must_use]
     pub const fn allows_fallback(self) -> bool {
         match self {
@@ -109,14 +112,14 @@ impl ReplicaError {
     }
 }
 
-/// Too few replicas answered.
+/// Details of a request that did not reach its quorum.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct QuorumNotMet {
-    /// How many were needed.
+    /// The number of responses required.
     pub required: u8,
-    /// Replicas that answered, and count.
+    /// The quorum-eligible replicas that responded.
     pub responded: Vec<NodeId>,
-    /// Replicas that failed, and why. Replicas whose replies were outstanding are left out.
+    /// The replicas that failed, with their errors. Replicas with pending replies are not listed.
     pub failed: Vec<(NodeId, ReplicaError)>,
 }
 
@@ -126,10 +129,10 @@ gramme_base::structs! {
 
 impl fmt::Display for QuorumNotMet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // A request fails as soon as it must, while answers may be on their way.
-        write!(f, "{} needed, and {} had answered by then", self.required, self.responded.len())?;
+        // A request fails as soon as success is impossible, so responses may still be in flight.
+        write!(f, "{} required, {} responded", self.required, self.responded.len())?;
         if self.responded.len() >= usize::from(self.required) {
-            write!(f, ", but in too few zones, or not durably enough")?;
+            write!(f, ", but the zone or durability requirement was not met")?;
         }
         for (node, error) in &self.failed {
             write!(f, "; {node} {error}")?;
@@ -138,137 +141,151 @@ impl fmt::Display for QuorumNotMet {
     }
 }
 
-/// Tells the caller whether another node may succeed where this one failed, and whether it is safe to ask one.
+/// The retry category of an error: whether another node may succeed, and whether retrying is safe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RetryClass {
-    /// It has too much to do and did not begin.
+    /// The node is overloaded and did not start the request.
     Overloaded,
-    /// It failed, and nothing was changed. Another node may succeed.
+    /// The request failed and nothing was changed. Another node may succeed.
     Retryable,
-    /// Too few replicas answered, and something may have been changed.
+    /// The outcome is unknown: too few replicas responded, and the write may have been applied.
     Indeterminate,
-    /// The request itself is at fault: every node would refuse it.
+    /// The request is invalid, and every node would reject it.
     InvalidRequest,
 }
 
-/// Why a get has no answer. Nothing was changed.
+/// Error returned by a failed get. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GetError {
-    /// R or pr is out of range.
+    /// `r` or `pr` is out of range.
     #[error(transparent)]
     InvalidQuorum(#[from] QuorumError),
-    /// There is no such bucket type.
-    #[error("there is no bucket type '{0}'")]
+    /// The bucket type does not exist.
+    #[error("unknown bucket type '{0}'")]
     UnknownType(String),
-    /// The context to compare with is not one that this cluster gave out for this key.
+    /// A context in the request was not issued by this cluster for this key.
     #[error(transparent)]
     Context(#[from] ContextError),
-    /// Fewer replicas answered than needed. Try again, or ask for fewer.
-    #[error("too few replicas answered in time: {0}")]
+    /// Too few replicas responded. Retry, or use a smaller quorum.
+    #[error("too few replicas responded in time: {0}")]
     Unavailable(QuorumNotMet),
-    /// No replica that could be reached in time has all that the session has read or written. Try again, or read
-    /// without the session.
+    /// No replica reachable in time has all of the session's reads and writes. Retry, or read without the
+    /// session.
     #[error(
-        "no replica that could be reached in time has all that the session has read or written; try again, or \
-         read without the session"
+        "no replica that responded in time has all versions that the session has read or written; \
+         retry, or read without the session"
     )]
     SessionNotSatisfied,
-    /// Since its start, the node has heard no other clock, or a single one far from its own. So it cannot tell whether a
-    /// value of the key has expired. Ask another node.
+    /// The node cannot determine whether a value has expired because its clock is unconfirmed. Retry on
+    /// another node.
+    ///
+    /// Since it started, the node has observed either no other clock, or only one that is skewed relative to
+    /// its own.
     #[error(
-        "the clocks of the nodes are far apart, and this one cannot tell whether the value has expired; ask another \
-         node"
+        "cannot determine whether the value has expired because of clock skew between nodes; retry on \
+         another node"
     )]
     ClockSkew,
-    /// This node has too much to do. Try again later, or another node.
-    #[error("this node is overloaded and did not begin; try again later")]
+    /// The node is overloaded. Retry later or on another node.
+    #[error("this node is overloaded and did not start the request; try again later")]
     Overloaded,
-    /// The request for a page names no group, or too many keys.
+    /// The range query does not specify a key group, or requests too many keys.
     #[error(
-        "a page has 1 to 1,000 keys of one group: it needs a bucket of the type `grouped`, and a prefix with a /, such as ann/; \
-         `after` is a whole key of that group"
+        "invalid range query: it requires a bucket of type `grouped`, a prefix that contains a / (such \
+         as alice/) and a limit of 1 to 1,000 keys; `after` must be a complete key in the same group"
     )]
     InvalidRange,
-    /// The node gave a reason that this version does not know.
-    #[error("the node refused for a reason that this version does not know")]
+    /// The node returned an error that this version does not recognize.
+    #[error("the node returned an error that this version does not recognize")]
     Other,
 }
 
-/// Why a put is not acknowledged.
+/// Error returned by a put that was not acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PutError {
-    /// W, pw or dw is out of range. Nothing was changed.
+    /// `w`, `pw` or `dw` is out of range. Nothing was changed.
     #[error(transparent)]
     InvalidQuorum(#[from] QuorumError),
-    /// There is no such bucket type. Nothing was changed.
-    #[error("there is no bucket type '{0}'")]
+    /// The bucket type does not exist. Nothing was changed.
+    #[error("unknown bucket type '{0}'")]
     UnknownType(String),
-    /// The context is not one that this cluster gave out for this key. Nothing was changed.
+    /// The context was not issued by this cluster for this key. Nothing was changed.
     #[error(transparent)]
     Context(#[from] ContextError),
-    /// This request's number was used before, for another key. Nothing was changed.
-    #[error("this request's number was used before, for another key; nothing was changed")]
+    /// The request ID was already used for a different key. Nothing was changed.
+    #[error("the request ID was already used for a different key; nothing was changed")]
     RequestReused,
-    /// The value with its headers is not well formed. Nothing was changed.
-    #[error("the value with its headers is not well formed; nothing was changed")]
+    /// The value or its headers are malformed. Nothing was changed.
+    #[error("malformed value or headers; nothing was changed")]
     Content,
-    /// The write was decided on the key's present state, and refused. Nothing was changed.
+    /// The write was evaluated against the key's current state and rejected. Nothing was changed.
     #[error(transparent)]
     Rejected(#[from] MutationError),
-    /// The write depends on the present value, and too few replicas answered the read for it. Nothing was changed.
+    /// The write depends on the current value, and reading that value did not reach a quorum. Nothing was
+    /// changed.
     #[error(
-        "the write depends on the present value, and too few replicas answered in time: {0}; nothing was changed"
+        "the write depends on the current value, but too few replicas responded in time: {0}; nothing \
+         was changed"
     )]
     ReadQuorumNotMet(QuorumNotMet),
-    /// The value is over the node's limit. Nothing was changed.
-    #[error("the value is over the limit of {limit} bytes")]
+    /// The value exceeds the node's size limit. Nothing was changed.
+    #[error("the value exceeds the limit of {limit} bytes")]
     ValueTooLarge { limit: u64 },
-    /// Fewer replicas acknowledged than needed. The write may still be stored somewhere, and be seen later.
-    #[error("too few replicas acknowledged in time: {0}; the write may still be stored and seen later")]
+    /// Too few replicas acknowledged the write. It may still be stored and become visible later.
+    #[error(
+        "too few replicas acknowledged in time: {0}; the write may still be stored and become visible later"
+    )]
     Unavailable(QuorumNotMet),
-    /// The write was forwarded to a replica, and no reply came. It may be stored and seen later.
-    #[error("the write was handed to {0}, and no answer came; it may be stored and seen later")]
+    /// The write was forwarded to a replica that did not reply. It may still be stored and become visible
+    /// later.
+    #[error(
+        "the write was forwarded to {0}, which did not respond; it may still be stored and become visible later"
+    )]
     OutcomeUnknown(NodeId),
     /// No replica could be reached to coordinate the write. Nothing was changed.
-    #[error("no replica could take the write: {0}; nothing was changed")]
+    #[error("no replica could coordinate the write: {0}; nothing was changed")]
     NoCoordinator(QuorumNotMet),
-    /// This node has too much to do. Nothing was changed.
-    #[error("this node is overloaded and did not begin; try again later")]
+    /// The node is overloaded. Nothing was changed.
+    #[error("this node is overloaded and did not start the request; try again later")]
     Overloaded,
     /// The coordinator's disk is nearly full. Nothing was changed.
-    #[error("the node's disk is nearly full and it takes no writes; nothing was changed")]
+    #[error("the node's disk is nearly full, so it rejects writes; nothing was changed")]
     DiskFull,
-    /// The coordinator could not read what it holds of the key. Nothing was changed.
-    #[error("the node could not read its disk; nothing was changed")]
+    /// The coordinator could not read the key's state from its disk. Nothing was changed.
+    #[error("the node could not read from its disk; nothing was changed")]
     Disk,
-    /// The coordinator's clock is far from the others', and the write goes by the clock: its bucket shows the last
-    /// writer, or its value expires. Nothing was changed.
+    /// The coordinator's clock is skewed, and the write depends on the clock. Nothing was changed.
+    ///
+    /// This applies to last-write-wins buckets and to values that expire.
     #[error(
-        "the node's clock is far from the other nodes', and this write goes by the clock: its bucket shows the last \
-         writer, or its value expires; nothing was changed"
+        "the node's clock is skewed relative to the other nodes, and this write depends on the clock \
+         (last-write-wins bucket or expiring value); nothing was changed"
     )]
     ClockSkew,
-    /// The bucket's property `read_only` is set. Nothing was changed.
+    /// The bucket's `read_only` property is set. Nothing was changed.
     #[error(
-        "the bucket is read-only; nothing was changed. Its property `read_only` lets it be written again"
+        "the bucket is read-only; nothing was changed. Set its `read_only` property to false to allow writes"
     )]
     ReadOnly,
-    /// The node gave a reason that this version does not know. The write may be stored and seen later.
-    #[error("the node refused for a reason that this version does not know; it may be stored and seen later")]
+    /// The node returned an error that this version does not recognize. The write may still be stored.
+    #[error(
+        "the node returned an error that this version does not recognize; the write may still be stored \
+         and become visible later"
+    )]
     Other,
 }
 
-/// Why a context is refused. A write with it would not have changed anything.
+/// Error returned if a client's causal context is rejected. A write with such a context changes nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ContextError {
-    /// Not a context at all.
-    #[error("this is not a context that a read or write gave out")]
+    /// The bytes are not a valid context.
+    #[error("malformed context; use a context that a read or write returned")]
     Malformed,
-    /// Sealed under a secret that is no longer known.
-    #[error("the context was sealed under a secret that is no longer known; read again")]
+    /// The context was signed with a secret that the cluster no longer has.
+    #[error("the context was signed with an expired secret; read the key again")]
     Expired,
-    /// The seal does not fit the context and key.
-    #[error("the context was not given out for this key")]
+    /// The signature does not match the context and key.
+    #[error("the context was not issued for this key")]
     InvalidSignature,
 }
 
@@ -307,7 +324,7 @@ gramme_base::enums! {
 }
 
 impl ContextError {
-    /// A stable name, the same in every interface.
+    /// Returns the stable error code, which is the same in every client interface.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
@@ -319,7 +336,7 @@ impl ContextError {
 }
 
 impl GetError {
-    /// Whose fault it is.
+    /// Returns the error's retry category, which indicates whether another node may succeed.
     #[must_use]
     pub const fn retry_class(&self) -> RetryClass {
         match self {
@@ -333,7 +350,7 @@ impl GetError {
         }
     }
 
-    /// A stable name, the same in every interface.
+    /// Returns the stable error code, which is the same in every client interface.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
@@ -368,7 +385,8 @@ impl From<GetError> for PutError {
 }
 
 impl PutError {
-    /// Whose fault it is.
+    /// Returns the error's retry category, which indicates whether another node may succeed and a retry is
+    /// safe.
     #[must_use]
     pub const fn retry_class(&self) -> RetryClass {
         match self {
@@ -390,7 +408,7 @@ impl PutError {
         }
     }
 
-    /// A stable name, the same in every interface.
+    /// Returns the stable error code, which is the same in every client interface.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {

@@ -1,17 +1,20 @@
-//! A get: asks all, answers at R, collects late replies, and lists repairs.
+//! The state machine of a quorum read: queries all replicas, responds at R, collects late replies, and lists
+//! read repairs.
 //!
-//! A fallback has only the writes since it began to stand in for an owner. So an empty answer is only given if an owner has
-//! replied that the key has no versions.
+//! A fallback has only the writes since it started to act for an owner. An empty result is therefore returned
+//! only if an owner has replied that the key has no versions.
 //!
-//! If an owner lacks a version that another one returns, it has not seen it yet, or has seen it replaced. The replacement
-//! may be forgotten by now: a tombstone and its context are reclaimed once every owner has seen them. A slow reply would
-//! then bring a deleted value back. So before the client is answered, each owner is asked once for the fate of the versions
-//! that it lacks. A version that the owner has seen and does not hold was replaced, perhaps a moment ago. So the versions
-//! that the owner holds now become part of the answer. They cause no further questions. The other replies are older, and no
-//! owner can have forgotten a version that this one had not seen, unless it has expired.
+//! If an owner lacks a version that another replica returns, it has either not seen the version yet or has
+//! seen it superseded. The superseding version may no longer exist, because a tombstone and its context are
+//! garbage-collected once every owner has seen them. A delayed reply would then resurrect a deleted value.
+//! Before responding to the client, the coordinator therefore sends each owner one *dot query* for the
+//! versions that it lacks. A version that the owner has seen but does not hold was superseded, possibly very
+//! recently, so the owner's current versions become part of the result. These versions cause no further
+//! queries: the other replies are older, and no owner can have collected a version that this owner had not
+//! seen, unless it has expired.
 //!
-//! Only one owner has to send a large value. The others may withhold it, and only list their versions. If no reply contains
-//! the value, it is requested from one of them, for the client or for a repair.
+//! Only one owner has to send a large value. The others may omit it and list only their versions. If no reply
+//! contains the value, it is fetched from one of them, for the client or for read repair.
 
 use std::sync::Arc;
 
@@ -23,81 +26,87 @@ use gramme_vclock::{Context, Dot};
 use crate::tracker::{Participant, QuorumTracker, ResponseState};
 use crate::{QuorumNotMet, QuorumSets, ReplicaError, ReplicaPosition};
 
-/// One replica's reply.
+/// One replica's reply to a get.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GetReply {
-    /// All versions that it holds. An empty object if there are none.
+    /// All versions that the replica holds, or an empty object if it has none.
     Object(Arc<Object>),
-    /// The versions of a copy that does not count, and why. They are merged into the answer.
+    /// The versions of a replica that is not quorum-eligible, with the reason. They are still merged into the
+    /// result.
     Ineligible(Arc<Object>, ReplicaError),
-    /// A failure. A disk error belongs here, and is never an empty object.
+    /// The replica failed. A disk error must be reported here, never as an empty object.
     Failed(ReplicaError),
 }
 
-/// Next action after a reply.
+/// The action that the coordinator of a get must take after an event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GetAction {
-    /// Wait for more.
+    /// Wait for more replies.
     Wait,
-    /// Ask these owners for the fate of versions that they do not hold, see [`GetFsm::on_dots_checked`].
+    /// Ask these owners whether the versions that they lack were superseded. See [`GetFsm::on_dots_checked`].
     CheckDots(Vec<DotQuery>),
-    /// Ask these replicas for values that they withheld, see [`GetFsm::on_values`]. Call
-    /// [`GetFsm::on_value_timeout`] a little later, since others may have them.
+    /// Fetch omitted values from these replicas. See [`GetFsm::on_values`].
+    ///
+    /// Call [`GetFsm::on_value_timeout`] after a short delay, so that other replicas can be tried.
     FetchValues(Vec<DotQuery>),
-    /// All replies so far withhold a value that another replica may still send. Call [`GetFsm::on_value_timeout`] a
-    /// little later.
+    /// Wait for a value that all replies so far have omitted but a pending reply may contain.
+    ///
+    /// Call [`GetFsm::on_value_timeout`] after a short delay.
     WaitForValue,
-    /// Answer the client with the merged replies.
+    /// Respond to the client with the merged replies.
     ReplicaResponse(Object),
-    /// All replicas have answered, and a version that the client's session needs is missing. Ask others, or ask again later.
+    /// All replicas have replied, but a version that the session requires is missing. Query other nodes or
+    /// retry later.
     SessionNotSatisfied,
-    /// Answer the client that the get has failed.
+    /// Report to the client that the get failed.
     Fail(QuorumNotMet),
-    /// Every replica answered or failed. Take [`GetFsm::read_repairs`], and forget the request.
+    /// Every replica has replied or failed. Send the [`GetFsm::read_repairs`] and discard the request.
     Finished,
 }
 
-/// The additional parts of a replica's reply.
+/// Optional metadata in a replica's reply to a get: session coverage and omitted values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplyExtras {
-    /// The part of the session that it has merged or overwritten.
+    /// The part of the session's context that the replica has merged or seen superseded.
     pub seen: Context,
-    /// Versions whose values were left out.
+    /// The versions whose values the reply omits.
     pub omitted: Vec<Dot>,
 }
 
-/// A question to a replica: the fate of versions that it lacks, or the values that it withheld.
+/// A follow-up request to a replica, to check whether versions were superseded or to fetch their omitted
+/// values.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DotQuery {
     pub node: NodeId,
     pub dots: Vec<Dot>,
 }
 
-/// A repair for a replica that lacks versions.
+/// A read repair to send to a replica with stale versions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadRepair {
     pub node: NodeId,
-    /// The seat that it was asked for.
+    /// The replica position for which the node was queried.
     pub position: ReplicaPosition,
-    /// The state to merge.
+    /// The state that the replica must merge.
     pub object: Object,
 }
 
 #[derive(Clone, Debug)]
 struct ReplicaResponse {
     object: Arc<Object>,
-    /// Why the copy does not count towards R, if it does not.
+    /// The reason that the replica does not count toward R, or `None` if it is quorum-eligible.
     ineligible: Option<ReplicaError>,
-    /// The part of the session that this replica has merged or overwritten.
+    /// The part of the session's context that this replica has merged or seen superseded.
     seen: Option<Box<Context>>,
-    /// Versions that it holds, and sent without their values.
+    /// The versions that the replica holds but sent without their values.
     omitted: Vec<Dot>,
-    /// The versions that it was asked about.
+    /// The versions already included in a dot query or value fetch to this replica.
     queried: Vec<Dot>,
-    /// How many questions it has not answered yet: about the fate of versions, and for values.
+    /// The number of pending dot queries to this replica. `pending_fetches` counts pending value fetches.
     pending_queries: u8,
     pending_fetches: u8,
-    /// Versions that it has seen replaced. They are dropped with the answer if the replica fails later.
+    /// The versions that this replica reported as superseded. Discarded with its response if the replica
+    /// fails later.
     superseded: Vec<Dot>,
 }
 
@@ -117,12 +126,13 @@ impl ReplicaResponse {
         }
     }
 
-    /// Whether a question to it has no answer yet.
+    /// Returns `true` if a request of the given kind (value fetch or dot query) to this replica is pending.
     const fn has_pending(&self, is_value_fetch: bool) -> bool {
         if is_value_fetch { self.pending_fetches > 0 } else { self.pending_queries > 0 }
     }
 
-    /// Takes the answer to an open question: what the replica holds now, with all values, and what it has seen replaced.
+    /// Merges the reply to a dot query or value fetch: the replica's current versions and the superseded
+    /// dots.
     fn merge_reply(
         &mut self,
         object: &Object,
@@ -141,18 +151,18 @@ impl ReplicaResponse {
     }
 }
 
-/// Whether to wait for a value that others have withheld.
+/// The state of a get's wait for a value that the replies so far have omitted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ValueWait {
-    /// The wait has not begun.
+    /// The wait has not started.
     NotStarted,
-    /// It may come unasked.
+    /// The value may still arrive in a pending reply.
     Waiting,
-    /// The wait is over: the value is requested.
+    /// The wait has timed out, so the value is fetched explicitly.
     Expired,
 }
 
-/// One get in progress.
+/// The state machine that coordinates one quorum read.
 ///
 /// ```
 /// use gramme_object::Object;
@@ -160,25 +170,26 @@ enum ValueWait {
 /// use gramme_ring::NodeId;
 /// let mut get = GetFsm::new(&QuorumSets::single(vec![NodeId(1), NodeId(2), NodeId(3)], 2), 0);
 /// assert_eq!(get.on_reply(NodeId(1), GetReply::Object(Object::new().into())), GetAction::Wait);
-/// let verdict = get.on_reply(NodeId(3), GetReply::Object(Object::new().into()));
-/// assert_eq!(verdict, GetAction::ReplicaResponse(Object::new()));
+/// let action = get.on_reply(NodeId(3), GetReply::Object(Object::new().into()));
+/// assert_eq!(action, GetAction::ReplicaResponse(Object::new()));
 /// ```
 #[derive(Clone, Debug)]
 pub struct GetFsm {
-    /// How many owners must answer.
+    /// The number of owners (primaries) that must respond.
     pr: u8,
     tracker: QuorumTracker<ReplicaResponse>,
-    /// What the client's session has read or written.
+    /// The versions that the client's session has read or written.
     session: Context,
-    /// Versions that came with the answer to a question. No replica is asked about them.
+    /// The versions first seen in replies to follow-up requests. They never trigger another dot query.
     from_queries: Vec<Dot>,
     value_wait: ValueWait,
-    /// Whether it is too late for questions.
+    /// Whether the deadline has passed, after which no follow-up requests are sent.
     deadline_passed: bool,
 }
 
 impl GetFsm {
-    /// A get over these sets. Each must reach its own R, and `primaries` owners must answer.
+    /// Creates a get over the given replica sets. Each set must reach its own R, and `pr` owners must
+    /// respond.
     #[must_use]
     pub fn new(sets: &QuorumSets, pr: u8) -> Self {
         let (session, from_queries) = (Context::new(), Vec::new());
@@ -192,70 +203,74 @@ impl GetFsm {
         }
     }
 
-    /// Sets how many more fallbacks may stand in for owners. The default is none.
+    /// Sets the number of additional fallbacks that may replace failed owners. The default is 0.
     pub fn allow_fallbacks(&mut self, count: u8) {
         self.tracker.allow_fallbacks(count);
     }
 
-    /// Requires that the answer contains each version in `session`, or its replacement.
+    /// Requires the result to contain or supersede each version in `session`.
     pub fn require_session(&mut self, session: Context) {
         self.session = session;
     }
 
-    /// Adds a node whose reply may satisfy the session, but does not count. Returns false if it was already asked.
+    /// Adds a node whose reply can satisfy the session but does not count toward R.
+    ///
+    /// Returns `false` if the node is already a participant.
     pub fn add_observer(&mut self, node: NodeId) -> bool {
         self.tracker.add_observer(node)
     }
 
-    /// No further fallback is available. Fails the request if it needed one.
+    /// Records that no more fallbacks are available, and fails the get if it cannot succeed without one.
     pub fn on_no_fallback(&mut self) -> GetAction {
         self.tracker.allow_fallbacks(0);
         self.next_action()
     }
 
-    /// The next seat that needs a fallback, if one may still be added.
+    /// Returns the next replica position that needs a fallback, if the fallback limit allows one.
     #[must_use]
     pub fn next_unfilled(&self) -> Option<ReplicaPosition> {
         self.tracker.next_unfilled(needs_fallback)
     }
 
-    /// The seat for which a replica is asked.
+    /// Returns the replica position for which `node` is queried.
     #[must_use]
     pub fn position_of(&self, node: NodeId) -> Option<ReplicaPosition> {
         self.tracker.position_of(node)
     }
 
-    /// Assigns a fallback to a seat, to be asked like an owner. Returns false if the node is an owner, already has a seat of
-    /// this set, or exceeds the limit of fallbacks.
+    /// Assigns a fallback to a replica position, to be queried like an owner.
+    ///
+    /// Returns `false` if the node is an owner, already has a position in this set, or would exceed the
+    /// fallback limit.
     pub fn assign_fallback(&mut self, position: ReplicaPosition, node: NodeId) -> bool {
         self.tracker.assign_fallback(position, node)
     }
 
-    /// Owners that have answered with a copy that counts.
+    /// Returns the number of quorum-eligible owners that have responded.
     #[must_use]
     pub fn owners_responded(&self) -> u8 {
-        // At most as many as there are slots.
+        // The count is at most the number of replica positions, so it fits.
         self.count_owners(is_eligible) as u8
     }
 
-    /// Whether the client has its answer.
+    /// Returns `true` if the result has been reported to the client.
     #[must_use]
     pub const fn has_responded(&self) -> bool {
         self.tracker.responded
     }
 
-    /// The replicas to ask, each once.
+    /// Returns the replicas to query, without duplicates.
     pub fn participants(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.tracker.nodes()
     }
 
-    /// Whether this replica is an owner, not a fallback or a witness.
+    /// Returns `true` if `node` takes part as an owner, not as a fallback or observer.
     #[must_use]
     pub fn is_owner(&self, node: NodeId) -> bool {
         self.tracker.participants.iter().any(|participant| participant.node == node && participant.is_owner)
     }
 
-    /// Whether no reply and no answer to a question is outstanding.
+    /// Returns `true` if no replies, dot queries or required value fetches are pending.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.tracker.is_complete()
@@ -263,18 +278,18 @@ impl GetFsm {
             && (!self.is_fetching() || self.has_values())
     }
 
-    /// Whether this replica's reply is outstanding.
+    /// Returns `true` if the reply from `node` is pending.
     #[must_use]
     pub fn is_pending(&self, node: NodeId) -> bool {
         self.tracker.is_pending(node)
     }
 
-    /// Takes a reply. Ignores a second reply of a replica, and one of a node that was not asked.
+    /// Handles a replica's reply. Duplicate replies and replies from non-participants are ignored.
     pub fn on_reply(&mut self, from: NodeId, reply: GetReply) -> GetAction {
         self.on_reply_with(from, reply, ReplyExtras::default())
     }
 
-    /// The same for a reply with additional parts.
+    /// Handles a replica's reply together with its session coverage and omitted values.
     pub fn on_reply_with(&mut self, from: NodeId, reply: GetReply, extras: ReplyExtras) -> GetAction {
         let state = match reply {
             GetReply::Object(object) => ResponseState::Ok(ReplicaResponse::new(object, None, extras)),
@@ -286,8 +301,10 @@ impl GetFsm {
         if self.tracker.record_response(from, state) { self.next_action() } else { GetAction::Wait }
     }
 
-    /// An owner's answer to a question about versions: its present versions, and those in question that it has seen and no
-    /// longer holds. Used even if the owner's copy does not count.
+    /// Handles an owner's reply to a dot query.
+    ///
+    /// `reply` holds the owner's current versions, and `superseded` the queried dots that it has seen but no
+    /// longer holds. The reply is used even if the owner is not quorum-eligible.
     pub fn on_dots_checked(&mut self, from: NodeId, reply: GetReply, superseded: &[Dot]) -> GetAction {
         self.on_extras(from, reply, superseded, false)
     }
@@ -308,7 +325,7 @@ impl GetFsm {
         };
         match &mut participant.response {
             Some(ResponseState::Ok(response)) if response.has_pending(is_value_fetch) => match reply {
-                // Without this answer its first reply does not count either.
+                // If the follow-up fails, the replica's first reply no longer counts toward R.
                 GetReply::Failed(failure) => abandon(participant, failure),
                 GetReply::Object(object) => response.merge_reply(&object, superseded, None, is_value_fetch),
                 GetReply::Ineligible(object, reason) => {
@@ -333,7 +350,8 @@ impl GetFsm {
         }
     }
 
-    /// Discounts a replica's copy. Its versions stay in the answer, but it no longer counts towards R.
+    /// Excludes a replica's reply from the quorum. Its versions remain in the result but no longer count
+    /// toward R.
     pub fn exclude(&mut self, node: NodeId, reason: ReplicaError) -> GetAction {
         match self.response_mut(node).filter(|response| response.ineligible.is_none()) {
             Some(response) => response.ineligible = Some(reason),
@@ -342,7 +360,7 @@ impl GetFsm {
         self.next_action()
     }
 
-    /// The deadline has passed. Replicas that have not answered are silent.
+    /// Handles the request's deadline. Replicas that have not replied are marked as timed out.
     pub fn on_deadline(&mut self) -> GetAction {
         self.tracker.on_deadline();
         self.deadline_passed = true;
@@ -350,7 +368,8 @@ impl GetFsm {
         self.next_action()
     }
 
-    /// Gives up open questions, except for values that another replica has sent.
+    /// Abandons pending follow-up requests, except for fetches of values that another replica has already
+    /// sent.
     fn abandon_queries(&mut self) {
         let has_values = self.has_values();
         let is_outstanding = |participant: &&mut Participant<ReplicaResponse>| {
@@ -361,10 +380,10 @@ impl GetFsm {
         }
     }
 
-    /// A repair for each owner whose versions differ from the merged replies.
+    /// Returns a read repair for each owner whose versions differ from the merged replies.
     #[must_use]
     pub fn read_repairs(&self) -> Vec<ReadRepair> {
-        // Almost always all agree, and nothing is built. If a value is missing, the repair is left to anti-entropy.
+        // Fast path: replicas usually agree. If a value is missing, leave the repair to anti-entropy.
         if self.replicas_agree() || !self.has_values() {
             return Vec::new();
         }
@@ -423,7 +442,8 @@ impl GetFsm {
         GetAction::Wait
     }
 
-    /// The client has its answer, but a repair may still need a value.
+    /// Returns the next action after the client has its response. Read repair may still need to fetch a
+    /// value.
     fn action_after_response(&mut self) -> GetAction {
         if !self.is_complete() {
             return GetAction::Wait;
@@ -434,7 +454,7 @@ impl GetFsm {
         GetAction::FetchValues(self.value_queries())
     }
 
-    /// Whether the replies contain each version that the session has read or written, or its replacement.
+    /// Returns `true` if the replies contain or supersede every version that the session has read or written.
     fn satisfies_session(&self) -> bool {
         if self.session.is_empty() {
             return true;
@@ -447,19 +467,20 @@ impl GetFsm {
         covered.includes(&self.session) || planted!(IgnoreSession)
     }
 
-    /// Whether a question about versions has no answer yet.
+    /// Returns `true` if a dot query to any owner is pending.
     fn has_pending_queries(&self) -> bool {
         self.tracker.participants.iter().any(has_pending_query)
     }
 
-    /// Whether all replies so far have the same versions.
+    /// Returns `true` if all replies so far have the same versions.
     fn replicas_agree(&self) -> bool {
         let mut objects = self.objects();
         let Some(first) = objects.next() else { return true };
         objects.all(|object| object.versions().dots().eq(first.versions().dots()))
     }
 
-    /// The questions that owners must still be asked, each version once.
+    /// Returns the dot queries to send and marks them as pending. Each owner is queried once per version that
+    /// it lacks.
     fn dot_queries(&mut self) -> Vec<DotQuery> {
         if self.replicas_agree() {
             return Vec::new();
@@ -527,7 +548,7 @@ impl GetFsm {
                 merged.merge(object);
             }
         });
-        // The context still covers these versions, so a repair drops them where they are live.
+        // The context still covers the superseded versions, so read repair removes them where they are live.
         if self.responses().any(|(_, response)| !response.superseded.is_empty()) {
             let is_dead = |dot| self.responses().any(|(_, response)| response.superseded.contains(&dot));
             merged.versions_mut().retain(|dot, _| !is_dead(dot));
@@ -536,7 +557,7 @@ impl GetFsm {
     }
 
     fn quorum_not_met(&self) -> QuorumNotMet {
-        // If only fallbacks have answered, none of them counts as an answer.
+        // If only fallbacks have replied, none of them is reported as a response.
         let has_owner = self.count_owners(is_eligible) > 0;
         let mut not_met = self.tracker.quorum_not_met(
             |participant| is_eligible(participant.response.as_ref()) && (has_owner || participant.is_owner),
@@ -552,12 +573,12 @@ impl GetFsm {
         not_met
     }
 
-    /// A replica's answer to a request for values: its present versions, with all values.
+    /// Handles a replica's reply to a value fetch, which contains its current versions with all values.
     pub fn on_values(&mut self, from: NodeId, reply: GetReply, superseded: &[Dot]) -> GetAction {
         self.on_extras(from, reply, superseded, true)
     }
 
-    /// Ends the wait for a value, requested or not, and requests it from another replica.
+    /// Handles a timeout while waiting for an omitted value, and fetches the value from another replica.
     pub fn on_value_timeout(&mut self) -> GetAction {
         self.value_wait = ValueWait::Expired;
         if self.deadline_passed || self.is_complete() {
@@ -572,7 +593,7 @@ impl GetFsm {
         }
     }
 
-    /// Whether to wait for a value that may come unasked.
+    /// Returns a wait action if an omitted value may still arrive in a pending reply.
     fn wait_for_value(&mut self) -> Option<GetAction> {
         let may_arrive = !self.deadline_passed && !self.tracker.is_complete();
         let action = match self.value_wait {
@@ -586,14 +607,14 @@ impl GetFsm {
         may_arrive.then_some(action)
     }
 
-    /// Whether no merged version lacks its value.
+    /// Returns `true` if the value of every merged version has been received.
     fn has_values(&self) -> bool {
         planted!(ReturnOmitted)
             || self.responses().all(|(_, response)| response.omitted.is_empty())
             || self.missing_values().is_empty()
     }
 
-    /// Versions whose value was withheld by every replica that holds them.
+    /// Returns the versions whose values were omitted by every replica that holds them.
     fn missing_values(&self) -> Vec<Dot> {
         let has_value = |response: &ReplicaResponse, dot| {
             response.object.versions().is_live(dot) && !response.omitted.contains(&dot)
@@ -602,7 +623,8 @@ impl GetFsm {
         self.merged().versions().dots().filter(is_missing).collect()
     }
 
-    /// Requests each missing value from one replica that withheld it and was not asked yet.
+    /// Returns a fetch for each missing value, addressed to one replica that omitted it and has not been
+    /// queried for it.
     fn value_queries(&mut self) -> Vec<DotQuery> {
         let mut missing = self.missing_values();
         let mut queries = Vec::new();
@@ -621,7 +643,8 @@ impl GetFsm {
         queries
     }
 
-    /// Drops the reply of a replica that has lost a withheld value, and has no replacement for it.
+    /// Marks a replica as failed if it could neither supply an omitted value nor report that it was
+    /// superseded.
     fn fail_if_value_lost(&mut self, node: NodeId) {
         let participants =
             self.tracker.participants.iter_mut().filter(|participant| participant.node == node);
@@ -630,7 +653,7 @@ impl GetFsm {
         }
     }
 
-    /// Whether a request for values has no answer yet.
+    /// Returns `true` if a value fetch is pending.
     fn is_fetching(&self) -> bool {
         self.responses().any(|(_, response)| response.pending_fetches > 0)
     }
@@ -640,7 +663,9 @@ fn has_pending_query(participant: &Participant<ReplicaResponse>) -> bool {
     matches!(&participant.response, Some(ResponseState::Ok(response)) if response.pending_queries > 0)
 }
 
-/// Drops the reply of a replica that leaves a question open. Keeps it if it does not count and withholds no value.
+/// Marks a replica as failed because it did not complete a follow-up request.
+///
+/// The first reply is kept if the replica is not quorum-eligible anyway and omitted no values.
 fn abandon(participant: &mut Participant<ReplicaResponse>, failure: ReplicaError) {
     match &mut participant.response {
         Some(ResponseState::Ok(response)) if response.ineligible.is_some() && response.omitted.is_empty() => {
@@ -661,7 +686,7 @@ fn is_eligible(state: Option<&ResponseState<ReplicaResponse>>) -> bool {
     matches!(state, Some(ResponseState::Ok(response)) if response.ineligible.is_none())
 }
 
-/// Whether a replica holds a version whose value it has not sent.
+/// Returns `true` if the replica holds a version whose value it has not sent.
 fn has_omitted_values(participant: &Participant<ReplicaResponse>) -> bool {
     matches!(&participant.response, Some(ResponseState::Ok(response)) if !response.omitted.is_empty())
 }

@@ -15,7 +15,7 @@ pub use put::{Ack, ActorEpoch, PutAction, PutFsm, PutRequirements, Receipt};
 pub use quorum::{Quorum, QuorumError};
 pub use tracker::{MAX_REPLICAS, QuorumSets, ReplicaPosition, ReplicaSet, ZoneRequirement};
 
-// Public signatures have types of these.
+// Re-exported because their types appear in public signatures.
 pub use bytes;
 pub use gramme_object;
 pub use gramme_ring;

@@ -1,42 +1,43 @@
-//! The options of reads and of writes: one struct for each, shared by the client interfaces and the coordinator.
+//! Per-request options for reads and writes, shared by the client interfaces and the coordinator.
 
 use bytes::Bytes;
 
 use crate::Quorum;
 
-/// Options of a read. The bucket decides unset ones.
+/// Options for a read. Unset options default to the bucket's properties.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GetOptions {
-    /// R: how many replicas must answer.
+    /// The number of replicas that must respond (R).
     pub r: Quorum,
-    /// How many of them must be owners.
+    /// The number of responding replicas that must be owners (primaries).
     pub pr: Quorum,
-    /// How long the client waits, in milliseconds.
+    /// The request timeout, in milliseconds.
     pub timeout_ms: u32,
-    /// Whether fallbacks may stand in for owners. `None` as the bucket says.
+    /// Whether fallbacks may replace owners (sloppy quorum). `None` uses the bucket's setting.
     pub sloppy: Option<bool>,
-    /// Contexts of this key from earlier answers. The answer must have everything that they cover.
+    /// Contexts from the session's earlier responses for this key. The result must include everything that
+    /// they cover.
     pub session: Vec<Bytes>,
-    /// In how many zones replicas must answer. 0 or 1 for any.
+    /// The number of zones from which replicas must respond. 0 or 1 means no requirement.
     pub zones: u8,
 }
 
-/// Options of a write. The bucket decides unset ones.
+/// Options for a write. Unset options default to the bucket's properties.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PutOptions {
-    /// W: how many replicas must acknowledge.
+    /// The number of replicas that must acknowledge the write (W).
     pub w: Quorum,
-    /// How many of them must be owners.
+    /// The number of acknowledging replicas that must be owners (primaries).
     pub pw: Quorum,
-    /// How many of them must have synced it to their disks.
+    /// The number of acknowledging replicas that must have synced the write to disk.
     pub dw: Quorum,
-    /// How long the client waits, in milliseconds.
+    /// The request timeout, in milliseconds.
     pub timeout_ms: u32,
-    /// Whether the answer contains what is stored.
+    /// Whether the response includes the stored object.
     pub return_body: bool,
-    /// Whether fallbacks may stand in for owners. `None` as the bucket says.
+    /// Whether fallbacks may replace owners (sloppy quorum). `None` uses the bucket's setting.
     pub sloppy: Option<bool>,
-    /// In how many zones the write must be acknowledged. 0 or 1 for any.
+    /// The number of zones in which the write must be acknowledged. 0 or 1 means no requirement.
     pub zones: u8,
 }
 

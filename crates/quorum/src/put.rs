@@ -1,4 +1,6 @@
-//! A put: counts acknowledgements until W, but never one of a replica that is known to have lost its disk.
+//! The state machine of a quorum write, which counts acknowledgments up to W.
+//!
+//! An acknowledgment never counts if the replica is known to have lost its disk since.
 
 use gramme_base::planted;
 use gramme_ring::NodeId;
@@ -7,58 +9,61 @@ use gramme_vclock::Actor;
 use crate::tracker::{Participant, QuorumTracker, ResponseState};
 use crate::{QuorumNotMet, QuorumSets, ReplicaError, ReplicaPosition};
 
-/// A period in which a node writes to a partition as one actor. A later tenure ends the earlier ones.
+/// A period during which a node writes to a partition under one actor ID. A later actor epoch ends all
+/// earlier ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ActorEpoch {
-    /// The actor that it writes as; `None` while unknown.
+    /// The actor ID that the node writes under, or `None` if it is unknown.
     pub actor: Option<Actor>,
-    /// The start time, in microseconds of the node's clock. Later tenures always have later times.
+    /// The start time, in microseconds on the node's clock. Later actor epochs always have later start times.
     pub started_at_us: u64,
 }
 
 gramme_base::structs! { ActorEpoch { actor: Option<Actor>, started_at_us: u64 } }
 
-/// One replica's acknowledgement.
+/// One replica's acknowledgment of a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ack {
     pub node: NodeId,
-    /// The replica's zone, as a number.
+    /// The numeric ID of the replica's zone.
     pub zone: u16,
-    /// Whether the write survives a loss of power there.
+    /// Whether the replica has synced the write to disk, so that it survives a power loss.
     pub synced: bool,
-    /// The replica's tenure on the partition.
+    /// The replica's current actor epoch for the partition.
     pub actor_epoch: ActorEpoch,
-    /// The tenures of the other members, as far as this replica knows them.
+    /// The latest actor epochs of the other members that this replica has observed.
     pub known_epochs: Vec<(NodeId, ActorEpoch)>,
 }
 
-/// A put's needs beyond W of each set.
+/// The `pw` and `dw` thresholds that a put must meet in addition to W.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PutRequirements {
-    /// Acknowledgements of owners, for each set, since the sets may have different numbers of owners.
+    /// The required number of owner acknowledgments for each replica set. The sets may differ in size.
     pub pw: [u8; 2],
-    /// Synced acknowledgements, for each set.
+    /// The required number of synced acknowledgments in each replica set.
     pub dw: u8,
 }
 
-/// The acknowledgements known when a put was answered. While the partition moves, each number is the smaller of those of the
-/// old and the new owners, since a reader asks only one set.
+/// A summary of the acknowledgments that a put had received when it responded to the client.
+///
+/// During a partition transfer, each count is the minimum over the old and new owners, because a read queries
+/// only one of the sets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Receipt {
-    /// Acknowledgements that count.
+    /// The number of acknowledgments that count toward the quorum.
     pub acks: u8,
-    /// How many of them are owners'.
+    /// The number of acknowledgments from owners.
     pub primaries: u8,
-    /// How many of them are fallbacks'.
+    /// The number of acknowledgments from fallbacks.
     pub fallbacks: u8,
-    /// In how many zones they are.
+    /// The number of distinct zones among the acknowledgments.
     pub zones: u8,
-    /// How many of them survive a loss of power.
+    /// The number of acknowledgments from replicas that synced the write to disk.
     pub synced: u8,
 }
 
 impl Receipt {
-    /// The minimum of each field.
+    /// Returns the field-wise minimum of two receipts, with `fallbacks` recomputed.
     fn min(self, other: Self) -> Self {
         let (acks, primaries) = (self.acks.min(other.acks), self.primaries.min(other.primaries));
         let (zones, synced) = (self.zones.min(other.zones), self.synced.min(other.synced));
@@ -68,33 +73,37 @@ impl Receipt {
 
 gramme_base::structs! { Receipt { acks: u8, primaries: u8, fallbacks: u8, zones: u8, synced: u8 } }
 
-/// Next action after a reply.
+/// The action that the coordinator of a put must take after an event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PutAction {
-    /// Wait for more.
+    /// Wait for more replies.
     Wait,
-    /// Answer the client that the write is done.
+    /// Report to the client that the write succeeded.
     Done(Receipt),
-    /// Answer the client that the write has failed, and may yet appear.
+    /// Report to the client that the write failed. It may still become visible.
     Fail(QuorumNotMet),
-    /// Every replica answered or failed. Forget the request.
+    /// Every replica has replied or failed. Discard the request.
     Finished,
 }
 
-/// One put in progress.
+/// The state machine that coordinates one quorum write.
 ///
 /// ```
-/// use gramme_quorum::{Ack, ReplicaError, PutRequirements, PutFsm, PutAction, ReplicaPosition, QuorumSets, ActorEpoch};
+/// use gramme_quorum::{Ack, ActorEpoch, PutAction, PutFsm, PutRequirements};
+/// use gramme_quorum::{QuorumSets, ReplicaError, ReplicaPosition};
 /// use gramme_ring::NodeId;
-/// let mut put = PutFsm::new(&QuorumSets::single(vec![NodeId(1), NodeId(2), NodeId(3)], 2), PutRequirements::default());
-/// let ack = |node| Ack { node, zone: 0, synced: true, actor_epoch: ActorEpoch::default(), known_epochs: Vec::new() };
+/// let sets = QuorumSets::single(vec![NodeId(1), NodeId(2), NodeId(3)], 2);
+/// let mut put = PutFsm::new(&sets, PutRequirements::default());
+/// let actor_epoch = ActorEpoch::default();
+/// let ack = |node| Ack { node, zone: 0, synced: true, actor_epoch, known_epochs: Vec::new() };
 /// put.allow_fallbacks(1);
 /// assert_eq!(put.on_ack(ack(NodeId(1))), PutAction::Wait);
-/// // The owner of slot 1 cannot be reached: the next node of the preference list stands in for it.
-/// let verdict = put.on_failure(NodeId(2), ReplicaError::Down);
-/// assert_eq!((verdict, put.next_unfilled()), (PutAction::Wait, Some(ReplicaPosition { set: 0, index: 1 })));
-/// assert!(put.assign_fallback(ReplicaPosition { set: 0, index: 1 }, NodeId(4)));
-/// let PutAction::Done(receipt) = put.on_ack(ack(NodeId(4))) else { panic!("two of three") };
+/// // The owner at replica index 1 is down, so the next node in the preference list is its fallback.
+/// let action = put.on_failure(NodeId(2), ReplicaError::Down);
+/// let position = ReplicaPosition { set: 0, index: 1 };
+/// assert_eq!((action, put.next_unfilled()), (PutAction::Wait, Some(position)));
+/// assert!(put.assign_fallback(position, NodeId(4)));
+/// let PutAction::Done(receipt) = put.on_ack(ack(NodeId(4))) else { panic!("expected a quorum") };
 /// assert_eq!((receipt.acks, receipt.primaries, receipt.fallbacks), (2, 1, 1));
 /// ```
 #[derive(Clone, Debug)]
@@ -104,77 +113,79 @@ pub struct PutFsm {
 }
 
 impl PutFsm {
-    /// A put over these sets. Each must reach its own W.
+    /// Creates a put over the given replica sets. Each set must reach its own W.
     #[must_use]
     pub fn new(sets: &QuorumSets, requirements: PutRequirements) -> Self {
         Self { requirements, tracker: QuorumTracker::new(sets) }
     }
 
-    /// Sets how many more fallbacks may stand in for owners. The default is none.
+    /// Sets the number of additional fallbacks that may replace failed owners. The default is 0.
     pub fn allow_fallbacks(&mut self, count: u8) {
         self.tracker.allow_fallbacks(count);
     }
 
-    /// No further fallback is available. Fails the request if it needed one.
+    /// Records that no more fallbacks are available, and fails the put if it cannot succeed without one.
     pub fn on_no_fallback(&mut self) -> PutAction {
         self.tracker.allow_fallbacks(0);
         self.next_action()
     }
 
-    /// The next seat that needs a fallback, if one may still be added.
+    /// Returns the next replica position that needs a fallback, if the fallback limit allows one.
     #[must_use]
     pub fn next_unfilled(&self) -> Option<ReplicaPosition> {
         self.tracker.next_unfilled(needs_fallback)
     }
 
-    /// Assigns a fallback to a seat, to be written to like an owner. The owner keeps the seat too, in case it is only late.
-    /// Returns false if the node is an owner, already has a seat of this set, or exceeds the limit of fallbacks.
+    /// Assigns a fallback to a replica position, to be written to like an owner.
+    ///
+    /// The owner also keeps the position, in case it is only slow. Returns `false` if the node is an owner,
+    /// already has a position in this set, or would exceed the fallback limit.
     pub fn assign_fallback(&mut self, position: ReplicaPosition, node: NodeId) -> bool {
         self.tracker.assign_fallback(position, node)
     }
 
-    /// Restarts the count with the sets of a new epoch. Earlier acknowledgements do not count.
+    /// Restarts the put with the replica sets of a new partition epoch, discarding earlier acknowledgments.
     pub fn restart(&mut self, sets: &QuorumSets) {
         self.tracker.restart(sets);
     }
 
-    /// The replicas to write to, each once.
+    /// Returns the replicas to write to, without duplicates.
     pub fn participants(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.tracker.nodes()
     }
 
-    /// The seat for which a replica is written to.
+    /// Returns the replica position for which `node` receives the write.
     #[must_use]
     pub fn position_of(&self, node: NodeId) -> Option<ReplicaPosition> {
         self.tracker.position_of(node)
     }
 
-    /// Whether the client has its answer.
+    /// Returns `true` if the result has been reported to the client.
     #[must_use]
     pub const fn has_responded(&self) -> bool {
         self.tracker.responded
     }
 
-    /// Whether every replica has answered or failed.
+    /// Returns `true` if every replica has replied or failed.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.tracker.is_complete()
     }
 
-    /// Whether every owner has acknowledged, with a synced copy that counts.
+    /// Returns `true` if every owner has sent a synced acknowledgment that counts toward the quorum.
     #[must_use]
     pub fn is_unanimous(&self) -> bool {
         let mut owners = self.tracker.participants.iter().filter(|participant| participant.is_owner);
         owners.all(|participant| self.is_synced(participant))
     }
 
-    /// Whether this replica's reply is outstanding.
+    /// Returns `true` if the reply from `node` is pending.
     #[must_use]
     pub fn is_pending(&self, node: NodeId) -> bool {
         self.tracker.is_pending(node)
     }
 
-    /// Takes an acknowledgement. A second one of the same node changes nothing.
+    /// Handles a replica's acknowledgment. Duplicates are ignored.
     pub fn on_ack(&mut self, ack: Ack) -> PutAction {
         let node = ack.node;
         if self.tracker.record_response(node, ResponseState::Ok(ack)) {
@@ -184,7 +195,7 @@ impl PutFsm {
         }
     }
 
-    /// A replica has failed to acknowledge.
+    /// Handles a replica's failure to acknowledge the write.
     pub fn on_failure(&mut self, node: NodeId, failure: ReplicaError) -> PutAction {
         if self.tracker.record_response(node, ResponseState::Failed(failure)) {
             self.next_action()
@@ -193,7 +204,7 @@ impl PutFsm {
         }
     }
 
-    /// Discounts a replica's acknowledgement, because its copy turned out not to count.
+    /// Discards the acknowledgment of a replica that turned out not to be quorum-eligible.
     pub fn exclude(&mut self, node: NodeId, reason: ReplicaError) -> PutAction {
         let participant = self.tracker.participants.iter_mut().find(|participant| participant.node == node);
         match participant.map(|participant| &mut participant.response) {
@@ -205,7 +216,7 @@ impl PutFsm {
         }
     }
 
-    /// The deadline has passed. Replicas that have not answered are silent.
+    /// Handles the request's deadline. Replicas that have not replied are marked as timed out.
     pub fn on_deadline(&mut self) -> PutAction {
         self.tracker.on_deadline();
         self.next_action()
@@ -228,7 +239,7 @@ impl PutFsm {
 
     fn is_satisfied(&self) -> bool {
         let is_reached = if planted!(CountTwice) {
-            // Each acknowledgement counts for two.
+            // Count each acknowledgment twice.
             2 * self.acks().count() >= usize::from(self.quorum_not_met().required)
         } else if planted!(CountPositionTwice) {
             self.acks().count() >= usize::from(self.quorum_not_met().required)
@@ -250,7 +261,7 @@ impl PutFsm {
             |participant: &Participant<Ack>| participant.response.is_none() || self.is_eligible(participant);
         let may_sync =
             |participant: &Participant<Ack>| participant.response.is_none() || self.is_synced(participant);
-        // As long as no reply is lost for the count, the missing ones may still be enough.
+        // While every reply so far is a synced, eligible acknowledgment, the pending ones can still suffice.
         if !self.tracker.needs_zones()
             && !self.is_complete()
             && self.tracker.participants.iter().all(may_sync)
@@ -272,14 +283,16 @@ impl PutFsm {
         })
     }
 
-    /// Whether a member's acknowledgement counts. It does not if another replica knows that the member's tenure is over,
-    /// since the write may have been lost with its disk.
+    /// Returns `true` if the participant's acknowledgment counts toward the quorum.
+    ///
+    /// An acknowledgment is ineligible if another replica reports a newer actor epoch for the participant,
+    /// because the write may have been lost with its disk.
     fn is_eligible(&self, participant: &Participant<Ack>) -> bool {
         let is_valid = |participant: &Participant<Ack>| match &participant.response {
             Some(ResponseState::Ok(ack)) => !self.is_epoch_superseded(ack),
             Some(ResponseState::Failed(_)) | None => false,
         };
-        // A fallback's hint may have been delivered, and lost with the owner's disk.
+        // A fallback's hint may have been delivered and then lost with the owner's disk.
         let has_lost = |owner: &Participant<Ack>| {
             matches!(owner.response, Some(ResponseState::Ok(_))) && !is_valid(owner)
         };
@@ -287,7 +300,7 @@ impl PutFsm {
             && (participant.is_owner || !self.tracker.owner_of(participant).is_some_and(has_lost))
     }
 
-    /// Whether a member has acknowledged with a synced copy that counts.
+    /// Returns `true` if the participant has sent a synced acknowledgment that counts toward the quorum.
     fn is_synced(&self, participant: &Participant<Ack>) -> bool {
         matches!(&participant.response, Some(ResponseState::Ok(ack)) if ack.synced)
             && self.is_eligible(participant)
@@ -335,7 +348,7 @@ impl PutFsm {
             |participant| self.is_eligible(participant),
             |participant| match participant.response {
                 Some(ResponseState::Failed(failure)) => Some(failure),
-                // An acknowledgement that does not count, as its tenure is over.
+                // The acknowledgment is ineligible because its actor epoch was superseded.
                 Some(ResponseState::Ok(_)) => Some(ReplicaError::Recovering),
                 None => None,
             },
@@ -350,5 +363,5 @@ fn needs_fallback(response: &ResponseState<Ack>) -> bool {
     matches!(response, ResponseState::Failed(failure) if failure.allows_fallback())
 }
 
-/// The most zones that a receipt distinguishes: one for each member of two sets.
+/// The maximum number of zones that a receipt distinguishes: one for each replica of two sets.
 const MAX_ZONES: usize = 2 * crate::tracker::MAX_REPLICAS;

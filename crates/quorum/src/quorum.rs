@@ -1,45 +1,46 @@
-//! R, W and similar thresholds of a request or a bucket.
+//! Quorum sizes, such as R and W, for a request or a bucket.
 
 use std::fmt;
 use std::str::FromStr;
 
-/// How many replicas must answer.
+/// A quorum size: the number of replicas that must respond to a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Quorum {
-    /// The bucket's threshold.
+    /// The bucket's configured quorum.
     #[default]
     Default,
     One,
-    /// More than half of N.
+    /// More than half of the N replicas.
     Majority,
-    /// All N.
+    /// All N replicas.
     All,
     Count(u8),
 }
 
-/// A threshold that cannot be read or met. Nothing was changed.
+/// Error returned if a quorum setting is malformed or impossible to meet. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum QuorumError {
-    /// More replicas than there are.
-    #[error("{count} replicas were asked for, and there are {replicas}")]
+    /// The quorum exceeds the number of replicas.
+    #[error("{count} replicas were requested, but there are only {replicas}")]
     TooMany { count: u8, replicas: u8 },
-    /// More zones than a key can lie in.
-    #[error("{count} zones were asked for, and a key lies in {zones} at most")]
+    /// The request requires more zones than a key's replicas span.
+    #[error("{count} zones were requested, but a key's replicas span at most {zones}")]
     Zones {
         count: u8,
-        /// How many the cluster has, or N if that is less.
+        /// The number of zones in the cluster, capped at N.
         zones: u8,
     },
-    /// No replica at all, where at least one must answer.
-    #[error("at least one replica must answer")]
+    /// The quorum is zero, but at least one replica must respond.
+    #[error("at least one replica must respond")]
     Zero,
-    /// Not a number or name.
-    #[error("'{0}' is not a number of replicas, nor one, quorum, all or default")]
+    /// The text is neither a number nor a quorum name.
+    #[error("invalid quorum '{0}': expected a number of replicas, `one`, `quorum`, `all` or `default`")]
     Malformed(String),
 }
 
 impl Quorum {
-    /// Resolves the threshold to a number, where `replicas` is N. `bucket` is the bucket's own threshold.
+    /// Resolves the quorum to a replica count, given N (`replicas`) and the bucket's configured quorum
+    /// (`bucket`).
     ///
     /// ```
     /// use gramme_quorum::Quorum;
@@ -48,10 +49,10 @@ impl Quorum {
     /// ```
     ///
     /// # Errors
-    /// [`QuorumError::TooMany`] over N.
+    /// Returns [`QuorumError::TooMany`] if the count exceeds N.
     pub fn resolve(self, replicas: u8, bucket: Self) -> Result<u8, QuorumError> {
         match self {
-            // A bucket's own threshold is never `Default`. If it were, it would mean a quorum.
+            // A bucket's own quorum is never `Default`. If it is, use a majority.
             Self::Default if bucket == Self::Default => Ok(replicas / 2 + 1),
             Self::Default => bucket.resolve(replicas, Self::Majority),
             Self::One => Ok(1),
@@ -62,10 +63,10 @@ impl Quorum {
         }
     }
 
-    /// The same, for R and W, which may not be zero.
+    /// Resolves the quorum to a non-zero replica count, as R and W require.
     ///
     /// # Errors
-    /// [`QuorumError::TooMany`] over N, [`QuorumError::Zero`] for 0.
+    /// Returns [`QuorumError::TooMany`] if the count exceeds N, and [`QuorumError::Zero`] if it is 0.
     pub fn resolve_positive(self, replicas: u8, bucket: Self) -> Result<u8, QuorumError> {
         match self.resolve(replicas, bucket)? {
             0 => Err(QuorumError::Zero),

@@ -1,9 +1,10 @@
-//! The seats and replies of one request: the common part of gets and puts.
+//! Quorum counting for gets and puts: tracks the replica positions and replies of one request.
 //!
-//! A request needs R or W slots of a *set* of owners. While a partition moves, a write needs them of two sets. An owner or
-//! its fallback answers for a slot. Counting nodes is wrong as soon as one node stands in for a second slot. Counting slot
-//! numbers is wrong with two sets: six acknowledgements of two disjoint sets look like three. So *seats* are counted. A seat
-//! is one slot of one set, and counts once, whichever node answers for it.
+//! A request needs R or W replies from a *set* of owners. During a partition transfer, a write needs W from
+//! each of two sets. Either an owner or its fallback replies for a replica index. Counting nodes is wrong if
+//! one node replies for a second index. Counting indexes is wrong with two sets: six acknowledgments from two
+//! disjoint sets look like three. The tracker therefore counts *replica positions*. A position is one index
+//! in one set, and counts once regardless of which node replies for it.
 
 use std::collections::BTreeSet;
 
@@ -11,52 +12,53 @@ use gramme_ring::NodeId;
 
 use crate::{QuorumNotMet, ReplicaError};
 
-/// The most slots of a set.
+/// The maximum number of replicas in one replica set.
 pub const MAX_REPLICAS: usize = 32;
 const MAX_SETS: usize = 2;
 
-/// A slot of one of a request's sets.
+/// The position of a replica in a request's quorum: a replica set and an index within that set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReplicaPosition {
-    /// 0 for the owners that readers ask. 1 for the others that take the partition's writes while it moves.
+    /// The replica set: 0 for the owners that serve reads, 1 for the other owners during a partition
+    /// transfer.
     pub set: u8,
-    /// The place in the preference list.
+    /// The replica index, which is the owner's position in the preference list.
     pub index: u8,
 }
 
 gramme_base::structs! { ReplicaPosition { set: u8, index: u8 } }
 
-/// A partition's owners by slot, and how many of them must answer.
+/// A set of a partition's owners and the quorum required from them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaSet {
-    /// The owners, by slot. At most [`MAX_REPLICAS`].
+    /// The owners, ordered by replica index. At most [`MAX_REPLICAS`].
     pub owners: Vec<NodeId>,
-    /// R or W.
+    /// The number of responses required from this set (R or W).
     pub required: u8,
 }
 
-/// The sets that a request counts over, each with its own threshold.
+/// The replica sets from which a request needs a quorum, each with its own threshold.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QuorumSets {
-    /// The owners that readers ask.
+    /// The owners that serve reads.
     pub current: ReplicaSet,
-    /// While the partition moves, its other owners, old or new.
+    /// During a partition transfer, the other set of owners (old or new).
     pub pending: Option<ReplicaSet>,
-    /// The required number of zones, and each node's zone.
+    /// The required number of zones and each node's zone.
     pub zones: ZoneRequirement,
 }
 
-/// The number of zones that must answer, and each node's zone. Nodes of one zone may fail together.
+/// The number of zones (failure domains) that a quorum must span, and each node's zone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ZoneRequirement {
-    /// Zones that each set needs. 0 or 1 for any.
+    /// The number of zones required in each replica set. 0 or 1 means no requirement.
     pub required: u8,
-    /// Each node that may be asked, with the number of its zone.
+    /// The numeric zone ID of each node that may take part in the request.
     pub node_zones: Vec<(NodeId, u16)>,
 }
 
 impl QuorumSets {
-    /// A single set, for a partition that does not move.
+    /// Creates quorum sets with one replica set, for a partition that is not being transferred.
     #[must_use]
     pub const fn single(owners: Vec<NodeId>, required: u8) -> Self {
         Self {
@@ -71,14 +73,14 @@ impl QuorumSets {
     }
 }
 
-/// The seats of one node: a bit for each slot of each set.
+/// A set of replica positions, with one bit per replica index in each replica set.
 type PositionMask = [u32; MAX_SETS];
 
 #[derive(Clone, Debug)]
 pub(crate) struct Participant<T> {
     pub(crate) node: NodeId,
     positions: PositionMask,
-    /// Whether it is an owner, not a fallback.
+    /// Whether the node is an owner rather than a fallback or observer.
     pub(crate) is_owner: bool,
     pub(crate) response: Option<ResponseState<T>>,
 }
@@ -92,17 +94,17 @@ pub(crate) enum ResponseState<T> {
 #[derive(Clone, Debug)]
 pub(crate) struct QuorumTracker<T> {
     required: [u8; MAX_SETS],
-    /// The seats of all owners.
+    /// The replica positions of all owners.
     owner_positions: PositionMask,
     pub(crate) participants: Vec<Participant<T>>,
     zones: ZoneRequirement,
-    /// How many more fallbacks may be added.
+    /// The number of fallbacks that may still be added.
     fallbacks_left: u8,
     pub(crate) responded: bool,
 }
 
 impl<T> Participant<T> {
-    /// Whether it has a seat in a set.
+    /// Returns `true` if the participant has a replica position in `set`.
     pub(crate) const fn is_in_set(&self, set: usize) -> bool {
         self.positions[set] != 0
     }
@@ -146,20 +148,24 @@ impl<T> QuorumTracker<T> {
         }
     }
 
-    /// Restarts the count with other sets. Earlier replies do not count.
+    /// Restarts quorum counting with new replica sets, discarding earlier replies.
     pub(crate) fn restart(&mut self, sets: &QuorumSets) {
         self.participants.clear();
         (self.required, self.owner_positions) = ([0; MAX_SETS], [0; MAX_SETS]);
         self.assign_owners(sets);
     }
 
-    /// Sets how many more fallbacks may be added. With none, the request fails as soon as its owners do.
+    /// Sets the number of fallbacks that may still be added. With 0, the request fails as soon as too many
+    /// owners fail.
     pub(crate) fn allow_fallbacks(&mut self, count: u8) {
         self.fallbacks_left = count;
     }
 
-    /// Assigns a fallback to all seats of an owner, in both sets if the owner is in both, since the hint is for that owner.
-    /// A fallback may stand in for only one owner of a set.
+    /// Assigns a fallback to all replica positions of the owner at `position`. Returns `false` if that is not
+    /// allowed.
+    ///
+    /// If the owner is in both sets, so is the fallback, because its hint is for that owner. A fallback may
+    /// replace only one owner per set.
     pub(crate) fn assign_fallback(&mut self, position: ReplicaPosition, node: NodeId) -> bool {
         let set = usize::from(position.set);
         let bit = 1_u32.checked_shl(u32::from(position.index)).unwrap_or(0);
@@ -179,7 +185,8 @@ impl<T> QuorumTracker<T> {
         let overlaps = |other: &PositionMask| (0..MAX_SETS).any(|set| other[set] != 0 && positions[set] != 0);
         match self.participants.iter_mut().find(|participant| participant.node == node) {
             Some(participant) if participant.is_owner || overlaps(&participant.positions) => return false,
-            // A witness that takes a seat is asked again, as its reply counts now.
+            // An observer that becomes a fallback is queried again, because its reply now counts toward the
+            // quorum.
             Some(participant) => {
                 (0..MAX_SETS).for_each(|set| participant.positions[set] |= positions[set]);
                 participant.response = None;
@@ -191,7 +198,8 @@ impl<T> QuorumTracker<T> {
         true
     }
 
-    /// Adds a node whose reply is merged but not counted. Returns false if it was already asked.
+    /// Adds a node whose reply is merged but not counted. Returns `false` if the node is already a
+    /// participant.
     pub(crate) fn add_observer(&mut self, node: NodeId) -> bool {
         let is_new = self.participants.iter().all(|participant| participant.node != node);
         if is_new {
@@ -205,8 +213,9 @@ impl<T> QuorumTracker<T> {
         is_new
     }
 
-    /// The next seat that needs a fallback, if one may still be added. `needs_fallback` selects the replies after which a member no
-    /// longer holds its seat.
+    /// Returns the next replica position that needs a fallback, if the fallback limit allows one.
+    ///
+    /// `needs_fallback` selects the responses after which a participant no longer fills its position.
     pub(crate) fn next_unfilled(
         &self,
         needs_fallback: impl Fn(&ResponseState<T>) -> bool,
@@ -227,7 +236,7 @@ impl<T> QuorumTracker<T> {
         unfilled
     }
 
-    /// The nodes to ask, each once, owners first.
+    /// Returns the nodes to send the request to, without duplicates and with owners first.
     pub(crate) fn nodes(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.participants.iter().map(|participant| participant.node)
     }
@@ -240,20 +249,20 @@ impl<T> QuorumTracker<T> {
         self.participants.iter().all(|participant| participant.response.is_some())
     }
 
-    /// The seat that `node` answers for. The first one if it has several.
+    /// Returns the replica position that `node` replies for, or the first one if it has several.
     pub(crate) fn position_of(&self, node: NodeId) -> Option<ReplicaPosition> {
         let participant = self.participants.iter().find(|participant| participant.node == node)?;
         let set = (0..MAX_SETS).find(|&set| participant.positions[set] != 0)?;
         Some(ReplicaPosition { set: set as u8, index: participant.positions[set].trailing_zeros() as u8 })
     }
 
-    /// Owners share no seat. A fallback has exactly the seats of one owner.
+    /// Asserts that no two owners share a position and that each fallback has exactly one owner's positions.
     fn check_invariants(&self) {
         let mut owned = [0; MAX_SETS];
         for participant in self.participants.iter().filter(|participant| participant.is_owner) {
             debug_assert!(
                 (0..MAX_SETS).all(|set| owned[set] & participant.positions[set] == 0),
-                "two owners of a seat"
+                "two owners share a replica position"
             );
             (0..MAX_SETS).for_each(|set| owned[set] |= participant.positions[set]);
         }
@@ -266,12 +275,12 @@ impl<T> QuorumTracker<T> {
             let owner = self.owner_of(fallback);
             debug_assert!(
                 owner.is_some_and(|owner| owner.positions == fallback.positions),
-                "a fallback of no owner"
+                "a fallback's positions match no owner"
             );
         }
     }
 
-    /// Records a reply. Returns false if the node was not asked, or has already answered.
+    /// Records a reply. Returns `false` if the node is not a participant or has already replied.
     pub(crate) fn record_response(&mut self, node: NodeId, response: ResponseState<T>) -> bool {
         let is_pending =
             |participant: &&mut Participant<T>| participant.node == node && participant.response.is_none();
@@ -280,7 +289,7 @@ impl<T> QuorumTracker<T> {
         true
     }
 
-    /// Marks all missing replies as silent.
+    /// Marks all pending replies as timed out and disallows further fallbacks.
     pub(crate) fn on_deadline(&mut self) {
         self.fallbacks_left = 0;
         for participant in self.participants.iter_mut().filter(|participant| participant.response.is_none()) {
@@ -288,25 +297,29 @@ impl<T> QuorumTracker<T> {
         }
     }
 
-    /// Whether the members that `counts` selects fill enough seats of each set.
+    /// Returns `true` if the participants selected by `is_eligible` fill the required positions in each
+    /// replica set.
     pub(crate) fn is_quorum_reached(&self, is_eligible: impl Fn(&Participant<T>) -> bool) -> bool {
         let positions = self.positions_of(is_eligible);
         (0..MAX_SETS).all(|set| positions[set].count_ones() >= u32::from(self.required[set]))
     }
 
-    /// Whether the replies must come from several zones.
+    /// Returns `true` if the quorum must span more than one zone.
     pub(crate) const fn needs_zones(&self) -> bool {
         self.zones.required > 1
     }
 
-    /// Whether the members that `counts` selects are in enough zones of each set.
+    /// Returns `true` if the participants selected by `is_eligible` span the required zones in each replica
+    /// set.
     pub(crate) fn meets_zones(&self, is_eligible: impl Fn(&Participant<T>) -> bool) -> bool {
         !self.needs_zones()
             || self.sets().all(|set| self.zones_in(set, &is_eligible) >= usize::from(self.zones.required))
     }
 
-    /// Whether enough zones can still be reached. `counts` selects the members that count or still may. A fallback on a
-    /// vacant seat may be in any zone.
+    /// Returns `true` if the zone requirement can still be met.
+    ///
+    /// `is_eligible` selects the participants that count toward the quorum or still may. A future fallback
+    /// for an unfilled position may be in any zone.
     pub(crate) fn can_meet_zones(
         &self,
         is_eligible: impl Fn(&Participant<T>) -> bool,
@@ -322,7 +335,8 @@ impl<T> QuorumTracker<T> {
         })
     }
 
-    /// The number of zones with copies, now or after fallbacks have delivered their hints. The smaller one counts.
+    /// Returns the number of zones with eligible replicas in `set`, before or after hinted handoff, whichever
+    /// is smaller.
     fn zones_in(&self, set: usize, is_eligible: impl Fn(&Participant<T>) -> bool) -> usize {
         let counted = || self.distinct(|participant| participant.is_in_set(set) && is_eligible(participant));
         let owner = |participant: &Participant<T>| {
@@ -340,12 +354,15 @@ impl<T> QuorumTracker<T> {
         zones.len()
     }
 
-    /// The sets in use, by number.
+    /// Returns the indexes of the replica sets that are in use.
     pub(crate) fn sets(&self) -> impl DoubleEndedIterator<Item = usize> + '_ {
         (0..MAX_SETS).filter(|&set| self.owner_positions[set] != 0)
     }
 
-    /// Whether the members that `counts` selects fill this many seats of each set, or all of a smaller one.
+    /// Returns `true` if the participants selected by `is_eligible` fill `required` positions in each replica
+    /// set.
+    ///
+    /// A set with fewer positions must be filled completely.
     pub(crate) fn meets_quorum(
         &self,
         required: [u8; MAX_SETS],
@@ -361,8 +378,9 @@ impl<T> QuorumTracker<T> {
         })
     }
 
-    /// Whether enough seats can still be filled. `counts` selects the members that count or still may. Fallbacks may take
-    /// vacant seats.
+    /// Returns `true` if the quorum can still be reached, assuming that fallbacks take unfilled positions.
+    ///
+    /// `is_eligible` selects the participants that count toward the quorum or still may.
     pub(crate) fn can_meet_quorum(
         &self,
         is_eligible: impl Fn(&Participant<T>) -> bool,
@@ -371,7 +389,8 @@ impl<T> QuorumTracker<T> {
         self.can_reach(|set| u32::from(self.required[set]), is_eligible, needs_fallback)
     }
 
-    /// The same for `need` seats of each set, or all of a smaller one.
+    /// Returns `true` if `required` positions in each replica set (or all positions of a smaller set) can
+    /// still be filled.
     pub(crate) fn can_fill(
         &self,
         required: u8,
@@ -398,8 +417,10 @@ impl<T> QuorumTracker<T> {
         })
     }
 
-    /// The members that `counts` selects, owners first. Fallbacks whose seats are already filled are left out: once a hint
-    /// is delivered, the two copies are one.
+    /// Returns the participants selected by `is_eligible` that represent distinct replicas, owners first.
+    ///
+    /// A fallback whose positions are already filled is skipped: after hinted handoff, it and its owner are
+    /// one replica.
     pub(crate) fn distinct(
         &self,
         is_eligible: impl Fn(&Participant<T>) -> bool,
@@ -417,7 +438,7 @@ impl<T> QuorumTracker<T> {
         })
     }
 
-    /// The owner that a fallback stands in for.
+    /// Returns the owner that `fallback` replaces.
     pub(crate) fn owner_of(&self, fallback: &Participant<T>) -> Option<&Participant<T>> {
         let overlaps = |owner: &&Participant<T>| {
             (0..MAX_SETS).any(|set| owner.positions[set] & fallback.positions[set] != 0)
@@ -433,8 +454,10 @@ impl<T> QuorumTracker<T> {
         positions
     }
 
-    /// The content of an error, for the set that lacks most answers. Members that `counts` selects have answered. `why`
-    /// gives the failure of any other, or `None` if its reply is outstanding.
+    /// Builds the quorum error for the replica set that lacks the most responses.
+    ///
+    /// Participants selected by `is_eligible` are reported as responded. `reason` returns the error of any
+    /// other participant, or `None` if its reply is pending.
     pub(crate) fn quorum_not_met(
         &self,
         is_eligible: impl Fn(&Participant<T>) -> bool,
@@ -443,7 +466,7 @@ impl<T> QuorumTracker<T> {
         let positions = self.positions_of(&is_eligible);
         let deficit =
             |set: &usize| u32::from(self.required[*set]).saturating_sub(positions[*set].count_ones());
-        // The first one, if both lack the same.
+        // On a tie, report the first set.
         let set = self.sets().rev().max_by_key(deficit).unwrap_or(0);
         let participants = self.participants.iter().filter(|participant| participant.is_in_set(set));
         let (responded, failed): (Vec<_>, Vec<_>) =

@@ -1,4 +1,4 @@
-//! One request, while its arguments are taken.
+//! A cursor that parses the arguments of one Redis command.
 
 use bytes::Bytes;
 use gramme_object::{Key, REDIS_TYPE, limits, parse_integer};
@@ -10,12 +10,12 @@ use crate::session::Session;
 
 pub(crate) struct Args<'a> {
     pub(crate) session: &'a mut Session,
-    /// The command's name, in lower case.
+    /// The command name in lowercase.
     pub(crate) name: &'static str,
     pub(crate) arguments: std::vec::IntoIter<Bytes>,
 }
 
-/// An option or a subcommand.
+/// An option or subcommand name, in lowercase and as the client sent it.
 pub(crate) struct Word {
     pub(crate) lower: String,
     pub(crate) original: String,
@@ -41,19 +41,20 @@ impl Args<'_> {
 
     pub(crate) fn key(&mut self) -> Outcome<Key> {
         let key = Key::new(REDIS_TYPE, self.session.bucket(), self.bytes()?);
-        key.map_err(|_| error(format_args!("a key has 1 to {} bytes", limits::MAX_NAME_BYTES)))
+        key.map_err(|_| error(format_args!("a key must have 1 to {} bytes", limits::MAX_NAME_BYTES)))
     }
 
     pub(crate) fn pattern(&mut self) -> Outcome<Pattern> {
         Pattern::new(self.bytes()?).map_err(error)
     }
 
-    /// Checks that the remaining arguments are pairs.
+    /// Checks that the number of remaining arguments is even.
     pub(crate) fn check_pairs(&self) -> Outcome<()> {
         if self.arguments.len().is_multiple_of(2) { Ok(()) } else { Err(arity(self.name)) }
     }
 
-    /// A step for each of the remaining keys. `action` takes the arguments that follow a key.
+    /// Builds a plan with one step for each remaining key. `action` consumes the arguments that follow each
+    /// key.
     pub(crate) fn each_key(&mut self, fold: Fold, action: fn(&mut Self) -> Outcome<Action>) -> Outcome<Plan> {
         let mut steps = Vec::with_capacity(self.arguments.len());
         while self.arguments.len() > 0 {
@@ -62,7 +63,7 @@ impl Args<'_> {
         Ok(Plan::Steps(steps, fold))
     }
 
-    /// The cursor and the options of `SCAN`, `HSCAN` and `SSCAN`.
+    /// Parses the cursor and options of `SCAN`, `HSCAN` and `SSCAN`.
     pub(crate) fn scan(&mut self) -> Outcome<(u64, ScanOptions)> {
         let cursor = parse_integer(&self.bytes()?).and_then(|cursor| u64::try_from(cursor).ok());
         let cursor = cursor.ok_or_else(|| error("invalid cursor"))?;
@@ -83,7 +84,8 @@ impl Args<'_> {
         Ok((cursor, options))
     }
 
-    /// The error for a subcommand. If it is `known`, its arguments were wrong.
+    /// Returns the reply for an unhandled subcommand: an arity error if it is in `known`, help for `HELP`, or
+    /// an unknown-subcommand error.
     pub(crate) fn bad_subcommand(&self, word: &Word, known: &[&str]) -> Reply {
         match known.contains(&&*word.lower) {
             true => arity(format_args!("{}|{}", self.name, word.lower)),

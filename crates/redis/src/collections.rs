@@ -1,4 +1,4 @@
-//! Commands about hashes and sets.
+//! Redis hash and set commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use crate::args::Args;
 use crate::error::{Outcome, error, syntax, wrong_type};
 use crate::plan::{Plan, Render, passthrough};
 
-/// The most members that `SRANDMEMBER` draws with repetition.
+/// The maximum number of members that `SRANDMEMBER` returns for a negative count, which allows repetition.
 const MAX_RANDOM_MEMBERS: i64 = 1 << 16;
 
 type Hash = BTreeMap<Bytes, Bytes>;
@@ -33,13 +33,13 @@ fn read_set(key: Key, render: impl FnOnce(&Set) -> Reply + Send + 'static) -> Pl
     })
 }
 
-/// A reply that follows from a hash and the remaining arguments.
+/// Plans a read of a hash, whose reply `render` computes from the hash and the remaining arguments.
 pub(crate) fn query_hash(args: &mut Args<'_>, render: fn(&Hash, &[Bytes]) -> Reply) -> Outcome<Plan> {
     let (key, fields) = (args.key()?, args.rest());
     Ok(read_hash(key, move |hash| render(hash, &fields)))
 }
 
-/// The same for a set.
+/// Plans a read of a set, whose reply `render` computes from the set and the remaining arguments.
 pub(crate) fn query_set(args: &mut Args<'_>, render: fn(&Set, &[Bytes]) -> Reply) -> Outcome<Plan> {
     let (key, members) = (args.key()?, args.rest());
     Ok(read_set(key, move |set| render(set, &members)))
@@ -61,7 +61,7 @@ pub(crate) fn smismember(set: &Set, members: &[Bytes]) -> Reply {
     Reply::Array(members.iter().map(|member| set.contains(member).into()).collect())
 }
 
-/// A command on the fields or members that the remaining arguments name.
+/// Plans a write whose remaining arguments are hash fields or set members.
 pub(crate) fn with_names(args: &mut Args<'_>, command: fn(Vec<Bytes>) -> Command) -> Outcome<Plan> {
     Ok(Plan::write(args.key()?, command(args.rest()), passthrough))
 }
@@ -85,7 +85,8 @@ pub(crate) fn hincrby(args: &mut Args<'_>) -> Outcome<Plan> {
     }))
 }
 
-/// A key is read as a whole, so the first page of a scan is the last.
+/// Builds a scan reply with cursor 0. A hash or set is always read completely, so the first page is also the
+/// last.
 fn only_page(items: Vec<Reply>) -> Reply {
     Reply::Array(vec![Reply::bulk("0"), Reply::Array(items)])
 }
@@ -110,7 +111,7 @@ pub(crate) fn srandmember(args: &mut Args<'_>) -> Outcome<Plan> {
     };
     if count.is_some_and(|count| count < -MAX_RANDOM_MEMBERS) {
         return Err(error(format_args!(
-            "value is out of range: at most {MAX_RANDOM_MEMBERS} members are drawn"
+            "value is out of range: at most {MAX_RANDOM_MEMBERS} members can be returned"
         )));
     }
     Ok(read_set(key, move |set| {

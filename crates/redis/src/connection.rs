@@ -1,7 +1,9 @@
-//! One client's connection: takes all requests that have arrived, runs them, and sends their replies with one write.
+//! Serves one Redis client connection: parses all received requests, runs them as a batch, and sends the
+//! replies in one write.
 //!
-//! Some clients send a whole pipeline before they read. If the node stopped reading while its replies wait, both would wait for
-//! ever. So it reads on, and keeps the bytes without running them: requests are small, while their replies may be of any size.
+//! Some clients send a whole pipeline before they read. If the node stopped reading while its replies are
+//! blocked, both sides would deadlock. The node therefore keeps reading, and buffers the requests without
+//! running them, because requests are small while replies can be of any size.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -22,13 +24,14 @@ use crate::plan::Plan;
 use crate::session::{Multi, Session};
 use crate::table::CommandSpec;
 
-/// Bytes that are read at once.
+/// The size of one socket read, in bytes.
 const READ_CHUNK_BYTES: usize = 16 << 10;
-/// Memory that each connection has without taking it from the room, in bytes.
+/// The memory that each connection may use without a permit from the node's memory pool, in bytes.
 const UNTRACKED_BYTES: usize = 3 * READ_CHUNK_BYTES;
-/// The bytes of a request beside its largest value.
+/// The number of bytes by which a request may exceed the maximum value size.
 const REQUEST_OVERHEAD_BYTES: usize = 8 << 20;
-/// The most requests in a batch, and the most of them whose replies may be large.
+/// The maximum number of requests in a batch, and the maximum number of reads among them, whose replies may
+/// be large.
 const BATCH_LIMITS: (usize, usize) = (128, 32);
 
 pub(crate) struct Connection {
@@ -36,14 +39,14 @@ pub(crate) struct Connection {
     connection_permit: ConnectionPermit,
     input: BytesMut,
     parser: Parser,
-    /// The plans of the present batch, each with the protocol of its reply.
+    /// The plans of the current batch, each with the protocol version for its reply.
     batch: Vec<(Plan, Version)>,
-    /// The memory of the batch and that of `input`, in bytes.
+    /// The memory used by `batch`, in bytes.
     batch_bytes: usize,
     input_bytes: usize,
     memory_permit: Option<Permit<ClientId>>,
     recent_writes: RecentWrites,
-    /// Whether more had arrived than the last batch took.
+    /// Whether input remained after the previous batch was parsed.
     had_more: bool,
 }
 
@@ -64,7 +67,10 @@ impl Connection {
         }
     }
 
-    /// The life of a connection. It never ends between a write and its reply by itself: clients would repeat the write.
+    /// Serves the connection until the client disconnects, the connection is evicted, or `stop` is signaled.
+    ///
+    /// The server never chooses to close the connection between a write and its reply, because clients would
+    /// retry the write.
     pub(crate) async fn serve(
         mut self,
         mut stream: Box<dyn Stream>,
@@ -102,7 +108,7 @@ impl Connection {
         tokio::time::timeout(AUTH_FAILURE_DELAY, stream.shutdown()).await?
     }
 
-    /// Plans the requests that have arrived, as many as make a batch.
+    /// Parses and plans buffered requests until the batch is full or the input is exhausted.
     fn parse_requests(&mut self) {
         let (max_argument_bytes, mut reads) = (self.session.server.handle.shared.max_value_bytes, 0);
         while self.batch.len() < BATCH_LIMITS.0
@@ -122,10 +128,10 @@ impl Connection {
                 Ok(None) => break,
                 Ok(Some(Request::Command(words))) => self.plan_command(words),
                 Ok(Some(Request::ArgumentTooLarge)) => {
-                    Err(error(format_args!("a value has at most {max_argument_bytes} bytes")))
+                    Err(error(format_args!("a value must have at most {max_argument_bytes} bytes")))
                 }
                 Ok(Some(Request::TooLarge)) => {
-                    Err(error(format_args!("a command has at most {} bytes", limits.max_request_bytes)))
+                    Err(error(format_args!("a command must have at most {} bytes", limits.max_request_bytes)))
                 }
                 Ok(Some(Request::Discarded)) => Err(out_of_memory()),
                 Err(malformed) => {
@@ -168,7 +174,7 @@ impl Connection {
                 commands
                     .into_iter()
                     .try_for_each(|words| {
-                        // An earlier one may have selected another database.
+                        // An earlier command in the transaction may have selected another database.
                         let spec = CommandSpec::lookup_authorized(&mut self.session, &words);
                         let mut plan =
                             spec.map_or_else(Plan::Done, |spec| spec.plan(&mut self.session, words));
@@ -196,17 +202,19 @@ impl Connection {
         }
     }
 
-    /// Adds a plan to the batch, if there is memory for it and for its arguments.
+    /// Adds a plan to the batch, and returns an error if there is no memory for the plan and its `arguments`
+    /// bytes.
     fn push_plan(&mut self, plan: Plan, arguments: usize) -> Outcome<()> {
         self.batch_bytes += plan.memory() + arguments;
-        // Such a command has had its effect on the session.
+        // Such a command has already modified the session, so it must not fail.
         let is_done = matches!(plan, Plan::Done(Reply::SimpleString(_) | Reply::Map(_)))
             && self.batch.len() < BATCH_LIMITS.0;
         self.batch.push((plan, self.session.state.version));
         if self.reserve_memory(0) || is_done { Ok(()) } else { Err(out_of_memory()) }
     }
 
-    /// Takes as much of the node's room as the connection needs now, and `more` bytes. Returns whether it may have that.
+    /// Resizes the connection's memory permit to its current usage plus `extra` bytes. Returns `false` if
+    /// that exceeds the limit.
     fn reserve_memory(&mut self, extra: usize) -> bool {
         let queued = self.session.state.multi.as_ref().map_or(0, |multi| multi.memory);
         let needed = (self.input_bytes + self.parser.memory() + queued + self.batch_bytes + extra)
@@ -228,9 +236,9 @@ impl Connection {
         needed == 0 || self.memory_permit.is_some()
     }
 
-    /// Runs the batch. Returns the bytes of its replies, and the memory that was taken for them.
+    /// Runs the current batch, and returns the encoded replies with their memory permits.
     async fn run_batch(&mut self) -> (Vec<u8>, Vec<Permit<ClientId>>) {
-        // A client repeats a whole pipeline, whose other batches may write.
+        // A client retries a whole pipeline, and the pipeline's other batches may contain writes.
         let has_more = !self.input.is_empty() || self.parser.memory() > 0;
         let has_written = std::mem::replace(&mut self.had_more, has_more) || has_more;
         let (server, client_id) = (&*self.session.server, self.session.client_id());
@@ -272,7 +280,7 @@ impl Connection {
         (out, executor.permits)
     }
 
-    /// Sends replies, and reads on while the client does not take them.
+    /// Writes the encoded replies to the client, and keeps buffering input while the write is blocked.
     async fn send(&mut self, stream: &mut Box<dyn Stream>, mut out: &[u8]) -> io::Result<()> {
         let ((mut reader, mut writer), mut may_read) =
             (tokio::io::split(stream), !self.session.is_unauthenticated());
@@ -295,7 +303,7 @@ impl Connection {
         }
     }
 
-    /// Returns whether there was memory for it.
+    /// Grows the input buffer. Returns `false` if that would exceed the memory limit.
     fn grow_input(&mut self) -> bool {
         let size = 2 * self.input.len() + READ_CHUNK_BYTES;
         let fits = self.reserve_memory(size.saturating_sub(self.input_bytes));

@@ -1,7 +1,8 @@
-//! Failures, in the words on which Redis clients act.
+//! Maps errors to Redis error replies, with the prefixes that Redis clients act on.
 //!
-//! Clients repeat a command by themselves after `TRYAGAIN`. So that word is only for commands that have changed nothing. A write
-//! that may be stored fails with `UNAVAILABLE`, which no client knows: an increment would otherwise count twice.
+//! Clients automatically retry a command after `TRYAGAIN`, so that prefix is used only for commands that
+//! changed nothing. A write that may be stored fails with `UNAVAILABLE`, which no client retries. Otherwise,
+//! an increment could be applied twice.
 
 use std::fmt::Display;
 
@@ -17,7 +18,7 @@ use crate::session::Session;
 const TRY_AGAIN_CODE: &str = "TRYAGAIN";
 const UNAVAILABLE_CODE: &str = "UNAVAILABLE";
 
-/// A reply, or the error that takes its place.
+/// The result of a command step, whose error is a Redis error reply.
 pub(crate) type Outcome<T = Reply> = Result<T, Reply>;
 
 pub(crate) fn coded(code: &str, text: impl Display) -> Reply {
@@ -49,23 +50,26 @@ pub(crate) fn try_again(text: impl Display) -> Reply {
 }
 
 pub(crate) fn out_of_memory() -> Reply {
-    try_again("too much of the node's memory for requests and replies is taken: ask for less at once")
+    try_again(
+        "too much of the node's memory for requests and replies is in use; send smaller requests or pipelines",
+    )
 }
 
 pub(crate) fn reply_out_of_memory() -> Reply {
-    coded(UNAVAILABLE_CODE, "the write is done, but the node has no memory for its reply")
+    coded(UNAVAILABLE_CODE, "the write was applied, but the node has no memory for its reply")
 }
 
-/// Keeps a client from repeating a pipeline of which another command may be stored.
+/// Changes a `TRYAGAIN` error to `UNAVAILABLE`, so that the client does not retry a pipeline in which another
+/// write may be stored.
 pub(crate) fn forbid_retry(reply: &mut Reply) {
     if let Reply::Error(text) = reply
         && let Some(reason) = text.strip_prefix(TRY_AGAIN_CODE)
     {
-        *text = format!("{UNAVAILABLE_CODE}{reason}; other writes that came with it may be stored");
+        *text = format!("{UNAVAILABLE_CODE}{reason}; other writes in the same pipeline may be stored");
     }
 }
 
-/// A client's bytes within an error.
+/// Escapes the first 128 bytes of client input for use in an error message.
 pub(crate) fn escape_truncated(bytes: &[u8]) -> impl Display {
     bytes[..bytes.len().min(128)].escape_ascii()
 }
@@ -78,7 +82,7 @@ pub(crate) fn from_command_error(command_error: CommandError) -> Reply {
     }
 }
 
-/// Whether a failed request may have changed something.
+/// Returns `true` if a failed request may still have been applied.
 pub(crate) fn may_be_stored(request_error: &RequestError) -> bool {
     match request_error {
         RequestError::Put(error) => error.retry_class() == RetryClass::Indeterminate,
@@ -111,13 +115,15 @@ pub(crate) fn from_request_error(request_error: &RequestError) -> Reply {
     }
 }
 
-/// The reply to a command that is not allowed. Wrong secrets and missing rights go into the audit log.
+/// Converts an authentication or authorization error to a reply.
+///
+/// Invalid secrets and missing permissions are recorded in the audit log.
 pub(crate) fn from_auth_error(session: &mut Session, command: &str, auth_error: &AuthError) -> Reply {
     // Many clients try a command before they log in.
     if !matches!(auth_error, AuthError::NoSecret | AuthError::UsersUnknown)
         && !std::mem::replace(&mut session.has_auth_failure, true)
     {
-        tracing::warn!(target: AUDIT_TARGET, peer = %session.peer.ip(), command, "audit: refused: {auth_error}");
+        tracing::warn!(target: AUDIT_TARGET, peer = %session.peer.ip(), command, "audit: denied: {auth_error}");
     }
     match (auth_error, command) {
         (AuthError::UsersUnknown, _) => try_again(auth_error),

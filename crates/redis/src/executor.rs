@@ -1,8 +1,9 @@
-//! Runs the reads and writes of a pipeline.
+//! Executes the reads and writes of a Redis pipeline.
 //!
-//! A put waits for disks, so one command after the other would make pipelines useless. Steps of different keys run at once. Steps
-//! of one key keep their order: writes that follow each other become one put, and reads one get. So a hash and its deadline are
-//! stored together, and a hot counter needs one put for many increments.
+//! A put waits for disk I/O, so running commands sequentially would defeat pipelining. Steps on different
+//! keys run concurrently. Steps on the same key keep their order: consecutive writes become one put, and
+//! consecutive reads become one get. A hash and its expiry are therefore stored together, and a hot counter
+//! needs only one put for many increments.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -22,52 +23,53 @@ use crate::error::{Outcome, error, from_request_error, may_be_stored, out_of_mem
 use crate::plan::{Action, Entry, Fold, Query, Render, STEP_BYTES, Step, as_ok};
 use crate::server::Server;
 
-/// For how many keys a connection reads its own writes, whatever R and W are.
+/// The number of recent writes for which a connection guarantees read-your-writes, regardless of R and W.
 const MAX_RECENT_WRITES: usize = 64;
-/// How often a write is repeated at a busy node, and by how much the pauses grow: three seconds in all.
+/// The maximum number of retries of a write on an overloaded node. With linear backoff, the retries take
+/// three seconds in total.
 const MAX_BUSY_RETRIES: u32 = 16;
 const BUSY_BACKOFF_STEP: Duration = Duration::from_millis(22);
-/// Other connections get their turn between the queries of a value that has more bytes.
+/// The value size above which the executor yields to other connections between queries on the value.
 const YIELD_THRESHOLD_BYTES: usize = 16 << 10;
 
-/// The keys that a connection has written last, each with the context of its write.
+/// The keys that a connection wrote most recently, each with the context of its write.
 pub(crate) type RecentWrites = VecDeque<(Key, Bytes)>;
 
-/// The work on one batch of commands.
+/// The executor of one batch of commands from a connection.
 pub(crate) struct Executor<'a> {
     pub(crate) server: &'a Server,
     pub(crate) client_id: ClientId,
     pub(crate) recent_writes: &'a mut RecentWrites,
-    /// The memory of large replies.
+    /// The memory permits for large replies.
     pub(crate) permits: Vec<Permit<ClientId>>,
-    /// Whether any write may be stored.
+    /// Whether any write in the pipeline may be stored.
     pub(crate) has_written: bool,
 }
 
-/// Steps of one key that share a get or a put: either queries or commands.
+/// Consecutive steps on one key that share a single get (queries) or a single put (commands).
 struct KeyBatch {
     key: Key,
-    /// How many runs of the key come before it.
+    /// The number of batches for the same key that must run before this one.
     round: usize,
     multi: Option<usize>,
-    /// Each step's position among all.
+    /// The index of each step in the list of all steps.
     positions: Vec<usize>,
     queries: Vec<Query>,
     commands: Vec<Command>,
     renders: Vec<Render>,
 }
 
-/// The outcome of a run.
+/// The replies and write context produced by a `KeyBatch`.
 #[derive(Default)]
 struct KeyBatchResult {
     replies: Vec<Reply>,
     permits: Vec<Permit<ClientId>>,
-    /// The context of its write. Empty if it wrote nothing.
+    /// The context returned by the batch's put. Empty if nothing was written.
     context: Bytes,
 }
 
 impl KeyBatch {
-    /// Whether one more step fits, if a put may have about `most` bytes.
+    /// Returns `true` if the step can join this batch, given that a put is limited to about `max_bytes`.
     fn can_append(&self, Step { key, action, multi }: &Step, max_bytes: usize) -> bool {
         let fits = |command: &Command| {
             self.commands.len() < limits::MAX_COMMANDS
@@ -86,7 +88,7 @@ impl KeyBatch {
     }
 }
 
-/// Groups steps into runs, sorted by round.
+/// Groups steps into per-key batches, sorted by round.
 fn group_by_key(steps: Vec<Step>, max_bytes: usize) -> Vec<KeyBatch> {
     let mut steps: Vec<_> = steps.into_iter().enumerate().collect();
     steps.sort_by(|(_, one), (_, other)| one.key.cmp(&other.key));
@@ -141,7 +143,9 @@ impl Executor<'_> {
         replies
     }
 
-    /// Runs each command by itself: one that is too large must not fail those of other callers of a shared connection.
+    /// Runs each command of a batch as a separate put.
+    ///
+    /// An oversized command must not fail the commands of other callers that share the connection.
     async fn run_individually(&mut self, batch: &mut KeyBatch) -> Vec<Reply> {
         let mut replies = Vec::new();
         for (command, render) in batch.commands.drain(..).zip(batch.renders.drain(..)) {
@@ -155,7 +159,7 @@ impl Executor<'_> {
         replies
     }
 
-    /// Writes the new key, and then deletes the old one.
+    /// Renames a key by writing `new` and then deleting `old`.
     pub(crate) async fn rename(&mut self, old: Key, new: Key) -> Outcome {
         let entry = self.read(&old).await.map_err(|failed| self.fail(&old, &failed))?;
         let Entry { value, expires, bytes } = entry.ok_or_else(|| error("no such key"))?;
@@ -168,7 +172,7 @@ impl Executor<'_> {
         Ok(Reply::OK)
     }
 
-    /// Runs commands, and returns the first error.
+    /// Runs write commands, and returns the first error, if any.
     pub(crate) async fn write_all(&mut self, commands: Vec<(Key, Command)>) -> Outcome<()> {
         let steps = commands.into_iter().map(|(key, command)| Step {
             key,
@@ -181,13 +185,13 @@ impl Executor<'_> {
         }
     }
 
-    /// Takes memory for a reply.
+    /// Reserves memory for a reply. Returns `None` if that would exceed the limit.
     pub(crate) fn acquire_memory(&self, bytes: usize) -> Option<Permit<ClientId>> {
         let bytes = Some(bytes as u64).filter(|bytes| *bytes <= self.server.max_permit_bytes)?;
         self.server.handle.shared.memory_pool.try_acquire(self.client_id.clone(), bytes)
     }
 
-    /// Sends a run's get or put. Its replies are counted as soon as they arrive.
+    /// Sends the get or put for a batch, and reserves memory for the replies as soon as they arrive.
     async fn send(&self, batch: &mut KeyBatch) -> Result<KeyBatchResult, RequestError> {
         let mut result = KeyBatchResult::default();
         if batch.commands.is_empty() {
@@ -199,7 +203,7 @@ impl Executor<'_> {
                 let (Ok(reply) | Err(reply)) = query(entry.as_ref());
                 let has_bytes =
                     matches!(reply, Reply::BulkString(_) | Reply::Array(_) | Reply::Map(_) | Reply::Set(_));
-                // The replies of a run hold on to the same bytes.
+                // The replies of a batch share the same buffer, so count it only once.
                 let retained = if has_bytes && result.permits.is_empty() { bytes } else { 0 };
                 self.push_reply(&mut result, reply, retained, out_of_memory);
                 if bytes > YIELD_THRESHOLD_BYTES {
@@ -215,7 +219,8 @@ impl Executor<'_> {
         Ok(KeyBatchResult { context: stored.context, ..result })
     }
 
-    /// Keeps a reply that holds on to `held` bytes, or an error if there is no memory for it.
+    /// Appends a reply that keeps `retained` bytes alive, or the `fallback` error if there is no memory for
+    /// the reply.
     fn push_reply(
         &self,
         result: &mut KeyBatchResult,
@@ -229,12 +234,16 @@ impl Executor<'_> {
         result.replies.push(if fits { reply } else { fallback() });
     }
 
-    /// Waits while the node is busy: nothing was begun, and a client cannot repeat one command of a pipeline.
+    /// Applies `commands` to a key with one put, retrying while the node is overloaded.
+    ///
+    /// Retrying is safe because an overloaded node has not started the write. It is needed because a client
+    /// cannot retry a single command of a pipeline.
     async fn write(&self, key: &Key, commands: &[Command]) -> Result<gramme_api::PutResult, RequestError> {
         let mut tries = 1..=MAX_BUSY_RETRIES;
         loop {
             let change = WriteOp::Commands(commands.to_vec());
-            // A coordinator that lacks the connection's last write must read it first, or an increment would be lost to it.
+            // A coordinator that lacks the connection's last write must read it first. Otherwise, that write
+            // would override an increment.
             let options = self.read_options(key);
             let context =
                 options.session.first().filter(|_| !matches!(commands, [Command::Set { .. }, ..])).cloned();
@@ -272,7 +281,7 @@ impl Executor<'_> {
         }
     }
 
-    /// Remembers what a run has written, and returns its replies.
+    /// Records a batch's write for read-your-writes, and returns the batch's replies.
     fn record_outcome(
         &mut self,
         batch: &KeyBatch,
@@ -295,7 +304,8 @@ impl Executor<'_> {
 
     fn fail(&mut self, key: &Key, failed: &RequestError) -> Reply {
         self.has_written |= may_be_stored(failed);
-        // The earlier write may be out of reach for long, and connections in a pool live for ever.
+        // Drop the session context, because the earlier write may be unreachable for a long time and pooled
+        // connections stay open indefinitely.
         if matches!(failed, RequestError::Get(GetError::SessionNotSatisfied) | RequestError::Put(_)) {
             self.recent_writes.retain(|(written, _)| written != key);
         }

@@ -1,4 +1,4 @@
-//! Commands about the connection: what clients send before their first key.
+//! Redis connection commands, such as `HELLO`, `AUTH`, `SELECT` and `CLIENT`.
 
 use bytes::Bytes;
 use gramme_api::{Role, hash_secret};
@@ -12,9 +12,10 @@ use crate::plan::Plan;
 use crate::session::{ConnectionState, DATABASES, Multi, Session};
 use crate::unsupported::{PUBSUB_REASON, unsupported};
 
-/// StackExchange.Redis does not connect unless it may listen here. Nothing is ever sent.
+/// The Pub/Sub channel to which StackExchange.Redis must subscribe in order to connect. Nothing is ever
+/// published to it.
 const STACKEXCHANGE_CHANNEL: &str = "__Booksleeve_MasterChanged";
-/// The longest name of a client or of its library, in bytes.
+/// The maximum length of a client name or client library name, in bytes.
 const MAX_NAME_BYTES: usize = 1_024;
 
 pub(crate) fn hello(args: &mut Args<'_>) -> Outcome<Plan> {
@@ -56,7 +57,7 @@ pub(crate) fn auth(args: &mut Args<'_>) -> Outcome<Plan> {
     }
 }
 
-/// As over HTTP, the secret alone says who the user is.
+/// Authenticates the session from `AUTH` arguments. As over HTTP, the secret alone identifies the user.
 fn log_in(args: &mut Args<'_>, has_name: bool) -> Outcome<()> {
     let (name, secret) = (has_name.then(|| args.bytes()).transpose()?, args.bytes()?);
     let auth_error = match (
@@ -128,14 +129,13 @@ pub(crate) fn discard(args: &mut Args<'_>) -> Outcome<Plan> {
 pub(crate) fn watch(args: &mut Args<'_>) -> Outcome<Plan> {
     Err(match args.session.state.multi {
         Some(_) => error("WATCH inside MULTI is not allowed"),
-        None => unsupported(
-            "watch",
-            "no node can promise that nobody else writes. Use INCR, HSET or SADD, which merge",
-        ),
+        None => {
+            unsupported("watch", "no node can exclude concurrent writes. Use INCR, HSET or SADD, which merge")
+        }
     })
 }
 
-/// `SUBSCRIBE`, or `UNSUBSCRIBE` unless `is_wanted`.
+/// Handles `SUBSCRIBE` if `is_subscribe` is set, and `UNSUBSCRIBE` otherwise.
 pub(crate) fn subscribe(args: &mut Args<'_>, is_subscribe: bool) -> Outcome<Plan> {
     let channel = args.arguments.next();
     if args.arguments.len() > 0

@@ -1,4 +1,6 @@
-//! Commands about the server. Clients decide by their answers whether it is ready, and which commands they may use.
+//! Redis server commands, such as `INFO` and `CONFIG`.
+//!
+//! Clients use the replies to determine whether the server is ready and which commands it supports.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,7 +13,7 @@ use crate::error::{Outcome, error, syntax};
 use crate::plan::Plan;
 use crate::session::Session;
 
-/// The version of Redis whose replies these are.
+/// The Redis version that the server reports and whose replies it imitates.
 pub(crate) const VERSION: &str = "7.2.0";
 
 pub(crate) fn info(args: &mut Args<'_>) -> Outcome<Plan> {
@@ -23,7 +25,7 @@ pub(crate) fn info(args: &mut Args<'_>) -> Outcome<Plan> {
     Ok(Reply::VerbatimString(sections.collect::<Vec<_>>().join("\r\n")).into())
 }
 
-/// Each section's name, and its lines with spaces between them.
+/// Returns the name of each `INFO` section with its space-separated fields.
 fn sections(Session { server, local_addr, .. }: &Session) -> [(&'static str, String); 8] {
     let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
     let [connections, commands, hits, misses] =
@@ -34,7 +36,7 @@ fn sections(Session { server, local_addr, .. }: &Session) -> [(&'static str, Str
         (server.handle.shared.stats().replica, gramme_runtime::metrics::resident_bytes().unwrap_or(0));
     let (down, megabytes) = (stats.members_down, memory as f64 / f64::from(1 << 20));
     let members = server.handle.shared.members();
-    // The listener holds the server, too.
+    // The listener also holds a reference to the server.
     let clients = Arc::strong_count(server) - 1;
     [
         (

@@ -1,4 +1,4 @@
-//! Commands about keys of any data type, and about their deadlines.
+//! Redis commands that apply to keys of any data type, including expiry commands.
 
 use gramme_api::Role;
 use gramme_config::config::AUDIT_TARGET;
@@ -12,11 +12,11 @@ use crate::error::{Outcome, error, from_auth_error, syntax};
 use crate::plan::{Action, BarrierCommand, Fold, Plan, passthrough};
 use crate::session::DATABASES;
 
-/// How a command spells a deadline.
+/// The unit and reference point of an expiry argument (`EX`, `PX`, `EXAT` or `PXAT`).
 #[derive(Clone, Copy)]
 pub(crate) struct ExpiryUnit {
     millis: i64,
-    /// Whether it counts from 1970, and not from now.
+    /// Whether the argument is a Unix time rather than relative to the current time.
     is_absolute: bool,
 }
 
@@ -31,13 +31,13 @@ impl ExpiryUnit {
         all.into_iter().find_map(|(name, unit)| (name == word).then_some(unit))
     }
 
-    /// From when it counts, in milliseconds since 1970.
+    /// Returns the time that the argument is relative to, as Unix time in milliseconds.
     fn origin(self) -> i64 {
         if self.is_absolute { 0 } else { unix_time().as_millis() as i64 }
     }
 }
 
-/// Takes a deadline whose number is at least `least`.
+/// Parses an expiry argument in `unit`, which must be at least `min` milliseconds.
 pub(crate) fn expiry(args: &mut Args<'_>, unit: ExpiryUnit, min: i64) -> Outcome<Expiry> {
     let millis = args.integer()?.checked_mul(unit.millis);
     let millis = millis.filter(|millis| *millis >= min && millis.checked_add(unit.origin()).is_some());
@@ -89,7 +89,7 @@ pub(crate) fn scan(args: &mut Args<'_>) -> Outcome<Plan> {
     Ok(BarrierCommand::Scan { bucket: args.session.bucket(), cursor, options }.into())
 }
 
-/// `FLUSHDB`, or `FLUSHALL` if `is_all`.
+/// Handles `FLUSHALL` if `is_all` is set, and `FLUSHDB` otherwise.
 pub(crate) fn flush(args: &mut Args<'_>, is_all: bool) -> Outcome<Plan> {
     if args.word().is_some_and(|word| !matches!(&*word.lower, "sync" | "async")) || args.arguments.len() > 0 {
         return Err(syntax());
@@ -101,6 +101,6 @@ pub(crate) fn flush(args: &mut Args<'_>, is_all: bool) -> Outcome<Plan> {
         .try_for_each(|bucket| session.authorize(Permission::Bucket(Role::Write, Some(bucket.as_bytes()))));
     allowed.map_err(|auth_error| from_auth_error(session, command, &auth_error))?;
     let (user, peer, database) = (session.user(), session.peer.ip(), session.bucket());
-    tracing::info!(target: AUDIT_TARGET, user, %peer, command, database, "audit: all keys are to be deleted");
+    tracing::info!(target: AUDIT_TARGET, user, %peer, command, database, "audit: deletion of all keys requested");
     Ok(BarrierCommand::Flush(buckets).into())
 }

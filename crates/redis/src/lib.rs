@@ -34,7 +34,7 @@ use session::Session;
 const PLAINTEXT_ERROR_REPLY: &[u8] =
     b"-ERR this port speaks TLS: use rediss:// or --tls, with the certificate that `gramme certificate show-ca` prints\r\n";
 
-/// Serves until `stop` resolves, then waits for the requests under way.
+/// Serves the Redis protocol until `stop` resolves, and then waits for in-flight commands.
 pub async fn serve(
     listener: TcpListener,
     tls: Option<Arc<TlsServer>>,
@@ -56,7 +56,7 @@ pub async fn serve(
                     stream = sockets::open(stream, tls.as_deref(), PLAINTEXT_ERROR_REPLY) => stream?,
                     () = permit.evicted() => return None,
                 };
-                // The client broke off the connection.
+                // An error means that the client aborted the connection.
                 Connection::new(session, permit).serve(stream, stopping).await.ok()
             });
         }

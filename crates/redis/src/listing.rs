@@ -1,7 +1,10 @@
-//! Commands that go through a whole database. Like listings over HTTP, they read every row, at one owner of each partition.
+//! Redis commands that iterate over a whole database, such as `SCAN`, `KEYS` and `FLUSHDB`.
 //!
-//! Rows are sorted by the hashes of their keys. So the cursor of a scan is a hash, without its last bit, since some clients read it
-//! as a signed number. It needs no state, and holds at every node and after any change of the ring.
+//! Like HTTP listings, they read every row from one owner of each partition.
+//!
+//! Rows are sorted by key hash, so a scan cursor is a hash. Its lowest bit is dropped, because some clients
+//! parse the cursor as a signed integer. A cursor needs no server-side state, and remains valid on every node
+//! and after any layout change.
 
 use gramme_admission::Permit;
 use gramme_api::{ClientListKeys, Cursor};
@@ -17,13 +20,14 @@ use crate::executor::Executor;
 use crate::plan;
 use crate::plan::{Action, BarrierCommand, ScanOptions, Step};
 
-/// The most keys that a scan looks for at once, and the most pages that it reads for them.
+/// The maximum number of keys that one `SCAN` call aims to return, and the maximum number of pages that it
+/// reads.
 const SCAN_LIMITS: (usize, usize) = (1_000, 256);
 
-/// A listing under way.
+/// The cursor and permit of a key listing in progress.
 struct Pages {
     bucket: Option<&'static str>,
-    /// `None` after the last page.
+    /// The cursor for the next page, or `None` after the last page.
     next: Option<Cursor>,
     _permit: Permit<ClientId>,
 }
@@ -69,7 +73,7 @@ impl Executor<'_> {
             keys.extend(page);
             read += 1;
         }
-        // The next call begins with all keys of its cursor.
+        // Omit the keys at the next cursor, because the next call returns all of them.
         let (next, partitioner) =
             (reached(&pages), Partitioner::new(self.server.handle.shared.ring.placement_key));
         keys.retain(|key| {
@@ -95,7 +99,7 @@ impl Executor<'_> {
 
     fn list(&self, bucket: Option<&'static str>, first: u64) -> Outcome<Pages> {
         let permit = self.server.handle.shared.listing_pool.try_acquire(self.client_id.clone(), 1);
-        let _permit = permit.ok_or_else(|| try_again("too many keys are being listed at the same time"))?;
+        let _permit = permit.ok_or_else(|| try_again("too many key listings are in progress"))?;
         Ok(Pages { bucket, next: Some(Cursor::at(KeyHash(first))), _permit })
     }
 
@@ -114,7 +118,7 @@ impl Executor<'_> {
         Ok(Some(page.keys))
     }
 
-    /// The names that match, if there is memory for them.
+    /// Returns the names of the keys that match `pattern`, or `None` if there is no memory for the reply.
     fn names(&mut self, keys: &[Key], pattern: &Pattern) -> Option<Vec<Reply>> {
         let names = keys.iter().map(Key::key).filter(|name| pattern.matches(name));
         let names: Vec<Reply> = names.map(|name| Reply::bulk(name.to_vec())).collect();

@@ -1,4 +1,6 @@
-//! What a command wants done, as a value. Plans of many commands can then share their gets and puts.
+//! Execution plans, which describe the reads and writes of a Redis command as data.
+//!
+//! Because plans are data, the commands of a pipeline can share gets and puts.
 
 use bytes::Bytes;
 use gramme_object::{Command, CommandError, Key, Value};
@@ -6,15 +8,15 @@ use gramme_resp::{Pattern, Reply};
 
 use crate::error::{Outcome, from_command_error};
 
-/// The memory of a step and of a small reply, in bytes.
+/// The estimated memory for one step and a small reply, in bytes.
 pub(crate) const STEP_BYTES: usize = 512;
 
 pub(crate) enum Plan {
-    /// The reply needs no key.
+    /// A reply that is already complete and needs no key access.
     Done(Reply),
-    /// Reads or writes of single keys, and how their replies become one.
+    /// Single-key reads or writes, and the rule that combines their replies.
     Steps(Vec<Step>, Fold),
-    /// It runs after all earlier commands, and before all later ones.
+    /// A command that runs after all earlier commands and before all later ones.
     Barrier(Box<BarrierCommand>),
 }
 
@@ -29,14 +31,16 @@ pub(crate) enum BarrierCommand {
 pub(crate) struct ScanOptions {
     pub(crate) pattern: Pattern,
     pub(crate) count: usize,
-    /// Only keys of which `MAX_BUCKET_TYPE_BYTES` says this.
+    /// The `TYPE` option of `SCAN`, which selects only keys of this data type.
     pub(crate) type_filter: Option<Bytes>,
 }
 
 pub(crate) struct Step {
     pub(crate) key: Key,
     pub(crate) action: Action,
-    /// Which `MULTI` of its batch it belongs to. Writes of one are stored together, and with no others.
+    /// The `MULTI` block of the batch to which the step belongs, if any.
+    ///
+    /// A block's writes to one key are stored together, and separately from other writes.
     pub(crate) multi: Option<usize>,
 }
 
@@ -51,12 +55,13 @@ pub(crate) enum Action {
     Write(Command, Render),
 }
 
-/// A key that exists.
+/// The value and expiry of an existing key.
 pub(crate) struct Entry {
     pub(crate) value: Value,
-    /// Milliseconds since 1970.
+    /// The key's expiry as Unix time in milliseconds.
     pub(crate) expires: Option<u64>,
-    /// Its stored bytes. A reply with any part of the value keeps them all in memory.
+    /// The stored size of the value in bytes. A reply that references any part of the value keeps all of it
+    /// in memory.
     pub(crate) bytes: usize,
 }
 
@@ -79,7 +84,7 @@ impl Plan {
         Self::Steps(vec![Step::new(key, Action::Write(command, render))], Fold::First)
     }
 
-    /// Its memory beside that of the arguments, in bytes.
+    /// Returns the memory used by the plan in bytes, excluding the command's arguments.
     pub(crate) fn memory(&self) -> usize {
         match self {
             Self::Done(reply) => reply.size(),
@@ -88,7 +93,7 @@ impl Plan {
         }
     }
 
-    /// How many of its replies may be large.
+    /// Returns the number of the plan's replies that may be large.
     pub(crate) fn reads(&self) -> usize {
         let is_small =
             |step: &&Step| matches!(&step.action, Action::Write(command, _) if !command.returns_string());
@@ -113,7 +118,7 @@ impl From<BarrierCommand> for Plan {
 }
 
 impl Fold {
-    /// One reply of many. The first error stands for all.
+    /// Combines the replies of a command's steps into one reply. If any step failed, returns the first error.
     pub(crate) fn apply(self, mut replies: Vec<Reply>) -> Reply {
         let number = |reply: &Reply| if let Reply::Integer(number) = reply { *number } else { 0 };
         match (replies.iter().position(|reply| matches!(reply, Reply::Error(_))), self) {
@@ -125,7 +130,7 @@ impl Fold {
     }
 }
 
-/// A command's number or string.
+/// Converts the integer or string result of a CRDT command directly to a Redis reply.
 pub(crate) fn passthrough(reply: Result<gramme_object::Reply, CommandError>) -> Reply {
     reply.map_or_else(from_command_error, |reply| match reply {
         gramme_object::Reply::Number(number) => Reply::Integer(number),
@@ -137,7 +142,7 @@ pub(crate) fn as_ok(reply: Result<gramme_object::Reply, CommandError>) -> Reply 
     reply.map_or_else(from_command_error, |_| Reply::OK)
 }
 
-/// The reply to `MAX_BUCKET_TYPE_BYTES`.
+/// Returns the reply to the `TYPE` command.
 pub(crate) fn type_reply(entry: Option<&Entry>) -> Outcome {
     Ok(Reply::SimpleString(entry.map_or("none", |entry| match entry.value {
         Value::String(_) => "string",

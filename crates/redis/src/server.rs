@@ -1,4 +1,4 @@
-//! What all Redis connections of a node share.
+//! State shared by all Redis connections of a node.
 
 use std::sync::atomic::AtomicU64;
 use std::time::Instant;
@@ -8,27 +8,31 @@ use gramme_runtime::driver::Handle;
 use gramme_runtime::metrics::Interface;
 use tokio::sync::Semaphore;
 
+/// The node handle, limits and statistics shared by all Redis connections of a node.
 pub struct Server {
     pub(crate) handle: Handle,
-    /// Whether other machines may send commands although there are no users.
+    /// Whether remote clients are allowed even though no users are configured.
     pub(crate) is_insecure: bool,
-    /// One permit for each get or put. Redis clients expect to wait when there are many, and not to be refused.
+    /// A semaphore that limits concurrent gets and puts. Under load, Redis clients expect to wait rather than
+    /// be rejected.
     pub(crate) permits: Semaphore,
-    /// The most permits that one connection takes.
+    /// The maximum number of `permits` that one connection holds at a time.
     pub(crate) max_permits_per_connection: usize,
-    /// The largest share of the room, in bytes. An empty room would lend any amount.
+    /// The maximum size of one memory permit in bytes, needed because an unused memory pool grants any
+    /// amount.
     pub(crate) max_permit_bytes: u64,
     pub(crate) started_at: Instant,
     pub(crate) run_id: u128,
-    /// Connections and commands since the start.
+    /// The number of connections accepted since the server started.
     pub(crate) connections: AtomicU64,
     pub(crate) commands: AtomicU64,
-    /// Reads that have found their key, and those that have not.
+    /// The number of reads that found their key.
     pub(crate) hits: AtomicU64,
     pub(crate) misses: AtomicU64,
 }
 
 impl Server {
+    /// Creates the shared state of the Redis interface, with limits derived from `config`.
     pub fn new(handle: Handle, config: &Config) -> Self {
         let permits = config.max_concurrent_requests.div_ceil(4);
         Self {

@@ -1,4 +1,4 @@
-//! What a connection has chosen, and who is behind it.
+//! Per-connection Redis state, such as the selected database and the authenticated user.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use gramme_runtime::interfaces::sockets::is_local;
 
 use crate::server::Server;
 
-/// The buckets of the type `redis` that `SELECT` can name.
+/// The names of the buckets of type `redis` that back the 16 Redis databases.
 pub(crate) const DATABASES: [&str; 16] =
     ["0", "1", "2", "3", "4", "5", "6", "7", "8", "9", "10", "11", "12", "13", "14", "15"];
 
@@ -26,34 +26,35 @@ pub(crate) struct Session {
     pub(crate) local_addr: SocketAddr,
     pub(crate) started_at: Instant,
     pub(crate) state: ConnectionState,
-    /// Whether a secret or a command was refused since the last replies.
+    /// Whether authentication or authorization has failed since the last replies were sent.
     pub(crate) has_auth_failure: bool,
-    /// Whether the connection ends after the present reply.
+    /// Whether the connection closes after the current reply.
     pub(crate) is_closing: bool,
 }
 
-/// What `RESET` forgets.
+/// Per-connection state, cleared by `RESET`.
 #[derive(Default)]
 pub(crate) struct ConnectionState {
     pub(crate) version: Version,
     pub(crate) database: usize,
-    /// The user's name, and the digest of the secret. That is checked at each command, since users can be removed.
+    /// The authenticated user's name and secret hash. The hash is checked for each command, because users can
+    /// be removed.
     pub(crate) user: Option<(Arc<str>, [u8; 32])>,
     pub(crate) name: String,
-    /// The name and the version of the client's library.
+    /// The name and version of the client library.
     pub(crate) library: [String; 2],
     pub(crate) is_subscribed: bool,
     pub(crate) multi: Option<Multi>,
 }
 
-/// The commands between `MULTI` and `EXEC`.
+/// The commands queued between `MULTI` and `EXEC`.
 #[derive(Default)]
 pub(crate) struct Multi {
     pub(crate) commands: Vec<Vec<Bytes>>,
-    /// Their memory, in bytes.
+    /// The memory used by the queued commands, in bytes.
     pub(crate) memory: usize,
     pub(crate) has_failed: bool,
-    /// Whether one of them chooses the database of those that follow.
+    /// Whether a queued `SELECT` changes the database for later commands.
     pub(crate) has_selected: bool,
 }
 
@@ -68,7 +69,7 @@ impl Session {
         DATABASES[self.state.database]
     }
 
-    /// Whose memory the connection takes.
+    /// Returns the user or address to which the connection's memory is charged.
     pub(crate) fn client_id(&self) -> ClientId {
         let user = self.state.user.as_ref().map(|(name, _)| ClientId::User(Arc::clone(name)));
         user.unwrap_or_else(|| ClientId::Address(client_network(self.peer.ip())))
@@ -82,7 +83,7 @@ impl Session {
         self.authorize_digest(self.state.user.as_ref().map(|(_, digest)| *digest), permission, |_| ())
     }
 
-    /// Whether the client has yet to send a secret.
+    /// Returns `true` if the client must authenticate and has not done so yet.
     pub(crate) fn is_unauthenticated(&self) -> bool {
         self.state.user.is_none()
             && matches!(
@@ -91,7 +92,7 @@ impl Session {
             )
     }
 
-    /// Logs in. Returns whether the cluster has users.
+    /// Authenticates the session with the hash of a secret. Returns `Ok(false)` if the cluster has no users.
     pub(crate) fn log_in(&mut self, digest: [u8; 32]) -> Result<bool, AuthError> {
         let name =
             self.authorize_digest(Some(digest), Permission::Cluster(Role::Read), |name| name.map(Arc::from))?;

@@ -1,4 +1,4 @@
-//! All commands: how many words each has, who may send it, and the function that plans it.
+//! The table of supported Redis commands, with the arity, required permission and planning function of each.
 
 use Access::{Authenticated, Public, Read, Write};
 use bytes::Bytes;
@@ -16,7 +16,9 @@ use crate::session::Session;
 use crate::unsupported::unknown_command;
 use crate::{handshake, info, plan, strings};
 
-/// A command's name; its number of words, negative for "at least"; who may send it; its planner.
+/// The name, arity, required access and planning function of a Redis command.
+///
+/// As in Redis, the arity includes the name, and a negative arity is a minimum.
 pub(crate) struct CommandSpec(&'static str, i8, Access, fn(&mut Args<'_>) -> Outcome<Plan>);
 
 #[derive(Clone, Copy)]
@@ -27,13 +29,14 @@ enum Access {
     Write(KeySpec),
 }
 
-/// The positions of the first and the last key among the words, and the step between keys. -1 is the last word.
+/// The argument positions of a command's first and last key, and the step between keys. -1 is the last
+/// argument.
 type KeySpec = [i8; 3];
 const NONE: KeySpec = [0, 0, 0];
 const ONE: KeySpec = [1, 1, 1];
 const ALL: KeySpec = [1, -1, 1];
 
-/// Searched from the top, where the frequent ones are.
+/// The supported Redis commands. Lookup is linear, so the most frequent commands come first.
 #[rustfmt::skip]
 const COMMANDS: &[CommandSpec] = &[
     CommandSpec("get", 2, Read(ONE), strings::get),
@@ -126,7 +129,7 @@ impl CommandSpec {
         COMMANDS.iter().find(|spec| spec.0.as_bytes().eq_ignore_ascii_case(name))
     }
 
-    /// The command of a request that has the right number of words.
+    /// Looks up the command of a request, and checks its arity.
     fn lookup(words: &[Bytes]) -> Outcome<&'static Self> {
         let spec = Self::by_name(&words[0]).ok_or_else(|| unknown_command(words))?;
         let min_words = usize::from(spec.1.unsigned_abs());
@@ -137,13 +140,13 @@ impl CommandSpec {
         }
     }
 
-    /// The same if the session's user may send it.
+    /// Looks up the command of a request, and checks its arity and the session's permission to run it.
     pub(crate) fn lookup_authorized(session: &mut Session, words: &[Bytes]) -> Outcome<&'static Self> {
         let (spec, bucket) = (Self::lookup(words)?, Some(session.bucket().as_bytes()));
         let permission = match spec.2 {
             Public => return Ok(spec),
             Authenticated => Permission::Cluster(Role::Read),
-            // `EXEC` admits it again, in its own database.
+            // `EXEC` authorizes the command again, for the database in which it runs.
             _ if session.state.multi.as_ref().is_some_and(|multi| multi.has_selected) => {
                 Permission::Cluster(Role::Read)
             }

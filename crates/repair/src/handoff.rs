@@ -1,16 +1,18 @@
-//! Hinted handoff (section 4.6 of the paper): the hints for a node are delivered when it is back.
+//! Hinted handoff (section 4.6 of the Dynamo paper): delivers the hints for a node once it is reachable
+//! again.
 //!
-//! A hint that is dropped as soon as it is sent is lost if its owner loses it too. One that changes on its way must not be
-//! dropped for the older state. A backlog at full speed overloads the node that has just come back. And one hint that is
-//! refused must not block the others.
+//! A hint that is deleted as soon as it is sent is lost if its owner also loses it. A hint that changes while
+//! in flight must not be deleted when the older state is acknowledged. A backlog sent at full speed overloads
+//! the node that has just recovered. And one rejected hint must not block the rest.
 //!
-//! So every few seconds a round begins a *run* for each reachable node that hints are kept for. A node that has just come
-//! back need not wait for the round. A run goes through the hints in order. A hint is dropped once it is durable at its owner
-//! and has not changed since. Few hints of a run are on their way at the same time, and all runs share a budget of bytes. A
-//! refused hint is kept and skipped. If its owner is busy or silent, the run ends, and the next round tries again.
+//! Every few seconds, a round therefore starts a *pass* for each reachable node that has hints here. A node
+//! that has just reconnected does not wait for the round. A pass goes through the hints in order. A hint is
+//! deleted once it is durable on its owner, provided that it has not changed since it was sent. A pass has
+//! only a few hints in flight at a time, and all passes share a byte rate limit. A rejected hint is kept and
+//! skipped. If the owner is overloaded or unresponsive, the pass ends and the next round retries.
 //!
-//! If a node no longer owns the partition of a hint, the hint goes to all current owners, perhaps this node among them. It
-//! is dropped once all of them have it.
+//! If the target node no longer owns a hint's partition, the hint is sent to all current owners, possibly
+//! including this node. It is deleted once all of them have stored it.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -28,48 +30,50 @@ use gramme_step::{
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Hint, HintReply, ReplicaStatus};
 
-/// How often to look for hints that can be delivered, in microseconds.
+/// The interval between checks for deliverable hints, in microseconds.
 const ROUND_INTERVAL_US: u64 = 5_000_000;
-/// The most unanswered deliveries of a run.
+/// The maximum number of in-flight hint deliveries per pass.
 const MAX_CONCURRENT_DELIVERIES: usize = 32;
-/// The timeout of a delivery, in microseconds.
+/// The timeout of a hint delivery, in microseconds.
 const DELIVERY_TIMEOUT_US: u64 = 10_000_000;
-/// The budget of all runs before the pace of background work is known, in bytes per second.
+/// The rate limit for all handoff passes until the background throttle sets one, in bytes per second.
 const INITIAL_BYTES_PER_SECOND: u64 = 16 << 20;
 
-/// The deliveries of all hints.
+/// The hinted handoff state of one shard, which delivers stored hints to their owners.
 #[derive(Debug)]
 pub struct HintedHandoff {
     token_bucket: TokenBucket,
     passes: BTreeMap<NodeId, HandoffPass>,
-    /// By number. Later deliveries have later deadlines.
+    /// The in-flight deliveries, by ID. Higher IDs have later deadlines.
     deliveries: BTreeMap<u64, Delivery>,
     /// The delivery that each request belongs to.
     requests: BTreeMap<RequestId, u64>,
-    /// The hints at which runs have failed. The next run begins behind them, and then once more at the first hint: hints for
-    /// a node that was removed go to several owners, and one that is down must not keep the others from theirs.
+    /// The hint at which the last pass for each target failed.
+    ///
+    /// The next pass resumes after that hint and then restarts from the first hint. Hints for a removed node
+    /// go to several owners, and one owner that is down must not block delivery to the rest.
     failed_at: BTreeMap<NodeId, HashedKey>,
-    /// The hints that were kept for a node at this time have all been delivered.
+    /// For each target, the latest time for which all hints held at that time have been delivered.
     delivered: BTreeMap<NodeId, Instant>,
-    /// The node that is served next. Nodes take turns while the budget is short.
+    /// The next target to serve. Targets are served round-robin while the rate limit applies.
     next_target: NodeId,
     timer: Option<Instant>,
 }
 
-/// One pass through the hints for a node.
+/// One pass through the hints stored for a target node.
 #[derive(Debug)]
 pub struct HandoffPass {
     number: u64,
-    /// Hints delivered.
+    /// The number of hints delivered so far.
     pub delivered: u64,
-    /// When it began, in microseconds.
+    /// The time at which the pass started.
     pub started_at: Instant,
     /// Hints that were read but not sent yet.
     waiting: VecDeque<(HashedKey, Bytes)>,
     in_flight: usize,
-    /// Whether a hint was refused.
+    /// Whether any hint was rejected.
     is_partial: bool,
-    /// Whether it did not begin at the first hint, because an earlier run has failed.
+    /// Whether the pass resumed after a failed pass instead of starting at the first hint.
     is_resumed: bool,
     scan: ScanState,
 }
@@ -78,12 +82,12 @@ pub struct HandoffPass {
 enum ScanState {
     /// A page is being read.
     InFlight,
-    /// The next page begins after this hint.
+    /// The next page starts after this hint.
     After(HashedKey),
     Done,
 }
 
-/// A hint on its way, to its node or to several owners.
+/// An in-flight delivery of one hint to its target or to the partition's current owners.
 #[derive(Debug)]
 struct Delivery {
     pass: u64,
@@ -91,7 +95,7 @@ struct Delivery {
     hashed_key: HashedKey,
     stored: Bytes,
     deadline: Instant,
-    /// How many owners have not answered.
+    /// The number of owners that have not responded.
     pending_owners: usize,
     /// The first outcome that is not [`DeliveryResult::Stored`], if there is one.
     outcome: DeliveryResult,
@@ -101,9 +105,9 @@ struct Delivery {
 enum DeliveryResult {
     /// The hint is durable at its owner.
     Stored,
-    /// The owner refuses this hint.
+    /// The owner rejected this hint.
     Rejected,
-    /// The owner cannot be reached, or is overloaded. The run ends.
+    /// The owner is unreachable or overloaded, which ends the pass.
     Failed,
 }
 
@@ -135,33 +139,34 @@ impl Default for HintedHandoff {
 }
 
 impl HintedHandoff {
-    /// The run for a node, if one is under way.
+    /// Returns the handoff pass for `target`, if one is in progress.
     pub fn pass(&self, target: NodeId) -> Option<&HandoffPass> {
         self.passes.get(&target)
     }
 
-    /// All hints that were kept for a node at this time have been delivered.
+    /// Returns the latest time for which all hints then held for `target` have been delivered.
     pub fn delivered(&self, target: NodeId) -> Option<Instant> {
         self.delivered.get(&target).copied()
     }
 
+    /// Starts a handoff pass for each node that has deliverable hints, and schedules the next round.
     pub fn on_round(&mut self, local: &mut ShardContext<'_>) {
         let now = local.cx.now.monotonic;
         local.cx.timers.set(now + ROUND_INTERVAL_US, Timer::HandoffRound);
-        // Requests whose deliveries have timed out are dropped.
+        // Drop the requests whose deliveries have timed out.
         self.requests.retain(|_, delivery| self.deliveries.contains_key(delivery));
         let targets = local.store.hint_backlogs().keys().copied().collect();
         self.start_passes(local, targets);
     }
 
-    /// A node can be reached again.
+    /// Starts delivering hints to a node that has become reachable.
     pub fn on_peer_up(&mut self, local: &mut ShardContext<'_>, node: NodeId) {
         if local.store.hint_backlogs().contains_key(&node) {
             self.start_passes(local, vec![node]);
         }
     }
 
-    /// The connection to a node was closed, and all deliveries to it are lost.
+    /// Abandons all hint deliveries to a node whose connection was closed.
     pub fn on_peer_down(&mut self, local: &mut ShardContext<'_>, node: NodeId) {
         self.passes.remove(&node);
         self.failed_at.remove(&node);
@@ -169,6 +174,7 @@ impl HintedHandoff {
         self.drive(local);
     }
 
+    /// Fails the hint deliveries that have timed out, and continues the handoff passes.
     pub fn on_timer(&mut self, local: &mut ShardContext<'_>) {
         self.timer = None;
         let now = local.cx.now.monotonic;
@@ -180,7 +186,7 @@ impl HintedHandoff {
         self.drive(local);
     }
 
-    /// Begins a run for each of these nodes that can be served and has none.
+    /// Starts a handoff pass for each of `targets` whose hints can be delivered and that has no pass yet.
     fn start_passes(&mut self, local: &mut ShardContext<'_>, targets: Vec<NodeId>) {
         let cluster = local.cluster;
         let layout = cluster.map.layout();
@@ -212,6 +218,7 @@ impl HintedHandoff {
         self.passes.insert(target, pass);
     }
 
+    /// Handles a page of hints read from storage for the pass with ID `number`.
     pub fn on_page(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -219,11 +226,11 @@ impl HintedHandoff {
         target: NodeId,
         result: Result<ScanPage, LoadFailed>,
     ) {
-        // The run may have ended meanwhile.
+        // The pass may already have ended.
         let Some(pass) = self.passes.get_mut(&target).filter(|pass| pass.number == number) else { return };
         match result {
             Ok(page) => {
-                // The disk knows rows by their names, not by their partitions.
+                // Storage returns rows without their partitions, so hash the keys again.
                 let namespace = Namespace::Hints(target);
                 let rehash =
                     |rehash: HashedKey| HashedKey { namespace, ..local.cluster.map.hash_key(rehash.key) };
@@ -235,7 +242,7 @@ impl HintedHandoff {
         self.drive(local);
     }
 
-    /// Sends hints as far as the limits allow, reads the next pages, and ends the runs that are through.
+    /// Sends as many hints as the limits allow, reads the next pages, and finishes the completed passes.
     fn drive(&mut self, local: &mut ShardContext<'_>) {
         self.token_bucket.refill(local.cx.now.monotonic.0);
         let round_robin = self.passes.range(self.next_target..).chain(self.passes.range(..self.next_target));
@@ -276,7 +283,7 @@ impl HintedHandoff {
         }
     }
 
-    /// Sends a hint to its node, or to the current owners if that node no longer is one.
+    /// Sends a hint to its target, or to the current owners if the target is no longer an owner.
     fn deliver(&mut self, local: &mut ShardContext<'_>, pass: u64, target: NodeId, hint: (HashedKey, Bytes)) {
         let (mut hashed_key, stored) = hint;
         let ShardContext { cx, cluster, store } = local;
@@ -284,7 +291,7 @@ impl HintedHandoff {
         hashed_key.partition = cluster.map.layout().partition_of(hashed_key.hash);
         let owners: Vec<NodeId> = match cluster.map.layout().is_any_owner(hashed_key.partition, target) {
             true if cluster.peers.state(target) == MemberState::Alive => vec![target],
-            // The node still owns the partition, and cannot be reached.
+            // The target still owns the partition but is unreachable.
             true => Vec::new(),
             false => cluster.map.all_owners(hashed_key.partition).collect(),
         };
@@ -308,6 +315,7 @@ impl HintedHandoff {
         }
     }
 
+    /// Handles an owner's reply to a hint delivery.
     pub fn on_reply(&mut self, local: &mut ShardContext<'_>, from: NodeId, id: RequestId, reply: &HintReply) {
         let delivery = self.requests.get(&id).and_then(|delivery| self.deliveries.get(delivery));
         if let Some(delivery) = delivery {
@@ -315,7 +323,7 @@ impl HintedHandoff {
         }
         let outcome = match reply.header.status {
             ReplicaStatus::DoneSynced | ReplicaStatus::Superseded => DeliveryResult::Stored,
-            // Perhaps only this key's row cannot be read.
+            // The error may affect only this key's row.
             ReplicaStatus::DiskError => DeliveryResult::Rejected,
             ReplicaStatus::Rejected | ReplicaStatus::ActorRetired | ReplicaStatus::TooLarge => {
                 DeliveryResult::Rejected
@@ -333,7 +341,7 @@ impl HintedHandoff {
         self.on_outcome(local, id, outcome);
     }
 
-    /// A request has certainly not been done.
+    /// Fails the hint delivery whose request was definitely not executed.
     pub fn on_failed(&mut self, local: &mut ShardContext<'_>, id: RequestId) {
         self.on_outcome(local, id, DeliveryResult::Failed);
     }
@@ -364,7 +372,7 @@ impl HintedHandoff {
             DeliveryResult::Rejected => cx.stats.hints_rejected_by_owner += 1,
             DeliveryResult::Failed => cx.stats.hint_delivery_failures += 1,
         }
-        // The run may have ended meanwhile.
+        // The pass may already have ended.
         let Some(pass) = self.passes.get_mut(&target).filter(|pass| pass.number == delivery.pass) else {
             return;
         };
@@ -377,7 +385,8 @@ impl HintedHandoff {
         }
     }
 
-    /// The next delivery that times out, or the time at which the budget allows another one.
+    /// Sets the timer for the next delivery timeout, or for the time at which the rate limit allows another
+    /// delivery.
     fn set_timer(&mut self, cx: &mut StepContext) {
         let next_deadline = self.deliveries.first_key_value().map(|(_, first)| first.deadline);
         let is_waiting =

@@ -1,22 +1,26 @@
-//! Background scan of all rows: detects damage, purges expired values, reclaims tombstones.
+//! Scrub: a background scan of all rows that detects corruption, purges expired values and collects
+//! tombstones.
 //!
-//! Rows that no request reads still need care. Damage shows only when a row is read, so each must be read now and then.
-//! Expired values must free their space, and so must keys whose tombstone or context every owner has seen. Three separate
-//! scans would read the same rows, so one reader does all three. It reads the leaves with expired values, the partitions
-//! with more keys to reclaim than memory has room for, and from time to time everything.
+//! Rows that no request reads still need maintenance. Corruption is detected only when a row is read, so
+//! every row must be read periodically. Expired values must release their disk space, and so must keys whose
+//! tombstone or context every owner has seen. Three separate scans would read the same rows, so one scan does
+//! all three jobs. It reads the Merkle leaves that have expired values, the partitions that have more GC
+//! candidates than fit in memory, and periodically everything.
 //!
-//! # Damage
+//! # Corruption
 //!
-//! The store reports unreadable rows, and repairs itself at the next start, which finds out what is missing (`gramme_storage`).
-//! It cannot notice a row that has vanished. So the scrub adds up the rows of each leaf. If the sum differs from the leaf, the
-//! leaf is read again, as it may have changed meanwhile. If it has not, the store must look for damage.
+//! The store reports unreadable rows and repairs itself at the next restart, which determines the missing
+//! data (`gramme_storage`). It cannot detect a row that has vanished. The scrub therefore sums the digests of
+//! each leaf's rows. If the sum differs from the leaf's digest, the leaf is read again, because it may have
+//! changed during the scan. If it has not changed, the store must check for corruption.
 //!
 //! # Expired values
 //!
-//! Readers no longer see an expired value. The scrub drops the row if nothing in it ever lived longer, and otherwise leaves
-//! a tombstone with the same dot, which is forgotten like any other (`ShardStore::purge_loaded`). A node whose clock runs ahead
-//! would destroy values that other nodes still show. So a value is purged only when all reported clocks of the owners have
-//! passed the expiry. Most owners must have reported since this node's start. Readers do not notice the delay.
+//! Reads do not return expired values. The scrub deletes the row if no version in it ever had a later expiry.
+//! Otherwise it leaves a tombstone with the same dot, which is collected like any other
+//! (`ShardStore::purge_loaded`). A node whose clock is ahead would destroy values that other nodes still
+//! return, so a value is purged only when all clocks reported by the owners have passed its expiry. A
+//! majority of the owners must have reported since this node started. The delay is not visible to readers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,81 +36,85 @@ use gramme_step::{
 };
 use gramme_wire::peer::{GroupSize, Priority};
 
-/// Interval between checks, in microseconds.
+/// The interval between checks for scrub and tombstone GC work, in microseconds.
 const POLL_INTERVAL_US: u64 = 1_000_000;
-/// The same while there are many.
+/// The check interval while many keys are waiting for tombstone GC, in microseconds.
 const BUSY_POLL_INTERVAL_US: u64 = 50_000;
-/// What a row costs the budget in addition to its bytes.
+/// The rate limit cost of each scanned row in addition to its size, in bytes.
 const ROW_COST_BYTES: u64 = 256;
-/// What looking up a single key costs the budget: an engine reads a page for it.
+/// The rate limit cost of looking up a single key, in bytes. The storage engine reads a whole page for it.
 const LOOKUP_COST_BYTES: u64 = 4_096;
-/// How many keys are looked up at once.
+/// The maximum number of keys looked up in one tombstone GC batch.
 const GC_BATCH_SIZE: usize = 256;
-/// Maximum number of expired leaves skipped at once because the owners' clocks are unknown.
+/// The maximum number of expired leaf ranges skipped in one step because the owners' clocks are unknown.
 const MAX_SKIPPED_LEAVES: usize = 256;
-/// Limit of leaves waiting for a second read. The next pass finds the others.
+/// The maximum number of mismatched leaves queued for a recheck. The next pass finds the rest.
 const MAX_MISMATCHED_LEAVES: usize = 1_024;
-/// Retries after the second read of a leaf that keeps changing. The next pass returns to it.
+/// The maximum number of further rechecks of a leaf that keeps changing. The next pass returns to it.
 const MAX_RECHECKS: u8 = 8;
-/// A leaf is read again when one in `EXPIRED_FRACTION_DIVISOR` of its rows has expired, not for each of them.
+/// A leaf is rescanned once one in this many of its rows has expired, instead of after each expiry.
 const EXPIRED_FRACTION_DIVISOR: usize = 8;
 
-/// How many groups that are too large are remembered.
+/// The maximum number of oversized key groups that are tracked.
 const MAX_LARGE_GROUPS: usize = 8;
 
-/// A pass over partitions.
+/// One scrub pass over a set of partitions.
 #[derive(Debug)]
 struct ScrubPass {
     started_at: Instant,
-    /// Number of its partitions, and whether these are all.
+    /// The number of partitions in the pass.
     total: usize,
     is_full: bool,
     remaining: BTreeSet<PartitionId>,
-    /// The first partition. It is random, so that a node with frequent restarts does not always read the same ones.
+    /// The partition at which the pass starts. It is chosen randomly, so that a node that restarts often does
+    /// not always scrub the same partitions.
     first: PartitionId,
 }
 
-/// The present read: a range of leaves of one partition.
+/// The scrub's position in a range of Merkle leaves of one partition.
 #[derive(Debug)]
 struct ScrubCursor {
     partition: PartitionId,
-    /// The leaf that is being read, and the last one.
+    /// The leaf being read. The range ends at `last`.
     leaf: u32,
     last: u32,
     after: Option<HashedKey>,
-    /// The partition's change count when the pending page was requested. `None` if no page is pending.
+    /// The partition's change marker when the pending page was requested, or `None` if no page is pending.
     requested_at_change: Option<ChangeMarker>,
-    /// Time that the owners' known clocks have reached, in milliseconds since 1970, if most are known.
+    /// The slowest known clock among the owners, as Unix time in milliseconds, or `None` unless a majority is
+    /// known.
     slowest_clock_ms: Option<u64>,
-    /// Sum of the leaf's rows so far. `None` if one of them could not be decoded.
+    /// The digest sum of the leaf's rows so far, or `None` if a row could not be decoded.
     sum: Option<Leaf>,
     rows: usize,
-    /// Next expiry of each row that has one.
+    /// The next expiry time of each row that has one.
     expiries: Vec<u64>,
-    /// For a repeated read of a leaf: the partition's change count at the beginning, and the number of earlier repeats. If
-    /// the count stays the same, the rows must add up.
+    /// For a recheck, the partition's change marker at the start and the number of earlier rechecks. If the
+    /// marker stays the same, the rows must match the leaf's digest.
     recheck: Option<(ChangeMarker, u8)>,
-    /// Bytes of all rows read, and the partition's change count at the beginning if the whole partition is read.
+    /// The total size of the rows read. For a scan of the whole partition, `changes` is its change count at
+    /// the start.
     bytes: u64,
     changes: Option<u64>,
-    /// The groups of the leaf that are too large, and the one that is being read.
+    /// The leaf's oversized key groups, followed by the group being read.
     groups: Vec<GroupSize>,
 }
 
+/// The background scrub of one shard, which verifies rows, purges expired values and collects tombstones.
 #[derive(Debug)]
 pub struct Scrub {
     token_bucket: TokenBucket,
     pass: Option<ScrubPass>,
-    /// When the next full pass begins.
+    /// The time at which the next full pass starts.
     next: Instant,
     cursor: Option<ScrubCursor>,
-    /// How many readings have begun. A page of an earlier one is ignored.
+    /// The ID of the current cursor. Pages for earlier cursors are ignored.
     cursor_id: u64,
-    /// Leaves whose rows did not add up, by partition and number, with the number of repeated reads.
+    /// The leaves whose rows did not match their digest, with the number of rechecks so far.
     mismatched_leaves: BTreeMap<(PartitionId, u32), u8>,
-    /// Whether the pass continues next. It alternates with single leaves, so that neither delays the other.
+    /// Whether the pass runs next. The pass alternates with single leaves, so that neither starves the other.
     is_pass_next: bool,
-    /// Groups that were too large when they were last read.
+    /// The key groups that were oversized when they were last scanned.
     oversized_groups: Vec<(HashedKey, GroupSize)>,
 }
 
@@ -126,12 +134,12 @@ impl Default for Scrub {
 }
 
 impl Scrub {
-    /// Restarts after a split.
+    /// Restarts the scrub after a partition split.
     pub fn reset_after_split(&mut self) {
         *self = Self { cursor_id: self.cursor_id, ..Self::default() };
     }
 
-    /// How far the present pass has come.
+    /// Returns the progress of the current scrub pass, if there is one.
     pub fn progress(&self, now: Instant) -> Option<ScrubProgress> {
         let pass = self.pass.as_ref()?;
         let (done, elapsed_us) =
@@ -139,7 +147,7 @@ impl Scrub {
         Some(ScrubProgress { done: done as u64, total: pass.total as u64, elapsed_us })
     }
 
-    /// Groups that are too large, as far as their leaves still are.
+    /// Returns the oversized key groups whose Merkle leaves are still large enough to contain them.
     pub fn large_groups(&self, store: &ShardStore) -> Vec<GroupSize> {
         let current = |(hashed_key, group): &(HashedKey, GroupSize)| {
             let keys = store.leaf(hashed_key.partition, store.leaf_of(hashed_key))?.count.min(group.keys);
@@ -148,7 +156,7 @@ impl Scrub {
         self.oversized_groups.iter().filter_map(current).filter(is_large).collect()
     }
 
-    /// Goes on as far as the budget allows.
+    /// Runs tombstone GC and continues the scrub as far as the rate limit allows.
     pub fn on_timer(&mut self, local: &mut ShardContext<'_>) {
         let now = local.cx.now.monotonic;
         self.token_bucket.refill(now.0);
@@ -160,7 +168,7 @@ impl Scrub {
         self.drive(local);
     }
 
-    /// Reclaims keys that wait in memory. Returns whether there may be more.
+    /// Runs tombstone GC on a batch of the keys queued in memory. Returns `true` if more keys may be queued.
     fn run_gc(&mut self, local: &mut ShardContext<'_>) -> bool {
         if !self.can_read(local) {
             return false;
@@ -173,7 +181,7 @@ impl Scrub {
         count == GC_BATCH_SIZE
     }
 
-    /// Begins a full pass if one is due, else a pass over partitions with more keys to reclaim than memory lists.
+    /// Starts a full pass if one is due, and otherwise a pass over the partitions whose GC queue overflowed.
     fn start_pass(&mut self, local: &mut ShardContext<'_>) {
         let now = local.cx.now.monotonic;
         let is_full = now >= self.next;
@@ -198,7 +206,7 @@ impl Scrub {
         self.token_bucket.has_tokens() && !store.is_overloaded(cx) && !store.is_full(cx, Priority::Background)
     }
 
-    /// Reads the next rows, if there are any and the budget allows it.
+    /// Starts reading the next page of rows, if there is one and the rate limit allows it.
     fn drive(&mut self, local: &mut ShardContext<'_>) {
         if self.cursor.as_ref().is_some_and(|cursor| cursor.requested_at_change.is_some())
             || !self.can_read(local)
@@ -228,7 +236,7 @@ impl Scrub {
         }
     }
 
-    /// The next partition of the pass.
+    /// Returns a cursor over the next partition of the pass.
     fn next_partition(&mut self, local: &mut ShardContext<'_>) -> Option<ScrubCursor> {
         let pass = self.pass.as_mut()?;
         let next = pass.remaining.range(pass.first..).next().or_else(|| pass.remaining.first()).copied();
@@ -244,7 +252,7 @@ impl Scrub {
         })
     }
 
-    /// The next leaves to read: one whose rows did not add up, or some with expired values.
+    /// Returns a cursor over a mismatched leaf, or else over leaves that have expired values.
     fn next_leaf(&mut self, local: &mut ShardContext<'_>) -> Option<ScrubCursor> {
         if let Some(((partition, leaf), attempts)) = self.mismatched_leaves.pop_first() {
             let recheck = Some((local.store.change_marker(partition), attempts));
@@ -265,7 +273,7 @@ impl Scrub {
         None
     }
 
-    /// Rows were read.
+    /// Handles a page of rows read for the cursor with ID `number`.
     pub fn on_page(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -273,7 +281,7 @@ impl Scrub {
         result: Result<ScanPage, LoadFailed>,
     ) {
         let Some(mut cursor) = self.cursor.take_if(|_| number == self.cursor_id) else { return };
-        // The rest is read in the next pass.
+        // The remaining rows are read in the next pass.
         let Ok(page) = result else { return };
         self.token_bucket.consume(cost(&page));
         local.cx.stats.scrub_rows += page.rows.len() as u64;
@@ -299,7 +307,7 @@ impl Scrub {
         self.drive(local);
     }
 
-    /// All rows of a leaf were read.
+    /// Verifies a fully read leaf against its digest, and schedules its next expiry scan.
     fn finish_leaf(&mut self, local: &mut ShardContext<'_>, cursor: &mut ScrubCursor) {
         let (partition, number) = (cursor.partition, cursor.leaf);
         let leaf = local.store.leaf(partition, number);
@@ -331,7 +339,7 @@ impl Scrub {
         if let Some(expires) = last_index
             .map(|last_index| cursor.expiries[last_index.min(cursor.rows / EXPIRED_FRACTION_DIVISOR)])
         {
-            // The slowest clock gets there later than this one.
+            // The slowest owner's clock reaches the expiry later than the local clock.
             let now = local.cluster.clock.now_ms(local.cx.now);
             let lag_ms = now.saturating_sub(cursor.slowest_clock_ms.unwrap_or(now));
             local.store.schedule_expiry(partition, number, expires.saturating_add(lag_ms));
@@ -366,8 +374,9 @@ impl ScrubCursor {
         self.expiries.clear();
     }
 
-    /// Checks a row, purges its expired values, and reclaims it if possible. If `is_newest`, it need not be read again for
-    /// that.
+    /// Verifies a row, purges its expired values, and garbage-collects it if possible.
+    ///
+    /// If `is_newest` is set, the row is current and need not be read again.
     fn process_row(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -379,7 +388,7 @@ impl ScrubCursor {
         self.bytes += stored.len() as u64;
         let object = match Object::decode(stored) {
             Ok(object) => object,
-            // A row written by a later version is left alone.
+            // Leave a row that was written by a newer release unchanged.
             Err(DecodeError::UnsupportedVersion(_)) => return self.sum = None,
             Err(DecodeError::Checksum | DecodeError::Malformed) => {
                 self.sum = None;
@@ -416,7 +425,7 @@ impl ScrubCursor {
         }
     }
 
-    /// Adds a row to its group, if it has one.
+    /// Adds a row to the size of its key group, if it belongs to one.
     fn measure_group(&mut self, HashedKey { key, .. }: &HashedKey, bytes: u64) {
         match self.groups.last_mut() {
             Some(group) if group.key.partition_key() == key.partition_key() => {
@@ -429,7 +438,8 @@ impl ScrubCursor {
         }
     }
 
-    /// All rows were read. If nothing has changed meanwhile, their bytes are the partition's size.
+    /// Sets the partition's recorded size to the bytes scanned, if the whole partition was read and did not
+    /// change during the scan.
     fn update_size(&self, local: &mut ShardContext<'_>) {
         if self.changes.is_some() && local.store.change_count(local.cx, self.partition) == self.changes {
             local.store.correct_size(local.cx, self.partition, self.bytes);
@@ -451,7 +461,7 @@ const fn is_large(group: &GroupSize) -> bool {
     group.keys > limits::LARGE_GROUP_THRESHOLD.0 || group.bytes > limits::LARGE_GROUP_THRESHOLD.1
 }
 
-/// What reading a page costs the budget.
+/// Returns the rate limit cost of reading `page`, in bytes.
 fn cost(page: &ScanPage) -> u64 {
     page.rows.iter().map(|(_, stored)| ROW_COST_BYTES + stored.len() as u64).sum::<u64>() + ROW_COST_BYTES
 }

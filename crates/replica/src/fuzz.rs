@@ -1,4 +1,4 @@
-//! What the fuzzer `fuzz/targets/replica.rs` calls. Not part of the crate's API.
+//! Entry points for the fuzz target `fuzz/targets/replica.rs`. Not part of the crate's API.
 use bytes::Bytes;
 use gramme_api::SigningKeys;
 use gramme_cluster::Buckets;
@@ -8,7 +8,7 @@ use gramme_shard::{NewEpoch, Partition};
 use gramme_step::{StoredPartition, StoredState};
 use gramme_vclock::{Actor, Context};
 
-/// Decodes stored records of partitions and properties, and contexts as clients send them.
+/// Decodes `input` as stored partition, property and timeline records, and as a client's signed context.
 pub fn records(input: &[u8]) {
     let bytes = Bytes::copy_from_slice(input);
     let id = gramme_ring::PartitionId { prefix: 0, depth: 0 };
@@ -35,7 +35,7 @@ pub fn records(input: &[u8]) {
     }
     let signing_keys = SigningKeys { current: (1, [1; 32]), previous: Some((2, [2; 32])) };
     let Ok(key) = Key::new("default", "b", "k") else { return };
-    // Nobody forges a seal by chance.
+    // Random input cannot forge a valid MAC.
     assert!(signing_keys.verify(&key, input).is_err() || input.is_empty());
     let mut rest = input;
     if let Ok(context) = Context::decode(&mut rest) {
@@ -47,7 +47,7 @@ pub fn records(input: &[u8]) {
 mod tests {
     extern crate std;
 
-    /// Inputs that the fuzzers found interesting run as an ordinary test.
+    /// Runs the fuzzer's saved corpus as a regular test.
     #[test]
     fn fuzz_corpus_causes_no_panic() {
         let corpus = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/corpus/replica");

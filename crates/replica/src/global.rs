@@ -1,6 +1,6 @@
-//! The whole node: what concerns several lanes, and what is decided once for all of them. No lane works meanwhile.
+//! Node-wide operations such as layout changes and heartbeats. They run while all shards are locked.
 //!
-//! Lane 0 lends its environment to the node: its journal, its timers and its random numbers.
+//! Node-wide operations use the commit tracker, timers and random number generator of shard 0.
 
 use std::collections::BTreeSet;
 
@@ -32,17 +32,17 @@ pub(crate) struct GlobalStep<'a> {
     pub(crate) transfers: &'a mut Transfers,
     pub(crate) plan_manager: &'a mut PlanManager,
     pub(crate) consensus: &'a mut LayoutConsensus,
-    /// Lane 0.
+    /// Shard 0.
     pub(crate) shard: &'a mut Shard,
     pub(crate) other_shards: Vec<&'a mut Shard>,
 }
 
 impl GlobalStep<'_> {
-    /// Does what the lanes have left, until there is no more of that.
+    /// Runs the global tasks that the shards have queued, until none remain.
     pub(crate) fn step(&mut self, now: Now, out: &mut Vec<Effect>) {
         out.append(&mut self.shard.cx.out);
         std::mem::swap(&mut self.shard.cx.out, out);
-        // Other lanes may have worked since `now` was read, and this step comes after all that they did.
+        // Other shards may have run since `now` was read, and this step must be ordered after them.
         let monotonic = self.shards().map(|shard| shard.cx.now.monotonic).fold(now.monotonic, Ord::max);
         let now = Now { monotonic, ..now };
         self.cluster.totals = self.totals();
@@ -71,7 +71,8 @@ impl GlobalStep<'_> {
         next.or_else(|| other_shards.iter_mut().find_map(|other| other.cx.tasks.pop_front()))
     }
 
-    /// Hands the other lanes' batches to the log, before any that are staged later.
+    /// Moves the other shards' pending commits to shard 0's effects, so that they reach the log before
+    /// batches staged later.
     fn gather_commits(&mut self) {
         for other in &mut self.other_shards {
             self.shard
@@ -81,7 +82,7 @@ impl GlobalStep<'_> {
         }
     }
 
-    /// Effects of other lanes are left to them, except for commits.
+    /// Ends the global step, and wakes each other shard that has effects other than commits to emit.
     fn end_step(&mut self) {
         self.gather_commits();
         let Self { shard, other_shards, .. } = self;
@@ -89,13 +90,13 @@ impl GlobalStep<'_> {
         for (number, other) in (1..).zip(other_shards) {
             other.end_step();
             if !other.cx.out.is_empty() {
-                // A timer that comes early does no harm.
+                // A spurious timer event is harmless.
                 shard.cx.out.push(Effect::ForwardToShard { shard: number, input: Box::new(Input::Timer) });
             }
         }
     }
 
-    // All lanes.
+    // Operations on all shards.
 
     pub(crate) fn for_each_shard(&mut self, mut f: impl FnMut(&mut ClusterState, &mut Shard)) {
         let Self { cluster, shard, other_shards, .. } = self;
@@ -103,7 +104,7 @@ impl GlobalStep<'_> {
         other_shards.iter_mut().for_each(|other| f(cluster, other));
     }
 
-    /// What all lanes have together.
+    /// Returns statistics summed over all shards.
     pub(crate) fn totals(&self) -> NodeTotals {
         let sum = |metric: fn(&Stats) -> u64| self.shards().map(|shard| metric(&shard.cx.stats)).sum();
         NodeTotals {
@@ -115,7 +116,7 @@ impl GlobalStep<'_> {
         }
     }
 
-    /// The nodes that any lane keeps hints for.
+    /// Returns the nodes for which any shard holds hints.
     pub(crate) fn hint_targets(&self) -> BTreeSet<NodeId> {
         self.shards().flat_map(|shard| shard.store.hint_backlogs().keys().copied()).collect()
     }
@@ -124,7 +125,7 @@ impl GlobalStep<'_> {
         std::iter::once(&*self.shard).chain(self.other_shards.iter().map(|other| &**other))
     }
 
-    /// The lane of a partition.
+    /// Returns the shard that is responsible for `partition`.
     pub(crate) fn shard_of(&self, partition: PartitionId) -> &Shard {
         match shard_of(partition, self.shard.cx.shard_range.depth) {
             0 => self.shard,
@@ -132,7 +133,9 @@ impl GlobalStep<'_> {
         }
     }
 
-    /// Commits rows of several lanes as one batch. The others add an empty one, which is durable when this is.
+    /// Commits rows from several shards as one synced batch.
+    ///
+    /// Each other shard commits an empty batch, which becomes durable only after this one.
     pub(crate) fn commit(&mut self, rows: Vec<BatchOp>, writer: WriteWaiter) {
         self.gather_commits();
         self.shard.cx.commit_and_notify(rows, DurabilityLevel::Synced, writer);
@@ -141,23 +144,26 @@ impl GlobalStep<'_> {
         }
     }
 
-    /// Tells the writer when all that any lane has staged survives a loss of power.
+    /// Notifies `writer` once everything that any shard has staged is synced to disk.
     pub(crate) fn notify_after_barrier(&mut self, writer: WriteWaiter) {
         self.gather_commits();
         if self.other_shards.iter().any(|other| !other.cx.commits.last(DurabilityLevel::Synced).1) {
-            // What the others have staged is in the log, so an empty batch comes after it.
+            // The other shards' staged batches are already in the log, so an empty batch is ordered after
+            // them.
             self.shard.cx.commit(Vec::new(), DurabilityLevel::Synced, Priority::Foreground);
         }
         self.shard.cx.notify_after_barrier(writer, DurabilityLevel::Synced);
     }
 
-    // Losses.
+    // Data loss.
 
-    /// Data was lost: no partition counts any more. `record` concedes the loss. Another node remembers a start of this one that was
-    /// born at `born`.
+    /// Puts all partitions into recovery after a rollback was detected.
+    ///
+    /// `record` is the timeline history that records the loss. `started_at_us` is the boot time of the lost
+    /// run, as reported by a peer.
     pub(crate) fn on_data_loss(&mut self, record: BatchOp, started_at_us: u64) {
-        // New tenures must be younger than every acknowledged write, as after a start. A fallback knows only when an owner
-        // started, and uses that to discard earlier acknowledgements.
+        // As after a restart, new actor epochs must start later than every acknowledged write. A fallback
+        // knows only an owner's boot time, and uses it to discard earlier acknowledgments.
         let latest = self
             .shards()
             .map(|shard| shard.store.latest_epoch_start_us().max(shard.cx.boot))
@@ -175,7 +181,7 @@ impl GlobalStep<'_> {
         self.propagate_eligibility();
     }
 
-    /// No lost vote was on the next layout, or on a later one.
+    /// Resumes Paxos voting, once it is certain that no lost vote applied to the next layout or a later one.
     pub(crate) fn resume_voting(&mut self) {
         self.for_each_shard(|_, shard| shard.store.resume_voting());
         self.shard.cx.commit(
@@ -185,12 +191,12 @@ impl GlobalStep<'_> {
         );
     }
 
-    /// Whether all partitions count.
+    /// Returns `true` if all local replicas count toward quorums.
     pub(crate) fn all_eligible(&self) -> bool {
         self.shards().all(|shard| shard.store.all_eligible())
     }
 
-    /// Tells each lane whether the partitions of the others count.
+    /// Informs each shard whether the partitions of the other shards are quorum-eligible.
     pub(crate) fn propagate_eligibility(&mut self) {
         let reasons: Vec<_> = self.shards().map(|shard| shard.store.first_ineligible()).collect();
         self.for_each_shard(|_, shard| {
@@ -219,7 +225,7 @@ impl GlobalStep<'_> {
             | Input::Scanned { .. }
             | Input::Committed { .. }
             | Input::CommitFailed
-            | Input::Timer => debug_assert!(false, "an input for one lane"),
+            | Input::Timer => debug_assert!(false, "shard input reached a global step"),
         }
     }
 
@@ -241,11 +247,11 @@ impl GlobalStep<'_> {
         }
     }
 
-    /// All hints for a node have been delivered that any lane kept at one time.
+    /// Records the time up to which all shards have delivered their hints for `target`.
     fn record_delivered(&mut self, target: NodeId) {
         let with_hints = self.shards().filter(|shard| shard.store.hint_backlogs().contains_key(&target));
         let delivered = with_hints.map(|shard| shard.handoff.delivered(target));
-        // A lane without hints has delivered all.
+        // A shard without hints has delivered everything up to now.
         let now = self.shard.cx.now.monotonic;
         let at = delivered.chain([Some(now)]).min().flatten();
         if let Some(at) = at {
@@ -266,7 +272,7 @@ impl GlobalStep<'_> {
                 cluster.layouts.on_stored(id);
                 self.for_each_shard(|cluster, shard| shard.on_fenced(cluster));
             }
-            _ => debug_assert!(false, "work for one lane"),
+            _ => debug_assert!(false, "shard completion reached a global step"),
         }
     }
 
@@ -331,11 +337,13 @@ impl GlobalStep<'_> {
             | ClientRequest::Range(_)
             | ClientRequest::Explain { .. }
             | ClientRequest::Leaves { .. }
-            | ClientRequest::ExportRange { .. } => debug_assert!(false, "a request for one lane"),
+            | ClientRequest::ExportRange { .. } => {
+                debug_assert!(false, "shard request reached a global step")
+            }
         }
     }
 
-    /// Hands a message to the part that it is for. It may come from this node itself.
+    /// Dispatches a peer message, which may come from this node itself, to the component that handles it.
     fn on_message(&mut self, from: NodeId, id: RequestId, message: PeerMessage) {
         let Self { cluster, transfers, consensus, shard, .. } = self;
         match message {
@@ -368,7 +376,7 @@ impl GlobalStep<'_> {
             }
             PeerMessage::Roots(roots) => self.on_roots(from, id, &roots),
             PeerMessage::Leaves(leaves) => self.on_leaves(from, id, &leaves),
-            // It has waited for what its sender is taken for.
+            // A shard message that waited until its sender's member state was updated.
             message => shard.handle(cluster, from, id, message),
         }
     }
@@ -420,14 +428,14 @@ impl GlobalStep<'_> {
             }
             Timer::Paxos => consensus.on_timer(&mut shard.context(cluster)),
             Timer::ProgressTimeout => transfers.on_progress_timeout(&mut shard.context(cluster)),
-            _ => debug_assert!(false, "a timer of one lane"),
+            _ => debug_assert!(false, "shard timer reached a global step"),
         }
     }
 }
 
-/// Answers to replicas that compare many partitions at once, perhaps of several lanes.
+/// Handlers for anti-entropy requests that cover many partitions, possibly in several shards.
 impl GlobalStep<'_> {
-    /// Another node compares the digest of the partitions that it shares with this one in a part of the ring.
+    /// Handles a peer's digest of the partitions that both nodes share in one range of the ring.
     fn on_roots(&mut self, from: NodeId, id: RequestId, request: &Roots) {
         let (mut shared, mut ineligible) = (Vec::new(), Vec::new());
         self.for_each_shard(|cluster, shard| {
@@ -451,7 +459,7 @@ impl GlobalStep<'_> {
             self.notify_after_barrier(WriteWaiter::Roots { reply_to, reply: Box::new(reply) });
         }
         if is_same {
-            // Some lanes may not have been compared as a whole.
+            // Only shards that lie entirely within the compared range are in sync.
             self.for_each_shard(|_, shard| {
                 if shard.cx.shard_range.depth >= request.shard_range.depth
                     && is_within(shard.cx.shard_range, request.shard_range)
@@ -462,7 +470,7 @@ impl GlobalStep<'_> {
         }
     }
 
-    /// This node's seen-sets of partitions that `peer` owns, as many as fit in one reply.
+    /// Returns this node's seen-sets for the `partitions` that `peer` owns, as many as fit in one reply.
     fn seen_sets_for(&self, peer: NodeId, partitions: &[PartitionId]) -> Vec<PartitionSeenSet> {
         let (mut all, mut bytes) = (Vec::new(), 0);
         for &partition in partitions {
@@ -472,7 +480,7 @@ impl GlobalStep<'_> {
                 continue;
             };
             bytes += 64 + 32 * dots.len() + 16 * dots.gap_count();
-            // A single one that is too large is sent alone.
+            // A single oversized seen-set is sent alone.
             if !all.is_empty() && bytes > MAX_REPLY_BYTES {
                 break;
             }
@@ -481,7 +489,7 @@ impl GlobalStep<'_> {
         all
     }
 
-    /// Another node asks for the leaves of partitions.
+    /// Responds to a peer's request for the Merkle leaves of partitions.
     fn on_leaves(&mut self, from: NodeId, id: RequestId, request: &Leaves) {
         let leaves_for = |partition: &PartitionId| self.shard_of(*partition).store.leaves_of(*partition);
         let leaves =

@@ -1,7 +1,8 @@
-//! Sends this node's hellos, and handles those of other nodes.
+//! Sends this node's heartbeats and handles those from peers.
 //!
-//! A node sends a hello every second, or less often in a large cluster, and at once on a new connection. It also returns the last point that the recipient has
-//! sent. If that is not in the recipient's history, the recipient's directory has lost data (`cluster/src/rollback.rs`).
+//! A node sends a heartbeat every second, or less often in a large cluster, and immediately on a new
+//! connection. The heartbeat echoes the last log position received from the recipient. If that position is
+//! not in the recipient's timeline history, its data directory has lost data (`cluster/src/rollback.rs`).
 
 use gramme_base::planted;
 use gramme_cluster::{HEARTBEAT_TTL_US, RollbackCheck, VERIFY_TIMEOUT_US};
@@ -14,16 +15,18 @@ use gramme_wire::{MIN_VERSION, PeerMessage, VERSION};
 use crate::global::GlobalStep;
 use crate::shard::Shard;
 
-/// Limit of uncounted partitions that a hello lists.
+/// The maximum number of quorum-ineligible partitions listed in a heartbeat.
 const MAX_LISTED_INELIGIBLE: usize = 256;
-/// How often a node sends hellos, in microseconds. It is less often with more than `SMALL_CLUSTER_SIZE`, so that idle nodes cost little, but
-/// one may always be lost.
+/// The interval between heartbeats, in microseconds.
+///
+/// Above `SMALL_CLUSTER_SIZE` members the interval grows to keep idle nodes cheap, but stays short enough to
+/// tolerate one lost heartbeat.
 const HEARTBEAT_INTERVAL_US: u64 = 1_000_000;
 const SMALL_CLUSTER_SIZE: u64 = 20;
 const MAX_HEARTBEAT_INTERVAL_US: u64 = HEARTBEAT_TTL_US * 2 / 5;
 
 impl GlobalStep<'_> {
-    /// A node has just answered on a new connection.
+    /// Marks a peer as connected after its first response on a new connection, and sends it a heartbeat.
     pub(crate) fn on_peer_connected(&mut self, node: NodeId) {
         self.cluster.peers.set_connected(node, true, self.shard.cx.now.monotonic);
         self.on_peer_responded(node);
@@ -31,7 +34,7 @@ impl GlobalStep<'_> {
         self.send_heartbeat(node);
     }
 
-    /// A node has answered a request, so it is alive, whatever the opinion of it was.
+    /// Marks a peer as alive because it responded to a request, regardless of its previous member state.
     pub(crate) fn on_peer_responded(&mut self, from: NodeId) {
         if self.cluster.members.state(from) != MemberState::Alive {
             self.cluster.gossip(&mut self.shard.cx, GossipInput::RequestSucceeded(from));
@@ -48,7 +51,7 @@ impl GlobalStep<'_> {
         self.update_gauges();
         self.propagate_eligibility();
         let (targets, now) = (self.hint_targets(), self.shard.cx.now);
-        // Data that a former owner has not handed over yet may be of any age.
+        // Data that a former owner has not drained yet may be of any age.
         let has_former_partitions =
             self.shards().any(|shard| shard.store.former_partitions().next().is_some());
         let delivered_until_ms = if has_former_partitions { 0 } else { self.cluster.clock.range(now).0 };
@@ -77,7 +80,7 @@ impl GlobalStep<'_> {
     }
 
     fn broadcast_heartbeat(&mut self) {
-        // Also to nodes that have joined and own nothing yet.
+        // This includes nodes that have joined but own no partitions yet.
         for node in self.cluster.peers.connected() {
             self.send_heartbeat(node);
         }
@@ -94,7 +97,7 @@ impl GlobalStep<'_> {
             ineligible.clear();
         }
         let Self { cluster, consensus, shard: Shard { cx, store, .. }, .. } = self;
-        // While a layout is adopted, nodes that it removes are still connected.
+        // While a layout is being adopted, the nodes that it removes are still connected.
         if cluster.map.layout().is_removed(to) {
             return;
         }
@@ -128,16 +131,16 @@ impl GlobalStep<'_> {
             has_not_voted: !consensus.has_voted(cluster.map.layout()),
             waives_lost_votes: cluster.peers.is_waived(to),
         };
-        // A hello never expires: what it says about the recipient must arrive, however late.
+        // A heartbeat never expires: the log position that it echoes must reach the recipient, however late.
         let id = cx.next_request_id();
         cx.send(to, id, 0, PeerMessage::Heartbeat(Box::new(heartbeat)));
     }
 
-    /// Another node has sent its hello.
+    /// Handles a heartbeat from a peer.
     pub(crate) fn on_heartbeat(&mut self, from: NodeId, heartbeat: Heartbeat) {
         if heartbeat.versions.0 > VERSION || heartbeat.versions.1 < MIN_VERSION {
-            // The two nodes have no protocol version in common. The other one is sent no requests, and its connection is
-            // left alone.
+            // The nodes have no protocol version in common. Send the peer no requests, but leave its
+            // connection open.
             return self.cluster.peers.set_connected(from, false, self.shard.cx.now.monotonic);
         }
         let previous = self.cluster.peers.heartbeat(from);
@@ -156,7 +159,7 @@ impl GlobalStep<'_> {
             .as_ref()
             .is_some_and(|position| self.detect_rollback(from, position));
         if self.cluster.rollback_detector.record_heartbeat(from, &heartbeat) || has_lost {
-            // Synced, since only this record of the other node's start reveals it if the other loses its disk.
+            // Sync the record: it is the only way to detect that the peer later loses its disk.
             self.persist_peer_positions(DurabilityLevel::Synced);
         }
         let loss_state = |heartbeat: &Heartbeat| (heartbeat.first_boot, heartbeat.data_loss_count);
@@ -168,7 +171,7 @@ impl GlobalStep<'_> {
             self.for_each_shard(|cluster, shard| shard.on_peer_data_loss(cluster));
         }
         if has_lost {
-            // Nothing that this node has said lately counts any more, and nothing is proven.
+            // This node's recent replies no longer count, and all recovery progress is invalid.
             self.cluster.peers.reset_drained();
             self.for_each_shard(|cluster, shard| shard.on_data_loss(cluster));
         }
@@ -177,7 +180,8 @@ impl GlobalStep<'_> {
         }
         if acks_this_run {
             if self.cluster.rollback_detector.record_confirmation(from) {
-                // The wait begins with the first answer, since a node that was cut off at first has met nobody.
+                // The timeout starts at the first confirmation, because a node that starts isolated has not
+                // reached any peer yet.
                 self.shard
                     .cx
                     .timers
@@ -187,7 +191,8 @@ impl GlobalStep<'_> {
         }
     }
 
-    /// Compares clocks, properties and layouts with another node, and sends or requests what differs.
+    /// Compares clocks, bucket properties and layouts with a peer's heartbeat, and sends or requests any that
+    /// differ.
     fn compare_with(&mut self, from: NodeId, heartbeat: &Heartbeat) {
         let Self { cluster, shard: Shard { cx, .. }, .. } = self;
         cluster.clock.record_sample(from, heartbeat.wall_clock_us, cx.now);
@@ -196,7 +201,7 @@ impl GlobalStep<'_> {
         }
         let ours = cluster.map.layout().id();
         match heartbeat.layout.cmp(&ours) {
-            // Our hello makes it ask for ours.
+            // The peer requests the newer layout when it receives this node's heartbeat.
             std::cmp::Ordering::Less => {}
             std::cmp::Ordering::Greater => cx.notify_global(ShardEvent::RequestLayout(from)),
             std::cmp::Ordering::Equal => {
@@ -211,7 +216,7 @@ impl GlobalStep<'_> {
 
     fn record_heartbeat(&mut self, from: NodeId, heartbeat: Heartbeat) {
         let Self { cluster, shard: Shard { cx, .. }, .. } = self;
-        // A hello that was under way when data was lost says nothing about the time after.
+        // A heartbeat that was in flight during a data loss proves nothing about the time after the loss.
         let is_current =
             heartbeat.acked_boot == cx.boot && heartbeat.acked_data_loss_count == cx.stats.data_loss_events;
         let known_nodes: Vec<NodeId> =
@@ -219,7 +224,8 @@ impl GlobalStep<'_> {
         cluster.peers.record_heartbeat(from, heartbeat, cx.now.monotonic, &known_nodes);
     }
 
-    /// Whether the point that another node has returned proves that data was lost here.
+    /// Checks a log position echoed by a peer. Returns `true` and starts recovery if it shows that this node
+    /// lost data.
     fn detect_rollback(&mut self, from: NodeId, position: &SignedPosition) -> bool {
         let Self { cluster, shard: Shard { cx, .. }, .. } = self;
         match cluster.rollback_detector.check(&cluster.map, cx.local_id(), from, position) {
@@ -228,7 +234,8 @@ impl GlobalStep<'_> {
                 cx.stats.peer_positions_rejected += 1;
                 false
             }
-            // While amnesia lasts, a copy of this directory may still have acknowledged writes to that node.
+            // While recovery is in progress, a copy of this directory may still have acknowledged writes to
+            // that peer.
             RollbackCheck::StalePeer if cluster.totals.recovering == 0 && !planted!(TrustStaleTimeline) => {
                 cluster.rollback_detector.mark_timeline_lost(position);
                 cx.commit(
@@ -247,11 +254,14 @@ impl GlobalStep<'_> {
         }
     }
 
-    /// A node that lost its disk may have lost a vote on the next layout. A second, different vote could decide another layout.
-    /// So it votes again only when every other member has reported, since the loss, that it has taken no part in that decision:
-    /// then no member has asked for this node's vote. Members that have lost votes themselves cannot know this. At least one
-    /// member of every majority must still have its vote. Alternatively, an operator has forced this layout since the loss
-    /// (`rebalance/unsafe_recovery.rs`).
+    /// Resumes Paxos voting after a data loss, if that is safe.
+    ///
+    /// A node that lost its disk may have lost a vote on the next layout, and a second, different vote could
+    /// decide a second layout. The node therefore votes again only after every other member has reported,
+    /// since the loss, that it has not taken part in that decision. In that case no member has requested this
+    /// node's vote. Members that lost their own votes cannot report this, so every majority must include at
+    /// least one member that still has its vote. Voting also resumes if an operator has forced the current
+    /// layout since the loss (`rebalance/unsafe_recovery.rs`).
     fn try_resume_voting(&mut self) {
         let Self { cluster, shard: Shard { cx, store, .. }, .. } = self;
         let layout_id = cluster.map.layout().id();
@@ -281,7 +291,8 @@ impl GlobalStep<'_> {
         }
     }
 
-    /// Completes a decision that keeps another member from voting again.
+    /// Proposes an empty layout delta to finish an open Paxos decision that prevents another member from
+    /// resuming voting.
     fn finish_pending_decision(&mut self) {
         let Self { cluster, consensus, shard: Shard { cx, .. }, .. } = self;
         let layout = cluster.map.layout();
@@ -300,13 +311,13 @@ impl GlobalStep<'_> {
         }
     }
 
-    /// The wait for other owners is over.
+    /// Handles the timeout for the remaining owners to confirm this run.
     pub(crate) fn on_verify_deadline(&mut self) {
         self.cluster.rollback_detector.on_deadline();
         self.verify_partitions();
     }
 
-    /// Lets those partitions count for which enough other owners have answered this start.
+    /// Marks partitions as verified once enough of their other owners have confirmed this run.
     pub(crate) fn verify_partitions(&mut self) {
         if self.shards().all(|shard| shard.store.all_verified()) {
             return;
@@ -319,21 +330,21 @@ impl GlobalStep<'_> {
         });
         self.propagate_eligibility();
         if self.all_eligible() {
-            // Requests that wait for a quorum need not wait for the next hello.
+            // Send a heartbeat now, so that requests waiting for a quorum are not delayed until the next one.
             self.broadcast_heartbeat();
         }
     }
 
-    /// Stores the last points of other nodes, if they have changed.
+    /// Stores the peers' latest log positions if they have changed.
     fn persist_peer_positions(&mut self, level: DurabilityLevel) {
         if let Some(row) = self.cluster.rollback_detector.take_dirty_row(&self.cluster.map) {
             self.shard.cx.commit_and_notify(vec![row], level, WriteWaiter::None);
         }
     }
 
-    /// An operator pauses or resumes copying to new owners. The other nodes hear of it in the next hello.
+    /// Pauses or resumes partition transfers for an operator, and announces the change in a heartbeat.
     pub(crate) fn pause_transfers(&mut self, is_paused: bool) {
-        // Later than the previous order, whatever this node's clock says.
+        // The timestamp must be later than that of the previous command, regardless of the local clock.
         let pause = &mut self.cluster.peers.transfer_pause;
         *pause = (self.shard.cx.now.wall_clock_us.max(pause.0 + 1), is_paused);
         self.broadcast_heartbeat();

@@ -1,9 +1,12 @@
-//! A node as its driver sees it: lanes, each with its own part of the keys, and what they leave for the whole node.
+//! The node state machine that the driver runs: a set of shards, each with its own key range, and the
+//! node-wide state.
 //!
-//! One thread cannot use a machine of sixteen cores. So the ring is cut into equal parts, and each lane (`shard.rs`) does everything
-//! for the keys of one part, on a thread of its own. What a node decides, such as its layout, exists once ([`GlobalState`]). Lanes read it,
-//! and it changes only while no lane works (`global.rs`). So a step of the whole node is one step for all lanes, and none ever sees
-//! half a layout or half a loss. Such steps are rare: hellos, gossip, layouts, and questions of operators.
+//! One thread cannot use a sixteen-core machine. The ring is therefore divided into equal ranges, and each
+//! shard (`shard.rs`) does all the work for the keys in one range, in parallel with the other shards.
+//! Node-wide state, such as the layout, exists once ([`GlobalState`]). Shards read it, and it changes only
+//! while all shards are locked (`global.rs`). A global step is thus atomic for all shards, and no shard ever
+//! sees a partially applied layout or data loss. Global steps are rare: they handle heartbeats, gossip,
+//! layouts and operator requests.
 
 use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
@@ -20,10 +23,11 @@ use crate::rebalance::plan::PlanManager;
 use crate::rebalance::transfers::Transfers;
 use crate::shard::Shard;
 
-/// A panic may leave half a layout, or a batch that was never handed to the log.
-const POISONED: &str = "no lane goes on after one has panicked";
+/// The message for a poisoned lock. A panic may leave a partially applied layout, or a batch that never
+/// reached the log.
+const POISONED: &str = "lock poisoned by a panic in another shard";
 
-/// What exists once for each node.
+/// Node-wide state that is shared by all shards.
 #[derive(Debug)]
 pub(crate) struct GlobalState {
     pub(crate) cluster: ClusterState,
@@ -32,12 +36,14 @@ pub(crate) struct GlobalState {
     pub(crate) consensus: LayoutConsensus,
 }
 
-/// One node, which the threads of its lanes share. See the crate's documentation.
+/// The state machine of one node, shared by the worker threads that run its shards.
+///
+/// See the crate documentation for an overview.
 #[derive(Debug)]
 pub struct Replica {
     local_id: NodeId,
     partitioner: Partitioner,
-    /// 2^`bits` lanes share the ring.
+    /// The base-2 logarithm of the number of shards.
     shard_bits: u8,
     global_state: RwLock<GlobalState>,
     shards: Vec<Mutex<Shard>>,
@@ -50,20 +56,22 @@ impl Replica {
         Self { local_id, partitioner, shard_bits, global_state: RwLock::new(global_state), shards }
     }
 
-    /// How many lanes there are.
+    /// Returns the number of shards.
     #[must_use]
     pub const fn shards(&self) -> usize {
         self.shards.len()
     }
 
-    /// Lets a lane work. The others wait while lane 0 acts for the whole node, so nothing else may be asked of the replica before
-    /// the turn ends.
+    /// Returns a guard for running steps on a shard.
+    ///
+    /// The guard may hold the locks of all shards after a global step, so do not call other methods of the
+    /// replica until it is dropped.
     #[must_use]
     pub const fn lock_shard(&self, shard: usize) -> ShardGuard<'_> {
         ShardGuard { replica: self, shard_index: shard, lock_state: LockState::Unlocked }
     }
 
-    /// The lane that a client's request must go to.
+    /// Returns the index of the shard that must handle a client request.
     #[must_use]
     pub fn shard_of(&self, request: &ClientRequest) -> usize {
         let for_partition = |partition| shard_of(partition, self.shard_bits);
@@ -87,7 +95,8 @@ impl Replica {
         }
     }
 
-    /// The lane that a message from another node should go to. Any other one passes it on.
+    /// Returns the index of the shard that should handle a peer message. Any other shard forwards the
+    /// message.
     #[must_use]
     pub fn shard_for(&self, id: RequestId, message: &PeerMessage) -> usize {
         shard_for(self.shard_bits, id, message)
@@ -101,7 +110,7 @@ impl Replica {
         self.shards[shard].lock().expect(POISONED)
     }
 
-    /// Waits until no lane works.
+    /// Locks all shards and the global state, waiting for running steps to finish.
     fn lock_all(&self) -> AllShardsGuard<'_> {
         let global_state = self.global_state.write().expect(POISONED);
         AllShardsGuard {
@@ -110,14 +119,16 @@ impl Replica {
         }
     }
 
-    /// Whether enough owners of each partition can be reached and count for R and W of the type `default`, usually a quorum.
-    /// O(partitions).
+    /// Returns `true` if every partition has enough reachable, quorum-eligible owners to serve requests.
+    ///
+    /// The threshold is the R and W of the `default` bucket type, usually a majority. Takes O(partitions)
+    /// time.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.lock_all().global().is_ready()
     }
 
-    /// The counters of all lanes.
+    /// Returns the statistics aggregated over all shards.
     #[must_use]
     pub fn stats(&self) -> Stats {
         let per_shard: Vec<Stats> = (0..self.shards.len()).map(|shard| self.shard(shard).cx.stats).collect();
@@ -128,19 +139,19 @@ impl Replica {
         Stats { scrubs, disk_latency_p99_us: slowest.unwrap_or_default(), ..all }
     }
 
-    /// This node.
+    /// Returns this node's ID.
     #[must_use]
     pub const fn id(&self) -> NodeId {
         self.local_id
     }
 
-    /// The layout in force.
+    /// Returns the current layout.
     #[must_use]
     pub fn layout(&self) -> Arc<Layout> {
         self.read().cluster.map.shared_layout()
     }
 
-    /// The layout in force, if it is on the disk.
+    /// Returns the current layout, or `None` if it is not durable yet.
     #[must_use]
     pub fn stored_layout(&self) -> Option<Arc<Layout>> {
         let global_state = self.read();
@@ -148,20 +159,21 @@ impl Replica {
         Some(layout).filter(|layout| global_state.cluster.layouts.fenced() == layout.id())
     }
 
-    /// Which start of this node this is.
+    /// Returns the boot time that identifies this node's current run.
     #[must_use]
     pub fn boot(&self) -> u64 {
         self.shard(0).cx.boot
     }
 
-    /// How many client requests are under way, including those that are answered and still listen for late replies.
+    /// Returns the number of in-flight client requests, including requests that have responded and are
+    /// waiting for late replies.
     #[must_use]
     pub fn requests_in_flight(&self) -> usize {
         (0..self.shards.len()).map(|shard| self.shard(shard).coordinator.in_flight()).sum()
     }
 }
 
-/// All lanes and what they share, held by one thread.
+/// A guard that holds the locks of all shards and of the global state.
 #[derive(Debug)]
 struct AllShardsGuard<'a> {
     global_state: RwLockWriteGuard<'a, GlobalState>,
@@ -172,7 +184,7 @@ impl AllShardsGuard<'_> {
     fn global(&mut self) -> GlobalStep<'_> {
         let GlobalState { cluster, transfers, plan_manager, consensus } = &mut *self.global_state;
         let (shard, others) =
-            self.shards.split_first_mut().unwrap_or_else(|| unreachable!("there is a lane"));
+            self.shards.split_first_mut().unwrap_or_else(|| unreachable!("a node has at least one shard"));
         GlobalStep {
             cluster,
             transfers,
@@ -184,7 +196,7 @@ impl AllShardsGuard<'_> {
     }
 }
 
-/// The work of one lane, for as long as this exists.
+/// A guard for running steps on one shard. Its locks are released when it is dropped.
 #[derive(Debug)]
 pub struct ShardGuard<'a> {
     replica: &'a Replica,
@@ -200,7 +212,7 @@ enum LockState<'a> {
 }
 
 impl ShardGuard<'_> {
-    /// What the last [`Input::Timer`] was for.
+    /// Returns a description of the timers that fired in the last [`Input::Timer`].
     #[must_use]
     pub fn last_timers(&self) -> String {
         match &self.lock_state {
@@ -210,21 +222,26 @@ impl ShardGuard<'_> {
         }
     }
 
-    /// Whether the last step was one of the whole node. No other lane works until the next step, or the end of the turn.
+    /// Returns `true` if the last step was a global step.
+    ///
+    /// In that case all shards stay locked until the next step or until this guard is dropped.
     #[must_use]
     pub const fn is_global(&self) -> bool {
         matches!(self.lock_state, LockState::AllShardsGuard(_))
     }
 
-    /// Handles one input at `now`, and appends the effects to `out`. Commits must reach the log in the order of their steps: all of
-    /// them before the turn ends, and before the next step if it [holds all](Self::is_global) lanes.
+    /// Handles one input at time `now` and appends the resulting effects to `out`.
     ///
-    /// Messages may come in at any lane. Clients' requests go to that of [`Replica::shard_of`], and the answers to a lane's effects
-    /// to that lane. Everything else is for lane 0.
+    /// Commits must reach the log in the order of their steps. The caller must submit all of them before
+    /// dropping this guard, and before the next step if this step was [global](Self::is_global).
+    ///
+    /// Peer messages may be passed to any shard. Client requests must go to the shard given by
+    /// [`Replica::shard_of`], and the results of a shard's effects must go to that shard. All other inputs go
+    /// to shard 0.
     pub fn step(&mut self, now: Now, input: Input, out: &mut Vec<Effect>) {
         let replica = self.replica;
         if !matches!(self.lock_state, LockState::Shard(..)) {
-            // What was held is let go first.
+            // Release the held locks first.
             self.lock_state = LockState::Unlocked;
             self.lock_state = LockState::Shard(replica.read(), replica.shard(self.shard_index));
         }

@@ -1,7 +1,8 @@
-//! A lane: partitions of this node, and all that works on them: the requests for their keys, and the background work.
+//! A shard: one range of this node's partitions, with the requests and background work for their keys.
 //!
-//! It reads what the whole node has decided ([`ClusterState`]), and never changes it. What it learns for the node, and whatever is not for
-//! one lane, it leaves as tasks. So several lanes can work at the same time, each with its own part of the ring.
+//! A shard reads the node-wide [`ClusterState`] but never modifies it. Node-wide updates, and inputs that do
+//! not belong to one shard, are queued as global tasks. This lets shards run in parallel, each on its own
+//! range of the ring.
 
 use gramme_api::{ClientRequest, RecoveringPartition, Response};
 use gramme_base::planted;
@@ -35,7 +36,7 @@ pub(crate) struct Shard {
 }
 
 impl Shard {
-    /// A lane that has nothing to do yet.
+    /// Creates an idle shard.
     pub(crate) fn new(cx: StepContext, store: ShardStore, memory: RequestMemory) -> Self {
         Self {
             cx,
@@ -59,9 +60,9 @@ impl Shard {
 
     // Steps.
 
-    /// Handles an input, as far as it is for this lane.
+    /// Handles an input on this shard, and queues any node-wide work as global tasks.
     pub(crate) fn step(&mut self, cluster: &ClusterState, now: Now, input: Input, out: &mut Vec<Effect>) {
-        // A step of the whole node may have left some here.
+        // A global step may have left effects on this shard.
         out.append(&mut self.cx.out);
         std::mem::swap(&mut self.cx.out, out);
         self.cx.begin_step(now);
@@ -107,7 +108,7 @@ impl Shard {
         }
     }
 
-    /// Hands over finished work, and takes this node's messages to itself, until there is no more of these.
+    /// Processes completions and loopback messages until none remain.
     pub(crate) fn run_until_idle(&mut self, cluster: &ClusterState) {
         loop {
             if let Some(peer) = self.cx.stale_replicas.pop() {
@@ -122,7 +123,7 @@ impl Shard {
         }
     }
 
-    /// Passes what was left for the whole node on to lane 0, which acts for it.
+    /// Forwards the queued global tasks to shard 0, which runs global steps.
     pub(crate) fn forward_tasks(&mut self, out: &mut Vec<Effect>) {
         for task in self.cx.tasks.drain(..) {
             match task {
@@ -130,7 +131,7 @@ impl Shard {
                     out.push(Effect::ForwardToShard { shard: 0, input: Box::new(input) });
                 }
                 GlobalTask::Completion(_) | GlobalTask::Timer(_) => {
-                    debug_assert!(false, "only lane 0 works for the node");
+                    debug_assert!(false, "only shard 0 has global timers and completions");
                 }
             }
         }
@@ -145,7 +146,7 @@ impl Shard {
 
     // Requests and messages.
 
-    /// A client asks for keys or partitions, or something of the whole node.
+    /// Starts a client request on this shard, or defers it to a global step if it is node-wide.
     fn on_client(&mut self, cluster: &ClusterState, request_id: ClientRequestId, request: ClientRequest) {
         let Self { cx, store, coordinator, .. } = self;
         let local = &mut ShardContext { cx, cluster, store };
@@ -196,7 +197,7 @@ impl Shard {
         }
         self.record_peer_position(from, &message);
         if !is_removed && message.is_reply() && cluster.members.state(from) != MemberState::Alive {
-            // Who answers is alive, and must pass for that before the answer is acted on.
+            // A peer that replies is alive, and must be marked as alive before its reply is handled.
             self.cx.notify_global(ShardEvent::PeerResponded(from));
             return self.cx.defer_to_global(Input::Message { from, id, message });
         }
@@ -205,7 +206,7 @@ impl Shard {
         }
     }
 
-    /// Notes how far a message says that its sender's log is.
+    /// Records the sender's log position from a message header.
     fn record_peer_position(&mut self, from: NodeId, message: &PeerMessage) {
         let from_request = message.request_header().map(|header| &header.log_position);
         if let Some(log_position) =
@@ -216,7 +217,8 @@ impl Shard {
         }
     }
 
-    /// Keeps a request of a later layout until this node has that, too. Returns any other message.
+    /// Defers a request from a newer partition epoch until this node has that layout. Returns any other
+    /// message unchanged.
     fn defer_if_newer_layout(
         &mut self,
         cluster: &ClusterState,
@@ -224,7 +226,7 @@ impl Shard {
         id: RequestId,
         message: PeerMessage,
     ) -> Option<PeerMessage> {
-        // If it is of an earlier one, the refusal names our epoch.
+        // A request from an older epoch is rejected, and the rejection carries the local epoch.
         let is_newer = |header: &RequestHeader| header.epoch > cluster.map.epoch(header.partition);
         if !message.request_header().is_some_and(is_newer) {
             return Some(message);
@@ -234,7 +236,7 @@ impl Shard {
         None
     }
 
-    /// Hands a message to the part that it is for. It may come from this node itself.
+    /// Dispatches a peer message, which may come from this node itself, to the component that handles it.
     pub(crate) fn handle(
         &mut self,
         cluster: &ClusterState,
@@ -296,12 +298,12 @@ impl Shard {
             | PeerMessage::Progress(_)
             | PeerMessage::Roots(_)
             | PeerMessage::Leaves(_) => cx.defer_to_global(Input::Message { from, id, message }),
-            // The driver's business, as it holds the connections.
+            // Handled by the driver, which owns the connections.
             PeerMessage::DuplicateIdentity(_) => {}
         }
     }
 
-    /// A request has certainly not been done by `to`.
+    /// Notifies all components of a request that `to` definitely did not execute.
     fn on_failed(&mut self, cluster: &ClusterState, to: NodeId, id: RequestId, failure: ReplicaError) {
         let Self { cx, store, coordinator, handoff, anti_entropy, cleanup, .. } = self;
         let local = &mut ShardContext { cx, cluster, store };
@@ -311,12 +313,12 @@ impl Shard {
         cleanup.on_failed(local.cx.now.monotonic, id);
     }
 
-    // Finished work.
+    // Completions.
 
-    /// Hands finished work to the request that waits for it.
+    /// Dispatches a completed storage operation to the request that is waiting for it.
     fn dispatch_completion(&mut self, cluster: &ClusterState, completion: Completion) {
         if completion.partition().is_some_and(|partition| !cluster.map.contains(partition)) {
-            // The partition was split. The requester asks again when it has heard of that.
+            // The partition was split. The requester retries once it has the new layout.
             return;
         }
         let Self { cx, store, coordinator, anti_entropy, .. } = self;
@@ -367,7 +369,7 @@ impl Shard {
         }
     }
 
-    // Events of the node.
+    // Node-wide events.
 
     pub(crate) fn on_peer_up(&mut self, cluster: &ClusterState, peer: NodeId) {
         let Self { cx, store, handoff, anti_entropy, .. } = self;
@@ -389,13 +391,13 @@ impl Shard {
         handoff.on_peer_down(local, peer);
     }
 
-    /// Another node has sent its hello.
+    /// Notifies anti-entropy that a peer's heartbeat arrived.
     pub(crate) fn on_heartbeat(&mut self, cluster: &ClusterState) {
         let Self { cx, store, anti_entropy, .. } = self;
         anti_entropy.on_heartbeat(&mut ShardContext { cx, cluster, store });
     }
 
-    /// A replica lacks something that is here.
+    /// Schedules an early anti-entropy exchange with a peer that is missing data.
     fn on_stale_replica(&mut self, cluster: &ClusterState, peer: NodeId) {
         let Self { cx, store, anti_entropy, .. } = self;
         if peer != cx.local_id() {
@@ -403,13 +405,13 @@ impl Shard {
         }
     }
 
-    /// Another node has lost data, or was removed.
+    /// Schedules anti-entropy exchanges after another node lost data or was removed.
     pub(crate) fn on_peer_data_loss(&mut self, cluster: &ClusterState) {
         let Self { cx, store, anti_entropy, .. } = self;
         anti_entropy.on_peer_data_loss(&mut ShardContext { cx, cluster, store });
     }
 
-    /// Data was lost here.
+    /// Discards this node's own quorum replies and its recovery progress after a local data loss.
     pub(crate) fn on_data_loss(&mut self, cluster: &ClusterState) {
         let Self { cx, store, coordinator, anti_entropy, .. } = self;
         let local = &mut ShardContext { cx, cluster, store };
@@ -417,7 +419,7 @@ impl Shard {
         anti_entropy.on_data_loss(local);
     }
 
-    /// An operator gives up what amnesiac partitions lack. Returns what that may be.
+    /// Ends recovery because an operator accepted the data loss. Returns the affected partitions.
     pub(crate) fn accept_loss(&mut self, cluster: &ClusterState) -> Vec<RecoveringPartition> {
         let Self { cx, store, anti_entropy, .. } = self;
         let losses = anti_entropy.recovering_partitions(&ShardContext { cx, cluster, store });
@@ -428,19 +430,19 @@ impl Shard {
         losses
     }
 
-    /// A layout is on the disk.
+    /// Notifies partition cleanup that a layout has become durable.
     pub(crate) fn on_fenced(&mut self, cluster: &ClusterState) {
         let Self { cx, store, cleanup, .. } = self;
         cleanup.on_fenced(&mut ShardContext { cx, cluster, store });
     }
 
-    /// What amnesiac partitions may lack.
+    /// Returns this shard's recovering partitions, with details of the data that they may lack.
     pub(crate) fn recovering_partitions(&mut self, cluster: &ClusterState) -> Vec<RecoveringPartition> {
         let Self { cx, store, anti_entropy, .. } = self;
         anti_entropy.recovering_partitions(&ShardContext { cx, cluster, store })
     }
 
-    /// How far the partitions are that move.
+    /// Returns this shard's partition transfer progress and health.
     pub(crate) fn progress(&mut self, cluster: &ClusterState) -> Progress {
         let Self { cx, store, anti_entropy, .. } = self;
         let mut progress = progress(&ShardContext { cx, cluster, store }, anti_entropy);
@@ -448,7 +450,9 @@ impl Shard {
         progress
     }
 
-    /// A layout is in force that changes the owners of the partitions `changed`. `has_forgotten` says whether it removes a node.
+    /// Applies a new layout that changes the owners of the partitions in `changed`.
+    ///
+    /// `has_removed_node` indicates whether the layout removes a node.
     pub(crate) fn on_layout(
         &mut self,
         cluster: &ClusterState,
@@ -464,7 +468,7 @@ impl Shard {
         coordinator.on_layout(local, changed);
     }
 
-    /// Partitions were split: background work restarts with the halves.
+    /// Restarts background work after a partition split.
     pub(crate) fn reset_after_split(&mut self, cluster: &ClusterState) {
         let Self { cx, store, anti_entropy, cleanup, scrub, .. } = self;
         anti_entropy.reset_after_split(&mut ShardContext { cx, cluster, store });
@@ -472,14 +476,15 @@ impl Shard {
         scrub.reset_after_split();
     }
 
-    /// Handles the requests that have waited for the present layout.
+    /// Handles the requests that were deferred until a newer layout arrived.
     pub(crate) fn process_deferred(&mut self, cluster: &ClusterState) {
         for (from, id, message) in self.deferred.take_all() {
             self.on_message(cluster, from, id, message);
         }
     }
 
-    /// Goes on with the partitions that move. Returns whether some are left here, or are being dropped.
+    /// Advances partition transfers and cleanup. Returns `true` if former partitions remain to be drained or
+    /// deleted.
     pub(crate) fn drive_transfers(&mut self, cluster: &ClusterState) -> bool {
         let Self { cx, store, anti_entropy, cleanup, .. } = self;
         let local = &mut ShardContext { cx, cluster, store };

@@ -1,4 +1,4 @@
-//! Starts a replica from what was stored. Each start begins a new tenure on every partition.
+//! Starts a replica from its stored state. Every run begins a new actor epoch on each partition.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,24 +28,28 @@ use crate::rebalance::transfers::Transfers;
 use crate::replica::{GlobalState, Replica};
 use crate::shard::Shard;
 
-/// Why a replica does not start. Nothing was changed.
+/// Error returned if a replica cannot start. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StartError {
-    /// A stored record is damaged, or of a later version.
+    /// A stored record is corrupt or was written by a newer release.
     #[error("the stored record of {what} cannot be used: {error}")]
     Record { what: String, error: DecodeError },
-    /// The store holds a partition that the layout does not know.
+    /// The store contains a partition that is not in the layout.
     #[error(
-        "the store holds partition {0}, which the ring does not know: the directory and the ring file are not of one cluster"
+        "the store contains partition {0}, which is not in the layout; the data directory and the ring \
+         file belong to different clusters"
     )]
     Foreign(PartitionId),
 }
 
 impl Replica {
-    /// Starts on what was stored. `seed` must be different at every start: tenures are drawn from it.
+    /// Starts a replica from its stored state.
+    ///
+    /// `seed` must be different for every run, because actor IDs are derived from it.
     ///
     /// # Errors
-    /// [`StartError`] if a stored record cannot be used.
+    ///
+    /// Returns [`StartError`] if a stored record cannot be used.
     pub fn start(
         mut config: Config,
         mut recovered: StoredState,
@@ -54,7 +58,8 @@ impl Replica {
         out: &mut Vec<Effect>,
     ) -> Result<Self, StartError> {
         let mut rng = ChaCha8Rng::from_seed(seed);
-        let last = BOOT.find(&recovered.meta).map_err(corrupt_record("the last start"))?.unwrap_or_default();
+        let last =
+            BOOT.find(&recovered.meta).map_err(corrupt_record("the last boot time"))?.unwrap_or_default();
         let boot = now.wall_clock_us.max(last + MAX_EPOCHS_PER_RUN);
         let stored = LAYOUT.find(&recovered.meta).map_err(corrupt_record("the layout"))?;
         if let Some(stored) = stored.filter(|stored| stored.id() > config.layout.id()) {
@@ -67,21 +72,22 @@ impl Replica {
         let partitioner = config.partitioner.clone();
         let map = PartitionMap::new(config.layout.clone(), partitioner.clone());
         let rollback_detector = RollbackDetector::new(&map, &recovered, rng.random())
-            .map_err(corrupt_record("the directory's starts"))?;
+            .map_err(corrupt_record("the timeline history"))?;
         let RecoveredHints { hint_backlogs: hints, lost: hints_lost, rows: hint_rows } =
             recover_hints(&recovered)?;
-        let retired_actors = load_retired_actors(meta).map_err(corrupt_record("closed tenures"))?;
-        let members = Members::new(&config, meta, boot, rng.random())
-            .map_err(corrupt_record("the cluster's members"))?;
-        let consensus = LayoutConsensus::new(meta).map_err(corrupt_record("its vote"))?;
+        let retired_actors = load_retired_actors(meta).map_err(corrupt_record("the retired actors"))?;
+        let members =
+            Members::new(&config, meta, boot, rng.random()).map_err(corrupt_record("the cluster members"))?;
+        let consensus = LayoutConsensus::new(meta).map_err(corrupt_record("the Paxos acceptor state"))?;
         let mut buckets = Buckets::from_meta(meta).map_err(corrupt_record("the bucket properties"))?;
-        // A founder knows that there are no users. A node that joins, or has lost its disk, must receive the users first.
+        // An initial member knows that there are no users yet. A node that joins or has lost its disk must
+        // receive the users first.
         let is_bootstrap = last == 0 && !is_lost && !config.is_lost && config.layout.is_member(config.node);
         let users_marker = is_bootstrap.then(Buckets::users_marker);
         users_marker.iter().cloned().for_each(|first| buckets.apply(first));
         let users_marker = users_marker.map(|first| PROPERTIES.keyed_row(&first.scope, &first));
         let mut cluster = ClusterState::new(map, buckets, rollback_detector, members);
-        // If the record is damaged, any vote may be lost.
+        // If the record is corrupt, assume that votes were lost.
         let data_loss = DATA_LOSS.find(meta).unwrap_or(Some(DataLossState::DataAndVotes)).unwrap_or_default();
         let layout = (!outdated.is_empty()).then(|| LAYOUT.row(cluster.map.layout()));
         let split = outdated.into_iter().map(|partition| BatchOp::Split { partition });
@@ -93,7 +99,8 @@ impl Replica {
             recovered.partitions.values().filter(|row| row.is_corrupt).count() as u64;
         let (mut transfers, mut plan_manager, mut consensus) =
             (Transfers::default(), PlanManager::default(), consensus);
-        let (shard, others) = shards.split_first_mut().unwrap_or_else(|| unreachable!("there is a lane"));
+        let (shard, others) =
+            shards.split_first_mut().unwrap_or_else(|| unreachable!("a node has at least one shard"));
         let mut global = GlobalStep {
             cluster: &mut cluster,
             transfers: &mut transfers,
@@ -108,11 +115,11 @@ impl Replica {
     }
 }
 
-/// Begins the lanes, each with what was found in its part of the ring.
+/// Creates the shards, each with the recovered state for its range of the ring.
 fn create_shards(config: Config, state: RecoveredState, now: Now, boot: u64, seed: [u8; 32]) -> Vec<Shard> {
     let initial_depth = config.layout.depth() - config.layout.splits();
     let bits = (config.shard_count.clamp(1, MAX_SHARDS).ilog2() as u8).min(initial_depth);
-    // Drawn from streams of their own. The first numbers must stay secret.
+    // Use separate random streams, because the hash seeds in `secret` must not be exposed.
     let stream = |number| {
         let mut rng = ChaCha8Rng::from_seed(seed);
         rng.set_stream(number);
@@ -152,7 +159,7 @@ impl GlobalStep<'_> {
             let record = self.cluster.rollback_detector.record();
             self.on_data_loss(record, 0);
         }
-        // Without other nodes there is nobody to wait for.
+        // A partition without other owners is verified immediately.
         self.verify_partitions();
         self.propagate_eligibility();
         self.transfers.on_layout(&mut self.shard.cx);
@@ -173,19 +180,22 @@ fn corrupt_record(what: &str) -> impl Fn(DecodeError) -> StartError {
     move |error| StartError::Record { what: what.to_owned(), error }
 }
 
-/// The hints that are kept for others.
+/// The hint totals recovered at startup.
 #[derive(Default)]
 struct RecoveredHints {
     hint_backlogs: HintTotals,
-    /// How many have gone missing.
+    /// The number of hints that are missing from storage.
     lost: u64,
-    /// The corrected sums, to be stored: the next start may rely on them.
+    /// The rows that store the corrected totals, which the next run may rely on.
     rows: Vec<BatchOp>,
 }
 
-/// Missing hints cannot be restored here, and each was one of several copies. So the backlog begins with what was found.
+/// Reconciles the stored hint totals with the hints found in storage.
+///
+/// Missing hints cannot be restored locally, and each was only one of several replicas, so the backlog is
+/// reset to the hints that were found.
 fn recover_hints(recovered: &StoredState) -> Result<RecoveredHints, StartError> {
-    let stored = load_hint_totals(&recovered.meta).map_err(corrupt_record("what is kept for others"))?;
+    let stored = load_hint_totals(&recovered.meta).map_err(corrupt_record("the hint totals"))?;
     let Some(hints) = &recovered.hints else {
         return Ok(RecoveredHints { hint_backlogs: stored, ..RecoveredHints::default() });
     };
@@ -204,8 +214,10 @@ fn recover_hints(recovered: &StoredState) -> Result<RecoveredHints, StartError> 
     Ok(RecoveredHints { hint_backlogs, lost, rows })
 }
 
-/// Splits stored partitions that the layout has already split: the store is an old copy, or has lost its end. The halves count
-/// as damaged. Returns the partitions that were split.
+/// Splits the stored partitions that the layout has already split, and returns them.
+///
+/// This happens if the store is an old copy or has lost its most recent writes. The child partitions are
+/// marked as corrupt.
 fn split_outdated(layout: &Layout, recovered: &mut StoredState) -> Vec<PartitionId> {
     let is_outdated = |(id, row): &(&PartitionId, &StoredPartition)| {
         !row.record.is_empty() && id.depth < layout.depth() && layout.assignment(**id).is_none()
@@ -236,7 +248,7 @@ fn open_partitions(
 ) -> Result<BTreeMap<PartitionId, Partition>, StartError> {
     let is_owned = |id: &PartitionId| config.layout.is_any_owner(*id, config.node);
     let leaf_bits = leaf_bits(&config.layout);
-    // Of a partition that was split, only the leaves are left.
+    // A partition that was split has no record left, only leaves.
     let is_foreign = |(id, stored): &(&PartitionId, &StoredPartition)| {
         config.layout.assignment(**id).is_none() && !stored.record.is_empty()
     };
@@ -253,12 +265,12 @@ fn open_partitions(
         let mut created = created.map_err(corrupt_record(&format!("partition {id}")))?;
         // Other nodes may have been owners when the record was stored.
         created.retain_owner_epochs(|node| config.layout.is_any_owner(id, node));
-        // A row without versions shows in the bytes alone.
+        // A row without versions is counted only in the byte total.
         let has_rows = created.total().count > 0 || created.bytes() != 0;
         match (is_owned(&id), created.role()) {
             (true, Role::Former) => created.set_role(Role::Owner),
             (false, Role::Owner | Role::Former) if has_rows => created.set_role(Role::Former),
-            // There is nothing to hand over.
+            // There is nothing to drain.
             (false, _) => created.set_role(Role::Dropping),
             _ => false,
         };

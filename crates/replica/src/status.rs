@@ -1,4 +1,4 @@
-//! The status of a node, and what it knows of its cluster.
+//! Builds the status report for this node and its view of the cluster.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::global::GlobalStep;
 use crate::shard::Shard;
 
 impl GlobalStep<'_> {
-    /// See [`Replica::is_ready`](crate::Replica::is_ready).
+    /// Returns `true` if every partition has a quorum. See [`Replica::is_ready`](crate::Replica::is_ready).
     pub(crate) fn is_ready(&self) -> bool {
         let Self { cluster, shard: Shard { cx, .. }, .. } = self;
         let (layout, now) = (cluster.map.layout(), cx.now.monotonic);
@@ -50,7 +50,7 @@ impl GlobalStep<'_> {
         let recovering = self.shards().flat_map(|shard| shard.store.recovering_partitions());
         let scrubs = self.shards().filter_map(|shard| shard.scrub.progress(now));
         let sum = |metric: fn(&Shard) -> u64| self.shards().map(metric).sum();
-        // The founding properties always have the default type.
+        // The default bucket type always exists.
         let default = cluster.buckets.get(DEFAULT_TYPE, b"");
         let joined = cluster.members.joined().filter(|joined| !layout.is_member(*joined));
         let partitions = layout.partitions_per_node();
@@ -95,7 +95,7 @@ impl GlobalStep<'_> {
         }
     }
 
-    /// The owners that hold up reclaiming because they cannot be reached.
+    /// Returns the unreachable owners that are blocking tombstone GC.
     fn gc_blockers(&self) -> Vec<NodeId> {
         let owners =
             self.shards().flat_map(|shard| shard.store.gc_partitions()).flat_map(|(_, others)| others);
@@ -142,7 +142,7 @@ impl GlobalStep<'_> {
         if id != cx.local_id() {
             return reported;
         }
-        // What needs no report.
+        // Use local state for this node's own entry.
         NodeStatus {
             state_age_us: now.0,
             heartbeat_age_us: Some(0),

@@ -1,4 +1,4 @@
-//! What the fuzzer `fuzz/targets/resp.rs` calls. Not part of the crate's API.
+//! The entry point of the fuzzer `fuzz/targets/resp.rs`. Not part of the crate's public API.
 
 use alloc::vec::Vec;
 
@@ -6,7 +6,8 @@ use crate::{Limits, Parser, Pattern, ProtocolError, Reply, Request, Version};
 
 const LIMITS: Limits = Limits { max_argument_bytes: 40, max_request_bytes: 600, is_unauthenticated: false };
 
-/// Any bytes give the same requests in whatever pieces they arrive, and a command reads back as it is written.
+/// Asserts that parsing `input` is independent of how it is chunked, and that each parsed command survives an
+/// encoding round trip.
 pub fn requests(input: &[u8]) {
     let unchunked = read(input, usize::MAX, LIMITS);
     assert!([1, 3].iter().all(|chunk| read(input, *chunk, LIMITS) == unchunked));

@@ -1,10 +1,11 @@
-//! Requests as one line of words, as people and health checks type them.
+//! Parses inline commands, which are single lines of words as sent by telnet users and health checks.
 
 use alloc::vec::Vec;
 
 use bytes::Bytes;
 
-/// The words of a line. `None` if a quote is not closed, or a word goes on behind it.
+/// Splits an inline command into words. Returns `None` if a quote is unclosed or is not followed by
+/// whitespace after it closes.
 pub(crate) fn split(line: &[u8]) -> Option<Vec<Bytes>> {
     let (mut words, mut rest) = (Vec::new(), line.trim_ascii());
     while !rest.is_empty() {
@@ -29,7 +30,7 @@ fn word(rest: &mut &[u8]) -> Option<Vec<u8>> {
     Some(word)
 }
 
-/// The next byte within quotes.
+/// Consumes the next byte of a quoted string, decoding escape sequences.
 fn quoted(rest: &mut &[u8], quote: u8) -> Option<u8> {
     let digit = |byte: u8| char::from(byte).to_digit(16).map(|digit| digit as u8);
     let (byte, length) = match (quote, *rest) {

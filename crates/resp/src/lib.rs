@@ -16,5 +16,5 @@ pub use parser::{Limits, Parser, ProtocolError, Request};
 pub use pattern::{Pattern, PatternTooLong};
 pub use reply::{Reply, Version};
 
-// Public signatures have types of these.
+// Re-exported because its types appear in the public API.
 pub use bytes;

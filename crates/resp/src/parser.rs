@@ -1,7 +1,8 @@
-//! Reads requests: arrays of bulk strings as programs send them, and lines as people type them.
+//! An incremental parser for RESP requests, both arrays of bulk strings and inline commands.
 //!
-//! A parser that waits for a whole request needs a buffer as large as the client likes. This one consumes every byte that it is
-//! given, and keeps only arguments within the limits. Errors have the texts of Redis 7, which some clients compare.
+//! A parser that waits for a complete request needs a buffer whose size the client controls. This parser
+//! consumes every byte that it is given, and retains only arguments that are within the limits. Errors use
+//! the texts of Redis 7, because some clients compare them.
 
 use alloc::vec::Vec;
 use core::mem::take;
@@ -10,40 +11,42 @@ use bytes::Bytes;
 
 use crate::inline;
 
-/// The longest line, in bytes.
+/// The maximum length of an inline command or header line, in bytes.
 const MAX_LINE_BYTES: usize = 64 << 10;
-/// The most arguments, and the bytes of the longest one, that are read at all.
+/// The maximum argument count and argument length in bytes. Exceeding either is a protocol error.
 const PROTOCOL_LIMITS: (i64, i64) = (1 << 20, 128 << 20);
-/// The same for a client that has not logged in.
+/// The maximum argument count and argument length in bytes for an unauthenticated client.
 const UNAUTHENTICATED_LIMITS: (i64, i64) = (10, 16 << 10);
-/// The memory of an argument beside its bytes.
+/// The memory used by an argument in addition to its content, in bytes.
 const ARGUMENT_OVERHEAD_BYTES: usize = 2 * size_of::<Bytes>();
 
-/// How much of a request is kept.
+/// Size limits for the requests that a [`Parser`] retains.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// The longest argument, in bytes.
+    /// The maximum length of one argument, in bytes.
     pub max_argument_bytes: usize,
-    /// The most [memory](Parser::memory) of all arguments together, in bytes.
+    /// The maximum total [memory](Parser::memory) of a request's arguments, in bytes.
     pub max_request_bytes: usize,
-    /// Whether the client has yet to log in. Its requests are limited to 10 arguments of 16 KiB.
+    /// Whether the client is unauthenticated, which limits its requests to 10 arguments of 16 KiB each.
     pub is_unauthenticated: bool,
 }
 
-/// A request that has been read to its end. Each needs exactly one reply.
+/// A completely parsed request. Each request needs exactly one reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// The command's name and its arguments. Never empty.
+    /// The command name followed by its arguments. Never empty.
     Command(Vec<Bytes>),
-    /// It was over [`Limits::max_argument_bytes`].
+    /// The request was dropped because an argument exceeded [`Limits::max_argument_bytes`].
     ArgumentTooLarge,
-    /// It was over [`Limits::max_request_bytes`].
+    /// The request was dropped because it exceeded [`Limits::max_request_bytes`].
     TooLarge,
-    /// It was [discarded](Parser::discard).
+    /// The request was dropped by a call to [`Parser::discard`].
     Discarded,
 }
 
-/// Why bytes are not a request. Nobody knows where the next one begins, so send the error and close the connection.
+/// Error returned when the input is not valid RESP.
+///
+/// The start of the next request is unknown, so the caller should send the error and close the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProtocolError {
     #[error("invalid multibulk length")]
@@ -66,27 +69,30 @@ pub enum ProtocolError {
     UnauthenticatedBulkLength,
 }
 
-/// The state of one connection's input. See the crate's documentation for an example.
+/// An incremental RESP request parser for one connection. See the crate documentation for an example.
 #[derive(Debug, Default)]
 pub struct Parser {
-    /// The beginning of a line, or of an argument.
+    /// The bytes received so far of an incomplete line or argument.
     partial: Vec<u8>,
     arguments: Vec<Bytes>,
-    /// The memory of `arguments`, in bytes.
+    /// The memory used by `arguments`, in bytes.
     memory: usize,
-    /// Arguments that have yet to end.
+    /// The number of arguments of the current request that are not complete yet.
     remaining_arguments: usize,
-    /// Bytes that the present argument lacks, its line end included.
+    /// The number of bytes still missing from the current argument, including its CRLF.
     remaining_bytes: usize,
-    /// Why the present request is not kept.
+    /// The reason that the current request is being dropped, if any.
     dropped: Option<Request>,
 }
 
 impl Parser {
-    /// Takes bytes from `input` up to the end of the next request. `None` if all were taken, and it needs more. O(bytes).
+    /// Consumes bytes from `input` up to the end of the next request, and returns that request.
+    ///
+    /// Returns `None` if all of `input` was consumed and more is needed. Takes time linear in the number of
+    /// bytes.
     ///
     /// # Errors
-    /// [`ProtocolError`], after which the parser must not be used.
+    /// Returns [`ProtocolError`] if the input is malformed. The parser must not be used afterward.
     pub fn parse(&mut self, input: &mut &[u8], limits: Limits) -> Result<Option<Request>, ProtocolError> {
         while !input.is_empty() {
             let is_complete = if self.remaining_bytes > 0 {
@@ -102,13 +108,15 @@ impl Parser {
         Ok(None)
     }
 
-    /// The bytes that are allocated for the unfinished request.
+    /// Returns the number of bytes allocated for the incomplete request.
     #[must_use]
     pub const fn memory(&self) -> usize {
         self.memory + self.partial.capacity()
     }
 
-    /// Frees the arguments of the unfinished request, which will end as [`Request::Discarded`]. At most a line of 64 KiB stays.
+    /// Frees the arguments of the incomplete request, which is later returned as [`Request::Discarded`].
+    ///
+    /// At most one line of 64 KiB remains buffered.
     pub fn discard(&mut self) {
         if self.remaining_arguments > 0 {
             self.drop_as(Request::Discarded);
@@ -123,7 +131,7 @@ impl Parser {
         }
     }
 
-    /// Returns whether the request is whole.
+    /// Consumes input up to the end of a line. Returns `true` if this completes the request.
     fn read_line(&mut self, input: &mut &[u8], limits: Limits) -> Result<bool, ProtocolError> {
         let end = input.iter().position(|byte| *byte == b'\n');
         let (chunk, rest) = input.split_at(end.map_or(input.len(), |end| end + 1));
@@ -185,7 +193,7 @@ impl Parser {
         }
     }
 
-    /// Returns whether the request is whole.
+    /// Consumes input up to the end of the current argument. Returns `true` if this completes the request.
     fn read_argument(&mut self, input: &mut &[u8]) -> Result<bool, ProtocolError> {
         let (chunk, rest) = input.split_at(self.remaining_bytes.min(input.len()));
         let own = self.remaining_bytes.saturating_sub(2);
@@ -208,7 +216,7 @@ impl Parser {
         Ok(self.remaining_arguments == 0)
     }
 
-    /// Appends to `partial`, whose memory doubles up to `most` bytes.
+    /// Appends `bytes` to `partial`, doubling its capacity as needed up to `max_capacity`.
     fn append_partial(&mut self, bytes: &[u8], max_capacity: usize) {
         let (had, needed) = (self.partial.len(), self.partial.len() + bytes.len());
         if needed > self.partial.capacity() {
@@ -218,7 +226,7 @@ impl Parser {
     }
 }
 
-/// The number behind a line's first byte.
+/// Parses the integer that follows the type byte of a header line.
 fn number(line: &[u8]) -> Option<i64> {
     core::str::from_utf8(line[1..].strip_suffix(b"\r\n")?).ok()?.parse().ok()
 }

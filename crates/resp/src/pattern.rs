@@ -1,14 +1,15 @@
-//! The patterns of `KEYS` and `SCAN`.
+//! Glob patterns for `KEYS` and `SCAN`.
 //!
-//! A matcher that tries every way to spread a name over the stars takes exponential time. It is enough to return to the last
-//! star (Russ Cox, "Glob matching can be simple and fast too", 2017).
+//! A matcher that backtracks over every `*` takes exponential time. Backtracking only to the last `*` is
+//! sufficient (Russ Cox, "Glob matching can be simple and fast too", 2017).
 
 use bytes::Bytes;
 
-/// The most bytes of a pattern, and the most from its first `*` on.
+/// The maximum length of a pattern, and the maximum length of the part that starts at its first `*`, in
+/// bytes.
 const LENGTH_LIMITS: (usize, usize) = (4_096, 256);
 
-/// A pattern with `*`, `?`, `[a-z]`, `[^a]`, and `\` before a byte that means itself.
+/// A Redis glob pattern that supports `*`, `?`, `[a-z]`, `[^a]`, and `\` to escape a byte.
 ///
 /// ```
 /// let pattern = gramme_resp::Pattern::new("user:[0-9]*".into())?;
@@ -18,19 +19,20 @@ const LENGTH_LIMITS: (usize, usize) = (4_096, 256);
 #[derive(Clone, Debug)]
 pub struct Pattern(Bytes);
 
-/// A pattern would take too long to match.
+/// Error returned when a pattern exceeds the length limits that bound its matching time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a pattern has at most {} bytes, and {} from its first * on", LENGTH_LIMITS.0, LENGTH_LIMITS.1)]
+#[error("a pattern must have at most {} bytes, and at most {} from its first * to its end", LENGTH_LIMITS.0, LENGTH_LIMITS.1)]
 pub struct PatternTooLong;
 
 impl Pattern {
     /// The pattern that matches everything.
     pub const ANY: Self = Self(Bytes::from_static(b"*"));
 
-    /// Checks a pattern's length.
+    /// Creates a pattern after checking its length.
     ///
     /// # Errors
-    /// [`PatternTooLong`].
+    /// Returns [`PatternTooLong`] if the pattern exceeds 4,096 bytes, or 256 bytes from its first `*` to its
+    /// end.
     pub fn new(pattern: Bytes) -> Result<Self, PatternTooLong> {
         let repeated = pattern.iter().skip_while(|byte| **byte != b'*').count();
         if pattern.len() > LENGTH_LIMITS.0 || repeated > LENGTH_LIMITS.1 {
@@ -40,7 +42,9 @@ impl Pattern {
         }
     }
 
-    /// Whether it matches the whole name. At most 256 steps for each byte of the name.
+    /// Returns `true` if the pattern matches all of `name`.
+    ///
+    /// Takes at most 256 steps for each byte of `name`.
     #[must_use]
     pub fn matches(&self, mut name: &[u8]) -> bool {
         let (mut pattern, mut star) = (&self.0[..], None);
@@ -59,7 +63,7 @@ impl Pattern {
     }
 }
 
-/// The rest of a pattern whose beginning matches one byte.
+/// Matches the first element of `pattern` against `byte`, and returns the rest of the pattern if it matches.
 fn match_byte(pattern: &[u8], byte: u8) -> Option<&[u8]> {
     match pattern {
         [] => None,

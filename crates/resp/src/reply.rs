@@ -1,11 +1,13 @@
-//! Replies, in both versions of the protocol. RESP2 has fewer kinds, and writes the others as arrays and bulk strings.
+//! Redis replies and their encoding in RESP2 and RESP3.
+//!
+//! RESP2 has fewer types, so RESP3-only types are encoded there as arrays and bulk strings.
 
 use alloc::string::String;
 use alloc::vec::Vec;
 
 use bytes::Bytes;
 
-/// The version of the protocol that a client has asked for with `HELLO`.
+/// The RESP version that a client has selected with `HELLO`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Version {
     #[default]
@@ -13,19 +15,19 @@ pub enum Version {
     Resp3 = 3,
 }
 
-/// The answer to a request.
+/// A reply to a Redis command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     SimpleString(&'static str),
-    /// A word in capitals for programs, and a sentence. Line ends become spaces.
+    /// An error, consisting of an uppercase code and a message. Line breaks are encoded as spaces.
     Error(String),
     Integer(i64),
     BulkString(Bytes),
-    /// Lines for people.
+    /// Human-readable text that may span several lines.
     VerbatimString(String),
     Null,
     Array(Vec<Self>),
-    /// The beginning of an array. So many replies must follow.
+    /// The header of an array. The given number of replies must follow as its elements.
     ArrayHeader(usize),
     Map(Vec<(Self, Self)>),
     Set(Vec<Self>),
@@ -33,15 +35,15 @@ pub enum Reply {
 }
 
 impl Reply {
-    /// `+OK`.
+    /// The simple string reply `+OK`.
     pub const OK: Self = Self::SimpleString("OK");
 
-    /// A bulk string.
+    /// Creates a bulk string reply.
     pub fn bulk(bytes: impl Into<Bytes>) -> Self {
         Self::BulkString(bytes.into())
     }
 
-    /// The bytes that it takes in memory. Its encoding is no longer.
+    /// Returns the reply's size in memory in bytes, which is also an upper bound on its encoded length.
     #[must_use]
     pub fn size(&self) -> usize {
         let own = match self {
@@ -55,7 +57,7 @@ impl Reply {
         own + size_of::<Self>().max(32)
     }
 
-    /// Appends its bytes.
+    /// Appends the reply's encoding in the given protocol version to `out`.
     pub fn encode(&self, version: Version, out: &mut Vec<u8>) {
         let mut list = |kind, items: &[Self]| {
             number(kind, items.len(), out);

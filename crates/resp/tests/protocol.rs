@@ -1,4 +1,4 @@
-//! Requests beyond the limits, typed requests, and patterns.
+//! Tests for malformed and oversized requests, inline commands and glob patterns.
 
 use gramme_resp::{Limits, Parser, Pattern, Reply, Request, Version};
 

@@ -1,5 +1,7 @@
-//! Prints figure 8 of the paper: metadata units, then for each strategy our efficiency and the paper's.
-#![allow(clippy::print_stdout, reason = "it is a command")]
+//! Reproduces figure 8 of the Dynamo paper.
+//!
+//! Each line has the metadata size, then the measured and the published efficiency of each strategy.
+#![allow(clippy::print_stdout, reason = "command-line program")]
 
 #[path = "../tests/paper/mod.rs"]
 #[allow(missing_docs, reason = "shared with a test")]

@@ -1,5 +1,6 @@
-//! What a ring of 1,000 nodes and 16,384 partitions costs: `cargo run --release -p gramme-ring --example scale`.
-#![allow(clippy::print_stdout, reason = "it is a command")]
+//! Benchmarks a ring of 1,000 nodes and 16,384 partitions:
+//! `cargo run --release -p gramme-ring --example scale`.
+#![allow(clippy::print_stdout, reason = "command-line program")]
 
 use std::error::Error;
 use std::time::Instant;
@@ -12,7 +13,7 @@ const DEPTH: u8 = 14;
 const REPLICAS: u8 = 3;
 
 fn main() -> Result<(), Box<dyn Error>> {
-    // Ten zones, and weights that differ.
+    // Ten zones and three different weights.
     let member =
         |id: u64| Member { id: NodeId(id), zone: (id % 10).to_string(), weight: 100 + (id % 3) as u32 * 50 };
     let members: Vec<Member> = (1..=NODES).map(member).collect();
@@ -27,17 +28,21 @@ fn main() -> Result<(), Box<dyn Error>> {
     let roster = gramme_ring::change::Roster { members: more, ..layout.roster().clone() };
     let delta =
         LayoutDelta { roster: Some(roster), changes: layout.changes_to(&next), ..layout.empty_delta() };
-    println!("planning one node more: {millis:.0} ms; {} partitions change owners", delta.changes.len());
-    println!("deciding on it: {} bytes in each message that carries it", delta.to_bytes().len());
+    println!(
+        "planning one additional node: {millis:.0} ms; {} partitions change owners",
+        delta.changes.len()
+    );
+    println!("layout delta: {} bytes in each consensus message that carries it", delta.to_bytes().len());
     let (after, millis) = timed(|| layout.apply(&delta));
     let bytes = after?.to_bytes();
     println!(
-        "the layout that it makes: {millis:.1} ms; {} bytes to hold, and to tell a node that has missed it",
+        "applying the delta: {millis:.1} ms; the full layout is {} bytes to store, or to send to a \
+         node that missed it",
         bytes.len()
     );
     let (read, millis) = timed(|| Layout::decode_exact(bytes));
     read?;
-    println!("reading that: {millis:.1} ms");
+    println!("decoding the layout: {millis:.1} ms");
     Ok(())
 }
 

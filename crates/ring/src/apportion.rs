@@ -1,25 +1,26 @@
-//! Dividing whole positions by weight, within bounds, and near what each node has already.
+//! Apportions replica positions by weight, within bounds, while staying close to the current allocation.
 //!
-//! A cluster is full when its fullest node is. So what counts is the largest number of positions per weight, not how near each
-//! node is to its exact share. Shares rounded to the nearest whole number (largest remainders) can miss that, and move
-//! single positions between nodes at each change for nothing. So the smallest possible maximum is found first, position by position.
-//! Below that limit each node keeps what it has.
+//! A cluster is full when its fullest node is. The goal is therefore to minimize the maximum number of
+//! positions per weight, not each node's distance from its exact share. Rounding shares to the nearest
+//! integer (the largest remainder method) can miss that goal, and needlessly moves single positions between
+//! nodes on every change. This module first finds the smallest possible maximum, one position at a time.
+//! Within that limit, each node keeps its current positions.
 
 use alloc::collections::BinaryHeap;
 use alloc::vec::Vec;
 use core::cmp::{Ordering, Reverse};
 
-/// One receiver of positions.
+/// The weight, bounds and current replica count of one node or zone.
 #[derive(Clone, Copy)]
 pub(crate) struct Allocation {
     pub(crate) weight: u64,
     pub(crate) min: u64,
     pub(crate) max: u64,
-    /// The positions that it has already.
+    /// The number of replica positions currently assigned.
     pub(crate) current: u64,
 }
 
-/// Slots per weight, as a fraction.
+/// The load of a node or zone: replica positions per weight, as an exact fraction.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Ratio {
     positions: u64,
@@ -39,9 +40,10 @@ impl PartialOrd for Ratio {
     }
 }
 
-/// Divides `total` among `shares` so that the largest ratio of positions to weight is as small as the bounds allow, and the
-/// result is as near to what each has as that permits. If the bounds cannot be met, the result adds up to less or more than
-/// `total`. O(total × log n).
+/// Divides `total` positions among `allocations`, minimizing the maximum number of positions per weight.
+///
+/// Subject to that, the result stays as close as possible to the current allocation. If the bounds cannot be
+/// met, the result sums to less or more than `total`. Takes O(total × log n) time.
 pub(crate) fn apportion(total: u64, allocations: &[Allocation]) -> Vec<u64> {
     let best = assign_until(
         allocations.iter().map(|allocation| allocation.min).collect(),
@@ -59,7 +61,7 @@ pub(crate) fn apportion(total: u64, allocations: &[Allocation]) -> Vec<u64> {
     let limit = |allocation: &Allocation| {
         let scaled =
             u128::from(largest.positions) * u128::from(allocation.weight) / u128::from(largest.weight.max(1));
-        // At most `most`, which fits.
+        // The cast is safe because the value is at most `max`.
         (scaled.min(u128::from(allocation.max)) as u64).max(allocation.min)
     };
     let kept = allocations
@@ -70,7 +72,8 @@ pub(crate) fn apportion(total: u64, allocations: &[Allocation]) -> Vec<u64> {
     assign_until(kept, allocations, total, limit)
 }
 
-/// Gives positions one by one where they weigh least, until there are `total`.
+/// Assigns positions one at a time to the allocation with the lowest load per weight, until `total` are
+/// assigned.
 fn assign_until(
     mut positions: Vec<u64>,
     allocations: &[Allocation],
@@ -93,7 +96,8 @@ fn assign_until(
     positions
 }
 
-/// Takes positions one by one where they weigh most, until there are no more than `total`.
+/// Removes positions one at a time from the allocation with the highest load per weight, until at most
+/// `total` remain.
 fn release_until(mut positions: Vec<u64>, allocations: &[Allocation], total: u64) -> Vec<u64> {
     let next = |index: usize, positions: u64| {
         let has_some = positions > allocations[index].min && allocations[index].weight > 0;
@@ -122,16 +126,17 @@ mod tests {
 
     #[test]
     fn apportion_minimizes_max_load_per_weight() {
-        // The exact shares are 1.43, 1.43, 7.14: rounded to the nearest the first would have two for its one.
+        // The exact shares are 1.43, 1.43 and 7.14. Largest remainders would give the first a load of 2 per
+        // weight.
         assert_eq!(apportion(10, &[allocation(1, 0), allocation(1, 0), allocation(5, 0)]), [1, 1, 8]);
         assert_eq!(apportion(3, &[allocation(0, 0), allocation(1, 0), allocation(2, 0)]), [0, 1, 2]);
     }
 
     #[test]
     fn apportion_keeps_current_allocation_where_possible() {
-        // One of three is two too many, whoever it is.
+        // One of the three must have three positions, so the current allocation is kept.
         assert_eq!(apportion(7, &[allocation(1, 2), allocation(1, 3), allocation(1, 2)]), [2, 3, 2]);
-        // A fourth comes: each gives what is over two.
+        // When a fourth node joins, each node gives up its positions beyond two.
         assert_eq!(
             apportion(8, &[allocation(1, 3), allocation(1, 3), allocation(1, 2), allocation(1, 0)]),
             [2, 2, 2, 2]

@@ -1,48 +1,52 @@
-//! How a partition goes from one set of owners to another without a moment in which a reader could miss a write.
+//! The stages that transfer a partition between sets of owners without any read missing an acknowledged
+//! write.
 //!
-//! The obvious ways lose acknowledged writes, and did. If a partition is handed over and then copied, the new owners count
-//! before they have anything. If it is copied and then handed over, a coordinator that has not heard of it yet writes to the
-//! old owners, behind the copy. If new owners take writes beside the old ones, that only helps if outdated requests are
-//! refused. The way here has three stages. Each is decided once for all nodes, never by each side for itself, and every
-//! request names the decision that it acts on.
+//! The obvious approaches lose acknowledged writes, and did so in practice. If ownership changes before the
+//! data is copied, the new owners count toward quorums while they are empty. If the data is copied first, a
+//! coordinator with a stale layout writes to the old owners after the copy. Writing to both old and new
+//! owners helps only if stale requests are rejected. This design therefore has three stages. Each stage is
+//! decided once for all nodes, never by a node on its own, and every request carries the partition epoch that
+//! it acts on.
 //!
-//! In *joining*, writes need W of the old owners and W of the new ones, and readers ask the old ones. In *leaving*, readers
-//! ask the new ones. A replica is *fenced* at a decision once it has durably adopted it: from then on it refuses requests of
-//! earlier ones. A new owner is *complete* once it durably has everything that enough fenced old owners held after their
-//! fence. The rest is arithmetic over N, R and W. `docs/rebalancing.md` has the idea of the proof, and says what fails
-//! without each rule. The paper (sections 4.9 and 6.2) leaves this at "transfers", and Riak lost writes here (riak_kv#1754).
+//! In *write-both-read-old*, writes need W of the old owners and W of the new owners, and reads use the old
+//! owners. In *write-both-read-new*, reads use the new owners. A replica is *fenced* at an epoch once it has
+//! durably adopted that epoch, after which it rejects requests from earlier epochs. A new owner is *complete*
+//! once it durably stores everything that enough fenced old owners held after being fenced. The remaining
+//! rules follow from N, R and W. `docs/rebalancing.md` sketches the proof and explains what fails without
+//! each rule. The Dynamo paper (sections 4.9 and 6.2) does not specify transfers in detail, and Riak lost
+//! writes here (riak_kv#1754).
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
 use crate::NodeId;
 
-/// Where a partition stands between two sets of owners.
+/// A partition's owners, and its transfer stage if ownership is changing.
 ///
 /// ```
 /// use gramme_ring::{change::{Assignment, TransferProgress, Quorums}, NodeId};
 /// let [a, b, c, d] = [1, 2, 3, 4].map(NodeId);
-/// let (quorums, mut evidence) = (Quorums::majority, TransferProgress::default());
-/// let joining = Assignment::Stable(vec![a, b, c]).start_transfer(vec![a, b, d]).expect("nothing else changes");
-/// assert_eq!((joining.read_set(), joining.write_sets().len()), (&[a, b, c][..], 2));
-/// assert_eq!(joining.next_stage(quorums, &evidence), None);
-/// evidence.fenced = [a, b].into();
-/// evidence.complete = [a, d].into();
-/// let leaving = joining.next_stage(quorums, &evidence).expect("enough is known");
-/// assert_eq!(leaving.read_set(), [a, b, d]);
+/// let (quorums, mut progress) = (Quorums::majority, TransferProgress::default());
+/// let read_old = Assignment::Stable(vec![a, b, c]).start_transfer(vec![a, b, d]).expect("stable");
+/// assert_eq!((read_old.read_set(), read_old.write_sets().len()), (&[a, b, c][..], 2));
+/// assert_eq!(read_old.next_stage(quorums, &progress), None);
+/// progress.fenced = [a, b].into();
+/// progress.complete = [a, d].into();
+/// let read_new = read_old.next_stage(quorums, &progress).expect("enough progress");
+/// assert_eq!(read_new.read_set(), [a, b, d]);
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Assignment {
-    /// These nodes own it.
+    /// The partition is owned by these nodes and is not being transferred.
     Stable(Vec<NodeId>),
-    /// The new owners take writes beside the old ones, and copy the data.
+    /// Writes go to the old and new owners, and reads use the old owners while the new owners copy the data.
     WriteBothReadOld { from: Vec<NodeId>, to: Vec<NodeId> },
-    /// Readers ask the new owners. Writes still go to both.
+    /// Reads use the new owners, and writes still go to both the old and new owners.
     WriteBothReadNew { from: Vec<NodeId>, to: Vec<NodeId> },
 }
 
-/// The R and W of the smallest strict read and write that any client may use.
+/// The smallest strict read and write quorums (R and W) that any client may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quorums {
     pub r: usize,
@@ -50,21 +54,23 @@ pub struct Quorums {
 }
 
 impl Quorums {
-    /// More than half of `owners`, for both.
+    /// Returns majority quorums for both R and W, given the number of owners.
     #[must_use]
     pub const fn majority(owners: usize) -> Self {
         Self { r: owners / 2 + 1, w: owners / 2 + 1 }
     }
 }
 
-/// What is known of the replicas of a partition that moves.
+/// The progress of a partition transfer: which replicas are fenced, complete or lost.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TransferProgress {
-    /// Replicas that have durably adopted the present decision, and count. An amnesiac replica fences nothing.
+    /// The quorum-eligible replicas that have durably adopted the current epoch. A recovering replica is
+    /// never fenced.
     pub fenced: BTreeSet<NodeId>,
-    /// New owners that durably have all that [`Entry::required_sources`] fenced old owners held.
+    /// The new owners that durably store all data from [`Assignment::required_sources`] fenced old owners.
     pub complete: BTreeSet<NodeId>,
-    /// Owners that are gone for good. Where not enough others are left, all that are left are enough.
+    /// The owners that are permanently lost. If too few owners survive to meet a threshold, all survivors
+    /// suffice.
     pub lost: BTreeSet<NodeId>,
 }
 
@@ -75,7 +81,7 @@ impl TransferProgress {
 }
 
 impl Assignment {
-    /// The sets of owners. A write needs W of each.
+    /// Returns the sets of owners that receive writes. A write needs W acknowledgments from each set.
     #[must_use]
     pub fn write_sets(&self) -> Vec<&[NodeId]> {
         match self {
@@ -86,7 +92,7 @@ impl Assignment {
         }
     }
 
-    /// The set of owners of which a read needs R.
+    /// Returns the set of owners from which a read needs R responses.
     #[must_use]
     pub fn read_set(&self) -> &[NodeId] {
         match self {
@@ -96,13 +102,13 @@ impl Assignment {
         }
     }
 
-    /// Whether its owners do not change.
+    /// Returns `true` if no transfer of the partition is in progress.
     #[must_use]
     pub const fn is_stable(&self) -> bool {
         matches!(self, Self::Stable(_))
     }
 
-    /// All nodes that store it: old owners and new ones, each once.
+    /// Returns all old and new owners of the partition, without duplicates.
     pub fn all_owners(&self) -> impl Iterator<Item = NodeId> + Clone + '_ {
         let (first, second) = match self {
             Self::Stable(owners) => (owners, &[][..]),
@@ -111,7 +117,7 @@ impl Assignment {
         first.iter().chain(second.iter().filter(|node| !first.contains(node))).copied()
     }
 
-    /// Whether a node is an owner, old or new. Requests to other nodes are refused.
+    /// Returns `true` if `node` is an old or new owner. Other nodes reject requests for the partition.
     #[must_use]
     pub fn is_owner(&self, node: NodeId) -> bool {
         match self {
@@ -122,14 +128,16 @@ impl Assignment {
         }
     }
 
-    /// From how many old owners a new one must have everything, itself counted if it is one: so many that any W of them
-    /// include one.
+    /// Returns the number of old owners that a new owner must sync from, so that they intersect every write
+    /// quorum.
+    ///
+    /// The count includes the new owner itself if it is also an old owner.
     #[must_use]
     pub const fn required_sources(replicas: usize, quorums: Quorums) -> usize {
         (replicas + 1).saturating_sub(quorums.w)
     }
 
-    /// Begins a change, if none is under way.
+    /// Starts a transfer to the owners `to`. Returns `None` if a transfer is already in progress.
     #[must_use]
     pub fn start_transfer(&self, to: Vec<NodeId>) -> Option<Self> {
         match self {
@@ -138,12 +146,13 @@ impl Assignment {
         }
     }
 
-    /// The next stage, if the evidence allows it. `quorums` gives R and W for a number of owners, as the two sets may differ
-    /// in size.
+    /// Returns the transfer's next stage, or `None` if `progress` does not allow it yet.
     ///
-    /// Joining ends once so many old owners are fenced that no coordinator of an earlier decision reaches W of the others,
-    /// and W new ones are complete, or more if any R of them must include one. Leaving ends once no reader of an earlier
-    /// decision reaches R old owners.
+    /// `quorums` returns R and W for a given number of owners, because the two sets may differ in size.
+    ///
+    /// Write-both-read-old ends when enough old owners are fenced that no coordinator at an earlier epoch can
+    /// reach W of the rest, and enough new owners are complete: W, or more if necessary to intersect every
+    /// read quorum. Write-both-read-new ends when no read at an earlier epoch can reach R old owners.
     #[must_use]
     pub fn next_stage(
         &self,
@@ -170,8 +179,11 @@ impl Assignment {
         if can_advance { self.advanced() } else { None }
     }
 
-    /// The way back. Joining ends at once, as the old owners have everything. Leaving goes the other way without copying, as
-    /// both sets have every write. A settled partition can only be moved again.
+    /// Returns the assignment that cancels the transfer, or `None` if the partition is stable.
+    ///
+    /// Write-both-read-old ends immediately, because the old owners have all data. Write-both-read-new
+    /// reverses direction without copying, because both sets have every write. A stable partition can only be
+    /// moved back by a new transfer.
     #[must_use]
     pub fn cancel(&self) -> Option<Self> {
         match self {
@@ -220,7 +232,7 @@ mod tests {
                 },
             )
         };
-        // Two old owners and two new ones are needed. Other nodes do not count.
+        // Two fenced old owners and two complete new owners are required. Other nodes are ignored.
         for (fenced, complete) in
             [(&[1, 4, 5][..], &[4, 5][..]), (&[1, 2], &[4]), (&[1, 2], &[1, 4]), (&[], &[])]
         {
@@ -232,7 +244,7 @@ mod tests {
         );
     }
 
-    /// With W = 1 a single replica may have a write: all must be fenced, copied and complete.
+    /// With W = 1, a write may be on a single replica, so all old owners must be fenced and copied.
     #[test]
     fn small_quorums_require_more_fenced_and_complete_owners() {
         let quorums = Quorums { r: 3, w: 1 };
@@ -251,7 +263,7 @@ mod tests {
                 .next_stage(|_| quorums, &TransferProgress { fenced: set(&[1, 2, 3]), ..two.clone() })
                 .is_some()
         );
-        // R = 1: any of M may be asked alone.
+        // With R = 1, a read may use any single new owner, so all of them must be complete.
         let all =
             TransferProgress { fenced: set(&[1]), complete: set(&[4, 5]), ..TransferProgress::default() };
         assert_eq!(read_old_stage().next_stage(|_| Quorums { r: 1, w: 3 }, &all), None);
@@ -259,7 +271,8 @@ mod tests {
         assert!(read_old_stage().next_stage(|_| Quorums { r: 1, w: 3 }, &all).is_some());
     }
 
-    /// One of three is gone: a write that it acknowledged may be at either of the others, so both count.
+    /// If one of three old owners is lost, a write that it acknowledged may be on either survivor, so both
+    /// are required.
     #[test]
     fn transfer_skips_lost_owners_and_requires_all_survivors() {
         let next = |fenced: &[u64], complete: &[u64], lost: &[u64]| {
@@ -271,7 +284,7 @@ mod tests {
         assert!(!next(&[], &[4], &[1, 2, 3]) && next(&[], &[4, 5], &[1, 2, 3]));
     }
 
-    /// From one replica to three, and back.
+    /// Covers changing the replication factor from one to three and back.
     #[test]
     fn owner_sets_of_different_sizes_use_separate_quorums() {
         let grows = Assignment::WriteBothReadOld { from: list(&[1]), to: list(&[1, 2, 3]) };

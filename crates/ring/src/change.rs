@@ -1,7 +1,8 @@
-//! Changing owners while clients read and write: the machinery under a cluster's layouts.
+//! Types for changing partition ownership while clients read and write.
 //!
-//! A planner needs none of this. A store that moves data without losing a write does: it takes each partition through its
-//! stages ([`Assignment`]), agrees on one [`LayoutDelta`] after the other, and says what is lost with nodes that never come back ([`DataLossEstimate`]).
+//! Planning a layout needs none of these. A store that moves data without losing writes uses them to take
+//! each partition through its transfer stages ([`Assignment`]), to agree on a sequence of [`LayoutDelta`]s,
+//! and to estimate the effect of permanently lost nodes ([`DataLossEstimate`]).
 
 pub use crate::assignment::{Assignment, Quorums, TransferProgress};
 pub use crate::delta::{DeltaError, LayoutDelta, PartitionChange};

@@ -1,8 +1,9 @@
-//! The bytes of ids, members, layouts and steps.
+//! Binary encoding of IDs, members, layouts and layout deltas.
 //!
 //! ```text
-//! layout   u32 generation | u64 version | u8 depth + 32 × splits | u8 replicas | members | leaving (ids) | removed (ids)
-//!          | 2^depth × (u64 epoch | u8 stage: 1 settled, 2 joining, 3 leaving | owners (| new owners, if it moves))
+//! layout   u32 generation | u64 version | u8 depth + 32 × splits | u8 replicas | members | leaving (IDs) | removed (IDs)
+//!          | 2^depth × (u64 epoch | u8 stage | owners (| new owners, during a transfer))
+//! stage    1 stable, 2 write-both-read-old, 3 write-both-read-new
 //! owners   u8 count | count × u16 index: members first, then removed nodes
 //! ```
 
@@ -54,7 +55,7 @@ gramme_base::structs! {
 
 gramme_base::enums! { PartitionChange { Start(to) = 1, Advance = 2, Cancel = 3, Split = 4 } }
 
-/// The number of splits shares a byte with the depth, which is at most 16.
+/// The bit offset of the split count in the byte that it shares with the depth, which is at most 16.
 const SPLITS_SHIFT: u8 = 5;
 
 const STAGE_STABLE: u8 = 1;
@@ -99,10 +100,10 @@ impl Codec for Layout {
 
 impl Layout {
     fn encode_owners(&self, owners: &[NodeId], out: &mut Vec<u8>) {
-        // At most 255, as many as `replicas` can say.
+        // A validated layout has at most 255 owners per set.
         out.push(owners.len() as u8);
         for owner in owners {
-            // An owner is one of them, and there are at most 65,535.
+            // Every owner is a member or a removed node, and there are at most 65,535 of those.
             let members = self.members().binary_search_by_key(owner, |member| member.id);
             let removed = || self.members().len() + self.roster.removed.partition_point(|id| id < owner);
             (members.unwrap_or_else(|_| removed()) as u16).encode_to(out);

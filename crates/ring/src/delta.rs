@@ -1,8 +1,9 @@
-//! From one layout to the next: what is voted on.
+//! Layout deltas: the changes from one layout to the next, which members vote on.
 //!
-//! The whole layout of a large cluster is a megabyte, and usually little of it changes. So what voters decide on is a step:
-//! the members, and which partitions begin to move, go on or go back. A node that has the layout before it computes the next
-//! one from the step. Any other node is sent the whole layout.
+//! The layout of a large cluster is about a megabyte, and usually little of it changes. Members therefore
+//! decide on a delta, which lists the roster and the partitions whose transfers start, advance or are
+//! canceled. A node that has the preceding layout computes the next one from the delta. Any other node
+//! receives the full layout.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
@@ -12,49 +13,51 @@ use crate::layout::PartitionEntry;
 use crate::layout::{LayoutId, Roster};
 use crate::{Layout, LayoutError, Member, NodeId};
 
-/// What becomes of one partition.
+/// A change to one partition's assignment in a layout delta.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PartitionChange {
-    /// It begins to move to these owners.
+    /// Starts a transfer to these owners.
     Start(Vec<NodeId>),
-    /// It goes on to its next stage.
+    /// Advances the transfer to its next stage.
     Advance,
-    /// It goes back.
+    /// Cancels the transfer.
     Cancel,
-    /// All partitions are cut in two. This must be the step's only move, of partition 0, and no partition may be moving.
+    /// Splits every partition in two.
+    ///
+    /// This must be the delta's only change, listed for partition 0, and no transfer may be in progress.
     Split,
 }
 
-/// What makes the next layout.
+/// The changes that turn one layout into the next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LayoutDelta {
-    /// The rank of the layout that it makes, one version after the layout that it follows.
+    /// The ID of the resulting layout, one version after the layout that the delta applies to.
     pub layout_id: LayoutId,
-    /// N from now on.
+    /// The replication factor (N) of the resulting layout.
     pub replicas: u8,
-    /// The members from now on, if they change.
+    /// The new roster, or `None` if membership is unchanged.
     pub roster: Option<Roster>,
-    /// The moves of partitions, by prefix.
+    /// The partition changes, each with its partition's prefix.
     pub changes: Vec<(u32, PartitionChange)>,
 }
 
-/// Why a step does not follow a layout. Nothing was changed.
+/// Error returned if a delta cannot be applied to a layout. Nothing was changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DeltaError {
-    /// It follows another layout.
-    #[error("it follows another layout")]
+    /// The delta is based on a different layout.
+    #[error("the change is based on a different layout")]
     WrongBase,
-    /// A partition cannot do that from where it stands.
-    #[error("partition {0:x} cannot do that from where it stands")]
+    /// The change is not valid in the current stage of the partition with this prefix.
+    #[error("invalid stage transition for partition {0:x}")]
     InvalidTransition(u32),
     /// The result would not be a valid layout.
-    #[error("the result is not a valid layout: {0}")]
+    #[error("the resulting layout is invalid: {0}")]
     Layout(#[from] LayoutError),
 }
 
 impl Layout {
-    /// A step from this layout that changes nothing yet.
+    /// Returns a delta that is based on this layout and contains no changes.
     #[must_use]
     pub const fn empty_delta(&self) -> LayoutDelta {
         LayoutDelta {
@@ -65,10 +68,10 @@ impl Layout {
         }
     }
 
-    /// The layout that a step makes of this one. O(partitions).
+    /// Returns the layout that results from applying `delta`. Takes O(partitions) time.
     ///
     /// # Errors
-    /// [`DeltaError`] if it cannot follow.
+    /// Returns [`DeltaError`] if the delta is not valid for this layout.
     pub fn apply(&self, delta: &LayoutDelta) -> Result<Self, DeltaError> {
         if delta.layout_id != self.id.next() {
             return Err(DeltaError::WrongBase);
@@ -100,8 +103,8 @@ impl Layout {
         Ok(next.validate()?)
     }
 
-    /// Partitions with an owner that was a member before and is removed now get a new epoch: fewer of their owners must
-    /// answer from now on.
+    /// Advances the epoch of each partition with a newly removed owner, because fewer of its owners must now
+    /// respond.
     fn remove_lost(&mut self, before: &Roster) {
         let removed = &self.roster.removed;
         let lost: Vec<NodeId> =
@@ -115,7 +118,7 @@ impl Layout {
             .for_each(|partition_entry| partition_entry.epoch = self.id.version);
     }
 
-    /// Twice as many partitions. Both halves belong to the owners of the whole.
+    /// Doubles the partition count. Both halves of a partition keep its owners.
     fn split(mut self) -> Result<Self, DeltaError> {
         if let Some((partition, _)) = self.transferring().next() {
             return Err(DeltaError::InvalidTransition(partition.prefix));
@@ -129,10 +132,11 @@ impl Layout {
         Ok(self.validate()?)
     }
 
-    /// The step that returns the partitions that are still being copied, and lets members stay that were to leave. `None` if no
-    /// partition is being copied. Those that readers already
-    /// ask of their new owners go on, so some may have more owners than others. N is never less than the most of these: a
-    /// request for all owners of a partition asks for at most N.
+    /// Returns a delta that cancels all transfers that are still copying data, or `None` if there are none.
+    ///
+    /// The delta also keeps any leaving members in the cluster. Transfers whose reads have already switched
+    /// to the new owners continue, so partitions may end up with different numbers of owners. N is set to at
+    /// least the largest of these, because a request to all owners of a partition contacts at most N.
     #[must_use]
     pub fn cancel_transfers(&self) -> Option<LayoutDelta> {
         let is_copying = |assignment: &Assignment| matches!(assignment, Assignment::WriteBothReadOld { .. });
@@ -142,7 +146,7 @@ impl Layout {
         if changes.is_empty() {
             return None;
         }
-        // At most 255 own a partition.
+        // A partition has at most 255 owners.
         let owners = |partition| self.read_owners(partition).count();
         let max_owners = self.partitions().map(owners).max().unwrap_or_default() as u8;
         let without_leaving = || Roster { leaving: Vec::new(), ..self.roster.clone() };
@@ -155,12 +159,12 @@ impl Layout {
         })
     }
 
-    /// The moves towards another placement: each partition whose owners differ begins to move.
+    /// Returns the changes that start a transfer for each partition whose owners differ in `target`.
     #[must_use]
     pub fn changes_to(&self, target: &Self) -> Vec<(u32, PartitionChange)> {
         let pairs = self.partitions.iter().zip(&target.partitions).enumerate();
         let differing = pairs.filter(|(_, (now, then))| now.entry.read_set() != then.entry.read_set());
-        // At most 65,536 of them.
+        // There are at most 65,536 partitions.
         differing
             .map(|(prefix, (_, then))| {
                 (prefix as u32, PartitionChange::Start(then.entry.read_set().to_vec()))
@@ -168,8 +172,9 @@ impl Layout {
             .collect()
     }
 
-    /// This layout with one node in the place of another. A plan that replaces a node starts from it, so that nothing else
-    /// moves.
+    /// Returns a copy of this layout in which `new` owns the partitions of `old`.
+    ///
+    /// A plan that replaces a node starts from the result, so that no other replicas move.
     #[must_use]
     pub fn with_node_replaced(&self, old: NodeId, new: NodeId) -> Self {
         let mut next = self.clone();
@@ -181,7 +186,7 @@ impl Layout {
         next
     }
 
-    /// Whether a node owns nothing, and is to own nothing.
+    /// Returns `true` if `node` is neither a current nor a future owner of any partition.
     #[must_use]
     pub fn owns_nothing(&self, node: NodeId) -> bool {
         !self.partitions.iter().any(|partition_entry| partition_entry.entry.is_owner(node))
@@ -189,20 +194,24 @@ impl Layout {
 }
 
 impl Roster {
-    /// How many members may own partitions.
+    /// Returns the number of members that may own partitions.
     #[must_use]
     pub fn eligible_member_count(&self) -> usize {
         self.members.iter().filter(|member| self.as_planned(member).weight > 0).count()
     }
 
-    /// A member as the planner must see it: one that is to leave owns nothing. It keeps its weight, in case that it stays.
+    /// Returns `member` as input for the planner, with weight 0 if it is leaving.
+    ///
+    /// The roster keeps the real weight in case the member stays.
     #[must_use]
     pub fn as_planned(&self, member: &Member) -> Member {
         let weight = if self.leaving.contains(&member.id) { 0 } else { member.weight };
         Member { weight, ..member.clone() }
     }
 
-    /// The same without these members, which are gone for good. If only members that were to leave are left, they stay.
+    /// Returns a copy of the roster in which the permanently `lost` members are removed.
+    ///
+    /// If only leaving members would remain, they stay in the cluster.
     #[must_use]
     pub fn without(&self, lost: &BTreeSet<NodeId>) -> Self {
         let mut roster = self.clone();
@@ -222,7 +231,7 @@ impl Roster {
 }
 
 impl Assignment {
-    /// The next stage, whatever the evidence.
+    /// Returns the transfer's next stage without checking its progress.
     pub(crate) fn advanced(&self) -> Option<Self> {
         match self {
             Self::Stable(_) => None,
@@ -260,7 +269,7 @@ mod tests {
     fn partition_epoch_advances_with_each_stage() {
         let before = layout();
         let read_old = apply_changes(&before, vec![(0, PartitionChange::Start(list(&[1, 2, 4])))])
-            .expect("it may begin");
+            .expect("start transfer");
         assert_eq!(
             (read_old.epoch(FIRST).version, read_old.version(), read_old.transferring().count()),
             (2, 2, 1)
@@ -268,13 +277,14 @@ mod tests {
         assert!(read_old.read_owners(FIRST).eq(list(&[1, 2, 3])) && read_old.is_any_owner(FIRST, NodeId(4)));
         assert_eq!(read_old.preference_list(FIRST), list(&[1, 2, 3, 4]));
         let other = PartitionId { prefix: 1, depth: 1 };
-        assert_eq!(read_old.epoch(other).version, 1, "another partition's epoch stays");
-        let read_new = apply_changes(&read_old, vec![(0, PartitionChange::Advance)]).expect("it may go on");
+        assert_eq!(read_old.epoch(other).version, 1, "other partitions keep their epoch");
+        let read_new =
+            apply_changes(&read_old, vec![(0, PartitionChange::Advance)]).expect("advance transfer");
         assert!(read_new.read_owners(FIRST).eq(list(&[1, 2, 4])));
-        let stable = apply_changes(&read_new, vec![(0, PartitionChange::Advance)]).expect("it may go on");
+        let stable = apply_changes(&read_new, vec![(0, PartitionChange::Advance)]).expect("advance transfer");
         assert_eq!((stable.epoch(FIRST).version, stable.transferring().count()), (4, 0));
         assert!(stable.is_any_owner(FIRST, NodeId(4)) && !stable.is_any_owner(FIRST, NodeId(3)));
-        let cancel = apply_changes(&read_old, vec![(0, PartitionChange::Cancel)]).expect("it may go back");
+        let cancel = apply_changes(&read_old, vec![(0, PartitionChange::Cancel)]).expect("cancel transfer");
         assert!(
             cancel.read_owners(FIRST).eq(before.read_owners(FIRST)) && !cancel.is_any_owner(FIRST, NodeId(4))
         );
@@ -287,19 +297,21 @@ mod tests {
             changes.iter().map(|prefix| (*prefix, PartitionChange::Start(list(to)))).collect::<Vec<_>>()
         };
         let cancel = |layout: &Layout| {
-            layout.apply(&layout.cancel_transfers().expect("it moves")).expect("it may go back")
+            layout
+                .apply(&layout.cancel_transfers().expect("a transfer is in progress"))
+                .expect("cancel transfers")
         };
         assert_eq!(before.cancel_transfers(), None);
         for (replicas, to) in [(4, &[1, 2, 3, 4][..]), (2, &[2, 3])] {
             let changed = LayoutDelta { replicas, changes: all(to, &[0, 1]), ..before.empty_delta() };
-            let transferring = before.apply(&changed).expect("it may begin");
+            let transferring = before.apply(&changed).expect("start transfers");
             assert_eq!(
                 (transferring.replication_factor(), cancel(&transferring).replication_factor()),
                 (replicas, replicas.max(3))
             );
-            // One has arrived, and stays. So does one that readers ask of its new owners.
+            // A finished transfer is not canceled, and neither is one whose reads have switched.
             let next = |layout: &Layout| {
-                apply_changes(layout, vec![(0, PartitionChange::Advance)]).expect("it may go on")
+                apply_changes(layout, vec![(0, PartitionChange::Advance)]).expect("advance transfer")
             };
             assert_eq!(cancel(&next(&next(&transferring))).replication_factor(), replicas.max(3));
             assert_eq!(cancel(&next(&transferring)).transferring().count(), 1);
@@ -309,16 +321,20 @@ mod tests {
     #[test]
     fn split_keeps_key_ownership() {
         let unsplit = layout();
-        let split = apply_changes(&unsplit, vec![(0, PartitionChange::Split)]).expect("nothing moves");
+        let split = apply_changes(&unsplit, vec![(0, PartitionChange::Split)]).expect("split stable layout");
         assert_eq!((split.depth(), split.splits()), (unsplit.depth() + 1, 1));
         for hash in (0..64).map(|part| crate::KeyHash(part << 58)) {
             let (before, after) = (unsplit.partition_of(hash), split.partition_of(hash));
             assert!(unsplit.read_owners(before).eq(split.read_owners(after)) && after.ancestor(1) == before);
             assert!(before.split().contains(&after) && after.contains(hash));
-            assert_eq!(split.epoch(after), split.id(), "whoever has not heard of it is refused");
+            assert_eq!(
+                split.epoch(after),
+                split.id(),
+                "a split must advance the epoch to reject stale requests"
+            );
         }
         let transferring = apply_changes(&unsplit, vec![(0, PartitionChange::Start(list(&[1, 2, 4])))])
-            .expect("it may begin");
+            .expect("start transfer");
         assert_eq!(
             apply_changes(&transferring, vec![(0, PartitionChange::Split)]),
             Err(DeltaError::InvalidTransition(0))
@@ -337,7 +353,7 @@ mod tests {
     #[test]
     fn invalid_delta_is_rejected() {
         let layout = layout();
-        let rejected = |changes| apply_changes(&layout, changes).expect_err("it cannot follow");
+        let rejected = |changes| apply_changes(&layout, changes).expect_err("delta is invalid");
         assert_eq!(rejected(vec![(0, PartitionChange::Advance)]), DeltaError::InvalidTransition(0));
         assert_eq!(rejected(vec![(2, PartitionChange::Advance)]), DeltaError::InvalidTransition(2));
         assert_eq!(rejected(vec![(0, PartitionChange::Start(list(&[1, 2, 9])))]), LayoutError::Owners.into());
@@ -353,13 +369,14 @@ mod tests {
         );
     }
 
-    /// It stays in the sets, so that quorums keep their size, and whoever asks who is there does not see it.
+    /// A removed owner stays in the assignment so that quorum sizes do not change, but owner queries omit it.
     #[test]
     fn removed_owner_stays_in_assignment_until_replaced() {
         let before = layout();
         let roster = before.roster().without(&[NodeId(1)].into());
-        let after =
-            before.apply(&LayoutDelta { roster: Some(roster), ..before.empty_delta() }).expect("it may go");
+        let after = before
+            .apply(&LayoutDelta { roster: Some(roster), ..before.empty_delta() })
+            .expect("remove member");
         let other = PartitionId { prefix: 1, depth: 1 };
         assert_eq!(after.assignment(FIRST).map(Assignment::read_set), Some(&list(&[1, 2, 3])[..]));
         assert!(after.read_owners(FIRST).eq(list(&[2, 3])) && !after.is_any_owner(FIRST, NodeId(1)));
@@ -368,10 +385,10 @@ mod tests {
         let bytes = gramme_base::Codec::to_bytes(&after);
         assert_eq!(gramme_base::Codec::decode_exact(bytes), Ok(after.clone()));
         assert!(after.is_under_replicated() && !before.is_under_replicated());
-        let moved =
-            apply_changes(&after, vec![(0, PartitionChange::Start(list(&[4, 2, 3])))]).expect("it may begin");
-        let moved = apply_changes(&moved, vec![(0, PartitionChange::Advance)]).expect("it may go on");
-        let moved = apply_changes(&moved, vec![(0, PartitionChange::Advance)]).expect("it may go on");
+        let moved = apply_changes(&after, vec![(0, PartitionChange::Start(list(&[4, 2, 3])))])
+            .expect("start transfer");
+        let moved = apply_changes(&moved, vec![(0, PartitionChange::Advance)]).expect("advance transfer");
+        let moved = apply_changes(&moved, vec![(0, PartitionChange::Advance)]).expect("advance transfer");
         assert!(!moved.is_under_replicated());
     }
 
@@ -382,12 +399,13 @@ mod tests {
         assert!(stable.owns_nothing(NodeId(2)) && !stable.owns_nothing(NodeId(1)));
         let mut roster = stable.roster().clone();
         roster.removed = vec![roster.members.remove(1).id];
-        let removed =
-            stable.apply(&LayoutDelta { roster: Some(roster), ..stable.empty_delta() }).expect("it may go");
+        let removed = stable
+            .apply(&LayoutDelta { roster: Some(roster), ..stable.empty_delta() })
+            .expect("remove member");
         assert!(removed.is_removed(NodeId(2)) && !removed.is_member(NodeId(2)));
         let mut both = removed.roster().clone();
         both.members.push(Member::new(NodeId(2)));
         let delta = LayoutDelta { roster: Some(both), ..removed.empty_delta() };
-        assert_eq!(removed.apply(&delta), Err(LayoutError::Members.into()), "gone for good");
+        assert_eq!(removed.apply(&delta), Err(LayoutError::Members.into()), "removal is permanent");
     }
 }

@@ -1,9 +1,10 @@
-//! What is lost with members that are gone for good, and how a cluster goes on if they were most of it.
+//! Data loss estimates for permanently lost members, and unsafe recovery after losing a majority.
 //!
-//! A layout is decided by a majority of the members of the one before it. If that majority will never be back, nobody can
-//! decide. So an operator may end the old line of layouts. The forced layout has a higher *generation*, which counts for more
-//! than any version of a lower one, and nodes that come back from the old line are refused. Otherwise it is the next layout
-//! without those members, like that of a majority which lets a dead member go.
+//! A layout is decided by a majority of the previous layout's members. If that majority is permanently lost,
+//! no further layout can be decided, so an operator may force one. The forced layout has a higher
+//! *generation*, which takes precedence over every version of a lower generation, and nodes that return from
+//! the old generation are rejected. In all other respects it is the next layout without the lost members, as
+//! if a majority had force-removed them.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
@@ -11,17 +12,19 @@ use alloc::vec::Vec;
 use crate::layout::LayoutId;
 use crate::{Layout, LayoutError, NodeId, PartitionId};
 
-/// What is lost with members that are gone for good.
+/// The partitions that lose data, or may lose data, if some members are permanently lost.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DataLossEstimate {
-    /// Partitions with no owner left. They begin anew, empty.
+    /// The partitions with no surviving owner. They restart empty.
     pub lost: Vec<PartitionId>,
-    /// Partitions that have lost so many owners that writes may be lost which nobody else had.
+    /// The partitions that have lost a majority of their owners, and so may have lost acknowledged writes.
     pub quorum_lost: Vec<PartitionId>,
 }
 
 impl Layout {
-    /// What is lost with these members, and with owners that were removed before. O(partitions).
+    /// Estimates the data loss from losing the members `lost`, in addition to previously removed owners.
+    ///
+    /// Takes O(partitions) time.
     #[must_use]
     pub fn estimate_data_loss(&self, lost: &BTreeSet<NodeId>) -> DataLossEstimate {
         let mut estimate = DataLossEstimate::default();
@@ -37,10 +40,12 @@ impl Layout {
         estimate
     }
 
-    /// This layout without `lost`, in the next generation. N is at most the number of members that are left. O(partitions).
+    /// Returns the next generation of this layout without the members `lost` (unsafe recovery).
+    ///
+    /// N is capped at the number of remaining members. Takes O(partitions) time.
     ///
     /// # Errors
-    /// [`LayoutError`] if nobody is left.
+    /// Returns [`LayoutError`] if no members remain.
     pub fn force_recover(&self, lost: &BTreeSet<NodeId>) -> Result<Self, LayoutError> {
         let roster = self.roster.without(lost);
         let replication_factor =
@@ -63,10 +68,10 @@ mod tests {
     fn unsafe_recovery_keeps_surviving_owners_and_reports_data_loss() {
         let members: Vec<Member> = (1..=5).map(|id| Member::new(NodeId(id))).collect();
         let request = PlanRequest { members: &members, replicas: 3, depth: 5, previous: None };
-        let before = plan(&request).expect("a plan").layout;
+        let before = plan(&request).expect("plan layout").layout;
         let lost = ids(&[1, 2, 3]);
         let DataLossEstimate { lost: lost_partitions, quorum_lost } = before.estimate_data_loss(&lost);
-        let layout = before.force_recover(&lost).expect("two are left");
+        let layout = before.force_recover(&lost).expect("two members remain");
         assert_eq!((layout.id(), layout.replication_factor()), (LayoutId::new(2, before.version() + 1), 2));
         assert!(lost.iter().all(|id| layout.is_removed(*id)) && layout.id() > before.id());
         for partition in layout.partitions() {
@@ -78,14 +83,17 @@ mod tests {
                     .read_owners(partition)
                     .eq(before.read_owners(partition).filter(|id| !lost.contains(id)))
             );
-            assert!(layout.epoch(partition) > before.epoch(partition), "requests begin again");
+            assert!(
+                layout.epoch(partition) > before.epoch(partition),
+                "the epoch must advance so that requests restart"
+            );
         }
         assert!(!lost_partitions.is_empty() && !quorum_lost.is_empty());
         assert_eq!(before.force_recover(&ids(&[1, 2, 3, 4, 5])), Err(LayoutError::Counts));
-        // And from there it goes on as ever.
+        // Normal layout changes work after the recovery.
         let request =
             PlanRequest { members: layout.members(), replicas: 2, depth: 5, previous: Some(&layout) };
-        let target = plan(&request).expect("a plan").layout;
+        let target = plan(&request).expect("plan layout").layout;
         let delta = crate::delta::LayoutDelta { changes: layout.changes_to(&target), ..layout.empty_delta() };
         assert!(layout.apply(&delta).is_ok_and(|next| next.transferring().count() > 0));
     }
@@ -96,7 +104,7 @@ mod tests {
             (1..=3).map(|id| Member { weight: u32::from(id != 3) * 100, ..Member::new(NodeId(id)) });
         let mut layout = Layout::new(1, 0, 1, members.collect(), &[0]).expect("sound");
         layout.roster.leaving.push(NodeId(3));
-        let force_recover = layout.force_recover(&ids(&[1, 2])).expect("one is left");
+        let force_recover = layout.force_recover(&ids(&[1, 2])).expect("one member remains");
         assert_eq!((force_recover.members()[0].weight, force_recover.roster.leaving.len()), (100, 0));
     }
 }

@@ -1,10 +1,12 @@
-//! The name of a node.
+//! Node IDs.
 
 use core::fmt;
 use core::str::FromStr;
 
-/// A node's id, shown as 16 hexadecimal digits. In a Gramme cluster it is the first 64 bits of the hash of the node's public
-/// key; [`from_name`](Self::from_name) makes one from a name.
+/// A 64-bit node ID, displayed as 16 hexadecimal digits.
+///
+/// In a Gramme cluster, the ID is the first 64 bits of the hash of the node's public key.
+/// [`from_name`](Self::from_name) derives an ID from a name instead.
 ///
 /// ```
 /// use gramme_ring::NodeId;
@@ -18,9 +20,9 @@ pub struct NodeId(pub u64);
 gramme_base::serde_id!(NodeId);
 
 impl NodeId {
-    /// An id made from a name, for machines that have one and no key: the first 64 bits of its hash.
+    /// Derives an ID from the first 64 bits of the hash of `name`, for nodes without a public key.
     ///
-    /// Among a million names, two have the same id with a chance of one in forty million.
+    /// The probability of any collision among a million names is one in forty million.
     #[must_use]
     pub fn from_name(name: &str) -> Self {
         let hash = blake3::hash(name.as_bytes());
@@ -40,9 +42,9 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// The text is not 16 hexadecimal digits.
+/// Error returned when parsing a node ID that is not 16 hexadecimal digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a node id is 16 hexadecimal digits")]
+#[error("a node ID must be 16 hexadecimal digits")]
 pub struct ParseNodeIdError;
 
 impl FromStr for NodeId {

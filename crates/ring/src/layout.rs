@@ -1,8 +1,8 @@
-//! Who owns what: the record that nodes agree on.
+//! The cluster layout: the agreed record of which nodes own which partitions.
 //!
-//! A layout is data that is decided once and passed on to everybody, never computed by each node for itself. It says at
-//! which stage each partition is ([`Assignment`]), and which version decided that last: the partition's epoch. `delta.rs` says how
-//! one layout follows from another.
+//! A layout is decided once and distributed to all nodes, never computed by each node independently. It
+//! records each partition's transfer stage ([`Assignment`]) and its epoch, which is the layout version that
+//! last changed it. `delta.rs` defines how one layout follows from another.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -12,40 +12,40 @@ use crate::assignment::Assignment;
 use crate::partitioner::MAX_SPLITS;
 use crate::{KeyHash, MAX_DEPTH, NodeId, PartitionId};
 
-/// A node as the planner sees it.
+/// A cluster member with the weight and zone that the planner uses for placement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Member {
     pub id: NodeId,
-    /// Its capacity relative to the others'. With 0 it owns nothing.
+    /// The node's capacity relative to other members. A node with weight 0 owns no partitions.
     pub weight: u32,
-    /// What fails together with it: a rack, a room, a datacentre. Replicas are spread over zones.
+    /// The node's failure domain, such as a rack or data center. Replicas are spread across zones.
     pub zone: String,
 }
 
 impl Member {
-    /// The weight of a node if none is set.
+    /// The default weight of a node.
     pub const DEFAULT_WEIGHT: u32 = 100;
 
-    /// A node of the usual weight, in the zone without a name.
+    /// Creates a member with the default weight and an empty zone name.
     #[must_use]
     pub const fn new(id: NodeId) -> Self {
         Self { id, weight: Self::DEFAULT_WEIGHT, zone: String::new() }
     }
 
-    /// The same for a machine that is known by its name.
+    /// Creates a member with the default weight and zone, and an ID derived from `name`.
     #[must_use]
     pub fn from_name(name: &str) -> Self {
         Self::new(NodeId::from_name(name))
     }
 
-    /// In this zone.
+    /// Sets the member's zone.
     #[must_use]
     pub fn with_zone(self, zone: impl Into<String>) -> Self {
         Self { zone: zone.into(), ..self }
     }
 
-    /// With this weight.
+    /// Sets the member's weight.
     #[must_use]
     pub const fn with_weight(mut self, weight: u32) -> Self {
         self.weight = weight;
@@ -53,53 +53,52 @@ impl Member {
     }
 }
 
-/// The members of the cluster, and the nodes that were removed. Each list is sorted by id.
+/// The cluster's current members and its removed nodes. Each list is sorted by ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Roster {
-    /// Nodes that may own partitions, keep hints, and vote on the next layout.
+    /// The nodes that may own partitions, store hints and vote on the next layout.
     pub members: Vec<Member>,
-    /// Members that leave once they hold nothing.
+    /// The members that will leave the cluster once they hold no data.
     pub leaving: Vec<NodeId>,
-    /// Nodes that are gone for good, and are refused.
+    /// The nodes that were permanently removed. The cluster rejects them.
     pub removed: Vec<NodeId>,
 }
 
-/// A partition in a layout.
+/// One partition's assignment and epoch in a layout.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct PartitionEntry {
-    /// The version that decided on it last.
+    /// The partition epoch: the layout version that last changed this partition.
     pub(crate) epoch: u64,
     pub(crate) entry: Assignment,
 }
 
-/// Tells which of two layouts is later: the one of the higher generation, and within one generation that of the higher
-/// version.
+/// The ID of a layout, which orders layouts by generation and then by version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct LayoutId {
-    /// Higher after each forced layout.
+    /// The generation, which each unsafe recovery increments.
     pub generation: u32,
-    /// One higher with each layout.
+    /// The version, which each new layout increments.
     pub version: u64,
 }
 
 impl LayoutId {
-    /// The rank of a layout.
+    /// Creates a layout ID.
     #[must_use]
     pub const fn new(generation: u32, version: u64) -> Self {
         Self { generation, version }
     }
 
-    /// The rank of the next layout, if that is not forced.
+    /// Returns the ID of the next layout in the same generation.
     #[must_use]
     pub const fn next(self) -> Self {
         Self { version: self.version + 1, ..self }
     }
 }
 
-/// The stage of every partition, with the members that its owners were chosen from.
+/// A versioned assignment of every partition to its owners, together with the cluster's roster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(remote = "Self"))]
 pub struct Layout {
@@ -108,7 +107,7 @@ pub struct Layout {
     pub(crate) splits: u8,
     pub(crate) replication_factor: u8,
     pub(crate) roster: Roster,
-    /// By prefix.
+    /// The partitions, indexed by prefix.
     pub(crate) partitions: Vec<PartitionEntry>,
 }
 
@@ -119,7 +118,7 @@ impl serde::Serialize for Layout {
     }
 }
 
-/// Refuses what is not a valid layout.
+/// Rejects invalid layouts.
 #[cfg(feature = "serde")]
 impl<'de> serde::Deserialize<'de> for Layout {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
@@ -127,42 +126,46 @@ impl<'de> serde::Deserialize<'de> for Layout {
     }
 }
 
-/// Why parts do not make a valid layout.
+/// Error returned if a layout violates one of its invariants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LayoutError {
-    /// The depth is over [`MAX_DEPTH`], or partitions were split more than [`MAX_SPLITS`] times.
-    #[error("there can be 2^{MAX_DEPTH} partitions at most, and {MAX_SPLITS} splits")]
+    /// The depth exceeds [`MAX_DEPTH`], or partitions were split more than [`MAX_SPLITS`] times.
+    #[error("a layout can have at most 2^{MAX_DEPTH} partitions and {MAX_SPLITS} splits")]
     Depth,
-    /// There are no replicas, more replicas than members, or more than 65,535 members, removed ones included.
-    #[error("the numbers of members and replicas do not fit")]
+    /// The replication factor is 0 or exceeds the member count, or there are more than 65,535 members and
+    /// removed nodes.
+    #[error("invalid number of members or replicas")]
     Counts,
-    /// Members are not sorted by id, or repeat. Or a node is to leave that is no member, or a member is removed.
-    #[error("the members are not sorted by id and distinct")]
+    /// The roster is unsorted or has duplicates, a leaving node is not a member, or a member is listed as
+    /// removed.
+    #[error("the members must be distinct and sorted by ID")]
     Members,
-    /// The version is 0 or the last possible one, or a partition's owners were decided after it.
-    #[error("the version does not fit the partitions")]
+    /// The version is 0 or `u64::MAX`, or a partition's epoch is later than the version.
+    #[error("the layout version is inconsistent with the partition epochs")]
     Version,
-    /// An owner never was a member, or a partition has no owners, or the same one twice.
-    #[error("a partition's owners are not distinct members")]
+    /// A partition has no owners, a duplicate owner, or an owner that was never a member.
+    #[error("a partition's owners must be distinct members")]
     Owners,
 }
 
-/// One copy of a partition that moves.
+/// A replica of a partition that must be copied to a new owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaMove {
     pub partition: PartitionId,
-    /// An owner that has a copy: one that keeps it, if there is one.
+    /// The source owner, preferably one that remains an owner.
     pub from: NodeId,
     /// The new owner.
     pub to: NodeId,
 }
 
 impl Layout {
-    /// A layout in which nothing moves. `slots` holds `replicas` indices of members for each partition.
+    /// Creates a layout in which all partitions are stable.
+    ///
+    /// `owner_indices` holds `replication_factor` indexes into `members` for each partition.
     ///
     /// # Errors
-    /// [`LayoutError`] names the first rule that the parts break.
+    /// Returns a [`LayoutError`] for the first violated invariant.
     pub fn new(
         version: u64,
         depth: u8,
@@ -191,7 +194,7 @@ impl Layout {
             .validate()
     }
 
-    /// The layout, if it is valid.
+    /// Checks the layout's invariants and returns the layout if they hold.
     pub(crate) fn validate(self) -> Result<Self, LayoutError> {
         let Roster { members, leaving, removed } = &self.roster;
         if self.depth > MAX_DEPTH || self.splits > MAX_SPLITS.min(self.depth) {
@@ -225,86 +228,87 @@ impl Layout {
         if sets.all(is_valid_set) { Ok(self) } else { Err(LayoutError::Owners) }
     }
 
-    /// The generation. Higher after a forced layout.
+    /// Returns the layout's generation, which each unsafe recovery increments.
     #[must_use]
     pub const fn generation(&self) -> u32 {
         self.id.generation
     }
 
-    /// The version. Each layout's is one higher than the last one's.
+    /// Returns the layout's version, which each new layout increments.
     #[must_use]
     pub const fn version(&self) -> u64 {
         self.id.version
     }
 
-    /// The rank, which tells which of two layouts is later.
+    /// Returns the layout's ID, which orders it relative to other layouts.
     #[must_use]
     pub const fn id(&self) -> LayoutId {
         self.id
     }
 
-    /// How many bits of the hash name a partition.
+    /// Returns the number of hash bits that select a partition. The partition count is 2^depth.
     #[must_use]
     pub const fn depth(&self) -> u8 {
         self.depth
     }
 
-    /// How often all partitions were split since the cluster was founded.
+    /// Returns the number of times that the partitions have been split since the cluster was bootstrapped.
     #[must_use]
     pub const fn splits(&self) -> u8 {
         self.splits
     }
 
-    /// N: how many owners each partition has, or will have.
+    /// Returns the replication factor (N): the number of owners that each partition has or will have after
+    /// transfers.
     #[must_use]
     pub const fn replication_factor(&self) -> u8 {
         self.replication_factor
     }
 
-    /// The members, by id.
+    /// Returns the members, sorted by ID.
     #[must_use]
     pub fn members(&self) -> &[Member] {
         &self.roster.members
     }
 
-    /// The members of the cluster, and the nodes that were removed.
+    /// Returns the roster of members and removed nodes.
     #[must_use]
     pub const fn roster(&self) -> &Roster {
         &self.roster
     }
 
-    /// The member of this id.
+    /// Returns the member with the given ID.
     #[must_use]
     pub fn member(&self, node: NodeId) -> Option<&Member> {
         let at = self.members().binary_search_by_key(&node, |member| member.id).ok()?;
         self.members().get(at)
     }
 
-    /// Whether a node is a member.
+    /// Returns `true` if `node` is a member of the cluster.
     #[must_use]
     pub fn is_member(&self, node: NodeId) -> bool {
         self.member(node).is_some()
     }
 
-    /// Whether a node was removed.
+    /// Returns `true` if `node` was removed from the cluster.
     #[must_use]
     pub fn is_removed(&self, node: NodeId) -> bool {
         self.roster.removed.binary_search(&node).is_ok()
     }
 
-    /// All partitions, in order.
+    /// Returns all partitions in hash order.
     pub fn partitions(&self) -> impl ExactSizeIterator<Item = PartitionId> + use<> {
         let depth = self.depth;
         (0..1_u32 << depth).map(move |prefix| PartitionId { prefix, depth })
     }
 
-    /// The partition that `hash` lies in.
+    /// Returns the partition that contains `hash`.
     #[must_use]
     pub const fn partition_of(&self, hash: KeyHash) -> PartitionId {
         PartitionId::from_hash(hash, self.depth)
     }
 
-    /// The owners of the key with this hash, in the order in which to ask them.
+    /// Returns the owners that serve reads for `hash`, in preference order.
     pub fn owners_of(&self, hash: KeyHash) -> impl Iterator<Item = NodeId> + Clone + '_ {
         self.read_owners(self.partition_of(hash))
     }
@@ -313,14 +317,15 @@ impl Layout {
         self.partitions.get(partition.prefix as usize).filter(|_| partition.depth == self.depth)
     }
 
-    /// The stage of a partition. `None` for one of another depth.
+    /// Returns a partition's owners and transfer stage, or `None` if its depth differs from the layout's.
     #[must_use]
     pub fn assignment(&self, partition: PartitionId) -> Option<&Assignment> {
         self.partition_entry(partition).map(|partition_entry| &partition_entry.entry)
     }
 
-    /// The decision that a partition's owners are of: the generation, and the version that changed them last. Version 0 for
-    /// a partition of another depth.
+    /// Returns a partition's epoch: the current generation and the version that last changed the partition.
+    ///
+    /// The version is 0 if the partition's depth differs from the layout's.
     #[must_use]
     pub fn epoch(&self, partition: PartitionId) -> LayoutId {
         LayoutId::new(
@@ -329,7 +334,7 @@ impl Layout {
         )
     }
 
-    /// Partitions whose owners change, with their stages.
+    /// Returns the partitions that are being transferred, with their assignments.
     pub fn transferring(&self) -> impl Iterator<Item = (PartitionId, &Assignment)> {
         let transferring = self
             .partitions()
@@ -338,23 +343,27 @@ impl Layout {
         transferring.map(|(partition, partition_entry)| (partition, &partition_entry.entry))
     }
 
-    /// Those of a set of owners that are not gone for good.
+    /// Returns the owners in `set` that have not been removed from the cluster.
     fn surviving<'a>(&'a self, set: &'a [NodeId]) -> impl Iterator<Item = NodeId> + Clone + 'a {
         set.iter().copied().filter(|node| !self.is_removed(*node))
     }
 
-    /// The owners of `partition` that readers ask, in order. None for a partition of another depth.
+    /// Returns the owners that serve reads for `partition`, in preference order.
+    ///
+    /// The iterator is empty if the partition's depth differs from the layout's.
     pub fn read_owners(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> + Clone + '_ {
         self.surviving(self.assignment(partition).map_or(&[][..], Assignment::read_set))
     }
 
-    /// All owners of a partition, old and new, each once.
+    /// Returns all old and new owners of a partition, without duplicates or removed nodes.
     pub fn all_owners(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> + Clone + '_ {
         let owners = self.assignment(partition).into_iter().flat_map(Assignment::all_owners);
         owners.filter(|node| !self.is_removed(*node))
     }
 
-    /// How many partitions each node holds, which is its share of the keys. Those that hold none are left out.
+    /// Returns the number of partitions that each node owns, which determines its share of the keys.
+    ///
+    /// Nodes without partitions are omitted.
     #[must_use]
     pub fn partitions_per_node(&self) -> BTreeMap<NodeId, u32> {
         let mut counts = BTreeMap::new();
@@ -364,7 +373,7 @@ impl Layout {
         counts
     }
 
-    /// All owners of a partition, old and new, without `node`.
+    /// Returns all old and new owners of a partition except `node`.
     pub fn other_owners(
         &self,
         partition: PartitionId,
@@ -373,8 +382,9 @@ impl Layout {
         self.all_owners(partition).filter(move |&id| id != node)
     }
 
-    /// Whether a partition is still to get owners in place of some that are gone for good. O(partitions) if any node was
-    /// ever removed.
+    /// Returns `true` if any partition still has a removed owner that must be replaced.
+    ///
+    /// Takes O(partitions) time if any node was ever removed.
     #[must_use]
     pub fn is_under_replicated(&self) -> bool {
         let is_removed = |node| self.is_removed(node);
@@ -385,23 +395,25 @@ impl Layout {
                 .any(|partition_entry| partition_entry.entry.all_owners().any(is_removed))
     }
 
-    /// Whether `node` is an owner of a partition, old or new.
+    /// Returns `true` if `node` is an old or new owner of `partition` and has not been removed.
     #[must_use]
     pub fn is_any_owner(&self, partition: PartitionId, node: NodeId) -> bool {
         self.assignment(partition).is_some_and(|assignment| assignment.is_owner(node))
             && !self.is_removed(node)
     }
 
-    /// The slot that `node` holds in `partition`, if readers ask it.
+    /// Returns the index of `node` among the owners that serve reads for `partition`, if it is one of them.
     #[must_use]
     pub fn replica_index(&self, partition: PartitionId, node: NodeId) -> Option<u8> {
-        // At most 255 owners, since `replicas` is a u8.
+        // A validated layout has at most 255 owners per set.
         self.read_owners(partition).position(|owner| owner == node).map(|index| index as u8)
     }
 
-    /// Every node in the order in which the paper (sections 4.3 and 4.6) walks the ring. First come the owners that readers
-    /// ask, then the other owners if the partition moves, then the other nodes. Of these, nodes in a zone without an owner
-    /// come first, in an order that each partition has for itself. O(S log S).
+    /// Returns a partition's preference list, which orders all members (Dynamo paper, sections 4.3 and 4.6).
+    ///
+    /// The owners that serve reads come first, then any other owners during a transfer, then the remaining
+    /// nodes. The remaining nodes are in a pseudo-random order specific to the partition, starting with those
+    /// in zones without an owner. Takes O(S log S) time for S members.
     #[must_use]
     pub fn preference_list(&self, partition: PartitionId) -> Vec<NodeId> {
         let Some(assignment) = self.assignment(partition) else { return Vec::new() };
@@ -419,8 +431,9 @@ impl Layout {
         owners.iter().copied().chain(pending).chain(others.into_iter().map(|(_, _, id)| id)).collect()
     }
 
-    /// The copies that must be made to get here from `before`, by partition. None if the layouts differ in their numbers of
-    /// partitions. O(partitions).
+    /// Returns the replicas that must be copied to get from `before` to this layout, ordered by partition.
+    ///
+    /// The iterator is empty if the layouts have different partition counts. Takes O(partitions) time.
     ///
     /// ```
     /// use gramme_ring::{Member, NodeId, PlanRequest, plan};
@@ -428,7 +441,7 @@ impl Layout {
     /// let before = plan(&PlanRequest { members: &members, replicas: 2, depth: 4, previous: None })?.layout;
     /// members.push(Member::from_name("db4"));
     /// let after = plan(&PlanRequest { members: &members, replicas: 2, depth: 4, previous: Some(&before) })?.layout;
-    /// // A quarter of the 2 × 16 copies, all to the new machine.
+    /// // A quarter of the 2 × 16 replicas move, all to the new node.
     /// let moves: Vec<_> = after.moves_since(&before).collect();
     /// assert_eq!(moves.len(), 8);
     /// assert!(moves.iter().all(|moved| moved.to == NodeId::from_name("db4")));
@@ -448,8 +461,9 @@ impl Layout {
     }
 }
 
-/// A fixed pseudo-random number for a pair, the same on every machine, so that each partition has its own order of nodes
-/// (the finaliser of splitmix64).
+/// Returns a deterministic hash of a partition and a node, which gives each partition its own node order.
+///
+/// Uses the splitmix64 finalizer.
 pub(crate) const fn rendezvous_hash(partition: PartitionId, node: NodeId) -> u64 {
     let mut x = node.0
         ^ ((partition.prefix as u64) << 8 | partition.depth as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15);

@@ -1,41 +1,43 @@
-//! From a key's bytes to its hash.
+//! Key hashing and the mapping from hashes to partitions.
 
 use core::fmt;
 
 use siphasher::sip::SipHasher24;
 
-/// The greatest depth: 65,536 partitions.
+/// The maximum number of hash bits that select a partition, which allows 65,536 partitions.
 pub const MAX_DEPTH: u8 = 16;
 
-/// How often the partitions of a cluster can be split.
+/// The maximum number of times that a cluster's partitions can be split.
 pub const MAX_SPLITS: u8 = 6;
 
-/// A key's place in the hash space: its SipHash-2-4 under the first half of the cluster's key.
+/// A key's position on the ring: its SipHash-2-4, keyed with the first half of the cluster's placement key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyHash(pub u64);
 
-/// The hash function of one cluster. Its key is drawn when the cluster is founded and given to nodes and
-/// native clients, so that nobody else can aim keys at one partition.
+/// A cluster's keyed hash function for placing keys on the ring.
+///
+/// The placement key is generated at bootstrap and shared only with nodes and native clients, so that an
+/// attacker cannot craft keys that all map to one partition.
 #[derive(Clone)]
 pub struct Partitioner {
     placement_key: [u8; 32],
 }
 
 impl Partitioner {
-    /// The keyspace under a cluster's placement key.
+    /// Creates a partitioner from a cluster's placement key.
     #[must_use]
     pub const fn new(placement_key: [u8; 32]) -> Self {
         Self { placement_key }
     }
 
-    /// The hash of `key`, an unambiguous encoding of bucket type, bucket and key.
+    /// Hashes `key`, which must be an unambiguous encoding of bucket type, bucket and key.
     #[must_use]
     pub fn hash(&self, key: &[u8]) -> KeyHash {
         let half = core::array::from_fn(|at| self.placement_key[at]);
         KeyHash(SipHasher24::new_with_key(&half).hash(key))
     }
 
-    /// The placement key itself, to hand to a node or native client.
+    /// Returns the placement key, for sending to a node or native client.
     #[must_use]
     pub const fn placement_key(&self) -> &[u8; 32] {
         &self.placement_key
@@ -48,7 +50,7 @@ impl fmt::Debug for Partitioner {
     }
 }
 
-/// A partition: all hashes that begin with the `depth` bits of `prefix`.
+/// The ID of a partition, which covers all hashes that start with the `depth` bits of `prefix`.
 ///
 /// ```
 /// use gramme_ring::{KeyHash, PartitionId};
@@ -58,27 +60,27 @@ impl fmt::Debug for Partitioner {
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PartitionId {
-    /// The leading bits, right-aligned.
+    /// The leading bits of the partition's hashes, right-aligned.
     pub prefix: u32,
-    /// How many bits that is, at most [`MAX_DEPTH`].
+    /// The number of bits in `prefix`, at most [`MAX_DEPTH`].
     pub depth: u8,
 }
 
 impl PartitionId {
-    /// The partition of depth `depth` that `hash` lies in.
+    /// Returns the partition at `depth` that contains `hash`.
     #[must_use]
     pub const fn from_hash(hash: KeyHash, depth: u8) -> Self {
         let prefix = if depth == 0 { 0 } else { (hash.0 >> (64 - depth)) as u32 };
         Self { prefix, depth }
     }
 
-    /// Whether `hash` lies in it.
+    /// Returns `true` if the partition contains `hash`.
     #[must_use]
     pub fn contains(self, hash: KeyHash) -> bool {
         Self::from_hash(hash, self.depth) == self
     }
 
-    /// The first and the last hash that lie in it.
+    /// Returns the first and last hash in the partition (inclusive).
     #[must_use]
     pub const fn range(self) -> (u64, u64) {
         if self.depth == 0 {
@@ -88,14 +90,14 @@ impl PartitionId {
         (first, first | u64::MAX >> self.depth)
     }
 
-    /// The two partitions that a split makes of it.
+    /// Returns the two halves into which the partition splits.
     #[must_use]
     pub const fn split(self) -> [Self; 2] {
         let depth = self.depth + 1;
         [Self { prefix: self.prefix << 1, depth }, Self { prefix: self.prefix << 1 | 1, depth }]
     }
 
-    /// The partition that it was a part of, this many splits ago.
+    /// Returns the partition that contained this one `splits` splits ago.
     #[must_use]
     pub const fn ancestor(self, splits: u8) -> Self {
         Self { prefix: self.prefix >> splits, depth: self.depth.saturating_sub(splits) }
@@ -112,7 +114,8 @@ impl fmt::Display for PartitionId {
 mod tests {
     use super::*;
 
-    /// All nodes and clients must place keys alike, for ever. The value is from the paper on SipHash (appendix A).
+    /// Key placement must never change between nodes, clients or releases. The vector is from appendix A of
+    /// the SipHash paper.
     #[test]
     fn key_hash_matches_siphash_test_vector() {
         let key: [u8; 15] = core::array::from_fn(|at| at as u8);

@@ -1,16 +1,23 @@
-//! The placement planner: from members to a [`Layout`].
+//! The placement planner, which assigns partitions to members to produce a [`Layout`].
 //!
-//! In this order of importance: the owners of a partition are distinct nodes. They lie in distinct zones, as evenly as the
-//! zones allow. Each node's share of the Q×N positions follows its weight. As few positions move as possible. The same request gives
-//! the same layout on every machine.
+//! Its goals, in order of priority, are:
 //!
-//! Users of Cassandra and Riak were surprised by where random or greedy claims put their data. So the whole plan is made
-//! before anything moves, and [`PlanOutput`] says what it could not satisfy.
+//! 1. The owners of a partition are distinct nodes.
+//! 2. The owners are spread across zones as evenly as the zones allow.
+//! 3. Each node's share of the replica positions (Q × N, for Q partitions) is proportional to its weight.
+//! 4. As few replicas as possible move.
 //!
-//! The method: divide the positions among zones and then nodes, near what each has ([`apportion`](crate::apportion)). Keep of
-//! the previous layout what fits those quotas. Fill the vacancies from the nodes furthest below their quotas. Swap positions
-//! where that leads to a dead end or crowds a zone. Each search for a swap begins where the last one ended, since what lies
-//! before that rarely helps: 65,536 partitions on 40 nodes take a tenth of a second, not twenty. O(Q × N × S) in practice.
+//! The same request produces the same layout on every machine.
+//!
+//! Random or greedy claims in Cassandra and Riak placed data in ways that surprised users. Here, the whole
+//! plan is computed before any data moves, and [`PlanOutput`] reports the goals that it could not meet.
+//!
+//! The planner first divides the positions among zones and then nodes, staying close to the current
+//! allocation ([`apportion`](crate::apportion)). It keeps the previous assignments that fit those quotas, and
+//! fills vacancies from the nodes furthest below their quotas. It swaps positions where that leads to a dead
+//! end or overfills a zone. Each search for a swap resumes where the last one ended, because earlier
+//! positions rarely help: 65,536 partitions on 40 nodes take 0.1 s instead of 20 s. Planning takes O(Q × N ×
+//! S) time for S members in practice.
 
 use alloc::collections::BTreeMap;
 use alloc::vec;
@@ -20,52 +27,54 @@ use crate::apportion::{Allocation, apportion};
 use crate::layout::rendezvous_hash;
 use crate::{Layout, LayoutError, MAX_DEPTH, Member, NodeId, PartitionId};
 
-/// What to plan for.
+/// The input to the placement planner: members, replication factor, partition count and previous layout.
 #[derive(Clone, Copy, Debug)]
 pub struct PlanRequest<'a> {
-    /// The nodes, in any order.
+    /// The cluster's members, in any order.
     pub members: &'a [Member],
-    /// N.
+    /// The replication factor (N).
     pub replicas: u8,
-    /// Q as a power of two: Q = 2^depth.
+    /// The base-2 logarithm of the partition count.
     pub depth: u8,
-    /// The layout in force, whose positions should stay where they can. It must have the same depth, and nothing in it may move.
+    /// The current layout, whose assignments are kept where possible.
+    ///
+    /// It must have the same depth and no transfers in progress.
     pub previous: Option<&'a Layout>,
 }
 
-/// A plan, with what it costs and what it could not satisfy.
+/// A planned layout, with the number of replicas that must move and any unmet zone goals.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlanOutput {
-    /// The new layout, one version after the previous (the first is version 1).
+    /// The new layout, one version after the previous layout, or version 1 if there is none.
     pub layout: Layout,
-    /// How many of the Q×N positions have another owner than before. 0 without a previous layout.
+    /// The number of replicas that move to a different node. 0 if there is no previous layout.
     pub moved_replicas: usize,
-    /// Partitions with more owners in one zone than an even spread over all zones would have.
+    /// The partitions with more owners in one zone than an even spread across all zones would give.
     pub zone_imbalanced: Vec<PartitionId>,
 }
 
-/// Why there is no plan. Nothing was changed.
+/// Error returned if no layout can be planned. Nothing was changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PlanError {
-    /// Fewer nodes with a weight than replicas.
-    #[error("{replicas} replicas need as many nodes with a weight above zero; there are {nodes}")]
+    /// There are fewer nodes with a non-zero weight than replicas.
+    #[error("{replicas} replicas require as many nodes with a weight above zero, but there are only {nodes}")]
     TooFewNodes { nodes: usize, replicas: u8 },
-    /// The same node twice.
+    /// A node is listed more than once.
     #[error("node {0} is listed twice")]
     DuplicateNode(NodeId),
-    /// The previous layout has another depth.
-    #[error("the previous layout has another number of partitions")]
+    /// The previous layout has a different depth.
+    #[error("the previous layout has a different partition count")]
     DepthMismatch,
-    /// N, the depth or the number of members is out of range.
-    #[error("no such layout: {0}")]
+    /// The replication factor, depth or member count is out of range.
+    #[error("invalid layout: {0}")]
     Layout(#[from] LayoutError),
 }
 
-/// Plans a layout for `request`.
+/// Computes a layout that assigns each partition's replicas to members.
 ///
 /// # Errors
-/// [`PlanError`] if no layout can exist or the request contradicts itself.
+/// Returns [`PlanError`] if no valid layout exists or the request is inconsistent.
 pub fn plan(request: &PlanRequest<'_>) -> Result<PlanOutput, PlanError> {
     let mut members = request.members.to_vec();
     members.sort_by_key(|member| member.id);
@@ -106,7 +115,7 @@ fn validate_request(request: &PlanRequest<'_>, members: &[Member]) -> Result<(),
     Ok(())
 }
 
-/// How many positions each member has in the previous layout.
+/// Returns the number of replicas that each member owns in the previous layout.
 fn current_replica_counts(previous: Option<&Layout>, members: &[Member]) -> Vec<u64> {
     let mut current = vec![0; members.len()];
     for id in
@@ -123,16 +132,17 @@ struct Planner<'a> {
     members: &'a [Member],
     depth: u8,
     replicas: usize,
-    /// The zone of each member, as an index.
+    /// The zone index of each member.
     zones: Vec<usize>,
-    /// How many owners of one partition each zone may have, as few as the zones allow.
+    /// The maximum number of owners of one partition in each zone, as low as the zone sizes allow.
     zone_cap: Vec<usize>,
-    /// The same if every zone had enough nodes.
+    /// The per-zone limit on owners of one partition that would apply if every zone had enough nodes.
     ideal_cap: usize,
     quota: Vec<usize>,
     load: Vec<usize>,
     positions: Vec<Option<u16>>,
-    /// Where the last exchange was found. Those before it rarely allow another.
+    /// The position of the last swap, where the next search starts. Earlier positions rarely allow another
+    /// swap.
     last_swap: usize,
 }
 
@@ -171,7 +181,8 @@ impl<'a> Planner<'a> {
             .count()
     }
 
-    /// As even as possible over the zones. If some zones lack nodes, the others take more.
+    /// Computes the per-zone owner limits for the most even spread. If some zones lack nodes, larger zones
+    /// get more owners.
     fn set_zone_caps(&mut self) {
         let nodes: Vec<_> = (0..self.zone_cap.len()).map(|zone| self.usable_nodes(zone)).collect();
         let usable = nodes.iter().filter(|&&nodes| nodes > 0).count();
@@ -217,12 +228,12 @@ impl<'a> Planner<'a> {
         (0..self.members.len()).filter(move |&index| self.zones[index] == zone)
     }
 
-    /// Takes over the previous owners that still have a quota, position by position.
+    /// Keeps each position's previous owner if that member still has a non-zero quota.
     fn keep_previous(&mut self, previous: &Layout) {
         let index: BTreeMap<NodeId, usize> =
             self.members.iter().enumerate().map(|(index, member)| (member.id, index)).collect();
         for (partition, partition_entry) in previous.partitions.iter().enumerate() {
-            // If N is smaller than before, the last owners go.
+            // If N has decreased, the last owners are dropped.
             for (position, owner) in partition_entry.entry.read_set().iter().take(self.replicas).enumerate() {
                 if let Some(&index) = index.get(owner).filter(|&&index| self.quota[index] > 0) {
                     self.assign(partition * self.replicas + position, index);
@@ -231,8 +242,10 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Takes positions from nodes over their quota: first in crowded zones, then in partitions with no other vacant position, so
-    /// that one new node can take them all.
+    /// Unassigns positions from nodes that exceed their quota.
+    ///
+    /// Positions in overfilled zones go first, then positions in partitions with no other vacancy, so that a
+    /// single new node can take all of them.
     fn release_excess(&mut self) {
         for index in 0..self.members.len() {
             let excess = self.load[index].saturating_sub(self.quota[index]);
@@ -270,7 +283,7 @@ impl<'a> Planner<'a> {
                 .min_by_key(|&index| {
                     let exceeds_cap =
                         self.owners_in(partition, self.zones[index]) >= self.zone_cap[self.zones[index]];
-                    // Furthest below its quota, in thousandths of it.
+                    // Prefer the node furthest below its quota, measured in thousandths of the quota.
                     let missing = (self.quota[index] - self.load[index]) * 1_000 / self.quota[index];
                     (exceeds_cap, core::cmp::Reverse(missing), self.tie_breaker(partition, index))
                 });
@@ -281,8 +294,10 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Every node below its quota already owns the partition. So one of them takes a position elsewhere, whose owner comes here
-    /// instead. If even that fails, any node will do: distinct owners come before weight.
+    /// Fills a position by swapping, when every node below its quota already owns the partition.
+    ///
+    /// One of those nodes takes a position in another partition, whose previous owner moves to this position.
+    /// If no swap works, any non-owner is used, because distinct owners have priority over weights.
     fn fill_by_swap(&mut self, position: usize) {
         let partition = position / self.replicas;
         let under_quota = (0..self.members.len()).filter(|&index| self.load[index] < self.quota[index]);
@@ -310,7 +325,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Swaps owners between partitions while that puts fewer into one zone. Loads stay as they are.
+    /// Swaps owners between partitions to reduce zone imbalance, without changing any node's load.
     fn rebalance_zones(&mut self) {
         let (all, mut first) = (self.positions.len(), 0);
         let mut budget = all * 16;
@@ -318,7 +333,7 @@ impl<'a> Planner<'a> {
             if !self.exceeds_zone_cap(position) {
                 continue;
             }
-            // Those before the last one that helped rarely help again.
+            // Resume at the last successful swap, because earlier positions rarely help again.
             for other in (first..all).chain(0..first) {
                 if budget == 0 {
                     return;
@@ -332,7 +347,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Whether there are too many owners of a partition in the zone of this one.
+    /// Returns `true` if the partition has too many owners in the zone of this position's owner.
     fn exceeds_zone_cap(&self, position: usize) -> bool {
         let zone = self.positions[position].map(|owner| self.zones[usize::from(owner)]);
         zone.is_some_and(|zone| self.owners_in(position / self.replicas, zone) > self.zone_cap[zone])

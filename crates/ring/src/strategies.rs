@@ -1,13 +1,13 @@
-//! The paper's three ways to cut and place the ring (section 6.2), to reproduce its figure 8.
+//! The three partitioning strategies of the Dynamo paper (section 6.2), for reproducing its figure 8.
 //!
-//! The store uses the third, placed by [`plan`](crate::plan) instead of at random. Each function takes the
-//! random order as its input and returns each node's load as a share of the whole keyspace times N; use
-//! [`efficiency`] on it. Nodes are numbered 0 to S−1.
+//! Gramme uses strategy 3, but places partitions with [`plan`](crate::plan) instead of randomly. Each
+//! function takes its random choices as input and returns each node's load as a fraction of the keyspace,
+//! summing to N. Pass the result to [`efficiency`]. Nodes are numbered 0 to S−1.
 
 use alloc::vec;
 use alloc::vec::Vec;
 
-/// Mean load over the load of the most loaded node: 1 is perfect balance.
+/// Returns the load balancing efficiency: the mean load divided by the maximum load. 1 is perfect balance.
 ///
 /// ```
 /// assert_eq!(gramme_ring::strategies::efficiency(&[1.0, 2.0, 3.0]), 2.0 / 3.0);
@@ -19,10 +19,11 @@ pub fn efficiency(loads: &[f64]) -> f64 {
     if max == 0.0 { 1.0 } else { mean / max }
 }
 
-/// Strategy 1: random tokens, and the ranges between them are the partitions.
+/// Returns each node's load under strategy 1: random tokens, with the ranges between them as partitions.
 ///
-/// `tokens` holds (position in 0..1, node), in any order. A range belongs to the first `replicas` distinct
-/// nodes from its end clockwise. Metadata: the tokens. O(tokens × replicas) after sorting.
+/// `tokens` holds `(position in 0..1, node)` pairs in any order. A range belongs to the first `replicas`
+/// distinct nodes clockwise from its end. The metadata consists of the tokens. Takes O(tokens × replicas)
+/// time after sorting.
 #[must_use]
 pub fn random_ranges(mut tokens: Vec<(f64, usize)>, nodes: usize, replicas: usize) -> Vec<f64> {
     tokens.sort_by(|a, b| a.0.total_cmp(&b.0));
@@ -37,10 +38,11 @@ pub fn random_ranges(mut tokens: Vec<(f64, usize)>, nodes: usize, replicas: usiz
     loads
 }
 
-/// Strategy 2: random tokens choose the owners, but the keyspace is cut into `partitions` equal ranges.
+/// Returns each node's load under strategy 2: equal-sized partitions whose owners are chosen by random
+/// tokens.
 ///
-/// A partition belongs to the first `replicas` distinct nodes clockwise from its end. Metadata: the tokens
-/// and the partitions.
+/// A partition belongs to the first `replicas` distinct nodes clockwise from its end. The metadata consists
+/// of the tokens and the partitions.
 #[must_use]
 pub fn random_tokens_equal_partitions(
     mut tokens: Vec<(f64, usize)>,
@@ -60,10 +62,10 @@ pub fn random_tokens_equal_partitions(
     loads
 }
 
-/// Strategy 3: equal partitions, and every node has the same number of tokens (partitions it comes first in).
+/// Returns each node's load under strategy 3: equal-sized partitions and the same number of tokens per node.
 ///
-/// `tokens[p]` is the node whose token partition `p` is. The replicas of a partition are its token's node and
-/// the next distinct ones. Metadata: the partitions.
+/// `tokens[p]` is the first owner of partition `p`. Its other replicas are on the next distinct nodes
+/// clockwise. The metadata consists of the partitions.
 #[must_use]
 pub fn equal_partitions(tokens: &[usize], nodes: usize, replicas: usize) -> Vec<f64> {
     let placed: Vec<(f64, usize)> = tokens.iter().map(|&node| (0.0, node)).collect();

@@ -1,4 +1,4 @@
-//! Figure 8 of the paper, within 0.02. `cargo xtask figures` draws it.
+//! Tests that figure 8 of the Dynamo paper is reproduced to within 0.02. `cargo xtask figures` plots it.
 
 mod paper;
 
@@ -7,7 +7,10 @@ use paper::{METADATA, PAPER, measured_efficiency};
 fn assert_close_to_paper(strategy: usize) {
     for (metadata, paper) in METADATA.into_iter().zip(PAPER[strategy - 1]) {
         let measured = measured_efficiency(strategy, metadata);
-        assert!((measured - paper).abs() <= 0.02, "{metadata} units: {measured:.3}, the paper {paper}");
+        assert!(
+            (measured - paper).abs() <= 0.02,
+            "{metadata} units: measured {measured:.3}, published {paper}"
+        );
     }
 }
 
@@ -21,8 +24,9 @@ fn strategy_3_equal_partitions_matches_paper() {
     assert_close_to_paper(3);
 }
 
-/// The paper does not say how strategy 2 splits its metadata, so only the shape: close to strategy 1, and no
-/// better than strategy 3 at any size.
+/// Checks that strategy 2 is close to strategy 1 and never better than strategy 3.
+///
+/// The paper does not say how strategy 2 divides its metadata, so exact values cannot be compared.
 #[test]
 fn strategy_2_has_shape_of_strategy_1() {
     for (at, metadata) in METADATA.into_iter().enumerate() {

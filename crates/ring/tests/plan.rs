@@ -1,4 +1,4 @@
-//! What a plan must satisfy, whatever the members.
+//! Tests of the placement planner's guarantees for balance, zones and data movement.
 
 use gramme_ring::strategies::efficiency;
 use gramme_ring::{Layout, Member, NodeId, PlanError, PlanOutput, PlanRequest, plan};
@@ -9,7 +9,7 @@ fn nodes(count: u64) -> Vec<Member> {
 }
 
 fn make_plan(members: &[Member], depth: u8, previous: Option<&Layout>) -> PlanOutput {
-    plan(&PlanRequest { members, replicas: 3, depth, previous }).expect("a possible plan")
+    plan(&PlanRequest { members, replicas: 3, depth, previous }).expect("valid plan request")
 }
 
 fn loads(layout: &Layout) -> Vec<f64> {
@@ -21,7 +21,7 @@ fn loads(layout: &Layout) -> Vec<f64> {
 fn balance_is_near_perfect_when_node_count_divides_replica_count() {
     for (count, depth) in [(3, 4), (4, 6), (6, 8), (8, 10), (12, 10), (24, 10), (96, 10), (192, 12)] {
         let plan = make_plan(&nodes(count), depth, None);
-        assert!((3_u64 << depth).is_multiple_of(count), "a case that divides");
+        assert!((3_u64 << depth).is_multiple_of(count), "the node count must divide the replica count");
         assert!(efficiency(&loads(&plan.layout)) >= 0.99, "{count} nodes, depth {depth}");
     }
 }
@@ -60,7 +60,7 @@ fn unchanged_membership_moves_no_replicas() {
     assert_eq!(before.changes_to(&after.layout), []);
 }
 
-/// A bounded search for swaps once gave up here, and left 14,140 partitions with too many owners in one zone.
+/// Regression test: a bounded swap search once left 14,140 partitions with too many owners in one zone.
 #[test]
 fn large_ring_stays_zone_balanced_after_node_replacement() {
     let zone = |at: u64| if at < 20 { "a" } else { "b" };
@@ -85,8 +85,12 @@ fn replicas_are_placed_in_distinct_zones() {
             member.zone = zone.to_string();
         }
         let plan = make_plan(&members, 8, None);
-        assert!(plan.zone_imbalanced.is_empty(), "{sizes:?}: {} crowded", plan.zone_imbalanced.len());
-        let zone = |id| &members.iter().find(|member| member.id == id).expect("a member").zone;
+        assert!(
+            plan.zone_imbalanced.is_empty(),
+            "{sizes:?}: {} zone-imbalanced partitions",
+            plan.zone_imbalanced.len()
+        );
+        let zone = |id| &members.iter().find(|member| member.id == id).expect("owner is a member").zone;
         for partition in plan.layout.partitions() {
             let mut zones: Vec<_> = plan.layout.read_owners(partition).map(zone).collect();
             zones.sort();
@@ -101,14 +105,17 @@ fn unsatisfiable_request_is_reported() {
     let mut members = nodes(4);
     members[0].zone = "b".into();
     let plan = make_plan(&members, 6, None);
-    assert!(plan.zone_imbalanced.is_empty(), "two zones for three replicas: two in one zone is even");
+    assert!(
+        plan.zone_imbalanced.is_empty(),
+        "with two zones and three replicas, two replicas in one zone is an even spread"
+    );
     members.push(Member { zone: "c".into(), ..Member::new(NodeId(1)) });
     members.iter_mut().for_each(|member| member.weight = if member.zone == "c" { 0 } else { 1 });
-    assert!(make_plan(&members, 6, None).zone_imbalanced.is_empty(), "a zone of weight zero does not count");
+    assert!(make_plan(&members, 6, None).zone_imbalanced.is_empty(), "a zone with weight zero is ignored");
     assert_eq!(
         plan_error(&members[..1], None),
         PlanError::TooFewNodes { nodes: 1, replicas: 3 },
-        "distinct nodes are not negotiable"
+        "replicas must be on distinct nodes"
     );
     let twice = [members[0].clone(), members[0].clone(), members[1].clone()];
     assert_eq!(plan_error(&twice, None), PlanError::DuplicateNode(members[0].id));
@@ -117,7 +124,7 @@ fn unsatisfiable_request_is_reported() {
 }
 
 fn plan_error(members: &[Member], previous: Option<&Layout>) -> PlanError {
-    plan(&PlanRequest { members, replicas: 3, depth: 6, previous }).expect_err("an impossible plan")
+    plan(&PlanRequest { members, replicas: 3, depth: 6, previous }).expect_err("invalid plan request")
 }
 
 fn plan_depth(depth: u8) -> Layout {
@@ -129,7 +136,11 @@ fn first_replicas_are_spread_across_nodes() {
     let layout = make_plan(&nodes(6), 10, None).layout;
     for member in layout.members() {
         let first = layout.partitions().filter(|&p| layout.replica_index(p, member.id) == Some(0)).count();
-        assert!((100..=250).contains(&first), "{} comes first in {first} of 1,024", member.id);
+        assert!(
+            (100..=250).contains(&first),
+            "{} is the first owner of {first} of 1,024 partitions",
+            member.id
+        );
     }
 }
 
@@ -140,8 +151,10 @@ fn member() -> impl Strategy<Value = (u32, u8)> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// For any sequence of memberships: owners are distinct, preference lists name everybody, loads follow weights, and the
-    /// order of members does not change the plan.
+    /// Checks the planner's invariants over any sequence of memberships.
+    ///
+    /// Owners are distinct, preference lists contain every member, nodes with weight 0 own nothing, and the
+    /// order of members does not affect the plan.
     #[test]
     fn plan_invariants_hold_for_any_membership(generations in prop::collection::vec(prop::collection::vec(member(), 3..12), 1..4)) {
         let mut previous: Option<Layout> = None;
@@ -169,13 +182,13 @@ proptest! {
             }
             let mut reversed = members.clone();
             reversed.reverse();
-            let again = plan(&PlanRequest { members: &reversed, ..request }).expect("the same plan");
+            let again = plan(&PlanRequest { members: &reversed, ..request }).expect("plan with reversed members");
             prop_assert_eq!(&again, &output);
             previous = Some(output.layout);
         }
     }
 
-    /// Without zones, no node is fuller for its weight than whole partitions make necessary.
+    /// Without zones, no node's load per weight exceeds what rounding to whole partitions requires.
     #[test]
     fn loads_follow_weights(weights in prop::collection::vec(1..4_u32, 4..10)) {
         let mut members = nodes(weights.len() as u64);
@@ -185,12 +198,13 @@ proptest! {
         let total: u32 = weights.iter().sum();
         let output = make_plan(&members, 8, None);
         let fair = |weight: u32| f64::from(weight) * 768.0 / f64::from(total);
-        // No node may have more positions than there are partitions. Close to that limit the others share the rest.
+        // A node cannot own more replicas than there are partitions. Near that limit, the other nodes get
+        // more.
         prop_assume!(weights.iter().all(|&weight| fair(weight) <= 250.0));
-        // As many positions per weight as if each node had one more.
+        // The upper bound on load per weight allows one extra replica per node.
         let fullest = (768 + weights.len()) as f64 / f64::from(total);
         for (member, load) in output.layout.members().iter().zip(loads(&output.layout)) {
-            prop_assert!(load <= fullest * f64::from(member.weight), "{} for {}", load, fair(member.weight));
+            prop_assert!(load <= fullest * f64::from(member.weight), "load {}, fair share {}", load, fair(member.weight));
         }
     }
 }

@@ -1,5 +1,5 @@
-//! A thousand changes of a cluster, one after the other. Placement stays close to the best that whole partitions allow, and
-//! little more moves than must.
+//! Tests that placement stays near optimal, with near-minimal data movement, over 1,000 consecutive cluster
+//! changes.
 
 use gramme_base::Codec;
 use gramme_ring::change::{LayoutDelta, PartitionChange, Roster};
@@ -16,7 +16,7 @@ fn load(layout: &Layout, id: NodeId) -> usize {
     layout.partitions().filter(owned).count()
 }
 
-/// How full the cluster is when its fullest node is: the smallest weight per position. Greater is better.
+/// Returns the lowest weight per replica of any node, which limits the cluster's capacity. Higher is better.
 fn efficiency(loads: impl Iterator<Item = (usize, u32)>) -> f64 {
     loads
         .filter(|(load, _)| *load > 0)
@@ -24,12 +24,12 @@ fn efficiency(loads: impl Iterator<Item = (usize, u32)>) -> f64 {
         .fold(f64::MAX, f64::min)
 }
 
-/// The most positions that each node may have in the best layout of whole partitions.
+/// Returns each node's replica count and weight in an optimal layout of whole partitions.
 fn optimal_loads(members: &[Member]) -> Vec<(usize, u32)> {
     let max_load = 1 << DEPTH;
     let mut loads: Vec<(usize, u32)> = members.iter().map(|member| (0, member.weight)).collect();
     for _ in 0..REPLICAS << DEPTH {
-        // One more position, where it hurts least.
+        // Assign the next replica to the node with the lowest resulting load per weight.
         let ratio = |(load, weight): &(usize, u32)| f64::from(*weight) / (load + 1) as f64;
         let free = loads.iter_mut().filter(|(load, _)| *load < max_load);
         let next = free.max_by(|a, b| ratio(a).total_cmp(&ratio(b))).expect("room");
@@ -63,7 +63,7 @@ fn placement_stays_near_optimal_over_1000_changes() {
     let mut members: Vec<Member> = (1..=6).map(|id| Member::new(NodeId(id))).collect();
     let mut next = 6;
     let request = PlanRequest { members: &members, replicas: REPLICAS as u8, depth: DEPTH, previous: None };
-    let mut layout = plan(&request).expect("a plan").layout;
+    let mut layout = plan(&request).expect("plan layout").layout;
     let (mut moved, mut min_moved) = (0, 0);
     for step in 0..1_000 {
         change(&mut members, &mut next, &mut rng);
@@ -73,11 +73,11 @@ fn placement_stays_near_optimal_over_1000_changes() {
             depth: DEPTH,
             previous: Some(&layout),
         };
-        let output = plan(&request).expect("a plan");
+        let output = plan(&request).expect("plan layout");
         let loads = members.iter().map(|member| (load(&output.layout, member.id), member.weight));
         let (actual, bound) = (efficiency(loads), efficiency(optimal_loads(&members).into_iter()));
-        assert!(actual / bound > 0.98, "step {step}: {actual} of {bound}");
-        // A node with more than the best layout allows gives away the rest, and a node that is gone gives away everything.
+        assert!(actual / bound > 0.98, "step {step}: efficiency {actual}, optimum {bound}");
+        // A node must move its replicas beyond the optimal load, and a removed node must move all of them.
         let max_load = |id: NodeId| {
             let weight = members.iter().find(|member| member.id == id).map_or(0, |member| member.weight);
             ((f64::from(weight) / bound) + 1e-6) as usize
@@ -88,24 +88,25 @@ fn placement_stays_near_optimal_over_1000_changes() {
         min_moved += required;
         layout = output.layout;
     }
-    assert!(moved as f64 <= 1.1 * min_moved as f64, "{moved} positions moved, and {min_moved} had to");
+    assert!(moved as f64 <= 1.1 * min_moved as f64, "{moved} replicas moved, but the minimum is {min_moved}");
 }
 
-/// What a change sends to each node follows from what changes, not from the size of the ring.
+/// The size of a layout delta depends on the number of changed partitions, not on the size of the ring.
 #[test]
 fn adding_node_to_large_ring_produces_small_delta() {
     let members: Vec<_> = (1..=101).map(|id| Member::new(NodeId(id))).collect();
     let request = PlanRequest { members: &members[..100], replicas: 3, depth: 16, previous: None };
-    let before = plan(&request).expect("a plan").layout;
-    let after =
-        plan(&PlanRequest { members: &members, previous: Some(&before), ..request }).expect("a plan").layout;
+    let before = plan(&request).expect("plan layout").layout;
+    let after = plan(&PlanRequest { members: &members, previous: Some(&before), ..request })
+        .expect("plan layout")
+        .layout;
     let owners = |layout: &Layout, partition| layout.read_owners(partition).collect::<Vec<_>>();
     let moved = before.partitions().filter(|id| owners(&before, *id) != owners(&after, *id));
     let changes: Vec<_> = moved.map(|id| (id.prefix, PartitionChange::Start(owners(&after, id)))).collect();
     let count = changes.len();
     let roster = Some(Roster { members, ..Roster::default() });
     let start = LayoutDelta { roster, changes, ..before.empty_delta() };
-    let transferring = before.apply(&start).expect("it follows");
+    let transferring = before.apply(&start).expect("apply delta");
     let next = LayoutDelta {
         changes: start.changes.iter().map(|(prefix, _)| (*prefix, PartitionChange::Advance)).collect(),
         ..transferring.empty_delta()

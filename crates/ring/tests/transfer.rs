@@ -1,4 +1,4 @@
-//! What counts as evidence that a partition was taken over, and what does not.
+//! Tests of the conditions under which a partition transfer is complete.
 
 use gramme_ring::transfer::{InboundTransfers, OutboundTransfers, ProgressReport, TransferTracker};
 use gramme_ring::{
@@ -19,10 +19,10 @@ fn stable_layout() -> Layout {
 }
 
 fn apply_change(layout: &Layout, change: PartitionChange) -> Layout {
-    layout.apply(&LayoutDelta { changes: vec![(0, change)], ..layout.empty_delta() }).expect("it follows")
+    layout.apply(&LayoutDelta { changes: vec![(0, change)], ..layout.empty_delta() }).expect("apply delta")
 }
 
-/// From A, B, C to B, C, D.
+/// Returns a layout in which the partition is being transferred from A, B, C to B, C, D.
 fn read_old_layout() -> Layout {
     apply_change(&stable_layout(), PartitionChange::Start(vec![B, C, D]))
 }
@@ -39,7 +39,10 @@ fn new_owner_needs_required_sources_and_all_available_old_owners() {
     let mut inbound = inbound_transfers(D, &layout);
     let is_pending =
         |inbound: &InboundTransfers, peer: NodeId| inbound.pending_from(peer, |node, _| node != C) == [P];
-    assert!(is_pending(&inbound, A) && !is_pending(&inbound, B), "at first of A alone, which goes");
+    assert!(
+        is_pending(&inbound, A) && !is_pending(&inbound, B),
+        "the first sync is only from A, which is losing the partition"
+    );
     assert!(
         inbound.pending_from(B, |node, _| node != A) == [P]
             || inbound.pending_from(C, |node, _| node != A) == [P]
@@ -49,10 +52,10 @@ fn new_owner_needs_required_sources_and_all_available_old_owners() {
     let complete = |inbound: &InboundTransfers, down: &[NodeId]| {
         !inbound.completed(layout.id(), |node, _| !down.contains(&node)).is_empty()
     };
-    assert!(!complete(&inbound, &[B, C]), "one of three may miss a write that the other two have");
+    assert!(!complete(&inbound, &[B, C]), "one of three sources may lack a write that the other two have");
     inbound.on_received(P, B, layout.id());
     assert!(complete(&inbound, &[C]));
-    assert!(!complete(&inbound, &[]), "C is there, and may have what nobody else has");
+    assert!(!complete(&inbound, &[]), "C is available and may hold the only replica of a write");
     inbound.on_received(P, C, layout.id());
     assert!(complete(&inbound, &[]));
     inbound.on_data_loss();
@@ -83,7 +86,11 @@ fn transfer_before_fence_or_from_other_epoch_is_ignored() {
     let restarted =
         apply_change(&apply_change(&layout, PartitionChange::Cancel), PartitionChange::Start(vec![B, C, D]));
     inbound.on_layout(D, &restarted);
-    assert_eq!(inbound.completed(restarted.id(), |_, _| true), [], "it was written in between");
+    assert_eq!(
+        inbound.completed(restarted.id(), |_, _| true),
+        [],
+        "the partition may have been written between the transfers"
+    );
     assert_eq!(inbound.pending_from(A, |_, _| true), [P]);
 }
 
@@ -96,13 +103,20 @@ fn former_owner_drains_to_majority_only_when_stable() {
     let layout = apply_change(&read_new, PartitionChange::Advance);
     outbound.on_layout(&layout, [P].into_iter());
     assert_eq!(outbound.due_requests(0, |node| node != C), [(P, B), (P, D)]);
-    assert_eq!(outbound.due_requests(SECOND_US, |_| true), [(P, C)], "the others were asked a moment ago");
+    assert_eq!(
+        outbound.due_requests(SECOND_US, |_| true),
+        [(P, C)],
+        "the other owners were contacted recently"
+    );
     outbound.on_failed(P, C, 2 * SECOND_US);
     assert_eq!(outbound.due_requests(2 * SECOND_US, |_| true), [(P, C)]);
     let epoch = layout.id();
-    assert!(!outbound.on_confirmed(P, B, epoch) && !outbound.on_confirmed(P, B, epoch), "one, twice");
-    assert!(!outbound.on_confirmed(P, A, epoch), "A owns nothing of it");
-    assert!(!outbound.on_confirmed(P, D, read_new.id()), "asked before it was settled");
+    assert!(
+        !outbound.on_confirmed(P, B, epoch) && !outbound.on_confirmed(P, B, epoch),
+        "a duplicate confirmation counts once"
+    );
+    assert!(!outbound.on_confirmed(P, A, epoch), "A is not an owner");
+    assert!(!outbound.on_confirmed(P, D, read_new.id()), "the request predates the stable epoch");
     assert!(outbound.on_confirmed(P, D, epoch));
     assert_eq!(outbound.due_requests(1_000 * SECOND_US, |_| true), []);
 }
@@ -124,21 +138,21 @@ fn partition_advances_when_all_available_owners_are_ready() {
     tracker.on_report(0, B, report(&layout, true));
     tracker.on_report(0, C, report(&stable_layout(), false));
     tracker.on_report(0, D, report(&layout, true));
-    assert_eq!(next(&tracker, &[], 0), None, "C is there, and still takes requests of before");
+    assert_eq!(next(&tracker, &[], 0), None, "C is available and not yet fenced");
     assert_eq!(next(&tracker, &[C], 0), Some(vec![(0, PartitionChange::Advance)]));
-    assert_eq!(next(&tracker, &[C], 5 * SECOND_US), None, "nobody has said anything for a while");
+    assert_eq!(next(&tracker, &[C], 5 * SECOND_US), None, "all reports have expired");
     assert_eq!(
         next(&tracker, &[B, C, D], 0),
         Some(vec![(0, PartitionChange::Advance)]),
-        "they are enough, whether they are there or not"
+        "the reports suffice even if their senders are now unreachable"
     );
     tracker.on_report(0, B, ProgressReport { ineligible: [P].into(), ..report(&layout, true) });
-    assert_eq!(next(&tracker, &[C], 0), None, "A alone is fenced, and D alone complete");
+    assert_eq!(next(&tracker, &[C], 0), None, "only A is fenced, and only D is complete");
     tracker.on_report(0, C, report(&layout, true));
     assert_eq!(
         next(&tracker, &[], 0),
         Some(vec![(0, PartitionChange::Advance)]),
-        "B counts for nothing, and stops nobody"
+        "an ineligible owner neither counts toward nor blocks the transfer"
     );
 }
 
@@ -147,18 +161,23 @@ fn leaving_member_is_removed_once_drained() {
     let roster = Roster { leaving: vec![D], ..stable_layout().roster().clone() };
     let layout = stable_layout()
         .apply(&LayoutDelta { roster: Some(roster), ..stable_layout().empty_delta() })
-        .expect("it follows");
+        .expect("apply delta");
     let mut tracker = TransferTracker::default();
     tracker.on_report(0, D, ProgressReport { has_pending_handoff: true, ..report(&layout, false) });
     assert_eq!(tracker.next_delta(0, &layout, |_| true), None);
     tracker.on_report(0, D, report(&stable_layout(), false));
-    assert_eq!(tracker.next_delta(0, &layout, |_| true), None, "it does not know yet that it is to go");
+    assert_eq!(
+        tracker.next_delta(0, &layout, |_| true),
+        None,
+        "D has not adopted the layout in which it is leaving"
+    );
     tracker.on_report(0, D, report(&layout, false));
-    let roster = tracker.next_delta(0, &layout, |_| true).and_then(|delta| delta.roster).expect("it may go");
+    let roster =
+        tracker.next_delta(0, &layout, |_| true).and_then(|delta| delta.roster).expect("D is drained");
     assert_eq!((roster.members.len(), roster.leaving, roster.removed), (3, vec![], vec![D]));
 }
 
-/// A read may ask one owner alone, and that may be the one without data.
+/// A transfer waits for every added owner, because a read with R = 1 may use only the owner that has no data.
 #[test]
 fn transfer_waits_for_unavailable_new_owner_but_not_old_owner() {
     let layout = read_old_layout();
@@ -173,5 +192,8 @@ fn transfer_waits_for_unavailable_new_owner_but_not_old_owner() {
     for node in [A, B, D] {
         tracker.on_report(0, node, report(&layout, true));
     }
-    assert!(tracker.next_delta(0, &layout, |node| node != C).is_some(), "it has what it had before");
+    assert!(
+        tracker.next_delta(0, &layout, |node| node != C).is_some(),
+        "C was an old owner and still has its data"
+    );
 }

@@ -9,45 +9,50 @@ pub use request::{Action, MAX_ATTEMPTS, RequestResult, RequestState};
 
 use gramme_ring::{KeyHash, Layout, NodeId};
 
-// Public signatures have types of these.
+// Re-exported because its types appear in the public API.
 pub use gramme_ring;
 
-/// How long a failed node is avoided, in microseconds.
+/// The time for which a node is avoided after a failed request, in microseconds.
 const FAILURE_BACKOFF_US: u64 = 1_000_000;
-/// The cost of a hedged read. Each answered request adds 1 to the budget, so at most a tenth of requests are hedged.
+/// The budget that one hedged read consumes.
+///
+/// Each successful request adds 1 to the budget, so at most 10% of requests are hedged.
 const HEDGE_COST: u32 = 10;
-/// The budget is limited to this many hedged reads, so that a long quiet time does not allow a burst.
+/// The maximum number of hedged reads that the budget can accumulate, which limits bursts after a long period
+/// without hedging.
 const MAX_HEDGE_BURST: u32 = 10;
-/// The minimum time before a second node is asked, in microseconds.
+/// The minimum delay before a read is hedged to a second node, in microseconds.
 const MIN_HEDGE_DELAY_US: u64 = 1_000;
 
-/// The type of a request.
+/// The kind of a request, read or write, which determines whether it can be retried and hedged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
-    /// A get, which changes nothing.
+    /// A get, which has no side effects.
     Read,
     /// A put or delete.
     Write,
 }
 
-/// The result of asking one node.
+/// The outcome of sending a request to one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AttemptResult {
-    /// The node has answered after this many microseconds.
+    /// The node responded after the given number of microseconds.
     Success(u64),
     /// The node is overloaded and has not executed the request.
     Overloaded,
-    /// The node was unable to execute the request and has changed nothing, for example for lack of replicas or disk space.
+    /// The node could not execute the request and changed nothing, for example because it lacked replicas or
+    /// disk space.
     Failed,
     /// No part of the request was sent, because there is no connection.
     NotSent,
-    /// The request was sent, but there was no answer.
+    /// The request was sent, but no response was received.
     Unknown,
 }
 
 impl AttemptResult {
-    /// Whether the same request may be sent to another node. A write with an unknown outcome may not, because it could be
-    /// applied twice.
+    /// Returns `true` if the request may be retried on another node.
+    ///
+    /// A write with an unknown outcome must not be retried, because it could be applied twice.
     #[must_use]
     pub fn may_retry(self, operation: Operation) -> bool {
         match self {
@@ -60,40 +65,44 @@ impl AttemptResult {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Health {
-    /// The moving average of the latency in microseconds.
+    /// The moving average of the node's latency, in microseconds.
     latency: u64,
     deviation: u64,
     avoid_until: u64,
 }
 
-/// The routing state of one client.
+/// A client-side router that ranks nodes for each key by ownership, zone, latency and recent failures.
 #[derive(Clone, Debug)]
 pub struct Router {
     layout: Layout,
     health: BTreeMap<NodeId, Health>,
     hedge_budget: u32,
     zone: Option<String>,
-    /// Whether the zone is left only after a failure.
+    /// Whether nodes in other zones are used only after a failure.
     is_zone_pinned: bool,
 }
 
-/// Nodes in another zone are treated as if they were four times as slow, because traffic between zones also costs money.
+/// The latency penalty for nodes in another zone, as a power of two.
+///
+/// Such nodes are ranked as if they were four times as slow, because cross-zone traffic also costs money.
 const REMOTE_ZONE_PENALTY: u32 = 2;
 
 impl Router {
-    /// A router without any knowledge about the nodes' latencies.
+    /// Creates a router for `layout` that has no latency measurements yet.
     #[must_use]
     pub const fn new(layout: Layout) -> Self {
         Self { layout, health: BTreeMap::new(), hedge_budget: 0, zone: None, is_zone_pinned: false }
     }
 
-    /// Prefers nodes in this zone, unless they are much slower.
+    /// Prefers nodes in `zone`, unless they are much slower than nodes in other zones.
     pub fn prefer_zone(&mut self, zone: String) {
         (self.zone, self.is_zone_pinned) = (Some(zone), false);
     }
 
-    /// Asks owners in other zones only if those in this one have failed, however slow they are. A zone may make quorums by itself,
-    /// and then another does not yet show what was written here.
+    /// Routes requests to owners in `zone` regardless of their latency, and uses other zones only after a
+    /// failure.
+    ///
+    /// A zone may form quorums on its own, in which case another zone may not yet return its writes.
     pub fn pin_zone(&mut self, zone: String) {
         (self.zone, self.is_zone_pinned) = (Some(zone), true);
     }
@@ -107,21 +116,23 @@ impl Router {
         self.zone.as_ref().is_some_and(is_other)
     }
 
-    /// The current layout.
+    /// Returns the current cluster layout.
     #[must_use]
     pub const fn layout(&self) -> &Layout {
         &self.layout
     }
 
-    /// Replaces the layout if the new one is later.
+    /// Replaces the cluster layout if `layout` is newer.
     pub fn set_layout(&mut self, layout: Layout) {
         if layout.id() > self.layout.id() {
             self.layout = layout;
         }
     }
 
-    /// All nodes in the order in which to ask them for `hash`. `now` is in microseconds. Nodes that have failed recently are
-    /// last. Otherwise owners come first, and faster nodes before slower ones. O(S log S), where S is the number of nodes.
+    /// Returns all nodes in the order in which to try them for a key with `hash`.
+    ///
+    /// Nodes that failed recently come last. Otherwise, owners come first, and faster nodes precede slower
+    /// ones. `now` is in microseconds. Takes O(S log S) time, where S is the number of nodes.
     #[must_use]
     pub fn candidates(&self, hash: KeyHash, now: u64) -> Vec<NodeId> {
         let partition = self.layout.partition_of(hash);
@@ -133,8 +144,8 @@ impl Router {
             .enumerate()
             .map(|(at, node)| {
                 let health = self.health.get(&node).copied().unwrap_or_default();
-                // Latencies within a factor of two count as equal. Then the order of the ring decides, which spreads the
-                // load.
+                // Latencies within a factor of two are treated as equal. Ring order then breaks the tie,
+                // which spreads the load.
                 let latency = u64::BITS - health.latency.leading_zeros()
                     + if self.is_remote(node) { REMOTE_ZONE_PENALTY } else { 0 };
                 (health.avoid_until > now, at >= owners, self.is_last_resort(node), latency, at, node)
@@ -144,14 +155,16 @@ impl Router {
         ranked.into_iter().map(|(.., node)| node).collect()
     }
 
-    /// After how many microseconds a second node may be asked as well, if `node` has not answered a read.
+    /// Returns the delay in microseconds after which a read sent to `node` may be hedged to a second node.
+    ///
+    /// Returns `None` if the node's latency has not been measured yet.
     #[must_use]
     pub fn hedge_after(&self, node: NodeId) -> Option<u64> {
         let health = self.health.get(&node).filter(|health| health.latency > 0)?;
         Some((health.latency + 4 * health.deviation).max(MIN_HEDGE_DELAY_US))
     }
 
-    /// Takes a hedged read from the budget. Returns false if the budget is too small.
+    /// Consumes the budget for one hedged read. Returns `false` if the budget is insufficient.
     pub const fn try_hedge(&mut self) -> bool {
         match self.hedge_budget.checked_sub(HEDGE_COST) {
             Some(rest) => {
@@ -162,7 +175,7 @@ impl Router {
         }
     }
 
-    /// Records the outcome of asking a node at time `now`.
+    /// Updates a node's latency and failure statistics with the outcome of an attempt at time `now`.
     pub fn on_outcome(&mut self, node: NodeId, outcome: AttemptResult, now: u64) {
         let health = self.health.entry(node).or_default();
         match outcome {

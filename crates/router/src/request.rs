@@ -1,44 +1,47 @@
-//! The state of one client request: which node to ask next, when to also ask a second one, and the result.
+//! The retry and hedging state machine for one client request.
 //!
-//! The rules for retries, hedged reads and unknown outcomes are easy to get wrong. Typical mistakes are to ask the second
-//! node again after the first has failed, to hedge every attempt, or to send a write twice. So the rules are implemented
-//! only here, without a clock or a network. Clients and the simulator both use them.
+//! The rules for retries, hedged reads and unknown outcomes are easy to get wrong. Typical errors are to
+//! retry the hedge target after the first node has failed, to hedge every attempt, or to send a write twice.
+//! The rules are therefore implemented only here, without a clock or a network. Both the clients and the
+//! simulator use them.
 
 use gramme_ring::NodeId;
 
 use crate::{AttemptResult, Operation, Router};
 
-/// The maximum number of nodes that are asked for one request.
+/// The maximum number of nodes to which one request is sent.
 pub const MAX_ATTEMPTS: usize = 3;
 
-/// The next step of a request.
+/// The action that the caller must take next for a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Send the request to this node.
     Send(NodeId),
-    /// Wait for an outcome. If there is none at this time, call [`Call::next`] again.
+    /// Wait for the outcome of an attempt. If none arrives by the deadline, call [`RequestState::next`]
+    /// again.
     Wait {
-        /// The time in microseconds, or `None` to wait for an outcome only.
+        /// The deadline in microseconds, or `None` to wait only for an outcome.
         deadline: Option<u64>,
     },
-    /// The request has ended.
+    /// The request has completed with this result.
     Done(RequestResult),
 }
 
-/// The result of a request.
+/// The final result of a request after all attempts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestResult {
-    /// This node has answered.
+    /// The given node responded successfully.
     Success(NodeId),
-    /// The request was not executed. This node was the last to refuse it, and has given the reason.
+    /// The request was not executed. The given node was the last to reject it, and its response has the
+    /// reason.
     Rejected(NodeId),
     /// The request was not executed, because no node could be reached.
     Unreachable,
-    /// The request was sent, but there was no answer.
+    /// The request was sent, but no response was received.
     OutcomeUnknown,
 }
 
-/// A request in progress.
+/// The state machine of one in-flight request, which decides when to retry and when to hedge.
 ///
 /// ```
 /// use gramme_ring::NodeId;
@@ -47,24 +50,24 @@ pub enum RequestResult {
 /// # let members: Vec<_> = (1..=3).map(|id| Member::new(NodeId(id))).collect();
 /// # let planned = plan(&PlanRequest { members: &members, replicas: 3, depth: 4, previous: None })?;
 /// let mut router = Router::new(planned.layout);
-/// let mut call = RequestState::new(Operation::Write, vec![NodeId(1), NodeId(2), NodeId(3)]);
-/// assert_eq!(call.next(&mut router, 0), Action::Send(NodeId(1)));
-/// // The node was unable to do it and changed nothing, so the next one is asked.
-/// call.on_outcome(&mut router, NodeId(1), AttemptResult::Failed, 10);
-/// assert_eq!(call.next(&mut router, 10), Action::Send(NodeId(2)));
-/// // There was no answer, and the write may have been applied, so it is not repeated.
-/// call.on_outcome(&mut router, NodeId(2), AttemptResult::Unknown, 20);
-/// assert_eq!(call.next(&mut router, 20), Action::Done(RequestResult::OutcomeUnknown));
+/// let mut request = RequestState::new(Operation::Write, vec![NodeId(1), NodeId(2), NodeId(3)]);
+/// assert_eq!(request.next(&mut router, 0), Action::Send(NodeId(1)));
+/// // The node failed without changing anything, so the write is retried on the next node.
+/// request.on_outcome(&mut router, NodeId(1), AttemptResult::Failed, 10);
+/// assert_eq!(request.next(&mut router, 10), Action::Send(NodeId(2)));
+/// // No response arrived. The write may have been applied, so it is not retried.
+/// request.on_outcome(&mut router, NodeId(2), AttemptResult::Unknown, 20);
+/// assert_eq!(request.next(&mut router, 20), Action::Done(RequestResult::OutcomeUnknown));
 /// # Ok::<(), gramme_ring::PlanError>(())
 /// ```
 #[derive(Clone, Debug)]
 pub struct RequestState {
     operation: Operation,
-    /// Nodes that have not been asked yet, in reverse order.
+    /// The candidates that have not been tried yet, in reverse order.
     untried: Vec<NodeId>,
-    /// Nodes that were asked and have not answered yet.
+    /// The nodes that were sent the request and have not responded yet.
     in_flight: Vec<NodeId>,
-    /// When a second node may be asked as well.
+    /// The time at which the read may be hedged to a second node, in microseconds.
     hedge_at: Option<u64>,
     is_hedged: bool,
     is_unknown: bool,
@@ -73,7 +76,7 @@ pub struct RequestState {
 }
 
 impl RequestState {
-    /// A request to the first [`MAX_ATTEMPTS`] of these nodes, in this order. Each is asked at most once.
+    /// Creates a request that tries the first [`MAX_ATTEMPTS`] of `candidates` in order, each at most once.
     #[must_use]
     pub fn new(operation: Operation, mut candidates: Vec<NodeId>) -> Self {
         candidates.truncate(MAX_ATTEMPTS);
@@ -90,7 +93,7 @@ impl RequestState {
         }
     }
 
-    /// The next step at time `now`.
+    /// Returns the action that the caller must take at time `now`.
     pub fn next(&mut self, router: &mut Router, now: u64) -> Action {
         if let Some(result) = self.result {
             return Action::Done(result);
@@ -120,7 +123,7 @@ impl RequestState {
         Action::Send(node)
     }
 
-    /// Handles the outcome of asking a node, and tells the router.
+    /// Records the outcome of the attempt on `node`, and reports it to the router.
     pub fn on_outcome(&mut self, router: &mut Router, node: NodeId, outcome: AttemptResult, now: u64) {
         let Some(at) = self.in_flight.iter().position(|pending| *pending == node) else { return };
         self.in_flight.remove(at);
@@ -139,7 +142,7 @@ impl RequestState {
         }
     }
 
-    /// Ends the request without waiting for more answers.
+    /// Aborts the request without waiting for outstanding responses, and returns its result.
     pub fn abort(&mut self, router: &mut Router, now: u64) -> RequestResult {
         while let Some(node) = self.in_flight.first().copied() {
             self.on_outcome(router, node, AttemptResult::Unknown, now);
@@ -147,7 +150,7 @@ impl RequestState {
         *self.result.get_or_insert(RequestResult::OutcomeUnknown)
     }
 
-    /// Nodes that were asked and have not answered yet.
+    /// Returns the nodes that were sent the request and have not responded yet.
     #[must_use]
     pub fn in_flight(&self) -> &[NodeId] {
         &self.in_flight
@@ -185,10 +188,16 @@ mod tests {
     fn hedged(router: &mut Router) -> (RequestState, u64) {
         let mut request = RequestState::new(Operation::Read, vec![A, B, C, NodeId(4)]);
         assert_eq!(request.next(router, 0), Action::Send(A));
-        let Action::Wait { deadline: Some(at) } = request.next(router, 0) else { panic!("a hedge") };
+        let Action::Wait { deadline: Some(at) } = request.next(router, 0) else {
+            panic!("expected a hedge deadline")
+        };
         assert_eq!(request.next(router, at - 1), Action::Wait { deadline: Some(at) });
         assert_eq!(request.next(router, at), Action::Send(B));
-        assert_eq!(request.next(router, at), Action::Wait { deadline: None }, "one hedge a request");
+        assert_eq!(
+            request.next(router, at),
+            Action::Wait { deadline: None },
+            "a request is hedged at most once"
+        );
         (request, at)
     }
 
@@ -200,10 +209,10 @@ mod tests {
         assert_eq!(
             request.next(&mut router, at),
             Action::Wait { deadline: None },
-            "the first may still answer"
+            "the first node may still respond"
         );
         request.on_outcome(&mut router, A, AttemptResult::Unknown, at);
-        assert_eq!(request.next(&mut router, at), Action::Send(C), "not the one that was hedged to");
+        assert_eq!(request.next(&mut router, at), Action::Send(C), "the hedge target is not retried");
         assert_eq!(request.next(&mut router, at), Action::Wait { deadline: None });
         request.on_outcome(&mut router, C, AttemptResult::Failed, at);
         assert_eq!(request.next(&mut router, at), Action::Done(RequestResult::OutcomeUnknown));

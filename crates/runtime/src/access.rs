@@ -1,8 +1,11 @@
-//! Who may do what. Interfaces say which secret came with a request and what it needs, and are told whether that is allowed.
+//! Authentication and authorization for all client interfaces.
 //!
-//! Without any user everybody on this machine may do everything, and nobody else may do anything. From the first user on, each
-//! request needs a secret, on every node, for ever. Whoever can read a node's key could be that node. So a secret that is made
-//! of the key ([`gramme_admin::operator`]) is always an admin's there, and nobody can lock himself out.
+//! An interface passes in the request's secret and the permission that it needs, and receives a decision.
+//!
+//! While there are no users, local clients may do everything and remote clients nothing. Once the first user
+//! is created, every request on every node needs a secret, permanently. Anyone who can read a node's private
+//! key could impersonate that node. A credential derived from that key (`gramme_admin::operator`) therefore
+//! always grants admin access on that node, so operators cannot lock themselves out.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -10,35 +13,38 @@ use std::time::Duration;
 use gramme_api::{Role, User, Users};
 use gramme_config::time::unix_time;
 
-/// How long somebody waits who may not do what he asks for, so that he neither guesses fast nor fills the log.
+/// The delay before a denied request receives its error, which slows down guessing of secrets and flooding of
+/// the log.
 pub const AUTH_FAILURE_DELAY: Duration = Duration::from_millis(500);
 
-/// What a request needs.
+/// The permission that a request requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Permission<'a> {
-    /// Nothing: health checks.
+    /// No permission is required, as for health checks.
     Nothing,
-    /// This role, for this bucket. `None` stands for all buckets together.
+    /// The given role on the given bucket. `None` requires access to all buckets.
     Bucket(Role, Option<&'a [u8]>),
-    /// This role, for the cluster.
+    /// The given role on the cluster.
     Cluster(Role),
 }
 
-/// Why a request is not allowed.
+/// Error returned when a request fails authentication or authorization.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AuthError {
     #[error(
-        "this node has not heard yet who may use the cluster; try again. If all nodes have lost their data, \
-         `gramme accept-data-loss --config FILE` on the machine of each lets them go on without users"
+        "this node has not received the cluster's users yet; try again. If all nodes have lost their \
+         data, run `gramme accept-data-loss --config FILE` on each node's machine to continue without \
+         users"
     )]
     UsersUnknown,
     #[error(
-        "without users, the cluster only answers requests from its own machines: run `gramme user add NAME --role admin --config FILE` there"
+        "the cluster has no users, so it accepts requests only from its own machines; run `gramme user \
+         add NAME --role admin --config FILE` on one of them"
     )]
     NoUsers,
     #[error(
-        "only the operator of a node may add the first user, as all others are refused from then on: run \
-         `gramme user add NAME --role admin --config FILE` on its machine"
+        "only the operator of a node may add the first user, because all other clients are rejected \
+         from then on; run `gramme user add NAME --role admin --config FILE` on the node's machine"
     )]
     FirstUser,
     #[error("this request needs the secret of a user, in GRAMME_SECRET or as a bearer token")]
@@ -49,7 +55,7 @@ pub enum AuthError {
     Role { user: String, allowed: String },
 }
 
-/// The users of the cluster.
+/// An index of the cluster's users by secret hash, which authorizes requests.
 #[derive(Debug, Default)]
 pub struct Authorizer {
     by_digest: HashMap<[u8; 32], (String, User)>,
@@ -62,7 +68,9 @@ impl Authorizer {
         Self { by_digest, is_auth_enabled }
     }
 
-    /// Whether somebody whose secret has this [hash](gramme_api::hash_secret) may do this. Returns the user's name, if users are known.
+    /// Checks that the secret with the [hash](gramme_api::hash_secret) `digest` grants `permission`.
+    ///
+    /// Returns the user's name, or `None` if the request needed no secret.
     pub fn authorize(
         &self,
         digest: Option<[u8; 32]>,
@@ -75,7 +83,7 @@ impl Authorizer {
         if !self.is_auth_enabled {
             return Err(AuthError::NoUsers);
         }
-        // The time that the search for a hash takes says nothing about the secret.
+        // The timing of a lookup by hash reveals nothing about the secret.
         let digest = digest.ok_or(AuthError::NoSecret)?;
         let is_valid = |entry: &User| entry.expires_at == 0 || unix_time().as_secs() < entry.expires_at;
         let (user, entry) = self
@@ -96,7 +104,7 @@ impl Authorizer {
         Err(AuthError::Role { user: user.clone(), allowed: format!("{} {buckets}", entry.role.name()) })
     }
 
-    /// In how many seconds the next secret of a user ends that is still valid.
+    /// Returns the number of seconds until the next expiry of a valid user secret, if any.
     pub fn next_expiry_secs(&self) -> Option<u64> {
         let now = unix_time().as_secs();
         self.by_digest
@@ -106,12 +114,12 @@ impl Authorizer {
             .min()
     }
 
-    /// Whether everybody needs a secret.
+    /// Returns `true` if every client must authenticate with a secret.
     pub const fn requires_auth(&self) -> bool {
         self.is_auth_enabled
     }
 
-    /// Each user's name and account.
+    /// Returns all user accounts by name.
     pub fn all(&self) -> BTreeMap<&str, &User> {
         self.by_digest.values().map(|(name, entry)| (name.as_str(), entry)).collect()
     }

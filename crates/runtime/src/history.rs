@@ -1,5 +1,7 @@
-//! What a node did in the last hour, so that somebody who looks at it after a complaint sees more than now. Larger histories are
-//! the business of a monitoring system, which reads `/metrics`.
+//! An in-memory history of the last hour's request rates and disk latency, for the web console.
+//!
+//! It lets an operator investigate a problem that has already passed. For a longer history, scrape `/metrics`
+//! with a monitoring system.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
@@ -7,34 +9,34 @@ use std::time::{Duration, Instant};
 
 use gramme_api::Stats;
 
-/// The time between two samples, and how many are kept: an hour.
+/// The interval between samples. `MAX_SAMPLES` samples cover one hour.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_SAMPLES: usize = 360;
 
-/// What happened between two samples.
+/// The request rates and disk latency of one sampling interval.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Sample {
-    /// Requests of clients that this node coordinated, by second.
+    /// The number of client reads per second that this node coordinated.
     pub reads: f64,
     pub writes: f64,
     pub failures: f64,
-    /// The 99th percentile of this node's disk reads and writes, in milliseconds.
+    /// The 99th percentile latency of this node's disk reads and writes, in milliseconds.
     pub disk_ms: f64,
 }
 
 #[derive(Debug, Default)]
 struct SampleBuffer {
-    /// The counters at the last sample.
+    /// The time and counter values of the last sample.
     last: Option<(Instant, [u64; 3])>,
     samples: VecDeque<Sample>,
 }
 
-/// The samples of the last hour.
+/// A thread-safe buffer of the metric samples from the last hour.
 #[derive(Debug, Default)]
 pub struct History(Mutex<SampleBuffer>);
 
 impl History {
-    /// Takes a sample, if one is due.
+    /// Records a sample if `SAMPLE_INTERVAL` has elapsed since the previous one.
     pub fn record(&self, now: Instant, stats: &Stats) {
         let mut buffer = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let counts = [stats.gets_coordinated, stats.puts_coordinated, stats.gets_failed + stats.puts_failed];
@@ -56,7 +58,7 @@ impl History {
         }
     }
 
-    /// All samples, the oldest first.
+    /// Returns all samples, oldest first.
     pub fn samples(&self) -> Vec<Sample> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).samples.iter().copied().collect()
     }

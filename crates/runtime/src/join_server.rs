@@ -1,4 +1,4 @@
-//! Answers nodes that want to join with a token.
+//! Handles requests from nodes that join the cluster with a join token.
 
 use bytes::Bytes;
 use gramme_api::{ClientRequest, Response};
@@ -14,23 +14,23 @@ use tokio::sync::mpsc;
 
 use crate::driver::Handle;
 
-/// How many joining nodes may wait for an answer.
+/// The maximum number of queued join requests.
 pub const QUEUE_CAPACITY: usize = 16;
 
-/// Answers joining nodes one at a time, so that two of them cannot use the same token.
+/// Serves join requests one at a time, so that two nodes cannot both redeem a single-use join token.
 pub async fn serve(mut requests: mpsc::Receiver<JoinRequest>, handle: Handle, config: Config) {
     while let Some(JoinRequest { address, body, reply: responder }) = requests.recv().await {
         let message = match JoinMessage::from_bytes(body) {
             Ok(JoinMessage::Join(join)) => match admit(&handle, &config, join).await {
                 Ok(joined) => JoinMessage::JoinReply(Box::new(joined)),
                 Err(refusal) => {
-                    tracing::warn!(%address, error = %refusal, "refused a node that wants to join");
+                    tracing::warn!(%address, error = %refusal, "rejected a join request");
                     JoinMessage::Rejected(refusal)
                 }
             },
             _ => JoinMessage::Rejected(JoinError::Other),
         };
-        // If the node has disconnected, it will ask again.
+        // If the joining node has disconnected, it retries.
         let _: Result<(), Bytes> = responder.send(message.to_bytes());
     }
 }
@@ -40,7 +40,8 @@ async fn admit(
     config: &Config,
     Join { secret, key, addresses }: Join,
 ) -> Result<JoinReply, JoinError> {
-    // Check the token first: without one, a caller learns nothing about this node and causes no work.
+    // Check the join token first, so that an unauthenticated caller gets no information about this node and
+    // causes no work.
     tokens::check(config, &secret)?;
     let unable = |error: anyhow::Error| JoinError::Unavailable(format!("{error:#}"));
     let shutting_down = || JoinError::Unavailable("it is shutting down".to_owned());
@@ -62,7 +63,7 @@ async fn admit(
     if handle.request(ClientRequest::AddJoinedNode { node, addresses: addresses.clone() }).await.is_none() {
         return Err(shutting_down());
     }
-    // Ask again, because the ring now contains the new node's addresses.
+    // Read the ring again, because it now contains the new node's addresses.
     let Some(Response::Ring { layout, addresses: known }) = handle.request(ClientRequest::Ring).await else {
         return Err(shutting_down());
     };

@@ -1,16 +1,17 @@
-//! How much memory this node may use, and the shares of what takes most of it.
+//! Detects the available memory and divides it among the node's large buffers.
 //!
-//! A node in a small container must not plan with the memory of a large machine: it would be killed in the middle of its work.
-//! So each large buffer is a share of what there is, up to the size that is enough for the largest machine.
+//! A node in a small container that sized its buffers for the host's memory would be killed under load. Each
+//! large buffer is therefore a fraction of the available memory, capped at a size that suffices for the
+//! largest machines.
 
 use std::fs;
 use std::path::Path;
 
-/// What is planned with if the system does not say how much there is.
+/// The amount of memory assumed if the system does not report it.
 const DEFAULT_MEMORY_BYTES: u64 = 4 << 30;
 const MIB: u64 = 1 << 20;
 
-/// The memory of the machine, or of this process's control group if that is less, in bytes.
+/// Returns the machine's memory or the process's cgroup limit, whichever is smaller, in bytes.
 pub(crate) fn available() -> u64 {
     let machine = fs::read_to_string("/proc/meminfo")
         .ok()
@@ -25,7 +26,7 @@ fn total(meminfo: &str) -> Option<u64> {
     Some(line.trim().trim_end_matches(" kB").parse::<u64>().ok()? << 10)
 }
 
-/// The limits of all control groups around this process, of version 1 or 2.
+/// Returns the memory limits of the process's cgroups (v1 or v2) and all their ancestors.
 fn cgroup_limits(groups: &str) -> Vec<u64> {
     let mut limits = Vec::new();
     for group in groups.lines() {
@@ -38,7 +39,8 @@ fn cgroup_limits(groups: &str) -> Vec<u64> {
             }
             _ => continue,
         };
-        // In a container, the group's path may be one of the host, and its own files are at the root.
+        // In a container, the cgroup path may refer to the host's hierarchy, while the container's own files
+        // are at the root.
         let root = Path::new(root);
         let own = root.join(path.trim_start_matches('/'));
         let around = own.ancestors().take_while(|above| above.starts_with(root));
@@ -48,18 +50,18 @@ fn cgroup_limits(groups: &str) -> Vec<u64> {
     limits
 }
 
-/// The sizes of the large buffers, in bytes.
+/// The memory limits of the node's large buffers, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MemoryBudget {
-    /// Bodies and answers on their way from and to HTTP clients.
+    /// The limit for in-flight HTTP and Redis requests and responses.
     pub(crate) http: u64,
-    /// The store's object buffer.
+    /// The size of the store's object buffer.
     pub(crate) buffer: u64,
-    /// Requests of all kinds in the replica.
+    /// The limit for all in-flight requests in the replica.
     pub(crate) in_flight: u64,
-    /// Batches on their way to the log.
+    /// The limit for write batches that are waiting for the commit log.
     pub(crate) staged: u64,
-    /// Objects that stay in memory after use.
+    /// The size of the object cache.
     pub(crate) cached: u64,
 }
 
@@ -78,7 +80,7 @@ impl MemoryBudget {
         Self {
             http: share(available, 8, 16, 256),
             buffer: share(available, 16, 8, 128),
-            // Less would refuse the largest objects for ever.
+            // With a smaller minimum, the largest objects would always be rejected.
             in_flight: share(available, 8, 64, 256),
             staged: share(available, 32, 8, 64),
             cached: share(available, 64, 1, 16),

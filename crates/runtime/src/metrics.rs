@@ -1,4 +1,4 @@
-//! Counters and latencies, as Prometheus reads them and as HTTP's `/stats` shows them.
+//! The node's counters, gauges and latency histograms, exported for Prometheus and for `/stats`.
 
 mod interface;
 mod process;

@@ -1,24 +1,25 @@
-//! What a node says of itself to people: its name, where its HTTP is, and its version. Gossip carries it.
+//! Descriptive node metadata that gossip distributes: name, HTTP address, version and certificate expiry.
 
 use gramme_base::{Codec, structs};
 use gramme_config::certificates;
 use gramme_config::config::Config;
 use gramme_gossip::MAX_METADATA_BYTES;
 
-/// What people call a node by.
+/// The name, HTTP address, version and certificate expiry of a node, shown in status output.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeInfo {
     pub name: String,
-    /// The address for HTTP.
+    /// The address of the node's HTTP API.
     pub http: String,
     pub version: String,
-    /// When the first of its certificates expires, in seconds since 1970. 0 if that is unknown.
+    /// The earliest expiry of the node's certificates as Unix time in seconds, or 0 if it is unknown.
     pub cert_expires_at: u64,
 }
 
 structs! { NodeInfo { name: String, http: String, version: String, cert_expires_at: u64 } }
 
 impl NodeInfo {
+    /// Creates the local node's metadata from its configuration and certificates.
     pub fn from_config(config: &Config) -> Self {
         let port = config.http_addr.port();
         let advertised = config.advertise_addr.iter().flatten().find_map(|address| address.rsplit_once(':'));
@@ -35,13 +36,18 @@ impl NodeInfo {
         }
     }
 
+    /// Encodes the node information as gossip metadata. Returns empty bytes if it exceeds the metadata size
+    /// limit.
     pub fn to_metadata(&self) -> bytes::Bytes {
         let metadata = self.to_bytes();
-        // Longer ones would not be passed on. Names are short, but an address may have 256 bytes.
+        // Gossip would not propagate larger metadata. Names are short, but an address may have 256 bytes.
         if metadata.len() > MAX_METADATA_BYTES { bytes::Bytes::new() } else { metadata }
     }
 
-    /// Nothing is known of a node that was never heard. A later version may say more.
+    /// Decodes gossip metadata, ignoring trailing fields that a later version may add.
+    ///
+    /// Returns the default value if the metadata is empty or malformed, as for a node whose metadata has not
+    /// been received.
     pub fn from_metadata(mut metadata: bytes::Bytes) -> Self {
         Self::decode_from(&mut metadata).unwrap_or_default()
     }
@@ -51,7 +57,7 @@ impl NodeInfo {
 mod tests {
     use super::*;
 
-    /// The bytes that nodes send each other.
+    /// Checks the wire encoding that nodes exchange against fixed bytes.
     #[test]
     fn encoding_matches_golden_bytes() {
         let node_info =

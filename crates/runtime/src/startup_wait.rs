@@ -1,8 +1,10 @@
-//! Lets a node restart immediately after a crash.
+//! Waits at startup for a previous process to release the store and ports, so that a node can restart
+//! immediately after a crash.
 //!
-//! A killed process does not disappear at once: its threads end one by one, and its files and ports are released after the
-//! last one. If a supervisor restarts the node before that, the store is locked or a port is taken, and the new process
-//! would exit. So a start waits a few seconds until the other process has released them, and fails only if it does not.
+//! A killed process does not disappear instantly. Its threads exit one by one, and its files and ports are
+//! released after the last one. If a supervisor restarts the node before that, the store is locked or a port
+//! is in use, and the new process would exit. Startup therefore waits a few seconds for their release, and
+//! fails only after that timeout.
 
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::time::{Duration, Instant};
@@ -11,16 +13,18 @@ use anyhow::Context;
 use gramme_config::config::Config;
 use gramme_storage::Store;
 
-/// How long a start waits for another process. A large process takes seconds to free its memory.
+/// The time for which startup waits for a previous process to exit. A large process takes seconds to free its
+/// memory.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Waits until no other process uses the node's store and ports.
 ///
 /// # Errors
-/// The store or port that is still in use after the timeout, or that there is no store.
+/// Returns an error if the store or a port is still in use after the timeout, or if the store does not exist.
 pub(crate) fn wait_for_previous_process(config: &Config) -> anyhow::Result<()> {
-    // Check the store first: if the node is already running, "the store is in use" explains more than a taken port.
+    // Check the store first. If the node is already running, "the store is in use" is more informative than a
+    // port conflict.
     let deadline = Instant::now() + RELEASE_TIMEOUT;
     retry_while_in_use(deadline, || Ok(Store::check_unused(&config.data_dir)?))?;
     let quic = || {
@@ -37,12 +41,14 @@ pub(crate) fn wait_for_previous_process(config: &Config) -> anyhow::Result<()> {
     retry_while_in_use(deadline, http)
 }
 
-/// The error message for an address that cannot be bound, with the setting that names it.
+/// Returns the error message for an address that cannot be bound, including the name of its configuration
+/// setting.
 pub(crate) fn cannot_listen(setting: &str, address: SocketAddr) -> String {
     format!("cannot listen on {address} (setting `{setting}`)")
 }
 
-/// Retries while something is in use, until the timeout. Other errors are returned at once.
+/// Retries `attempt` until `deadline` while it fails because a resource is in use. Other errors are returned
+/// immediately.
 fn retry_while_in_use(
     deadline: Instant,
     mut attempt: impl FnMut() -> anyhow::Result<()>,

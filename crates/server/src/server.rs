@@ -27,7 +27,7 @@ use tokio::task::JoinSet;
 
 const PARENT_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Options of one start that are not settings.
+/// Options that apply to one start of a node and are not part of its configuration.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StartOptions {
     /// Starts with an empty store that replaces a lost one.
@@ -45,7 +45,7 @@ pub enum Control {
     ReloadCertificates,
 }
 
-/// A node whose store is open and whose worker threads run.
+/// A node with an open store and running worker threads.
 pub struct Server {
     config: Config,
     renewer: CertRenewer,
@@ -59,7 +59,8 @@ impl Server {
     /// # Errors
     /// Fails if the node belongs to no cluster, its store cannot be opened, or a port is in use.
     pub fn open(mut config: Config, options: StartOptions) -> anyhow::Result<Self> {
-        // As the replica does, so that the log and the threads for clients agree with it.
+        // Round down to a power of two as the replica does, so that the log and the client threads use the
+        // same count.
         config.worker_threads = 1 << config.worker_threads.ilog2();
         if let Some(token) = &config.join_token_file {
             client::wait_for_cluster(&config, token)?;
@@ -67,15 +68,17 @@ impl Server {
         if !config.ring_file.exists() {
             let ring = config.ring_file.display();
             let message = match has_store(&config.data_dir) {
-                true => format!("the node has data, but {ring} is missing: restore that file from a copy"),
+                true => format!("this node has data, but {ring} is missing; restore that file from a copy"),
                 false => format!(
-                    "this node belongs to no cluster (there is no {ring}): found one with `gramme init`, or join one with `gramme join`"
+                    "this node belongs to no cluster ({ring} does not exist); create a cluster with \
+                     `gramme init`, or join one with `gramme join`"
                 ),
             };
             return Err(exit_error(REJECTED, message));
         }
         wait_for_node_files(&config);
-        // Nobody is there to say so in a container, and a crash while it joined may have left a node without a store.
+        // In a container, no operator can pass `--lost-disk`, and a crash during the join may have left no
+        // store.
         if options.lost_disk || config.join_token_file.is_some() && !has_store(&config.data_dir) {
             create_empty_store(&config)?;
         }
@@ -132,7 +135,8 @@ impl Server {
                 _ = poll_timer.tick() => {
                     let shared = Arc::clone(&driver.handle.shared);
                     shared.history.record(Instant::now(), &shared.stats().replica);
-                    // This thread accepts connections, the others answer.
+                    // This thread only accepts connections, so check that the client threads are responsive
+                    // too.
                     let threads = Arc::clone(&threads);
                     tokio::spawn(async move {
                         threads.ping_all().await;
@@ -144,7 +148,7 @@ impl Server {
                     continue;
                 }
                 () = &mut orphaned => tracing::warn!("gramme dev has exited; shutting down"),
-                // `stop` says why.
+                // `driver.stop()` below returns the cause.
                 _ = &mut driver.exited => {}
             }
             break;
@@ -158,36 +162,40 @@ impl Server {
     }
 }
 
-/// Returns `true` if [`Server::serve`] failed because the store must be reopened, which takes a new process.
+/// Returns `true` if [`Server::serve`] failed because the store must be reopened, which requires a new
+/// process.
 #[must_use]
 pub fn is_reopen_request(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(ExitReason::ReopenStore(_)))
 }
 
-/// Creates an empty store for `--lost-disk`. The other nodes remember which data this node had, so the node does not count
-/// towards quorums until it has all of it again.
+/// Creates an empty store for `--lost-disk`.
+///
+/// The other nodes track which data this node had, so it is not quorum-eligible until it has recovered all of
+/// that data.
 fn create_empty_store(config: &Config) -> anyhow::Result<()> {
     let path = config.data_dir.display();
-    // If only the store's identity is damaged, the remaining files may be the last copy of the data.
+    // If only the store's identity file is corrupt, the remaining files may be the last copy of the data.
     if has_unknown_files(&config.data_dir)? {
         let message = format!(
-            "{path} is not empty. If you do not need its files, move them away and run this command again"
+            "{path} is not empty; if you do not need its files, move them elsewhere and run this command again"
         );
         return Err(exit_error(USAGE, message));
     }
     if !has_store(&config.data_dir) {
-        // Write the marker first: a store without it looks like a new node's, which may serve at once.
+        // Write the marker first: without it, the store looks like that of a new node, which can serve
+        // immediately.
         create_private_dir(&config.data_dir)?;
         write_private(
             &config.data_dir.join(LOST_DISK_MARKER),
-            b"This directory takes the place of one that was lost.\n",
+            b"This directory replaces a data directory that was lost.\n",
         )?;
     }
     let created = Store::create(&config.data_dir, rand::random(), &Options::new(config.engine, LEAF_BITS));
     match created {
         Err(OpenError::Exists(_)) => {
-            let message =
-                "start the node without --lost-disk, or move the directory away first if it is damaged";
+            let message = "start the node without --lost-disk, or move the directory elsewhere first if the \
+                 store is corrupt";
             Err(exit_error(USAGE, format!("{path} contains a store; {message}")))
         }
         created => Ok(created?),
@@ -197,7 +205,8 @@ fn create_empty_store(config: &Config) -> anyhow::Result<()> {
 fn add_recovery_hint(error: anyhow::Error, config: &Config) -> anyhow::Error {
     match error.downcast_ref::<OpenError>() {
         Some(OpenError::Missing(_)) => {
-            let hint = "if the disk was lost, --lost-disk starts with an empty store, and the other nodes restore the data";
+            let hint = "if the disk was lost, use --lost-disk to start with an empty store and recover the data \
+                 from the other nodes";
             exit_error(REJECTED, format!("{error}; {hint}"))
         }
         Some(OpenError::Corrupt { .. } | OpenError::Engine(EngineError { is_corruption: true, .. })) => {
@@ -205,8 +214,8 @@ fn add_recovery_hint(error: anyhow::Error, config: &Config) -> anyhow::Error {
             exit_error(
                 REJECTED,
                 format!(
-                    "cannot open the store in {path}: {error}. Restore the directory from a copy, or move it away and start the \
-                     node with --lost-disk"
+                    "cannot open the store in {path}: {error}. Restore the directory from a copy, or \
+                     move it elsewhere and start the node with --lost-disk"
                 ),
             )
         }
@@ -250,7 +259,7 @@ fn listen(
     Ok(serving)
 }
 
-/// Reloads all certificates, and tells the other nodes until when they are valid.
+/// Reloads all certificates, and publishes the new expiry time to the other nodes.
 fn reload_certificates(config: &Config, driver: &driver::Driver, https: Option<&TlsServer>) {
     driver.reload_certificates(config);
     let (handle, node_info) = (driver.handle.clone(), NodeInfo::from_config(config));
@@ -263,7 +272,9 @@ fn reload_certificates(config: &Config, driver: &driver::Driver, https: Option<&
     }
 }
 
-/// Follows the cuts of the `gramme dev` that started this process, and resolves when it has exited. Never resolves for other nodes.
+/// Applies the network partitions of the parent `gramme dev` process, and resolves when that process exits.
+///
+/// Never resolves if the node was not started by `gramme dev`.
 async fn watch_dev_parent(endpoint: Endpoint, quic: SocketAddr) {
     let parent = std::env::var(DEV_PARENT_ENV).ok().and_then(|parent| parent.parse::<u32>().ok());
     let Some(parent) = parent else { return std::future::pending().await };

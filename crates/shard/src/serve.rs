@@ -1,4 +1,4 @@
-//! Requests of coordinators to this node as a replica. It may be the coordinator itself.
+//! Serves the requests that this node receives as a replica, including those from its own coordinator.
 
 use std::collections::BTreeMap;
 
@@ -24,14 +24,15 @@ use crate::shard_context::{
 };
 use crate::store::to_range_digest;
 
-/// How many partitions' leaves are compared at the same time.
+/// The maximum number of partitions whose Merkle leaves are exchanged in one request.
 pub const MAX_PARTITIONS_PER_REQUEST: usize = 16;
-/// Bytes of objects in one reply. A single object may be larger.
+/// The maximum total size of the objects in one reply, in bytes. A single object may exceed it.
 pub const MAX_REPLY_BYTES: usize = 1 << 20;
-/// Tenures of one partition that are closed at once.
+/// The maximum number of actors of one partition that are retired in one round.
 pub const MAX_ACTORS_PER_ROUND: usize = 256;
 
 impl ShardContext<'_> {
+    /// Handles a coordinator's read of a key or key range. A fallback reads from its hints.
     pub fn on_read(&mut self, from: NodeId, id: RequestId, read: Read) {
         let Read { header, key, omit_above_bytes, extras } = read;
         let (reply_to, hashed_key) = (ReplyTo { node: from, id }, self.cluster.map.hash_key(key));
@@ -55,6 +56,7 @@ impl ShardContext<'_> {
         }
     }
 
+    /// Handles a coordinator's write. A fallback stores it as a hint.
     pub fn on_write(&mut self, from: NodeId, id: RequestId, write: Write) {
         let hashed_key = self.cluster.map.hash_key(write.key.clone());
         let (reply_to, partition) = (ReplyTo { node: from, id }, hashed_key.partition);
@@ -72,7 +74,10 @@ impl ShardContext<'_> {
         }
     }
 
-    /// Another node delivers a hint, and drops it after the reply. So this node only replies once the hint is synced.
+    /// Handles a hint delivered by another node.
+    ///
+    /// The sender deletes the hint when it gets the reply, so this node replies only after the hint is
+    /// synced.
     pub fn on_hint(&mut self, from: NodeId, id: RequestId, hint: Hint) {
         let Hint { header, key, object: stored } = hint;
         let hashed_key = self.cluster.map.hash_key(key);
@@ -90,7 +95,7 @@ impl ShardContext<'_> {
         }
     }
 
-    /// The state in a repair or a hint, if this node may take it.
+    /// Checks that this node can accept a repair or hint, and decodes its object.
     fn admit_state(
         &mut self,
         header: &RequestHeader,
@@ -106,6 +111,7 @@ impl ShardContext<'_> {
         Ok(object)
     }
 
+    /// Handles a read repair or an anti-entropy repair.
     pub fn on_repair(&mut self, from: NodeId, id: RequestId, repair: Repair) {
         let Repair { header, key, position, object: stored } = repair;
         let hashed_key = self.cluster.map.hash_key(key);
@@ -122,29 +128,33 @@ impl ShardContext<'_> {
         }
     }
 
-    /// Whether this node may act on a request at all.
+    /// Checks that this node can serve a request for `hashed_key`.
     fn admit(&self, header: &RequestHeader, hashed_key: &HashedKey) -> Result<(), ReplicaStatus> {
         self.admit_partition(header)?;
         if header.partition == hashed_key.partition { Ok(()) } else { Err(ReplicaStatus::NotOwner) }
     }
 
-    /// The same for a request that is not about a single key. Requests of a later epoch wait until the layout is here.
+    /// Checks that this node can serve a request for the partition and epoch in `header`.
+    ///
+    /// Requests from a newer epoch do not reach this check, because they are deferred until the layout
+    /// arrives.
     pub fn admit_partition(&self, header: &RequestHeader) -> Result<(), ReplicaStatus> {
         let partition = header.partition;
         if header.epoch < self.cluster.map.epoch(partition) {
-            // A coordinator with an old layout must not act on data that this replica has left behind. A fallback obeys too.
+            // A coordinator with an old layout must not act on data that this replica no longer maintains.
+            // This also applies to fallbacks.
             return Err(ReplicaStatus::StaleEpoch);
         }
         if !self.store.owns(partition)
             && self.cluster.map.layout().is_any_owner(partition, self.cx.local_id())
         {
-            // Its old copy of the partition is still being dropped.
+            // This node's old replica of the partition is still being dropped.
             return Err(ReplicaStatus::Overloaded);
         }
         Ok(())
     }
 
-    /// Whether the disk can take more.
+    /// Checks that there is enough disk space and write capacity for another write.
     fn admit_bytes(&mut self, has_value: bool, priority: Priority) -> Result<(), ReplicaStatus> {
         if !self.cx.has_disk_space_for(has_value) {
             return Err(ReplicaStatus::DiskFull);
@@ -156,7 +166,8 @@ impl ShardContext<'_> {
         Ok(())
     }
 
-    /// The place where a write is stored, its state, and the durability needed to acknowledge it.
+    /// Validates a coordinator's write. Returns its storage key, its decoded object, and the durability
+    /// required to acknowledge it.
     fn admit_write(
         &mut self,
         hashed_key: &HashedKey,
@@ -186,7 +197,8 @@ impl ShardContext<'_> {
         Ok((hashed_key, incoming, level))
     }
 
-    /// Whether `bytes` more may be kept as a hint, if the write is for another node.
+    /// Checks that this node can store `bytes` more as a hint. Always succeeds if `hashed_key` is not a hint
+    /// key.
     pub fn admit_hint(&mut self, hashed_key: &HashedKey, bytes: u64) -> Result<(), ReplicaStatus> {
         let Namespace::Hints(target) = hashed_key.namespace else { return Ok(()) };
         let hint_bytes = self.store.hint_backlogs().get(&target).map_or(0, |backlog| backlog.bytes);
@@ -197,7 +209,7 @@ impl ShardContext<'_> {
         Ok(())
     }
 
-    /// Answers a coordinator's read.
+    /// Sends the reply to a coordinator's read.
     pub fn respond_read(
         &mut self,
         reader: &ReadWaiter,
@@ -230,14 +242,14 @@ impl ShardContext<'_> {
         self.cx.respond(reply_to, PeerMessage::ReadReply(ReadReply { header, object, extras }));
     }
 
-    /// Answers a coordinator's write or repair.
+    /// Sends the reply to a write, repair, hint or other request that was waiting for a commit.
     pub fn respond_write(&mut self, writer: WriteWaiter, status: ReplicaStatus, superseded: Superseded) {
         let (reply_to, partition, position, is_repair) = match writer {
             WriteWaiter::Peer { reply_to, partition, position, dot } => {
                 (reply_to, partition, position, dot.is_none())
             }
             WriteWaiter::Hint { reply_to, partition } => {
-                // It may have been the only copy, and is dropped there now.
+                // The hint may have been the only replica of the write, and the sender now deletes it.
                 if status == ReplicaStatus::DoneSynced {
                     self.cluster.map.all_owners(partition).for_each(|owner| self.cx.mark_stale(owner));
                 }
@@ -258,7 +270,7 @@ impl ShardContext<'_> {
             | WriteWaiter::Drain { .. }
             | WriteWaiter::None => return,
         };
-        // A copy that does not count says so, even if the write succeeded.
+        // A replica that is not quorum-eligible reports that status even if the write succeeded.
         let status = if to_replica_error(status).is_none() {
             status_if_eligible(self.store, partition, status)
         } else {
@@ -268,19 +280,20 @@ impl ShardContext<'_> {
         let header =
             ReplyHeader { known_epochs, ..reply_header(self.cluster, self.store, partition, status) };
         let Superseded { dots: superseded, object } = superseded;
-        // A put's coordinator does not need it, since it drops no versions.
+        // A put's coordinator does not need the object, because it drops no versions.
         let object = if is_repair { object } else { Bytes::new() };
         let reply = WriteReply { header, position, superseded, object };
         self.cx.respond(reply_to, PeerMessage::WriteReply(reply));
     }
 
+    /// Sends the reply to a drain request.
     pub fn respond_drain(&mut self, reply_to: ReplyTo, partition: PartitionId, status: ReplicaStatus) {
         let header = reply_header(self.cluster, self.store, partition, status);
         self.cx.respond(reply_to, PeerMessage::DrainReply(DrainReply { header }));
     }
 }
 
-/// A replica's rows for a page of a group. A fallback answers from its hints.
+/// Handlers for range reads on a key group. A fallback responds from its hints.
 impl ShardContext<'_> {
     fn on_range_read(
         &mut self,
@@ -299,9 +312,9 @@ impl ShardContext<'_> {
         self.on_range_read_page(Box::new(scan), Ok(ScanPage { rows: Vec::new(), next: None }));
     }
 
-    /// Takes the rows of one space, and reads the next space or answers.
+    /// Adds one namespace's rows to a range read, and then scans the next namespace or sends the reply.
     pub fn on_range_read_page(&mut self, mut scan: Box<RangeReadScan>, result: Result<ScanPage, LoadFailed>) {
-        // The partition may have been given up meanwhile.
+        // The partition may have changed owners during the scan.
         let page = match self
             .admit_partition(&scan.header)
             .and(result.map_err(|LoadFailed| ReplicaStatus::DiskError))
@@ -316,7 +329,8 @@ impl ShardContext<'_> {
                 break;
             }
             bytes += stored.len();
-            // The coordinator asks for these with a get, which waits for the disk, and fetches large values once.
+            // The coordinator fetches staged and large rows with a get, which waits for durability and
+            // transfers a large value only once.
             let is_inline = stored.len() < MAX_REPLY_BYTES && !self.store.is_staged(self.cx, &hashed_key);
             scan.rows.rows.push((hashed_key.key, if is_inline { stored } else { Default::default() }));
         }
@@ -342,8 +356,9 @@ impl ShardContext<'_> {
     }
 }
 
-/// A page of a partition's keys, for a listing.
+/// Handlers for key listing requests.
 impl ShardContext<'_> {
+    /// Handles a coordinator's request for a page of a partition's keys.
     pub fn on_list_keys(&mut self, from: NodeId, id: RequestId, keys: ListKeys) {
         let ListKeys { header, bucket_type, bucket, first, after } = keys;
         let partition = header.partition;
@@ -363,10 +378,10 @@ impl ShardContext<'_> {
         self.store.scan(self.cx, rows, after, ScanWaiter::ListKeys(Box::new(scan)));
     }
 
-    /// Answers a coordinator's request for keys.
+    /// Sends the reply to a key listing request once its rows have been read.
     pub fn respond_list_keys(&mut self, scan: &KeyScan, result: Result<ScanPage, LoadFailed>) {
         let (status, keys, next) = match result {
-            // The partition may have been dropped meanwhile.
+            // The partition may have been dropped during the scan.
             Ok(_) if !self.store.owns(scan.partition) => (ReplicaStatus::NotOwner, Vec::new(), None),
             Ok(page) => {
                 let keys = matching_keys(self.cluster, self.cx.now, &page, scan);
@@ -384,9 +399,9 @@ impl ShardContext<'_> {
     }
 }
 
-/// The keys of a page that match, and have a value at present.
+/// Returns the keys in `page` that match the listing's bucket filter and currently have a value.
 fn matching_keys(cluster: &ClusterState, now: Now, page: &ScanPage, scan: &KeyScan) -> Vec<Key> {
-    // In doubt, a key counts as not expired yet.
+    // If the time is uncertain, treat keys as not yet expired.
     let (millis, _) = cluster.clock.range(now);
     let is_match = |key: &Key| {
         key.bucket_type() == scan.bucket_type
@@ -397,7 +412,7 @@ fn matching_keys(cluster: &ClusterState, now: Now, page: &ScanPage, scan: &KeySc
         let visible = Object::decode(stored).ok().and_then(|object| {
             object.visible(ConflictResolution::for_key(key, allow_mult), TimeBounds::exact(millis))
         });
-        // A damaged object counts as a value here. A read of the key will report the damage.
+        // A corrupt object is listed as having a value. Reading the key reports the corruption.
         visible.is_none_or(|visible| visible.has_value())
     };
     let rows = page.rows.iter().filter(|(hashed_key, _)| is_match(&hashed_key.key));
@@ -406,9 +421,9 @@ fn matching_keys(cluster: &ClusterState, now: Now, page: &ScanPage, scan: &KeySc
         .collect()
 }
 
-/// Replies to replicas that compare with this one. No state is kept between two requests.
+/// Handlers for anti-entropy comparisons. No state is kept between requests.
 impl ShardContext<'_> {
-    /// The sums of the partitions that this node and another both own, without the empty ones.
+    /// Returns the Merkle roots of the non-empty partitions that both this node and `peer` own.
     pub fn shared_with(&self, peer: NodeId) -> Vec<(PartitionId, RangeDigest)> {
         let layout = self.cluster.map.layout();
         let owned =
@@ -416,7 +431,7 @@ impl ShardContext<'_> {
         owned.map(|(id, total)| (id, to_range_digest(total))).collect()
     }
 
-    /// The partitions that this node and another both own, and whose copies here do not count.
+    /// Returns the partitions shared with `peer` whose local replicas are not quorum-eligible.
     pub fn ineligible_shared_with(&self, peer: NodeId) -> Vec<PartitionId> {
         if self.store.all_eligible() {
             return Vec::new();
@@ -426,7 +441,7 @@ impl ShardContext<'_> {
         owned.filter(|id| layout.is_any_owner(*id, peer) && self.store.check_eligible(*id).is_err()).collect()
     }
 
-    /// Another node asks to compare its keys between two hashes.
+    /// Handles a peer's request to compare its keys in a hash range with the local rows.
     pub fn on_compare_range(&mut self, from: NodeId, id: RequestId, range: CompareRange) {
         let CompareRange { header, first, last, after, last_key, keys } = range;
         let after = after.map(|key| self.cluster.map.hash_key(key));
@@ -463,10 +478,10 @@ impl ShardContext<'_> {
         }
     }
 
-    /// The rows to compare with another node's keys were read.
+    /// Compares a page of local rows with a peer's keys, and sends the reply.
     pub fn on_compare_page(&mut self, scan: &CompareScan, result: Result<ScanPage, LoadFailed>) {
         match result {
-            // This node may have begun to drop the partition.
+            // This node may have started dropping the partition during the scan.
             Ok(_) if !self.store.is_readable(scan.partition) => {
                 self.respond_compare_range(scan, ReplicaStatus::NotOwner, ComparisonResult::default());
             }
@@ -505,7 +520,7 @@ impl ShardContext<'_> {
             bytes += stored.len();
             objects.push((hashed_key.key.clone(), stored.clone()));
         }
-        // A former owner only gives its data away.
+        // A former owner only sends data and never requests any.
         let is_missing = |(key, digest): &(&Key, u128)| {
             is_owned
                 && ours.get(key) != Some(digest)
@@ -535,7 +550,7 @@ impl ShardContext<'_> {
     }
 }
 
-/// The result of comparing a page.
+/// The differences between a page of local rows and a peer's keys.
 #[derive(Default)]
 pub(crate) struct ComparisonResult {
     pub(crate) objects: Vec<(Key, Bytes)>,
@@ -544,28 +559,29 @@ pub(crate) struct ComparisonResult {
     pub(crate) is_corrupt: bool,
 }
 
-/// The digest of a row's clock; none if it has no version.
+/// Returns the digest of a stored row's versions, or `None` if it has no versions.
 pub fn digest(hashed_key: &HashedKey, stored: &Bytes) -> Result<Option<u128>, DecodeError> {
     let object = Object::decode(stored)?;
     Ok((!object.versions().is_empty()).then(|| digest_of(&hashed_key.key, &object).0))
 }
 
-/// The mark up to which a page has all rows.
+/// Returns the position up to which `page` contains all rows of a scan that ends at hash `last`.
 pub fn through(page: &ScanPage, last: u64) -> ScanBound {
-    // The last row that was looked at, whether it still exists or not.
+    // `next` is the last row that was examined, whether or not it still exists.
     page.next.as_ref().map_or(ScanBound::end_of(last), ScanBound::at)
 }
 
 /// Handles a peer's requests to retire actors. Anti-entropy sends these requests and documents the protocol.
 impl ShardContext<'_> {
-    /// Whether this node keeps hints for present or former owners of a partition, or is a former owner that has not handed
-    /// over its copy yet.
+    /// Returns `true` if this node still holds data of `partition` for other nodes.
+    ///
+    /// This is either hints for a current or former owner, or its own undrained replica as a former owner.
     pub fn has_pending_handoff(&self, partition: PartitionId) -> bool {
         let owned = |target: &NodeId| self.cluster.map.may_have_owned(partition, *target);
         self.store.has_former_data(partition) || self.store.hint_backlogs().keys().any(owned)
     }
 
-    /// Another node asks about tenures, or to close them.
+    /// Handles a peer's request to check whether actors are still active, or to retire them.
     pub fn on_retire_actors(&mut self, from: NodeId, id: RequestId, request: &RetireActors) {
         let (reply_to, partition) = (ReplyTo { node: from, id }, request.header.partition);
         if let Err(status) = self.admit_partition(&request.header) {

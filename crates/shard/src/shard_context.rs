@@ -1,5 +1,4 @@
-//! The state that a request works with: it reads the node, writes to the shard, and leaves notices for the whole node. Also the
-//! headers of all requests and replies.
+//! The context in which a shard handles a request, and helpers that build request and reply headers.
 
 use gramme_api::{BucketDurability, GetResult};
 use gramme_base::planted;
@@ -13,6 +12,8 @@ use gramme_wire::peer::{LogPosition, ReplicaStatus, ReplyHeader, RequestHeader};
 
 use crate::store::{Ineligible, ShardStore};
 
+/// The state available while a shard handles an input: its step context, the read-only cluster state, and its
+/// store.
 pub struct ShardContext<'a> {
     pub cx: &'a mut StepContext,
     pub cluster: &'a ClusterState,
@@ -20,7 +21,8 @@ pub struct ShardContext<'a> {
 }
 
 impl ShardContext<'_> {
-    /// What a client is shown of an object that so many owners have answered with.
+    /// Builds the client-visible result of a get from the merged object and the number of `owners` that
+    /// responded.
     #[inline]
     pub fn get_result(
         &self,
@@ -35,7 +37,8 @@ impl ShardContext<'_> {
         Ok(GetResult { context: self.cx.config.signing_keys.sign(key, object.context()), object, owners })
     }
 
-    /// Whether this node may be a partition's fallback: a member that is neither an owner nor leaving.
+    /// Returns `true` if this node can be a fallback for `partition`: it is a member, not an owner, and not
+    /// leaving.
     pub fn is_fallback(&self, partition: PartitionId) -> bool {
         let (layout, local_id) = (self.cluster.map.layout(), self.cx.local_id());
         layout.is_member(local_id)
@@ -43,9 +46,12 @@ impl ShardContext<'_> {
             && !self.cluster.map.is_leaving(local_id)
     }
 
-    /// Whether this node may take part in the decision on the next layout. Other members must have answered this start, and it
-    /// must have lost no vote. A node without its votes may not even propose: it no longer knows which ballots it used, and two
-    /// layouts could be decided under one ballot. Nothing is decided where two layouts of one rank have met.
+    /// Returns `true` if this node may take part in deciding the next layout.
+    ///
+    /// Other members must have confirmed this run, and this node must not have lost any votes. A node that
+    /// lost its votes may not even propose: it no longer knows which ballots it used, so two layouts could be
+    /// decided under one ballot. It also does not vote while a peer reports a different layout with the same
+    /// ID.
     pub fn can_vote(&self) -> bool {
         let Self { cx, cluster, store } = self;
         (!store.has_lost_acceptor_state() || planted!(VoteTwice))
@@ -55,10 +61,13 @@ impl ShardContext<'_> {
                 .is_verified(cluster.map.others(cx.local_id()).collect::<Vec<_>>().into_iter())
     }
 
-    /// Records an owner's tenure from its reply, or asks for its layout if that is later. Returns whether it is.
+    /// Records the actor epoch in an owner's reply, or requests the sender's layout if it is newer.
+    ///
+    /// Returns `true` if the sender's layout is newer.
     pub fn observe_reply(&mut self, from: NodeId, partition: PartitionId, header: &ReplyHeader) -> bool {
         let has_newer_layout = self.observe_epoch(from, partition, header);
-        // After a split the reply names the tenure of one half, which must not be taken for the whole partition's.
+        // After a split, the reply carries the actor epoch of one child partition, which must not be recorded
+        // for the parent.
         if !has_newer_layout
             && from != self.cx.local_id()
             && self.cluster.map.layout().is_any_owner(partition, from)
@@ -68,7 +77,8 @@ impl ShardContext<'_> {
         has_newer_layout
     }
 
-    /// Asks the sender of a reply for its layout if that is later. Returns whether it is.
+    /// Requests the layout of a reply's sender if it has a newer partition epoch. Returns `true` in that
+    /// case.
     pub fn observe_epoch(&mut self, from: NodeId, partition: PartitionId, header: &ReplyHeader) -> bool {
         let has_newer_layout = header.epoch > self.cluster.map.epoch(partition);
         if has_newer_layout {
@@ -77,7 +87,9 @@ impl ShardContext<'_> {
         has_newer_layout
     }
 
-    /// Time that the owners' known clocks have reached, in milliseconds since 1970, if most are known.
+    /// Returns the slowest known clock among the partition's owners, as Unix time in milliseconds.
+    ///
+    /// Returns `None` unless the clocks of a majority are known.
     pub fn slowest_clock(&self, partition: PartitionId) -> Option<u64> {
         let Self { cx, cluster, .. } = self;
         if planted!(PurgeByOneClock) {
@@ -87,7 +99,7 @@ impl ShardContext<'_> {
     }
 }
 
-/// The header of a request that this node sends.
+/// Builds the header for an outgoing request about `partition`.
 pub fn request_header(cluster: &ClusterState, partition: PartitionId) -> RequestHeader {
     RequestHeader {
         epoch: cluster.map.epoch(partition),
@@ -108,8 +120,10 @@ pub(crate) fn reply_header(
     ReplyHeader { epoch, actor_epoch, disk_id, log_position, ..empty_header(status) }
 }
 
-/// The owners' tenures as far as known, for an acknowledgement. A fallback only knows when each owner started. Acknowledgements of
-/// an owner from before that start do not count together with this node's.
+/// Returns the owners' known actor epochs, for inclusion in an acknowledgment.
+///
+/// A fallback knows only each owner's boot time. An owner's acknowledgment from before that time does not
+/// count together with this node's.
 pub(crate) fn known_actor_epochs(
     cluster: &ClusterState,
     store: &ShardStore,
@@ -120,7 +134,7 @@ pub(crate) fn known_actor_epochs(
         .unwrap_or_else(|| cluster.peers.run_epochs(cluster.map.all_owners(partition)))
 }
 
-/// The status `done` if this replica's copy counts, else why it does not.
+/// Returns `done` if the local replica is quorum-eligible, and otherwise the status that gives the reason.
 pub(crate) fn status_if_eligible(
     store: &ShardStore,
     partition: PartitionId,
@@ -133,7 +147,8 @@ pub(crate) fn status_if_eligible(
     }
 }
 
-/// How durable a repaired state must be before it may be shown: as durable as its bucket wants a write.
+/// Returns the durability that a repaired object must reach before it is visible, which is the write
+/// durability of its bucket.
 pub fn repair_durability(cluster: &ClusterState, key: &Key) -> DurabilityLevel {
     match cluster.properties(key).map(|properties| properties.durability) {
         Some(BucketDurability::Buffered | BucketDurability::OneOfN) => DurabilityLevel::Written,
@@ -141,7 +156,7 @@ pub fn repair_durability(cluster: &ClusterState, key: &Key) -> DurabilityLevel {
     }
 }
 
-/// The header of a reply that says nothing about a partition.
+/// Builds a reply header that has only a status and no partition state.
 pub fn empty_header(status: ReplicaStatus) -> ReplyHeader {
     ReplyHeader {
         status,
@@ -153,7 +168,7 @@ pub fn empty_header(status: ReplicaStatus) -> ReplyHeader {
     }
 }
 
-/// Why the request failed, if the status means failure.
+/// Converts a replica status into an error, or returns `None` if the status indicates success.
 pub const fn to_replica_error(status: ReplicaStatus) -> Option<ReplicaError> {
     Some(match status {
         ReplicaStatus::DoneSynced | ReplicaStatus::DoneBuffered | ReplicaStatus::Superseded => return None,

@@ -1,7 +1,7 @@
-//! Batches in flight to the disk, and their waiters.
+//! Tracks the write batches that are in flight to the disk, and the operations waiting for them.
 //!
-//! A slow or stalled disk must not fill the memory. So the replica counts the staged batches that are not durable yet, and
-//! refuses writes beyond a bound ([`CommitTracker::is_full`]).
+//! A slow or stalled disk must not exhaust memory. The replica therefore counts the staged batches that are
+//! not durable yet, and rejects writes beyond a limit ([`CommitTracker::is_full`]).
 
 use std::collections::VecDeque;
 
@@ -17,28 +17,29 @@ struct Batch {
     sequence: BatchSeq,
     level: DurabilityLevel,
     bytes: u64,
-    /// Staging time, if a foreground request waits for it.
+    /// The time at which the batch was staged, if a foreground request is waiting for it.
     staged_at: Option<Instant>,
 }
 
+/// Tracks which of a shard's batches are durable, and the operations that are waiting for them.
 #[derive(Debug, Default)]
 pub struct CommitTracker {
-    /// The last batch handed to the disk.
+    /// The last batch submitted to the disk.
     last: BatchSeq,
     written: BatchSeq,
     synced: BatchSeq,
-    /// By sequence.
+    /// The waiters for written batches, sorted by sequence number.
     written_waiters: VecDeque<(BatchSeq, CommitWaiter)>,
     synced_waiters: VecDeque<(BatchSeq, CommitWaiter)>,
-    /// Batches that are not yet as durable as requested.
+    /// The batches that have not reached their requested durability.
     in_flight: VecDeque<Batch>,
-    /// Staging times of the foreground batches in flight.
+    /// The times at which the in-flight foreground batches were staged.
     foreground_staged_at: VecDeque<Instant>,
     bytes: u64,
 }
 
 impl CommitTracker {
-    /// Whether batch `sequence` is durable to `level`.
+    /// Returns `true` if batch `sequence` has reached the durability `level`.
     pub fn is_durable(&self, sequence: BatchSeq, level: DurabilityLevel) -> bool {
         match level {
             DurabilityLevel::Written => sequence <= self.written,
@@ -46,40 +47,47 @@ impl CommitTracker {
         }
     }
 
-    /// The last batch, and whether it is durable to `level`, with all before it.
+    /// Returns the last submitted batch, and whether it and all earlier batches have reached the durability
+    /// `level`.
     pub fn last(&self, level: DurabilityLevel) -> (BatchSeq, bool) {
         (self.last, self.is_durable(self.last, level))
     }
 
-    /// Whether too much is in flight to accept another write. `writes` and `bytes` are queued, but not staged yet.
-    /// Background work may use half of the bound.
+    /// Returns `true` if too much data is in flight to accept another write.
+    ///
+    /// `writes` and `bytes` describe the writes that are queued but not staged yet. Background work may use
+    /// only half of the limit.
     pub fn is_full(&self, limits: &Limits, priority: Priority, writes: usize, bytes: u64) -> bool {
         let divisor = if priority == Priority::Background { 2 } else { 1 };
         self.bytes + bytes >= limits.staged_bytes / divisor
             || self.in_flight.len() + writes >= limits.staged_batches / divisor as usize
     }
 
-    /// Whether the staged bytes have reached twice the bound. A small write to a key with large siblings is admitted as
-    /// small, but stages them all.
+    /// Returns `true` if the staged bytes have reached twice the limit.
+    ///
+    /// This can happen because a small write to a key with large siblings is admitted by its own size, but
+    /// stages all the siblings.
     pub const fn is_over_hard_limit(&self, limits: &Limits) -> bool {
         self.bytes >= 2 * limits.staged_bytes
     }
 
-    /// Staging time of the oldest foreground batch in flight.
+    /// Returns the time at which the oldest in-flight foreground batch was staged.
     pub(crate) fn oldest_foreground(&self) -> Option<Instant> {
         self.foreground_staged_at.front().copied()
     }
 
-    /// Number of waiters.
+    /// Returns the number of operations that are waiting for a batch to become durable.
     pub fn waiter_count(&self) -> usize {
         self.written_waiters.len() + self.synced_waiters.len()
     }
 
-    /// Bytes and batches that are staged and not durable.
+    /// Returns the total bytes and the number of batches that are staged but not durable.
     pub(crate) fn staged(&self) -> (u64, u64) {
         (self.bytes, self.in_flight.len() as u64)
     }
 
+    /// Registers `waiter` to be returned by [`Self::next_ready`] once batch `sequence` has reached the
+    /// durability `level`.
     pub fn wait(&mut self, sequence: BatchSeq, level: DurabilityLevel, waiter: CommitWaiter) {
         let waiters = match level {
             DurabilityLevel::Written => &mut self.written_waiters,
@@ -92,7 +100,9 @@ impl CommitTracker {
         waiters.insert(at, (sequence, waiter));
     }
 
-    /// Adds a batch, and returns its number. `began` is the time now if it is foreground.
+    /// Registers a new batch and returns its sequence number.
+    ///
+    /// `staged_at` is the current time for a foreground batch, and `None` otherwise.
     pub(crate) fn add(
         &mut self,
         changes: &[BatchOp],
@@ -107,8 +117,9 @@ impl CommitTracker {
         sequence
     }
 
-    /// Records which batches are durable. Reports may come out of order. Calls `ended` with the staging time of each
-    /// foreground batch that has become durable.
+    /// Records that the batches up to `written` and `synced` are durable. Reports may arrive out of order.
+    ///
+    /// Calls `on_durable` with the staging time of each foreground batch that has become durable.
     pub(crate) fn on_committed(
         &mut self,
         written: BatchSeq,
@@ -138,12 +149,16 @@ impl CommitTracker {
         );
         debug_assert!(
             self.foreground_staged_at.len() <= self.in_flight.len(),
-            "somebody waits for a batch that has ended"
+            "a foreground staging time has no in-flight batch"
         );
-        debug_assert!(!self.in_flight.is_empty() || self.bytes == 0, "{} bytes of no batch", self.bytes);
+        debug_assert!(
+            !self.in_flight.is_empty() || self.bytes == 0,
+            "{} staged bytes without in-flight batches",
+            self.bytes
+        );
     }
 
-    /// The next waiter whose batch is durable.
+    /// Removes and returns the next waiter whose batch is durable.
     pub fn next_ready(&mut self) -> Option<CommitWaiter> {
         let (written, synced) = (self.written, self.synced);
         let ready = self.written_waiters.pop_front_if(|(sequence, _)| *sequence <= written);

@@ -1,4 +1,4 @@
-//! The configuration of a replica.
+//! Replica configuration and resource limits.
 
 use std::collections::BTreeMap;
 
@@ -11,55 +11,64 @@ use gramme_ring::{Layout, NodeId, Partitioner};
 #[derive(Clone, Debug)]
 pub struct Config {
     pub node: NodeId,
-    /// The addresses of each node when the cluster was founded, and this node's present ones.
+    /// The addresses of each node when the cluster was bootstrapped, and this node's current addresses.
     pub addresses: BTreeMap<NodeId, Vec<String>>,
-    /// The layout that the cluster was founded with, or a later one. A later layout in the store takes precedence.
+    /// The cluster's initial layout, or a later one. A newer layout in the store takes precedence.
     pub layout: Layout,
     pub partitioner: Partitioner,
-    /// How many lanes share the work. Rounded down to a power of two, at most [`MAX_SHARDS`](crate::MAX_SHARDS) and the number of
-    /// partitions that the cluster was founded with.
+    /// The number of shards.
+    ///
+    /// It is rounded down to a power of two, and capped at [`MAX_SHARDS`](crate::MAX_SHARDS) and at the
+    /// cluster's initial partition count.
     pub shard_count: u8,
-    /// Keys to seal contexts.
+    /// The keys used to sign and verify client contexts.
     pub signing_keys: SigningKeys,
-    /// Limit of concurrent client requests. Further requests are refused.
+    /// The maximum number of concurrent client requests. Further requests are rejected.
     pub max_requests: usize,
-    /// Limit of data on its way to the disk. Requests beyond it are refused as busy.
+    /// The limits on memory use and pending disk writes. Requests that exceed them are rejected as
+    /// overloaded.
     pub limits: Limits,
-    /// How fast background work may go, and what it must leave to clients.
+    /// The settings of the throttle that keeps background work from slowing down client requests.
     pub background: ThrottleConfig,
-    /// Microseconds from the start of one scrub pass to the start of the next.
+    /// The interval between the starts of two full scrub passes, in microseconds.
     pub scrub_interval_us: u64,
-    /// Details that this node publishes to all nodes. The embedding program defines their format.
+    /// The metadata that this node publishes to all nodes through gossip. The embedding application defines
+    /// its format.
     pub metadata: Bytes,
-    /// Whether the store replaces one that was lost. The node's copies then do not count until it has received the layout and
-    /// all its data from other members. A node that knows no other member waits for an operator.
+    /// Whether the store replaces one that was lost.
+    ///
+    /// If so, the node's replicas do not count toward quorums until it has received the layout and all its
+    /// data from other members. A node that knows no other member waits for an operator.
     pub is_lost: bool,
 }
 
-/// How much data a replica accepts ahead of its disk, and keeps in memory.
+/// Limits on the data that a replica holds in memory or accepts before it is durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Bytes of objects that are staged and not durable.
+    /// The maximum total size of objects that are staged but not durable, in bytes.
     pub staged_bytes: u64,
-    /// Batches that are staged and not durable.
+    /// The maximum number of batches that are staged but not durable.
     pub staged_batches: usize,
-    /// Bytes of values in requests that are not answered yet.
+    /// The maximum total size of the values held by requests that have not responded yet, in bytes.
     pub in_flight_bytes: u64,
-    /// Rows that are being read, and requests that wait for a batch.
+    /// The maximum number of pending row reads plus requests waiting for a batch.
     pub pending_reads: usize,
-    /// Bytes of decoded objects that stay in memory after use.
+    /// The maximum total size of idle objects in the object cache, in bytes.
     pub cache_bytes: u64,
-    /// Bytes of hints for each node.
+    /// The maximum total size of the hints held for each target node, in bytes.
     pub hint_bytes: u64,
-    /// From this size in bytes on, a value is requested from one owner only. The others say whether they hold it.
+    /// The size in bytes above which a value is requested from only one owner. The other owners only report
+    /// whether they have it.
     pub large_value_bytes: u32,
-    /// Bytes of a hash or a set, beyond which nothing is added to it.
+    /// The size in bytes beyond which no elements can be added to a CRDT hash or set.
     pub collection_bytes: usize,
 }
 
 impl Limits {
-    /// The bounds of one of 2^`bits` lanes. Keys and requests may be spread unevenly, so it is twice the lane's part, if there are
-    /// several.
+    /// Returns the limits for one of 2^`bits` shards.
+    ///
+    /// If there are several shards, each gets twice its even share, because keys and requests may be
+    /// distributed unevenly.
     pub(crate) const fn per_shard(self, bits: u8) -> Self {
         let bits = bits.saturating_sub(1);
         Self {
@@ -72,7 +81,7 @@ impl Limits {
         }
     }
 
-    /// Bounds for a node with a few gigabytes of memory.
+    /// The default limits, for a node with a few gigabytes of memory.
     pub const DEFAULT: Self = Self {
         staged_bytes: 64 << 20,
         in_flight_bytes: 256 << 20,

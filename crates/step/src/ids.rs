@@ -1,20 +1,22 @@
-//! Numbers that must not be mixed up.
+//! Newtypes for monotonic times, request IDs and batch sequence numbers.
 
 use std::ops::Add;
 
-/// A time on the node's monotonic clock, in microseconds since some moment. Deadlines and pauses are counted on it.
+/// A time on the node's monotonic clock, in microseconds since an arbitrary origin.
+///
+/// All deadlines and intervals use this clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Instant(pub u64);
 
 impl Instant {
-    /// Microseconds since an earlier time. 0 if that is later.
+    /// Returns the microseconds elapsed since `earlier`, or 0 if `earlier` is later than `self`.
     #[must_use]
     pub const fn since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
 }
 
-/// The time so many microseconds later.
+/// Adds a number of microseconds, saturating on overflow.
 impl Add<u64> for Instant {
     type Output = Self;
 
@@ -23,10 +25,10 @@ impl Add<u64> for Instant {
     }
 }
 
-/// The number of a request between nodes, and of its reply. The sender chooses it.
+/// The ID of a request between nodes, which its reply repeats. The sender chooses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RequestId(pub u64);
 
-/// The number of a batch of changes. The first one of a start has 1, and there is no gap.
+/// The sequence number of a write batch. Each run numbers a shard's batches consecutively from 1.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BatchSeq(pub u64);

@@ -1,4 +1,5 @@
-//! A replica's inputs and effects: plain data, so that a run can be recorded and replayed.
+//! The inputs and effects of the replica state machine. They are plain data, so that a run can be recorded
+//! and replayed.
 
 use std::collections::BTreeMap;
 use std::hash::Hash;
@@ -14,33 +15,33 @@ use gramme_wire::peer::{DiskPressure, Priority};
 use crate::ids::{BatchSeq, Instant, RequestId};
 use gramme_api::{ClientRequest, HashedKey, HostStatus, Response, origin_partition};
 
-/// The time of an input, in microseconds.
+/// The monotonic and wall clock times at which an input is handled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
-    /// Never goes back. Deadlines are counted on it.
+    /// The monotonic time, which never goes backward and is used for all deadlines.
     pub monotonic: Instant,
-    /// Since 1970. May jump either way, so no deadline is counted on it.
+    /// The Unix time in microseconds. It may jump in either direction, so it is never used for deadlines.
     pub wall_clock_us: u64,
 }
 
-/// Names a client's request until it is answered; chosen by the driver.
+/// The ID of a client request, chosen by the driver and valid until the response is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClientRequestId(pub u64);
 
-/// An event: the input of a step.
+/// An event that the driver passes to the replica state machine in one step.
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// A client's request.
+    /// A request from a client.
     Client {
-        /// Names the request in its one reply.
+        /// The ID that identifies the request in its single reply.
         request_id: ClientRequestId,
         request: ClientRequest,
     },
     /// A message from another node.
     Message {
-        /// The sender, as its certificate says.
+        /// The sender, as authenticated by its certificate.
         from: NodeId,
-        /// The number of the request that this message is, or answers.
+        /// The ID of this request, or of the request that this message replies to.
         id: RequestId,
         message: PeerMessage,
     },
@@ -48,203 +49,211 @@ pub enum Input {
     Undelivered {
         to: NodeId,
         id: RequestId,
-        /// Whether there is a connection, but with too much waiting on it.
+        /// Whether the node is connected but its send queue is full.
         busy: bool,
     },
-    /// There is a connection to this node.
+    /// A connection to the given peer was established.
     PeerUp(NodeId),
-    /// This node has been silent for a while, though its connection still stands. Others are asked first.
+    /// The given peer has been unresponsive for a while, although it is still connected. Other nodes are
+    /// preferred for requests.
     PeerSuspect(NodeId),
-    /// The connection to this node is gone. Its open requests may or may not have been done.
+    /// The connection to the given peer was lost. Pending requests to the peer may or may not have been
+    /// executed.
     PeerDown(NodeId),
-    /// A row has been read.
+    /// A row read that was requested by [`Effect::Load`] has finished.
     Loaded {
         load: u64,
-        /// The stored object, if there is one. A failure never reads as an absent object.
+        /// The stored object, if there is one. A read error is never reported as a missing object.
         result: Result<Option<Bytes>, LoadFailed>,
     },
-    /// A page of rows has been read.
+    /// A scan that was requested by [`Effect::Scan`] has finished.
     Scanned {
         scan: u64,
-        /// A failure never reads as an empty page.
+        /// The page of rows. A read error is never reported as an empty page.
         result: Result<ScanPage, LoadFailed>,
     },
-    /// All batches up to these have become durable.
+    /// All batches up to the given sequence numbers have become durable.
     Committed {
-        /// The last batch that survives the end of the process.
+        /// The last batch that would survive a process crash.
         written: BatchSeq,
-        /// The last batch that survives a loss of power.
+        /// The last batch that would survive a power failure.
         synced: BatchSeq,
-        /// How many batches of all lanes survive it, since this start.
+        /// The number of batches from all shards that have been synced during this run.
         log: u64,
     },
-    /// A batch was not committed, or its fate is unknown.
+    /// A batch failed to commit, or its outcome is unknown.
     CommitFailed,
-    /// What the disk has room for.
+    /// The level of free disk space has changed.
     DiskPressure(DiskPressure),
-    /// A change of the machine that only matters to its operator.
+    /// The status of the host machine has changed. It is only reported to operators.
     HostStatus(HostStatus),
-    /// The time asked for by [`Effect::SetTimer`] has come.
+    /// The time requested by [`Effect::SetTimer`] has been reached.
     Timer,
-    /// What another lane has learned, for the whole node.
+    /// A shard reported an event that needs a global step.
     ShardEvent(ShardEvent),
 }
 
-/// What a lane learns for the whole node.
+/// An event that one shard observes and that must be handled in a global step.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ShardEvent {
-    /// A node has a later layout.
+    /// The given node has a newer layout, which must be requested.
     RequestLayout(NodeId),
-    /// A node has an earlier layout.
+    /// The given node has an older layout and must be sent the current one.
     SendLayout(NodeId),
-    /// A node has answered that did not pass for alive.
+    /// The given node responded although it was not considered alive.
     PeerResponded(NodeId),
-    /// All hints that a lane kept for a node at one time have been delivered.
+    /// A shard has delivered all hints that it held for the given node at the start of a handoff pass.
     HintsDelivered(NodeId),
-    /// The puts that a node's question for progress waits for have ended in one lane.
+    /// In one shard, the puts that a node's progress request is waiting for have finished.
     PutsEnded(NodeId, RequestId),
-    /// The next layout was decided: the step to it.
+    /// Paxos decided the delta that leads to the next layout.
     Decided(LayoutDelta),
 }
 
-/// A row could not be read.
+/// Error returned if a row or page could not be read from storage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LoadFailed;
 
-/// Which rows to go through.
+/// The set of rows that a scan reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ScanRange {
-    /// The rows of a hash whose keys begin with that of `prefix`.
+    /// The rows of one key group that have the hash of `prefix` and whose keys start with its key.
     Group { prefix: Box<HashedKey>, is_reversed: bool },
-    /// The data of a partition between two hashes.
+    /// The rows of a partition in an inclusive hash range.
     Range {
         partition: PartitionId,
-        /// The first hash.
+        /// The first hash, inclusive.
         first: u64,
-        /// The last hash, included.
+        /// The last hash, inclusive.
         last: u64,
     },
-    /// The hints for this node in a part of the ring. The places found do not say their partitions.
+    /// The hints for the given target node in one range of the ring. The partitions in the returned keys are
+    /// not valid.
     Hints(NodeId, PartitionId),
 }
 
-/// Rows in the order of their places.
+/// One page of scanned rows, in hashed key order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScanPage {
     pub rows: Vec<(HashedKey, Bytes)>,
-    /// The last row that was looked at, whether it still exists or not, if there are more after it.
+    /// The key to resume after, if more rows follow. This is the last row that was examined, whether or not
+    /// it still exists.
     pub next: Option<HashedKey>,
 }
 
-/// An action for the driver.
+/// An action that the replica state machine requests from the driver.
 #[derive(Clone, Debug)]
 pub enum Effect {
-    /// Send a message. If there is no connection, say so with [`Input::Undelivered`].
+    /// Send a message to a peer. If there is no connection, report [`Input::Undelivered`].
     Send {
         to: NodeId,
-        /// The number of the request that this message is, or answers.
+        /// The ID of this request, or of the request that this message replies to.
         id: RequestId,
-        /// Time to live of the message, in microseconds. 0 for no limit.
+        /// The time to live of the message in microseconds, or 0 for no limit.
         ttl_us: u64,
         message: PeerMessage,
     },
-    /// Answer a client.
+    /// Send a response to a client.
     Reply { request_id: ClientRequestId, response: Response },
     /// Read a row, as of the last committed batch.
     Load {
-        /// Comes back in [`Input::Loaded`].
+        /// The ID to return in [`Input::Loaded`].
         load: u64,
         hashed_key: HashedKey,
     },
-    /// Read rows in the order of their places, as of the last committed batch.
+    /// Read a page of rows in hashed key order, as of the last committed batch.
     Scan {
-        /// Comes back in [`Input::Scanned`].
+        /// The ID to return in [`Input::Scanned`].
         scan: u64,
         rows: ScanRange,
-        /// Only rows after this one.
+        /// The key after which the scan starts.
         after: Option<HashedKey>,
         limit: usize,
     },
-    /// Commit changes together. Each lane's numbers count up from 1 without a gap.
+    /// Commit a batch of changes atomically. Each shard numbers its batches consecutively from 1.
     Commit {
-        /// The lane that counts the batch, and is told when it is durable.
+        /// The shard that numbered the batch and must be notified when it is durable.
         shard: usize,
         sequence: BatchSeq,
         changes: Vec<BatchOp>,
-        /// Whether the batch must survive a loss of power.
+        /// Whether the batch must be synced, so that it survives a power failure.
         sync: bool,
-        /// Foreground if a request waits for the batch.
+        /// The batch's priority, which is foreground if a request is waiting for it.
         priority: Priority,
     },
-    /// Hand this to another lane. It may take a while.
+    /// Pass an input to another shard. Delivery may be delayed.
     ForwardToShard { shard: usize, input: Box<Input> },
-    /// The addresses of a node, perhaps this one, as it has published them last.
+    /// Report the latest published addresses of a node, which may be this node.
     Addresses {
         node: NodeId,
-        /// The node can be reached at any of these.
+        /// The addresses, any of which can be used to reach the node.
         addresses: Vec<String>,
     },
-    /// All users of the cluster, at the start and whenever they change.
+    /// Update the cluster's user accounts. Emitted at startup and whenever they change.
     Users(Users),
-    /// Rows of this partition are missing, and the store has not noticed. Check the whole store for damage, and restart.
+    /// Check the whole store for corruption and restart, because rows of this partition are missing and the
+    /// store has not detected it.
     Corruption(PartitionId),
-    /// Call with [`Input::Timer`] at this monotonic time. Replaces the time asked for before.
+    /// Deliver [`Input::Timer`] at this monotonic time. Replaces any previously requested time.
     SetTimer(Instant),
-    /// This node was removed from the cluster, which refuses it from now on. The process ends.
+    /// Exit the process, because this node was removed and the cluster now rejects it.
     Removed {
-        /// Whether the node was given up. It has then handed nothing over, and may hold data that no other node has.
+        /// Whether the node was force-removed. If so, it has not transferred its data and may hold data that
+        /// no other node has.
         is_force_removed: bool,
     },
-    /// Another node has a layout that cannot follow from ours, nor ours from that one. It was not adopted. Two clusters with the
-    /// same identity have met: an operator must look.
+    /// Report a split brain, which an operator must resolve.
+    ///
+    /// Another node has a layout that neither follows from nor precedes the local one, so two clusters share
+    /// the same identity. The layout was not adopted.
     SplitBrain,
-    /// The replica cannot go on, and the process must end. Unanswered requests have an unknown outcome.
+    /// Exit the process because of an unrecoverable error. The outcome of pending requests is unknown.
     Fatal(&'static str),
 }
 
-/// One change of a batch.
+/// One change in a write batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BatchOp {
-    /// The new object of a key.
+    /// Stores the new object of a key.
     Object {
         hashed_key: HashedKey,
-        /// What the object adds to its leaf.
+        /// The object's contribution to its Merkle leaf.
         digest: Digest,
-        /// The object in its stored form.
+        /// The encoded object.
         object: Bytes,
     },
-    /// A key's row is deleted.
+    /// Deletes the row of a key.
     Removed { hashed_key: HashedKey },
-    /// The new content of a leaf of a partition's hash tree.
+    /// Stores the new value of a leaf of a partition's Merkle tree.
     Leaf {
-        /// The partition that the leaf was made in: this one, or one that was split since.
+        /// The partition in which the leaf was created, which may since have been split.
         partition: PartitionId,
-        /// The leaf's number in that partition.
+        /// The index of the leaf in that partition.
         number: u32,
         leaf: Leaf,
     },
-    /// A partition's whole record.
+    /// Stores the full metadata record of a partition.
     Partition {
         partition: PartitionId,
-        /// The sum over all its keys.
+        /// The key count and digest sum of the whole partition.
         total: Leaf,
         record: Bytes,
     },
-    /// An addition to a partition's record.
+    /// Appends a delta to the metadata record of a partition.
     Delta {
         partition: PartitionId,
-        /// The sum over all its keys.
+        /// The key count and digest sum of the whole partition.
         total: Leaf,
         delta: Bytes,
     },
-    /// One of the node's small records.
+    /// Stores a node-level metadata record.
     Meta { name: Bytes, value: Bytes },
-    /// A partition was split. Its record and notes are deleted, as its halves have records of their own.
+    /// Deletes the record and deltas of a partition that was split. Its halves have their own records.
     Split { partition: PartitionId },
 }
 
 impl BatchOp {
-    /// About how many bytes it keeps in memory.
+    /// Returns the approximate memory used by this change, in bytes.
     #[must_use]
     pub fn size(&self) -> u64 {
         let bytes = match self {
@@ -259,38 +268,42 @@ impl BatchOp {
     }
 }
 
-/// What a replica had committed before it started.
+/// The committed state that a replica loads from storage at startup.
 #[derive(Clone, Debug, Default)]
 pub struct StoredState {
-    /// The number of the last batch found in the log, counted from the log's very first.
+    /// The sequence number of the last batch in the log, counted from the creation of the log.
     pub position: u64,
     pub partitions: BTreeMap<PartitionId, StoredPartition>,
-    /// The node's small records.
+    /// The node-level metadata records, by name.
     pub meta: BTreeMap<Bytes, Bytes>,
-    /// The sum over the hints that were found for each node in each sixteenth of the ring ([`ring_slice`](gramme_api::ring_slice)). `None` if they were not counted, as
-    /// none is missing.
+    /// The count and digest sum of the hints found for each node in each sixteenth of the ring
+    /// ([`ring_slice`](gramme_api::ring_slice)).
+    ///
+    /// `None` if the hints were not counted because none are missing.
     pub hints: Option<BTreeMap<(NodeId, u8), Leaf>>,
-    /// Whether the last batches or records may be missing.
+    /// Whether the most recent batches or records may be missing.
     pub is_lost: bool,
 }
 
-/// One partition's record, with its additions.
+/// The stored metadata of one partition: its record, deltas and Merkle leaves.
 #[derive(Clone, Debug, Default)]
 pub struct StoredPartition {
-    /// The sum over all its keys.
+    /// The key count and digest sum of the whole partition.
     pub total: Leaf,
-    /// The last whole record.
+    /// The most recent full record.
     pub record: Bytes,
-    /// What was added since. Some notes may be older than the record.
+    /// The deltas to apply to the record. Some may be older than the record.
     pub deltas: Vec<Bytes>,
-    /// The leaves that were made in this partition and are not empty, by number, even if it was split since.
+    /// The non-empty Merkle leaves that were created in this partition, by index, even if the partition has
+    /// since been split.
     pub leaves: BTreeMap<u32, Leaf>,
-    /// Whether objects or the record are missing. The total and the leaves are those of what is left.
+    /// Whether objects or the record are missing. If so, `total` and `leaves` describe only the remaining
+    /// objects.
     pub is_corrupt: bool,
 }
 
 impl StoredState {
-    /// The leaves of a partition, numbered as in its tree of 2^`bits` leaves.
+    /// Returns the stored Merkle leaves of `partition`, indexed as in its tree of 2^`bits` leaves.
     pub fn leaves(&self, partition: PartitionId, bits: u8) -> impl Iterator<Item = (u32, Leaf)> {
         let (origin, first) = origin_partition(partition, bits);
         let leaves = self

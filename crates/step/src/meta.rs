@@ -1,12 +1,12 @@
-//! The node's own small records: how each kind is named, and how its bytes begin.
+//! The names and encoding of node-level metadata records.
 //!
 //! ```text
-//! name   that of the kind, then what the record is about if the kind has several
-//! value  u8 format (none if it is 0) | the value
+//! name   the kind's name, followed by the record's subject if the kind has several records
+//! value  u8 format (omitted if it is 0) | the value
 //! ```
 //!
-//! These bytes are on disks. A new field goes at the end, behind the semicolon of the value's `structs!` table. For any other
-//! change, give the value the next format, and still read the old one.
+//! This is an on-disk format. Add a new field at the end, after the semicolon in the value's `structs!`
+//! table. For any other change, increment the value's format number and keep reading the old format.
 
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
@@ -16,10 +16,10 @@ use gramme_base::{Codec, DecodeError};
 
 use crate::io::BatchOp;
 
-/// All small records, by their names.
+/// All node-level metadata records, by name.
 pub type MetaRecords = BTreeMap<Bytes, Bytes>;
 
-/// A kind of record.
+/// A kind of node-level metadata record, defined by its name, format number and value type.
 pub struct RecordKind<T> {
     name: &'static str,
     format: u8,
@@ -27,34 +27,36 @@ pub struct RecordKind<T> {
 }
 
 impl<T: Codec> RecordKind<T> {
+    /// Defines a record kind. If `format` is 0, values are stored without a format byte.
     pub const fn new(name: &'static str, format: u8) -> Self {
         Self { name, format, value: PhantomData }
     }
 
-    /// The row of the only record of this kind.
+    /// Returns the row that stores `value` as the only record of this kind.
     pub fn row(&self, value: &T) -> BatchOp {
         BatchOp::Meta { name: Bytes::from_static(self.name.as_bytes()), value: self.encode(value) }
     }
 
-    /// The row of the record that is about `of`.
+    /// Returns the row that stores `value` as this kind's record for `subject`.
     pub fn keyed_row(&self, subject: &impl Codec, value: &T) -> BatchOp {
         let mut name = self.name.as_bytes().to_vec();
         subject.encode_to(&mut name);
         BatchOp::Meta { name: name.into(), value: self.encode(value) }
     }
 
+    /// Encodes `value`, prefixed with the format byte unless the format is 0.
     pub fn encode(&self, value: &T) -> Bytes {
         let mut bytes = Vec::from_iter((self.format > 0).then_some(self.format));
         value.encode_to(&mut bytes);
         bytes.into()
     }
 
-    /// The only record of this kind, if it was stored.
+    /// Loads the only record of this kind, or returns `None` if it was never stored.
     pub fn find(&self, meta: &MetaRecords) -> Result<Option<T>, DecodeError> {
         meta.get(self.name.as_bytes()).map(|value| self.decode(value.clone())).transpose()
     }
 
-    /// All records of this kind, with what each is about.
+    /// Loads all records of this kind, each with its subject.
     pub fn all<Of: Codec>(&self, meta: &MetaRecords) -> Result<Vec<(Of, T)>, DecodeError> {
         let rows = meta.iter().filter(|(name, _)| name.starts_with(self.name.as_bytes()));
         rows.map(|(name, value)| {
@@ -63,6 +65,7 @@ impl<T: Codec> RecordKind<T> {
         .collect()
     }
 
+    /// Decodes a record's value. Fails if the value is malformed or has a different format number.
     pub fn decode(&self, mut value: Bytes) -> Result<T, DecodeError> {
         match self.format {
             0 => T::decode_exact(value),
@@ -83,15 +86,16 @@ pub fn check_golden<T: Codec + PartialEq + std::fmt::Debug>(
     value: &T,
     golden: &str,
 ) {
-    let BatchOp::Meta { name, value: bytes } = row else { panic!("a small record") };
+    let BatchOp::Meta { name, value: bytes } = row else { panic!("a metadata record") };
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let line = format!("{} {}\n", hex(&name), hex(&bytes));
     assert!(
         line == golden,
-        "these bytes are on disks: add a format, and read this one too. It is now\n{line}"
+        "the on-disk encoding changed; add a new format and keep reading the old one. The encoding is \
+         now\n{line}"
     );
     assert_eq!(kind.decode(bytes.clone()).as_ref(), Ok(value));
     for end in 0..bytes.len() {
-        assert!(kind.decode(bytes.slice(..end)).is_err(), "cut at {end}");
+        assert!(kind.decode(bytes.slice(..end)).is_err(), "truncated at {end}");
     }
 }

@@ -1,4 +1,4 @@
-//! The shard's interface: operations, their waiters, and the reports of finished work.
+//! The interface types of the shard store: key operations, their waiters, and completions.
 
 use std::sync::Arc;
 
@@ -19,35 +19,36 @@ use smallvec::SmallVec;
 use crate::ids::{BatchSeq, RequestId};
 use crate::io::{LoadFailed, ScanPage, ScanRange};
 
-/// How durable a batch must be before it is acknowledged or shown.
+/// The durability that a batch must reach before it is acknowledged or becomes visible to reads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DurabilityLevel {
-    /// It survives the end of the process.
+    /// The batch survives a process crash.
     #[default]
     Written,
-    /// It survives a loss of power.
+    /// The batch survives a power failure.
     Synced,
 }
 
-/// A key's newest state. Cheap to clone.
+/// The newest state of a key in the object cache. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct CachedObject {
     pub object: Arc<Object>,
-    /// The stored form of `object`; empty if nothing is stored.
+    /// The encoded form of `object`, or empty if the key has no row.
     pub stored: Bytes,
-    /// The object's digest in its leaf, if computed.
+    /// The object's contribution to its Merkle leaf, if it has been computed.
     pub digest: Option<Digest>,
-    /// The last batch that changed the key, and how durable that must be before the state may be shown.
+    /// The last batch that changed the key, and the durability that it must reach before this state is
+    /// visible.
     pub staged: Option<(BatchSeq, DurabilityLevel)>,
 }
 
 impl CachedObject {
-    /// The key's digest in its leaf, or in the sum of its target's hints.
+    /// Returns the object's digest, as added to its Merkle leaf or to its target's hint totals.
     pub(crate) fn digest(&self, key: &Key) -> Digest {
         self.digest.unwrap_or_else(|| digest_of(key, &self.object))
     }
 
-    /// Digest and size of the state's row, if there is one.
+    /// Returns the digest and size of the key's row, or an empty summary if there is no row.
     pub fn row_summary(&self, key: &Key) -> RowSummary {
         match self.stored.is_empty() {
             true => RowSummary::default(),
@@ -55,47 +56,49 @@ impl CachedObject {
         }
     }
 
-    /// A state for readers that is not stored in this form.
+    /// Wraps an object that is returned to readers but is not stored in this form.
     pub fn from_object(object: Object) -> Self {
         let stored = if object.is_empty() { Bytes::new() } else { object.encode().into() };
         Self { object: Arc::new(object), stored, digest: None, staged: None }
     }
 }
 
-/// The node that waits for an answer, perhaps this one, and the number of its request.
+/// The destination of a reply: the requesting node, which may be this node, and its request ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplyTo {
     pub node: NodeId,
     pub id: RequestId,
 }
 
-/// A coordinator that waits for a read.
+/// A coordinator's read request that is waiting for the store.
 #[derive(Clone, Debug)]
 pub struct ReadWaiter {
     pub reply_to: ReplyTo,
-    /// Size in bytes above which values may be left out. 0 if none may.
+    /// The size in bytes above which values may be omitted, or 0 to omit none.
     pub omit_above_bytes: u32,
-    /// What it asks for beyond the object.
+    /// The additional information that the coordinator requested along with the object.
     pub extras: Option<Box<ReadExtras>>,
 }
 
-/// A key's state at one moment. Versions seen later are not in it.
+/// A point-in-time snapshot of a key's state. It does not include versions that are seen later.
 #[derive(Clone, Debug)]
 pub struct ObjectSnapshot {
     pub object: Arc<Object>,
-    /// The stored form of `object`; empty if nothing is stored.
+    /// The encoded form of `object`, or empty if the key has no row.
     pub stored: Bytes,
-    /// The answer to what was asked beyond the object.
+    /// The additional information that the reader requested along with the object.
     pub extras: Option<Box<ReadReplyExtras>>,
 }
 
 impl ObjectSnapshot {
+    /// Creates a snapshot of a cached object, without extras.
     pub fn from_cached(cached: CachedObject) -> Self {
         let CachedObject { object, stored, .. } = cached;
         Self { object, stored, extras: None }
     }
 
-    /// Leaves out values of more than `limit` bytes, and notes that. Returns how many.
+    /// Omits the values that are larger than `limit` bytes, and lists them in the extras. Returns the number
+    /// omitted.
     pub fn omit_large_values(&mut self, limit: usize) -> u64 {
         if self.stored.len() <= limit {
             return 0;
@@ -120,45 +123,45 @@ impl ObjectSnapshot {
     }
 }
 
-/// Who waits for a write.
+/// The requester to notify when a write is durable or has failed.
 #[derive(Clone, Debug)]
 pub enum WriteWaiter {
-    /// A coordinator. `dot` is its new version, if it brings one.
+    /// A coordinator's write or a repair. `dot` is the new version, or `None` for a repair.
     Peer {
         reply_to: ReplyTo,
         partition: PartitionId,
         position: ReplicaPosition,
         dot: Option<Dot>,
     },
-    /// Another node, which delivers a hint.
+    /// A peer that is delivering a hint.
     Hint {
         reply_to: ReplyTo,
         partition: PartitionId,
     },
-    /// A task of an exchange, and its peer.
+    /// An anti-entropy leaf comparison, identified by its ID and peer.
     Exchange(u64, NodeId),
-    /// A replica that compares the shared partitions. `reply` is as of its request.
+    /// A peer that is comparing Merkle roots. `reply` reflects the state at the time of its request.
     Roots {
         reply_to: ReplyTo,
         reply: Box<RootsReply>,
     },
-    /// A replica that wants tenures closed.
+    /// A peer that requested actor retirement.
     RetireActors {
         reply_to: ReplyTo,
         partition: PartitionId,
     },
-    /// A record of bucket properties.
+    /// A bucket properties record, identified by its scope and precedence.
     Properties(Scope, (u64, u64)),
-    /// A layout.
+    /// A newly adopted layout that is being persisted.
     Layout(LayoutId),
-    /// This node's vote on the next layout.
+    /// This node's Paxos vote on the next layout.
     Vote,
-    /// A node that asks for this node's progress with moving partitions.
+    /// A node that requested this node's transfer progress.
     Progress {
         reply_to: ReplyTo,
         progress: Box<Progress>,
     },
-    /// A node whose copy of a partition this one takes over.
+    /// A node whose replica of a partition is being drained to this node.
     Drain {
         reply_to: ReplyTo,
         partition: PartitionId,
@@ -166,63 +169,63 @@ pub enum WriteWaiter {
     None,
 }
 
-/// Rows in one page of a listing.
+/// The number of rows in one page of a key listing.
 pub const PAGE_ROWS: usize = 1_000;
-/// Rows that are read at once for anything else.
+/// The number of rows per page for scans other than key listings and range reads.
 pub(crate) const SCAN_BATCH_ROWS: usize = 128;
 
-/// Who waits for a scan.
+/// The requester that is waiting for a page of scanned rows.
 #[derive(Clone, Debug)]
 pub enum ScanWaiter {
-    /// A coordinator.
+    /// A coordinator's key listing.
     ListKeys(Box<KeyScan>),
-    /// A coordinator that reads a page of a group.
+    /// A coordinator's range read on a key group.
     RangeRead(Box<RangeReadScan>),
-    /// A run of handoff, which delivers the hints for this node.
+    /// A hinted handoff pass, identified by its ID and target node.
     Handoff(u64, NodeId),
-    /// A leaf that an exchange compares, and its peer.
+    /// An anti-entropy leaf comparison, identified by its ID and peer.
     Leaf(u64, NodeId),
-    /// The scrub, with the number of its read.
+    /// The scrub, with the ID of its cursor.
     Scrub(u64),
-    /// A partition that is being dropped.
+    /// The deletion of a partition that is being dropped.
     Dropping(PartitionId),
-    /// A node that compares.
+    /// A peer's request to compare a hash range.
     CompareRange(Box<CompareScan>),
 }
 
-/// A page of keys that a coordinator asks for.
+/// A coordinator's pending request for a page of a key listing.
 #[derive(Clone, Debug)]
 pub struct KeyScan {
     pub reply_to: ReplyTo,
     pub partition: PartitionId,
     pub bucket_type: String,
-    /// `None` for all buckets of the type.
+    /// The bucket to list, or `None` for all buckets of the type.
     pub bucket: Option<Bytes>,
 }
 
-/// Rows of a group that a coordinator asks for.
+/// A coordinator's pending range read on a key group.
 #[derive(Clone, Debug)]
 pub struct RangeReadScan {
     pub reply_to: ReplyTo,
     pub header: RequestHeader,
     pub prefix: HashedKey,
     pub key_range: KeyRange,
-    /// The spaces that are still to be read: an owner's data, or a fallback's hints for each node.
+    /// The namespaces that remain to be read: an owner's data, or a fallback's hints for each target node.
     pub namespaces: Vec<Namespace>,
     pub rows: RangeRows,
 }
 
-/// A comparison that another node asks for.
+/// A peer's pending request to compare a hash range for anti-entropy.
 #[derive(Clone, Debug)]
 pub struct CompareScan {
     pub reply_to: ReplyTo,
     pub partition: PartitionId,
     pub last: ScanBound,
-    /// The caller's keys, with their clocks' digests.
+    /// The peer's keys, each with the digest of its versions.
     pub keys: Vec<(Key, u128)>,
 }
 
-/// A write's recipient, its required durability, and whether it is foreground work.
+/// The options for a write: the waiter to notify, the required durability and the priority.
 #[derive(Clone, Debug)]
 pub struct WriteOptions {
     pub writer: WriteWaiter,
@@ -230,65 +233,67 @@ pub struct WriteOptions {
     pub priority: Priority,
 }
 
-/// A row's digest and size in the sums of its partition or hints. Empty if there is no row.
+/// The digest and size that a row contributes to its partition's or hints' totals. Empty if there is no row.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RowSummary {
-    /// Its part of the leaf.
+    /// The row's contribution to its Merkle leaf.
     pub digest: Option<Digest>,
     pub bytes: u64,
 }
 
-/// Dots that are new to a partition: usually one.
+/// The dots that a write adds to a partition's seen-set. There is usually only one.
 pub type NewDots = SmallVec<[Dot; 1]>;
 
-/// A key's new state, to be staged in place of an old one.
+/// A key's new state, ready to be staged in place of its old state.
 #[derive(Debug)]
 pub struct StagedUpdate<'a> {
     pub old: &'a CachedObject,
     pub object: Arc<Object>,
-    /// Its stored form.
+    /// The encoded form of `object`.
     pub stored: Bytes,
-    /// Dots that are new to the partition.
+    /// The dots that this update adds to the partition's seen-set.
     pub new_dots: NewDots,
     pub level: DurabilityLevel,
     pub priority: Priority,
 }
 
-/// A state to merge.
+/// An object received from another replica, to be merged into the local state.
 #[derive(Clone, Debug)]
 pub struct IncomingObject {
     pub object: Object,
-    /// Its stored form.
+    /// The encoded form of `object`.
     pub stored: Bytes,
 }
 
-/// An operation on a key's object, done once the object is loaded.
+/// An operation on a key's object, which runs once the object is loaded.
 #[derive(Debug)]
 pub enum KeyOp {
-    /// Tell the reader the state.
+    /// Return the key's state to a reader.
     Read(ReadWaiter),
-    /// Add the state to a read of several hints.
+    /// Merge the key's state into a read of several hints.
     ReadHint(u64),
-    /// Merge another state, and tell the writer when it is durable to the level.
+    /// Merge an incoming object, and notify the writer once the result has the requested durability.
     Merge { incoming: Box<IncomingObject>, write_options: WriteOptions },
     /// Report the key as loaded, for a put that this node coordinates.
     Coordinate(RequestId),
-    /// Drop a hint that was delivered, if it has not changed since.
+    /// Delete a delivered hint, unless it has changed since it was sent.
     DeleteHint(Bytes),
-    /// Drop these versions, which another replica has seen replaced, and tell the writer.
+    /// Drop the versions that another replica has seen superseded, and notify the writer.
     DropSuperseded(Vec<Dot>, WriteWaiter),
-    /// Forget what every owner has seen replaced. Given in a last-write-wins bucket: the time up to which all writes reached
-    /// an owner, in milliseconds since 1970.
+    /// Garbage-collect the tombstones and context that every owner has seen.
+    ///
+    /// For a last-write-wins bucket, the value is the time before which all writes have reached an owner, as
+    /// Unix time in milliseconds.
     Gc(Option<u64>),
-    /// Drop values that have expired by this time, in milliseconds since 1970. `is_lww` says whether the bucket shows the
-    /// last writer.
+    /// Purge the values that have expired by `millis` (Unix time in milliseconds). `is_lww` is set for a
+    /// last-write-wins bucket.
     Purge { millis: u64, is_lww: bool },
     /// Delete a row of a partition that is being dropped.
     Drop,
 }
 
 impl KeyOp {
-    /// Whether a request waits for it.
+    /// Returns `true` if a foreground request is waiting for this operation.
     pub const fn is_foreground(&self) -> bool {
         match self {
             Self::Read(_) | Self::ReadHint(_) | Self::Coordinate(_) => true,
@@ -301,7 +306,9 @@ impl KeyOp {
         }
     }
 
-    /// The bytes that the operation keeps in memory while it waits. With at least one, it counts as a batch to come.
+    /// Returns the number of bytes that the operation holds in memory while it is queued.
+    ///
+    /// A nonzero result also marks the operation as one that will commit a batch.
     pub fn bytes(&self) -> u64 {
         match self {
             Self::Merge { incoming, .. } => incoming.stored.len() as u64,
@@ -313,7 +320,7 @@ impl KeyOp {
 }
 
 impl ScanWaiter {
-    /// How many rows it wants at once.
+    /// Returns the maximum number of rows per page for this scan.
     pub const fn row_limit(&self) -> usize {
         match self {
             Self::ListKeys(_) => PAGE_ROWS,
@@ -323,42 +330,43 @@ impl ScanWaiter {
     }
 }
 
-/// Who waits for a batch to be durable.
+/// An operation that is waiting for a batch to become durable.
 #[derive(Debug)]
 pub enum CommitWaiter {
     Read(ReadWaiter, HashedKey, ObjectSnapshot),
     ReadHint(u64, CachedObject),
     Write(WriteWaiter, ReplicaStatus, Superseded),
-    /// A key that may leave the overlay then, if nothing was staged since.
+    /// A cache entry that becomes evictable, unless a later batch was staged for its key.
     CacheEntry(HashedKey, BatchSeq),
-    /// A scan whose rows include staged ones.
+    /// A scan that must include the staged rows.
     Scan(u64, ScanRange, Option<HashedKey>, usize),
 }
 
-/// The refused versions of a write.
+/// The versions of a write that were rejected because they are already superseded.
 #[derive(Clone, Debug, Default)]
 pub struct Superseded {
-    /// Versions that were seen here and replaced.
+    /// The versions that this replica had already seen and superseded.
     pub dots: Vec<Dot>,
-    /// The state that replaced them, in its stored form. A replica that ends those versions must have it.
+    /// The encoded object that superseded the versions. A replica must merge it before dropping them.
     pub object: Bytes,
 }
 
-/// What the shard reports as done.
+/// A finished operation reported by the shard store.
 #[derive(Debug)]
 pub enum Completion {
-    /// The key of a put is loaded, or cannot be read.
+    /// Loading the key for a put succeeded or failed.
     Loaded { put: RequestId, result: Result<(), LoadFailed> },
-    /// The result of a read. A crash cannot undo it.
+    /// A read has finished. A crash cannot undo the returned state.
     Read { reader: ReadWaiter, hashed_key: HashedKey, result: Result<ObjectSnapshot, LoadFailed> },
-    /// A write is as durable as requested, or was not done. `covered` names its versions that were replaced already.
+    /// A write reached the requested durability or failed. `superseded` lists its versions that were already
+    /// superseded.
     Written { writer: WriteWaiter, status: ReplicaStatus, superseded: Superseded },
-    /// A page has been read.
+    /// A page of rows has been scanned.
     Scanned { scanner: ScanWaiter, result: Result<ScanPage, LoadFailed> },
 }
 
 impl Completion {
-    /// The partition, if the report goes to a node.
+    /// Returns the partition that this completion concerns, if it produces a reply to a replica request.
     pub const fn partition(&self) -> Option<PartitionId> {
         match self {
             Self::Read { hashed_key, .. } => Some(hashed_key.partition),
@@ -375,7 +383,7 @@ impl Completion {
     }
 }
 
-/// The reply to a write that is durable to this level.
+/// Returns the success status for a write that has reached the durability `level`.
 pub const fn done_status(level: DurabilityLevel) -> ReplicaStatus {
     match level {
         DurabilityLevel::Written => ReplicaStatus::DoneBuffered,

@@ -1,4 +1,5 @@
-//! The environment of every part: configuration, time, randomness, counters, timers, the journal, and the effects of this step.
+//! The environment shared by a shard's components: configuration, time, randomness, statistics, timers, the
+//! commit tracker and the current step's effects.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -21,10 +22,10 @@ use crate::ops::{CommitWaiter, Completion, DurabilityLevel, ReplyTo, Superseded,
 use crate::timers::{Timer, Timers};
 
 const ID_STRIDE: u64 = MAX_SHARDS as u64;
-/// Time to live of an answer to another node, in microseconds.
+/// The time to live of a reply to another node, in microseconds.
 const REPLY_TTL_US: u64 = 10_000_000;
 
-/// What a lane leaves for the whole node.
+/// Work that a shard queues for the next global step.
 #[derive(Debug)]
 pub enum GlobalTask {
     Input(Input),
@@ -32,38 +33,40 @@ pub enum GlobalTask {
     Timer(Timer),
 }
 
-/// The environment of a step.
+/// A shard's environment for running a step: its configuration, clock, timers, commit tracker and pending
+/// effects.
 #[derive(Debug)]
 pub struct StepContext {
-    /// The lane's part of the ring. Its prefix is the number of the lane.
+    /// The shard's range of the ring. Its prefix is the shard index.
     pub shard_range: PartitionId,
     pub config: Arc<Config>,
-    /// The lane's share of the node's bounds.
+    /// This shard's share of the node's limits.
     pub limits: Limits,
     pub now: Now,
-    /// The number of this start: a time, later than that of any earlier start. Data loss also begins a new one.
+    /// The boot time that identifies the current run, which is later than that of every earlier run. A data
+    /// loss also advances it.
     pub boot: u64,
-    /// `boot` as the process began.
+    /// The value of `boot` when the process started.
     pub first_boot: u64,
     pub stats: Stats,
-    /// How fast background work goes.
+    /// The adaptive rate limit for background work.
     pub throttle: AdaptiveThrottle,
     pub timers: Timers,
     pub commits: CommitTracker,
-    /// What the disk has room for.
+    /// The current level of free disk space.
     pub disk_pressure: DiskPressure,
     pub host: HostStatus,
-    /// The latest stamp given out or seen.
+    /// The latest timestamp that was issued or observed.
     pub(crate) timestamp: Timestamp,
     /// Submission time of the oldest foreground batch not yet durable, sampled at the start of the step.
     pub oldest_unsynced_at: Option<Instant>,
-    /// Client requests that are not answered yet.
+    /// The number of client requests that have not received a response yet.
     pub open_requests: usize,
-    /// Finished reads and writes, to be handed to the requests that wait for them.
+    /// The finished store operations that are waiting to be dispatched to their requests.
     pub completions: VecDeque<Completion>,
-    /// Replicas that lack something. The lane compares with them soon.
+    /// The peers that are missing data. The shard schedules an early anti-entropy exchange with each.
     pub stale_replicas: Vec<NodeId>,
-    /// How far each start of other nodes was heard to be, since the whole node has last noted it.
+    /// The highest log sequence number received for each peer and timeline since the last global step.
     pub peer_positions: BTreeMap<(NodeId, u64), u64>,
     pub tasks: VecDeque<GlobalTask>,
     pub out: Vec<Effect>,
@@ -73,21 +76,24 @@ pub struct StepContext {
     pub(crate) next_id: u64,
 }
 
-/// The lane that a message is for, of 2^`bits`: that of its partition, or of the request that it answers.
+/// Returns the index of the shard, out of 2^`bits`, that must handle `message`.
+///
+/// A request goes to the shard of its partition, and a reply goes to the shard that sent the request.
 pub fn shard_for(bits: u8, id: RequestId, message: &PeerMessage) -> usize {
     match message.request_header() {
         _ if bits == 0 => 0,
         Some(header) => shard_of(header.partition, bits),
-        // Answers to the whole node. Any other lane would pass them to lane 0, and get them back for ever.
+        // These replies are node-wide. Any other shard would forward them to shard 0, which would forward
+        // them back indefinitely.
         None if matches!(message, PeerMessage::PropertiesReply(_) | PeerMessage::Progress(_)) => 0,
-        // An earlier start may have had more lanes.
+        // An earlier run may have had more shards.
         None if message.is_reply() => ((id.0 + u64::from(planted!(WrongShard))) % (1 << bits)) as usize,
         None => 0,
     }
 }
 
 impl StepContext {
-    /// The environment of a lane, in the start that `boot` names.
+    /// Creates the context of one shard for the run identified by `boot`.
     pub fn new(
         shard_range: PartitionId,
         config: Arc<Config>,
@@ -122,53 +128,60 @@ impl StepContext {
         }
     }
 
-    /// Begins a step. Another thread may have looked at its clock later.
+    /// Starts a step at time `now`.
+    ///
+    /// The monotonic time never moves backward, even if another thread has already run a step with a later
+    /// reading.
     pub fn begin_step(&mut self, now: Now) {
         self.now = Now { monotonic: self.now.monotonic.max(now.monotonic), ..now };
         self.oldest_unsynced_at = self.commits.oldest_foreground();
     }
 
-    /// The lane's number.
+    /// Returns the index of this shard.
     pub const fn shard_index(&self) -> usize {
         self.shard_range.prefix as usize
     }
 
-    /// Whether a partition lies in the lane's part of the ring.
+    /// Returns `true` if `partition` lies in this shard's range of the ring.
     pub fn contains(&self, partition: PartitionId) -> bool {
         is_within(partition, self.shard_range)
     }
 
-    /// The lane's share of the limit of concurrent client requests.
+    /// Returns this shard's share of the limit on concurrent client requests.
     pub fn max_requests(&self) -> usize {
         self.config.max_requests.div_ceil(1 << self.shard_range.depth.saturating_sub(1))
     }
 
-    /// This node.
+    /// Returns this node's ID.
     pub fn local_id(&self) -> NodeId {
         self.config.node
     }
 
+    /// Returns a random number from the shard's seeded generator.
     pub fn random(&mut self) -> u64 {
         self.rng.random()
     }
 
-    /// A number that no other request of this node has, in this start or an earlier one. It names the lane.
+    /// Returns a request ID that this node has not used in this or an earlier run. The ID encodes the shard
+    /// index.
     pub const fn next_request_id(&mut self) -> RequestId {
         RequestId(self.next_id())
     }
 
-    /// The same for work of this node.
+    /// Returns a fresh ID for a local operation, from the same sequence as request IDs.
     pub const fn next_id(&mut self) -> u64 {
         self.next_id = self.next_id.wrapping_add(ID_STRIDE);
         self.next_id
     }
 
-    /// The monotonic time at which a timeout in milliseconds ends.
+    /// Returns the monotonic time that is `millis` milliseconds from now.
     pub fn deadline_after(&self, millis: u32) -> Instant {
         self.now.monotonic + u64::from(millis) * 1_000
     }
 
-    /// Leaves something for the whole node. Thousands of requests may note the same about one peer.
+    /// Queues `event` for a global step, unless an equal event is already queued.
+    ///
+    /// Thousands of requests may report the same event for one peer.
     pub fn notify_global(&mut self, event: ShardEvent) {
         let is_same = |task: &GlobalTask| matches!(task, GlobalTask::Input(Input::ShardEvent(other)) if *other == event);
         if !self.tasks.iter().any(is_same) {
@@ -176,19 +189,22 @@ impl StepContext {
         }
     }
 
-    /// Leaves an input for the whole node.
+    /// Queues `input` for a global step.
     pub fn defer_to_global(&mut self, input: Input) {
         self.tasks.push_back(GlobalTask::Input(input));
     }
 
-    /// A replica lacks something.
+    /// Records that `peer` may be missing data, so that anti-entropy runs with it soon.
     pub fn mark_stale(&mut self, peer: NodeId) {
         if !self.stale_replicas.contains(&peer) {
             self.stale_replicas.push(peer);
         }
     }
 
-    /// `ttl` is in microseconds; 0 means that the message never expires. A message to this node arrives at the end of the step.
+    /// Sends a message to a node.
+    ///
+    /// `ttl_us` is the time to live in microseconds, or 0 for no limit. A message to this node is delivered
+    /// at the end of the step.
     pub fn send(&mut self, to: NodeId, id: RequestId, ttl_us: u64, message: PeerMessage) {
         match to == self.local_id() {
             true => self.loopback.push_back((id, message)),
@@ -196,43 +212,48 @@ impl StepContext {
         }
     }
 
-    /// Answers another node's request, or one of this node itself.
+    /// Sends the reply to a request from a peer or from this node.
     pub fn respond(&mut self, reply_to: ReplyTo, message: PeerMessage) {
         self.send(reply_to.node, reply_to.id, REPLY_TTL_US, message);
     }
 
+    /// Sends the response to a client request.
     pub fn reply(&mut self, request_id: ClientRequestId, response: Response) {
-        // Each ticket is answered once.
-        debug_assert!(self.open_requests > 0, "{request_id:?} is answered, and nothing is open");
+        // Each request gets exactly one response.
+        debug_assert!(self.open_requests > 0, "responded to {request_id:?}, but no request is open");
         self.open_requests = self.open_requests.saturating_sub(1);
         self.out.push(Effect::Reply { request_id, response });
     }
 
-    // Stamps.
+    // Timestamps.
 
-    /// Keeps our stamps ahead of every plausible stamp. A runaway stamp may arrive by repair and is stored, but does not
-    /// advance our own.
+    /// Advances the hybrid logical clock to `timestamp`, unless that is too far ahead of `wall_millis`.
+    ///
+    /// A timestamp that is too far ahead may arrive through repair and is stored, but does not advance the
+    /// local clock.
     pub fn observe_timestamp(&mut self, timestamp: Timestamp, wall_millis: u64) {
         if !timestamp.is_ahead(wall_millis) {
             self.timestamp = self.timestamp.max(timestamp);
         }
     }
 
-    /// A stamp after all that were seen, unless those are too far ahead of the clock.
+    /// Returns a new timestamp that is later than all observed ones, unless those are too far ahead of the
+    /// wall clock.
     pub fn next_timestamp(&mut self, wall_millis: u64) -> Timestamp {
         let next = self.timestamp.next(wall_millis);
         self.timestamp = if next.is_ahead(wall_millis) { Timestamp::from_millis(wall_millis) } else { next };
         self.timestamp
     }
 
-    // The disk.
+    // Storage.
 
-    /// Whether the disk has room for a write, with or without a value.
+    /// Returns `true` if there is enough free disk space for a write. Writes without a value are still
+    /// allowed when space is low.
     pub fn has_disk_space_for(&self, has_value: bool) -> bool {
         self.disk_pressure == DiskPressure::Normal || self.disk_pressure == DiskPressure::Low && !has_value
     }
 
-    /// Hands a batch to the disk and returns its number.
+    /// Submits a batch to the disk and returns its sequence number.
     pub fn commit(&mut self, changes: Vec<BatchOp>, level: DurabilityLevel, priority: Priority) -> BatchSeq {
         let started_at = (priority == Priority::Foreground).then_some(self.now.monotonic);
         let sequence = self.commits.add(&changes, level, started_at);
@@ -242,14 +263,15 @@ impl StepContext {
         sequence
     }
 
-    /// Commits rows that are not objects, and tells the writer when they are durable.
+    /// Commits metadata rows and notifies `writer` once they are durable.
     pub fn commit_and_notify(&mut self, rows: Vec<BatchOp>, level: DurabilityLevel, writer: WriteWaiter) {
         let sequence = self.commit(rows, level, Priority::Foreground);
         self.notify_when_durable(sequence, level, writer, done_status(level), Superseded::default());
     }
 
-    /// A batch that is durable to `level` only when everything before it is: the last one, or a new empty one
-    /// that asks for a sync.
+    /// Returns a batch that reaches the durability `level` only after everything staged so far has.
+    ///
+    /// This is the last batch, or a new empty batch if a sync is required.
     pub fn barrier(&mut self, level: DurabilityLevel) -> BatchSeq {
         let (last, is_durable) = self.commits.last(level);
         if is_durable || level == DurabilityLevel::Written {
@@ -258,12 +280,14 @@ impl StepContext {
         self.commit(Vec::new(), level, Priority::Foreground)
     }
 
-    /// Tells the writer when all that is staged now is durable.
+    /// Notifies `writer` once everything staged so far has reached the durability `level`.
     pub fn notify_after_barrier(&mut self, writer: WriteWaiter, level: DurabilityLevel) {
         let sequence = self.barrier(level);
         self.notify_when_durable(sequence, level, writer, done_status(level), Superseded::default());
     }
 
+    /// Records that the batches up to `written` and `synced` are durable, and reports their latency to the
+    /// throttle.
     pub fn on_committed(&mut self, written: BatchSeq, synced: BatchSeq) {
         let now = self.now.monotonic;
         self.commits
@@ -271,8 +295,9 @@ impl StepContext {
         (self.stats.commitlog_pending_bytes, self.stats.commitlog_pending_batches) = self.commits.staged();
     }
 
-    // Telling writers.
+    // Notifying writers.
 
+    /// Notifies `writer` with `status` once batch `sequence` has reached the durability `level`.
     pub fn notify_when_durable(
         &mut self,
         sequence: BatchSeq,
@@ -288,10 +313,12 @@ impl StepContext {
         }
     }
 
+    /// Queues a completion that reports `status` to `writer`.
     pub fn notify(&mut self, writer: WriteWaiter, status: ReplicaStatus) {
         self.notify_superseded(writer, status, Superseded::default());
     }
 
+    /// Queues a completion that reports `status` and the write's superseded versions to `writer`.
     pub fn notify_superseded(&mut self, writer: WriteWaiter, status: ReplicaStatus, superseded: Superseded) {
         if !matches!(writer, WriteWaiter::None) {
             self.completions.push_back(Completion::Written { writer, status, superseded });

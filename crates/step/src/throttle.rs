@@ -1,28 +1,30 @@
-//! One budget for all background work (section 6.5 of the paper).
+//! A shared rate limit for all background work (section 6.5 of the Dynamo paper).
 //!
-//! Handoff, anti-entropy and the scrub all have something to do at the same moment: when a node is back. If each
-//! had a pace of its own, their load would add up. So there is one rate, which follows how long the node's own writes and
-//! reads take. The kinds that are busy share it evenly, so that none starves another.
+//! Hinted handoff, anti-entropy and the scrub all become busy at the same time, when a node recovers. With
+//! separate rate limits, their load would add up. There is therefore a single rate, which adapts to the
+//! latency of the node's own reads and writes. The busy tasks share it evenly, so that none starves another.
 
 use crate::step_context::StepContext;
 use crate::timers::Timer;
 
-/// How often the rate is adapted, in microseconds.
+/// The interval between adjustments of the background rate limit, in microseconds.
 const ADAPT_INTERVAL_US: u64 = 1_000_000;
 
-/// A kind of background work.
+/// A background task whose throughput is limited by the shared throttle.
 pub trait Throttled {
-    /// Whether it has something to do.
+    /// Returns `true` if the task has work in progress.
     fn is_busy(&self) -> bool;
 
-    /// Sets how fast it goes from now on.
+    /// Sets the task's rate limit.
     fn set_rate(&mut self, cx: &mut StepContext, bytes_per_second: u64);
 }
 
-/// A lane, and its kinds of background work.
+/// A shard's step context and its throttled background tasks.
 pub type ThrottledTasks<'a> = (&'a mut StepContext, [&'a mut dyn Throttled; 3]);
 
-/// Adapts the rate to the last period, and shares it out. All lanes have one disk, so the slowest decides.
+/// Adapts the background rate limit to the latency of the last interval, and divides it among the tasks.
+///
+/// All shards share one disk, so the lowest rate of any shard applies.
 pub fn adapt(shards: &mut [ThrottledTasks<'_>]) {
     let adapt = |(cx, _): &mut ThrottledTasks<'_>| {
         let rate =
@@ -35,13 +37,14 @@ pub fn adapt(shards: &mut [ThrottledTasks<'_>]) {
     let (busy, total) = (tasks.clone().filter(|task| task.is_busy()).count(), tasks.count());
     for (cx, tasks) in &mut *shards {
         for task in tasks {
-            // Work that begins within the period gets the share that it would have if all kinds were busy.
+            // A task that starts during the interval gets the share that it would have if all tasks were
+            // busy.
             task.set_rate(cx, rate / if task.is_busy() { busy } else { total } as u64);
         }
     }
     let (cx, _) = &mut shards[0];
     cx.timers.set(cx.now.monotonic + ADAPT_INTERVAL_US, Timer::Throttle);
     cx.stats.background_rate_limit_bytes_per_second = rate;
-    // One slow second, as at a start, only halves the rate.
+    // A single slow second, as at startup, only halves the rate and is not counted.
     cx.stats.background_throttled_seconds += u64::from(rate < cx.throttle.config().max_rate / 2);
 }

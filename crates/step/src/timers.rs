@@ -1,38 +1,39 @@
-//! When to wake up, and for what.
+//! The timers of a shard and the events that they trigger.
 
 use std::collections::BTreeSet;
 
 use crate::ids::{Instant, RequestId};
 
-/// What a timer is for.
+/// The event that a timer triggers. Variants with only a request ID are request deadlines unless documented
+/// otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Timer {
-    /// Say hello to everybody.
+    /// Send a heartbeat to all connected peers.
     Heartbeat,
-    /// Gossip.
+    /// Run gossip's periodic work.
     Gossip,
-    /// Compare with other replicas.
+    /// Start or time out anti-entropy exchanges.
     AntiEntropy,
-    /// Adapt the rate of background work.
+    /// Adapt the rate limit for background work.
     Throttle,
-    /// Look for keys to reclaim.
+    /// Run tombstone GC, actor retirement and the scrub.
     Gc,
-    /// Check on the partitions that move.
+    /// Check the progress of partition transfers.
     Transfer,
-    /// The decision on the next layout.
+    /// Retry the Paxos proposal for the next layout.
     Paxos,
-    /// A plan that is being decided.
+    /// Propose a committed plan again, or time it out.
     Plan,
-    /// Timeout of a progress request.
+    /// Time out a poll of the members' progress.
     ProgressTimeout,
-    /// Look for hints that can be delivered.
+    /// Start handoff passes for deliverable hints.
     HandoffRound,
-    /// Go on delivering hints.
+    /// Continue or time out hint deliveries.
     Handoff,
-    /// Deadline for reports that could reveal a data loss.
+    /// Stop waiting for all owners to confirm that this node was not rolled back.
     VerifyDeadline,
     Get(RequestId),
-    /// Ask again for what a session needs.
+    /// Retry a get whose session guarantee was not met.
     GetRetry(RequestId),
     /// Request a delayed large value from another owner.
     GetValue(RequestId),
@@ -44,25 +45,31 @@ pub enum Timer {
     Properties(RequestId),
 }
 
-/// Timers by their time. A timer that is no longer needed is harmless: its handler finds nothing to do.
+/// A set of pending timers, ordered by time.
+///
+/// A timer that is no longer needed is harmless, because its handler finds nothing to do.
 #[derive(Debug, Default)]
 pub struct Timers {
     pending: BTreeSet<(Instant, Timer)>,
     armed: Option<Instant>,
-    /// The timers that were due last.
+    /// The timers returned by the last call to `take_due`.
     last: Vec<Timer>,
 }
 
 impl Timers {
+    /// Schedules `timer` to fire at time `at`.
     pub fn set(&mut self, at: Instant, timer: Timer) {
         self.pending.insert((at, timer));
     }
 
+    /// Cancels the `timer` that was scheduled for time `at`, if it is pending.
     pub fn cancel(&mut self, at: Instant, timer: Timer) {
         self.pending.remove(&(at, timer));
     }
 
-    /// Sets a timer to `due` if that is earlier. A timer that fires too early is set again.
+    /// Schedules `timer` for `due` if that is earlier than the time in `scheduled`, and updates `scheduled`.
+    ///
+    /// The timer is never postponed, so a handler that runs too early must set it again.
     pub fn set_if_earlier(&mut self, scheduled: &mut Option<Instant>, due: Option<Instant>, timer: Timer) {
         let Some(due) = due.filter(|due| scheduled.is_none_or(|scheduled| *due < scheduled)) else { return };
         if let Some(later) = scheduled.replace(due) {
@@ -71,7 +78,7 @@ impl Timers {
         self.set(due, timer);
     }
 
-    /// Takes the timers that are due.
+    /// Removes and returns the timers that are due at `now`.
     pub fn take_due(&mut self, now: Instant) -> Vec<Timer> {
         let mut due = Vec::new();
         while let Some(&(at, timer)) = self.pending.first().filter(|(at, _)| *at <= now) {
@@ -83,7 +90,7 @@ impl Timers {
         due
     }
 
-    /// Name of the last due timer, or `several`.
+    /// Returns the name of the timer that fired last, or `several` unless exactly one kind of timer fired.
     pub fn last(&self) -> String {
         let name = |timer: &Timer| format!("{timer:?}").split('(').next().unwrap_or_default().to_owned();
         let mut names: Vec<String> = self.last.iter().map(name).collect();
@@ -91,15 +98,17 @@ impl Timers {
         names.dedup();
         match names.len() {
             1 => names.remove(0),
-            // One name for all combinations: there are too many.
+            // Use one name for all combinations, because there are too many to distinguish.
             _ => "several".to_owned(),
         }
     }
 
-    /// The time to wake up at, if it is earlier than the one last asked for.
+    /// Returns the next wakeup time to request from the driver, if it is earlier than the one already
+    /// requested.
     pub fn take_next_wakeup(&mut self) -> Option<Instant> {
         let next = self.pending.first().map(|(at, _)| *at)?;
-        // A timer that fires early finds nothing due and is armed again, so only an earlier time must be told.
+        // A wakeup that comes early finds nothing due and is armed again, so only an earlier time must be
+        // reported.
         if self.armed.is_some_and(|armed| armed <= next) {
             return None;
         }

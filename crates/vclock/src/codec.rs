@@ -1,13 +1,13 @@
-//! The bytes of contexts and seen-sets.
+//! Binary encoding of causal contexts and seen-sets.
 //!
-//! All integers are little-endian. Neither form carries a version of its own: the records that embed them do
-//! (a stored object, a partition record, a client's context token, a message). A decoder accepts exactly what
-//! an encoder writes, sorted and minimal, so that equal values have equal bytes; and it allocates no more
-//! than the input's length allows.
+//! All integers are little-endian. Neither encoding has its own version, because the records that embed them
+//! are versioned (stored objects, partition records, client contexts and messages). A decoder accepts only
+//! the sorted, minimal form that the encoder writes, so equal values have equal bytes. Allocations are
+//! bounded by the length of the input.
 //!
 //! ```text
-//! context   u32 vector entries | (u64 actor, u64 counter)* | u32 outside dots | (u64 actor, u64 counter)*
-//! seen-set  u32 actors | (u64 actor, u8 flags: 1 = finished, u64 base, u32 ranges, (u64 first, u64 last)*)*
+//! context   u32 vector entries | (u64 actor, u64 counter)* | u32 extra dots | (u64 actor, u64 counter)*
+//! seen-set  u32 actors | (u64 actor, u8 flags: 1 = retired, u64 base, u32 ranges, (u64 first, u64 last)*)*
 //! ```
 
 use alloc::vec::Vec;
@@ -23,13 +23,13 @@ use crate::{Actor, Context, Dot, SeenSet, VersionVector};
 const FLAG_RETIRED: u8 = 1;
 
 impl Context {
-    /// The size of the encoded form in bytes.
+    /// Returns the encoded size of the context in bytes.
     #[must_use]
     pub fn encoded_len(&self) -> usize {
         8 + 16 * (self.vector().len() + self.extra_dots().len())
     }
 
-    /// Appends the encoded form to `out`.
+    /// Appends the encoded context to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         encode_length(self.vector().len(), out);
         for (actor, counter) in self.vector().iter() {
@@ -41,10 +41,10 @@ impl Context {
         }
     }
 
-    /// Reads one context from the front of `input` and moves past it.
+    /// Decodes a context from the front of `input` and advances past it.
     ///
     /// # Errors
-    /// [`DecodeError`] if the bytes are cut off or not what [`Context::encode`] writes.
+    /// Returns [`DecodeError`] if the input is truncated or not in the form that [`Context::encode`] writes.
     pub fn decode(input: &mut &[u8]) -> Result<Self, DecodeError> {
         let mut entries = Entries::new();
         for _ in 0..get_len(input, 16)? {
@@ -65,7 +65,7 @@ impl Context {
 }
 
 impl SeenSet {
-    /// Appends the encoded form to `out`.
+    /// Appends the encoded seen-set to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         encode_length(self.len(), out);
         for (actor, seen) in self.actors() {
@@ -80,10 +80,10 @@ impl SeenSet {
         }
     }
 
-    /// Reads one seen-set from the front of `input` and moves past it.
+    /// Decodes a seen-set from the front of `input` and advances past it.
     ///
     /// # Errors
-    /// [`DecodeError`] if the bytes are cut off or not what [`SeenSet::encode`] writes.
+    /// Returns [`DecodeError`] if the input is truncated or not in the form that [`SeenSet::encode`] writes.
     pub fn decode(input: &mut &[u8]) -> Result<Self, DecodeError> {
         let mut set = Self::new();
         let mut previous = None;
@@ -107,7 +107,7 @@ fn get_ranges(input: &mut &[u8], base: u64) -> Result<Vec<(u64, u64)>, DecodeErr
     let mut end = base;
     for _ in 0..get_len(input, 16)? {
         let (first, last) = (input.try_get_u64_le()?, input.try_get_u64_le()?);
-        // A range that touches the one before would have been joined with it.
+        // Adjacent ranges are not canonical, because they would have been merged.
         if first > last || first <= end.saturating_add(1) {
             return Err(DecodeError::Malformed);
         }
@@ -135,7 +135,7 @@ fn put_dot(out: &mut Vec<u8>, dot: Dot) {
     out.extend_from_slice(&dot.counter.to_le_bytes());
 }
 
-/// A count of items of at least `item` bytes each, checked against what is left.
+/// Reads an item count and checks that the remaining input can hold that many items of `item` bytes each.
 fn get_len(input: &mut &[u8], item: usize) -> Result<usize, DecodeError> {
     let count = input.try_get_u32_le()? as usize;
     if count.saturating_mul(item) > input.remaining() {
@@ -158,7 +158,7 @@ impl Codec for Actor {
 
 gramme_base::structs! { Dot { actor: Actor, counter: u64 } }
 
-/// Reads with a function that moves a slice, from bytes that are shared.
+/// Runs a slice-based decoder on `input` and advances `input` past the bytes that it consumed.
 fn decode_with<T>(
     input: &mut Bytes,
     decode: impl FnOnce(&mut &[u8]) -> Result<T, DecodeError>,

@@ -1,24 +1,26 @@
-//! Causal contexts: what their holders have read.
+//! Causal contexts, which record the versions that a reader or replica has observed.
 
 use gramme_base::planted;
 
 use crate::{Actor, Dot, VersionVector};
 
-/// Sorted. A context often has one for a moment, until a vector entry covers it.
+/// A sorted list of a context's dots that its version vector does not cover.
+///
+/// One dot is stored inline, because a context often has one briefly, until a vector entry covers it.
 pub(crate) type ExtraDots = smallvec::SmallVec<[Dot; 1]>;
 
-/// A causal context: a version vector, and the dots outside it.
+/// A causal context: a version vector plus the extra dots that the vector does not cover.
 ///
-/// A reader gets it with the versions it covers and sends it back with the write that replaces them. The
-/// outside dots are exact. A vector entry is not: it speaks of the dots of *this key* up to its counter,
-/// whichever those are.
+/// A read returns a context with the versions that it covers, and the client sends it back with the write
+/// that supersedes them. Extra dots are exact. A vector entry is not: it covers whichever of the actor's dots
+/// up to its counter belong to *this key*.
 ///
 /// ```
 /// use gramme_vclock::{Actor, Context, Dot};
 /// let mut context = Context::new();
 /// context.insert(Dot::new(Actor(1), 1));
 /// context.insert(Dot::new(Actor(1), 2));
-/// // 1 and 2 are neighbours, but the gap is not closed: each stays an exact dot.
+/// // Consecutive dots are not folded into the vector: each remains an exact dot.
 /// assert_eq!((context.vector().len(), context.extra_dots().len()), (0, 2));
 /// context.advance(Actor(1), 2);
 /// assert_eq!((context.vector().len(), context.extra_dots().len()), (1, 0));
@@ -27,11 +29,11 @@ pub(crate) type ExtraDots = smallvec::SmallVec<[Dot; 1]>;
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(from = "Parts"))]
 pub struct Context {
     vector: VersionVector,
-    /// Sorted; none is covered by `vector`.
+    /// The sorted dots that `vector` does not cover.
     extra_dots: ExtraDots,
 }
 
-/// What a context is read from, in any order.
+/// The deserialized fields of a context, before they are sorted and normalized.
 #[cfg(feature = "serde")]
 #[derive(serde::Deserialize)]
 struct Parts {
@@ -51,40 +53,42 @@ impl From<Parts> for Context {
 }
 
 impl Context {
-    /// The context of someone who has read nothing.
+    /// Creates an empty context, which covers no versions.
     #[must_use]
     pub const fn new() -> Self {
         Self { vector: VersionVector::new(), extra_dots: ExtraDots::new_const() }
     }
 
-    /// The parts as they are stored: `outside` sorted, without what `vector` covers.
+    /// Creates a context from stored parts. `extra_dots` must be sorted and not covered by `vector`.
     pub(crate) const fn from_parts(vector: VersionVector, extra_dots: ExtraDots) -> Self {
         Self { vector, extra_dots }
     }
 
-    /// Whether the holder has read `dot`, or something that replaced it.
+    /// Returns `true` if the context covers `dot`: its holder has observed that write or one that superseded
+    /// it.
     #[must_use]
     pub fn covers(&self, dot: Dot) -> bool {
         self.vector.covers(dot) || self.extra_dots.binary_search(&dot).is_ok()
     }
 
-    /// Whether it covers `dot` or a later one of the same actor.
+    /// Returns `true` if the context covers `dot` or a later dot of the same actor.
     pub(crate) fn covers_or_exceeds(&self, dot: Dot) -> bool {
         let at = self.extra_dots.partition_point(|extra_dots| *extra_dots < dot);
         self.vector.covers(dot)
             || self.extra_dots.get(at).is_some_and(|extra_dots| extra_dots.actor == dot.actor)
     }
 
-    /// Whether everything that `other` covers is covered here too.
+    /// Returns `true` if this context covers everything that `other` covers.
     ///
-    /// An entry of `other`'s vector counts as covered only by an entry of ours: dots, however many, do not
-    /// add up to a prefix.
+    /// A vector entry of `other` is covered only by a vector entry of `self`, never by extra dots.
     #[must_use]
     pub fn includes(&self, other: &Self) -> bool {
         self.vector.descends(&other.vector) && other.extra_dots.iter().all(|&dot| self.covers(dot))
     }
 
-    /// The part of `other` that is covered here too: its entries by entries of ours, its dots by anything.
+    /// Returns the part of `other` that this context also covers.
+    ///
+    /// Vector entries must be covered by vector entries. Extra dots may be covered by either entries or dots.
     #[must_use]
     pub fn intersection(&self, other: &Self) -> Self {
         let mut part: Self = other.extra_dots.iter().copied().filter(|&dot| self.covers(dot)).collect();
@@ -93,7 +97,7 @@ impl Context {
         part
     }
 
-    /// Adds one dot, exactly. Closes no gap.
+    /// Adds exactly one dot to the context, without advancing the version vector.
     pub fn insert(&mut self, dot: Dot) {
         if planted!(AdvanceToDot) {
             return self.advance(dot.actor, dot.counter);
@@ -106,16 +110,16 @@ impl Context {
         }
     }
 
-    /// Raises the vector's entry of `actor`, and drops the outside dots that it now covers.
+    /// Advances the vector entry of `actor` to `counter` and drops the extra dots that it now covers.
     ///
-    /// Sound only where the caller knows every live dot of `actor` on this key up to `counter` to be either
-    /// in the state that carries this context or replaced by it.
+    /// This is correct only if every live dot of `actor` on this key, up to `counter`, is either contained in
+    /// or superseded by the state that carries this context.
     pub fn advance(&mut self, actor: Actor, counter: u64) {
         self.vector.advance(actor, counter);
         self.drop_covered();
     }
 
-    /// Adds all that `other` covers. O(n + m).
+    /// Extends the context to cover everything that `other` covers. Takes O(n + m) time.
     pub fn join(&mut self, other: &Self) {
         self.vector.join(&other.vector);
         if !other.extra_dots.is_empty() {
@@ -125,12 +129,12 @@ impl Context {
         self.drop_covered();
     }
 
-    /// Drops the outside dots that `keep` refuses: they are no longer covered.
+    /// Retains only the extra dots for which `keep` returns `true`. The other dots are no longer covered.
     pub fn retain_extra_dots(&mut self, mut keep: impl FnMut(Dot) -> bool) {
         self.extra_dots.retain(|dot| keep(*dot));
     }
 
-    /// The part that is about one actor.
+    /// Returns a context with only the vector entry and extra dots of `actor`.
     #[must_use]
     pub fn for_actor(&self, actor: Actor) -> Self {
         let extra_dots = self.extra_dots.iter().filter(|dot| dot.actor == actor);
@@ -139,30 +143,30 @@ impl Context {
         filtered
     }
 
-    /// The actors in it. One may come twice.
+    /// Returns the actors in the context, possibly with duplicates.
     pub fn actors(&self) -> impl Iterator<Item = Actor> {
         self.vector.iter().map(|(actor, _)| actor).chain(self.extra_dots.iter().map(|dot| dot.actor))
     }
 
-    /// The inexact part.
+    /// Returns the context's version vector.
     #[must_use]
     pub const fn vector(&self) -> &VersionVector {
         &self.vector
     }
 
-    /// The exact dots that the vector does not cover, sorted.
+    /// Returns the sorted dots that the version vector does not cover.
     #[must_use]
     pub fn extra_dots(&self) -> &[Dot] {
         &self.extra_dots
     }
 
-    /// Vector entries and outside dots together: what the context costs.
+    /// Returns the total number of vector entries and extra dots, which determines the context's size.
     #[must_use]
     pub fn len(&self) -> usize {
         self.vector.len() + self.extra_dots.len()
     }
 
-    /// Whether it covers nothing.
+    /// Returns `true` if the context covers no dots.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
@@ -174,7 +178,7 @@ impl Context {
     }
 }
 
-/// The dots of two sorted lists, each once, sorted.
+/// Returns the sorted union of two sorted lists of dots.
 fn union(ours: &[Dot], theirs: &[Dot]) -> ExtraDots {
     let mut all = ExtraDots::with_capacity(ours.len() + theirs.len());
     let (mut ours, mut theirs) = (ours, theirs);

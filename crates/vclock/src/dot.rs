@@ -1,12 +1,13 @@
-//! The name of one write.
+//! Actors and dots, which uniquely identify writes.
 
 use core::fmt;
 
-/// Who writes: a random 64-bit id. Best drawn anew at every start, and never resumed.
+/// A random 64-bit ID that identifies a writer. Preferably generate a new one at every restart and never
+/// reuse it.
 ///
-/// The paper uses the node's name here. A node that comes back with an old disk would then issue counters
-/// that it has issued before, and two different writes would carry one name; a new id cannot. In the store, an actor is one
-/// start of one node on one partition.
+/// The Dynamo paper uses the node's name instead. A node that restarts with an old disk would then reissue
+/// counters, and two different writes would have the same dot. A new ID prevents this. In Gramme, an actor is
+/// one run of one node on one partition.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Actor(pub u64);
 
@@ -25,7 +26,9 @@ impl fmt::Display for Actor {
     }
 }
 
-/// One write: the `counter`-th of its `actor`, counted from 1 over all that the actor writes to.
+/// The unique ID of one write: an actor and that actor's sequence number for the write.
+///
+/// Sequence numbers start at 1 and are shared across all keys that the actor writes to.
 ///
 /// ```
 /// use gramme_vclock::{Actor, Dot};
@@ -34,14 +37,14 @@ impl fmt::Display for Actor {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Dot {
-    /// Who wrote.
+    /// The actor that issued the write.
     pub actor: Actor,
-    /// The write's sequence number, from 1.
+    /// The write's sequence number, starting at 1.
     pub counter: u64,
 }
 
 impl Dot {
-    /// Names write number `counter` of `actor`.
+    /// Creates the dot for write number `counter` of `actor`.
     #[must_use]
     pub const fn new(actor: Actor, counter: u64) -> Self {
         Self { actor, counter }

@@ -1,9 +1,10 @@
-//! What the fuzzer `fuzz/targets/vclock.rs` calls. Not part of the crate's API.
+//! Entry points for the fuzz target `fuzz/targets/vclock.rs`. Not part of the crate's API.
 use alloc::vec::Vec;
 
 use crate::{Context, SeenSet};
 
-/// A context or a seen-set, which is written as it was read, or an error.
+/// Checks that arbitrary input either fails to decode as a context or seen-set, or re-encodes to the same
+/// bytes.
 pub fn clocks(input: &[u8]) {
     let mut rest = input;
     if let Ok(context) = Context::decode(&mut rest) {
@@ -23,12 +24,14 @@ pub fn clocks(input: &[u8]) {
 mod tests {
     extern crate std;
 
-    /// Inputs that the fuzzers found interesting run as an ordinary test.
+    /// Runs the saved fuzzing corpus as a regression test.
     #[test]
     fn fuzz_corpus_does_not_panic() {
         let corpus = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/corpus/vclock");
-        for entry in std::fs::read_dir(corpus).expect("a corpus") {
-            super::clocks(&std::fs::read(entry.expect("an entry").path()).expect("an input"));
+        for entry in std::fs::read_dir(corpus).expect("read corpus directory") {
+            super::clocks(
+                &std::fs::read(entry.expect("read directory entry").path()).expect("read corpus file"),
+            );
         }
     }
 }

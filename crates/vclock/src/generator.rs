@@ -1,30 +1,35 @@
-//! Numbers the writes of one writer, so that nobody has to do it by hand.
+//! Automatic dot allocation for one writer.
 //!
-//! Two mistakes are easy with bare dots, and both are silent. A writer that counts from 1 again after a restart reuses dots:
-//! the next merge drops both the new and the old value. And a writer that never raises its own entry keeps a dot for every
-//! write that it has ever made. A [`DotGenerator`] counts, refuses what it can see to be a reused dot, and keeps its part of a
-//! context at one entry.
+//! Allocating dots by hand invites two silent errors. A writer that counts from 1 again after a restart
+//! reuses dots, and the next merge drops both the new and the old value. A writer that never advances its own
+//! vector entry keeps a dot for every write that it has made. A [`DotGenerator`] allocates dots, rejects
+//! those that it can detect as reused, and keeps its part of a context to one entry.
 //!
-//! Raising the entry is safe because all writes of a writer go to one copy of each set: what the entry covers was merged into
-//! that copy before. The tests below compare this with sets whose entries are never raised, through any
-//! number of crashes.
+//! Advancing the entry is safe because all of a writer's writes go to one replica of each set, so everything
+//! that the entry covers has already been merged into that replica. The tests below compare this with sets
+//! whose entries are never advanced, across any number of crashes.
 
 use crate::{Actor, Context, Dot, VersionSet};
 
-/// Somebody who writes to [`VersionSet`]s: one device, one process, one replica.
+/// A source of dots for one writer of [`VersionSet`]s, such as a device, process or replica.
 ///
-/// It may write to any number of sets, but always to the same copy of each. Give every start of a program a new random
-/// [`Actor`]. Or store the writer in the same transaction as the sets, before anybody else sees these; then a context has one
-/// entry for each device instead of one for each start. Make a new writer for a copy of a stored one, after restoring a
-/// backup, and after throwing a set away: what it wrote there would be replaced unseen.
+/// A generator may write to any number of sets, but always to the same replica of each. There are two ways to
+/// handle restarts:
+///
+/// - Create a generator with a new random [`Actor`] at every restart.
+/// - Store the generator in the same transaction as the sets, before any other party can see them. A context
+///   then has one entry per device instead of one per restart.
+///
+/// Create a new generator after copying a stored one, restoring a backup, or discarding a set. Otherwise the
+/// generator's earlier writes would be superseded without having been read.
 ///
 /// ```
 /// use gramme_vclock::{Actor, VersionSet, DotGenerator};
-/// let mut writer = DotGenerator::new(Actor(7));
+/// let mut generator = DotGenerator::new(Actor(7));
 /// let mut title = VersionSet::new();
 /// for draft in 1..=1_000 {
 ///     let read = title.context().clone();
-///     title.write(&mut writer, &read, draft)?;
+///     title.write(&mut generator, &read, draft)?;
 /// }
 /// assert_eq!((title.len(), title.context().len()), (1, 1));
 /// # Ok::<(), gramme_vclock::DotReusedError>(())
@@ -37,33 +42,37 @@ pub struct DotGenerator {
 }
 
 impl DotGenerator {
-    /// A writer that has not written yet. No other writer may ever have had this actor, so draw it at random.
+    /// Creates a generator that has issued no dots. `actor` must never have been used before, so choose it
+    /// randomly.
     #[must_use]
     pub const fn new(actor: Actor) -> Self {
         Self { actor, last: 0 }
     }
 
-    /// Who it is.
+    /// Returns the generator's actor ID.
     #[must_use]
     pub const fn actor(&self) -> Actor {
         self.actor
     }
 }
 
-/// The set contains later writes of this writer, so the writer was set back, perhaps by a backup. Nothing was changed. Go on
-/// with a new writer.
+/// Error returned if a write would reuse a dot because its generator was rolled back, for example by a
+/// restore.
+///
+/// Nothing was changed. Continue with a new generator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the writer was set back: {0} was used before; use a new writer")]
+#[error("dot {0} was already used, so the generator was rolled back; use a new generator")]
 pub struct DotReusedError(pub Dot);
 
 impl<V> VersionSet<V> {
-    /// Writes a value, which replaces the versions that `read` covers and nothing else. Returns the name of the write.
+    /// Writes a value that supersedes exactly the versions that `read` covers, and returns the new version's
+    /// dot.
     ///
-    /// `read` is the context of what the author had seen: [`context`](Self::context) of this set or of another copy, together
-    /// with all of its values. O(siblings + entries).
+    /// `read` is the [`context`](Self::context) of this set or of another replica, read together with all of
+    /// its values. Takes O(siblings + entries) time.
     ///
     /// # Errors
-    /// [`DotReusedError`] if the writer was set back to an older state.
+    /// Returns [`DotReusedError`] if the generator was rolled back to an older state.
     pub fn write(
         &mut self,
         generator: &mut DotGenerator,
@@ -80,25 +89,25 @@ impl<V> VersionSet<V> {
         Ok(dot)
     }
 
-    /// Writes a value in place of all that this copy has.
+    /// Writes a value that supersedes all versions in this replica.
     ///
     /// # Errors
-    /// As for [`write`](Self::write).
+    /// See [`write`](Self::write).
     pub fn overwrite(&mut self, generator: &mut DotGenerator, value: V) -> Result<Dot, DotReusedError> {
         self.write(generator, &self.context().clone(), value)
     }
 
-    /// Removes the versions that `read` covers. Versions that the author had not seen stay, here and in other copies.
+    /// Removes the versions that `read` covers. Concurrent versions are kept, in this replica and in others.
     ///
     /// ```
     /// use gramme_vclock::{Actor, VersionSet, DotGenerator};
-    /// let (mut ann, mut bob) = (DotGenerator::new(Actor(1)), DotGenerator::new(Actor(2)));
+    /// let (mut alice, mut bob) = (DotGenerator::new(Actor(1)), DotGenerator::new(Actor(2)));
     /// let mut note = VersionSet::new();
-    /// note.overwrite(&mut ann, "buy milk")?;
-    /// let mut copy = note.clone();
-    /// copy.overwrite(&mut bob, "buy milk and eggs")?;
+    /// note.overwrite(&mut alice, "buy milk")?;
+    /// let mut replica = note.clone();
+    /// replica.overwrite(&mut bob, "buy milk and eggs")?;
     /// note.remove(&note.context().clone());
-    /// note.merge(&copy);
+    /// note.merge(&replica);
     /// assert_eq!(note.values().collect::<Vec<_>>(), [&"buy milk and eggs"]);
     /// # Ok::<(), gramme_vclock::DotReusedError>(())
     /// ```
@@ -106,7 +115,8 @@ impl<V> VersionSet<V> {
         self.discard(read);
     }
 
-    /// Removes all that this copy has. Versions that it has not seen stay in other copies, and come with the next merge.
+    /// Removes all versions in this replica. Concurrent versions in other replicas survive and arrive with
+    /// the next merge.
     pub fn clear(&mut self) {
         self.retain(|_, _| false);
     }
@@ -131,7 +141,7 @@ mod tests {
             replica: usize,
             set: usize,
         },
-        /// With the context that was read last, at whichever copy.
+        /// Writes with the most recently read context, which may come from any replica.
         Write {
             replica: usize,
             set: usize,
@@ -147,7 +157,7 @@ mod tests {
         Save {
             replica: usize,
         },
-        /// The copy goes back to what it saved last.
+        /// Rolls the replica back to its last saved state.
         Crash {
             replica: usize,
         },
@@ -166,7 +176,8 @@ mod tests {
         ]
     }
 
-    /// The same sets twice: written with a [`DotGenerator`], and with exact dots that are never raised.
+    /// A replica with two variants of each set: one written with a [`DotGenerator`], and one with only exact
+    /// dots.
     #[derive(Clone, Default)]
     struct Replica {
         actor: u64,
@@ -176,7 +187,8 @@ mod tests {
     }
 
     struct Model {
-        /// Whether writers are stored with their sets, before another copy sees these. Otherwise each start has a new one.
+        /// Whether generators are saved with their sets before the sets are shared. If not, each restart uses
+        /// a new actor.
         persists_generators: bool,
         actors: u64,
         values: u32,
@@ -224,7 +236,7 @@ mod tests {
             }
         }
 
-        /// Somebody is about to see the copy's sets.
+        /// Saves a replica before its sets are read or merged elsewhere, if generators are persisted.
         fn persist_before_sharing(&mut self, replica: usize) {
             if self.persists_generators {
                 self.saved[replica] = self.replicas[replica].clone();
@@ -236,7 +248,7 @@ mod tests {
             let Replica { actor, last, compact, exact } = &mut self.replicas[replica];
             let mut generator = DotGenerator { actor: Actor(*actor), last: *last };
             let (read, exact_read) = &self.read[set];
-            let dot = compact[set].write(&mut generator, read, self.values).expect("a new dot");
+            let dot = compact[set].write(&mut generator, read, self.values).expect("dot is not reused");
             exact[set].put(exact_read, dot, self.values);
             *last = generator.last;
         }
@@ -266,7 +278,7 @@ mod tests {
         let mut set = VersionSet::new();
         let mut generator = DotGenerator::new(Actor(1));
         for value in 1..=3 {
-            set.write(&mut generator, &Context::new(), value).expect("a new dot");
+            set.write(&mut generator, &Context::new(), value).expect("dot is not reused");
         }
         let before = set.clone();
         for last in 0..3 {
@@ -274,7 +286,7 @@ mod tests {
             let reused = DotReusedError(Dot::new(Actor(1), last + 1));
             assert_eq!(set.write(&mut old, &Context::new(), 9), Err(reused));
             assert_eq!((&set, old.last), (&before, last));
-            // The author's context shows it, too.
+            // The reuse is also detected from the `read` context.
             let read = Context::from_iter([Dot::new(Actor(1), 3)]);
             assert_eq!(VersionSet::new().write(&mut old, &read, 9), Err(reused));
         }

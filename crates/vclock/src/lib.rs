@@ -24,5 +24,5 @@ pub use seen::SeenSet;
 pub use version_set::VersionSet;
 pub use version_vector::VersionVector;
 
-// Public signatures have types of these.
+// Re-exported because its types appear in public signatures.
 pub use gramme_base;

@@ -1,19 +1,22 @@
-//! What a replica has seen, exactly.
+//! Seen-sets, which record exactly the dots that a replica has observed.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 use crate::{Actor, Context, Dot};
 
-/// A replica's durable set of dots: for each of them it has merged a state of the dot's key that contains it,
-/// or has overwritten it.
+/// The exact set of dots that a replica has observed, across all of its keys.
 ///
-/// The store refuses a dot that is in here and no longer live: it was replaced, whatever old message, hint or disk brings it
-/// back. So the set must be exact. It grows from live dots and outside dots, and never from a vector entry, which covers
-/// dots that nobody has shown us. If that rule is broken, two puts are enough to lose an acknowledged value.
+/// For each dot in the set, the replica has durably merged a state of the dot's key that contains or
+/// supersedes the dot. The literature calls this structure a node clock or bitmapped version vector.
 ///
-/// Per actor it has a base (all dots up to it) and the ranges beyond. A replica that misses no message needs 17 bytes per
-/// actor.
+/// The store rejects a dot that is in the set but no longer live: the version was superseded, even if an old
+/// message, hint or disk brings it back. The set must therefore be exact. It grows only from live dots and
+/// extra dots, never from a vector entry, which covers dots that the replica has not received. If that rule
+/// is violated, two puts are enough to lose an acknowledged value.
+///
+/// For each actor, the set stores a base (all dots up to it) and the ranges beyond it. A replica that misses
+/// no messages needs 17 bytes per actor.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SeenSet {
     actors: BTreeMap<Actor, ActorRanges>,
@@ -21,33 +24,34 @@ pub struct SeenSet {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ActorRanges {
-    /// Every dot up to here.
+    /// The counter up to which all of the actor's dots have been seen.
     pub(crate) base: u64,
-    /// Inclusive ranges beyond the base: sorted, disjoint, not touching each other or the base.
+    /// The inclusive ranges of seen dots beyond the base. Sorted, disjoint, and not adjacent to each other or
+    /// the base.
     pub(crate) ranges: Vec<(u64, u64)>,
-    /// The actor is over, and all of its dots count as seen. It takes no more.
+    /// Whether the actor is retired. All of its dots are then treated as seen, and no more are added.
     pub(crate) is_retired: bool,
 }
 
 impl SeenSet {
-    /// The set of a replica that has seen nothing.
+    /// Creates an empty seen-set.
     #[must_use]
     pub const fn new() -> Self {
         Self { actors: BTreeMap::new() }
     }
 
-    /// Whether `dot` has been seen.
+    /// Returns `true` if `dot` has been seen.
     #[must_use]
     pub fn contains(&self, dot: Dot) -> bool {
         self.actors.get(&dot.actor).is_some_and(|seen| seen.is_retired || seen.contains(dot.counter))
     }
 
-    /// Adds one dot. Says whether it is new.
+    /// Adds one dot. Returns `true` if it was not already in the set.
     pub fn insert(&mut self, dot: Dot) -> bool {
         self.insert_range(dot.actor, dot.counter, dot.counter)
     }
 
-    /// Adds the dots `first..=last` of `actor`. Says whether any is new.
+    /// Adds the dots `first..=last` of `actor`. Returns `true` if any of them was not already in the set.
     pub fn insert_range(&mut self, actor: Actor, first: u64, last: u64) -> bool {
         if first == 0 || first > last {
             return false;
@@ -55,14 +59,14 @@ impl SeenSet {
         self.actors.entry(actor).or_default().insert(first, last)
     }
 
-    /// Marks `actor` as over: all its dots count as seen from now on.
+    /// Retires `actor`, so that all of its dots are treated as seen from now on.
     pub fn retire(&mut self, actor: Actor) {
         let seen = self.actors.entry(actor).or_default();
         seen.is_retired = true;
         seen.ranges.clear();
     }
 
-    /// Adds all of `other`.
+    /// Adds all dots and retired actors of `other` to this set.
     pub fn join(&mut self, other: &Self) {
         for (&actor, seen) in &other.actors {
             self.insert_range(actor, 1, seen.base);
@@ -75,7 +79,7 @@ impl SeenSet {
         }
     }
 
-    /// Whether it has all that `other` has.
+    /// Returns `true` if this set contains all dots and retired actors of `other`.
     #[must_use]
     pub fn includes(&self, other: &Self) -> bool {
         other.actors.iter().all(|(actor, theirs)| {
@@ -85,8 +89,10 @@ impl SeenSet {
         })
     }
 
-    /// Whether every dot that a context may cover has been seen. An entry of its vector says only "up to here", so every dot
-    /// of that actor up to there must have been seen.
+    /// Returns `true` if every dot that `context` may cover has been seen.
+    ///
+    /// A vector entry gives only an upper bound, so all of that actor's dots up to the bound must have been
+    /// seen.
     ///
     /// ```
     /// use gramme_vclock::{Actor, Context, SeenSet};
@@ -94,7 +100,7 @@ impl SeenSet {
     /// context.advance(Actor(1), 3);
     /// let mut seen = SeenSet::new();
     /// seen.insert_range(Actor(1), 2, 3);
-    /// assert!(!seen.includes_context(&context), "dot 1 may be one of this key's");
+    /// assert!(!seen.includes_context(&context), "dot 1 may belong to this key");
     /// seen.insert_range(Actor(1), 1, 1);
     /// assert!(seen.includes_context(&context));
     /// ```
@@ -104,7 +110,8 @@ impl SeenSet {
             && context.extra_dots().iter().all(|&dot| self.contains(dot))
     }
 
-    /// The part of a context that has been seen: entries up to which every dot was, and exact dots.
+    /// Returns the part of `context` that has been seen: its seen extra dots and its completely seen vector
+    /// entries.
     #[must_use]
     pub fn intersection(&self, context: &Context) -> Context {
         let dots = context.extra_dots().iter().copied().filter(|&dot| self.contains(dot));
@@ -115,7 +122,7 @@ impl SeenSet {
         part
     }
 
-    /// Whether an actor is over, and all of its dots count as seen.
+    /// Returns `true` if `actor` is retired, so that all of its dots are treated as seen.
     #[must_use]
     pub fn is_retired(&self, actor: Actor) -> bool {
         self.actors.get(&actor).is_some_and(|seen| seen.is_retired)
@@ -126,19 +133,20 @@ impl SeenSet {
             || self.actors.get(&actor).is_some_and(|seen| seen.is_retired || seen.contains_range(first, last))
     }
 
-    /// How many actors it knows.
+    /// Returns the number of actors in the set.
     #[must_use]
     pub fn len(&self) -> usize {
         self.actors.len()
     }
 
-    /// Whether nothing has been seen.
+    /// Returns `true` if the set contains no actors.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.actors.is_empty()
     }
 
-    /// How many ranges lie beyond the bases: the gaps that lost messages have left.
+    /// Returns the number of gaps that lost messages have left, which is the number of ranges beyond the
+    /// bases.
     #[must_use]
     pub fn gap_count(&self) -> usize {
         self.actors.values().map(|seen| seen.ranges.len()).sum()
@@ -159,7 +167,7 @@ impl ActorRanges {
         counter <= self.base || self.ranges.get(at()).is_some_and(|&(first, _)| first <= counter)
     }
 
-    /// Whether all of `first..=last` is in.
+    /// Returns `true` if all counters in `first..=last` have been seen.
     fn contains_range(&self, first: u64, last: u64) -> bool {
         let first = first.max(self.base.saturating_add(1));
         let at = self.ranges.partition_point(|&(_, end)| end < first);
@@ -172,11 +180,11 @@ impl ActorRanges {
             return false;
         }
         if self.ranges.is_empty() && first - 1 == self.base {
-            // As nearly all dots do, they come in order.
+            // Fast path: almost all dots arrive in order.
             self.base = last;
             return true;
         }
-        // The ranges that overlap or touch the new one lie between these two.
+        // `from..to` are the ranges that overlap or are adjacent to the new one.
         let from = self.ranges.partition_point(|&(_, end)| end.saturating_add(1) < first);
         let to = self.ranges.partition_point(|&(start, _)| start <= last.saturating_add(1));
         if to == from + 1 && self.ranges[from].0 <= first && last <= self.ranges[from].1 {

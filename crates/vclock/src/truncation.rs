@@ -1,9 +1,10 @@
-//! Clock truncation as the paper has it (section 4.4), for comparison. The store never uses it.
+//! Vector clock truncation from the Dynamo paper (section 4.4), for comparison only. Gramme does not use it.
 //!
 //! The paper bounds a clock by dropping its oldest entry, by wall-clock time, once there are more than about
-//! ten. It notes that this can make a descendant look concurrent. There is worse: two replicas that truncate
-//! at different moments stay unequal for ever, since neither has a reason to give way. Here contexts stay
-//! short because a coordinator raises its own entry instead ([`VersionSet::advance_own_entry`]).
+//! ten. It notes that this can make a descendant appear concurrent. Worse, two replicas that truncate at
+//! different times remain permanently unequal, because neither state supersedes the other. In Gramme,
+//! contexts stay short because a coordinator advances its own entry instead
+//! ([`VersionSet::advance_own_entry`]).
 //!
 //! [`VersionSet::advance_own_entry`]: crate::VersionSet::advance_own_entry
 
@@ -11,21 +12,22 @@ use alloc::vec::Vec;
 
 use crate::{Actor, VersionVector};
 
-/// The paper's threshold ("say 10").
+/// The maximum number of vector clock entries that the Dynamo paper suggests ("say 10").
 pub const THRESHOLD: usize = 10;
 
-/// One entry of a clock that remembers when its actor last wrote.
+/// A vector clock entry with the wall-clock time of its actor's last write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimestampedEntry {
-    /// Who wrote.
+    /// The actor that the entry belongs to.
     pub actor: Actor,
-    /// Its counter.
+    /// The actor's counter.
     pub counter: u64,
-    /// When it last raised this entry, in milliseconds of its wall clock.
+    /// The time at which the actor last advanced this entry, in milliseconds on its wall clock.
     pub millis: u64,
 }
 
-/// Drops the oldest entries of `clock` until at most `threshold` are left, and returns the plain vector.
+/// Drops the oldest entries of `clock` until at most `threshold` remain, and returns them as a version
+/// vector.
 ///
 /// ```
 /// use gramme_vclock::{truncation::{TimestampedEntry, truncate}, Actor};

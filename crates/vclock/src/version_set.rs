@@ -1,16 +1,17 @@
-//! The dotted version vector set: the live versions of one key, and everything that was ever merged into it.
+//! The dotted version vector set, which holds the live versions of one key and their causal context.
 
 use alloc::vec::Vec;
 
 use crate::{Context, Dot};
 
-/// The siblings of one key with their dots, under one context.
+/// A dotted version vector set: the concurrent versions (siblings) of one key, with their dots and causal
+/// context.
 ///
 /// Invariants: live dots are sorted and distinct, and the context covers each of them. A set may have a
-/// context and no sibling at all.
+/// non-empty context and no siblings.
 ///
-/// `merge` is commutative, associative and idempotent, so replicas that have merged the same writes in any
-/// order, any number of times, are equal. One dot must always name one value.
+/// `merge` is commutative, associative and idempotent, so replicas that have merged the same writes, in any
+/// order and any number of times, are equal. A dot must always identify the same value.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(from = "Parts<V>"))]
 pub struct VersionSet<V> {
@@ -18,7 +19,7 @@ pub struct VersionSet<V> {
     live: Vec<(Dot, V)>,
 }
 
-/// What a set is read from, before its invariants hold.
+/// The deserialized fields of a version set, before its invariants are established.
 #[cfg(feature = "serde")]
 #[derive(serde::Deserialize)]
 struct Parts<V> {
@@ -40,13 +41,14 @@ impl<V> Default for VersionSet<V> {
 }
 
 impl<V> VersionSet<V> {
-    /// The set of a key that nobody has written.
+    /// Creates an empty set, the state of a key that has never been written.
     #[must_use]
     pub const fn new() -> Self {
         Self { context: Context::new(), live: Vec::new() }
     }
 
-    /// Rebuilds a set from its parts, as a decoder does. Live dots are added to the context.
+    /// Rebuilds a set from a context and live versions, for example when decoding. Live dots are added to the
+    /// context.
     #[must_use]
     pub fn from_parts(mut context: Context, mut live: Vec<(Dot, V)>) -> Self {
         live.sort_by_key(|(dot, _)| *dot);
@@ -57,60 +59,65 @@ impl<V> VersionSet<V> {
         Self { context, live }
     }
 
-    /// Everything that was ever merged into this set. A reader of the whole set may write with it.
+    /// Returns the causal context, which covers every version that was merged into the set.
+    ///
+    /// A caller that has read all values may pass it to a write to supersede them.
     #[must_use]
     pub const fn context(&self) -> &Context {
         &self.context
     }
 
-    /// The live versions, by dot.
+    /// Returns the live versions, sorted by dot.
     #[must_use]
     pub fn versions(&self) -> &[(Dot, V)] {
         &self.live
     }
 
-    /// The live values, by dot.
+    /// Returns the live values, sorted by dot.
     pub fn values(&self) -> impl ExactSizeIterator<Item = &V> {
         self.live.iter().map(|(_, value)| value)
     }
 
-    /// The live dots, sorted.
+    /// Returns the dots of the live versions in sorted order.
     pub fn dots(&self) -> impl ExactSizeIterator<Item = Dot> + '_ {
         self.live.iter().map(|(dot, _)| *dot)
     }
 
-    /// Whether `dot` is one of the live versions.
+    /// Returns `true` if `dot` identifies a live version.
     #[must_use]
     pub fn is_live(&self, dot: Dot) -> bool {
         self.live.binary_search_by_key(&dot, |(dot, _)| *dot).is_ok()
     }
 
-    /// How many live versions there are.
+    /// Returns the number of live versions.
     #[must_use]
     pub fn len(&self) -> usize {
         self.live.len()
     }
 
-    /// Whether there is no live version (there may be a context all the same).
+    /// Returns `true` if there are no live versions. The context may still be non-empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.live.is_empty()
     }
 
-    /// How many versions would be live after a put with `read`: those that it does not replace, and its own.
+    /// Returns the number of versions that would be live after a put with context `read`, including the new
+    /// one.
     #[must_use]
     pub fn len_after_put(&self, read: &Context) -> usize {
         1 + self.dots().filter(|&dot| !read.covers(dot)).count()
     }
 
-    /// Drops what `read` covers, and remembers that.
+    /// Removes the versions that `read` covers and joins `read` into the context.
     pub(crate) fn discard(&mut self, read: &Context) {
         self.live.retain(|(live, _)| !read.covers(*live));
         self.context.join(read);
     }
 
-    /// Writes `value` as `dot`, replacing what `read` covers and nothing else. For those who number the writes of many sets
-    /// themselves, and know which entries may be raised; [`write`](Self::write) does both.
+    /// Writes `value` under `dot`, superseding exactly the versions that `read` covers.
+    ///
+    /// Use this if you allocate dots across many sets and decide which vector entries may be advanced
+    /// yourself. [`write`](Self::write) does both automatically.
     pub fn put(&mut self, read: &Context, dot: Dot, value: V) {
         self.discard(read);
         if let Err(at) = self.live.binary_search_by_key(&dot, |(dot, _)| *dot) {
@@ -119,30 +126,37 @@ impl<V> VersionSet<V> {
         self.context.insert(dot);
     }
 
-    /// Replaces the value of a live version. Every replica must arrive at the same one.
+    /// Replaces the value of a live version. All replicas must converge on the same value for that dot.
     pub fn replace(&mut self, dot: Dot, value: V) {
         if let Ok(at) = self.live.binary_search_by_key(&dot, |(dot, _)| *dot) {
             self.live[at].1 = value;
         }
     }
 
-    /// Raises the context's entry for `dot`'s actor to `dot`, so that contexts stay as short as there are writers.
+    /// Advances the context's vector entry for `dot`'s actor to `dot`, which keeps contexts to one entry per
+    /// writer.
     ///
-    /// Only the actor itself may do this, and only to a state that it sends to replicas, never to a context that it gives to
-    /// a client: nobody else knows which of its dots up to here are of this key. A replica that merges the raised state
-    /// drops those of them that are not live in it. So each must have been replaced by something that is live in this state
-    /// or covered by its context, in every state that the actor could fall back to. A write that the actor alone has heard
-    /// of does not suffice.
+    /// Only the actor itself may do this, because no other node can tell which of its dots up to `dot` belong
+    /// to this key. It may do so only in a state that it sends to replicas, never in a context that it
+    /// returns to a client.
+    ///
+    /// A replica that merges the advanced state drops every covered dot that is not live in it. Each such dot
+    /// must therefore have been superseded by a version that is live in this state or covered by its context,
+    /// in every state that the actor could roll back to. A write that only the actor has received is not
+    /// sufficient.
     pub fn advance_own_entry(&mut self, dot: Dot) {
         self.context.advance(dot.actor, dot.counter);
     }
 
-    /// Drops the live versions that `keep` refuses. The context still covers them.
+    /// Retains only the live versions for which `keep` returns `true`. The context still covers the removed
+    /// versions.
     pub fn retain(&mut self, mut keep: impl FnMut(Dot, &V) -> bool) {
         self.live.retain(|(dot, value)| keep(*dot, value));
     }
 
-    /// Merges all that `other` knows: a version stays if both hold it, or if the side without it never saw it.
+    /// Merges another replica of the set into this one.
+    ///
+    /// A version is kept if both sides hold it, or if the side without it has never seen it.
     pub fn merge(&mut self, other: &Self)
     where
         V: Clone,

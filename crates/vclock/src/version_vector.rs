@@ -1,4 +1,4 @@
-//! The highest counter per actor.
+//! Version vectors, which store the highest counter of each actor.
 
 #[cfg(feature = "serde")]
 use alloc::vec::Vec;
@@ -6,9 +6,10 @@ use core::cmp::Ordering;
 
 use crate::{Actor, Dot};
 
-/// For each actor, a counter up to which every one of its dots (of this key) is covered.
+/// A version vector, which maps each actor to the counter up to which all of its dots for one key are
+/// covered.
 ///
-/// Sorted by actor; look-ups are O(log n), joins O(n + m). An entry is never 0.
+/// Entries are sorted by actor and are never 0. Lookups take O(log n) time, and joins O(n + m).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "serde", serde(from = "Vec<(Actor, u64)>", into = "Vec<(Actor, u64)>"))]
@@ -16,34 +17,35 @@ pub struct VersionVector {
     entries: Entries,
 }
 
-/// Most keys are written through one or two nodes.
+/// The entries of a version vector. Two are stored inline, because most keys are written through one or two
+/// nodes.
 pub(crate) type Entries = smallvec::SmallVec<[(Actor, u64); 2]>;
 
 impl VersionVector {
-    /// The vector that covers nothing.
+    /// Creates an empty version vector, which covers no dots.
     #[must_use]
     pub const fn new() -> Self {
         Self { entries: Entries::new_const() }
     }
 
-    /// Entries that are sorted by actor, each actor once, no counter 0.
+    /// Creates a vector from entries that are sorted by actor, with no duplicate actors and no zero counters.
     pub(crate) const fn from_sorted(entries: Entries) -> Self {
         Self { entries }
     }
 
-    /// The counter of `actor`, 0 if it has none.
+    /// Returns the counter of `actor`, or 0 if it has no entry.
     #[must_use]
     pub fn get(&self, actor: Actor) -> u64 {
         self.position(actor).map_or(0, |at| self.entries[at].1)
     }
 
-    /// Whether `dot` is at or below its actor's entry.
+    /// Returns `true` if the counter of `dot` is at most its actor's entry.
     #[must_use]
     pub fn covers(&self, dot: Dot) -> bool {
         self.get(dot.actor) >= dot.counter
     }
 
-    /// Raises the entry of `actor` to `counter`, if it is lower.
+    /// Advances the entry of `actor` to `counter`, if it is lower.
     pub fn advance(&mut self, actor: Actor, counter: u64) {
         if counter == 0 {
             return;
@@ -54,10 +56,10 @@ impl VersionVector {
         }
     }
 
-    /// Raises every entry to that of `other`, where that is higher.
+    /// Sets each entry to the maximum of this vector's and `other`'s.
     pub fn join(&mut self, other: &Self) {
         if other.entries.iter().all(|&(actor, _)| self.position(actor).is_ok()) {
-            // Nothing to insert, as almost always.
+            // Fast path: there are usually no new actors to insert.
             return other.entries.iter().for_each(|&(actor, counter)| self.advance(actor, counter));
         }
         let mut joined = Entries::with_capacity(self.entries.len() + other.entries.len());
@@ -80,26 +82,27 @@ impl VersionVector {
         self.entries = joined;
     }
 
-    /// Whether every entry of `other` is at or below ours.
+    /// Returns `true` if every entry of `other` is at most the corresponding entry of `self`.
     ///
-    /// This is the paper's test (section 4.4): the version under `other` may be forgotten if so.
+    /// This is the ancestry test of the Dynamo paper (section 4.4). If it holds, the version with clock
+    /// `other` may be discarded.
     #[must_use]
     pub fn descends(&self, other: &Self) -> bool {
         other.entries.iter().all(|&(actor, counter)| self.get(actor) >= counter)
     }
 
-    /// The entries, by actor.
+    /// Returns an iterator over the entries, sorted by actor.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (Actor, u64)> + '_ {
         self.entries.iter().copied()
     }
 
-    /// How many actors have an entry.
+    /// Returns the number of actors that have an entry.
     #[must_use]
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether no actor has an entry.
+    /// Returns `true` if the vector has no entries.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
@@ -113,7 +116,7 @@ impl VersionVector {
 #[cfg(feature = "serde")]
 impl From<Vec<(Actor, u64)>> for VersionVector {
     fn from(mut entries: Vec<(Actor, u64)>) -> Self {
-        // In the order of the actors, the highest counter of each first.
+        // Sort by actor, with each actor's highest counter first.
         entries.sort_unstable_by(|a, b| (a.0, b.1).cmp(&(b.0, a.1)));
         entries.dedup_by_key(|(actor, _)| *actor);
         entries.retain(|(_, counter)| *counter > 0);

@@ -1,7 +1,7 @@
-//! The algebra of version sets, compared with a model that has no clocks, only whole histories.
+//! Property tests that compare version sets with a reference model based on complete causal histories.
 //!
-//! In the model, every write remembers by name the writes that its writer had read, and a replica is the set of writes that
-//! it knows. A write is live at a replica if no write that the replica knows had read it.
+//! In the model, each write records the IDs of the writes that its client had read, and a replica is the set
+//! of writes that it has received. A write is live at a replica if none of the replica's writes had read it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ type WriteId = u32;
 
 #[derive(Clone, Default)]
 struct Oracle {
-    /// What the writer of each write had read.
+    /// For each write, the writes that its client had read.
     read: BTreeMap<WriteId, BTreeSet<WriteId>>,
     known: [BTreeSet<WriteId>; REPLICAS],
 }
@@ -26,7 +26,8 @@ impl Oracle {
         known.iter().copied().filter(|id| !is_superseded(id)).collect()
     }
 
-    /// All that a reader of this replica has read: the live writes and all that they replaced.
+    /// Returns the writes that a read at `replica` observes: the live writes and the writes that they
+    /// superseded.
     fn read_set(&self, replica: usize) -> BTreeSet<WriteId> {
         let known = &self.known[replica];
         known.iter().flat_map(|id| self.read[id].iter().copied().chain([*id])).collect()
@@ -35,15 +36,15 @@ impl Oracle {
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// Client reads at a replica.
+    /// A client reads from a replica.
     Get { client: usize, at: usize },
-    /// Client writes through a replica, with the context of its last get or put.
+    /// A client writes through a replica, with the context of its last get or put.
     Put { client: usize, at: usize },
-    /// A write without a context.
+    /// A client writes without a context.
     BlindPut { client: usize, at: usize },
-    /// The coordinator writes another key: its counter moves on.
+    /// The coordinator writes another key, which advances its counter.
     PutOtherKey { at: usize },
-    /// One replica takes all that another holds.
+    /// One replica merges the full state of another.
     Merge { from: usize, to: usize },
 }
 
@@ -88,7 +89,8 @@ impl World {
         }
     }
 
-    /// As a coordinator does it: a delta with the new version, its own entry raised where that is allowed.
+    /// Performs a put as a coordinator does: adds the new version and advances the coordinator's own vector
+    /// entry.
     fn put(&mut self, client: usize, at: usize) {
         let id = self.next;
         self.next += 1;
@@ -97,22 +99,24 @@ impl World {
         let (read, ids) = self.clients[client].clone();
         let mut delta = VersionSet::new();
         delta.put(&read, dot, id);
-        // The whole state goes along: a replica that merges it drops what the raised entry covers and the state does not
-        // hold.
+        // Include the full state, because a merge drops every version that the advanced entry covers and the
+        // state lacks.
         delta.merge(&self.replicas[at]);
         delta.advance_own_entry(dot);
         self.replicas[at].merge(&delta);
         self.oracle.read.insert(id, ids);
         self.oracle.known[at].insert(id);
-        // The client goes on with what it had read and its own write, no more.
+        // The client's context now covers only its earlier read and its own write.
         self.clients[client].0.insert(dot);
         self.clients[client].1.insert(id);
     }
 }
 
 proptest! {
-    /// No value is erased that its eraser had not read, none stays that a writer replaced, and no sibling
-    /// appears without a concurrent write: after every step the live values are those of the model.
+    /// After every step, the live values equal those of the model.
+    ///
+    /// No value is removed by a write that had not read it, no superseded value remains, and no sibling
+    /// appears without a concurrent write.
     #[test]
     fn live_versions_match_causal_history_model(steps in prop::collection::vec(step(), 1..60)) {
         let mut world = World::default();
@@ -125,7 +129,7 @@ proptest! {
         }
     }
 
-    /// A context covers every version it was returned with.
+    /// A context covers every version that it was returned with.
     #[test]
     fn context_covers_all_live_dots(steps in prop::collection::vec(step(), 1..60)) {
         let mut world = World::default();
@@ -164,7 +168,7 @@ proptest! {
         for set in &world.replicas {
             let mut bytes = Vec::new();
             set.context().encode(&mut bytes);
-            prop_assert_eq!(&Context::decode(&mut bytes.as_slice()).expect("own bytes"), set.context());
+            prop_assert_eq!(&Context::decode(&mut bytes.as_slice()).expect("decode context"), set.context());
             if truncated_len < bytes.len() {
                 prop_assert!(Context::decode(&mut &bytes[..truncated_len]).is_err());
             }
@@ -185,7 +189,7 @@ proptest! {
         }
     }
 
-    /// The seen-set is a set of numbers, and nothing more.
+    /// A seen-set behaves exactly like a plain set of counters.
     #[test]
     fn seen_set_contains_exactly_inserted_dots(ranges in prop::collection::vec((1..80_u64, 0..9_u64), 0..40)) {
         let (mut seen, mut model) = (SeenSet::new(), BTreeSet::new());
@@ -197,12 +201,13 @@ proptest! {
             }
             let mut bytes = Vec::new();
             seen.encode(&mut bytes);
-            prop_assert_eq!(&SeenSet::decode(&mut bytes.as_slice()).expect("own bytes"), &seen);
+            prop_assert_eq!(&SeenSet::decode(&mut bytes.as_slice()).expect("decode seen-set"), &seen);
         }
     }
 }
 
-/// Blind puts that go on with the context of their own put: each replaces the one before, whoever else wrote.
+/// A client that reuses the context of its own puts supersedes only its previous put, not other clients'
+/// writes.
 #[test]
 fn chained_puts_supersede_only_own_versions() {
     let mut world = World::default();
@@ -213,7 +218,8 @@ fn chained_puts_supersede_only_own_versions() {
     assert_eq!(world.replicas[0].values().copied().collect::<Vec<_>>(), [0, 20]);
 }
 
-/// Two blind writers through one node: the second one's raised entry covers the first, so the first must go along.
+/// After two blind writes through one node, the advanced entry covers the first write, which must be sent
+/// with it.
 #[test]
 fn advanced_entry_is_sent_with_covered_live_versions() {
     let mut world = World::default();
@@ -222,7 +228,7 @@ fn advanced_entry_is_sent_with_covered_live_versions() {
     let first = Dot::new(Actor(1), 1);
     assert_eq!(world.replicas[0].len(), 2);
     assert!(world.replicas[0].context().vector().covers(first));
-    // If it had stayed behind, a replica that holds it would drop it. That is the reason for the rule.
+    // If the first version were left out, a replica that holds it would drop it.
     let (mut holder, mut advanced) = (VersionSet::new(), VersionSet::new());
     holder.put(&Context::new(), first, 1);
     advanced.put(&Context::new(), Dot::new(Actor(1), 2), 2);
@@ -242,7 +248,7 @@ fn retired_actor_accepts_no_new_dots() {
     assert!(!seen.insert(Dot::new(Actor(7), 1_001)));
 }
 
-/// Counters begin at 1. An empty range adds nothing, not even its actor.
+/// Counters start at 1. An empty or invalid range does not even add its actor.
 #[test]
 fn empty_or_invalid_range_adds_nothing() {
     let mut seen = SeenSet::new();
@@ -261,7 +267,7 @@ fn version_set_len_counts_live_versions() {
     assert_eq!((set.len(), set.is_empty(), set.context().len()), (0, true, 2));
 }
 
-/// The length of a context is what it costs to keep: vector entries and outside dots.
+/// The length of a context counts both its vector entries and its extra dots.
 #[test]
 fn context_len_counts_entries_and_extra_dots() {
     let sizes = |context: &Context| {

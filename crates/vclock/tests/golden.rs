@@ -1,4 +1,4 @@
-//! The exact bytes of contexts and seen-sets, as other records embed them.
+//! Golden tests that pin the encoding of contexts and seen-sets, which other records embed.
 
 use gramme_base::DecodeError;
 use gramme_vclock::{Actor, Context, Dot, SeenSet};

@@ -1,4 +1,4 @@
-//! Figure 3 of the paper: how an object's clock evolves through three nodes.
+//! Reproduces figure 3 of the Dynamo paper: the evolution of an object's vector clock across three nodes.
 
 use gramme_vclock::{Actor, Dot, VersionSet, VersionVector};
 
@@ -6,7 +6,7 @@ const SX: Actor = Actor(1);
 const SY: Actor = Actor(2);
 const SZ: Actor = Actor(3);
 
-/// A put as a coordinator does it, on the state that its client has read.
+/// Applies a put to the state that the client has read, as a coordinator does.
 fn put(read: &VersionSet<&'static str>, dot: Dot, value: &'static str) -> VersionSet<&'static str> {
     let mut next = read.clone();
     next.put(read.context(), dot, value);
@@ -29,19 +29,19 @@ fn version_evolution_matches_figure_3() {
     let d4 = put(&d2, Dot::new(SZ, 1), "D4");
     assert_eq!(d4.context().vector(), &vector(&[(SX, 2), (SZ, 1)]));
 
-    // Neither descends from the other: a reader sees both, with a context that summarises them.
+    // Neither descends from the other, so a read returns both with a context that covers them.
     assert!(!d3.context().includes(d4.context()) && !d4.context().includes(d3.context()));
     let mut both = d3.clone();
     both.merge(&d4);
     assert_eq!(both.values().copied().collect::<Vec<_>>(), ["D3", "D4"]);
     assert_eq!(both.context().vector(), &vector(&[(SX, 2), (SY, 1), (SZ, 1)]));
 
-    // The reader reconciles them, and Sx coordinates the write.
+    // The client reconciles the siblings, and Sx coordinates the write.
     let d5 = put(&both, Dot::new(SX, 3), "D5");
     assert_eq!(d5.context().vector(), &vector(&[(SX, 3), (SY, 1), (SZ, 1)]));
     assert_eq!(d5.values().copied().collect::<Vec<_>>(), ["D5"]);
 
-    // A node that still has D1 or D2 learns that both are gone.
+    // A node that still has D1 or D2 drops it when merging D5.
     for old in [d1, d2] {
         let mut node = old;
         node.merge(&d5);

@@ -1,4 +1,4 @@
-//! `shop PORT CLUSTER.JSON ZONE`: the shop of `../shop.py` with axum and `gramme-client`.
+//! `shop PORT CLUSTER.JSON ZONE`: the web shop of `../shop.py`, implemented with axum and `gramme-client`.
 #![forbid(unsafe_code)]
 
 use std::{env, time::Duration};
@@ -24,7 +24,7 @@ async fn mine(store: &Bucket, jar: &CookieJar, kind: &str) -> Result<String> {
     Ok(format!("{kind}:{}", user.ok_or(StatusCode::UNAUTHORIZED)?))
 }
 
-/// Check a password here.
+/// Creates a session for `user`. A real application would check a password here.
 async fn log_in(store: Store, jar: CookieJar, Path(user): Path<String>) -> Result<(CookieJar, Json<Value>)> {
     let (id, day) = (Uuid::new_v4().to_string(), Duration::from_secs(86_400));
     store.put_json(format!("session:{id}"), &user).ttl(day).await.map_err(failed)?;
@@ -44,7 +44,7 @@ async fn view(store: Store, Path(article): Path<String>) -> Result<Json<Value>> 
 }
 
 async fn add(store: Store, jar: CookieJar, Path(article): Path<String>) -> Result<Json<Vec<String>>> {
-    // Each addition has an id of its own.
+    // Each cart entry has a unique ID.
     let addition = [(Uuid::new_v4().to_string(), article)];
     store.set_fields(mine(&store, &jar, "cart").await?, addition).await.map_err(failed)?;
     list(store, jar, "cart").await
@@ -57,7 +57,8 @@ async fn order(store: Store, jar: CookieJar) -> Result<Json<Vec<String>>> {
     if additions.is_empty() {
         return Err(StatusCode::CONFLICT.into());
     }
-    // By their ids, so what both offices order is there once. First this write: if the next one fails, nothing is lost.
+    // Entries are keyed by ID, so an entry ordered in both zones is stored once. Write the order before
+    // clearing the cart, so that a failure in between loses nothing.
     let ordered: Vec<_> = additions.iter().map(|(id, article)| (id, format!("{now} {article}"))).collect();
     store.set_fields(mine(&store, &jar, "orders").await?, ordered).await.map_err(failed)?;
     store.remove_fields(&cart, additions.keys()).await.map_err(failed)?;

@@ -1,8 +1,10 @@
-//! In which lines do two large files differ, whatever their order? Finds out by comparing a few sums (gramme-merkle).
+//! `differ ONE OTHER`: finds the lines in which two large files differ, ignoring order, by comparing Merkle
+//! trees.
 //!
-//! `differ ONE OTHER`. Two machines would each read one of the files, and send the questions and the answers.
+//! The example uses `gramme-merkle` in one process. Across a network, each machine would read one file, and
+//! the two would exchange the requests and responses.
 #![forbid(unsafe_code)]
-#![allow(clippy::print_stdout, reason = "it is a command")]
+#![allow(clippy::print_stdout, reason = "command-line output")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -12,7 +14,7 @@ use gramme_merkle::{Tree, TreeDiff};
 
 const BITS: u8 = 12;
 
-/// The lines by the leaves that they are in, and the tree.
+/// Reads a file, and returns its lines grouped by Merkle leaf, together with its Merkle tree.
 fn read(path: &str) -> anyhow::Result<(BTreeMap<u32, BTreeSet<String>>, Tree)> {
     let (mut lines, mut tree) = (BTreeMap::<_, BTreeSet<_>>::new(), Tree::new(BITS));
     for line in fs::read_to_string(path)?.lines() {

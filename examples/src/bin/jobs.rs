@@ -1,7 +1,10 @@
-//! `jobs NAME MAX_ADDRESS_BYTES [OTHER...]` is a worker that finds the others, and has each line that it reads done by one of them. All need
-//! the same file: `(umask 077; head -c 32 /dev/urandom > secret)`. A job whose answer is lost is done again.
+//! `jobs NAME ADDRESS [OTHER...]`: a worker that discovers its peers by gossip and sends each input line to
+//! one as a job.
+//!
+//! All workers need the same secret file: `(umask 077; head -c 32 /dev/urandom > secret)`. A job whose
+//! response is lost runs again.
 #![forbid(unsafe_code)]
-#![allow(clippy::print_stdout, reason = "it is a command")]
+#![allow(clippy::print_stdout, reason = "command-line output")]
 
 use std::{env, fs, io, time::Duration};
 
@@ -13,8 +16,9 @@ use gramme_transport::{Credentials, Pool, Server};
 async fn main() -> anyhow::Result<()> {
     let arguments: Vec<String> = env::args().skip(1).collect();
     let [name, address, others @ ..] = &arguments[..] else { bail!("usage: jobs NAME ADDRESS [OTHER...]") };
-    let secret =
-        fs::read("secret").context("the file secret")?[..].try_into().context("a secret has 32 bytes")?;
+    let secret = fs::read("secret").context("cannot read the file `secret`")?[..]
+        .try_into()
+        .context("the secret must be 32 bytes long")?;
     let (gossip, credentials) =
         (GossipHandle::start(name, address, others, secret).await?, Credentials::from_secret(secret)?);
     let server = Server::bind((gossip.address().ip(), 0).into(), credentials.clone())?;
@@ -25,7 +29,7 @@ async fn main() -> anyhow::Result<()> {
     'jobs: for job in io::stdin().lines() {
         let job = job?;
         for worker in gossip.live_peers() {
-            // A worker that has just died still seems to be alive.
+            // A worker that has just crashed is still listed as alive.
             match pool.call(worker.metadata, job.clone(), Duration::from_secs(2)).await {
                 Err(error) => eprintln!("{}: {error}", worker.name),
                 Ok(response) => {
@@ -34,7 +38,7 @@ async fn main() -> anyhow::Result<()> {
                 }
             }
         }
-        println!("nobody has answered {job}");
+        println!("no worker responded to {job}");
     }
     Ok(())
 }

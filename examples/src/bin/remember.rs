@@ -1,7 +1,9 @@
-//! `remember DIRECTORY`: a map that survives `kill -9`. Prints what it has. Then eight threads take lines such as `colour=blue`,
-//! and print each when it is on the disk. Lines that are given at once may overtake each other.
+//! `remember DIRECTORY`: an in-memory map that survives `kill -9` by using a write-ahead log.
+//!
+//! The example first prints the recovered map. Eight threads then read lines such as `color=blue`, and print
+//! each line once it is durable. Lines that arrive concurrently can be reordered.
 #![forbid(unsafe_code)]
-#![allow(clippy::print_stdout, reason = "it is a command")]
+#![allow(clippy::print_stdout, reason = "command-line output")]
 
 use std::{collections::BTreeMap, env, io, process, thread};
 

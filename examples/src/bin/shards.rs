@@ -1,6 +1,9 @@
-//! `shards PLAN db1=8 db2=16 …`: the share of each machine of these sizes, and what moves since the plan in the file PLAN.
+//! `shards PLAN db1=8 db2=16 …`: assigns partitions to weighted machines, and prints the moves since the last
+//! run.
+//!
+//! The file PLAN stores the layout between runs.
 #![forbid(unsafe_code)]
-#![allow(clippy::print_stdout, reason = "it is a command")]
+#![allow(clippy::print_stdout, reason = "command-line output")]
 
 use std::{collections::BTreeMap, env, fs};
 
@@ -11,7 +14,7 @@ fn main() -> anyhow::Result<()> {
     let path = env::args().nth(1).context("usage: shards PLAN NAME=SIZE...")?;
     let (mut names, mut members) = (BTreeMap::new(), Vec::new());
     for machine in env::args().skip(2) {
-        let (name, size) = machine.split_once('=').context("a machine is NAME=SIZE")?;
+        let (name, size) = machine.split_once('=').context("expected NAME=SIZE")?;
         members.push(Member::from_name(name).with_weight(size.parse()?));
         names.insert(NodeId::from_name(name), name.to_owned());
     }

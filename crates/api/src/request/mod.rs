@@ -1,4 +1,4 @@
-//! What clients request, and the responses.
+//! Client requests to a node, and their responses.
 
 mod objects;
 mod ring;
@@ -26,76 +26,80 @@ pub use status::{
 /// A client's request to this node.
 #[derive(Clone, Debug)]
 pub enum ClientRequest {
-    /// Read a key.
+    /// Reads a key.
     Get(ClientGet),
-    /// Write or delete a key.
+    /// Writes or deletes a key.
     Put(Box<ClientPut>),
-    /// Read keys of a group with their values, in order.
+    /// Reads a range of keys of a key group with their values, in key order.
     Range(Box<gramme_wire::client::RangeQuery>),
-    /// A page of the keys of a bucket type, in the order of their hashes. Weak: one owner of each partition is asked.
-    /// Costly: every row of the partition is read.
+    /// Lists one page of the keys of a bucket type, in hash order.
+    ///
+    /// The listing is weakly consistent, because only one owner of each partition is queried. It is
+    /// expensive, because every row of the partition is read.
     ListKeys(ClientListKeys),
-    /// Read the properties of a bucket or a type.
+    /// Reads the properties of a bucket or bucket type.
     Properties(Scope),
-    /// Change the properties of a bucket or a type on every node.
+    /// Changes the properties of a bucket or bucket type on every node.
     SetProperties {
         scope: Scope,
         change: PropertiesChange,
-        /// How long the client waits, in milliseconds.
+        /// The request timeout in milliseconds.
         timeout_ms: u32,
     },
-    /// What each owner and possible fallback holds of a key.
+    /// Reads the state of a key on each owner and potential fallback, for diagnostics.
     Explain {
         key: Key,
-        /// How long to wait for others, in milliseconds.
+        /// The timeout for responses from other nodes, in milliseconds.
         timeout_ms: u32,
     },
-    /// The sum of each leaf of a partition's hash tree, as its owners have it.
+    /// Reads the digest of each Merkle leaf of a partition from the partition's owners.
     Leaves {
         partition: PartitionId,
-        /// Whether one owner is enough, instead of a quorum.
+        /// Whether a response from one owner is sufficient, instead of a quorum.
         is_partial: bool,
-        /// How long to wait for owners, in milliseconds.
+        /// The timeout for responses from owners, in milliseconds.
         timeout_ms: u32,
     },
-    /// The rows of a partition between two hashes, as its owners hold them. By default all rows.
+    /// Reads the rows of a partition between two hashes from its owners. The default range is the whole
+    /// partition.
     ExportRange {
         partition: PartitionId,
         first: Option<u64>,
         last: Option<u64>,
-        /// Of the first hash, only the keys after this one.
+        /// The key after which the export starts, among the keys with the hash `first`.
         after: Option<Key>,
-        /// Whether one owner is enough, instead of a quorum.
+        /// Whether a response from one owner is sufficient, instead of a quorum.
         is_partial: bool,
-        /// How long to wait for owners, in milliseconds.
+        /// The timeout for responses from owners, in milliseconds.
         timeout_ms: u32,
     },
-    /// The properties that buckets and types set themselves.
+    /// Reads the property overrides of all buckets and bucket types.
     AllProperties,
-    /// This node's status, and what it knows of the cluster.
+    /// Reads this node's status and its view of the cluster.
     Status,
-    /// What would be given up if an administrator accepted this node's losses.
+    /// Lists this node's recovering partitions, which may lose data if an administrator accepts data loss.
     RecoveryStatus,
-    /// An administrator accepts that data which only this node had is lost. The node's copies count again.
+    /// Accepts the loss of data that only this node had, which makes its replicas quorum-eligible again.
     AcceptDataLoss,
-    /// A node has joined, and can be reached at these addresses.
+    /// Records that a node has joined and is reachable at the given addresses.
     AddJoinedNode { node: NodeId, addresses: Vec<String> },
-    /// Publish new details of this node ([`Config::metadata`](crate::Config)).
+    /// Publishes new gossip metadata for this node.
     SetMetadata(Bytes),
-    /// Plan a change of members or owners, or commit one.
+    /// Stages, shows, commits or discards a plan that changes the cluster's members or partition owners.
     Plan(PlanCommand),
-    /// What would be given up if the cluster went on without these members.
+    /// Estimates the data loss from force-removing the given members.
     EstimateDataLoss(Vec<NodeId>),
-    /// The layout, and where members can be reached.
+    /// Reads the cluster layout and the addresses of the members.
     Ring,
-    /// Pause copying to new owners, or resume it. The response is that of [`Self::Transfers`].
+    /// Pauses (`true`) or resumes (`false`) partition transfers. The response is the same as for
+    /// [`Self::Transfers`].
     PauseTransfers(bool),
-    /// The progress of moving partitions. All members are asked, for half a second at most.
+    /// Reads the progress of partition transfers. Queries all members, with a timeout of half a second.
     Transfers,
 }
 
 impl ClientRequest {
-    /// The kind of request.
+    /// Returns the name of the request's variant.
     #[must_use]
     pub const fn name(&self) -> &'static str {
         match self {
@@ -123,7 +127,7 @@ impl ClientRequest {
     }
 }
 
-/// The answer to a [`ClientRequest`].
+/// The response to a [`ClientRequest`].
 #[derive(Clone, Debug)]
 pub enum Response {
     Get(Result<GetResult, GetError>),
@@ -137,15 +141,15 @@ pub enum Response {
     AllProperties(Vec<(Scope, PropertiesPatch)>),
     Status(ClusterStatus),
     Explain(Result<ExplainResult, GetError>),
-    /// The partitions that may lack data, including those whose loss was just accepted.
+    /// The partitions that may lack data, including any whose data loss was just accepted.
     RecoveryStatus(Vec<RecoveringPartition>),
     Accepted,
-    /// The effects of the plan, after any command.
+    /// The effects of the plan, returned for every plan command.
     Plan(Result<PlanView, PlanError>),
     EstimateDataLoss(Result<DataLossReport, PlanError>),
     Ring {
         layout: Box<Layout>,
-        /// The addresses of each node that has joined, as far as known.
+        /// The known addresses of each node that has joined.
         addresses: Vec<(NodeId, Vec<String>)>,
     },
     Transfers(TransfersView),

@@ -1,4 +1,4 @@
-//! Requests about stored data, and their responses: gets, puts, listings, explanations and excerpts.
+//! Requests and responses for stored data: gets, puts, key listings, explain requests and exports.
 
 use bytes::Bytes;
 use gramme_gossip::MemberState;
@@ -10,49 +10,54 @@ use gramme_wire::peer::{self, RangeDigest};
 use crate::hashed_key::ScanBound;
 use crate::signing::SigningKeys;
 
-/// A client's get.
+/// A client request to read a key.
 #[derive(Clone, Debug)]
 pub struct ClientGet {
     pub key: Key,
     pub options: GetOptions,
 }
 
-/// A client's request for a page of keys.
+/// A client request to list one page of keys.
 #[derive(Clone, Debug)]
 pub struct ClientListKeys {
     pub bucket_type: String,
-    /// Only this bucket.
+    /// The bucket to list, or `None` for all buckets of the type.
     pub bucket: Option<Bytes>,
-    /// Where the previous page ended, if there was one.
+    /// The cursor returned with the previous page, or `None` for the first page.
     pub after: Option<Cursor>,
-    /// How long the client waits, in milliseconds.
+    /// The request timeout in milliseconds.
     pub timeout_ms: u32,
 }
 
-/// A client's put or delete.
+/// A client request to write or delete a key.
 #[derive(Clone, Debug)]
 pub struct ClientPut {
     pub key: Key,
-    /// The context from an earlier answer, empty if the client has read nothing. `None` if it does not say: a delete then
-    /// replaces what a read at R finds.
+    /// The signed causal context from an earlier response, or an empty context if the client has not read the
+    /// key.
+    ///
+    /// If `None`, a delete supersedes the versions that a read from R replicas finds.
     pub context: Option<Bytes>,
     pub change: WriteOp,
     pub expiry: Expiry,
-    /// What must be true of the present value.
+    /// The condition that the current value must satisfy for the write to be applied.
     pub precondition: Precondition,
-    /// A context from an earlier answer that must cover every present version. `None` for no such condition.
+    /// A signed context from an earlier response that must cover every current version. `None` disables this
+    /// condition.
     pub covered_by: Option<Bytes>,
     pub options: PutOptions,
-    /// How the present value is read, if the write depends on it: a touch, a conditional write, or a delete without a context.
+    /// Options for reading the current value, used by touches, conditional writes and deletes without a
+    /// context.
     pub read_options: GetOptions,
-    /// The client's own id, and its number for the put. A duplicate with the same identity gets the first one's answer.
+    /// The client ID and sequence number that deduplicate retries. A put with the same ID receives the result
+    /// of the original put.
     pub put_id: Option<(u64, u64)>,
-    /// Whether an operator restores the value. Then it is written even if the bucket is read-only.
+    /// Whether the write is part of a restore, which is allowed even if the bucket is read-only.
     pub is_restore: bool,
 }
 
 impl ClientGet {
-    /// A get of a key.
+    /// Creates a request to read `key`.
     #[must_use]
     pub const fn new(key: Key, options: GetOptions) -> Self {
         Self { key, options }
@@ -60,7 +65,7 @@ impl ClientGet {
 }
 
 impl ClientPut {
-    /// A put by a client that has read nothing. Without a value it is a delete.
+    /// Creates a put without a causal context, or a delete if `content` is `None`.
     #[must_use]
     pub fn new(key: Key, content: Option<Content>) -> Self {
         Self {
@@ -77,14 +82,14 @@ impl ClientPut {
         }
     }
 
-    /// Opens its contexts.
+    /// Verifies and decodes the request's signed contexts, and converts the request to its internal form.
     pub fn verify_contexts(self, signing_keys: &SigningKeys) -> Result<peer::Put, ContextError> {
         let Self {
             key, mut context, change: op, expiry, mut precondition, mut options, read_options, ..
         } = self;
         if op == WriteOp::Touch && !key.is_crdt() {
-            // It replaces the value that it finds. An owner must have it: a fallback could deliver it after a concurrent
-            // delete is forgotten.
+            // A touch supersedes the value that it reads. It must be stored on owners, because a fallback
+            // could deliver it after the tombstone of a concurrent delete has been garbage-collected.
             (context, options.sloppy) = (None, Some(false));
         }
         let verified = context.map(|context| signing_keys.verify(&key, &context)).transpose()?;
@@ -95,129 +100,135 @@ impl ClientPut {
     }
 }
 
-/// A get's result.
+/// The result of a successful get.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GetResult {
-    /// The reader's new context, sealed.
+    /// The signed causal context for the client's next write.
     pub context: Bytes,
-    /// The versions. None if the key was never written.
+    /// The versions of the key. Empty if the key was never written.
     pub object: Object,
-    /// How many owners have answered whose copies count. If none, the versions may have been replaced already.
+    /// The number of quorum-eligible owners that responded. If 0, the versions may already be superseded.
     pub owners: u8,
 }
 
-/// A page of a group.
+/// One page of the result of a range query on a key group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RangeResult {
-    /// Keys that have a value, in order, each with what a get would find.
+    /// The keys that have a value, in key order, each with the result that a get would return.
     pub items: Vec<(Key, GetResult)>,
-    /// The key after which the next page begins. `None` after the last.
+    /// The key after which the next page begins, or `None` on the last page.
     pub next: Option<Key>,
 }
 
-/// Where a listing of keys stands: everything up to here has been listed.
+/// The position at which a key listing resumes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cursor {
-    /// The first hash of which keys may be left.
+    /// The first hash that may still have unlisted keys.
     pub hash: KeyHash,
-    /// The last key of that hash that was looked at.
+    /// The last scanned key with this hash, if any.
     pub after: Option<Key>,
 }
 
 impl Cursor {
-    /// The position before all keys of a hash.
+    /// Creates a cursor positioned before all keys with `hash`.
     #[must_use]
     pub const fn at(hash: KeyHash) -> Self {
         Self { hash, after: None }
     }
 }
 
-/// A page of keys.
+/// One page of a key listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeysPage {
-    /// Keys that have a value, each once.
+    /// The keys that have a value, without duplicates.
     pub keys: Vec<Key>,
-    /// Where the next page begins. `None` after the last.
+    /// The cursor for the next page, or `None` on the last page.
     pub next: Option<Cursor>,
 }
 
-/// The leaves of a partition that are not empty. The same sum means the same versions of the same keys.
+/// The digests of a partition's non-empty Merkle leaves.
+///
+/// Equal digests imply the same versions of the same keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeafDigests {
-    /// Each leaf's number and sum. No sum if the owners that have answered differ.
+    /// The index and digest of each leaf. The digest is `None` if the responding owners disagree.
     pub leaves: Vec<(u32, Option<RangeDigest>)>,
-    /// Owners that have not answered, or whose copies do not count.
+    /// The owners that did not respond or are not quorum-eligible.
     pub missing: Vec<NodeId>,
 }
 
-/// The rows of a partition from one hash on.
+/// One page of the rows exported from a partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExportPage {
-    /// Hashes, keys and stored objects, in order.
+    /// The hash, key and encoded object of each row, in sorted order.
     pub rows: Vec<(u64, Key, Bytes)>,
-    /// Keys on which the owners differ at the moment. The requester must read them with ordinary gets.
+    /// The keys on which the owners currently disagree. The caller must read them with ordinary gets.
     pub divergent: Vec<(u64, Key)>,
     pub through: ScanBound,
-    /// How many owners have answered.
+    /// The number of owners that responded.
     pub responded: u8,
-    /// Owners that have not answered, or whose copies do not count.
+    /// The owners that did not respond or are not quorum-eligible.
     pub missing: Vec<NodeId>,
 }
 
-/// A put that was acknowledged.
+/// The result of an acknowledged put.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PutResult {
-    /// The writer's context with this write added, sealed.
+    /// The client's signed causal context, extended to include this write.
     pub context: Bytes,
-    /// The acknowledgements known by then.
+    /// The replica acknowledgments that had been received when the put completed.
     pub receipt: Receipt,
     /// The stored object, if `return_body` was set.
     pub object: Option<Object>,
-    /// The replies to commands. If those have left the key as it was, the context and the receipt are empty.
+    /// The replies to CRDT commands. If the commands did not modify the key, `context` and `receipt` are
+    /// empty.
     pub replies: Replies,
 }
 
-/// The nodes' copies of a key.
+/// The state of a key on each of its replicas, for diagnostics.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExplainResult {
     pub partition: PartitionId,
     pub epoch: u64,
-    /// The owners that have not seen all replaced versions, as far as the asked node knows, so that the key cannot be
-    /// reclaimed. `None` if there is nothing to reclaim, or if the asked node is no owner.
+    /// The owners that block tombstone GC of the key because they are not known to have seen all superseded
+    /// versions.
+    ///
+    /// `None` if there is nothing to collect, or if the queried node is not an owner.
     pub gc_blockers: Option<Vec<GcBlocker>>,
-    /// Owners by slot, then possible fallbacks in the order of the preference list.
+    /// The owners by replica index, followed by the potential fallbacks in preference list order.
     pub replicas: Vec<ReplicaInfo>,
 }
 
-/// An owner because of which a key cannot be reclaimed.
+/// An owner that blocks tombstone GC of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GcBlocker {
     pub node: NodeId,
-    /// True if its seen-set lacks some of the versions. False if it has not reported one since the asked node's start.
+    /// Whether the owner's seen-set lacks some of the versions. `false` means that the owner has not reported
+    /// a seen-set since the queried node started.
     pub is_missing_versions: bool,
 }
 
-/// One node's copy of a key.
+/// The state of a key on one owner or potential fallback.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaInfo {
     pub node: NodeId,
-    /// The slot that it owns. `None` for a possible fallback.
+    /// The node's replica index in the partition, or `None` for a potential fallback.
     pub index: Option<u8>,
-    /// The asked node's opinion of it.
+    /// The node's member state, as seen by the queried node.
     pub state: MemberState,
-    /// Its copy if it is an owner, or the hints that it keeps as a fallback.
+    /// The node's replica of the key if it is an owner, or its hints for the key if it is a fallback.
     pub content: ReplicaContent,
 }
 
-/// What a node has answered.
+/// One node's response to an explain request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReplicaContent {
-    /// Its copy. Empty if it has none.
+    /// The object that the node stores for the key. Empty if the node has none.
     Object {
         object: Object,
-        /// Why the copy does not count, if it does not.
+        /// The reason that the replica is not quorum-eligible, or `None` if it is eligible.
         ineligible: Option<ReplicaError>,
     },
-    /// Why there is no usable answer.
+    /// The node did not return a usable response, for the given reason.
     Unknown(ReplicaError),
 }

@@ -1,188 +1,212 @@
-//! Requests about the ring and their responses: who owns what, and plans that change it.
+//! Requests and responses for partition ownership and for the plans that change it.
 
 use gramme_gossip::MemberState;
 use gramme_ring::change::LayoutId;
 use gramme_ring::{Member, NodeId, PlanError as PlacementError};
 
-/// The most changes in one plan.
+/// The maximum number of changes in one plan.
 pub const MAX_PLAN_CHANGES: usize = 4_096;
 
-/// A change that an operator wants.
+/// A change to the cluster layout that an operator stages in a plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PlanChange {
-    /// Give partitions to a node that has joined.
+    /// Assigns partitions to a node that has joined.
     Add(Member),
-    /// Have a node hand over all that it owns, and leave.
+    /// Transfers all partitions of a node to other nodes, and then removes the node.
     Remove(NodeId),
-    /// Refuse a client, by the id that is made from its name.
+    /// Revokes a client's access. The ID is derived from the client's name.
     Revoke(NodeId),
-    /// Have a node take the place of another, which leaves. Nothing else moves for that.
+    /// Transfers all partitions of `old` to `new`, and then removes `old`. No other replicas move.
     Replace { old: NodeId, new: NodeId },
-    /// Continue without a node that is down and gone for good. Others take its place. Data that only it had is lost.
+    /// Removes a node that is down and permanently lost, and reassigns its partitions. Data that only this
+    /// node had is lost.
     ForceRemove(NodeId),
-    /// Change a node's weight.
+    /// Changes a node's weight.
     Weight(NodeId, u32),
-    /// Change a node's zone.
+    /// Changes a node's zone.
     Zone(NodeId, String),
-    /// Change N.
+    /// Changes the replication factor N.
     Replicas(u8),
-    /// Split each partition in two, with the same owners. This must be the only change of its plan.
+    /// Splits each partition in two, keeping its owners. A split must be the only change in its plan.
     Split,
 }
 
 impl PlanChange {
-    /// The node that is given up.
+    /// Returns the node that this change force-removes, if any.
     pub const fn force_removed_node(&self) -> Option<NodeId> {
         if let Self::ForceRemove(node) = self { Some(*node) } else { None }
     }
 }
 
-/// An operator's command about a plan.
+/// An operator command that stages, shows, commits or discards a plan of layout changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PlanCommand {
-    /// Add changes to those staged here.
+    /// Adds changes to the plan staged on this node.
     Stage(Vec<PlanChange>),
-    /// Show the staged changes and their effects.
+    /// Returns the staged changes and their effects.
     Show,
-    /// Have the staged changes decided.
+    /// Commits the staged changes by a majority vote of the members.
     Commit,
-    /// Drop the staged changes. If it is unknown whether they were committed, make sure that they are not, or say that they
-    /// were.
+    /// Discards the staged changes.
+    ///
+    /// If the outcome of an earlier commit is unknown, either prevents that commit or reports that it
+    /// succeeded.
     Discard,
-    /// Give the partitions that are still being copied back to their old owners. Those that have arrived stay where they are.
+    /// Returns the partitions that are still being copied to their old owners. Completed transfers are not
+    /// reverted.
     Cancel,
-    /// Continue without these members, which are gone for good. Without them there is no majority to decide on that.
+    /// Removes the given permanently lost members without a majority vote, when the remaining members are not
+    /// a majority.
     UnsafeRecover(Vec<NodeId>),
 }
 
-/// The effects of a plan.
+/// A staged plan of layout changes and its predicted effects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlanView {
-    /// The layout that the plan was made for.
+    /// The layout on which the plan is based.
     pub layout: LayoutId,
     pub changes: Vec<PlanChange>,
-    /// N before and after.
+    /// The replication factor N before and after the plan.
     pub replicas: (u8, u8),
-    /// Q before and after.
+    /// The partition count before and after the plan.
     pub partition_count: (u32, u32),
     pub nodes: Vec<PlanNode>,
-    /// Partitions whose owners change.
+    /// The number of partitions whose owners change.
     pub partitions: usize,
-    /// Copies of partitions that must be made on nodes that have none.
+    /// The number of partition replicas that must be copied to new owners.
     pub moved_replicas: usize,
-    /// About how many bytes these copies have.
+    /// The estimated size of the moved replicas, in bytes.
     pub bytes: u64,
-    /// Partitions with more owners in one zone than an even spread would have.
+    /// The number of partitions with more owners in one zone than an even distribution would give.
     pub zone_imbalanced: usize,
-    /// Partitions that are still moving under an earlier plan, and must arrive before this one can be committed.
+    /// The number of partitions still being transferred under an earlier plan. These transfers must finish
+    /// before this plan can be committed.
     pub transferring: usize,
-    /// Partitions that have no owner left without the nodes that are forgotten. All their keys are lost.
+    /// The number of partitions whose owners are all force-removed. All their keys are lost.
     pub lost: usize,
-    /// Partitions that lose more than half of their owners with those nodes, so acknowledged writes may be gone.
+    /// The number of partitions that lose more than half of their owners to force-removal, and may lose
+    /// acknowledged writes.
     pub quorum_lost: usize,
 }
 
-/// A node in a plan.
+/// The effect of a plan on one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlanNode {
     pub id: NodeId,
-    /// The asked node's opinion of it.
+    /// The node's member state, as seen by the queried node.
     pub state: MemberState,
-    /// Its zone afterwards.
+    /// The node's zone after the plan.
     pub zone: String,
-    /// Its weight afterwards. 0 if it leaves.
+    /// The node's weight after the plan, or 0 if the node leaves.
     pub weight: u32,
-    /// Partitions that it owns now.
+    /// The number of partitions that the node currently owns.
     pub before: usize,
-    /// Partitions that it owns afterwards.
+    /// The number of partitions that the node owns after the plan.
     pub after: usize,
 }
 
-/// Why a plan was not staged, shown or committed.
+/// Error returned when a plan cannot be staged, shown or committed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
-    /// Nothing is staged here. Nothing was changed.
-    #[error("nothing is staged at this node; stage a change first")]
+    /// No changes are staged on this node. Nothing was changed.
+    #[error("nothing is staged on this node; stage a change first")]
     Empty,
     /// A change names a node that is not a member. Nothing was changed.
     #[error("{0} is not a member of the cluster")]
     NotMember(NodeId),
-    /// A node that is to be added has not joined. Nothing was changed.
-    #[error("{0} has not joined the cluster, so nobody knows its address")]
+    /// A node to be added has not joined the cluster. Nothing was changed.
+    #[error("{0} has not joined the cluster, so its address is unknown")]
     NotJoined(NodeId),
-    /// A member, or a node that is to become one, does not answer. Nothing was changed.
+    /// A member or a node to be added is unreachable. Nothing was changed.
     #[error(
-        "{0} does not answer: start it. If it is gone for good, abort this plan, and continue without that node first (`gramme \
-         plan force-remove {0}`)"
+        "{0} is unreachable; start it. If it is permanently lost, abort this plan and first run \
+         `gramme plan force-remove {0}`"
     )]
     NodeUnreachable(NodeId),
-    /// A node that is to be given up answers, or did lately. Nothing was changed.
+    /// A node to be force-removed is reachable, or was until recently. Nothing was changed.
     #[error(
-        "{0} answers, or did a short while ago; only nodes that are gone for good can be given up. `gramme plan remove {0}` lets a living one leave"
+        "{0} is reachable or was until recently; only permanently lost nodes can be force-removed. To \
+         remove a running node, run `gramme plan remove {0}`"
     )]
     NodeStillAlive(NodeId),
-    /// A node that would stay does not answer, or has another layout. Nothing was changed.
-    #[error("{0} would stay, and does not answer or has another layout: wait for it, or give it up as well")]
-    SurvivorUnavailable(NodeId),
-    /// This node has lost data and perhaps votes, or has not heard from all others since its start. Nothing was changed.
+    /// A node that would remain in the cluster is unreachable or has a different layout. Nothing was changed.
     #[error(
-        "this node takes no part in decisions yet: it has lost data, or has just started, and waits for the other members. \
-         Stage and commit the plan at another node. If most nodes say this, and some are gone for good, use `gramme plan unsafe-recover`"
+        "{0} would remain in the cluster, but is unreachable or has a different layout; wait for it, or \
+         remove it as well"
+    )]
+    SurvivorUnavailable(NodeId),
+    /// This node cannot vote, because it has lost data and possibly votes, or has not been contacted by all
+    /// members since it started. Nothing was changed.
+    #[error(
+        "this node cannot vote on layout changes yet: it has lost data or has just started, and is \
+         waiting for the other members. Stage and commit the plan on another node. If most nodes \
+         report this error and some nodes are permanently lost, use `gramme plan unsafe-recover`"
     )]
     CannotVote,
-    /// A majority of the members is left. Nothing was changed.
+    /// Unsafe recovery is not needed, because a majority of the members remains. Nothing was changed.
     #[error(
-        "a majority of the members is left and can decide: `gramme plan force-remove` goes on without the others"
+        "a majority of the members remains and can commit a plan; remove the lost nodes with `gramme \
+         plan force-remove`"
     )]
     MajorityAvailable,
-    /// A node that is to be added is a member already. Nothing was changed.
-    #[error("{0} is a member already")]
+    /// A node to be added is already a member. Nothing was changed.
+    #[error("{0} is already a member")]
     AlreadyMember(NodeId),
-    /// A node that is to be added was removed. Nothing was changed.
-    #[error("{0} was removed, and is refused for ever; let it join anew, under another identity")]
+    /// A node to be added was previously removed from the cluster. Nothing was changed.
+    #[error("{0} was removed and is permanently rejected; join it again with a new identity")]
     Removed(NodeId),
-    /// There is no such placement. Nothing was changed.
+    /// No valid replica placement exists for the plan. Nothing was changed.
     #[error("{0}")]
     Impossible(PlacementError),
-    /// The plan has more changes than it may have. Nothing was changed.
+    /// The plan has more than `MAX_PLAN_CHANGES` changes. Nothing was changed.
     #[error("a plan may have at most {MAX_PLAN_CHANGES} changes")]
     TooMany,
     /// A split is staged together with other changes. Nothing was changed.
     #[error(
-        "a split is a plan of its own: commit what is staged first (`gramme plan commit`), or drop it (`gramme plan abort`)"
+        "a split must be the only change in its plan; first commit the staged changes (`gramme plan \
+         commit`) or discard them (`gramme plan abort`)"
     )]
     SplitNotExclusive,
-    /// Partitions are still moving. Nothing was changed.
-    #[error("{transferring} partitions are still moving; wait until they have arrived, or cancel the move")]
+    /// Partition transfers are still in progress. Nothing was changed.
+    #[error(
+        "{transferring} partitions are still being transferred; wait for the transfers to finish, or cancel them"
+    )]
     TransfersInProgress { transferring: usize },
     /// No partition is being copied, so there is nothing to cancel. Nothing was changed.
     #[error("no partition is being copied, so there is nothing to cancel")]
     NoTransfers,
-    /// Another layout was decided since the plan was staged. The plan was dropped, and nothing was changed.
-    #[error("the layout has changed since this was staged; stage it again, and look at what it comes to")]
-    StalePlan,
-    /// Too few members have answered. Nothing was changed, and nothing will be.
+    /// The layout changed after the plan was staged. The plan was discarded, and nothing was changed.
     #[error(
-        "a majority of the members must agree, and too few have answered: nothing was changed. Start the others, or see \
-         `gramme plan unsafe-recover --help` if they are gone for good"
+        "the plan is stale because the layout has changed; nothing was committed. Stage the changes again \
+         and review them with `gramme plan show`"
+    )]
+    StalePlan,
+    /// Fewer than a majority of the members responded. Nothing was changed, and the plan will not be
+    /// committed later.
+    #[error(
+        "fewer than a majority of the members responded; nothing was changed. Start the stopped \
+         members, or see `gramme plan unsafe-recover --help` if they are permanently lost"
     )]
     NoMajority,
-    /// Too few members have answered in time. The plan may have been committed, or may yet be.
+    /// Too few members responded before the timeout. The plan may have been committed, or may still be
+    /// committed later.
     #[error(
-        "it is not certain yet whether the plan was committed: too few members have answered in time. `gramme plan abort` \
-         makes sure that it is not, or says that it was"
+        "too few members responded in time, so it is unknown whether the plan was committed. Run \
+         `gramme plan abort`, which either prevents the commit or reports that it succeeded"
     )]
     OutcomeUnknown,
-    /// What was to be aborted was committed.
-    #[error("the plan was committed before it could be aborted; `gramme transfers` shows what moves")]
+    /// The plan was committed before it could be aborted.
+    #[error("the plan was committed before it could be aborted; run `gramme transfers` to see its progress")]
     Committed,
-    /// This node has missed the layout after the one that the plan was made for.
+    /// This node missed the layout that directly followed the plan's base layout, so the plan's outcome is
+    /// unknown.
     #[error(
-        "the layout has changed more than once meanwhile; `gramme status` and `gramme transfers` show the present one"
+        "the layout has changed more than once since the plan was staged; run `gramme status` and \
+         `gramme transfers` to see the current layout"
     )]
     LayoutChanged,
-    /// This node is waiting for the decision on an earlier request.
-    #[error("this node is committing another change; try again when that is done")]
+    /// This node is waiting for the outcome of an earlier commit.
+    #[error("this node is committing another change; try again when it has finished")]
     Busy,
 }
 
@@ -192,52 +216,53 @@ impl From<PlacementError> for PlanError {
     }
 }
 
-/// The progress of moving partitions.
+/// The progress of partition transfers in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TransfersView {
     pub layout: LayoutId,
-    /// Partitions whose new owners are still copying.
+    /// The number of partitions whose new owners are still copying data.
     pub write_both_read_old: usize,
-    /// Partitions that are read from their new owners, and still written to the old ones, too.
+    /// The number of partitions that are read from their new owners and still written to both old and new
+    /// owners.
     pub write_both_read_new: usize,
-    /// Whether some partitions still need new owners in place of those gone for good.
+    /// Whether some partitions still need new owners to replace force-removed nodes.
     pub is_under_replicated: bool,
-    /// Whether an operator has paused copying to new owners.
+    /// Whether an operator has paused partition transfers.
     pub is_paused: bool,
     pub nodes: Vec<TransferNode>,
 }
 
-/// The progress of one member.
+/// The partition transfer progress of one member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TransferNode {
     pub id: NodeId,
-    /// The asked node's opinion of it.
+    /// The member's state, as seen by the queried node.
     pub state: MemberState,
-    /// Whether it is to leave.
+    /// Whether the member is leaving the cluster.
     pub is_leaving: bool,
-    /// Whether it has reported in the last seconds.
+    /// Whether the member has reported its progress in the last few seconds.
     pub has_responded: bool,
-    /// Whether it has the present layout on its disk.
+    /// Whether the member has persisted the current layout.
     pub has_layout: bool,
-    /// Partitions that it gains.
+    /// The number of partitions that the member gains.
     pub inbound: usize,
-    /// Those of them that it has completely.
+    /// The number of inbound partitions that the member has received completely.
     pub complete: usize,
-    /// Whether it still holds data of others: partitions to hand over, or hints.
+    /// Whether the member still holds hints or partitions that it must hand off to other nodes.
     pub has_pending_handoff: bool,
 }
 
-/// What a cluster gives up if it goes on without members that are gone for good.
+/// The expected data loss from force-removing permanently lost members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DataLossReport {
-    /// How many partitions there are.
+    /// The total number of partitions.
     pub partitions: usize,
-    /// Partitions that have no owner left. All their keys are lost.
+    /// The number of partitions that have no owner left. All their keys are lost.
     pub lost: usize,
-    /// Partitions that lose more than half of their owners, so acknowledged writes may be gone.
+    /// The number of partitions that lose more than half of their owners, and may lose acknowledged writes.
     pub quorum_lost: usize,
-    /// N afterwards.
+    /// The replication factor N after the removal.
     pub replicas: u8,
-    /// Members that remain.
+    /// The number of remaining members.
     pub members: usize,
 }

@@ -1,4 +1,4 @@
-//! The status of a node, and what it knows of its cluster.
+//! Status reports for a node and its view of the cluster.
 
 use std::collections::BTreeMap;
 
@@ -10,59 +10,64 @@ use gramme_quorum::Quorum;
 use gramme_ring::{NodeId, PartitionId};
 use gramme_wire::peer::DiskPressure;
 
-/// What a node knows of its cluster.
+/// The status of the cluster as seen by one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterStatus {
     pub node: NodeId,
-    /// N.
+    /// The replication factor N.
     pub replicas: u8,
-    /// R of the default bucket type.
+    /// The read quorum R of the default bucket type.
     pub r: Quorum,
-    /// W of the default bucket type.
+    /// The write quorum W of the default bucket type.
     pub w: Quorum,
-    /// The layout's version.
+    /// The version of the current cluster layout.
     pub layout: u64,
     /// A digest of the bucket properties, equal on nodes with the same properties.
     pub properties: u64,
-    /// A digest of gossip's records of the members, equal on nodes with the same records.
+    /// A digest of the gossip membership records, equal on nodes with the same records.
     pub members: u64,
-    /// How many partitions there are.
+    /// The total number of partitions.
     pub partitions: u32,
-    /// How many of them move to other owners, and whether an operator has paused that.
+    /// The number of partitions that are being transferred to new owners.
     pub transferring: usize,
     pub is_paused: bool,
-    /// Whether some partitions have fewer owners than N, until others have taken their place.
+    /// Whether some partitions have fewer than N owners because their replacement owners are not ready yet.
     pub is_under_replicated: bool,
-    /// How many partitions have one owner only. There may be some with any N, after transfers were cancelled.
+    /// The number of partitions with only one owner. Canceled transfers can cause this with any N.
     pub single_owner_partitions: usize,
-    /// Whether a quorum of the owners of each partition can be reached and counts.
+    /// Whether every partition has a quorum of reachable, quorum-eligible owners.
     pub has_quorums: bool,
-    /// How many leaves each partition's hash tree has.
+    /// The number of leaves in each partition's Merkle tree.
     pub leaves: u32,
-    /// How many of this node's own partitions are amnesiac.
+    /// The number of this node's partitions that are recovering from data loss.
     pub recovering: u64,
-    /// Bytes a second that background work may use now, and at most.
+    /// The current and maximum rate limit for background work, in bytes per second.
     pub background: (u64, u64),
-    /// The progress of the scrub, if a pass is under way.
+    /// The progress of the running scrub, if any.
     pub scrub: Option<ScrubProgress>,
-    /// Keys with something to reclaim once every owner has seen it.
+    /// The number of keys that can be garbage-collected once every owner has seen their deletion or update.
     pub gc_pending: u64,
-    /// Owners of such keys that cannot be reached, and so do not say what they have seen.
+    /// The owners that block tombstone GC because they are unreachable and cannot report their seen-sets.
     pub gc_blocked_by: Vec<NodeId>,
-    /// Nodes that must still report that they keep no hints for owners of the amnesiac partitions, before these can count
-    /// again.
+    /// The nodes that block replica recovery on this node.
+    ///
+    /// Each must report that it holds no hints for the owners of the recovering partitions before those
+    /// partitions become quorum-eligible.
     pub recovery_blocked_by: Vec<NodeId>,
-    /// Nodes that have joined and are not in the layout, and whether they answer. They own nothing, and wait for a plan.
+    /// The nodes that have joined but are not in the layout, with their member states. They own no partitions
+    /// until a plan adds them.
     pub joined: Vec<(NodeId, MemberState)>,
-    /// The details of each node ([`Config::metadata`](crate::Config)).
+    /// The gossip metadata of each node.
     pub metadata: BTreeMap<NodeId, Bytes>,
-    /// Every member.
+    /// The status of each member.
     pub nodes: Vec<NodeStatus>,
 }
 
 impl ClusterStatus {
-    /// Whether any one node may be taken away now, with its disk, and everything that was acknowledged is left: all nodes
-    /// answer, all copies are there and count, and nothing is on its way.
+    /// Returns `true` if any one node can be stopped or lose its disk without losing acknowledged writes.
+    ///
+    /// This requires that all nodes respond, that all replicas exist and are quorum-eligible, and that no
+    /// transfer, handoff or repair is pending.
     #[must_use]
     pub fn is_healthy(&self) -> bool {
         let is_healthy = |node: &NodeStatus| {
@@ -82,85 +87,90 @@ impl ClusterStatus {
     }
 }
 
-/// What a node knows of one member.
+/// The status of one member as seen by the queried node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeStatus {
-    /// Some of its groups that are too large.
+    /// A sample of the member's oversized key groups.
     pub large_groups: Vec<gramme_wire::peer::GroupSize>,
     pub id: NodeId,
-    /// This node's opinion of it. It is always alive for itself.
+    /// The member's state, as seen by the queried node. A node always reports itself as alive.
     pub state: MemberState,
-    /// How long it has been in this state, in microseconds.
+    /// The time for which the member has been in `state`, in microseconds.
     pub state_age_us: u64,
-    /// How old the figures below are, in microseconds. `None` if it has never sent any.
+    /// The age of the heartbeat that supplied the following fields, in microseconds, or `None` if none has
+    /// been received.
     pub heartbeat_age_us: Option<u64>,
     pub keys: u64,
-    /// Bytes of its stored objects.
+    /// The size of the member's stored objects, in bytes.
     pub bytes: u64,
-    /// What its disk has room for.
+    /// How low the member is on disk space.
     pub disk_pressure: DiskPressure,
-    /// Whether it has just reported, so that the fields up to `machine` are current. Ask for [`ClientRequest::Transfers`]
-    /// first, which waits for all members.
+    /// Whether the member has just sent a report, so that the following fields up to `host` are current.
+    ///
+    /// To refresh the reports, first send [`ClientRequest::Transfers`], which waits for all members.
     ///
     /// [`ClientRequest::Transfers`]: crate::ClientRequest::Transfers
     pub has_reported: bool,
-    /// Whether it has data that belongs to others: hints, or partitions that it hands over.
+    /// Whether the member holds hints or partitions that it must hand off to other nodes.
     pub has_pending_handoff: bool,
-    /// Whether it has not compared its data with all others since one of them was away, or has lost data.
+    /// Whether the member has not completed anti-entropy with all its peers since one of them was down or
+    /// lost data.
     pub needs_anti_entropy: bool,
-    /// Whether it is connected to a node of another history of the cluster.
+    /// Whether the member is connected to a node with a divergent layout history (split brain).
     pub sees_split_brain: bool,
     pub host: HostStatus,
-    /// Whether all its partitions count: none is amnesiac, or unproven since its start.
+    /// Whether all of the member's partitions count toward quorums, meaning that none is recovering or
+    /// unverified.
     pub is_quorum_eligible: bool,
-    /// Whether it may have lost a vote on the next layout, and takes no part in that decision.
+    /// Whether the member may have lost its vote on the next layout, and therefore abstains from that vote.
     pub lost_acceptor_state: bool,
-    /// By how many microseconds its clock is off, if that is far.
+    /// The member's clock skew in microseconds, or `None` if the skew is within tolerance.
     pub clock_skew_us: Option<u64>,
-    /// Partitions that it owns.
+    /// The number of partitions that the member owns.
     pub partitions: u32,
-    /// The hints that the asked node keeps for it.
+    /// The hints that the queried node stores for the member.
     pub hints: HintBacklog,
-    /// The delivery of those hints, if under way: how many were delivered, and for how many microseconds it has run.
+    /// The progress of a running hinted handoff to the member: the number of hints delivered, and the elapsed
+    /// microseconds.
     pub handoff: Option<(u64, u64)>,
-    /// The exchange that is under way with it, if one is.
+    /// The progress of the running anti-entropy exchange with the member, if any.
     pub exchange: Option<ExchangeProgress>,
 }
 
-/// The progress of a pass of the scrub.
+/// The progress of one scrub of a node's partitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScrubProgress {
-    /// Partitions that are done.
+    /// The number of partitions that have been scrubbed.
     pub done: u64,
-    /// All partitions of this pass.
+    /// The total number of partitions in this scrub.
     pub total: u64,
-    /// For how many microseconds it has run.
+    /// The time since the scrub started, in microseconds.
     pub elapsed_us: u64,
 }
 
 impl ScrubProgress {
-    /// The progress of two lanes together.
+    /// Combines the scrub progress of two shards.
     pub fn merge(self, other: Self) -> Self {
         let (done, total) = (self.done + other.done, self.total + other.total);
         Self { done, total, elapsed_us: self.elapsed_us.max(other.elapsed_us) }
     }
 }
 
-/// The progress of an exchange with another replica.
+/// The progress of an anti-entropy exchange with another replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExchangeProgress {
-    /// Partitions that differ and were not yet compared.
+    /// The number of differing partitions that remain to be compared.
     pub partitions: u64,
-    /// Leaves that differ and were not yet compared.
+    /// The number of differing Merkle leaves that remain to be compared.
     pub leaves: u64,
-    /// Keys that were repaired.
+    /// The number of keys repaired so far.
     pub keys: u64,
-    /// For how many microseconds it has run.
+    /// The time since the exchange started, in microseconds.
     pub elapsed_us: u64,
 }
 
 impl ExchangeProgress {
-    /// The progress of two lanes together.
+    /// Combines the exchange progress of two shards.
     pub fn merge(self, other: Self) -> Self {
         Self {
             partitions: self.partitions + other.partitions,
@@ -171,46 +181,49 @@ impl ExchangeProgress {
     }
 }
 
-/// An amnesiac partition of this node, and where its missing data may still be.
+/// A partition that is recovering from data loss on this node, and the nodes that may still have the missing
+/// data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecoveringPartition {
     pub partition: PartitionId,
-    /// Keys that this node has of it.
+    /// The number of keys that this node stores in the partition.
     pub keys: u64,
-    /// Other owners whose copies were not compared completely since.
+    /// The other owners with which no full sync has completed since the data loss.
     pub unsynced_owners: Vec<NodeId>,
-    /// Nodes that may keep hints for its owners.
+    /// The nodes that may hold hints for the partition's owners.
     pub hint_holders: Vec<NodeId>,
 }
 
-/// The hints for one node.
+/// A summary of the undelivered hints for one target node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HintBacklog {
-    /// How many keys, and the sum of their digests.
+    /// The number of hinted keys and the sum of their digests.
     pub summary: Leaf,
-    /// Bytes of their objects.
+    /// The total size of the hinted objects, in bytes.
     pub bytes: u64,
 }
 
 impl HintBacklog {
-    /// The hints of two lanes together.
+    /// Combines the hint backlogs of two shards.
     pub const fn merge(mut self, other: Self) -> Self {
         self.summary.add(other.summary);
         Self { summary: self.summary, bytes: self.bytes + other.bytes }
     }
 }
 
-/// What the process knows of its machine, for the status.
+/// Process-level and machine-level health of a node, for status reports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HostStatus {
-    /// Whether clients get no answers, though the replica works.
+    /// Whether the node fails to respond to clients although its replica is running.
     pub is_unresponsive: bool,
-    /// How full the disk is, in percent.
+    /// The disk usage in percent.
     pub disk_used_percent: u8,
 }
 
+/// Encodes the backlog in the following format:
+///
 /// ```text
-/// u64 copies | u128 sum of their digests | u64 bytes
+/// u64 hint count | u128 sum of digests | u64 bytes
 /// ```
 impl Codec for HintBacklog {
     const MIN_SIZE: usize = LEAF_BYTES + 8;

@@ -1,14 +1,14 @@
-//! The node that a command talks to.
+//! Options that select the node to connect to.
 
 use std::path::PathBuf;
 
 use clap::Args;
 
-/// The nodes that a command talks to. A user's secret comes from the environment, since others see the arguments.
+/// Connection options. The user's secret is read from the environment, because other users can see arguments.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct Endpoint {
-    /// HTTP addresses of nodes, asked in turn (default: the cluster that `gramme dev` started last). A secret is read from
-    /// GRAMME_SECRET
+    /// Comma-separated HTTP addresses of nodes, tried in order (default: the cluster that `gramme dev`
+    /// started last). Set GRAMME_SECRET to authenticate
     #[arg(
         id = "endpoint",
         long = "endpoint",
@@ -18,22 +18,21 @@ pub(crate) struct Endpoint {
         value_delimiter = ','
     )]
     pub(crate) nodes: Vec<String>,
-    /// The file that `gramme certificate show-ca` printed; connections are then encrypted
+    /// The CA certificate from `gramme certificate show-ca`. Enables TLS
     #[arg(id = "cacert", long = "cacert", global = true, value_name = "FILE", env = "GRAMME_CACERT")]
     pub(crate) cacert: Option<PathBuf>,
-    /// Ask the node with this configuration file, as its operator: whoever can read its key needs no secret. Then --endpoint does
-    /// not count
+    /// The configuration file of a local node to connect to as an admin. Requires read access to the node's
+    /// key instead of a secret. Overrides --endpoint
     #[arg(id = "config", long = "config", global = true, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
 }
 
 impl Endpoint {
-    /// A single node.
     pub(crate) fn from_address(node: &str) -> Self {
         Self { nodes: vec![node.to_owned()], ..Self::default() }
     }
 
-    /// The node with this configuration file, asked as its operator.
+    /// Creates an endpoint that connects as local admin to the node with this configuration file.
     pub(crate) fn local_admin(config: PathBuf) -> Self {
         Self { config: Some(config), ..Self::default() }
     }

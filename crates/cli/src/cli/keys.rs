@@ -15,18 +15,18 @@ pub(crate) struct KeyArgs {
     /// The bucket and the key, separated by the first slash
     #[arg(value_name = "BUCKET/KEY")]
     pub(crate) key: String,
-    /// The bucket's type
+    /// The bucket type
     #[arg(long = "type", default_value = "default")]
     pub(crate) bucket_type: String,
     #[command(flatten)]
     pub(crate) endpoint: Endpoint,
-    /// How long the request may take
+    /// The request timeout, such as 500ms or 1m
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = parse_timeout)]
     pub(crate) timeout: u32,
-    /// Whether fallbacks may stand in for owners that cannot be reached (default: the bucket's setting)
+    /// Whether fallback nodes can replace unreachable owners in the quorum (default: the bucket's setting)
     #[arg(long, value_name = "true|false")]
     pub(crate) sloppy: Option<bool>,
-    /// In how many zones replicas must answer a read or acknowledge a write
+    /// The number of zones in which replicas must respond to a read or acknowledge a write
     #[arg(long)]
     pub(crate) zones: Option<u8>,
 }
@@ -35,13 +35,13 @@ pub(crate) struct KeyArgs {
 pub(crate) struct GetArgs {
     #[command(flatten)]
     pub(crate) key: KeyArgs,
-    /// How many replicas must answer: a number, one, quorum or all
+    /// The read quorum: a number of replicas, one, quorum or all (default: the bucket's setting)
     #[arg(long)]
     pub(crate) r: Option<Quorum>,
-    /// Read at least what this context has seen; `put --verbose` and X-Gramme-Context return contexts. May be repeated
+    /// A context from `put --verbose` or X-Gramme-Context. The result is at least as recent. Can be repeated
     #[arg(long, value_name = "CONTEXT")]
     pub(crate) session: Vec<String>,
-    /// Show only this sibling, counted from 1
+    /// The sibling to print, numbered from 1
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) sibling: Option<u16>,
     /// The output format
@@ -63,13 +63,13 @@ pub(crate) enum Output {
 pub(crate) struct PutArgs {
     #[command(flatten)]
     pub(crate) key: KeyArgs,
-    /// The value, @FILE for a file's content, or - for standard input
+    /// The value, @FILE to read it from a file, or - to read it from standard input
     pub(crate) value: String,
     /// The value's content type
     #[arg(long, default_value = "application/octet-stream")]
     pub(crate) content_type: String,
-    /// When the value expires: after a time such as 2h, at an instant such as 2030-01-31T12:00:00Z, or never (default: the
-    /// bucket's setting)
+    /// The expiry: a duration such as 2h, a time such as 2030-01-31T12:00:00Z, or never (default: the
+    /// bucket's ttl)
     #[arg(long, value_name = "WHEN", value_parser = parse_expiry)]
     pub(crate) expires: Option<String>,
     #[command(flatten)]
@@ -80,13 +80,13 @@ pub(crate) struct PutArgs {
 pub(crate) struct TouchArgs {
     #[command(flatten)]
     pub(crate) key: KeyArgs,
-    /// When the value expires: after a time such as 2h, at an instant such as 2030-01-31T12:00:00Z, or never
+    /// The new expiry: a duration such as 2h, a time such as 2030-01-31T12:00:00Z, or never
     #[arg(long, value_name = "WHEN", value_parser = parse_expiry)]
     pub(crate) expires: String,
-    /// How many replicas must acknowledge: a number, one, quorum or all
+    /// The write quorum: a number of replicas, one, quorum or all (default: the bucket's setting)
     #[arg(long)]
     pub(crate) w: Option<Quorum>,
-    /// How many replicas must answer the read before the write
+    /// The quorum of the read that precedes the write (default: the bucket's setting)
     #[arg(long)]
     pub(crate) r: Option<Quorum>,
 }
@@ -101,76 +101,76 @@ pub(crate) struct DeleteArgs {
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct WriteArgs {
-    /// How many replicas must acknowledge: a number, one, quorum or all
+    /// The write quorum: a number of replicas, one, quorum or all (default: the bucket's setting)
     #[arg(long)]
     pub(crate) w: Option<Quorum>,
-    /// How many replicas must answer the read before the write
+    /// The quorum of the read that precedes the write (default: the bucket's setting)
     #[arg(long)]
     pub(crate) r: Option<Quorum>,
-    /// Replace the versions that this context covers, without reading first
+    /// A context from an earlier read or write. Replaces the versions that it covers, without reading first
     #[arg(long, conflicts_with = "blind")]
     pub(crate) context: Option<String>,
-    /// Write without a context: existing values stay as siblings
+    /// Write without a context or a read. Existing values remain as siblings
     #[arg(long)]
     pub(crate) blind: bool,
-    /// Print the new context and the receipt
+    /// Print the new context and the write receipt to standard error
     #[arg(long)]
     pub(crate) verbose: bool,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct KeysArgs {
-    /// The bucket
+    /// The bucket to list
     pub(crate) bucket: String,
-    /// Only keys that begin like this
+    /// The prefix that listed keys must start with
     #[arg(long, default_value = "")]
     pub(crate) prefix: String,
-    /// Within a group: the greatest key first
+    /// List keys in descending order (key groups only)
     #[arg(long)]
     pub(crate) reverse: bool,
-    /// Within a group: at most so many keys
+    /// The maximum number of keys to list (key groups only)
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) limit: Option<u32>,
-    /// Within a group: only keys that come after this one, as it is printed
+    /// The key after which the listing starts, in its printed form (key groups only)
     #[arg(long, value_name = "KEY")]
     pub(crate) after: Option<String>,
-    /// Within a group: each value behind its key and a tab, one line for each sibling
+    /// Print a tab and the value after each key, one line per sibling (key groups only)
     #[arg(long)]
     pub(crate) values: bool,
-    /// The bucket's type
+    /// The bucket type
     #[arg(long = "type", default_value = "default")]
     pub(crate) bucket_type: String,
     #[command(flatten)]
     pub(crate) endpoint: Endpoint,
-    /// How long the whole listing may take
+    /// The timeout for the whole listing
     #[arg(long, value_name = "TIME", default_value = "1m", value_parser = parse_timeout)]
     pub(crate) timeout: u32,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct BucketsArgs {
-    /// The type of the buckets
+    /// The bucket type to list
     #[arg(long = "type", default_value = "default")]
     pub(crate) bucket_type: String,
     #[command(flatten)]
     pub(crate) endpoint: Endpoint,
-    /// How long the whole listing may take
+    /// The timeout for the whole listing
     #[arg(long, value_name = "TIME", default_value = "1m", value_parser = parse_timeout)]
     pub(crate) timeout: u32,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct PropsArgs {
-    /// The bucket. Without one, the defaults of all buckets of the --type
+    /// The bucket. Omit it to show or set the defaults of the bucket type given by --type
     #[arg(required_unless_present = "bucket_type")]
     pub(crate) bucket: Option<String>,
     /// Properties to set, such as w=all or ttl=1h
     #[arg(value_name = "PROPERTY=VALUE")]
     pub(crate) set: Vec<String>,
-    /// Go back to the defaults
+    /// Reset all properties to their defaults
     #[arg(long, conflicts_with = "set")]
     pub(crate) reset: bool,
-    /// The bucket's type, if it is not `default`
+    /// The bucket type (default: `default`)
     #[arg(long = "type")]
     pub(crate) bucket_type: Option<String>,
     #[command(flatten)]
@@ -182,12 +182,12 @@ pub(crate) struct ExplainArgs {
     /// The bucket and the key, separated by the first slash
     #[arg(value_name = "BUCKET/KEY")]
     pub(crate) key: String,
-    /// The bucket's type
+    /// The bucket type
     #[arg(long = "type", default_value = "default")]
     pub(crate) bucket_type: String,
     #[command(flatten)]
     pub(crate) endpoint: Endpoint,
-    /// Print JSON
+    /// Print the response as JSON
     #[arg(long)]
     pub(crate) json: bool,
 }
@@ -196,7 +196,7 @@ pub(crate) struct ExplainArgs {
 pub(crate) struct BackupArgs {
     /// An empty directory, or an earlier backup of this cluster, which is updated
     pub(crate) dir: PathBuf,
-    /// Copy what can be read if most owners of some keys do not answer, into an empty directory
+    /// Back up all readable data even if some keys have no quorum. DIR must not contain a backup
     #[arg(long)]
     pub(crate) partial: bool,
     #[command(flatten)]
@@ -207,7 +207,7 @@ pub(crate) struct BackupArgs {
 pub(crate) struct RestoreArgs {
     /// The directory of the backup
     pub(crate) dir: PathBuf,
-    /// Only check that the whole backup can be read
+    /// Verify that all backup files are intact without restoring anything
     #[arg(long)]
     pub(crate) dry_run: bool,
     #[command(flatten)]
@@ -216,9 +216,9 @@ pub(crate) struct RestoreArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct ExportArgs {
-    /// Export only this bucket
+    /// The bucket to export (default: all buckets)
     pub(crate) bucket: Option<String>,
-    /// The bucket's type
+    /// The bucket type of BUCKET
     #[arg(long = "type", default_value = "default", requires = "bucket")]
     pub(crate) bucket_type: String,
     #[command(flatten)]
@@ -236,7 +236,7 @@ pub(crate) struct ImportArgs {
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct BenchArgs {
-    /// The `cluster.json` of a cluster that `gramme dev` runs (default: the cluster that it started last)
+    /// The `cluster.json` file written by `gramme dev` (default: the cluster that was started last)
     #[arg(long)]
     pub(crate) cluster: Option<PathBuf>,
     /// The protocol to use
@@ -245,38 +245,38 @@ pub(crate) struct BenchArgs {
     /// The kind of requests to send
     #[arg(long, value_enum, default_value_t = Workload::Put)]
     pub(crate) workload: Workload,
-    /// Concurrent requests
+    /// The number of concurrent requests
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=4_096))]
     pub(crate) concurrency: u16,
-    /// Native clients that share the requests. Each has its own link to each node
+    /// The number of native clients that share the requests. Each has its own connection to each node
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
     pub(crate) clients: u16,
-    /// Send requests at this fixed rate per second, even when answers are late. Requests that --concurrency delays by more
-    /// than a second are skipped
+    /// A fixed number of requests per second (default: a closed loop). Latency is measured from the scheduled
+    /// send time. Requests that --concurrency delays by more than a second are skipped
     #[arg(long, conflicts_with = "once", value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
     pub(crate) rate: Option<u32>,
-    /// Find the highest rate at which latency stays below a limit, for example 'p99.9<20ms'
+    /// A latency objective such as 'p99.9<20ms'. Finds the highest rate that meets it without errors
     #[arg(long, value_name = "SLO", conflicts_with_all = ["once", "rate"])]
     pub(crate) find_rate: Option<LatencySlo>,
-    /// Bytes per value
+    /// The size of each value in bytes
     #[arg(long, default_value_t = 100)]
     pub(crate) value_size: usize,
-    /// The number of different keys
+    /// The number of distinct keys
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) keys: u64,
-    /// How long to measure
+    /// The duration of the measurement
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = parse_duration)]
     pub(crate) duration: Duration,
-    /// Use each key once, in random order, instead of stopping after --duration
+    /// Use each key once, in random order (`insert`: in order), instead of running for --duration
     #[arg(long, conflicts_with = "duration")]
     pub(crate) once: bool,
-    /// The prefix of the keys' names: `get` reads what an earlier `insert` with the same prefix wrote (default: random)
+    /// The key prefix. `get` reads the keys of an earlier `insert` with the same prefix (default: random)
     #[arg(long)]
     pub(crate) prefix: Option<String>,
-    /// When a write is acknowledged: fsync, one-of-n or buffered
+    /// The durability level of writes: fsync, one-of-n or buffered
     #[arg(long, default_value = "fsync")]
     pub(crate) durability: String,
-    /// Print JSON
+    /// Print the results as one line of JSON
     #[arg(long)]
     pub(crate) json: bool,
 }

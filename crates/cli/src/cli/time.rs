@@ -1,26 +1,26 @@
-//! How people write times: `500ms`, `90s`, `2h`, `30d`.
+//! Parsers for durations such as `500ms` or `30d`, timeouts and expiry times.
 
 use std::time::{Duration, SystemTime};
 
 use gramme_config::time::ceil_secs;
 
-/// A time that is longer than nothing.
+/// Parses a nonzero duration.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     match humantime::parse_duration(text) {
         Ok(duration) if !duration.is_zero() => Ok(duration),
-        Ok(_) => Err("expected a time longer than 0s".to_owned()),
-        Err(error) => Err(format!("expected a time such as 90s, 2h or 30d: {error}")),
+        Ok(_) => Err("expected a duration longer than 0s".to_owned()),
+        Err(error) => Err(format!("expected a duration such as 90s, 2h or 30d: {error}")),
     }
 }
 
-/// A timeout for a node, in milliseconds.
+/// Parses a request timeout from 1 ms to 10 minutes, and returns it in milliseconds.
 pub(crate) fn parse_timeout(text: &str) -> Result<u32, String> {
     let millis =
         u32::try_from(parse_duration(text)?.as_millis()).ok().filter(|millis| (1..=600_000).contains(millis));
-    millis.ok_or_else(|| "expected from 1ms to 10m".to_owned())
+    millis.ok_or_else(|| "expected a duration from 1ms to 10m".to_owned())
 }
 
-/// When a value expires, as a node understands it.
+/// Parses an expiry into the format of the `X-Gramme-Expires` header.
 pub(crate) fn parse_expiry(text: &str) -> Result<String, String> {
     if let Ok(duration) = parse_duration(text) {
         return Ok(ceil_secs(duration).to_string());
@@ -32,7 +32,7 @@ pub(crate) fn parse_expiry(text: &str) -> Result<String, String> {
     match text == "never" || is_instant(text) {
         true => Ok(text.to_owned()),
         false => {
-            Err("expected a time such as 2h, an instant such as 2030-01-31T12:00:00Z, or never".to_owned())
+            Err("expected a duration such as 2h, a time such as 2030-01-31T12:00:00Z, or never".to_owned())
         }
     }
 }

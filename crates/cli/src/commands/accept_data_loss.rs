@@ -1,4 +1,4 @@
-//! `gramme accept-data-loss`: gives up the data that a node has lost.
+//! `gramme accept-data-loss`: makes a recovering node quorum-eligible without its lost writes.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ pub(crate) fn run(args: &AcceptDataLossArgs) -> anyhow::Result<()> {
     if !client.is_single_node() {
         return Err(exit_error(
             USAGE,
-            "name the node that has lost data, with --endpoint HOST:PORT or --config FILE",
+            "specify the one node that lost data, with --endpoint HOST:PORT or --config FILE",
         ));
     }
     let method = if args.dry_run { "GET" } else { "POST" };
@@ -23,30 +23,32 @@ pub(crate) fn run(args: &AcceptDataLossArgs) -> anyhow::Result<()> {
     write_stdout((render(&status, args.dry_run) + users).as_bytes())
 }
 
-/// What follows for users.
-const MISSING_USERS_NOTE: &str = "this node does not know who the users are. If no member does, accepting the loss lets the cluster go on \
-    without any once all members answer: it then serves only its own machines, until you run `gramme user add`\n";
+/// The note that is printed if the node has also lost its list of users.
+const MISSING_USERS_NOTE: &str = "this node has lost its list of users. If no other member has the list, accepting the loss leaves the \
+     cluster without users once all members respond. It then serves only local clients until you run \
+     `gramme user add`\n";
 
 fn render(status: &RecoveryStatus, is_dry_run: bool) -> String {
     let partitions = match status.partitions {
-        0 => return "this node has not lost any data that it knows of; nothing was changed\n".to_owned(),
+        0 => return "this node has not detected any data loss; nothing was changed\n".to_owned(),
         1 => "1 partition".to_owned(),
         partitions => format!("{partitions} partitions"),
     };
     let mut output = match is_dry_run {
         true => {
             format!(
-                "{partitions} of this node would count towards quorums again; nothing was changed. This would give up"
+                "{partitions} on this node would become quorum-eligible; nothing was changed. This \
+                 would abandon"
             )
         }
-        false => format!("{partitions} of this node count towards quorums again. This gave up"),
+        false => format!("{partitions} on this node became quorum-eligible. This abandoned"),
     };
-    output += " the writes that only this node had; the other nodes restore the rest. The partitions:\n";
+    output += " the writes that only this node had; the other nodes restore the rest. Affected partitions:\n";
     status.groups.iter().for_each(|group| output += &render_group(group));
     output
 }
 
-/// One line of output: a group of partitions with the same losses.
+/// Formats one line for a group of partitions that are waiting for the same nodes.
 fn render_group(group: &RecoveryGroup) -> String {
     const MAX_LISTED_PARTITIONS: usize = 8;
     let RecoveryGroup { partitions, keys, unsynced_owners, hint_holders } = group;
@@ -57,10 +59,10 @@ fn render_group(group: &RecoveryGroup) -> String {
     let listed = partitions[..partitions.len().min(MAX_LISTED_PARTITIONS)].join(", ");
     let mut line = format!("  {listed}{more}: {keys} keys on this node");
     if !unsynced_owners.is_empty() {
-        line += &format!("; not compared since the loss with {}", unsynced_owners.join(", "));
+        line += &format!("; not synchronized with {} since the loss", unsynced_owners.join(", "));
     }
     if !hint_holders.is_empty() {
-        line += &format!("; hinted copies may be on {}", hint_holders.join(", "));
+        line += &format!("; hints may be on {}", hint_holders.join(", "));
     }
     line + "\n"
 }
@@ -79,17 +81,17 @@ mod tests {
             hint_holders: vec!["c".to_owned()],
         };
         let status = RecoveryStatus { partitions: 10, groups: vec![group], users_lost: false };
-        let expected = "0/10, 1/10, 2/10, 3/10, 4/10, 5/10, 6/10, 7/10 and 2 more: 7 keys on this node; not compared since the \
-                     loss with b, c; hinted copies may be on c\n";
+        let expected = "0/10, 1/10, 2/10, 3/10, 4/10, 5/10, 6/10, 7/10 and 2 more: 7 keys on this node; not \
+             synchronized with b, c since the loss; hints may be on c\n";
         for is_dry_run in [false, true] {
             let output = render(&status, is_dry_run);
             assert!(
-                output.starts_with("10 partitions of this node ") && output.ends_with(expected),
+                output.starts_with("10 partitions on this node ") && output.ends_with(expected),
                 "{output}"
             );
             assert_eq!(output.contains("nothing was changed"), is_dry_run);
         }
         let no_loss = RecoveryStatus { partitions: 0, groups: Vec::new(), users_lost: false };
-        assert!(render(&no_loss, false).contains("has not lost any data"));
+        assert!(render(&no_loss, false).contains("has not detected any data loss"));
     }
 }

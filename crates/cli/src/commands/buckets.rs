@@ -1,4 +1,4 @@
-//! `gramme buckets` and `gramme props`: lists buckets, and shows and sets what they promise.
+//! `gramme buckets` and `gramme props`: list buckets, and show and set bucket properties.
 
 use std::time::Duration;
 
@@ -11,11 +11,11 @@ use crate::cli::{BucketsArgs, PropsArgs, parse_duration};
 use crate::commands::get::write_stdout;
 use crate::commands::http_client::{HttpClient, HttpRequest};
 
-/// How long a change of properties may take: every node must store it.
+/// The timeout for changing bucket properties, which every node must store.
 const SET_PROPS_TIMEOUT: Duration = Duration::from_secs(6);
-/// The types of buckets that every cluster has.
+/// The bucket types that exist in every cluster.
 pub(crate) const BUILTIN_TYPES: [&str; 4] = ["default", "lww", "redis", "grouped"];
-/// A value that never expires.
+/// The `ttl` value that disables expiry.
 const NEVER: &str = "never";
 
 pub(crate) fn run(args: &BucketsArgs) -> anyhow::Result<()> {
@@ -30,11 +30,11 @@ pub(crate) fn run(args: &BucketsArgs) -> anyhow::Result<()> {
 pub(crate) fn props(args: &PropsArgs) -> anyhow::Result<()> {
     let client = HttpClient::new(&args.endpoint, SET_PROPS_TIMEOUT)?;
     let (first, bucket): (Vec<_>, Vec<_>) = args.bucket.iter().cloned().partition(|word| word.contains('='));
-    // A forgotten name must not change all buckets.
+    // An accidentally omitted bucket name must not change all buckets.
     if bucket.is_empty() && args.bucket_type.is_none() {
         return Err(exit_error(
             USAGE,
-            "name a bucket first, or change all buckets of a type with `--type default`",
+            "specify a bucket, or use `--type default` to change all buckets of that type",
         ));
     }
     if let ([name], None) = (&bucket[..], &args.bucket_type)
@@ -42,7 +42,10 @@ pub(crate) fn props(args: &PropsArgs) -> anyhow::Result<()> {
     {
         return Err(exit_error(
             USAGE,
-            format!("did you mean `--type {name}`? For a bucket of this name, add `--type default`"),
+            format!(
+                "'{name}' is a bucket type; use `--type {name}`, or add `--type default` for a bucket with \
+                 this name"
+            ),
         ));
     }
     let set = parse(&[first, args.set.clone()].concat())?;
@@ -85,7 +88,7 @@ fn text(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-/// The properties as JSON: numbers and truths as such, all else as text.
+/// Parses `PROPERTY=VALUE` arguments into JSON. Values other than numbers and booleans become strings.
 fn parse(set: &[String]) -> anyhow::Result<Map<String, Value>> {
     let property = |set: &String| {
         let (name, value) = set

@@ -26,7 +26,7 @@ pub(crate) fn run(args: &CertificateArgs) -> anyhow::Result<()> {
             }
             record_change();
             show(&config)?;
-            write_stdout(b"a running node loads it within seconds\n")
+            write_stdout(b"a running node loads the new certificate within seconds\n")
         }
         CertificateCommand::RotateCa { config, finish: false } => {
             let config = load(config)?;
@@ -35,11 +35,12 @@ pub(crate) fn run(args: &CertificateArgs) -> anyhow::Result<()> {
             let (ca, key) = (config.ca_file.display(), config.ca_key_file.display());
             write_stdout(
                 format!(
-                    "the cluster has a new authority, and still trusts the old one\n\n\
-                     1. copy {ca} to all other nodes, and {key} to those that had such a file\n\
-                     2. give clients what they trust: those of HTTPS the output of `gramme certificate show-ca`, native ones a new certificate\n\
-                     3. run `gramme certificate renew` on every node, with `--token` where that file is missing\n\
-                     4. when all nodes have their new certificates, run `gramme certificate rotate-ca --finish` on each\n"
+                    "created a new CA; the old CA is still trusted\n\n1. copy {ca} to all other nodes, \
+                     and {key} to the nodes that had the old CA key\n2. give HTTPS clients the output \
+                     of `gramme certificate show-ca`, and issue new certificates to native clients\n3. \
+                     run `gramme certificate renew` on every node, with `--token` on nodes without the \
+                     CA key\n4. when all nodes have new certificates, run `gramme certificate \
+                     rotate-ca --finish` on each\n"
                 )
                 .as_bytes(),
             )
@@ -47,7 +48,9 @@ pub(crate) fn run(args: &CertificateArgs) -> anyhow::Result<()> {
         CertificateCommand::RotateCa { config, finish: true } => {
             certificates::drop_old_cas(&load(config)?)?;
             record_change();
-            write_stdout(b"this node trusts only the new authority; a running node does so within seconds\n")
+            write_stdout(
+                b"this node now trusts only the new CA; a running node applies the change within seconds\n",
+            )
         }
         CertificateCommand::IssueClient { name, ttl, dir, config } => {
             issue_client(&load(config)?, name, *ttl, dir)
@@ -55,7 +58,6 @@ pub(crate) fn run(args: &CertificateArgs) -> anyhow::Result<()> {
     }
 }
 
-/// `gramme certificate show-ca`: prints what HTTPS clients need.
 fn print_ca(config: &Path) -> anyhow::Result<()> {
     let path = load(config)?.ca_file;
     write_stdout(&std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?)
@@ -67,10 +69,9 @@ fn show(config: &Config) -> anyhow::Result<()> {
     let (node, cluster) = (certificates::node_id(config)?, credentials.cluster());
     let is_valid = if not_after > SystemTime::now() { "valid until" } else { "expired on" };
     let not_after = humantime::format_rfc3339_seconds(not_after);
-    write_stdout(format!("{node} of the cluster '{cluster}', {is_valid} {not_after}\n").as_bytes())
+    write_stdout(format!("{node} in cluster '{cluster}', {is_valid} {not_after}\n").as_bytes())
 }
 
-/// Issues a certificate for a native client.
 fn issue_client(config: &Config, name: &str, ttl: Duration, directory: &Path) -> anyhow::Result<()> {
     let ca = certificates::load_ca(config)?;
     let issued = ca.issue_client_for(name, ttl)?;
@@ -80,7 +81,7 @@ fn issue_client(config: &Config, name: &str, ttl: Duration, directory: &Path) ->
     write_private(&directory.join("client.key"), issued.key.as_bytes())?;
     let at = directory.display();
     write_stdout(
-        format!("issued a certificate for the client {name}, valid for {}: ca.pem, client.pem and client.key in {at}\n", format_duration(ttl))
+        format!("issued a certificate for client {name}, valid for {}: ca.pem, client.pem and client.key in {at}\n", format_duration(ttl))
             .as_bytes(),
     )
 }

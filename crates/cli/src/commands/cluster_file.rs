@@ -1,4 +1,4 @@
-//! `cluster.json` describes the cluster that `gramme dev` runs. The path of the last one is recorded for other commands.
+//! The `cluster.json` of a `gramme dev` cluster, and the record of the cluster started last.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use gramme_config::exit::{UNREACHABLE, exit_error};
 use gramme_config::files::write_private;
 use serde::{Deserialize, Serialize};
 
-/// A cluster that `gramme dev` runs.
+/// The contents of `cluster.json`: the nodes and client credentials of a `gramme dev` cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ClusterFile {
     pub(crate) cluster: String,
@@ -16,7 +16,6 @@ pub(crate) struct ClusterFile {
     pub(crate) nodes: Vec<NodeEntry>,
 }
 
-/// The paths of the TLS credentials for native clients.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ClientFiles {
     pub(crate) ca: PathBuf,
@@ -43,15 +42,15 @@ impl ClusterFile {
     pub(crate) fn read(path: &Path) -> anyhow::Result<Self> {
         let text = fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
         serde_json::from_slice(&text)
-            .with_context(|| format!("{} does not describe a cluster", path.display()))
+            .with_context(|| format!("{} is not a valid cluster.json", path.display()))
     }
 
-    /// The cluster that `gramme dev` started last on this account.
+    /// Reads the `cluster.json` of the cluster that the current user started last with `gramme dev`.
     pub(crate) fn last() -> anyhow::Result<Self> {
         Self::read(&Self::last_path()?).map_err(|_| no_cluster())
     }
 
-    /// The path of the last cluster's description.
+    /// Returns the path of the `cluster.json` of the cluster that was started last.
     pub(crate) fn last_path() -> anyhow::Result<PathBuf> {
         let record = last_record_path().ok_or_else(no_cluster)?;
         let path = fs::read_to_string(&record).map_err(|_| no_cluster())?;
@@ -62,11 +61,12 @@ impl ClusterFile {
 fn no_cluster() -> anyhow::Error {
     exit_error(
         UNREACHABLE,
-        "no cluster to talk to: start one with `gramme dev`, or name a node with --endpoint HOST:PORT or GRAMME_ENDPOINT",
+        "no cluster found; start one with `gramme dev`, or specify a node with --endpoint HOST:PORT or \
+         GRAMME_ENDPOINT",
     )
 }
 
-/// Where the last cluster is recorded: `gramme/last-cluster` below `$XDG_STATE_HOME` or `~/.local/state`.
+/// Returns the path of `gramme/last-cluster` under `$XDG_STATE_HOME` or `~/.local/state`.
 pub(crate) fn last_record_path() -> Option<PathBuf> {
     let state = std::env::var_os("XDG_STATE_HOME").filter(|state| !state.is_empty()).map(PathBuf::from);
     let state = state.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".local/state")))?;
@@ -77,7 +77,7 @@ pub(crate) fn last_record_path() -> Option<PathBuf> {
 pub(crate) fn record_last(path: &Path) -> anyhow::Result<()> {
     let Some(record) = last_record_path() else { return Ok(()) };
     if let Some(directory) = record.parent() {
-        fs::create_dir_all(directory).with_context(|| format!("cannot make {}", directory.display()))?;
+        fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
     }
     write_private(&record, format!("{}\n", path.display()).as_bytes())
 }

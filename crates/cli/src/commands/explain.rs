@@ -1,4 +1,4 @@
-//! `gramme explain`: shows what each node stores for a key.
+//! `gramme explain`: shows the versions of a key on each node.
 
 use std::time::Duration;
 

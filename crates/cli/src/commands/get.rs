@@ -20,7 +20,6 @@ pub(crate) struct Version {
     pub(crate) content_type: String,
     pub(crate) modified: String,
     pub(crate) expires: String,
-    /// `None` if this version is a tombstone.
     pub(crate) value: Option<Vec<u8>>,
 }
 
@@ -31,12 +30,11 @@ pub(crate) struct Versions {
 }
 
 impl Versions {
-    /// Whether there are no versions, or only tombstones.
+    /// Returns `true` if the key has no versions, or only tombstones.
     pub(crate) fn is_absent(&self) -> bool {
         self.versions.iter().all(|version| version.value.is_none())
     }
 
-    /// A table with one row per version.
     pub(crate) fn table(&self) -> Table {
         let mut table = Table::new();
         table
@@ -52,7 +50,7 @@ impl Versions {
     }
 }
 
-/// The first characters of a value, if it is text.
+/// Returns the first 40 characters of a value, or a placeholder if the value is not printable text.
 fn preview(value: &[u8]) -> String {
     match std::str::from_utf8(value) {
         Ok(text) if !text.contains(is_control) => {
@@ -63,7 +61,6 @@ fn preview(value: &[u8]) -> String {
     }
 }
 
-/// Reads all versions of a key.
 pub(crate) fn read(
     client: &HttpClient,
     key: &KeyArgs,
@@ -167,14 +164,15 @@ pub(crate) fn run(args: &GetArgs) -> anyhow::Result<()> {
 fn print_value(args: &GetArgs, read: &Versions) -> anyhow::Result<()> {
     let version = match (args.sibling, read.versions.as_slice()) {
         (Some(sibling), versions) => versions.get(usize::from(sibling) - 1).ok_or_else(|| {
-            exit_error(NOT_FOUND, format!("there is no sibling {sibling}; the key has {}", versions.len()))
+            exit_error(NOT_FOUND, format!("sibling {sibling} does not exist; the key has {}", versions.len()))
         })?,
         (None, [version]) => version,
         (None, versions) => {
             eprintln!("{}", read.table().trim_fmt());
             let message = format!(
-                "{} has {} siblings: concurrent versions that have not been merged. Show one with `gramme get {} \
-                 --sibling N`; write the merged value with `gramme put {} VALUE --context {}`",
+                "{} has {} siblings (concurrent versions that have not been merged). Show one with \
+                 `gramme get {} --sibling N`, or write the merged value with `gramme put {} VALUE \
+                 --context {}`",
                 args.key.key,
                 versions.len(),
                 args.key.key,
@@ -187,11 +185,11 @@ fn print_value(args: &GetArgs, read: &Versions) -> anyhow::Result<()> {
     match &version.value {
         Some(value) => {
             write_stdout(value)?;
-            // The shell's next line would begin behind the value.
+            // Without a newline, the shell prompt would follow the value on the same line.
             let needs_newline = std::io::stdout().is_terminal() && !value.ends_with(b"\n");
             write_stdout(if needs_newline { b"\n" } else { b"" })
         }
-        None => Err(exit_error(NOT_FOUND, "this sibling is a delete")),
+        None => Err(exit_error(NOT_FOUND, "this sibling is a tombstone")),
     }
 }
 

@@ -1,4 +1,4 @@
-//! The command line's HTTP client.
+//! The HTTP client of the CLI, with failover between nodes.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -19,16 +19,16 @@ use ureq::tls::{PemItem, RootCerts, TlsConfig};
 use crate::cli::{Endpoint, KeyArgs};
 use crate::commands::cluster_file::ClusterFile;
 
-/// How much longer than the node's timeout we wait, so that its answer can still arrive.
+/// The time that the client waits beyond the node's timeout, so that the node's response can still arrive.
 const TIMEOUT_GRACE: Duration = Duration::from_millis(500);
-/// A local or nearby node accepts a connection at once or not at all.
+/// The TCP connect timeout. It is short because a nearby node accepts immediately or not at all.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-const RENEW_HINT: &str = " (`gramme certificate renew --config FILE` on its machine gives it another one)";
-/// How long a node may take to say that it is there, if there are others.
+const RENEW_HINT: &str = " (renew it with `gramme certificate renew --config FILE` on the node's machine)";
+/// The timeout for a `/livez` probe.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
-/// No node has answered yet.
+/// The value of `HttpClient::preferred` before a node has been selected.
 const NO_PREFERRED_NODE: usize = usize::MAX;
-/// A response can contain several siblings.
+/// The maximum size of a response body, which can contain many siblings.
 const MAX_RESPONSE_BYTES: u64 = limits::MAX_VALUE_BYTES as u64 * 100;
 /// The error codes of administrative changes that may have taken effect. Writes of keys set `may_be_stored` instead.
 const OUTCOME_UNKNOWN_CODES: [&str; 4] =
@@ -49,7 +49,6 @@ pub(crate) fn record_change() {
     MAY_HAVE_WRITTEN.store(true, Ordering::Relaxed);
 }
 
-/// A complete HTTP response.
 pub(crate) struct HttpResponse {
     /// Whether the request could change the cluster.
     is_write: bool,
@@ -91,7 +90,7 @@ impl HttpResponse {
         self.error_body().is_some_and(|body| body.error == code)
     }
 
-    /// The error that an unsuccessful response describes.
+    /// Converts an unsuccessful response to an error with the matching exit code.
     pub(crate) fn error(&self) -> anyhow::Error {
         let body = self.error_body();
         let text = String::from_utf8_lossy(&self.body);
@@ -113,27 +112,26 @@ pub(crate) fn parse_json<T: DeserializeOwned>(body: &[u8]) -> anyhow::Result<T> 
         .context("cannot parse the response; the node may be running a different version of Gramme")
 }
 
-/// The nodes that a command may ask, in order.
+/// A blocking HTTP client that tries a list of nodes in order.
 pub(crate) struct HttpClient {
     addresses: Vec<String>,
     scheme: &'static str,
     auth: Auth,
-    /// The node that answered last, which is asked first. A write must not go to one that a read has found to be frozen.
+    /// The index of the last node to respond, tried first so that writes avoid a hung node.
     preferred: AtomicUsize,
     /// Whether any request has received a response.
     has_response: AtomicBool,
     agent: ureq::Agent,
 }
 
-/// With what a command proves who sends it.
+/// The method by which the CLI authenticates its requests.
 enum Auth {
     None,
     Bearer(String),
-    /// It signs each request.
+    /// Signs each request with a key derived from the local node's private key.
     LocalAdmin(LocalAdminKey),
 }
 
-/// An HTTP request.
 #[derive(Default)]
 pub(crate) struct HttpRequest<'a> {
     pub(crate) method: &'a str,
@@ -143,7 +141,6 @@ pub(crate) struct HttpRequest<'a> {
 }
 
 impl HttpRequest<'_> {
-    /// A POST request with a JSON body.
     pub(crate) fn json(path: &str, body: Vec<u8>) -> Self {
         let headers = vec![("content-type", "application/json".to_owned())];
         Self { method: "POST", path: path.to_owned(), headers, body }
@@ -172,9 +169,10 @@ impl HttpClient {
         let schemes =
             ["http://", "https://"].map(|scheme| endpoint.nodes.iter().any(|node| node.starts_with(scheme)));
         if schemes == [true, true] {
-            return Err(exit_error(USAGE, "--endpoint: either all nodes with https://, or none"));
+            return Err(exit_error(USAGE, "--endpoint cannot mix http:// and https:// addresses"));
         }
-        // A secret does not leave this machine in plain text, unless somebody insists.
+        // Never send a secret to another machine unencrypted, unless the address explicitly starts with
+        // `http://`.
         let is_exposed = |node: &String| !node.starts_with("http://") && !is_local(node);
         let is_encrypted = endpoint.cacert.is_some()
             || endpoint.nodes.iter().any(|node| node.starts_with("https://"))
@@ -203,16 +201,14 @@ impl HttpClient {
         })
     }
 
-    /// Whether there is no other node to ask.
     pub(crate) const fn is_single_node(&self) -> bool {
         self.addresses.len() == 1
     }
 
-    /// Sends the request to the first node that accepts a connection. A write that was sent is never repeated at another
-    /// node.
+    /// Sends a request to the first reachable node. A sent write is never retried on another node.
     pub(crate) fn send(&self, request: &HttpRequest<'_>) -> anyhow::Result<HttpResponse> {
-        // Anything else could name another host. Some paths come from files.
-        ensure!(request.path.starts_with('/'), "'{}' is no path", request.path);
+        // Without a leading slash, the path could change the host. Some paths are read from files.
+        ensure!(request.path.starts_with('/'), "invalid request path '{}'", request.path);
         let mut errors = Vec::new();
         let describe = |address: &str, error: String| {
             let hint = if error.to_lowercase().contains("expired") { RENEW_HINT } else { "" };
@@ -248,7 +244,7 @@ impl HttpClient {
                 Err(ureq::Error::Http(error)) => {
                     return Err(exit_error(
                         USAGE,
-                        format!("the request is invalid, and was not sent: {error}"),
+                        format!("the request is invalid and was not sent: {error}"),
                     ));
                 }
                 // Reads change nothing, so they can be retried at the next node after any error.
@@ -258,7 +254,8 @@ impl HttpClient {
                 Err(error) => {
                     record_change();
                     let message = format!(
-                        "{address}: {error}; the request may have been executed: check that before you repeat it"
+                        "{address}: {error}; the request may have been executed, so check its outcome \
+                         before you retry"
                     );
                     return Err(exit_error(OUTCOME_UNKNOWN, message));
                 }
@@ -267,7 +264,6 @@ impl HttpClient {
         Err(exit_error(UNREACHABLE, format!("no node is reachable ({})", errors.join("; "))))
     }
 
-    /// Requests `/livez`, with a short timeout.
     fn probe(&self, address: &str) -> Result<(), ureq::Error> {
         let request = ureq::http::Request::get(format!("{}://{address}/livez", self.scheme)).body(())?;
         self.agent
@@ -290,8 +286,10 @@ impl HttpClient {
         }
     }
 
-    /// The node to ask first: the one that has answered last, or at the beginning the first that answers at once. A frozen node
-    /// accepts connections, and would then use up the whole time of the command.
+    /// Returns the index of the node to try first: the last to respond, or initially the first to pass a
+    /// probe.
+    ///
+    /// A hung node still accepts connections, and would use up the command's whole timeout.
     fn first_to_try(&self) -> usize {
         let known = self.preferred.load(Ordering::Relaxed);
         if known != NO_PREFERRED_NODE {
@@ -304,7 +302,6 @@ impl HttpClient {
         first
     }
 
-    /// Sends an administrative request and returns the body of the response.
     pub(crate) fn admin(&self, method: &str, path: &str) -> anyhow::Result<Vec<u8>> {
         let response = self.send(&HttpRequest { method, ..HttpRequest::json(path, Vec::new()) })?;
         if response.status == 200 { Ok(response.body) } else { Err(response.error()) }
@@ -315,12 +312,11 @@ impl HttpClient {
         parse_json(&self.admin("GET", path)?)
     }
 
-    /// Fetches the status of the cluster.
     pub(crate) fn status(&self) -> anyhow::Result<StatusResponse> {
         self.get_json("/admin/status")
     }
 
-    /// What proves to this node who sends the request. Fails if the operator's node has to prove itself first, and cannot.
+    /// Returns the `Authorization` header. Fails if the node does not pass the local admin challenge.
     fn authorization(&self, address: &str, request: &HttpRequest<'_>) -> anyhow::Result<Option<String>> {
         let key = match &self.auth {
             Auth::None => return Ok(None),
@@ -334,7 +330,7 @@ impl HttpClient {
         let proof = serde_json::from_slice(&response.body).ok();
         let signed =
             proof.and_then(|proof| key.sign((&nonce, &proof), request.method, &request.path, &request.body));
-        signed.context("whoever listens there is not this node, or runs an earlier version").map(Some)
+        signed.context("the process at this address could not prove that it is the configured node").map(Some)
     }
 
     fn send_to(
@@ -364,7 +360,8 @@ impl HttpClient {
     }
 }
 
-/// The node that is set up by this environment, as in a container, if the command names no other and no user.
+/// Returns the default configuration file if environment variables configure a node, as in a container, and
+/// neither an endpoint nor a secret is set.
 fn local_node_config(endpoint: &Endpoint) -> Option<PathBuf> {
     let variable = |name: &str| std::env::var(name).ok();
     let has_user = variable("GRAMME_SECRET").is_some_and(|secret| !secret.is_empty());
@@ -372,7 +369,7 @@ fn local_node_config(endpoint: &Endpoint) -> Option<PathBuf> {
         .then(|| DEFAULT_CONFIG_FILE.into())
 }
 
-/// The node of a configuration file, and the key of its operator.
+/// Returns the endpoint and the local admin key of the node with the configuration file at `path`.
 fn local_admin_endpoint(path: &Path) -> anyhow::Result<(Endpoint, LocalAdminKey)> {
     let config = load(path)?;
     let mut http = config.http_addr;
@@ -383,13 +380,12 @@ fn local_admin_endpoint(path: &Path) -> anyhow::Result<(Endpoint, LocalAdminKey)
     Ok((Endpoint { nodes: vec![http.to_string()], cacert, config: None }, key))
 }
 
-/// Whether an address is of this machine.
+/// Returns `true` if the host in `node` is `localhost` or a loopback address.
 fn is_local(node: &str) -> bool {
     let host = node.rsplit_once(':').map_or(node, |(host, _)| host).trim_matches(['[', ']']);
     host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
-/// The certificates in a file.
 fn load_root_certs(path: &Path) -> anyhow::Result<RootCerts> {
     let text = std::fs::read(path)
         .map_err(|error| exit_error(USAGE, format!("--cacert {}: {error}", path.display())))?;
@@ -399,12 +395,15 @@ fn load_root_certs(path: &Path) -> anyhow::Result<RootCerts> {
     });
     let found: Vec<_> = found.collect();
     if found.is_empty() {
-        return Err(exit_error(USAGE, format!("--cacert {}: there is no certificate in it", path.display())));
+        return Err(exit_error(
+            USAGE,
+            format!("--cacert {}: the file contains no certificate", path.display()),
+        ));
     }
     Ok(RootCerts::new_with_certs(&found))
 }
 
-/// The address without its scheme and a trailing slash.
+/// Validates an endpoint and returns it as `HOST:PORT`, without a scheme or trailing slash.
 fn address(input: &str) -> anyhow::Result<String> {
     let address = input.trim_start_matches("http://").trim_start_matches("https://").trim_end_matches('/');
     let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
@@ -431,7 +430,7 @@ fn is_not_sent(error: &ureq::Error) -> bool {
     }
 }
 
-/// Splits BUCKET/KEY and encodes both parts for a path.
+/// Splits `BUCKET/KEY` and percent-encodes both parts.
 fn split_bucket_key(input: &str) -> anyhow::Result<(String, String)> {
     let Some((bucket, key)) = input.split_once('/') else {
         return Err(exit_error(USAGE, format!("'{input}': expected BUCKET/KEY")));
@@ -442,13 +441,12 @@ fn split_bucket_key(input: &str) -> anyhow::Result<(String, String)> {
     Ok((encode_segment(bucket.as_bytes()), encode_segment(key.as_bytes())))
 }
 
-/// The path for `gramme explain`.
 pub(crate) fn explain_path(bucket_type: &str, input: &str) -> anyhow::Result<String> {
     let (bucket, key) = split_bucket_key(input)?;
     Ok(format!("/admin/explain/types/{}/{bucket}/{key}", encode_segment(bucket_type.as_bytes())))
 }
 
-/// The path of a request for a key, with the options that all such requests share.
+/// Returns the request path for a key, including the query parameters that reads and writes share.
 pub(crate) fn key_request(args: &KeyArgs) -> anyhow::Result<String> {
     let (bucket, key) = split_bucket_key(&args.key)?;
     let bucket_type = encode_segment(args.bucket_type.as_bytes());

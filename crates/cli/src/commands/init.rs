@@ -1,4 +1,4 @@
-//! `gramme init`: creates a cluster with one node.
+//! `gramme init`: bootstraps a cluster with one node.
 
 use anyhow::Context;
 use gramme_config::bootstrap::{
@@ -14,7 +14,7 @@ use crate::cli::InitArgs;
 use crate::commands::get::write_stdout;
 use crate::commands::http_client::record_change;
 
-/// The longest cluster name: it is part of certificates and tokens.
+/// The maximum length of a cluster name, which is embedded in certificates and join tokens.
 const MAX_CLUSTER_NAME_LEN: usize = 64;
 
 pub(crate) fn run(args: &InitArgs) -> anyhow::Result<()> {
@@ -25,7 +25,7 @@ pub(crate) fn run(args: &InitArgs) -> anyhow::Result<()> {
     check_name(&cluster)?;
     let ca = CertificateAuthority::create(&cluster)?;
     let issued = ca.issue_node(&certificates::own_hosts(&config))?;
-    let id = issued.node.context("a node's certificate names it")?;
+    let id = issued.node.context("the issued certificate has no node ID")?;
     let member = Member { id, zone: args.zone.clone(), weight: args.weight };
     let layout = initial_layout(&[member], 1, args.partitions)?;
     let ring = initial_ring(&cluster, vec![(id, addresses)], layout);
@@ -34,10 +34,9 @@ pub(crate) fn run(args: &InitArgs) -> anyhow::Result<()> {
     let file = args.config.display();
     write_stdout(
         format!(
-            "created the cluster '{cluster}' with one node, {id}. Each key has one copy\n\n\
-             run it:                gramme node --config {file}\n\
-             let others join:       gramme token create --config {file}\n\
-             keep keys three times: gramme plan set-replicas 3, once there are three nodes\n"
+            "created cluster '{cluster}' with one node, {id}. Each key has one replica\n\nstart the \
+             node:      gramme node --config {file}\ncreate a join token: gramme token create --config \
+             {file}\nwith three nodes:    gramme plan set-replicas 3\n"
         )
         .as_bytes(),
     )

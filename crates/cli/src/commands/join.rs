@@ -18,7 +18,6 @@ use crate::cli::{JoinArgs, TokenArgs, TokenCommand};
 use crate::commands::get::write_stdout;
 use crate::commands::http_client::record_change;
 
-/// The longest token that is read from standard input.
 const MAX_TOKEN_BYTES: u64 = 64 << 10;
 
 pub(crate) fn run_token(args: &TokenArgs) -> anyhow::Result<()> {
@@ -26,7 +25,7 @@ pub(crate) fn run_token(args: &TokenArgs) -> anyhow::Result<()> {
     write_stdout(format!("{}\n", make_token(&load(config)?, *ttl, *max_uses, *no_ca_key)?).as_bytes())
 }
 
-/// Creates a token that lets up to `max_uses` nodes join within `ttl`.
+/// Creates a join token that lets up to `max_uses` nodes join within `ttl`.
 pub(crate) fn make_token(
     config: &Config,
     ttl: Duration,
@@ -50,15 +49,15 @@ pub(crate) fn run(args: &JoinArgs) -> anyhow::Result<()> {
     let (cluster, file) = (&token.cluster, args.config.display());
     write_stdout(
         format!(
-            "joined the cluster '{cluster}' as {node}, which owns no partitions yet\n\n\
-             run it:                 gramme node --config {file}\n\
-             let it own partitions:  gramme plan add {node}, then gramme plan commit\n"
+            "joined cluster '{cluster}' as {node}, which owns no partitions yet\n\nstart the node:    \
+             gramme node --config {file}\nassign partitions: gramme plan add {node}, then gramme plan \
+             commit\n"
         )
         .as_bytes(),
     )
 }
 
-/// Reads a token as it was typed, or from standard input.
+/// Parses a join token from the argument, or from standard input if the argument is `-`.
 fn read_token(input: &str) -> anyhow::Result<JoinToken> {
     let input = match input {
         "-" => std::io::read_to_string(std::io::stdin().take(MAX_TOKEN_BYTES))?,
@@ -67,13 +66,13 @@ fn read_token(input: &str) -> anyhow::Result<JoinToken> {
     JoinToken::from_text(&input).map_err(|error| exit_error(USAGE, error.to_string()))
 }
 
-/// Gets another certificate for the node's key. The node that made the token signs it.
+/// Renews the node's certificate through the node that created the join token. The private key is kept.
 pub(crate) fn renew(config: &Config, input: &str) -> anyhow::Result<()> {
     let (key, token) = (NodeKey::from_pem(&fs::read_to_string(&config.key_file)?)?, read_token(input)?);
     let own_cluster = certificates::read(config)?.cluster().to_owned();
     if token.cluster != own_cluster {
         let text = format!(
-            "the token is of the cluster '{}', and this node of '{own_cluster}'; nothing was changed",
+            "the join token is for cluster '{}', but this node belongs to '{own_cluster}'; nothing was changed",
             token.cluster
         );
         return Err(exit_error(USAGE, text));

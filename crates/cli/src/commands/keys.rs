@@ -14,7 +14,6 @@ use crate::commands::get::write_stdout;
 use crate::commands::http_client::{HttpClient, HttpRequest};
 use crate::logging;
 
-/// What the node answers.
 #[derive(Deserialize)]
 struct Listing {
     keys: Vec<String>,
@@ -66,14 +65,14 @@ pub(crate) fn run(args: &KeysArgs) -> anyhow::Result<()> {
     };
     if count == 0 {
         logging::print_stderr(&format!(
-            "gramme: there are no such keys in the bucket '{}' of the --type {}",
+            "gramme: no matching keys in bucket '{}' of type {}",
             args.bucket, args.bucket_type
         ));
     }
     Ok(())
 }
 
-/// Prints keys of a group, page by page, and returns how many.
+/// Prints the keys of a key group page by page, and returns the number of keys printed.
 fn print_pages(args: &KeysArgs, client: &HttpClient, path: &str) -> anyhow::Result<usize> {
     let (max_keys, mut count, mut after) = (args.limit.unwrap_or(u32::MAX) as usize, 0, args.after.clone());
     loop {
@@ -87,7 +86,7 @@ fn print_pages(args: &KeysArgs, client: &HttpClient, path: &str) -> anyhow::Resu
         match &after {
             Some(_) if count < max_keys => continue,
             Some(next) => logging::print_stderr(&format!(
-                "gramme: more keys follow: --after '{}'",
+                "gramme: more keys follow; continue with --after '{}'",
                 printable_name(next).replace('\'', "%27")
             )),
             None => {}

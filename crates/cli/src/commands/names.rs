@@ -1,4 +1,4 @@
-//! Asks a node for the names of all, and finds the nodes that a change names.
+//! Fetches node names from the cluster and resolves them to node IDs.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,7 @@ use gramme_admin::ring_change::Change;
 
 use crate::commands::http_client::HttpClient;
 
-/// How long to ask again for a name that is not known.
+/// How long to retry resolving an unknown node name.
 const NAME_RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -15,7 +15,7 @@ pub(crate) fn fetch(client: &HttpClient) -> anyhow::Result<NodeNames> {
     Ok(NodeNames::from_status(&client.status()?))
 }
 
-/// The same change with ids in place of names. A node that has just been started may not be known by its name yet.
+/// Returns `change` with node names resolved to IDs, retrying for nodes that have just started.
 pub(crate) fn resolve(names: &mut NodeNames, client: &HttpClient, change: &Change) -> anyhow::Result<Change> {
     let started_at = Instant::now();
     loop {

@@ -1,4 +1,4 @@
-//! `gramme plan` and `gramme transfers`: change who owns what, and show progress.
+//! `gramme plan` and `gramme transfers`: change the cluster layout and show the progress of transfers.
 
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
@@ -20,10 +20,10 @@ use crate::commands::get::write_stdout;
 use crate::commands::http_client::{HttpClient, HttpRequest, parse_json};
 use crate::commands::names;
 
-/// Committing a plan may take ten seconds.
+/// The timeout for plan requests. Committing a plan can take ten seconds.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(12);
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
-/// How long to retry while the cluster has not heard of a node that was just started.
+/// How long to retry while a node that has just started is still considered unreachable.
 const NEW_MEMBER_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(crate) fn run(args: &PlanArgs) -> anyhow::Result<()> {
@@ -64,10 +64,11 @@ fn perform(args: &PlanArgs, client: &HttpClient, names: &mut NodeNames) -> anyho
     write_stdout((render(&view, names) + output).as_bytes())
 }
 
-const STAGED_MESSAGE: &str = "\nnothing has changed yet: `gramme plan commit` commits these changes, `gramme plan abort` discards them\n";
-const COMMITTED_MESSAGE: &str = "\ncommitted; `gramme transfers --watch` shows what moves\n";
+const STAGED_MESSAGE: &str = "\nnothing has changed yet; apply these changes with `gramme plan commit`, or discard them with \
+     `gramme plan abort`\n";
+const COMMITTED_MESSAGE: &str = "\ncommitted; follow the progress with `gramme transfers --watch`\n";
 
-/// Retries while the asked node has not heard of a member in the plan, which may have started a moment ago.
+/// Sends a `POST` request, retrying while a node in the plan is unreachable, since it may have just started.
 fn post_with_retries(client: &HttpClient, path: &str, body: Vec<u8>) -> anyhow::Result<Vec<u8>> {
     let started_at = Instant::now();
     loop {
@@ -85,7 +86,7 @@ fn post_with_retries(client: &HttpClient, path: &str, body: Vec<u8>) -> anyhow::
     }
 }
 
-/// Whether a member has been down for long. Then it is no news that one is silent.
+/// Returns `true` if a member has been down for too long for a retry to help.
 fn has_long_been_down(client: &HttpClient) -> bool {
     let is_long_down = |node: &MemberStatus| {
         node.state == NodeState::Down && Duration::from_millis(node.state_age_ms) > NEW_MEMBER_TIMEOUT
@@ -99,7 +100,7 @@ fn unsafe_recover(client: &HttpClient, lost: &[String], accept_data_loss: bool) 
     if response.status == 200 { Ok(response.body) } else { Err(response.error()) }
 }
 
-/// Shows what would be lost with these nodes.
+/// Prints the data loss that an unsafe recovery without the `lost` nodes would cause.
 fn print_data_loss(client: &HttpClient, as_json: bool, lost: &[String]) -> anyhow::Result<()> {
     let body = unsafe_recover(client, lost, false)?;
     if as_json {
@@ -107,12 +108,12 @@ fn print_data_loss(client: &HttpClient, as_json: bool, lost: &[String]) -> anyho
     }
     let DataLossResponse { partitions, partitions_lost, partitions_quorum_lost, n, members } =
         parse_json(&body)?;
-    let warning = if lost.is_empty() { "No node is given up." } else { FORCE_REMOVE_WARNING };
+    let warning = if lost.is_empty() { "No node will be removed." } else { FORCE_REMOVE_WARNING };
     write_stdout(
         format!(
-            "{}{members} members remain, with N = {n}. In every partition, writes that fewer than a majority acknowledged may \
-             be lost, and so may hinted copies on the lost nodes\n\n\
-             Nothing has changed yet. {warning} Run this again with --accept-data-loss to continue.\n",
+            "{}{members} members remain, with N = {n}. In any partition, writes acknowledged by less \
+             than a majority may be lost, as may hints stored on the lost nodes\n\nNothing has changed \
+             yet. {warning} To continue, run this command again with --accept-data-loss.\n",
             render_data_loss(partitions, partitions_lost, partitions_quorum_lost)
         )
         .as_bytes(),
@@ -129,7 +130,7 @@ pub(crate) fn transfers(args: &TransfersArgs) -> anyhow::Result<()> {
     if args.cancel {
         client.admin("DELETE", "/admin/transfers")?;
         return write_stdout(
-            b"cancelled: partitions that were still being copied return to their old owners\n",
+            b"canceled; partitions that were still being copied return to their previous owners\n",
         );
     }
     if args.pause || args.resume {
@@ -153,7 +154,7 @@ pub(crate) fn transfers(args: &TransfersArgs) -> anyhow::Result<()> {
             let seconds = started_at.elapsed().as_secs_f64();
             let rate = (initial - remaining) as f64 / seconds;
             output += &format!(
-                "{rate:.1} copies a second; about {} left\n",
+                "{rate:.1} replicas/s; about {} remaining\n",
                 format_duration(Duration::from_secs_f64(remaining as f64 / rate))
             );
         }
@@ -168,13 +169,12 @@ pub(crate) fn transfers(args: &TransfersArgs) -> anyhow::Result<()> {
     }
 }
 
-/// How many copies of partitions have not arrived yet.
+/// Returns the number of partition replicas that have not been transferred yet.
 fn remaining_replicas(view: &TransfersResponse) -> usize {
     view.nodes.iter().map(|node| node.inbound - node.inbound_complete).sum()
 }
 
-/// Whether no partition moves and no node has data to hand over. Nodes that do not answer are not waited for: only an operator
-/// knows whether they come back.
+/// Returns `true` if no transfer or handoff is pending. Ignores nodes that are down, which may never return.
 pub(crate) fn is_stable(view: &TransfersResponse) -> bool {
     let has_pending_work = |node: &NodeTransfers| node.pending_handoff || node.leaving;
     let is_refilled = !view.under_replicated || view.nodes.iter().any(|node| node.state == NodeState::Down);
@@ -183,33 +183,36 @@ pub(crate) fn is_stable(view: &TransfersResponse) -> bool {
         && !view.nodes.iter().any(|node| has_pending_work(node) && node.state != NodeState::Down)
 }
 
-/// The nodes that are to leave and do not answer.
+/// Formats advice about unreachable nodes that block a removal or re-replication.
 fn render_stuck_nodes(view: &TransfersResponse, names: &NodeNames) -> String {
     let stuck = view.nodes.iter().filter(|node| node.leaving && node.state == NodeState::Down);
     let note = |id: &str| {
         format!(
-            "{id} is to leave and does not answer: start it, or continue without it (`gramme plan force-remove {id}`)\n"
+            "{id} is leaving but is unreachable; start it, or run `gramme plan force-remove {id}` to \
+             continue without it\n"
         )
     };
     let stuck: String = stuck.map(|node| note(&names.replace_ids(&node.id))).collect();
     match view.under_replicated {
         true => {
             stuck
-                + "partitions get new owners once all members answer, or are forgotten; `gramme status` names them\n"
+                + "partitions get new owners once all unreachable members recover or are force-removed; \
+                     see `gramme status`\n"
         }
         false => stuck,
     }
 }
 
-const PAUSED_SUFFIX: &str = "; transfers are paused: `gramme transfers --resume`";
+const PAUSED_SUFFIX: &str = "; transfers are paused (run `gramme transfers --resume`)";
 
-/// One line that shows the progress.
+/// Formats the progress of all transfers as one line.
 pub(crate) fn summary(view: &TransfersResponse) -> String {
     let inbound: usize = view.nodes.iter().map(|node| node.inbound).sum();
     let complete: usize = view.nodes.iter().map(|node| node.inbound_complete).sum();
     let draining = view.nodes.iter().filter(|node| node.pending_handoff).count();
     format!(
-        "{complete} of {inbound} copies have arrived, {} partitions copying, {} switching owners, {draining} nodes handing over{}\n",
+        "{complete} of {inbound} replicas transferred, {} partitions copying, {} switching owners, \
+         {draining} nodes draining{}\n",
         view.write_both_read_old,
         view.write_both_read_new,
         if view.paused { PAUSED_SUFFIX } else { "" },
@@ -222,7 +225,7 @@ fn render_transfers(view: &TransfersResponse, names: &NodeNames) -> String {
     let paused = if view.paused { PAUSED_SUFFIX } else { "" };
     if is_stable(view) {
         return format!(
-            "layout version {version}: nothing moves{paused}\n{}",
+            "layout version {version}: no transfers in progress{paused}\n{}",
             render_stuck_nodes(view, names)
         );
     }
@@ -243,18 +246,18 @@ fn render_transfers(view: &TransfersResponse, names: &NodeNames) -> String {
     )
 }
 
-/// What a node has left to do, or why it is waited for.
+/// Returns the note on a node's remaining work for the transfers table.
 fn transfer_note(node: &NodeTransfers) -> String {
     let note = if node.state == NodeState::Down {
-        "does not answer: start it, or continue without it (`gramme plan force-remove`)"
+        "unreachable; start it, or continue without it (`gramme plan force-remove`)"
     } else if !node.responded {
         "has not reported yet"
     } else if !node.has_layout {
         "has not stored the new layout yet"
     } else if node.pending_handoff {
-        "hands over partitions that it no longer owns"
+        "draining partitions that it no longer owns"
     } else if node.leaving {
-        "has handed over everything and is leaving"
+        "drained and leaving"
     } else {
         ""
     };
@@ -303,6 +306,6 @@ mod tests {
         );
         assert_eq!((remaining_replicas(&view), is_stable(&view)), (5, false));
         let stable = TransfersResponse { write_both_read_old: 0, nodes: Vec::new(), ..view };
-        assert_eq!(render_transfers(&stable, &names), "layout version 4: nothing moves\n");
+        assert_eq!(render_transfers(&stable, &names), "layout version 4: no transfers in progress\n");
     }
 }

@@ -15,7 +15,6 @@ use crate::cli::StatusArgs;
 use crate::commands::get::write_stdout;
 use crate::commands::http_client::{HttpClient, HttpRequest, parse_json};
 
-/// How often the status is asked for again.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) fn run(args: &StatusArgs) -> anyhow::Result<()> {
@@ -32,12 +31,11 @@ pub(crate) fn run(args: &StatusArgs) -> anyhow::Result<()> {
     let body = client.admin("GET", "/admin/status")?;
     let status: StatusResponse = parse_json(&body)?;
     write_stdout(if args.json { body } else { render(&status).into_bytes() }.as_slice())?;
-    // What is wrong was said above.
+    // The health checks were already printed, so the error has no message.
     if status.healthy { Ok(()) } else { Err(exit_error(UNHEALTHY, "")) }
 }
 
-/// Shows the status every second. A terminal is cleared each time; other outputs get one status below the other. Errors are
-/// shown in its place.
+/// Prints the status, or the error, every second. Clears the screen first if the output is a terminal.
 fn watch(client: &HttpClient) -> anyhow::Result<()> {
     let clear = if std::io::stdout().is_terminal() { "\x1b[2J\x1b[H" } else { "" };
     loop {
@@ -47,7 +45,7 @@ fn watch(client: &HttpClient) -> anyhow::Result<()> {
     }
 }
 
-/// Waits until all is well, and says what it waits for whenever that changes.
+/// Waits until the cluster is healthy, and prints the most urgent health check whenever it changes.
 fn wait(client: &HttpClient) -> anyhow::Result<()> {
     let mut last_text = String::new();
     loop {
@@ -57,18 +55,21 @@ fn wait(client: &HttpClient) -> anyhow::Result<()> {
             ..HttpRequest::default()
         }) {
             Ok(response) if response.status == 200 => parse_json::<StatusResponse>(&response.body),
-            // No waiting brings a secret.
+            // Waiting cannot fix an authentication failure.
             Ok(response) if matches!(response.status, 401 | 403) => return Err(response.error()),
             Ok(response) => Err(response.error()),
             Err(error) => Err(error),
         };
         let text = match &status {
             Ok(status) if status.healthy => {
-                return write_stdout(format!("{}\n", style("all is well").green()).as_bytes());
+                return write_stdout(format!("{}\n", style("HEALTHY: any one node can be stopped or lose its disk without losing acknowledged writes").green()).as_bytes());
             }
-            // That does not end by itself.
+            // With N = 1, the cluster never becomes healthy.
             Ok(status) if status.n == 1 => {
-                return Err(exit_error(UNHEALTHY, "each key has only one copy"));
+                return Err(exit_error(
+                    UNHEALTHY,
+                    "each key has only one replica, so the cluster cannot become healthy",
+                ));
             }
             Ok(status) => status
                 .checks
@@ -76,7 +77,7 @@ fn wait(client: &HttpClient) -> anyhow::Result<()> {
                 .map(ToString::to_string)
                 .unwrap_or_default()
                 .replace(WAIT_HINT, "")
-                .replace(NOT_READY_PREFIX, "not yet: "),
+                .replace(NOT_READY_PREFIX, "waiting: "),
             Err(error) => format!("{error:#}"),
         };
         if text != last_text {
@@ -97,7 +98,7 @@ fn render(status: &StatusResponse) -> String {
             state += " (this node)";
         }
         if node.is_alive_but_ineligible() {
-            state += ", not counted yet";
+            state += ", not quorum-eligible";
         }
         let state_age = if node.is_self {
             String::new()
@@ -117,8 +118,15 @@ fn render(status: &StatusResponse) -> String {
             node.version.clone(),
         ]);
     }
-    let mut health =
-        if status.healthy { format!("{}\n\n", style("all is well").green()) } else { String::new() };
+    let mut health = if status.healthy {
+        format!(
+            "{}\n\n",
+            style("HEALTHY: any one node can be stopped or lose its disk without losing acknowledged writes")
+                .green()
+        )
+    } else {
+        String::new()
+    };
     let mut notes = String::new();
     for check in &status.checks {
         match check.severity {

@@ -27,9 +27,10 @@ pub(crate) fn run(args: &UserArgs) -> anyhow::Result<()> {
             let existing = list.users.iter().find(|user| user.name == *name);
             if existing.is_some() != is_rotation {
                 let message = match is_rotation {
-                    true => format!("there is no user {name}"),
+                    true => format!("user {name} does not exist"),
                     false => format!(
-                        "the user {name} already exists; `gramme user rotate-secret {name}` replaces the secret"
+                        "user {name} already exists; to replace the secret, run `gramme user \
+                         rotate-secret {name}`"
                     ),
                 };
                 return Err(exit_error(if is_rotation { NOT_FOUND } else { REJECTED }, message));
@@ -50,7 +51,7 @@ pub(crate) fn run(args: &UserArgs) -> anyhow::Result<()> {
             };
             let request = PutUserRequest { role, secret_hash, buckets, expires_at };
             let response = send(&client, "PUT", name, serde_json::to_vec(&request)?);
-            // If it is uncertain whether the user was added, the secret may be needed.
+            // Also print the secret if the outcome is unknown, because the user may have been added.
             if !matches!(&response, Ok(response) if (400..500).contains(&response.status)) {
                 write_stdout(format!("{secret}\n").as_bytes())?;
             }
@@ -71,7 +72,8 @@ pub(crate) fn run(args: &UserArgs) -> anyhow::Result<()> {
 fn warn_without_admin<'a>(mut users: impl Iterator<Item = &'a UserInfo>) {
     if !users.any(|user| user.role == Role::Admin && user.expires_at == 0) {
         eprintln!(
-            "gramme: there is no admin whose secret never ends, and commands without --config need one: `gramme user add NAME --role admin --config FILE` makes one on a node's machine"
+            "gramme: no admin has a non-expiring secret, and admin commands without --config need an \
+             admin; add one on a node's machine with `gramme user add NAME --role admin --config FILE`"
         );
     }
 }
@@ -92,8 +94,10 @@ fn check_success(response: HttpResponse) -> anyhow::Result<()> {
 fn render(list: &UsersResponse) -> String {
     if list.users.is_empty() {
         let access = match list.auth_enabled {
-            true => "only the operators of nodes get in: `gramme user add --config FILE`",
-            false => "everybody on the nodes' machines may do everything, and nobody else anything",
+            true => {
+                "only commands with --config have access; add a user with `gramme user add --config FILE`"
+            }
+            false => "local clients have full access, and remote clients have none",
         };
         return format!("there are no users: {access}\n");
     }

@@ -20,11 +20,13 @@ use crate::joining::token::JoinToken;
 use crate::ring_file::RingFile;
 use crate::{certificates, removal};
 
-/// How often a node without a cluster looks whether it has one.
+/// The interval at which a node without a cluster checks for a join token or a ring file.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Waits until this node belongs to a cluster: until an operator founds one here, or this file has a token. A node that was
-/// removed needs a token that came later.
+/// Blocks until this node belongs to a cluster, either through `gramme init` or by joining with the file
+/// `token`.
+///
+/// A node that was removed only accepts a token file that is newer than its removal.
 pub fn wait_for_cluster(config: &Config, token: &Path) -> anyhow::Result<()> {
     let belongs = || config.ring_file.exists() && removal::removed_at(&config.ring_file).is_none();
     if belongs() {
@@ -36,7 +38,7 @@ pub fn wait_for_cluster(config: &Config, token: &Path) -> anyhow::Result<()> {
             removal::removed_at(&config.ring_file).is_none_or(|removed| modified_at > removed)
         })
     };
-    tracing::info!(token_file = %token.display(), "this node belongs to no cluster, or was removed: waiting for `gramme init`, or a new token to join with");
+    tracing::info!(token_file = %token.display(), "this node belongs to no cluster or was removed; waiting for `gramme init` or a new join token");
     let mut last_error = String::new();
     while !(belongs() && has_store(&config.data_dir)) {
         let joined = match fs::read_to_string(token) {
@@ -48,11 +50,11 @@ pub fn wait_for_cluster(config: &Config, token: &Path) -> anyhow::Result<()> {
         };
         match joined {
             Some(Ok(node)) => {
-                tracing::info!(%node, "joined; `gramme plan add` assigns partitions to it");
+                tracing::info!(%node, "joined the cluster; run `gramme plan add` to assign partitions to this node");
                 return Ok(());
             }
             Some(Err(error)) if last_error != error.to_string() => {
-                tracing::warn!(token_file = %token.display(), "cannot join, and will try again: {error:#}");
+                tracing::warn!(token_file = %token.display(), "cannot join the cluster, retrying: {error:#}");
                 last_error = error.to_string();
             }
             _ => {}
@@ -62,7 +64,9 @@ pub fn wait_for_cluster(config: &Config, token: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Joins with a token. A failed attempt can be repeated: the node keeps its key, and the token stays valid for that key.
+/// Joins a cluster with a join token, writes the node's files, and returns the node ID.
+///
+/// A failed attempt can be retried: the node keeps its private key, and the token stays valid for that key.
 pub fn join(config: &Config, token: &JoinToken) -> anyhow::Result<NodeId> {
     ensure_uninitialized(config)?;
     let key = load_or_generate_key(config)?;
@@ -76,19 +80,19 @@ pub fn join(config: &Config, token: &JoinToken) -> anyhow::Result<NodeId> {
     certificates::node_id(config)
 }
 
-/// Sends a join request to the nodes that the token names.
+/// Sends a join request to the addresses in the join token, and returns the reply.
 pub fn request_join(config: &Config, token: &JoinToken, key: &NodeKey) -> anyhow::Result<JoinReply> {
     let message = Join { secret: token.secret, key: key.public(), addresses: config.addresses()? };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(request_from_any(token, &JoinMessage::Join(message)))
 }
 
-/// The node's private key: the one of an earlier attempt, or a new one.
+/// Loads the node's private key from an earlier attempt, or generates and stores a new key.
 fn load_or_generate_key(config: &Config) -> anyhow::Result<NodeKey> {
     let path = &config.key_file;
     if path.exists() {
         let key = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
-        return NodeKey::from_pem(&key).with_context(|| format!("the key in {}", path.display()));
+        return NodeKey::from_pem(&key).with_context(|| format!("invalid private key in {}", path.display()));
     }
     let key = NodeKey::generate()?;
     write_private(path, key.to_pem().as_bytes())?;
@@ -119,7 +123,7 @@ async fn request_from_any(token: &JoinToken, message: &JoinMessage) -> anyhow::R
         }
     }
     let text = format!(
-        "no node of the cluster accepted this node ({}); try again with the same token",
+        "cannot join through any node of the cluster ({}); retry with the same join token",
         failed.join("; ")
     );
     Err(exit_error(code, text))
@@ -133,6 +137,6 @@ fn parse_join_reply(response: JoinMessage) -> anyhow::Result<JoinReply> {
             Err(exit_error(OUTCOME_UNKNOWN, error.to_string()))
         }
         JoinMessage::Rejected(error) => Err(exit_error(REJECTED, error.to_string())),
-        JoinMessage::Join(_) => Err(exit_error(REJECTED, "the cluster sent an unexpected answer")),
+        JoinMessage::Join(_) => Err(exit_error(REJECTED, "the cluster sent an unexpected response")),
     }
 }

@@ -1,10 +1,10 @@
-//! The text form of a join token.
+//! The text encoding of a join token.
 //!
 //! ```text
-//! "gramme1-" base64url( cluster | authority's public key (32) | secret (16) | addresses | u32 CRC-32 of all before )
+//! "gramme1-" base64url( cluster | CA public key (32) | secret (16) | addresses | u32 CRC-32 of the preceding bytes )
 //! ```
 //!
-//! The checksum detects copying mistakes. It is not a protection against forgery.
+//! The checksum detects copy-and-paste errors. It does not protect against forgery.
 
 use anyhow::Context;
 use base64::Engine;
@@ -15,7 +15,7 @@ use gramme_transport::TrustAnchor;
 
 const PREFIX: &str = "gramme1-";
 
-/// Everything that a new node needs to join.
+/// A join token: the cluster name, CA public key, secret and addresses that a new node needs to join.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinToken {
     pub cluster: String,
@@ -32,6 +32,7 @@ impl JoinToken {
         TrustAnchor { cluster: self.cluster.clone(), key: self.key }
     }
 
+    /// Encodes the join token as one line of text.
     pub fn to_text(&self) -> String {
         let mut bytes = Vec::new();
         self.encode_to(&mut bytes);
@@ -39,11 +40,13 @@ impl JoinToken {
         PREFIX.to_owned() + &URL_SAFE_NO_PAD.encode(bytes)
     }
 
+    /// Parses the output of [`Self::to_text`], ignoring surrounding whitespace. Fails if the checksum does
+    /// not match.
     pub fn from_text(text: &str) -> anyhow::Result<Self> {
         let bytes = text.trim().strip_prefix(PREFIX).map(|text| URL_SAFE_NO_PAD.decode(text));
         let parsed = bytes.and_then(Result::ok).and_then(|bytes| parse(bytes.into()));
         parsed.context(
-            "the token is incomplete or malformed: copy the whole line that `gramme token create` printed",
+            "the join token is incomplete or malformed; copy the whole line that `gramme token create` printed",
         )
     }
 }
@@ -58,7 +61,7 @@ fn parse(bytes: Bytes) -> Option<JoinToken> {
 mod tests {
     use super::*;
 
-    /// The format that operators copy.
+    /// Checks that the text encoding of join tokens has not changed.
     #[test]
     fn encoding_matches_golden_text() {
         let addresses = vec!["n1.example.org:7098".to_owned()];
@@ -67,9 +70,9 @@ mod tests {
         let encoding_matches_golden_text = "gramme1-BAAAAHNob3ABAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQICAgICAgICAgICAgICAgIBAAAAEwAAAG4xLmV4YW1w\
                       bGUub3JnOjcwOTgYhKgW";
         assert_eq!(text, encoding_matches_golden_text);
-        assert_eq!(JoinToken::from_text(&format!(" {text}\n")).expect("its own text"), token);
+        assert_eq!(JoinToken::from_text(&format!(" {text}\n")).expect("a valid token"), token);
         for end in 0..text.len() {
-            assert!(JoinToken::from_text(&text[..end]).is_err(), "cut at {end}");
+            assert!(JoinToken::from_text(&text[..end]).is_err(), "truncated at {end}");
         }
         assert!(JoinToken::from_text(&text.replace("AQ", "AR")).is_err());
     }

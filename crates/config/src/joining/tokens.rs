@@ -1,12 +1,12 @@
-//! The valid join tokens, one file each, in the directory `tokens` next to the ring file.
+//! Stores the valid join tokens, one file each, in the `tokens` directory next to the ring file.
 //!
-//! Anybody who can write to this directory can let nodes join, so no interface needs its own access control for that. Tokens
-//! also survive a restart of the node. A file's name is a digest of the secret, and the secret itself is not stored. So a
-//! copy of the directory does not help anybody to join.
+//! Write access to this directory is the permission to admit nodes, so no interface needs its own access
+//! control for that. Tokens also survive a restart. Each file is named after a digest of the secret, and the
+//! secret itself is not stored, so a copy of the directory cannot be used to join.
 //!
 //! ```text
-//! {"version": 3, "expires_at": seconds since 1970, "max_uses": how many may join, "joined": ["the nodes that have"],
-//!  "no_ca_key": whether they get no copy of the authority's key}
+//! {"version": 3, "expires_at": Unix time in seconds, "max_uses": maximum number of nodes,
+//!  "joined": ["IDs of the nodes that have joined"], "no_ca_key": whether to withhold the CA key}
 //! ```
 
 use std::fs;
@@ -31,7 +31,7 @@ struct TokenRecord {
     expires_at: u64,
     max_uses: u32,
     joined: Vec<String>,
-    /// Whether nodes that join get no copy of the authority's key.
+    /// Whether the CA key is withheld from nodes that join with this token.
     no_ca_key: bool,
 }
 
@@ -56,7 +56,7 @@ fn read(path: &Path) -> anyhow::Result<Option<TokenRecord>> {
         bytes => bytes.with_context(|| format!("cannot read {}", path.display()))?,
     };
     let entry: TokenRecord = serde_json::from_slice(&bytes).with_context(|| format!("{}", path.display()))?;
-    ensure!(entry.version == VERSION, "{} is of version {}", path.display(), entry.version);
+    ensure!(entry.version == VERSION, "{} has unsupported version {}", path.display(), entry.version);
     Ok(Some(entry))
 }
 
@@ -64,7 +64,7 @@ fn write(path: &Path, entry: &TokenRecord) -> anyhow::Result<()> {
     write_private(path, &serde_json::to_vec(entry)?)
 }
 
-/// Makes `secret` valid for `ttl`, and deletes expired tokens.
+/// Stores a join token whose `secret` is valid for `ttl`, and deletes expired tokens.
 pub fn create(
     config: &Config,
     secret: &[u8; 16],
@@ -93,13 +93,14 @@ fn find(path: &Path) -> Result<TokenRecord, JoinError> {
     if entry.expires_at < now() { Err(JoinError::Expired) } else { Ok(entry) }
 }
 
-/// Checks that the secret belongs to a valid token of this node.
+/// Checks that `secret` belongs to an unexpired join token that was created on this node.
 pub fn check(config: &Config, secret: &[u8; 16]) -> Result<(), JoinError> {
     find(&tokens_dir(config).join(name(secret))).map(drop)
 }
 
-/// Uses the token for `node`, and says whether to keep the authority's key from it. Fails if as many other nodes have joined as
-/// may.
+/// Redeems a join token for `node`, and returns `true` if the CA key must be withheld from the node.
+///
+/// Fails if the token is unknown, has expired, or was already used by `max_uses` other nodes.
 pub fn redeem(config: &Config, secret: &[u8; 16], node: NodeId) -> Result<bool, JoinError> {
     let path = tokens_dir(config).join(name(secret));
     let mut entry = find(&path)?;
@@ -129,7 +130,11 @@ mod tests {
         assert_eq!(redeem(&config, &secret, node), Err(JoinError::UnknownToken));
         create(&config, &secret, Duration::from_secs(60), 2, true).expect("a token");
         assert_eq!(redeem(&config, &secret, node), Ok(true));
-        assert_eq!(redeem(&config, &secret, node), Ok(true), "the answer may have been lost");
+        assert_eq!(
+            redeem(&config, &secret, node),
+            Ok(true),
+            "a retry succeeds, because the response may have been lost"
+        );
         assert_eq!(redeem(&config, &secret, other), Ok(true));
         assert_eq!(redeem(&config, &secret, NodeId(3)), Err(JoinError::Used));
         // An expired token is deleted when the next one is created.

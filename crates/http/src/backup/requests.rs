@@ -1,4 +1,4 @@
-//! Copies rows from and to a cluster, for backups.
+//! Exports rows from a cluster and restores rows into it, for backups.
 
 use std::collections::BTreeMap;
 
@@ -17,16 +17,16 @@ use gramme_runtime::driver::Handle;
 use gramme_runtime::requests::{RequestError, read, write};
 use tokio::task::JoinSet;
 
-/// How many keys are restored concurrently.
+/// The maximum number of keys that are restored concurrently.
 const MAX_CONCURRENT_RESTORES: usize = 64;
 const SHUTTING_DOWN: RequestError = RequestError::ShuttingDown { is_write: false };
 
-/// The replica answers these requests with `Other` only if the partition does not exist.
+/// Converts the error of a backup request. The replica returns `Other` only if the partition does not exist.
 fn to_request_error(error: GetError) -> RequestError {
     if error == GetError::Other { RequestError::UnknownPartition } else { RequestError::Get(error) }
 }
 
-/// Rows of a partition, up to the place `through`.
+/// One page of a partition's exported rows, up to and including the bound `through`.
 pub(super) struct ExportedRows {
     pub(crate) rows: Vec<Row>,
     pub(crate) through: ScanBound,
@@ -45,8 +45,9 @@ pub(crate) async fn leaves(
     }
 }
 
-/// Reads the rows between two places from all owners. Keys on which the owners currently differ are read with an ordinary
-/// get.
+/// Reads one page of the rows in a hash range from all owners of a partition.
+///
+/// Keys on which the owners currently disagree are read with an ordinary get.
 pub(crate) async fn export_rows(
     handle: &Handle,
     partition: PartitionId,
@@ -66,7 +67,7 @@ pub(crate) async fn export_rows(
         return Err(SHUTTING_DOWN);
     };
     let ExportPage { rows, divergent, through, responded, missing } = result.map_err(to_request_error)?;
-    // A write may exist on only one of the owners, so read from all that answered.
+    // A write may exist on only one owner, so read from every owner that responded.
     let r = if missing.is_empty() { Quorum::All } else { Quorum::Count(responded) };
     let read_options = GetOptions { r, ..read_options.clone() };
     let mut rows: Vec<Row> = rows.into_iter().map(|(hash, key, object)| Row { hash, key, object }).collect();
@@ -82,14 +83,16 @@ pub(crate) async fn export_rows(
 #[derive(Debug, Default)]
 pub(super) struct RestoreResult {
     pub(crate) written: u64,
-    /// Values that already existed.
+    /// The number of values that were skipped because they already existed.
     pub(crate) skipped: u64,
-    /// Keys that could not be restored, or not completely.
+    /// The keys that could not be restored completely, with their errors.
     pub(crate) failed: Vec<(Key, RequestError)>,
 }
 
-/// Writes the values that do not exist yet, each as a new version. Existing values stay, as siblings. An interrupted restore
-/// can be repeated. A key that is refused does not keep others from being restored.
+/// Restores backup rows by writing each missing value as a new version.
+///
+/// Existing values remain as siblings. An interrupted restore can be repeated. A rejected key does not
+/// prevent other keys from being restored.
 pub(crate) async fn restore(
     handle: &Handle,
     rows: Vec<Row>,
@@ -178,7 +181,7 @@ async fn restore_key(
         return Ok(restored);
     }
     let found = read_all(handle, &key, read_options).await?;
-    // The restored value would get a newer timestamp, and replace the existing value.
+    // Under last-writer-wins, the restored value would get a newer timestamp and replace the existing value.
     let is_hidden = !allow_mult && found.object.has_value();
     let mut existing: Vec<&Sibling> = found.object.siblings().iter().map(|(_, sibling)| sibling).collect();
     for value in values {
@@ -190,7 +193,7 @@ async fn restore_key(
         }
         match write(handle, blind_put(key.clone(), value, read_options.timeout_ms)).await {
             Ok(_) => restored.written += 1,
-            // The value has expired in the meantime.
+            // The value expired during the restore.
             Err(RequestError::Put(PutError::Rejected(MutationError::ExpiryInPast))) => {}
             Err(error) => return Err(error),
         }
@@ -199,7 +202,9 @@ async fn restore_key(
     Ok(restored)
 }
 
-/// Reads from all owners if they are available, because a failed write may be stored on only one of them.
+/// Reads a key from all owners, or with `read_options` if some owners are unavailable.
+///
+/// A failed write may be stored on only one owner.
 async fn read_all(handle: &Handle, key: &Key, read_options: &GetOptions) -> Result<GetResult, RequestError> {
     let all = GetOptions { r: Quorum::All, ..read_options.clone() };
     match read(handle, ClientGet::new(key.clone(), all)).await {

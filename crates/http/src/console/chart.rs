@@ -1,4 +1,4 @@
-//! Small charts of the last hour, as SVG made by the node.
+//! Server-rendered SVG charts of the last hour's metrics, for the web console.
 
 use gramme_runtime::history::{SAMPLE_INTERVAL, Sample};
 use maud::{Markup, html};
@@ -6,7 +6,7 @@ use maud::{Markup, html};
 const WIDTH: f64 = 360.0;
 const HEIGHT: f64 = 60.0;
 
-/// A chart of one figure, with its last and its highest value as text.
+/// Renders a line chart of one metric, captioned with its latest and peak values.
 pub(super) fn chart(title: &str, unit: &str, samples: &[Sample], metric: fn(&Sample) -> f64) -> Markup {
     let highest = samples.iter().map(metric).fold(0.0, f64::max);
     let last = samples.last().map_or(0.0, metric);
@@ -19,7 +19,7 @@ pub(super) fn chart(title: &str, unit: &str, samples: &[Sample], metric: fn(&Sam
     let points = points.collect::<Vec<_>>().join(" ");
     let minutes = (samples.len() as u64 * SAMPLE_INTERVAL.as_secs()).div_ceil(60);
     let label = format!(
-        "{title}: {} {unit} now, {} at most in {minutes} minutes",
+        "{title}: currently {} {unit}, with a peak of {} {unit} in the last {minutes} minutes",
         format_compact(last),
         format_compact(highest)
     );
@@ -29,7 +29,7 @@ pub(super) fn chart(title: &str, unit: &str, samples: &[Sample], metric: fn(&Sam
             svg viewBox=(format!("0 0 {WIDTH} {HEIGHT}")) preserveAspectRatio="none" role="img" aria-label=(label) {
                 polyline points=(points) {}
             }
-            p { "at most " (format_compact(highest)) " in " (minutes) " min" }
+            p { "peak per second: " (format_compact(highest)) " in " (minutes) " min" }
         }
     }
 }

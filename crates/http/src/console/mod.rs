@@ -1,8 +1,9 @@
-//! The page that a browser gets at `/`, in the order of an operator's questions: is all well, and if not, what helps? Who is
-//! there? Is the data where it belongs? How fast is it, since when? What is with this key? What will my plan do?
+//! The web console, an HTML status page served to browsers at `/`.
 //!
-//! It says nothing that the admin interface does not say, under the same roles, and needs no scripts to be read. A small script
-//! renews it every few seconds.
+//! The page shows the cluster's health and suggested actions, the nodes, the state of the partitions, recent
+//! request rates, the staged plan, and the replicas of a chosen key. It exposes the same information as the
+//! admin API and requires the same roles. It is readable without JavaScript, and a small script refreshes it
+//! every few seconds.
 
 mod chart;
 mod page;
@@ -24,11 +25,12 @@ use crate::{accept, admin, auth, explain, ring};
 
 const STYLE: &str = include_str!("console.css");
 const SCRIPT: &str = include_str!("console.js");
-/// Nothing but what this node serves may run in the page or be sent from it.
+/// The console's Content Security Policy, which allows scripts, styles and requests only for this node's
+/// origin.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; img-src data:; form-action 'self'; \
                       base-uri 'none'; frame-ancestors 'none'";
 
-/// Whether the client wants a page to look at. Riak's clients want a list of resources.
+/// Returns `true` if the client prefers HTML to JSON. Riak clients expect a JSON list of resources at `/`.
 pub(crate) fn prefers_html(headers: &HeaderMap) -> bool {
     headers.contains_key(header::ACCEPT)
         && accept::weight(headers, "text", "html") > accept::weight(headers, "application", "json")
@@ -63,7 +65,7 @@ pub(crate) async fn get(context: &RequestContext, parts: &Parts) -> Result<Respo
     Ok(with_policy("text/html; charset=utf-8", page))
 }
 
-/// What each node holds of a key, or why that is not known.
+/// Returns each replica's versions of the key entered in the console, or an error message.
 async fn explain_key(
     context: &RequestContext,
     headers: &HeaderMap,

@@ -1,4 +1,4 @@
-//! The page itself. `maud` escapes everything that is put into it.
+//! HTML templates for the web console. `maud` escapes all interpolated values.
 
 use gramme_admin::explain::{self, ExplainResponse};
 use gramme_admin::health_check::{HealthCheck, Severity};
@@ -12,13 +12,13 @@ use maud::{DOCTYPE, Markup, html};
 use super::chart::chart;
 use super::strip::{PartitionHealth, RingHealth};
 
-/// What the page shows.
+/// The data rendered on the console page.
 pub(super) struct PageModel<'a> {
     pub(super) status: &'a StatusResponse,
     pub(super) ring: &'a RingHealth,
-    /// The staged plan, if there is one.
+    /// The staged plan, if any.
     pub(super) plan: Option<PlanResponse>,
-    /// The key that was asked for, and what each node holds of it.
+    /// The `BUCKET/KEY` text that the user entered in the key lookup form.
     pub(super) key_input: &'a str,
     pub(super) key: Option<Result<ExplainResponse, String>>,
     pub(super) samples: &'a [Sample],
@@ -27,7 +27,7 @@ pub(super) struct PageModel<'a> {
 pub(super) fn render(model: &PageModel<'_>) -> String {
     let cluster = &model.status.cluster;
     let is_healthy = model.status.healthy;
-    let headline = if is_healthy { "All is well" } else { "Something is wrong" };
+    let headline = if is_healthy { "Healthy" } else { "Unhealthy" };
     let page = html! {
         (DOCTYPE)
         html lang="en" {
@@ -41,7 +41,7 @@ pub(super) fn render(model: &PageModel<'_>) -> String {
                 script src="/console.js" defer {}
             }
             body {
-                header { h1 { (cluster) } p { "Gramme, as " (local_node_name(model.status)) " sees it" } }
+                header { h1 { (cluster) } p { "Gramme cluster, as seen by " (local_node_name(model.status)) " (the node serving this page)" } }
                 main {
                     div.now {
                         (health_checks(model.status, headline, is_healthy))
@@ -62,7 +62,7 @@ fn local_node_name(status: &StatusResponse) -> &str {
     status.nodes.iter().find(|node| node.is_self).map_or("this node", |node| node.name.as_str())
 }
 
-/// Text in which commands stand between backticks.
+/// Renders `message` as HTML, with text between backticks formatted as code.
 fn with_commands(message: &str) -> Markup {
     html! {
         @for (at, part) in message.split('`').enumerate() {
@@ -71,7 +71,7 @@ fn with_commands(message: &str) -> Markup {
     }
 }
 
-/// Renders a check as `SEVERITY code: message`.
+/// Renders a health check as `SEVERITY code: message`.
 fn health_check(check: &HealthCheck) -> Markup {
     html! { b { (check.label()) } ": " (with_commands(&check.message)) }
 }
@@ -86,7 +86,7 @@ fn health_checks(status: &StatusResponse, headline: &str, is_healthy: bool) -> M
         }
         @if !notes.is_empty() {
             section {
-                h2 { "What it is doing" }
+                h2 { "Activity" }
                 ul { @for check in notes { li { (health_check(check)) } } }
             }
         }
@@ -108,7 +108,7 @@ fn nodes(status: &StatusResponse) -> Markup {
                     tbody { @for node in &status.nodes { tr {
                         th scope="row" { (node.name) " " small { (node.id) } }
                         td { span.state.(node.state.to_string()) { (node.state.to_string()) }
-                            @if node.is_alive_but_ineligible() { ", not counted yet" } }
+                            @if node.is_alive_but_ineligible() { ", not quorum-eligible yet" } }
                         td.number { (count(node.keys)) }
                         td.number { (count(node.bytes)) }
                         td.number { (group_digits(node.partitions.into())) }
@@ -121,7 +121,7 @@ fn nodes(status: &StatusResponse) -> Markup {
     }
 }
 
-/// A number with its thousands apart.
+/// Formats a number with narrow spaces as thousands separators.
 fn group_digits(number: u64) -> String {
     let digits = number.to_string();
     let parts = digits.as_bytes().rchunks(3).rev().map(String::from_utf8_lossy);
@@ -141,7 +141,7 @@ fn data(ring: &RingHealth, status: &StatusResponse) -> Markup {
             ul.legend { @for (state, count) in PartitionHealth::ALL.into_iter().zip(ring.counts) { @if count > 0 {
                 li { span.mark.(state.name()) {} " " (group_digits(count as u64)) " partitions " (state.description()) }
             } } }
-            p { "Each key has " (status.n) " copies. Reads wait for " (status.r) ", writes for "
+            p { "Each key has " (status.n) " replicas. Read quorum: " (status.r) ", write quorum: "
                 (status.w) "." }
         }
     }
@@ -150,13 +150,13 @@ fn data(ring: &RingHealth, status: &StatusResponse) -> Markup {
 fn request_charts(samples: &[Sample]) -> Markup {
     html! {
         section {
-            h2 { "Requests at this node" }
-            @if samples.len() < 2 { p { "The first figures come after half a minute." } } @else {
+            h2 { "Requests on this node" }
+            @if samples.len() < 2 { p { "The first measurements appear within 30 seconds." } } @else {
                 div.charts {
                     (chart("reads", "/s", samples, |sample| sample.reads))
                     (chart("writes", "/s", samples, |sample| sample.writes))
                     (chart("failures", "/s", samples, |sample| sample.failures))
-                    (chart("p99 of its disk", "ms", samples, |sample| sample.disk_ms))
+                    (chart("p99 disk latency", "ms", samples, |sample| sample.disk_ms))
                 }
             }
         }
@@ -171,7 +171,7 @@ fn staged(model: &PageModel<'_>) -> Markup {
             section {
                 h2 { "Staged plan" }
                 pre tabindex="0" { (plan::render(plan, &names)) }
-                p { "Nothing has changed yet." }
+                p { "The plan has not been committed, so nothing has changed yet." }
                 p.actions hidden {
                     button data-method="POST" data-path="/admin/plan/commit" { "Commit" } " "
                     button data-method="DELETE" data-path="/admin/plan" { "Discard" }
@@ -186,11 +186,11 @@ fn key(model: &PageModel<'_>) -> Markup {
     let names = NodeNames::from_status(model.status);
     html! {
         section.key {
-            h2 { "A key" }
+            h2 { "Key lookup" }
             form action="/" method="get" {
                 label for="key" { "Bucket and key" } " "
                 input #key name="key" value=(model.key_input) placeholder="fruit/apple" required;
-                " " button { "Show who holds it" }
+                " " button { "Show replicas" }
             }
             @match &model.key {
                 Some(Ok(result)) => pre tabindex="0" { (explain::render(result, &names)) },

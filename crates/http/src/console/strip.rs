@@ -1,14 +1,16 @@
-//! The ring as one strip: in what state the partitions are, by how many of their owners answer.
+//! Computes the console's partition strip, which shows the health of each partition by its number of
+//! available owners.
 
 use std::collections::BTreeSet;
 
 use gramme_admin::status::{NodeState, StatusResponse};
 use gramme_ring::Layout;
 
-/// How many cells the strip has at most. A cell stands for neighbouring partitions, and shows the worst of them.
+/// The maximum number of cells in the partition strip. A cell covers adjacent partitions and shows their
+/// worst state.
 const MAX_CELLS: usize = 128;
 
-/// The state of a partition, the worst last.
+/// The health of a partition, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum PartitionHealth {
     Healthy,
@@ -32,19 +34,19 @@ impl PartitionHealth {
 
     pub(super) const fn description(self) -> &'static str {
         match self {
-            Self::Healthy => "have all their copies",
-            Self::Transferring => "move to other nodes",
-            Self::UnderReplicated => "lack a copy until a node is back, or replaced",
-            Self::Unavailable => "have no majority of copies that answer",
+            Self::Healthy => "are fully replicated",
+            Self::Transferring => "are being transferred to other nodes",
+            Self::UnderReplicated => "are under-replicated until a node recovers or is replaced",
+            Self::Unavailable => "have no majority of available replicas",
         }
     }
 }
 
-/// The states of all partitions, in the order of the ring.
+/// The health of all partitions, in ring order.
 #[derive(Debug)]
 pub(super) struct RingHealth {
     pub(super) cells: Vec<PartitionHealth>,
-    /// How many partitions are in each state of [`PartitionHealth::ALL`].
+    /// The number of partitions in each state of [`PartitionHealth::ALL`].
     pub(super) counts: [usize; 4],
 }
 

@@ -1,4 +1,4 @@
-//! What a request may and may not conclude from the replies.
+//! Tests of the quorum rules for gets and puts.
 
 use gramme_object::{Object, Sibling, Timestamp};
 use gramme_quorum::{
@@ -48,12 +48,13 @@ fn empty_reply() -> GetReply {
     GetReply::Object(Object::new().into())
 }
 
-/// Each replica that is asked for the fate of a version has never seen it.
+/// Replies to every dot query as a replica that has never seen the queried versions, and returns the next
+/// action.
 fn resolve_queries_as_unseen(get: &mut GetFsm, mut action: GetAction) -> GetAction {
     let mut queried = Vec::new();
     while let GetAction::CheckDots(queries) = action {
         queried.extend(queries.into_iter().map(|query| query.node));
-        let Some(next) = queried.pop() else { panic!("nobody is asked") };
+        let Some(next) = queried.pop() else { panic!("expected at least one dot query") };
         action = get.on_dots_checked(next, empty_reply(), &[]);
         while action == GetAction::Wait
             && let Some(next) = queried.pop()
@@ -70,7 +71,7 @@ fn get_responds_at_r_and_repairs_stale_owners() {
     assert_eq!(get.on_reply(A, GetReply::Object(written(1, 1).into())), GetAction::Wait);
     let action = get.on_reply(B, GetReply::Object(written(2, 1).into()));
     let GetAction::ReplicaResponse(object) = resolve_queries_as_unseen(&mut get, action) else {
-        panic!("no answer")
+        panic!("expected a response")
     };
     assert_eq!(object.siblings().len(), 2);
     assert_eq!(get.on_reply(C, GetReply::Object(Object::new().into())), GetAction::Finished);
@@ -93,13 +94,13 @@ fn disk_error_does_not_count_as_not_found() {
     let mut get = GetFsm::new(&quorum_sets(2), 0);
     get.on_reply(A, GetReply::Failed(ReplicaError::Disk));
     let GetAction::Fail(not_met) = get.on_reply(B, GetReply::Failed(ReplicaError::Down)) else {
-        panic!("no failure")
+        panic!("expected a failure")
     };
-    // C was not waited for.
+    // The get fails without waiting for C.
     assert_eq!(not_met.failed, [(A, ReplicaError::Disk), (B, ReplicaError::Down)]);
     assert_eq!(get.on_reply(C, GetReply::Object(Object::new().into())), GetAction::Finished);
     let repairs = get.read_repairs();
-    assert!(repairs.is_empty(), "a replica that could not read is not repaired blindly");
+    assert!(repairs.is_empty(), "a replica with a read error must not be repaired");
 }
 
 #[test]
@@ -111,7 +112,7 @@ fn duplicate_reply_counts_once() {
     let mut put = PutFsm::new(&quorum_sets(2), PutRequirements::default());
     put.on_ack(ack(A));
     assert_eq!(put.on_ack(ack(A)), PutAction::Wait);
-    assert_eq!(put.on_ack(ack(NodeId(9))), PutAction::Wait, "a stranger");
+    assert_eq!(put.on_ack(ack(NodeId(9))), PutAction::Wait, "not a participant");
     assert!(is_done(put.on_ack(ack(B))));
 }
 
@@ -130,14 +131,14 @@ fn fallback_counts_toward_w_but_not_pw() {
     assert_eq!(put.next_unfilled(), Some(position(0, 2)));
     assert!(put.assign_fallback(position(0, 2), F) && put.is_pending(F));
     assert_eq!(put.position_of(F), Some(position(0, 2)));
-    let PutAction::Done(receipt) = put.on_ack(ack(F)) else { panic!("not done") };
+    let PutAction::Done(receipt) = put.on_ack(ack(F)) else { panic!("expected success") };
     assert_eq!((receipt.acks, receipt.primaries, receipt.fallbacks), (2, 1, 1));
     let mut strict = PutFsm::new(&quorum_sets(2), PutRequirements { pw: [2; 2], dw: 0 });
     strict.allow_fallbacks(1);
     strict.on_ack(ack(A));
     strict.on_failure(C, ReplicaError::Down);
     assert!(strict.assign_fallback(position(0, 2), F));
-    assert_eq!(strict.on_ack(ack(F)), PutAction::Wait, "two owners are needed");
+    assert_eq!(strict.on_ack(ack(F)), PutAction::Wait, "pw requires two owners");
     assert!(is_done(strict.on_ack(ack(B))));
 }
 
@@ -148,30 +149,31 @@ fn fallback_fills_one_position_and_cannot_be_owner() {
     assert_eq!(put.on_failure(C, ReplicaError::Down), PutAction::Wait);
     assert_eq!(put.next_unfilled(), Some(position(0, 2)));
     assert!(put.assign_fallback(position(0, 2), F));
-    assert!(!put.assign_fallback(position(0, 1), F), "one seat of a set for each node");
-    assert!(!put.assign_fallback(position(0, 1), A), "an owner stands in for nobody");
+    assert!(!put.assign_fallback(position(0, 1), F), "a fallback fills at most one position per set");
+    assert!(!put.assign_fallback(position(0, 1), A), "an owner cannot be a fallback");
     assert!(
         !put.assign_fallback(position(1, 0), NodeId(8)) && !put.assign_fallback(position(0, 7), NodeId(8)),
-        "no such seat"
+        "the position does not exist"
     );
     assert_eq!(put.on_ack(ack(F)), PutAction::Wait);
-    assert_eq!(put.on_ack(ack(A)), PutAction::Wait, "two seats of three");
+    assert_eq!(put.on_ack(ack(A)), PutAction::Wait, "only two of three positions are filled");
     assert!(is_done(put.on_ack(ack(B))));
 }
 
-/// Once the hint is delivered, the two copies are one.
+/// An owner and its fallback count as one replica, because hinted handoff leaves only the owner with the
+/// write.
 #[test]
 fn receipt_counts_owner_and_fallback_once() {
     let mut put = PutFsm::new(&quorum_sets(1), PutRequirements { pw: [0; 2], dw: 2 });
     put.allow_fallbacks(1);
     assert!(put.assign_fallback(position(0, 0), F));
     assert_eq!(put.on_ack(ack(F)), PutAction::Wait);
-    assert_eq!(put.on_ack(ack(A)), PutAction::Wait, "two synced copies of one slot");
-    let PutAction::Done(receipt) = put.on_ack(ack(B)) else { panic!("two slots") };
+    assert_eq!(put.on_ack(ack(A)), PutAction::Wait, "both synced acks are for the same position");
+    let PutAction::Done(receipt) = put.on_ack(ack(B)) else { panic!("expected success with two positions") };
     assert_eq!((receipt.acks, receipt.primaries, receipt.fallbacks, receipt.synced), (2, 2, 0, 2));
 }
 
-/// The fallback may have delivered its hint, and dropped it, before the owner lost its disk.
+/// The fallback may have delivered and deleted its hint before the owner lost its disk.
 #[test]
 fn fallback_ack_is_excluded_if_owner_lost_disk() {
     let mut put = PutFsm::new(&quorum_sets(2), PutRequirements::default());
@@ -191,12 +193,18 @@ fn put_fails_when_last_fallback_fails() {
     assert_eq!(put.on_failure(A, ReplicaError::Down), PutAction::Wait);
     assert_eq!(put.next_unfilled(), Some(position(0, 0)));
     assert!(put.assign_fallback(position(0, 0), F));
-    assert_eq!(put.on_failure(B, ReplicaError::Down), PutAction::Wait, "C and the fallback may still");
-    let PutAction::Fail(not_met) = put.on_failure(F, ReplicaError::Down) else { panic!("still hoping") };
-    assert_eq!(not_met.failed.len(), 3, "all but C, which was not waited for");
+    assert_eq!(
+        put.on_failure(B, ReplicaError::Down),
+        PutAction::Wait,
+        "C and the fallback can still reach W"
+    );
+    let PutAction::Fail(not_met) = put.on_failure(F, ReplicaError::Down) else {
+        panic!("expected a failure")
+    };
+    assert_eq!(not_met.failed.len(), 3, "all participants except C, which is still pending");
 }
 
-/// More load would not help an overloaded cluster, nor would asking a node that says the same.
+/// A fallback would add load to an overloaded cluster, or would return the same rejection as the owner.
 #[test]
 fn overloaded_or_rejecting_owner_gets_no_fallback() {
     for failure in [ReplicaError::Overloaded, ReplicaError::Rejected, ReplicaError::TooLarge] {
@@ -234,12 +242,12 @@ fn not_found_requires_owner_reply() {
         }
         get
     };
-    // An owner has said that there is nothing.
+    // An owner has confirmed that the key has no versions.
     let mut with_owner = get();
     assert_eq!(with_owner.on_reply(F, GetReply::Object(Object::new().into())), GetAction::Wait);
     let action = with_owner.on_reply(C, GetReply::Object(Object::new().into()));
     assert_eq!(action, GetAction::ReplicaResponse(Object::new()));
-    // Only fallbacks have answered: what they have is worth something, that they have nothing is not.
+    // If only fallbacks have replied, their versions are returned, but an empty result is inconclusive.
     let mut alone = get();
     assert_eq!(alone.on_reply(F, GetReply::Object(Object::new().into())), GetAction::Wait);
     assert_eq!(alone.on_reply(NodeId(10), GetReply::Object(Object::new().into())), GetAction::Wait);
@@ -257,7 +265,7 @@ fn not_found_requires_owner_reply() {
     found.on_reply(F, GetReply::Object(written(1, 1).into()));
     let action = found.on_reply(NodeId(10), GetReply::Object(Object::new().into()));
     assert_eq!(action, GetAction::ReplicaResponse(written(1, 1)));
-    // Only owners are repaired, once they are back.
+    // Only owners that have replied receive read repairs.
     assert!(found.read_repairs().is_empty());
 }
 
@@ -273,7 +281,7 @@ fn get_with_pr_waits_for_owners() {
     assert!(matches!(resolve_queries_as_unseen(&mut get, action), GetAction::ReplicaResponse(_)));
 }
 
-/// A replica that does not count stays in the answer, and a fallback may take its seat for the count.
+/// A recovering owner's versions stay in the result, while a fallback fills its position in the quorum.
 #[test]
 fn fallback_replaces_recovering_owner() {
     let mut get = GetFsm::new(&quorum_sets(3), 0);
@@ -288,7 +296,7 @@ fn fallback_replaces_recovering_owner() {
     assert!(get.assign_fallback(position(0, 2), F));
     let action = get.on_reply(F, GetReply::Object(Object::new().into()));
     let GetAction::ReplicaResponse(object) = resolve_queries_as_unseen(&mut get, action) else {
-        panic!("three seats")
+        panic!("expected a response with three positions filled")
     };
     assert_eq!(object.siblings().len(), 2);
 }
@@ -307,11 +315,19 @@ fn old_and_new_owners_are_counted_separately() {
     }
     assert_eq!(put.on_ack(ack(next[0])), PutAction::Wait);
     let mut short = put.clone();
-    let PutAction::Done(receipt) = put.on_ack(ack(next[1])) else { panic!("two of each") };
-    assert_eq!(receipt.acks, 2, "a reader of the new owners knows of no more");
-    let PutAction::Fail(not_met) = short.on_deadline() else { panic!("one of the new owners") };
-    assert_eq!((not_met.required, &not_met.responded[..]), (2, &next[..1]), "of the set that lacks one");
-    // A fallback of one set says nothing for the other.
+    let PutAction::Done(receipt) = put.on_ack(ack(next[1])) else {
+        panic!("expected success with two acks per set")
+    };
+    assert_eq!(receipt.acks, 2, "the receipt reports the smaller count, from the new owners");
+    let PutAction::Fail(not_met) = short.on_deadline() else {
+        panic!("expected a failure with one new owner")
+    };
+    assert_eq!(
+        (not_met.required, &not_met.responded[..]),
+        (2, &next[..1]),
+        "the error describes the set that lacks an ack"
+    );
+    // A fallback in one set does not count toward the other.
     let mut put = PutFsm::new(&sets(), PutRequirements::default());
     put.allow_fallbacks(3);
     put.on_ack(ack(B));
@@ -319,9 +335,9 @@ fn old_and_new_owners_are_counted_separately() {
     assert_eq!(put.on_failure(A, ReplicaError::Down), PutAction::Wait);
     assert_eq!(put.next_unfilled(), Some(position(0, 0)));
     assert!(put.assign_fallback(position(0, 0), F));
-    assert_eq!(put.on_ack(ack(F)), PutAction::Wait, "the second set has one of two");
+    assert_eq!(put.on_ack(ack(F)), PutAction::Wait, "the second set has only one of two acks");
     assert!(is_done(put.on_ack(ack(next[2]))));
-    // The same for a get.
+    // Gets also count each set separately.
     let mut get = GetFsm::new(&sets(), 0);
     for node in [A, B, C, next[0]] {
         assert_eq!(get.on_reply(node, GetReply::Object(Object::new().into())), GetAction::Wait);
@@ -330,7 +346,7 @@ fn old_and_new_owners_are_counted_separately() {
     assert!(matches!(action, GetAction::ReplicaResponse(_)));
 }
 
-/// While a partition moves, one node stands in for an owner of both sets that cannot be reached, and each set needs owners.
+/// During a transfer, one fallback replaces an unreachable owner in both sets, and `pw` applies to each set.
 #[test]
 fn fallback_fills_owner_positions_in_both_sets() {
     let (d, e, f) = (NodeId(4), NodeId(5), NodeId(6));
@@ -342,14 +358,14 @@ fn fallback_fills_owner_positions_in_both_sets() {
     let mut put = PutFsm::new(&sets, PutRequirements::default());
     put.allow_fallbacks(3);
     assert_eq!(put.on_failure(C, ReplicaError::Down), PutAction::Wait);
-    assert!(put.assign_fallback(position(0, 2), f), "it sits for C, in both sets");
+    assert!(put.assign_fallback(position(0, 2), f), "the fallback replaces C in both sets");
     assert_eq!(put.next_unfilled(), None);
     assert_eq!(put.on_ack(ack(f)), PutAction::Wait);
-    assert_eq!(put.on_ack(ack(A)), PutAction::Wait, "two of the one set, one of the other");
+    assert_eq!(put.on_ack(ack(A)), PutAction::Wait, "the second set has only one of two acks");
     assert!(is_done(put.on_ack(ack(d))));
     let mut strict = PutFsm::new(&sets, PutRequirements { pw: [2; 2], dw: 0 });
     assert_eq!(strict.on_ack(ack(A)), PutAction::Wait);
-    assert_eq!(strict.on_ack(ack(B)), PutAction::Wait, "two owners, of one set");
+    assert_eq!(strict.on_ack(ack(B)), PutAction::Wait, "both owners are in the first set");
     assert_eq!(strict.on_ack(ack(d)), PutAction::Wait);
     assert!(is_done(strict.on_ack(ack(e))));
 }
@@ -362,14 +378,16 @@ fn excluded_reply_does_not_count_toward_quorum() {
     assert_eq!(get.on_reply(B, GetReply::Object(Object::new().into())), GetAction::Wait);
     let action = get.on_reply(C, GetReply::Object(Object::new().into()));
     let GetAction::ReplicaResponse(object) = resolve_queries_as_unseen(&mut get, action) else {
-        panic!("no answer")
+        panic!("expected a response")
     };
-    assert_eq!(object, written(1, 1), "what it said is still in the answer");
+    assert_eq!(object, written(1, 1), "the excluded replica's versions stay in the result");
     let mut put = PutFsm::new(&quorum_sets(2), PutRequirements::default());
     put.on_ack(ack(A));
     assert_eq!(put.exclude(A, ReplicaError::Recovering), PutAction::Wait);
     assert_eq!(put.on_ack(ack(B)), PutAction::Wait);
-    let PutAction::Fail(not_met) = put.on_failure(C, ReplicaError::Down) else { panic!("it counted") };
+    let PutAction::Fail(not_met) = put.on_failure(C, ReplicaError::Down) else {
+        panic!("expected a failure after the exclusion")
+    };
     assert_eq!(not_met.failed, [(A, ReplicaError::Recovering), (C, ReplicaError::Down)]);
 }
 
@@ -387,7 +405,7 @@ fn new_partition_epoch_resets_acks() {
 fn ack_from_superseded_actor_epoch_is_excluded() {
     let mut put = PutFsm::new(&quorum_sets(2), PutRequirements::default());
     assert_eq!(put.on_ack(ack(A)), PutAction::Wait);
-    // C has met A in a later tenure: what A acknowledged before may be gone.
+    // C has observed a later actor epoch of A, so the write that A acknowledged may be lost.
     let informed = Ack { known_epochs: vec![(A, actor_epoch(A, 2))], ..ack(C) };
     assert_eq!(put.on_ack(informed), PutAction::Wait);
     assert!(is_done(put.on_ack(ack(B))));
@@ -406,7 +424,7 @@ fn put_waits_for_dw_synced_acks() {
     let buffered = |node| Ack { synced: false, ..ack(node) };
     put.on_ack(buffered(A));
     assert_eq!(put.on_ack(buffered(B)), PutAction::Wait);
-    let PutAction::Done(receipt) = put.on_ack(ack(C)) else { panic!("not done") };
+    let PutAction::Done(receipt) = put.on_ack(ack(C)) else { panic!("expected success") };
     assert_eq!((receipt.acks, receipt.synced, receipt.primaries, receipt.zones), (3, 1, 3, 1));
 }
 
@@ -415,7 +433,7 @@ fn put_fails_as_soon_as_w_is_unreachable() {
     let mut put = PutFsm::new(&quorum_sets(2), PutRequirements::default());
     assert_eq!(put.on_failure(A, ReplicaError::Down), PutAction::Wait);
     let PutAction::Fail(not_met) = put.on_failure(B, ReplicaError::Overloaded) else {
-        panic!("still hoping")
+        panic!("expected a failure")
     };
     assert_eq!((not_met.required, not_met.responded.len()), (2, 0));
     assert_eq!(put.on_ack(ack(C)), PutAction::Finished);
@@ -430,11 +448,11 @@ fn put_requires_w_from_both_old_and_new_owners() {
         PutRequirements::default(),
     );
     put.on_ack(ack(A));
-    assert_eq!(put.on_ack(ack(B)), PutAction::Wait, "two of the old, one of the new");
+    assert_eq!(put.on_ack(ack(B)), PutAction::Wait, "only one new owner has acknowledged");
     assert!(is_done(put.on_ack(ack(NodeId(4)))));
 }
 
-/// Two of three owners lie in one zone, and fail together.
+/// Two owners in the same zone do not satisfy a two-zone quorum, because they can fail together.
 #[test]
 fn quorum_spans_required_zone_count() {
     let spread = |required| QuorumSets {
@@ -443,19 +461,19 @@ fn quorum_spans_required_zone_count() {
     };
     let mut put = PutFsm::new(&spread(2), PutRequirements::default());
     put.on_ack(ack(A));
-    assert_eq!(put.on_ack(ack(B)), PutAction::Wait, "two copies that go together");
+    assert_eq!(put.on_ack(ack(B)), PutAction::Wait, "both replicas are in one zone");
     assert!(is_done(put.on_ack(ack(C))));
     let mut put = PutFsm::new(&spread(2), PutRequirements::default());
     put.on_ack(ack(A));
     put.on_ack(ack(B));
     assert!(
         matches!(put.on_failure(C, ReplicaError::Down), PutAction::Fail(_)),
-        "nobody of the other zone is left"
+        "no owner in the other zone remains"
     );
     let one_zone = ZoneRequirement { required: 2, node_zones: [A, B, C].map(|node| (node, 0)).to_vec() };
     let mut put = PutFsm::new(&QuorumSets { zones: one_zone, ..quorum_sets(2) }, PutRequirements::default());
-    assert!(matches!(put.on_ack(ack(A)), PutAction::Fail(_)), "no owner is of another zone");
-    // A fallback may be of the missing zone.
+    assert!(matches!(put.on_ack(ack(A)), PutAction::Fail(_)), "all owners are in one zone");
+    // A fallback can supply the missing zone.
     let mut put = PutFsm::new(&spread(2), PutRequirements::default());
     put.allow_fallbacks(1);
     put.on_ack(ack(A));
@@ -463,12 +481,12 @@ fn quorum_spans_required_zone_count() {
     assert_eq!(put.on_failure(C, ReplicaError::Down), PutAction::Wait);
     assert!(put.assign_fallback(ReplicaPosition { set: 0, index: 2 }, NodeId(4)));
     assert!(is_done(put.on_ack(ack(NodeId(4)))));
-    // A fallback's copy and that of its owner become one, and so do their zones.
+    // A fallback does not add a zone if its hint will be delivered to a zone that is already counted.
     let mut put = PutFsm::new(&spread(2), PutRequirements::default());
     put.allow_fallbacks(1);
     assert!(put.assign_fallback(ReplicaPosition { set: 0, index: 0 }, NodeId(4)));
     put.on_ack(ack(NodeId(4)));
-    assert_eq!(put.on_ack(ack(B)), PutAction::Wait, "its copy goes to the zone of the other");
+    assert_eq!(put.on_ack(ack(B)), PutAction::Wait, "the hint will be delivered to B's zone");
     assert_eq!(put.on_ack(ack(A)), PutAction::Wait);
     assert!(is_done(put.on_ack(ack(C))));
     let mut get = GetFsm::new(&spread(2), 0);
@@ -490,7 +508,7 @@ fn quorum_values_parse_and_resolve() {
 }
 
 proptest! {
-    /// Whatever comes in whatever order, there is one answer, only with enough replies for it, and an end.
+    /// For any order of replies, a request responds exactly once, and succeeds only with a quorum.
     #[test]
     fn request_responds_exactly_once(events in prop::collection::vec((1..4_u64, 0..3_u8), 0..12), required in 1..4_u8) {
         let (mut get, mut put) = (GetFsm::new(&quorum_sets(required), 0), PutFsm::new(&quorum_sets(required), PutRequirements::default()));
@@ -523,7 +541,7 @@ proptest! {
     }
 }
 
-/// Programs tell errors apart by these codes, whichever interface they came through.
+/// Applications distinguish errors by these codes, in every client interface.
 #[test]
 fn error_codes_are_stable() {
     let not_met = || QuorumNotMet { required: 2, responded: Vec::new(), failed: Vec::new() };
@@ -583,7 +601,7 @@ fn error_codes_are_stable() {
     );
 }
 
-/// While a partition moves, what a receipt says of owners is true of both sets.
+/// During a partition transfer, the receipt's owner count holds for both replica sets.
 #[test]
 fn receipt_reports_smaller_owner_count_of_both_sets() {
     let (d, f, g) = (NodeId(4), NodeId(5), NodeId(6));
@@ -596,10 +614,12 @@ fn receipt_reports_smaller_owner_count_of_both_sets() {
     put.allow_fallbacks(4);
     put.on_failure(B, ReplicaError::Down);
     put.on_failure(d, ReplicaError::Down);
-    assert!(put.assign_fallback(position(0, 1), f), "for B, in both sets");
-    assert!(put.assign_fallback(position(1, 0), g), "for the new owner");
+    assert!(put.assign_fallback(position(0, 1), f), "replaces B in both sets");
+    assert!(put.assign_fallback(position(1, 0), g), "replaces the new owner");
     put.on_ack(ack(A));
     put.on_ack(ack(f));
-    let PutAction::Done(receipt) = put.on_ack(ack(g)) else { panic!("two of each") };
-    assert_eq!(receipt.primaries, 0, "no new owner has it, and those are read next");
+    let PutAction::Done(receipt) = put.on_ack(ack(g)) else {
+        panic!("expected success with two acks per set")
+    };
+    assert_eq!(receipt.primaries, 0, "no new owner has the write, and reads will switch to the new owners");
 }

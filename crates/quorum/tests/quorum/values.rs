@@ -1,4 +1,4 @@
-//! Gets in which replicas leave out large values.
+//! Tests of gets in which replicas omit large values.
 
 use gramme_object::Content;
 
@@ -6,7 +6,7 @@ use super::*;
 
 const V: Dot = Dot::new(Actor(1), 1);
 
-/// An object with one version, whose value has 100 bytes.
+/// Returns an object with one version whose value is 100 bytes long.
 fn full(dot: Dot) -> Object {
     let content = Some(Content::from_body(&[dot.actor.0 as u8; 100]));
     let sibling = Sibling {
@@ -29,7 +29,7 @@ fn reply_without_values(get: &mut GetFsm, from: NodeId, object: &Object) -> GetA
     get.on_reply_with(from, reply, extras)
 }
 
-/// Whether each version has its real value.
+/// Returns `true` if every version has its real value rather than a placeholder.
 fn has_all_values(object: &Object) -> bool {
     object
         .siblings()
@@ -65,7 +65,7 @@ fn missing_value_is_requested_immediately_after_last_reply() {
     reply_without_values(&mut get, B, &full(V));
     reply_without_values(&mut get, C, &full(V));
     assert_eq!(get.on_reply(A, GetReply::Failed(ReplicaError::Overloaded)), fetch_action(B, &[V]));
-    // A replica that does not answer this has answered nothing. The next one is asked, and there are too few.
+    // A failed fetch discards B's first reply too, which leaves too few replies for R.
     let action = get.on_values(B, GetReply::Failed(ReplicaError::Timeout), &[]);
     assert!(matches!(action, GetAction::Fail(_)), "{action:?}");
 }
@@ -80,7 +80,7 @@ fn failed_value_request_goes_to_next_replica() {
     assert_eq!(get.on_values(C, GetReply::Object(full(V).into()), &[]), GetAction::ReplicaResponse(full(V)));
 }
 
-/// The owner that was to send the value hangs, and so does the first of the others.
+/// The owner that should send the value hangs, and so does the first replica that it is fetched from.
 #[test]
 fn slow_value_request_is_repeated_at_next_replica() {
     let mut get = GetFsm::new(&quorum_sets(1), 0);
@@ -88,13 +88,13 @@ fn slow_value_request_is_repeated_at_next_replica() {
     reply_without_values(&mut get, C, &full(V));
     assert_eq!(get.on_value_timeout(), fetch_action(B, &[V]));
     assert_eq!(get.on_value_timeout(), fetch_action(C, &[V]));
-    assert_eq!(get.on_value_timeout(), GetAction::Wait, "nobody is left to ask");
+    assert_eq!(get.on_value_timeout(), GetAction::Wait, "no replica remains to fetch from");
     assert_eq!(get.on_values(C, GetReply::Object(full(V).into()), &[]), GetAction::ReplicaResponse(full(V)));
-    assert!(!get.is_complete(), "A has not been heard");
+    assert!(!get.is_complete(), "A has not replied");
     assert_eq!(get.on_deadline(), GetAction::Finished);
 }
 
-/// The version was deleted between the two replies, and the delete was reclaimed.
+/// The version is deleted, and its tombstone collected, between the first reply and the value fetch.
 #[test]
 fn omitted_value_deleted_concurrently_reads_as_not_found() {
     let mut get = GetFsm::new(&quorum_sets(2), 0);
@@ -106,7 +106,7 @@ fn omitted_value_deleted_concurrently_reads_as_not_found() {
     assert!(object.versions().is_empty() && object.context().covers(V));
 }
 
-/// The version was replaced between the two replies.
+/// The version is superseded between the first reply and the value fetch.
 #[test]
 fn omitted_value_superseded_concurrently_reads_as_new_version() {
     let (mut get, next) = (GetFsm::new(&quorum_sets(1), 0), Dot::new(Actor(2), 1));
@@ -115,13 +115,13 @@ fn omitted_value_superseded_concurrently_reads_as_new_version() {
     let mut newer = full(next);
     newer.merge(&Object::from_write(&[V].into_iter().collect(), next, full(next).siblings()[0].1.clone()));
     let GetAction::ReplicaResponse(object) = get.on_values(B, GetReply::Object(newer.into()), &[V]) else {
-        panic!("no answer")
+        panic!("expected a response")
     };
     assert_eq!(object.versions().dots().collect::<Vec<_>>(), [next]);
     assert!(has_all_values(&object));
 }
 
-/// A replica lost the row between the two replies.
+/// The replica loses the row between its first reply and the value fetch.
 #[test]
 fn lost_value_is_not_returned_as_empty() {
     let mut get = GetFsm::new(&quorum_sets(1), 0);
@@ -155,7 +155,8 @@ fn read_repair_never_sends_version_without_value() {
     assert!(get.read_repairs().iter().all(|repair| has_all_values(&repair.object)));
 }
 
-/// What one holds, of four versions; whether it counts; whether it leaves out values; whether it answers when asked.
+/// A simulated replica: `(bitmask of four versions, is quorum-eligible, omits values, replies to
+/// follow-ups)`.
 type Replica = (u8, bool, bool, bool);
 
 fn versions(bits: u8) -> Object {
@@ -173,8 +174,8 @@ fn reply(object: Object, is_eligible: bool) -> GetReply {
 }
 
 proptest! {
-    /// Whichever replica holds what, withholds values, counts or answers, and whenever it does: nothing is shown or sent
-    /// without its value, no request waits for ever, and the answer has what a counted replica held.
+    /// For any replica behavior and reply order, the get terminates and never returns or repairs a version
+    /// without its value.
     #[test]
     fn no_version_is_returned_or_repaired_without_value(
         replicas in prop::array::uniform3((0_u8..16, prop::bool::weighted(0.8), any::<bool>(), any::<bool>())),
@@ -219,7 +220,7 @@ proptest! {
             returned = Some(object);
         }
         prop_assert!(get.has_responded() && get.is_complete());
-        prop_assert!(returned.iter().all(has_all_values), "shown: {returned:?}");
+        prop_assert!(returned.iter().all(has_all_values), "returned: {returned:?}");
         for repair in get.read_repairs() {
             prop_assert!(has_all_values(&repair.object));
         }

@@ -1,15 +1,19 @@
-//! Taking over what another replica has seen (`docs/causality.md`, Handing on).
+//! Full sync: merges all of a peer's data for a partition, and then adopts the peer's seen-set
+//! (`docs/causality.md`).
 //!
-//! A replica that missed a write never receives it once it has been replaced. Its seen-set has a gap there for ever, and no
-//! context that covers the write could be forgotten. So the replica takes over another one's seen-set, once it has merged
-//! all data that belongs to this set.
+//! A replica that missed a write never receives it once the write is superseded. Its seen-set would keep that
+//! gap permanently, and no context that covers the write could be garbage-collected. The replica therefore
+//! adopts a peer's seen-set after it has merged all data that belongs to that set.
 //!
-//! The set must be that of the beginning of the exchange, synced. At the end, the peer may have seen writes that were never
-//! sent here. Every key whose versions differ is compared before the set is taken over. One trap is left. A version in the
-//! set that was replaced long ago may arrive late from elsewhere, at a key that was compared already. It would be live here
-//! and count as seen, while its replacement is forgotten everywhere. So new dots are recorded during the exchange, and the
-//! set is not taken over if it contains one of them. Under a steady load the present set always contains versions that are
-//! still in transit. The set of the previous exchange does not, and serves as well.
+//! The adopted set must be the peer's synced set from the start of the exchange, because by the end the peer
+//! may have seen writes that were never sent here. Every key whose versions differ is compared before the set
+//! is adopted.
+//!
+//! One race remains. A version in the set that was superseded long ago may arrive late from another node, for
+//! a key that was already compared. It would be live here and count as seen, while the version that
+//! superseded it is garbage-collected everywhere. New dots are therefore recorded during the exchange, and
+//! the set is not adopted if it contains any of them. Under steady load, the current set always contains
+//! versions that are still in transit. The set from the previous exchange does not, so it is used instead.
 
 use std::collections::BTreeMap;
 
@@ -20,49 +24,50 @@ use gramme_shard::{OwnerReport, ShardContext, ShardStore};
 use gramme_step::Instant;
 use gramme_wire::peer::{PartitionSeenSet, RootsReply};
 
-/// An exchange's remaining work on a partition.
+/// The progress of a full sync of one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SyncProgress {
-    /// The leaves were not compared yet.
+    /// The Merkle leaves have not been compared yet.
     NotStarted,
     LeavesLeft(usize),
-    /// Some of the data could not be taken.
+    /// Some of the data could not be merged.
     Failed,
 }
 
-/// A partition that is being pulled from another replica.
+/// An in-progress full sync of one partition from a peer.
 #[derive(Debug)]
 pub(super) struct FullSync {
     started_at: Instant,
-    /// Time up to which all writes had reached an owner by then, in milliseconds since 1970.
+    /// The time before which every write had reached an owner when the sync started, as Unix time in
+    /// milliseconds.
     stable_before_ms: u64,
-    /// Disk life of this node. Data merged in an earlier one is lost.
+    /// The local disk ID when the sync started. If it changes, the data merged so far is lost.
     local_disk_id: u64,
-    /// Number of new dots recorded when the pull began.
+    /// The length of the partition's log of new dots when the sync started.
     dot_log_start: usize,
-    /// The peer's seen-set at the beginning. `None` until it has arrived.
+    /// The peer's seen-set at the start of the sync, or `None` until it arrives.
     seen: Option<PartitionSeenSet>,
-    /// Whether the peer's copy counts.
+    /// Whether the peer's replica is quorum-eligible.
     is_eligible: bool,
-    /// The layout on the peer's disk then.
+    /// The ID of the peer's durable layout at the start of the sync.
     fenced: LayoutId,
     progress: SyncProgress,
 }
 
-/// A completed pull: all that a peer had of a partition is here.
+/// A completed full sync, after which this node has all the data that the peer had for the partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct CompletedSync {
     pub(super) partition: PartitionId,
     pub(super) peer: NodeId,
     pub(super) started_at: Instant,
-    /// Whether the peer's copy counts.
+    /// Whether the peer's replica is quorum-eligible.
     pub(super) is_eligible: bool,
-    /// The layout on the peer's disk at the beginning.
+    /// The ID of the peer's durable layout at the start of the sync.
     pub(super) fenced: LayoutId,
 }
 
 impl FullSync {
-    /// Begins a pull. `None` if this node does not own the partition.
+    /// Starts a full sync of `partition`. Returns `None` if this node does not own it.
     pub(super) fn start(local: &mut ShardContext<'_>, partition: PartitionId) -> Option<(PartitionId, Self)> {
         let dot_log_start = local.store.watch(partition)?;
         let sync = Self {
@@ -78,7 +83,7 @@ impl FullSync {
         Some((partition, sync))
     }
 
-    /// The roots were compared, and the peer has sent its seen-set.
+    /// Records the peer's seen-set and whether the partition's Merkle roots differ.
     pub(super) fn on_seen(&mut self, seen: &PartitionSeenSet, reply: &RootsReply, is_differing: bool) {
         self.seen = Some(seen.clone());
         self.is_eligible = !reply.ineligible.contains(&seen.partition);
@@ -88,26 +93,28 @@ impl FullSync {
         }
     }
 
-    /// The leaves were compared, and so many of them differ.
+    /// Records the number of Merkle leaves that differ.
     pub(super) fn on_leaves(&mut self, differing: usize) {
-        // Each leaf would be counted down twice, and another one not at all.
+        // Otherwise some leaves would be counted twice, and the sync would finish before others were
+        // compared.
         debug_assert!(
             !matches!(self.progress, SyncProgress::LeavesLeft(_)),
-            "a partition's leaves are compared twice"
+            "a partition's leaves were compared twice"
         );
         if self.progress == SyncProgress::NotStarted {
             self.progress = SyncProgress::LeavesLeft(differing);
         }
     }
 
-    /// Rows came from this disk life of the peer. If it is a new life, the pull fails.
+    /// Fails the full sync if the peer's disk ID has changed since it sent its seen-set.
     pub(super) fn on_disk_id(&mut self, disk_id: u64) {
         if self.seen.as_ref().is_some_and(|seen| seen.disk_id != disk_id) {
             self.progress = SyncProgress::Failed;
         }
     }
 
-    /// A leaf was compared. `is_complete` says whether all received states were merged.
+    /// Records that one leaf was compared. The full sync fails unless `is_complete` confirms that all
+    /// received objects were merged.
     pub(super) const fn on_leaf(&mut self, is_complete: bool) {
         self.progress = match self.progress {
             SyncProgress::LeavesLeft(leaves) if is_complete => {
@@ -121,7 +128,9 @@ impl FullSync {
         matches!(self.progress, SyncProgress::LeavesLeft(0) | SyncProgress::Failed)
     }
 
-    /// Takes over the peer's seen-set, or the one of the last exchange, if all data that belongs to it is here.
+    /// Finishes a full sync by adopting the peer's seen-set, or the one from the previous exchange.
+    ///
+    /// Returns `None` unless all data that belongs to one of these sets has been merged.
     pub(super) fn finish(
         self,
         local: &mut ShardContext<'_>,

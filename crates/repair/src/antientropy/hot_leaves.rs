@@ -1,9 +1,10 @@
-//! Large leaves that only seem to differ.
+//! Avoids scanning large Merkle leaves that differ only because writes are in flight.
 //!
-//! A group lies in one leaf. If it takes hundreds of writes a second, one of them is often on its way while two replicas compare
-//! their sums, and all its rows would be read for nothing. So the sums of such a leaf are asked for again: once equal is enough. If
-//! they never are, as between distant sites, the leaf is compared, and then rests for a time that grows with its size. It does not
-//! rest if the peer is known to lack something, or if anything waits for the comparison.
+//! A key group lies in a single leaf. If it receives hundreds of writes per second, one of them is often in
+//! flight while two replicas compare digests, and all its rows would be read for nothing. The digests of such
+//! a leaf are therefore requested again, and one match is enough. If they never match, as between distant
+//! sites, the leaf is compared and then skipped for a time that grows with its size. It is not skipped if the
+//! peer is known to be missing data, or if a full sync is waiting for the comparison.
 
 use std::collections::BTreeMap;
 
@@ -11,31 +12,37 @@ use gramme_ring::PartitionId;
 use gramme_step::Instant;
 use gramme_wire::peer::RangeDigest;
 
-/// From how many keys on a leaf is large. If one replica has half as many more, the difference is real.
+/// The minimum number of keys in a large leaf. Key counts that differ by at least half this number indicate a
+/// real difference.
 const LARGE_LEAF_KEYS: u64 = 256;
-/// How often its sums are asked for at most: once for each [`LARGE_LEAF_KEYS`] keys. In a store of many millions of keys all leaves are large.
+/// The maximum number of times that a large leaf's digest is requested per exchange.
+///
+/// A leaf gets one request per [`LARGE_LEAF_KEYS`] keys, up to this limit. In a store with many millions of
+/// keys, all leaves are large.
 const MAX_RECHECKS: u8 = 16;
-/// How long it rests for each key, and at most, in microseconds.
+/// The backoff per key after a large leaf is compared, and the maximum backoff, in microseconds.
 const BACKOFF_PER_KEY_AND_MAX_US: (u64, u64) = (10_000, 600_000_000);
 
-/// A leaf's number, our sum, and the peer's.
+/// A Merkle leaf that differs: its index, the local digest and the peer's digest.
 pub(super) type DifferingLeaf = (u32, RangeDigest, RangeDigest);
 
 #[derive(Debug, Default)]
 pub(super) struct HotLeaves {
-    /// How often the present exchange has asked for a partition, and the leaves that have differed each time.
+    /// For each partition, the number of digest requests in the current exchange and the leaves that differed
+    /// every time.
     rechecks: BTreeMap<PartitionId, (u8, Vec<u32>)>,
     backoff_until: BTreeMap<(PartitionId, u32), Instant>,
 }
 
 impl HotLeaves {
-    /// An exchange begins. Leaves that were equal before prove nothing for it.
+    /// Resets the rechecks for a new exchange, because earlier matches prove nothing about the current state.
     pub(super) fn start_exchange(&mut self, now: Instant) {
         self.rechecks.clear();
         self.backoff_until.retain(|_, expires_at| *expires_at > now);
     }
 
-    /// The leaves whose rows must be compared. `None` if the partition's sums are to be asked for again.
+    /// Returns the leaves whose rows must be compared, or `None` if the partition's digests should be
+    /// requested again.
     pub(super) fn filter_stable(
         &mut self,
         partition: PartitionId,
@@ -83,7 +90,7 @@ mod tests {
         assert_eq!(
             filter(&[leaf(4, 300)], true),
             Some(vec![leaf(4, 300)]),
-            "it costs no more than asking again"
+            "comparing costs no more than a recheck"
         );
         for (may_back_off, compared) in [(true, vec![group]), (true, vec![]), (false, vec![group])] {
             assert_eq!((0..MAX_RECHECKS).find_map(|_| filter(&[group], may_back_off)), Some(compared));

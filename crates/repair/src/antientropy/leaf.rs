@@ -1,7 +1,8 @@
-//! Comparing a differing leaf, one page of rows at a time.
+//! Compares a differing Merkle leaf with a peer, one page of rows at a time.
 //!
-//! This node sends its keys with the digests of their clocks. The peer replies with the objects that this node lacks, and names
-//! those that it lacks itself. The leaf goes on once all of them are merged, here and there.
+//! This node sends its keys with the digests of their versions. The peer replies with the objects that this
+//! node lacks, and lists the keys that it lacks itself. The comparison continues once all of them are merged
+//! on both sides.
 
 use bytes::Bytes;
 use gramme_api::{HashedKey, ScanBound};
@@ -13,40 +14,40 @@ use gramme_step::{IncomingObject, Instant, RequestId, ScanRange, ScanWaiter, Wri
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{CompareRangeReply, Priority, Repair};
 
-/// The timeout for answers, in microseconds.
+/// The timeout for anti-entropy responses, in microseconds.
 pub(super) const RESPONSE_TIMEOUT_US: u64 = 10_000_000;
 
-/// A leaf that is being compared.
+/// An in-progress comparison of one Merkle leaf with a peer.
 #[derive(Debug)]
 pub(super) struct LeafComparison {
     peer: NodeId,
     pub(super) partition: PartitionId,
-    /// The first hash that was not compared yet, and the last one of the leaf.
+    /// The first hash that has not been compared yet. The leaf ends at `last`.
     pub(super) next: u64,
     pub(super) last: u64,
-    /// The last key of the hash `next` that was compared.
+    /// The last compared key that has the hash `next`.
     pub(super) after: Option<Key>,
-    /// The rows being compared. The peer may request some.
+    /// The local rows being compared, which the peer may request.
     pub(super) rows: Vec<(HashedKey, Bytes)>,
-    /// The peer's rows that wait for room.
+    /// The rows received from the peer that are waiting for write capacity.
     received: Vec<(Key, Bytes)>,
     pub(super) keys: u64,
     pub(super) bytes: u64,
-    /// How far the present page was compared.
+    /// The position up to which the current page was compared.
     pub(super) through: ScanBound,
-    /// How many rows are still being merged, here or at the peer.
+    /// The number of rows that are still being merged, locally or on the peer.
     pub(super) merging: usize,
-    /// Whether every state was merged.
+    /// Whether every object so far was merged successfully.
     pub(super) is_complete: bool,
-    /// Whether both sums of the leaf are as in the last exchange. The difference can then not be repaired, and is no reason to
-    /// compare again soon.
+    /// Whether both digests of the leaf are the same as in the previous exchange. If so, the difference
+    /// cannot be repaired and must not trigger an early exchange.
     pub(super) is_unchanged: bool,
-    /// When the peer counts as silent. `None` while the next page waits for the budget.
+    /// The time at which the peer times out, or `None` while the next page is waiting for the rate limit.
     pub(super) deadline: Option<Instant>,
 }
 
 impl LeafComparison {
-    /// Begins to compare a leaf.
+    /// Starts comparing a leaf with `peer`. Returns the comparison and its ID.
     pub(super) fn start(
         local: &mut ShardContext<'_>,
         peer: NodeId,
@@ -75,7 +76,7 @@ impl LeafComparison {
         (comparison_id, comparison)
     }
 
-    /// Reads the next rows.
+    /// Starts reading the next page of local rows.
     pub(super) fn read(&mut self, local: &mut ShardContext<'_>, comparison_id: u64) {
         self.deadline = Some(local.cx.now.monotonic + RESPONSE_TIMEOUT_US);
         let rows = ScanRange::Range { partition: self.partition, first: self.next, last: self.last };
@@ -87,17 +88,20 @@ impl LeafComparison {
         );
     }
 
-    /// Keeps the received objects for [`Self::merge_received`].
+    /// Queues the objects in the peer's reply for [`Self::merge_received`].
     pub(super) fn on_reply(&mut self, reply: &CompareRangeReply) {
         self.through = ScanBound { hash: reply.through, key: reply.last_key.clone() };
-        // The peer may hold acknowledged writes that it cannot read, and that are not here.
+        // The peer may hold acknowledged writes that it cannot read and that this node lacks.
         self.is_complete &= !reply.is_corrupt;
         self.received = reply.objects.iter().rev().cloned().collect();
         self.bytes += self.received.iter().map(|(_, stored)| stored.len() as u64).sum::<u64>();
     }
 
-    /// Merges as many as there is room for; the others follow when these are stored. A leaf that is given up begins again at its
-    /// first key, so that a large group would hardly ever end. Returns whether the leaf can go on.
+    /// Merges as many received rows as there is write capacity for. Returns `false` if the comparison cannot
+    /// make progress.
+    ///
+    /// The remaining rows are merged once these are stored. Aborting instead would restart the leaf at its
+    /// first key, so a large key group would rarely finish.
     pub(super) fn merge_received(&mut self, local: &mut ShardContext<'_>, comparison_id: u64) -> bool {
         while let Some((key, stored)) = self.received.last().cloned()
             && self.merge(local, comparison_id, &key, &stored, self.merging > 0)
@@ -108,8 +112,9 @@ impl LeafComparison {
         self.received.is_empty() || self.merging > 0
     }
 
-    /// The rows that the peer requests, except those that its own reply already includes. They count as being merged until
-    /// the peer has answered.
+    /// Takes the rows that the peer requested, except rows that the peer's own objects already include.
+    ///
+    /// The rows count toward `merging` until the peer responds.
     pub(super) fn take_requested(&mut self, reply: &CompareRangeReply) -> Vec<(HashedKey, Bytes)> {
         let is_known = |(hashed_key, ours): &(HashedKey, Bytes)| {
             let theirs = reply.objects.iter().find(|(key, _)| *key == hashed_key.key);
@@ -138,7 +143,8 @@ impl LeafComparison {
             return true;
         };
         let ShardContext { cx, cluster, store } = local;
-        // Rows that can wait keep the room of background work full.
+        // Rows that can wait keep the background write queue full, so a row that cannot wait uses the
+        // foreground limit.
         let priority = if can_wait { Priority::Background } else { Priority::Foreground };
         if !cx.has_disk_space_for(object.has_value()) || store.is_full(cx, priority) {
             return false;
@@ -153,7 +159,7 @@ impl LeafComparison {
     }
 }
 
-/// Whether one stored state includes another.
+/// Returns `true` if merging the encoded object `ours` into `theirs` changes nothing.
 fn includes(theirs: &Bytes, ours: &Bytes) -> bool {
     let (Ok(theirs), Ok(ours)) = (Object::decode(theirs), Object::decode(ours)) else { return false };
     let mut merged = theirs.clone();

@@ -1,13 +1,17 @@
-//! Anti-entropy (section 4.7 of the paper): replicas of a partition compare what they hold, and repair what differs.
+//! Anti-entropy (section 4.7 of the Dynamo paper): the replicas of a partition compare their data and repair
+//! the differences.
 //!
-//! Hints are lost with the node that kept them, read repairs can be lost as well, and data that is never read is never repaired.
-//! So replicas must compare their data, and comparing all keys means reading all disks.
+//! Hints are lost with the node that holds them, read repairs can be lost too, and data that is never read
+//! gets no read repair. Replicas must therefore compare their data, but comparing all keys would mean reading
+//! every disk in full.
 //!
-//! Two replicas first compare one digest of all the partitions that they share. If it differs, they compare the sums of
-//! partitions, then the leaves of differing partitions (this file), and finally the keys of differing leaves (`leaf.rs`). So
-//! only keys in differing leaves are read. There is one exchange with each peer at a time, and `peer.rs` says when the next one
-//! begins. All exchanges share a budget of bytes. The peer that is asked keeps no state (`shard/src/serve.rs`). Rows are read once
-//! everything staged is written, because a staged write may be acknowledged a moment later.
+//! Two replicas first compare a single digest of all partitions that they share. If it differs, they compare
+//! the partitions' Merkle roots, then the leaves of the differing partitions (this file), and finally the
+//! keys of the differing leaves (`leaf.rs`). Only keys in differing leaves are read.
+//!
+//! There is at most one exchange per peer at a time, and `peer.rs` schedules the next one. All exchanges
+//! share a byte rate limit. The responding peer keeps no state (`shard/src/serve.rs`). Rows are read only
+//! after all staged writes are written, because a staged write may be about to be acknowledged.
 
 mod full_sync;
 mod hot_leaves;
@@ -46,27 +50,27 @@ use recovery::RecoveryProgress;
 use retirement::ActorRetirement;
 use transfer::{PartitionTransfers, is_new_owner};
 
-/// The budget of all exchanges before the pace of background work is known, in bytes per second.
+/// The rate limit for all exchanges until the background throttle sets one, in bytes per second.
 const INITIAL_BYTES_PER_SECOND: u64 = 16 << 20;
-/// Shortest interval between exchanges hurried by amnesia or reclaiming, in microseconds.
+/// The minimum interval between exchanges triggered by replica recovery or tombstone GC, in microseconds.
 const MIN_TRIGGER_INTERVAL_US: u64 = 5_000_000;
-/// Maximum number of leaves whose sums are recorded per exchange.
+/// The maximum number of leaves whose digests are recorded per exchange.
 const MAX_RECORDED_DIGESTS: usize = 4_096;
-/// The bytes of a sum with its name.
+/// The size of one digest and its partition or leaf ID, in bytes.
 const DIGEST_ENTRY_BYTES: u64 = 28;
-/// Partitions that are pulled in one exchange.
+/// The maximum number of partitions that are fully synced in one exchange.
 const MAX_FULL_SYNCS_PER_EXCHANGE: usize = 1_024;
 
-/// All exchanges that this node has begun.
+/// The anti-entropy state of one shard, which schedules and runs exchanges with peers.
 #[derive(Debug)]
 pub struct AntiEntropy {
     token_bucket: TokenBucket,
-    /// The nodes that can be reached.
+    /// The exchange schedule of each reachable peer.
     peers: BTreeMap<NodeId, PeerSchedule>,
     recovery: RecoveryProgress,
     retirement: ActorRetirement,
     transfers: PartitionTransfers,
-    /// Next time when exchanges with all peers may be requested early, in microseconds.
+    /// The earliest time at which early exchanges with all peers may be triggered again.
     next_trigger: Instant,
     timer: Option<Instant>,
 }
@@ -98,12 +102,12 @@ impl Default for AntiEntropy {
 }
 
 impl AntiEntropy {
-    /// The possible losses of amnesiac partitions.
+    /// Returns the recovering partitions, with details of the data that they may have lost.
     pub fn recovering_partitions(&self, local: &ShardContext<'_>) -> Vec<RecoveringPartition> {
         self.recovery.recovering_partitions(local)
     }
 
-    /// How far the exchange with a node has come, if one is under way.
+    /// Returns the progress of the exchange with `peer`, if one is running.
     pub fn exchange_progress(&self, peer: NodeId, now: Instant) -> Option<gramme_api::ExchangeProgress> {
         let Exchange { partitions, leaves, keys, started_at, .. } =
             self.peers.get(&peer)?.exchange.as_ref()?;
@@ -116,7 +120,8 @@ impl AntiEntropy {
         })
     }
 
-    /// Whether a member has not been fully compared since it was last unreachable, or known to lack something.
+    /// Returns `true` if a member has not been fully compared since it was last unreachable or known to be
+    /// missing data.
     pub fn has_unsynced_peer(&self, cx: &StepContext, cluster: &ClusterState) -> bool {
         cluster
             .map
@@ -126,14 +131,14 @@ impl AntiEntropy {
 
     // Events.
 
-    /// A node can be reached. It may have missed writes.
+    /// Schedules an exchange with a peer that has become reachable and may have missed writes.
     pub fn on_peer_up(&mut self, local: &mut ShardContext<'_>, peer: NodeId) {
         let now = local.cx.now.monotonic;
         self.peers.entry(peer).or_insert_with(|| PeerSchedule::new(now)).mark_stale(now);
         self.set_timer(local.cx);
     }
 
-    /// A node cannot be reached, and may come back with another disk.
+    /// Discards the exchange state of an unreachable peer, which may return with a different disk.
     pub fn on_peer_down(&mut self, local: &mut ShardContext<'_>, peer: NodeId) {
         self.transfers.on_peer_down(peer);
         if let Some(mut peer) = self.peers.remove(&peer) {
@@ -141,7 +146,7 @@ impl AntiEntropy {
         }
     }
 
-    /// Restarts all exchanges after a split, which makes their state and requests invalid.
+    /// Restarts all exchanges after a partition split, which invalidates their state and requests.
     pub fn reset_after_split(&mut self, local: &mut ShardContext<'_>) {
         let peers = local.cluster.peers.connected();
         peers.iter().for_each(|peer| self.on_peer_down(local, *peer));
@@ -150,7 +155,7 @@ impl AntiEntropy {
         peers.iter().for_each(|peer| self.on_peer_up(local, *peer));
     }
 
-    /// A replica lacks something that is here.
+    /// Schedules an early exchange with a peer that is missing data that this node has.
     pub fn on_stale_replica(&mut self, local: &mut ShardContext<'_>, peer: NodeId) {
         if let Some(peer) = self.peers.get_mut(&peer) {
             peer.mark_stale(local.cx.now.monotonic);
@@ -158,14 +163,15 @@ impl AntiEntropy {
         self.set_timer(local.cx);
     }
 
-    /// Compares with all peers after a member lost data or was removed. Hints may be lost with it, and their owners may lack
-    /// these writes unknowingly.
+    /// Schedules exchanges with all peers after a member lost data or was removed.
+    ///
+    /// Hints may have been lost with that member, so their owners may be missing writes without knowing it.
     pub fn on_peer_data_loss(&mut self, local: &mut ShardContext<'_>) {
         self.peers.values_mut().for_each(|peer| peer.mark_stale(local.cx.now.monotonic));
         self.set_timer(local.cx);
     }
 
-    /// This node has lost data: discards all proofs and pulls.
+    /// Discards all full syncs and all recovery progress after this node has lost data.
     pub fn on_data_loss(&mut self, local: &mut ShardContext<'_>) {
         for peer in self.peers.values_mut() {
             peer.cancel_full_syncs(local.store);
@@ -175,7 +181,8 @@ impl AntiEntropy {
         self.transfers.on_data_loss();
     }
 
-    /// Another node has sent a hello, which may complete a proof.
+    /// Rechecks replica recovery after a peer's heartbeat, and triggers exchanges if recovery or tombstone GC
+    /// needs them.
     pub fn on_heartbeat(&mut self, local: &mut ShardContext<'_>) {
         if local.cx.stats.partitions_recovering > 0 {
             self.recovery.finish_recovery(local);
@@ -189,7 +196,7 @@ impl AntiEntropy {
         }
     }
 
-    /// Something waits for an exchange with these peers.
+    /// Requests an early exchange with each peer for which `is_needed` returns `true`.
     fn request_exchange(&mut self, local: &mut ShardContext<'_>, is_needed: impl Fn(NodeId) -> bool) {
         for (_, peer) in self.peers.iter_mut().filter(|(id, _)| is_needed(**id)) {
             peer.request_exchange(local.cx.now.monotonic);
@@ -197,7 +204,7 @@ impl AntiEntropy {
         self.set_timer(local.cx);
     }
 
-    /// Gives up silent peers, and begins the exchanges that are due.
+    /// Aborts the exchanges that have timed out and starts the exchanges that are due.
     pub fn on_timer(&mut self, local: &mut ShardContext<'_>) {
         self.timer = None;
         let now = local.cx.now.monotonic;
@@ -212,7 +219,7 @@ impl AntiEntropy {
         self.drive(local);
     }
 
-    /// A request has certainly not been done.
+    /// Aborts the exchange with `to` if the undelivered request `id` belongs to it.
     pub fn on_failed(&mut self, local: &mut ShardContext<'_>, to: NodeId, id: RequestId) {
         let exchange = self.peers.get(&to).and_then(|peer| peer.exchange.as_ref());
         if exchange.is_some_and(|exchange| exchange.is_pending(id)) {
@@ -220,7 +227,7 @@ impl AntiEntropy {
         }
     }
 
-    /// Aborts the exchange with a peer, which does not answer or is overloaded.
+    /// Aborts the exchange with a peer that is unresponsive or overloaded.
     fn fail(&mut self, local: &mut ShardContext<'_>, peer: NodeId) {
         if let Some(peer) = self.peers.get_mut(&peer) {
             peer.fail(local.cx, local.store);
@@ -228,9 +235,9 @@ impl AntiEntropy {
         self.set_timer(local.cx);
     }
 
-    // An exchange, step by step.
+    // The stages of an exchange.
 
-    /// Compares the digest of all shared partitions.
+    /// Starts an exchange by sending the peer the digest of all shared partitions.
     fn start_exchange(&mut self, local: &mut ShardContext<'_>, id: NodeId) {
         let seen_set_partitions = self.full_sync_targets(local, id);
         let Some(peer) = self.peers.get_mut(&id) else { return };
@@ -246,14 +253,16 @@ impl AntiEntropy {
         peer.start(exchange);
     }
 
-    /// The partitions to pull from a peer in the next exchange, at most `MAX_FULL_SYNCS_PER_EXCHANGE` of them. They continue after those of the
-    /// last one.
+    /// Returns the partitions to fully sync from `peer` in the next exchange.
+    ///
+    /// The list continues after the previous exchange's partitions and has at most
+    /// `MAX_FULL_SYNCS_PER_EXCHANGE` entries.
     fn full_sync_targets(&self, local: &ShardContext<'_>, peer: NodeId) -> Vec<PartitionId> {
         let layout = local.cluster.map.layout();
         let pending_gc = local.store.gc_partitions().map(|(id, _)| id);
         let all =
             local.store.recovering_partitions().chain(pending_gc).chain(local.store.retiring_partitions());
-        // A new owner has little yet, and nothing worth pulling.
+        // A new owner has little data yet, so a full sync from it is not useful.
         let shared = all.filter(|id| layout.is_any_owner(*id, peer) && !is_new_owner(layout, *id, peer));
         let all: BTreeSet<PartitionId> = shared.chain(self.transfers.pending_from(local, peer)).collect();
         let last = self.peers.get(&peer).and_then(|peer| peer.full_sync_cursor);
@@ -262,6 +271,7 @@ impl AntiEntropy {
         after.into_iter().chain(before).take(MAX_FULL_SYNCS_PER_EXCHANGE).collect()
     }
 
+    /// Handles a peer's Merkle roots and seen-sets, and queues the differing partitions for comparison.
     pub fn on_roots_reply(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -276,12 +286,12 @@ impl AntiEntropy {
             true => Vec::new(),
             false => differing(&local.shared_with(from), &reply.roots),
         };
-        // While owners change, the next lines may add one that the peer has listed.
+        // Use a set: while owners change, the code below may add a partition that the peer has also listed.
         let mut differing: BTreeSet<PartitionId> = differing.into_iter().collect();
-        // The next exchange first asks for the unanswered partitions.
+        // The next exchange starts with the partitions that this reply omitted.
         let last = reply.seen.last().map(|seen| seen.partition);
         let last = last.or_else(|| exchange.full_syncs.last_key_value().map(|(partition, _)| *partition));
-        // What is pulled from a former owner is no longer shared with it.
+        // A partition that is synced from a former owner is no longer among the shared partitions.
         let layout = local.cluster.map.layout();
         differing
             .extend(exchange.full_syncs.keys().filter(|partition| !layout.is_any_owner(**partition, from)));
@@ -300,6 +310,7 @@ impl AntiEntropy {
         self.drive(local);
     }
 
+    /// Handles a peer's Merkle leaves, and queues the differing leaves for comparison.
     pub fn on_leaves_reply(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -342,7 +353,7 @@ impl AntiEntropy {
         self.drive(local);
     }
 
-    /// Begins the next comparisons as far as the limits allow, and ends the exchanges that are through.
+    /// Starts as many leaf comparisons as the limits allow, and finishes the completed exchanges.
     fn drive(&mut self, local: &mut ShardContext<'_>) {
         self.token_bucket.refill(local.cx.now.monotonic.0);
         for (&id, peer) in &mut self.peers {
@@ -376,7 +387,8 @@ impl AntiEntropy {
         self.set_timer(local.cx);
     }
 
-    /// Ends the pulls from a peer that are through, and passes them on to what waits for them.
+    /// Finishes the completed full syncs from a peer and reports them to recovery, actor retirement and
+    /// transfers.
     fn finish_full_syncs(&mut self, local: &mut ShardContext<'_>, from: NodeId) {
         let Some(peer) = self.peers.get_mut(&from) else { return };
         let completed = peer.finish_full_syncs(local, from);
@@ -390,13 +402,13 @@ impl AntiEntropy {
         cx.timers.set_if_earlier(&mut self.timer, due, Timer::AntiEntropy);
     }
 
-    // The keys of a leaf.
+    // Comparing the keys of a leaf.
 
     fn exchange_with(&mut self, peer: NodeId) -> Option<&mut Exchange> {
         self.peers.get_mut(&peer)?.exchange.as_mut()
     }
 
-    /// Rows of a leaf were read: asks the peer to compare them with its own.
+    /// Sends the keys and digests of a page of local rows to the peer for comparison.
     pub fn on_leaf_page(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -428,6 +440,8 @@ impl AntiEntropy {
         local.cx.send(peer, id, RESPONSE_TIMEOUT_US, PeerMessage::CompareRange(range));
     }
 
+    /// Handles a peer's comparison of one page: merges the objects that it sent, and sends the objects that
+    /// it lacks.
     pub fn on_compare_range_reply(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -454,7 +468,7 @@ impl AntiEntropy {
         if !is_done {
             return self.fail(local, from);
         }
-        // For one key of a group, all are read.
+        // Charge for every row read: repairing one key of a key group reads the whole group.
         let compared = comparison.rows.iter().map(|(_, stored)| stored.len() as u64).sum::<u64>();
         comparison.on_reply(reply);
         for (hashed_key, stored) in comparison.take_requested(reply) {
@@ -468,8 +482,10 @@ impl AntiEntropy {
         self.advance(local, from, number);
     }
 
-    /// The peer has stored a key's state, or has refused it. Buries the versions that the peer has seen replaced. Returns
-    /// whether the reply belongs to an exchange.
+    /// Handles a peer's reply to an anti-entropy repair, and drops the local versions that the peer reports
+    /// as superseded.
+    ///
+    /// Returns `true` if the reply belongs to an exchange.
     pub fn on_write_reply(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -482,13 +498,14 @@ impl AntiEntropy {
         let Some(comparison) = comparisons.get_mut(&number) else { return true };
         local.observe_epoch(from, comparison.partition, &reply.header);
         let (is_accepted, is_final) = match to_replica_error(reply.header.status) {
-            // The peer has stored the state, whether its copy counts or not.
+            // The peer stored the object, whether or not its replica is quorum-eligible.
             None | Some(ReplicaError::Recovering | ReplicaError::Unverified) => (true, true),
-            // It never will.
+            // The peer will never accept the object.
             Some(ReplicaError::Rejected | ReplicaError::TooLarge) => (false, true),
             Some(_) => (false, false),
         };
-        // The replacement must be merged first. It may exist nowhere else, and the buried versions may be acknowledged.
+        // The superseding version must be merged first. It may exist nowhere else, and the dropped versions
+        // may have been acknowledged.
         let has_both =
             reply.object.is_empty() || comparison.merge(local, number, &hashed_key.key, &reply.object, false);
         comparison.bytes += reply.object.len() as u64;
@@ -507,18 +524,19 @@ impl AntiEntropy {
         true
     }
 
-    /// A row is merged, here or at the peer, or was not taken.
+    /// Records that a row of a leaf comparison was merged or rejected, locally or on the peer.
     pub fn on_merged(&mut self, local: &mut ShardContext<'_>, peer: NodeId, number: u64, is_accepted: bool) {
         let comparison = self.exchange_with(peer).and_then(|exchange| exchange.comparisons.get_mut(&number));
         let Some(comparison) = comparison else { return };
         comparison.merging = comparison.merging.saturating_sub(1);
         comparison.keys += u64::from(is_accepted);
-        // A key that was not taken stays as it is. The others continue.
+        // A rejected key stays unrepaired, and the comparison continues with the remaining keys.
         comparison.is_complete &= is_accepted;
         self.advance(local, peer, number);
     }
 
-    /// Skips a leaf with rows that this node or the peer cannot read. The other leaves continue.
+    /// Skips a leaf that has rows which this node or the peer cannot read. The exchange continues with the
+    /// other leaves.
     fn skip(&mut self, local: &mut ShardContext<'_>, peer: NodeId, number: u64) {
         let comparison = self.exchange_with(peer).and_then(|exchange| exchange.comparisons.get_mut(&number));
         let Some(comparison) = comparison else { return };
@@ -526,7 +544,7 @@ impl AntiEntropy {
         self.advance(local, peer, number);
     }
 
-    /// Continues a leaf once all received states are merged.
+    /// Continues a leaf comparison with its next page, or finishes it, once all received objects are merged.
     fn advance(&mut self, local: &mut ShardContext<'_>, peer: NodeId, number: u64) {
         let Some(exchange) = self.exchange_with(peer) else { return };
         if exchange
@@ -560,14 +578,15 @@ impl AntiEntropy {
         self.drive(local);
     }
 
-    // Partitions that move.
+    // Partition transfers.
 
-    /// The partitions that this node has taken over completely. `fenced` is the layout on its disk.
+    /// Returns the partitions whose transfer to this node is complete. `fenced` is the ID of this node's
+    /// durable layout.
     pub fn completed_transfers(&self, local: &ShardContext<'_>, fenced: LayoutId) -> Vec<PartitionId> {
         self.transfers.completed(local, fenced)
     }
 
-    /// Applies a layout that changes the owners of these partitions.
+    /// Applies a new layout that changes the owners of the partitions in `changed`.
     pub fn on_layout(&mut self, local: &mut ShardContext<'_>, changed: &[PartitionId]) {
         self.recovery.on_layout(changed);
         self.retirement.on_layout(local.cx.now.monotonic, changed);
@@ -575,7 +594,7 @@ impl AntiEntropy {
         self.start_transfers(local);
     }
 
-    /// Starts exchanges with the nodes from which data must be taken over.
+    /// Requests exchanges with the nodes from which partitions must be transferred.
     pub fn start_transfers(&mut self, local: &mut ShardContext<'_>) {
         let now = local.cx.now.monotonic;
         if !self.transfers.poll_due(now) {
@@ -589,7 +608,7 @@ impl AntiEntropy {
         self.set_timer(local.cx);
     }
 
-    /// A former owner, or another owner, asks this node to take over its copy of a partition.
+    /// Handles a request from a former or current owner to drain its replica of a partition to this node.
     pub fn on_drain(&mut self, local: &mut ShardContext<'_>, from: NodeId, id: RequestId, request: &Drain) {
         let (partition, now) = (request.header.partition, local.cx.now.monotonic);
         let is_stable = local.cluster.map.is_stable(partition) && local.store.owns(partition);
@@ -604,8 +623,9 @@ impl AntiEntropy {
         self.request_exchange(local, |peer| peer == from);
     }
 
-    // Closing dead tenures.
+    // Actor retirement.
 
+    /// Handles a member's reply to an actor retirement request.
     pub fn on_retire_actors_reply(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -616,11 +636,12 @@ impl AntiEntropy {
         self.retirement.on_reply(local, from, id, reply);
     }
 
+    /// Handles the actor retirement timer.
     pub fn on_retirement_timer(&mut self, local: &mut ShardContext<'_>) {
         self.retirement.on_timer(local);
     }
 
-    /// A peer has found no difference in this lane's part of the ring.
+    /// Records that a peer's own exchange found no differences in this shard's partitions.
     pub fn on_in_sync(&mut self, peer: NodeId, now: Instant) {
         if let Some(peer) = self.peers.get_mut(&peer) {
             peer.on_in_sync(now);
@@ -628,7 +649,8 @@ impl AntiEntropy {
     }
 }
 
-/// The partitions that have tenures to close, or keys to reclaim and owners that can all be reached.
+/// Returns the partitions that have actors to retire, or that have tombstones to collect while all their
+/// owners are alive.
 fn gc_partitions(local: &ShardContext<'_>) -> impl Iterator<Item = PartitionId> {
     let peers = &local.cluster.peers;
     let is_alive = move |node| peers.state(node) == MemberState::Alive;
@@ -637,7 +659,7 @@ fn gc_partitions(local: &ShardContext<'_>) -> impl Iterator<Item = PartitionId> 
     pending_gc.map(|(id, _)| id).chain(local.store.retiring_partitions())
 }
 
-/// One digest of many sums.
+/// Combines the digests of many partitions into one hash.
 pub fn combined_digest(digests: &[(PartitionId, RangeDigest)]) -> u128 {
     let mut hasher = blake3::Hasher::new();
     for (partition, RangeDigest { count, sum }) in digests {
@@ -653,7 +675,7 @@ fn leaf_digest(leaves: &[(u32, RangeDigest)], leaf: u32) -> RangeDigest {
     leaves.iter().find(|(number, _)| *number == leaf).map(|(_, sum)| *sum).unwrap_or_default()
 }
 
-/// The names whose sums differ between two lists. A name that is missing in one of them differs.
+/// Returns the IDs whose digests differ between two lists, including IDs that appear in only one list.
 fn differing<N: Copy + Ord>(ours: &[(N, RangeDigest)], theirs: &[(N, RangeDigest)]) -> Vec<N> {
     let to_map = |digests: &[(N, RangeDigest)]| digests.iter().copied().collect::<BTreeMap<N, RangeDigest>>();
     let (ours, theirs) = (to_map(ours), to_map(theirs));

@@ -1,7 +1,7 @@
-//! When to compare with a node again, and how far the present exchange has come.
+//! Per-peer anti-entropy state: the schedule of exchanges and the progress of the current one.
 //!
-//! After an exchange that has repaired something, the next one follows soon. After one without repairs the pause doubles, up to
-//! a limit: frequent comparisons cost much when nothing is wrong.
+//! An exchange that repaired something is soon followed by another. After an exchange without repairs, the
+//! interval doubles up to a limit, because frequent comparisons are wasteful when the replicas agree.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -17,63 +17,63 @@ use super::full_sync::{CompletedSync, FullSync};
 use super::hot_leaves::HotLeaves;
 use super::leaf::{LeafComparison, RESPONSE_TIMEOUT_US};
 
-/// The pause after an exchange that has repaired something, in microseconds.
+/// The interval after an exchange that repaired something, in microseconds.
 const MIN_BACKOFF_US: u64 = 1_000_000;
-/// The pause before an exchange that something waits for, in microseconds.
+/// The delay before an exchange that other work is waiting for, in microseconds.
 const URGENT_DELAY_US: u64 = 200_000;
-/// The longest pause, in microseconds.
+/// The maximum interval between exchanges, in microseconds.
 const MAX_BACKOFF_US: u64 = 60_000_000;
 
-/// How many leaves of an exchange are compared at the same time.
+/// The maximum number of leaves that one exchange compares concurrently.
 pub(super) const MAX_CONCURRENT_LEAVES: usize = 4;
 
-/// Differing leaves, with our sum and theirs.
+/// The local and remote digests of each differing Merkle leaf.
 pub(super) type LeafDigests = BTreeMap<(PartitionId, u32), (RangeDigest, RangeDigest)>;
 
-/// Another node that can be reached.
+/// The anti-entropy schedule and current exchange for one reachable peer.
 #[derive(Debug)]
 pub(super) struct PeerSchedule {
-    /// When the next exchange begins.
+    /// The time at which the next exchange starts.
     next_exchange_at: Instant,
-    /// The pause after an exchange that repairs nothing.
+    /// The current interval between exchanges that repair nothing, in microseconds.
     backoff: u64,
     /// Whether this node must run its own exchange, instead of relying on the peer's.
     is_needed: bool,
     has_failed: bool,
-    /// Since when the peer may lack something that no exchange has covered.
+    /// The time since which the peer may be missing data that no exchange has covered.
     stale_since: Option<Instant>,
     pub(super) exchange: Option<Exchange>,
-    /// The differing leaves of the last exchange.
+    /// The leaves that differed in the previous exchange.
     pub(super) previous_digests: LeafDigests,
     /// The last partition for which the peer has sent its seen-set. The next exchange continues after it.
     pub(super) full_sync_cursor: Option<PartitionId>,
-    /// Seen-sets that could not be taken over because some of their versions were still on their way.
+    /// The peer's seen-sets that could not be adopted because some of their versions were still in transit.
     pub(super) previous_seen_sets: BTreeMap<PartitionId, PartitionSeenSet>,
     pub(super) hot_leaves: HotLeaves,
 }
 
-/// An exchange that this node has begun.
+/// An anti-entropy exchange that this node initiated.
 #[derive(Debug, Default)]
 pub(super) struct Exchange {
     pub(super) started_at: Instant,
-    /// Partitions that differ, and whose leaves were not compared yet.
+    /// The differing partitions whose leaves have not been compared yet.
     pub(super) partitions: VecDeque<PartitionId>,
-    /// Leaves that differ, and whose keys were not compared yet.
+    /// The differing leaves whose keys have not been compared yet.
     pub(super) leaves: VecDeque<(PartitionId, u32)>,
-    /// The open request for roots or leaves, and its timeout.
+    /// The in-flight request for Merkle roots or leaves, and its deadline.
     pub(super) pending_request: Option<(RequestId, Instant)>,
-    /// The leaves that are being compared, by number.
+    /// The in-progress leaf comparisons, by ID.
     pub(super) comparisons: BTreeMap<u64, LeafComparison>,
-    /// The leaf that each open request belongs to, and the key whose state the peer is to store.
+    /// The leaf comparison that each in-flight request belongs to and, for a repair, the key being sent.
     pub(super) requests: BTreeMap<RequestId, (u64, Option<HashedKey>)>,
     pub(super) full_syncs: BTreeMap<PartitionId, FullSync>,
     pub(super) digests: LeafDigests,
-    /// Keys that were repaired.
+    /// The number of keys repaired.
     pub(super) keys: u64,
 }
 
 impl PeerSchedule {
-    /// A peer that may have missed writes until now.
+    /// Creates the schedule for a peer that may have missed writes up to `now`.
     pub(super) fn new(now: Instant) -> Self {
         Self {
             next_exchange_at: now + MIN_BACKOFF_US,
@@ -89,7 +89,8 @@ impl PeerSchedule {
         }
     }
 
-    /// Whether everything was compared since the peer was last unreachable, or known to lack something.
+    /// Returns `true` if all data was compared since the peer was last unreachable or known to be missing
+    /// data.
     pub(super) const fn is_in_sync(&self) -> bool {
         self.stale_since.is_none()
     }
@@ -98,8 +99,9 @@ impl PeerSchedule {
         self.exchange.is_none() && self.next_exchange_at <= now
     }
 
-    /// The peer lacks something: compares soon. If the last exchange failed, the peer may be overloaded, and the longer pause
-    /// stays.
+    /// Records that the peer is missing data, and schedules an early exchange.
+    ///
+    /// If the previous exchange failed, the peer may be overloaded, so the longer backoff is kept.
     pub(super) fn mark_stale(&mut self, now: Instant) {
         self.stale_since = Some(now);
         if !self.has_failed {
@@ -108,12 +110,14 @@ impl PeerSchedule {
         }
     }
 
-    /// The peer has refused a repair, so it still lacks something. The next exchange does not hurry: it may be refused as well.
+    /// Records that the peer is still missing data because it rejected a repair.
+    ///
+    /// No early exchange is scheduled, because its repairs may be rejected too.
     pub(super) const fn on_repair_rejected(&mut self, now: Instant) {
         self.stale_since = Some(now);
     }
 
-    /// Something waits for an exchange of this node's own.
+    /// Requests an early exchange initiated by this node, because other work is waiting for it.
     pub(super) fn request_exchange(&mut self, now: Instant) {
         self.is_needed = true;
         if !self.has_failed {
@@ -121,7 +125,7 @@ impl PeerSchedule {
         }
     }
 
-    /// The peer has found no differences in an exchange of its own, which replaces one of ours.
+    /// Records that the peer's own exchange found no differences, which postpones this node's next exchange.
     pub(super) fn on_in_sync(&mut self, now: Instant) {
         self.stale_since = None;
         if self.exchange.is_none() && !self.is_needed {
@@ -139,7 +143,7 @@ impl PeerSchedule {
         (self.is_needed, self.exchange) = (false, Some(exchange));
     }
 
-    /// Ends a complete exchange.
+    /// Finishes a completed exchange and schedules the next one.
     pub(super) fn finish(&mut self, now: Instant, store: &mut ShardStore) {
         let Some(Exchange { keys, started_at, .. }) = self.stop(store) else { return };
         self.has_failed = false;
@@ -150,8 +154,10 @@ impl PeerSchedule {
         (self.backoff, self.next_exchange_at) = (MIN_BACKOFF_US, now + MIN_BACKOFF_US);
     }
 
-    /// Aborts an exchange. The pause doubles with each failure. The first one is short, however long it was between clean
-    /// exchanges: partitions that move may wait for the next exchange.
+    /// Aborts the current exchange and schedules a retry with exponential backoff.
+    ///
+    /// The first backoff is short regardless of the previous interval, because partition transfers may be
+    /// waiting for the next exchange.
     pub(super) fn fail(&mut self, cx: &mut StepContext, store: &mut ShardStore) {
         if self.stop(store).is_some() {
             cx.stats.anti_entropy_exchange_failures += 1;
@@ -162,7 +168,7 @@ impl PeerSchedule {
         }
     }
 
-    /// Drops an exchange, with the pulls that it has not completed.
+    /// Removes and returns the current exchange, canceling its unfinished full syncs.
     pub(super) fn stop(&mut self, store: &mut ShardStore) -> Option<Exchange> {
         let mut exchange = self.exchange.take()?;
         exchange.full_syncs.keys().for_each(|partition| store.unwatch(*partition));
@@ -170,13 +176,14 @@ impl PeerSchedule {
         Some(exchange)
     }
 
-    /// The exchange, if this answers its question for roots or leaves.
+    /// Returns the current exchange if `id` matches its pending request for roots or leaves, and clears that
+    /// request.
     pub(super) fn on_reply(&mut self, id: RequestId) -> Option<&mut Exchange> {
         let exchange = self.exchange.as_mut()?;
         exchange.pending_request.take_if(|(pending, _)| *pending == id).map(|_| exchange)
     }
 
-    /// Ends the pulls that are complete, and takes over the seen-sets where that is possible.
+    /// Finishes the completed full syncs, adopting the peer's seen-sets where possible.
     pub(super) fn finish_full_syncs(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -191,14 +198,14 @@ impl PeerSchedule {
         completed
     }
 
-    /// This node has lost data: pulls under way prove nothing.
+    /// Cancels all full syncs from this peer, because a local data loss has invalidated them.
     pub(super) fn cancel_full_syncs(&mut self, store: &mut ShardStore) {
         self.previous_seen_sets.clear();
         let full_syncs = self.exchange.as_mut().map(|exchange| std::mem::take(&mut exchange.full_syncs));
         full_syncs.iter().flat_map(BTreeMap::keys).for_each(|partition| store.unwatch(*partition));
     }
 
-    /// When there is something to do next, if nobody answers before.
+    /// Returns the time of the next scheduled work or timeout for this peer.
     pub(super) fn next_timer(&self, token_bucket: &TokenBucket) -> Option<Instant> {
         let Some(exchange) = &self.exchange else { return Some(self.next_exchange_at) };
         let has_work = !exchange.leaves.is_empty() && exchange.comparisons.len() < MAX_CONCURRENT_LEAVES
@@ -208,20 +215,20 @@ impl PeerSchedule {
 }
 
 impl Exchange {
-    /// When the peer counts as silent.
+    /// Returns the earliest deadline among the exchange's in-flight requests.
     pub(super) fn deadline(&self) -> Option<Instant> {
         let pending = self.pending_request.iter().map(|(_, deadline)| *deadline);
         pending.chain(self.comparisons.values().filter_map(|comparison| comparison.deadline)).min()
     }
 
-    /// Asks for roots or leaves.
+    /// Sends a request for Merkle roots or leaves, and records it as pending.
     pub(super) fn send_request(&mut self, cx: &mut StepContext, peer: NodeId, message: PeerMessage) {
         let id = cx.next_request_id();
         self.pending_request = Some((id, cx.now.monotonic + RESPONSE_TIMEOUT_US));
         cx.send(peer, id, RESPONSE_TIMEOUT_US, message);
     }
 
-    /// Whether a request of this exchange is open.
+    /// Returns `true` if `id` is an in-flight request of this exchange.
     pub(super) fn is_pending(&self, id: RequestId) -> bool {
         self.pending_request.is_some_and(|(pending, _)| pending == id) || self.requests.contains_key(&id)
     }

@@ -1,10 +1,15 @@
-//! How amnesia ends: with a proof that nothing is missing any more (`docs/causality.md`, Handing on).
+//! Replica recovery: decides when a replica that lost data is provably complete again (`docs/causality.md`).
 //!
-//! A copy that lost data does not count. Equality with the other copies proves nothing: an acknowledged write may still be in
-//! transit, or be a hint for an owner. So a partition counts again only after two steps. First, every other member reports,
-//! after the loss, that it keeps no hints for any of the partition's owners. Then an exchange with each other owner compares
-//! all differences, and everything received is merged. The copies of these owners must count. An aborted exchange proves
-//! nothing about the keys that it did not reach. An absent member delays the proof. An operator can accept the loss instead.
+//! A replica that lost data does not count toward quorums. Being equal to the other replicas proves nothing,
+//! because an acknowledged write may still be in transit or be held as a hint for an owner. A partition
+//! therefore becomes quorum-eligible again only after two steps:
+//!
+//! 1. After the loss, every other member reports that it holds no hints for any of the partition's owners.
+//! 2. Then a full sync from each other owner compares all differences and merges everything received. These
+//!    owners' replicas must be quorum-eligible. An aborted exchange proves nothing about the keys that it did
+//!    not reach.
+//!
+//! An unreachable member delays recovery. An operator can accept the data loss instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,25 +22,26 @@ use gramme_step::Instant;
 use super::full_sync::CompletedSync;
 use super::transfer::is_new_owner;
 
-/// What has been proven since the last loss.
+/// The full syncs completed toward replica recovery since the last data loss.
 #[derive(Debug, Default)]
 pub(super) struct RecoveryProgress {
-    /// Start time of the last complete exchange of a partition with a peer, in microseconds.
+    /// The start time of the last completed full sync of each partition from each peer.
     synced_at: BTreeMap<(PartitionId, NodeId), Instant>,
 }
 
 impl RecoveryProgress {
-    /// Data was lost: earlier proofs say nothing.
+    /// Discards all recovery progress, which a new data loss has invalidated.
     pub(super) fn clear(&mut self) {
         *self = Self::default();
     }
 
-    /// Drops the proofs of partitions whose owners have changed: this node may have lost and regained a partition.
+    /// Discards the recovery progress of partitions whose owners changed, because this node may have lost and
+    /// regained them.
     pub(super) fn on_layout(&mut self, changed: &[PartitionId]) {
         self.synced_at.retain(|(partition, _), _| changed.binary_search(partition).is_err());
     }
 
-    /// Records complete pulls. Only pulls from copies that count prove anything.
+    /// Records completed full syncs. Only those from quorum-eligible replicas count toward recovery.
     pub(super) fn on_full_sync(&mut self, local: &mut ShardContext<'_>, completed: &[CompletedSync]) {
         if local.cx.stats.partitions_recovering == 0 {
             return;
@@ -46,7 +52,7 @@ impl RecoveryProgress {
         self.finish_recovery(local);
     }
 
-    /// For each amnesiac partition, where the missing data may still be.
+    /// Returns each recovering partition with the nodes that may still have its missing data.
     pub(super) fn recovering_partitions(&self, local: &ShardContext<'_>) -> Vec<RecoveringPartition> {
         let ShardContext { cx, cluster, store } = local;
         let to_status = |partition| {
@@ -72,18 +78,18 @@ impl RecoveryProgress {
         store.recovering_partitions().map(to_status).collect()
     }
 
-    /// Lets partitions count again that are proven complete.
+    /// Ends recovery for the partitions that are proven complete, so that they count toward quorums again.
     pub(super) fn finish_recovery(&mut self, local: &mut ShardContext<'_>) {
         let ShardContext { cx, cluster, store } = local;
         let (local_id, layout) = (cx.local_id(), cluster.map.layout());
         let is_recovered = |partition: &PartitionId| {
-            // A new owner has nothing that the old ones lack.
+            // A new owner has no data that the old owners lack.
             let mut others = layout
                 .other_owners(*partition, local_id)
                 .filter(|peer| !is_new_owner(layout, *partition, *peer))
                 .peekable();
             if others.peek().is_none() {
-                // There was no other copy of what was lost.
+                // There is no other replica of the lost data.
                 return false;
             }
             let Some(drained_at) = cluster.hints_drained_since(cx.local_id(), *partition) else {

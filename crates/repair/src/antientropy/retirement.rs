@@ -1,20 +1,24 @@
-//! Closing dead tenures (`docs/causality.md`, Forgetting).
+//! Retires actors whose actor epoch has ended, so that tombstone GC can proceed (`docs/causality.md`).
 //!
-//! A context may say "every dot of A up to 17 that belongs to this key". It may be forgotten only once every owner has seen
-//! all of these dots. Some of A's dots never arrive: their coordinator ended before any replica had them, or a fallback
-//! replaced its own version before the hint was delivered. While A's tenure lasts, its node can be asked for them. Once it
-//! is over, it is *closed*: marked as over, with all of its dots seen.
+//! A context entry can mean "every dot of actor A up to 17 that belongs to this key". It can be
+//! garbage-collected only once every owner has seen all of these dots. Some of A's dots never arrive: their
+//! coordinator crashed before any replica had them, or a fallback superseded its own version before the hint
+//! was delivered. While A's actor epoch lasts, its node can supply them. Afterward, A is *retired*: it is
+//! marked as ended, and all of its dots count as seen.
 //!
-//! This is safe only if none of its dots can still arrive. So the steps are:
+//! This is safe only if none of A's dots can still arrive, so retirement takes four steps:
 //!
-//! 1. Every member confirms that it does not write under A. Then no node ever will, since no tenure is ever resumed.
-//! 2. Every member records that A is closed. From then on it takes no new write of A, not even as a hint.
-//! 3. Every member reports that it keeps nothing for the owners: its hints have been delivered, and its copy as a former
-//!    owner was taken over.
-//! 4. After that, this owner pulls from each other owner.
+//! 1. Every member confirms that it does not write as A. No node ever will again, because an actor epoch is
+//!    never resumed.
+//! 2. Every member records that A is retired. From then on it accepts no new write from A, not even as a
+//!    hint.
+//! 3. Every member reports that it holds no data for the owners: its hints are delivered and, if it is a
+//!    former owner, its replica is drained.
+//! 4. This owner then runs a full sync from each other owner.
 //!
-//! Then this owner has all of A's writes that still exist. An absent member delays this. If it is gone for good, an operator
-//! must remove it. Each owner closes the tenures that block its own reclaiming, and those that another owner is about to close.
+//! This owner then has all of A's writes that still exist. An unreachable member delays retirement. If the
+//! member is permanently lost, an operator must remove it. Each owner retires the actors that block its own
+//! tombstone GC, and the actors that another owner is about to retire.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,29 +31,30 @@ use gramme_wire::peer::{Drain, RetireActors, RetireActorsReply};
 
 use super::full_sync::CompletedSync;
 
-/// Maximum number of concurrent rounds.
+/// The maximum number of concurrent actor retirement rounds.
 const MAX_CONCURRENT_ROUNDS: usize = 16;
-/// Interval between repeated requests to silent members, in microseconds.
+/// The retry interval for members that have not responded, in microseconds.
 const RETRY_INTERVAL_US: u64 = 5_000_000;
-/// Time limit of a round, in microseconds.
+/// The timeout of a retirement round, in microseconds.
 const ROUND_TIMEOUT_US: u64 = 300_000_000;
-/// Pause before a partition's next round, in microseconds.
+/// The backoff before a partition's next retirement round, in microseconds.
 const ROUND_BACKOFF_US: u64 = 30_000_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Query,
     Retire,
-    /// Only exchanges that began at this time or later count.
+    /// Waiting for full syncs from the other owners. Only syncs that started at or after this time count.
     FullSync(Instant),
 }
 
-/// The closing of one partition's dead tenures.
+/// One attempt to retire a set of inactive actors in one partition.
 #[derive(Debug)]
 struct RetirementRound {
     actors: Vec<Actor>,
     stage: Stage,
-    /// The members that have answered in this stage, or the owners that were pulled from.
+    /// The members that have responded in this stage or, in the last stage, the owners that were fully
+    /// synced.
     done: BTreeSet<NodeId>,
     retry_at: Instant,
     deadline: Instant,
@@ -58,16 +63,16 @@ struct RetirementRound {
 #[derive(Debug, Default)]
 pub(super) struct ActorRetirement {
     rounds: BTreeMap<PartitionId, RetirementRound>,
-    /// The partition and the stage of each request.
+    /// The partition and stage of each in-flight request.
     requests: BTreeMap<RequestId, (PartitionId, Stage)>,
-    /// Paused partitions, with the end of each pause.
+    /// The time at which each partition's backoff ends.
     backoff_until: BTreeMap<PartitionId, Instant>,
-    /// The partition at which the next search for tenures to close begins.
+    /// The partition at which the next search for actors to retire starts.
     next: Option<PartitionId>,
 }
 
 impl ActorRetirement {
-    /// Begins new rounds, and asks members again that have not answered.
+    /// Starts new retirement rounds and resends requests to the members that have not responded.
     pub(super) fn on_timer(&mut self, local: &mut ShardContext<'_>) {
         let now = local.cx.now.monotonic;
         self.backoff_until.retain(|_, deadline| *deadline > now);
@@ -96,7 +101,8 @@ impl ActorRetirement {
         local.cx.stats.partitions_retiring_actors = self.rounds.len() as u64;
     }
 
-    /// Ends rounds whose partitions have new owners: old answers prove nothing.
+    /// Aborts the retirement rounds of partitions whose owners changed, because earlier responses are no
+    /// longer valid.
     pub(super) fn on_layout(&mut self, now: Instant, changed: &[PartitionId]) {
         for &partition in changed {
             if self.rounds.contains_key(&partition) {
@@ -105,7 +111,7 @@ impl ActorRetirement {
         }
     }
 
-    /// Ends all rounds: after a data loss they prove nothing.
+    /// Aborts all retirement rounds, which a local data loss has invalidated.
     pub(super) fn on_data_loss(&mut self, now: Instant) {
         for partition in self.rounds.keys().copied().collect::<Vec<_>>() {
             self.back_off(partition, now);
@@ -118,7 +124,7 @@ impl ActorRetirement {
         self.backoff_until.insert(partition, now + ROUND_BACKOFF_US);
     }
 
-    /// Asks the members that have not answered in this stage.
+    /// Sends the current stage's request to the members that have not responded.
     fn send_requests(&mut self, local: &mut ShardContext<'_>, partition: PartitionId) {
         let Some(round) = self.rounds.get_mut(&partition) else { return };
         let ShardContext { cx, cluster, .. } = local;
@@ -167,7 +173,7 @@ impl ActorRetirement {
         }
     }
 
-    /// Records complete pulls from other owners.
+    /// Records completed full syncs from other owners.
     pub(super) fn on_full_sync(&mut self, local: &mut ShardContext<'_>, completed: &[CompletedSync]) {
         for completed in completed {
             let Some(round) = self.rounds.get_mut(&completed.partition) else { continue };
@@ -180,7 +186,7 @@ impl ActorRetirement {
         }
     }
 
-    /// Goes on to the next stage, if this one is complete.
+    /// Advances a retirement round to its next stage if the current stage is complete.
     fn advance(&mut self, local: &mut ShardContext<'_>, partition: PartitionId) {
         let Some(round) = self.rounds.get_mut(&partition) else { return };
         let (local_id, now) = (local.cx.local_id(), local.cx.now.monotonic);
@@ -213,13 +219,15 @@ impl ActorRetirement {
         if next == Stage::Retire {
             self.send_requests(local, partition);
         }
-        // Without other members, this stage is complete.
+        // If there are no other members, the new stage is already complete.
         self.advance(local, partition);
     }
 }
 
-/// Asks the other owners to pull this partition from this node. The dots that they lack belong to a live tenure, and may
-/// be here only in a context. An owner that has nothing to reclaim would never pull them on its own.
+/// Requests that the other owners run a full sync of `partition` from this node.
+///
+/// The dots that they lack belong to an active actor, and may exist here only in a context. An owner that has
+/// no tombstones to collect would never sync them otherwise.
 fn request_drain(local: &mut ShardContext<'_>, partition: PartitionId) {
     let ShardContext { cx, cluster, .. } = local;
     for to in cluster.map.layout().other_owners(partition, cx.local_id()).collect::<Vec<_>>() {

@@ -1,8 +1,10 @@
-//! Copying partitions that move: a new owner pulls from old ones, and an owner from a former one.
+//! Copies the data of moving partitions: a new owner syncs from the old owners, and an owner drains a former
+//! owner.
 //!
-//! Both are normal exchanges, so data that is already present is not sent again, and an aborted copy resumes. Only the side
-//! that starts is fixed. Between an old and a new owner the new one starts, since otherwise both would send everything. At
-//! first it pulls from a single old owner. A former owner only sends data, and receives none.
+//! Both use ordinary anti-entropy exchanges, so data that is already present is not resent and an aborted
+//! transfer resumes. The only difference is that the initiator is fixed. Between an old and a new owner, the
+//! new owner initiates, because otherwise both would send everything. It first syncs from a single old owner.
+//! A former owner only sends data and receives none.
 
 use std::collections::BTreeMap;
 
@@ -15,22 +17,25 @@ use gramme_wire::peer::ReplicaStatus;
 
 use super::full_sync::CompletedSync;
 
-/// Maximum number of partitions that other nodes may hand over at the same time.
+/// The maximum number of drain requests that this node accepts concurrently.
 const MAX_CONCURRENT_DRAINS: usize = 4_096;
-/// Interval of exchanges with peers that still have data to take over, in microseconds.
+/// The interval between exchanges with peers that still have data to transfer, in microseconds.
 const POLL_INTERVAL_US: u64 = 500_000;
-/// Lifetime of a request to take over a partition, in microseconds. The sender repeats it every few seconds while it has the
-/// partition. Also how long a source may fail to read its rows.
+/// The lifetime of a drain request, in microseconds.
+///
+/// The sender repeats the request every few seconds while it has the partition. This is also how long a
+/// transfer source may keep failing to read its rows.
 const DRAIN_TTL_US: u64 = 30_000_000;
 
-/// A request to take over a partition.
+/// A peer's pending request to drain its replica of a partition to this node.
 #[derive(Clone, Copy, Debug)]
 struct PendingDrain {
-    /// The number of the latest request.
+    /// The ID of the latest request.
     id: RequestId,
-    /// When the first request came. A copy that began earlier does not count.
+    /// The arrival time of the first request. A full sync that started earlier does not complete the drain.
     since: Instant,
-    /// When the latest request came. A node that has dropped the partition asks no more.
+    /// The arrival time of the latest request. A node stops sending requests once it has dropped the
+    /// partition.
     last_request_at: Instant,
 }
 
@@ -44,7 +49,7 @@ impl PendingDrain {
 pub(super) struct PartitionTransfers {
     inbound: InboundTransfers,
     drains: BTreeMap<(NodeId, PartitionId), PendingDrain>,
-    /// Nodes that could not read all of a partition, and since when.
+    /// The time of the first read error for each node that could not read all of a partition.
     read_errors: BTreeMap<(NodeId, PartitionId), Instant>,
     poll_due: Instant,
 }
@@ -55,7 +60,7 @@ impl PartitionTransfers {
         self.read_errors.retain(|(from, _), _| *from != peer);
     }
 
-    /// Another node asks this one to take over its copy of a partition.
+    /// Registers a peer's request to drain its replica of `partition` to this node.
     pub(super) fn on_drain(
         &mut self,
         now: Instant,
@@ -76,14 +81,14 @@ impl PartitionTransfers {
         Ok(())
     }
 
-    /// Whether it is time to look again for nodes to take data from.
+    /// Returns `true` if transfers are pending and it is time to poll their sources again.
     pub(super) fn poll_due(&mut self, now: Instant) -> bool {
         let is_due = now >= self.poll_due && !(self.inbound.is_empty() && self.drains.is_empty());
         self.poll_due = if is_due { now + POLL_INTERVAL_US } else { self.poll_due };
         is_due
     }
 
-    /// Applies a layout that changes the owners of these partitions.
+    /// Applies a new layout that changes the owners of the partitions in `changed`.
     pub(super) fn on_layout(&mut self, local_id: NodeId, layout: &Layout, changed: &[PartitionId]) {
         self.inbound.on_layout(local_id, layout);
         self.drains.retain(|(_, partition), _| !changed.contains(partition));
@@ -91,7 +96,8 @@ impl PartitionTransfers {
         self.poll_due = Instant::default();
     }
 
-    /// The partitions that this node has taken over completely. `fenced` is the layout on its disk.
+    /// Returns the partitions whose transfer to this node is complete. `fenced` is the ID of this node's
+    /// durable layout.
     pub(super) fn completed(&self, local: &ShardContext<'_>, fenced: LayoutId) -> Vec<PartitionId> {
         self.inbound.completed(fenced, |node, partition| self.is_available(local, node, partition))
     }
@@ -100,8 +106,10 @@ impl PartitionTransfers {
         self.read_errors.entry((peer, partition)).or_insert(now);
     }
 
-    /// Whether a node can supply its whole copy of a partition. After a read error the node is asked again, and given up
-    /// only if it still cannot read everything after a while.
+    /// Returns `true` if `node` can supply its complete replica of `partition`.
+    ///
+    /// After a read error the node is retried, and is abandoned only if the errors persist for
+    /// `DRAIN_TTL_US`.
     fn is_available(&self, local: &ShardContext<'_>, node: NodeId, partition: PartitionId) -> bool {
         let now = local.cx.now.monotonic;
         let is_abandoned =
@@ -109,8 +117,9 @@ impl PartitionTransfers {
         local.cluster.peers.is_eligible_for(node, partition, now) && !is_abandoned
     }
 
-    /// Whether a partition may be taken from a node first. One that cannot read everything is used only if there is no
-    /// other.
+    /// Returns `true` if `node` may be the initial source for a transfer of `partition`.
+    ///
+    /// A node with persistent read errors is used only if there is no other source.
     fn is_source(&self, local: &ShardContext<'_>, node: NodeId, partition: PartitionId) -> bool {
         let is_other = |other: NodeId| other != node && self.is_available(local, other, partition);
         let is_last = || !local.cluster.map.read_owners(partition).any(is_other);
@@ -123,7 +132,7 @@ impl PartitionTransfers {
         self.drains.clear();
     }
 
-    /// The partitions to take over from a peer.
+    /// Returns the partitions that are waiting to be transferred or drained from `peer`.
     pub(super) fn pending_from<'a>(
         &'a self,
         local: &'a ShardContext<'_>,
@@ -139,7 +148,7 @@ impl PartitionTransfers {
         inbound.into_iter().filter(move |_| !is_paused).chain(drains)
     }
 
-    /// Whether a differing partition is to be compared with a peer that it is not pulled from.
+    /// Returns `true` if a differing partition should be compared with `peer` outside a full sync.
     pub(super) fn is_compared(&self, local: &ShardContext<'_>, peer: NodeId, partition: PartitionId) -> bool {
         let layout = local.cluster.map.layout();
         match is_new_owner(layout, partition, local.cx.local_id()) {
@@ -148,7 +157,8 @@ impl PartitionTransfers {
         }
     }
 
-    /// Records complete pulls of partitions.
+    /// Records completed full syncs, and acknowledges the drain requests that they satisfy once the data is
+    /// durable.
     pub(super) fn on_full_sync(&mut self, local: &mut ShardContext<'_>, completed: &[CompletedSync]) {
         for &CompletedSync { partition, peer, started_at, is_eligible, fenced } in completed {
             self.read_errors.remove(&(peer, partition));
@@ -165,7 +175,7 @@ impl PartitionTransfers {
     }
 }
 
-/// Whether a partition moves to a node that had nothing of it before.
+/// Returns `true` if `partition` is still being copied to `node`, which was not an owner before.
 pub(super) fn is_new_owner(layout: &Layout, partition: PartitionId, node: NodeId) -> bool {
     match layout.assignment(partition) {
         Some(Assignment::WriteBothReadOld { from, to }) => to.contains(&node) && !from.contains(&node),

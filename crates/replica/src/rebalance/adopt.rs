@@ -1,8 +1,9 @@
-//! Adopting a later layout.
+//! Adopts a newer cluster layout.
 //!
-//! The layout is committed before any write of the new epoch is staged. So a node that has such a write on its disk has the
-//! layout there, too. Requests under way are restarted, and count from zero, if the owners of their partitions have changed.
-//! Requests that arrived before the layout have waited here (`deferred.rs`), and are handled now.
+//! The layout is committed before any write of the new partition epoch is staged, so a node that has such a
+//! write on disk also has the layout on disk. In-flight requests restart their quorums if their partition's
+//! owners have changed. Requests that arrived before the layout were deferred (`deferred.rs`) and are handled
+//! now.
 
 use gramme_base::planted;
 use gramme_cluster::LAYOUT;
@@ -14,7 +15,9 @@ use crate::global::GlobalStep;
 use crate::shard::Shard;
 
 impl GlobalStep<'_> {
-    /// Applies the steps to a later layout. If another node has sent them, the result must match its digest.
+    /// Applies layout deltas and adopts the resulting layout.
+    ///
+    /// If the deltas came from a peer, `source` holds the peer and the digest that the result must match.
     pub(crate) fn apply_deltas(&mut self, deltas: Vec<LayoutDelta>, source: Option<(NodeId, u64)>) {
         let ours = self.cluster.map.layout();
         let missed: Vec<LayoutDelta> =
@@ -39,8 +42,10 @@ impl GlobalStep<'_> {
         }
     }
 
-    /// Compares another node's layout with ours. If neither can follow from the other, the cluster has two histories: each part
-    /// has removed the other's nodes, and has taken writes that the other lacks. Returns whether that was known.
+    /// Reports a split brain if neither the peer's layout nor the local layout can follow from the other.
+    ///
+    /// In a split brain, each side has removed the other's nodes and accepted writes that the other lacks.
+    /// Returns `true` if there is a split brain and it was already known for this peer.
     pub(crate) fn check_split_brain(&mut self, from: NodeId, theirs: &Layout) -> bool {
         let ours = self.cluster.map.layout();
         let is_same_history =
@@ -52,7 +57,7 @@ impl GlobalStep<'_> {
         is_split_brain && !self.cluster.peers.mark_split_brain(from)
     }
 
-    /// Takes a layout, if it is later than ours.
+    /// Adopts `layout` if it is newer than the current layout and can follow from it.
     pub(crate) fn adopt_layout(&mut self, layout: Layout) {
         let before = self.cluster.map.layout();
         if layout.id() <= before.id() {
@@ -61,11 +66,11 @@ impl GlobalStep<'_> {
         if !can_follow(before, &layout) && !planted!(TakeAnyLayout) {
             return;
         }
-        // A layout with fewer partitions was forced by members that had missed a split. A node that has split cannot go back:
-        // it must join again.
+        // A layout with fewer partitions was forced by members that missed a split. A node cannot undo a
+        // split, so it must rejoin.
         let has_fewer = layout.depth() < before.depth();
         if layout.is_removed(self.shard.cx.local_id()) || has_fewer {
-            // A leaving member has handed everything over.
+            // A leaving member has already transferred all of its data.
             let is_force_removed = has_fewer || !self.cluster.map.is_leaving(self.shard.cx.local_id());
             return self.shard.cx.out.push(Effect::Removed { is_force_removed });
         }
@@ -94,12 +99,13 @@ impl GlobalStep<'_> {
         }
         self.for_each_shard(|cluster, shard| shard.on_layout(cluster, &changed, has_removed_node));
         self.transfers.on_layout(&mut self.shard.cx);
-        // Only now, when requests no longer count on them.
+        // Disconnect removed nodes only now that no request depends on them.
         removed.into_iter().for_each(|peer| self.on_peer_down(peer));
         self.for_each_shard(|cluster, shard| shard.process_deferred(cluster));
     }
 
-    /// Passes the new layout to the clock, the members and the map. Returns the removed nodes that are still connected.
+    /// Applies a new layout to the clock monitor, member list and partition map. Returns the removed nodes
+    /// that are still connected.
     fn update_cluster_state(&mut self, layout: Layout) -> Vec<NodeId> {
         let Self { cluster, shard: Shard { cx, .. }, .. } = self;
         cluster.clock.retain(|peer| !layout.is_removed(peer), layout.members().len() == 1);
@@ -111,8 +117,10 @@ impl GlobalStep<'_> {
     }
 }
 
-/// Whether a later layout can follow from this one. If not, it belongs to another cluster, or to another history of this one.
-/// Members leave only by being removed, removed nodes stay removed, and only a forced layout can undo a split.
+/// Returns `true` if `layout` can be a successor of `before`.
+///
+/// If not, it belongs to another cluster or to the other side of a split brain. Members leave only by being
+/// removed, removed nodes stay removed, and only a forced layout can undo a partition split.
 fn can_follow(before: &Layout, layout: &Layout) -> bool {
     let initial_depth = |layout: &Layout| layout.depth() - layout.splits();
     before.members().iter().all(|member| layout.is_member(member.id) || layout.is_removed(member.id))

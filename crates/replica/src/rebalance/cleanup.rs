@@ -1,5 +1,7 @@
-//! Hands over the partitions that this node no longer owns (`docs/rebalancing.md`): asks the owners to take them over, and drops
-//! those that enough owners have. Also tells other nodes how far this one is with the partitions that move.
+//! Drains and deletes the partitions that this node no longer owns (`docs/rebalancing.md`).
+//!
+//! The node requests that the owners sync each such partition from it, and deletes the partition once enough
+//! owners have confirmed. This module also reports a shard's transfer progress.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,31 +17,34 @@ use gramme_step::{Instant, LoadFailed, RequestId, ScanPage};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{Drain, DrainReply, Health, Priority, Progress};
 
-/// Time to live of these messages, in microseconds.
+/// The time to live of drain requests, in microseconds.
 const MESSAGE_TTL_US: u64 = 5_000_000;
-/// How long after a failure an owner is asked again, in microseconds.
+/// The delay before a failed drain request is retried, in microseconds.
 const RETRY_INTERVAL_US: u64 = 2_000_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct PartitionCleanup {
     outbound: OutboundTransfers,
-    /// Open requests to take over a partition: its id, the asked owner, and the epoch.
+    /// The in-flight drain requests, each with its partition, target owner and partition epoch.
     pending: BTreeMap<RequestId, (PartitionId, NodeId, LayoutId)>,
-    /// The partition whose rows are being dropped.
+    /// The pass that is currently deleting a partition's rows.
     delete_pass: Option<DeletePass>,
 }
 
-/// A pass over the rows of a partition, which drops them. A partition is empty after a pass that has found none.
+/// One scan that deletes the rows of a partition. The partition is known to be empty after a pass that finds
+/// no rows.
 #[derive(Debug)]
 struct DeletePass {
     partition: PartitionId,
     found_rows: bool,
-    /// Where it goes on when there is room for more batches.
+    /// The key after which the scan resumes once there is capacity for more batches.
     resume_after: Option<HashedKey>,
 }
 
 impl PartitionCleanup {
-    /// The layout in force is on the disk. From now on, nothing is added to partitions that this node no longer owns.
+    /// Starts tracking former partitions for draining once the current layout is durable.
+    ///
+    /// From then on, nothing is written to the partitions that this node no longer owns.
     pub(crate) fn on_fenced(&mut self, local: &mut ShardContext<'_>) {
         if local.cluster.layouts.fenced() == local.cluster.map.layout().id() {
             self.outbound.on_layout(local.cluster.map.layout(), local.store.former_partitions());
@@ -50,13 +55,13 @@ impl PartitionCleanup {
         }
     }
 
-    /// Looks for something to hand over, and for something to drop.
+    /// Sends the drain requests that are due, and continues deleting drained partitions.
     pub(crate) fn on_timer(&mut self, local: &mut ShardContext<'_>) {
         self.request_drains(local);
         self.drop_next(local);
     }
 
-    /// Asks owners to take over the partitions that are left here.
+    /// Requests that the current owners drain this node's former partitions.
     fn request_drains(&mut self, local: &mut ShardContext<'_>) {
         let now = local.cx.now.monotonic;
         let Self { outbound, pending, .. } = self;
@@ -95,14 +100,14 @@ impl PartitionCleanup {
         }
     }
 
-    /// A request has certainly not been done.
+    /// Schedules a retry of a drain request that was definitely not executed.
     pub(crate) fn on_failed(&mut self, now: Instant, id: RequestId) {
         if let Some((partition, owner, _)) = self.pending.remove(&id) {
             self.outbound.on_failed(partition, owner, (now + RETRY_INTERVAL_US).0);
         }
     }
 
-    /// Begins a pass over a partition to drop, or goes on with it, if there is room.
+    /// Starts or resumes deleting a drained partition, if there is write capacity.
     fn drop_next(&mut self, local: &mut ShardContext<'_>) {
         let ShardContext { cx, store, .. } = local;
         if store.is_full(cx, Priority::Background) {
@@ -122,14 +127,14 @@ impl PartitionCleanup {
         }
     }
 
-    /// Rows of a partition that is being dropped were read.
+    /// Deletes a page of rows from a partition that is being dropped.
     pub(crate) fn on_page(
         &mut self,
         local: &mut ShardContext<'_>,
         partition: PartitionId,
         result: Result<ScanPage, LoadFailed>,
     ) {
-        // After a split, a page may be of a partition that is no more.
+        // After a split, a page may belong to a partition that no longer exists.
         let Some(mut pass) = self.delete_pass.take_if(|pass| pass.partition == partition) else { return };
         let ShardContext { cx, cluster, store } = local;
         // If the read failed, the next pass repeats it.
@@ -138,7 +143,7 @@ impl PartitionCleanup {
         for (hashed_key, _) in &page.rows {
             store.drop_row(cx, hashed_key);
         }
-        // A page may be empty and not the last: its rows may have been removed since.
+        // An empty page is not necessarily the last one: its rows may have been deleted since.
         let is_last = page.next.is_none() || planted!(StopAtGap) && page.rows.is_empty();
         if !is_last {
             self.delete_pass = Some(DeletePass { resume_after: page.next, ..pass });
@@ -151,7 +156,7 @@ impl PartitionCleanup {
     }
 }
 
-/// A lane's progress with the partitions that move.
+/// Returns a shard's partition transfer progress and health.
 pub(crate) fn progress(local: &ShardContext<'_>, anti_entropy: &AntiEntropy) -> Progress {
     let ShardContext { cluster, store, .. } = local;
     let fenced = cluster.layouts.fenced();

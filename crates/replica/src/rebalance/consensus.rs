@@ -1,10 +1,14 @@
-//! Deciding on the next layout: a majority of the present one's members decides, by single-decree Paxos (`gramme-paxos`).
+//! Layout consensus: a majority of the current members decides the next layout using single-decree Paxos
+//! (`gramme-paxos`).
 //!
-//! Two administrators may compete, or a commit and a cancel, or the two halves of a partitioned network. Other data can be
-//! merged, but two layouts cannot. So each version of the layout is one decision, and the members of the previous layout vote.
-//! A node stores its vote before it sends it. A node that has lost data may have lost a vote. It takes no part until the other
-//! members have reported that its lost vote cannot matter (`heartbeat.rs`). After a start, a node takes no part until other members
-//! have confirmed that its directory is not outdated.
+//! Proposals can compete: two operators, a commit and a cancel, or the two sides of a network partition.
+//! Other data can be merged, but two layouts cannot. Each layout version is therefore one Paxos decision, in
+//! which the members of the previous layout vote.
+//!
+//! A node persists its vote before sending it. A node that has lost data may have lost a vote, so it does not
+//! participate until the other members have reported that the lost vote cannot matter (`heartbeat.rs`). After
+//! a restart, a node does not participate until other members have confirmed that its data directory was not
+//! rolled back.
 
 use std::collections::VecDeque;
 
@@ -20,55 +24,56 @@ use gramme_wire::peer::PaxosMessage;
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt, SeedableRng};
 
-/// This node's vote, with the layout that it is about.
+/// The on-disk record kind for this node's Paxos acceptor state and the layout ID that it applies to.
 const ACCEPTOR_STATE: RecordKind<(LayoutId, AcceptorState)> = RecordKind::new("vote", 1);
-/// Time until an attempt is repeated, and time to live of its messages, in microseconds.
+/// The retry interval of a Paxos proposal and the time to live of its messages, in microseconds.
 const PROPOSAL_TIMEOUT_US: u64 = 1_000_000;
-/// How many effects may wait for a vote to be stored. Beyond that, messages are dropped.
+/// The maximum number of effects waiting for a vote to become durable. Beyond this, incoming messages are
+/// dropped.
 const MAX_PENDING_EFFECTS: usize = 1_024;
 
 #[derive(Debug, Default)]
 pub(crate) struct LayoutConsensus {
     paxos: Option<Paxos<ChaCha8Rng>>,
-    /// The last vote, and the layout that it is about.
+    /// The latest Paxos acceptor state and the ID of the layout that it applies to.
     acceptor_state: Option<(LayoutId, AcceptorState)>,
-    /// Effects that wait until the last vote is stored.
+    /// The effects that are waiting for the latest vote to become durable.
     pending_effects: VecDeque<Effect>,
     is_storing: bool,
     timer: Option<Instant>,
 }
 
 impl LayoutConsensus {
-    /// Continues with the vote of the last start.
+    /// Loads the Paxos acceptor state that the previous run stored.
     pub(crate) fn new(meta: &MetaRecords) -> Result<Self, DecodeError> {
         Ok(Self { acceptor_state: ACCEPTOR_STATE.find(meta)?, ..Self::default() })
     }
 
-    /// Another layout is in force, so the decision under way is over.
+    /// Ends the current Paxos decision because a new layout has been adopted.
     pub(crate) fn on_layout(&mut self) {
         (self.paxos, self.timer) = (None, None);
-        // A vote that is being stored belongs to that decision. It still reports when it is stored.
+        // A vote that is still being stored belongs to the old decision. Its completion is still delivered.
         self.pending_effects.clear();
     }
 
-    /// Proposes a step. Another one may be decided.
+    /// Proposes a layout delta. A competing delta may be decided instead.
     pub(crate) fn propose(&mut self, local: &mut ShardContext<'_>, delta: &LayoutDelta) {
         if local.cluster.map.layout().apply(delta).is_ok() {
             self.handle(local, Input::Propose(delta.to_bytes()));
         }
     }
 
-    /// Stops proposing a step. Returns whether it is certain that this step will not be decided.
+    /// Stops proposing a layout delta. Returns `true` if the delta definitely will not be decided.
     pub(crate) fn withdraw(&mut self, delta: &LayoutDelta) -> bool {
         planted!(AbortLocally) || self.paxos.as_mut().is_some_and(|paxos| paxos.withdraw(&delta.to_bytes()))
     }
 
-    /// Whether this node has taken part in the decision on the layout after this one.
+    /// Returns `true` if this node has taken part in deciding the successor of `layout`.
     pub(crate) fn has_voted(&self, layout: &Layout) -> bool {
         self.acceptor_state.as_ref().is_some_and(|(layout_id, _)| *layout_id == layout.id().next())
     }
 
-    /// Whether a proposal of this node is under way.
+    /// Returns `true` if this node has a layout proposal in progress.
     pub(crate) const fn is_proposing(&self) -> bool {
         self.timer.is_some()
     }
@@ -93,7 +98,7 @@ impl LayoutConsensus {
         self.handle(local, Input::Timer);
     }
 
-    /// The last vote is on the disk, so the effects that follow from it may go out.
+    /// Performs the effects that were waiting for the latest vote to become durable.
     pub(crate) fn on_stored(&mut self, local: &mut ShardContext<'_>) {
         self.is_storing = false;
         self.drive(local);
@@ -103,7 +108,7 @@ impl LayoutConsensus {
         if local.can_vote() {
             self.step_paxos(local, input);
         } else {
-            // The proposal is dropped. Otherwise its timer would fire for ever.
+            // Drop the proposal, or its timer would fire indefinitely.
             self.paxos = None;
         }
         self.drive(local);
@@ -125,7 +130,7 @@ impl LayoutConsensus {
             Paxos::new(config, acceptor_state.unwrap_or_default(), rng, now)
         });
         if self.pending_effects.len() >= MAX_PENDING_EFFECTS && matches!(input, Input::Message { .. }) {
-            // Dropped before it is processed, because a vote that was given must be stored.
+            // Drop the message before processing it, because a vote must be stored once it is cast.
             return;
         }
         let mut effects = Vec::new();
@@ -133,7 +138,7 @@ impl LayoutConsensus {
         self.pending_effects.extend(effects);
     }
 
-    /// Performs effects, up to the next vote that must be stored first.
+    /// Performs pending Paxos effects until one requires a vote to be stored first.
     fn drive(&mut self, local: &mut ShardContext<'_>) {
         if !local.can_vote() {
             self.pending_effects.clear();
@@ -174,13 +179,15 @@ impl LayoutConsensus {
     }
 }
 
-/// The layout that is to be decided next.
+/// Returns the ID of the next layout to be decided.
 fn next_layout_id(local: &ShardContext<'_>) -> LayoutId {
     local.cluster.map.layout().id().next()
 }
 
-/// The decided step. If it does not apply to the layout, only the version changes, on every node alike. Such a step is never
-/// proposed, but if one was decided it must not block all later decisions.
+/// Decodes a decided Paxos value into a layout delta.
+///
+/// If the value does not apply to `layout`, every node uses an empty delta, which changes only the version.
+/// Such a value is never proposed, but if one were decided it must not block all later decisions.
 fn decided_delta(layout: &Layout, value: Bytes) -> LayoutDelta {
     let delta = LayoutDelta::decode_exact(value).ok().filter(|delta| layout.apply(delta).is_ok());
     delta.unwrap_or_else(|| layout.empty_delta())

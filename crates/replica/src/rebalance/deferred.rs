@@ -1,7 +1,7 @@
-//! Requests whose senders have a later layout than this node.
+//! Defers requests from peers that have a newer layout than this node.
 //!
-//! Nodes adopt a layout at different times. Refusing requests of a later layout would fail some at each change. So they wait
-//! for a moment, while this node asks for that layout.
+//! Nodes adopt a layout at different times, so rejecting such requests would cause failures at every layout
+//! change. Instead, they wait briefly while this node fetches the layout.
 
 use std::collections::VecDeque;
 
@@ -10,15 +10,15 @@ use gramme_step::{Instant, RequestId, StepContext};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::Priority;
 
-/// How many requests may wait in all lanes, with how many bytes, and for how many microseconds. Beyond that they are dropped, as if lost
-/// on the way.
+/// The maximum number of deferred requests across all shards. Requests that exceed the count, size or time
+/// limit are dropped, as if lost in the network.
 const MAX_REQUESTS: usize = 4_096;
 const MAX_BYTES: usize = 64 << 20;
 const DEFER_TIMEOUT_US: u64 = 5_000_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct DeferredRequests {
-    /// Each with its expiry. The first one expires first.
+    /// The deferred requests with their expiry times, earliest first.
     waiting: VecDeque<(Instant, NodeId, RequestId, PeerMessage)>,
     bytes: usize,
 }
@@ -29,7 +29,7 @@ impl DeferredRequests {
         while let Some((.., message)) = self.waiting.pop_front_if(|(expires_at, ..)| *expires_at <= now) {
             self.bytes -= size(&message);
         }
-        // Background work may use half, so that hints do not crowd out clients' requests.
+        // Background work may use only half of the limit, so that hints do not crowd out client requests.
         let is_background = message.priority() == Priority::Background;
         let divisor = if is_background { 2 } else { 1 } << cx.shard_range.depth;
         if self.waiting.is_empty()
@@ -41,13 +41,13 @@ impl DeferredRequests {
         }
     }
 
-    /// Takes all requests that have waited, with their senders and numbers.
+    /// Removes and returns all deferred requests, with their senders and request IDs.
     pub(crate) fn take_all(&mut self) -> impl Iterator<Item = (NodeId, RequestId, PeerMessage)> + use<> {
         std::mem::take(self).waiting.into_iter().map(|(_, from, id, message)| (from, id, message))
     }
 }
 
-/// About how many bytes a request holds.
+/// Returns the approximate size of a request, in bytes.
 fn size(message: &PeerMessage) -> usize {
     match message {
         PeerMessage::Write(write) => write.object.len(),

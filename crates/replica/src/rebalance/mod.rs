@@ -1,17 +1,18 @@
-//! Partitions that change their owners (`docs/rebalancing.md`).
+//! Rebalancing: layout changes and the transfer of partitions between owners (`docs/rebalancing.md`).
 //!
-//! | file | what it does |
+//! | Module | Purpose |
 //! |---|---|
-//! | `plan` | an operator stages changes, looks at their effects, and commits them |
-//! | `decide` | the members decide on the next layout |
-//! | `adopt` | adopts the next layout. `early` keeps requests that arrive before it |
-//! | `transfers` | moves partitions on, stage by stage |
-//! | `leave` | hands over and drops what this node no longer owns |
-//! | `survey` | asks all members how far they are, for clients |
-//! | `force` | going on without a majority |
+//! | `plan` | Lets an operator stage changes, review their effects and commit them |
+//! | `consensus` | Decides the next layout by a vote of the members |
+//! | `adopt` | Adopts a new layout |
+//! | `deferred` | Holds requests that arrive before their layout |
+//! | `transfers` | Advances partitions through the transfer stages |
+//! | `cleanup` | Drains and deletes the partitions that this node no longer owns |
+//! | `status_poll` | Polls all members for their progress on behalf of clients |
+//! | `unsafe_recovery` | Forces a layout without a majority |
 //!
-//! Anti-entropy copies the partitions that move (`repair/src/antientropy/transfer.rs`). The shard takes, splits and drops partitions
-//! (`shard/src/store/ownership.rs`).
+//! Anti-entropy copies the data of moving partitions (`repair/src/antientropy/transfer.rs`). The shard store
+//! adds, splits and drops partitions (`shard/src/store/ownership.rs`).
 
 pub(crate) mod adopt;
 pub(crate) mod cleanup;

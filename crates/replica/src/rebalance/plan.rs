@@ -1,12 +1,14 @@
-//! Changes of members and owners: an operator stages changes, reviews their effects, and commits them together.
+//! Plans for membership and ownership changes: an operator stages changes, reviews their effects, and commits
+//! them together.
 //!
-//! A plan is made for the layout in force, and committed while nothing moves. The node where it was staged keeps it in memory,
-//! and drops it if another layout is decided meanwhile, so that only reviewed effects are committed. A commit is one decision
-//! of the members. After that partitions move without further commands. Cancelling returns the partitions that have not
-//! arrived.
+//! A plan applies to the current layout and is committed while no partitions are moving. The node on which it
+//! was staged keeps it in memory and discards it if another layout is decided first, so that only reviewed
+//! effects are committed. A commit is one Paxos decision. After that, partitions move without further
+//! commands. Canceling returns the partitions that have not arrived yet to their old owners.
 //!
-//! A response must stay true. If too few members answer a commit, it is withdrawn, unless some may have accepted it already.
-//! Then it stays open until a decision is made. Aborting has an empty step decided in its place.
+//! A response to the operator must remain true. If too few members respond to a commit, it is withdrawn,
+//! unless some may already have accepted it. In that case it stays open until a decision is made. Discarding
+//! such a plan proposes an empty delta in its place.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,27 +24,27 @@ use gramme_step::{ClientRequestId, Instant, StepContext, Timer};
 
 use crate::rebalance::consensus::LayoutConsensus;
 
-/// How long a decision may take, in milliseconds.
+/// The timeout for deciding a committed plan, in milliseconds.
 const COMMIT_TIMEOUT_MS: u32 = 10_000;
-/// How often a step is proposed again, in microseconds.
+/// The interval at which a pending layout delta is proposed again, in microseconds.
 const PROPOSE_INTERVAL_US: u64 = 250_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct PlanManager {
     staged: Option<StagedPlan>,
     pending: Option<PendingCommit>,
-    /// A step that was committed here, with an unknown outcome so far.
+    /// A layout delta that was committed on this node and whose outcome is still unknown.
     undecided: Option<LayoutDelta>,
 }
 
-/// Changes and their effects, as the operator has reviewed them.
+/// Staged changes and their effects, as shown to the operator for review.
 #[derive(Clone, Debug)]
 struct StagedPlan {
     delta: LayoutDelta,
     view: PlanView,
 }
 
-/// A step that a client waits for.
+/// A committed plan whose decision a client is waiting for.
 #[derive(Debug)]
 struct PendingCommit {
     request_id: ClientRequestId,
@@ -51,7 +53,7 @@ struct PendingCommit {
 }
 
 impl PlanManager {
-    /// Runs an operator's command. Returns a step to be decided, if there is one.
+    /// Runs an operator's plan command. Returns the layout delta to propose, if there is one.
     pub(crate) fn on_command(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -69,7 +71,7 @@ impl PlanManager {
             }
             PlanCommand::Commit => return self.commit(local, request_id, Self::prepare_commit),
             PlanCommand::Cancel => return self.commit(local, request_id, |_, local| prepare_cancel(local)),
-            // Needs the whole node.
+            // Handled by the global step.
             PlanCommand::UnsafeRecover(_) => return None,
         };
         local.cx.reply(request_id, Response::Plan(result));
@@ -87,7 +89,7 @@ impl PlanManager {
             return Err(PlanError::TooMany);
         }
         check_split(local, &all)?;
-        // If the new changes are impossible, what was staged stays as it was.
+        // If the new changes are invalid, the staged plan stays unchanged.
         let staged = staged(local, all)?;
         let view = staged.view.clone();
         self.staged = (!view.changes.is_empty()).then_some(staged);
@@ -97,7 +99,8 @@ impl PlanManager {
     fn staged(&mut self, local: &ShardContext<'_>) -> Result<&StagedPlan, PlanError> {
         let layout_id = local.cluster.map.layout().id();
         if let Some(StagedPlan { view, .. }) = self.staged.take_if(|staged| staged.view.layout != layout_id) {
-            // While partitions arrive, the layout changes all the time.
+            // The layout changes constantly during transfers, so a plan that only force-removes nodes is
+            // recomputed.
             if !only_force_removes(&view.changes) {
                 return Err(PlanError::StalePlan);
             }
@@ -117,7 +120,7 @@ impl PlanManager {
         if transferring > 0 && !only_force_removes(changes) {
             return Err(PlanError::TransfersInProgress { transferring });
         }
-        // If old owners are away, all other nodes may be owners, old or new, and no fallback is left.
+        // If old owners are down, all remaining nodes may be old or new owners, which leaves no fallback.
         let is_unreachable = |node: &&PlanNode| {
             let state = local.cluster.peers.state(node.id);
             node.id != local.cx.local_id()
@@ -129,7 +132,7 @@ impl PlanManager {
         }
     }
 
-    /// A step that changes nothing. Once it is decided, the open one cannot be.
+    /// Prepares an empty layout delta. Once it is decided, the undecided delta can no longer be.
     fn prepare_noop(&mut self, local: &ShardContext<'_>) -> Result<StagedPlan, PlanError> {
         let view = self.staged(local).map_or_else(|_| current_view(local), |staged| staged.view.clone());
         Ok(StagedPlan { delta: local.cluster.map.layout().empty_delta(), view })
@@ -160,8 +163,10 @@ impl PlanManager {
         Some(delta)
     }
 
-    /// Returns the pending step to be proposed again, since another proposal may have blocked it. After the timeout it is given
-    /// up, so that it is not carried out after the operator was told of a failure.
+    /// Returns the pending layout delta to propose again, because a competing proposal may have blocked it.
+    ///
+    /// After the timeout the delta is withdrawn, so that it does not take effect after a failure was reported
+    /// to the operator.
     pub(crate) fn on_timer(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -169,7 +174,8 @@ impl PlanManager {
     ) -> Option<LayoutDelta> {
         let PendingCommit { staged: StagedPlan { delta, view }, deadline, .. } = self.pending.as_ref()?;
         let (delta, now) = (delta.clone(), local.cx.now.monotonic);
-        // A node that is to be forgotten may have answered meanwhile: perhaps it was this one that was cut off.
+        // A node that is being force-removed may have responded since. It may have been this node that was
+        // isolated.
         let invalid = view.changes.iter().find_map(|change| validate_change(local, change));
         if now < *deadline && invalid.is_none() {
             local.cx.timers.set(now + PROPOSE_INTERVAL_US, Timer::Plan);
@@ -187,7 +193,7 @@ impl PlanManager {
         None
     }
 
-    /// A layout is in force. If a client waits for a step, that is now decided or outdated.
+    /// Completes the pending commit if a newly adopted layout has decided it or made it stale.
     pub(crate) fn on_layout(&mut self, cx: &mut StepContext, before: &Layout, layout: &Layout) {
         let is_made_by = |delta: &LayoutDelta| before.apply(delta).is_ok_and(|next| next == *layout);
         let undecided = self.undecided.take_if(|delta| layout.id() >= delta.layout_id);
@@ -200,7 +206,7 @@ impl PlanManager {
             _ if is_ours => Ok(staged.view.clone()),
             Some(undecided) if is_made_by(&undecided) => Err(PlanError::Committed),
             _ if layout.id() == staged.delta.layout_id => Err(PlanError::StalePlan),
-            // This node missed the layout that the step would have made.
+            // This node skipped the layout version that the delta would have produced.
             _ => Err(PlanError::LayoutChanged),
         };
         if is_ours {
@@ -216,7 +222,7 @@ impl PlanManager {
     }
 }
 
-/// The error for a change that names an unknown node, or gives up a node that may still be healthy.
+/// Returns an error if `change` names an unknown node or force-removes a node that may still be healthy.
 fn validate_change(local: &ShardContext<'_>, change: &PlanChange) -> Option<PlanError> {
     let ShardContext { cx, cluster, .. } = local;
     let layout = cluster.map.layout();
@@ -226,7 +232,7 @@ fn validate_change(local: &ShardContext<'_>, change: &PlanChange) -> Option<Plan
                 layout.is_member(*new) || layout.is_removed(*new) || cluster.members.has_joined(*new);
             (!is_known).then_some(PlanError::NotJoined(*new))
         }
-        // It may have joined and never become a member.
+        // The node may have joined without ever becoming a member.
         PlanChange::ForceRemove(removed)
             if !layout.is_member(*removed) && !cluster.members.has_joined(*removed) =>
         {
@@ -241,14 +247,18 @@ fn validate_change(local: &ShardContext<'_>, change: &PlanChange) -> Option<Plan
     }
 }
 
-/// Whether all changes only forget nodes or revoke clients. Such a plan need not wait for moving partitions. Other nodes take
-/// the forgotten nodes' seats once nothing moves.
+/// Returns `true` if all `changes` force-remove nodes or revoke clients.
+///
+/// Such a plan does not wait for transfers. Other nodes take over the removed nodes' replicas once no
+/// partitions are moving.
 fn only_force_removes(changes: &[PlanChange]) -> bool {
     changes.iter().all(|change| matches!(change, PlanChange::ForceRemove(_) | PlanChange::Revoke(_)))
 }
 
-/// The step that replaces owners that are gone for good. `None` while partitions move, or while a member does not answer, since
-/// that one may be gone as well.
+/// Returns the layout delta that replaces force-removed owners.
+///
+/// Returns `None` while partitions are moving, or while any member is unresponsive, because that member may
+/// be lost too.
 pub(super) fn replace_lost_owners(local: &ShardContext<'_>) -> Option<LayoutDelta> {
     let (local_id, layout) = (local.cx.local_id(), local.cluster.map.layout());
     let is_alive =
@@ -260,7 +270,7 @@ pub(super) fn replace_lost_owners(local: &ShardContext<'_>) -> Option<LayoutDelt
         return None;
     }
     let mut delta = delta_to(layout, &Target::from_changes(layout, &[]).ok()?);
-    // Other moves are left out: they may have been cancelled.
+    // Omit all other moves, because an operator may have canceled them.
     let is_removed = |node| layout.is_removed(node);
     let entry = |prefix| layout.assignment(PartitionId { prefix, depth: layout.depth() });
     let has_more = |entry: &Assignment| entry.read_set().len() > delta.replicas.into();
@@ -270,13 +280,13 @@ pub(super) fn replace_lost_owners(local: &ShardContext<'_>) -> Option<LayoutDelt
     Some(delta)
 }
 
-/// The step that returns all partitions that are still being copied to their old owners.
+/// Prepares the layout delta that returns all partitions still being copied to their old owners.
 fn prepare_cancel(local: &ShardContext<'_>) -> Result<StagedPlan, PlanError> {
     let delta = local.cluster.map.layout().cancel_transfers().ok_or(PlanError::NoTransfers)?;
     Ok(StagedPlan { delta, view: current_view(local) })
 }
 
-/// The members and the owners that changes lead to.
+/// The roster and partition ownership that result from a plan's changes.
 struct Target {
     roster: Roster,
     layout: Layout,
@@ -318,8 +328,10 @@ fn delta_to(layout: &Layout, target: &Target) -> LayoutDelta {
     }
 }
 
-/// The staged changes and the new ones. `Add` or `Weight` cancels a staged `Remove` of the same member. Such an `Add` has no
-/// other effect: zone and weight stay.
+/// Appends `new` to the staged changes.
+///
+/// An `Add` or `Weight` cancels a staged `Remove` of the same member. Such an `Add` has no other effect: the
+/// zone and weight stay the same.
 fn merge_changes(before: &[PlanChange], new: Vec<PlanChange>) -> Vec<PlanChange> {
     let mut all = before.to_vec();
     for change in new {
@@ -402,7 +414,8 @@ fn leave(roster: &mut Roster, node: NodeId) -> Result<(), PlanError> {
     Ok(())
 }
 
-/// A split must be alone in its plan, and every member must answer.
+/// Checks that a partition split is the only change in its plan, is within the depth limits, and that every
+/// member is reachable.
 fn check_split(local: &ShardContext<'_>, changes: &[PlanChange]) -> Result<(), PlanError> {
     if !changes.contains(&PlanChange::Split) {
         return Ok(());
@@ -414,13 +427,13 @@ fn check_split(local: &ShardContext<'_>, changes: &[PlanChange]) -> Result<(), P
     if layout.depth() == MAX_DEPTH || layout.splits() == MAX_SPLITS {
         return Err(PlacementError::Layout(LayoutError::Depth).into());
     }
-    // Nodes that have joined and are not members yet must answer, too.
+    // Nodes that have joined but are not members yet must also be reachable.
     let peers = &local.cluster.peers;
     let mut all = local.cluster.map.others(local.cx.local_id()).chain(peers.connected());
     all.find(|node| !peers.has_heartbeat(*node)).map_or(Ok(()), |node| Err(PlanError::NodeUnreachable(node)))
 }
 
-/// A view of the present layout.
+/// Returns a plan view of the current layout, without changes.
 pub(super) fn current_view(local: &ShardContext<'_>) -> PlanView {
     view(local, Vec::new(), &Target::unchanged(local.cluster.map.layout()))
 }
@@ -455,7 +468,7 @@ fn view(local: &ShardContext<'_>, changes: Vec<PlanChange>, target: &Target) -> 
     let reported_bytes = |other| cluster.peers.heartbeat(other).map_or(0, |heartbeat| heartbeat.bytes);
     let bytes = cluster.totals.bytes + cluster.map.others(cx.local_id()).map(reported_bytes).sum::<u64>();
     let force_removed: BTreeSet<NodeId> = changes.iter().filter_map(PlanChange::force_removed_node).collect();
-    // Copies that do not count cannot replace lost ones.
+    // Replicas that are not quorum-eligible cannot replace lost ones.
     let is_eligible = |id: NodeId| match id == cx.local_id() {
         true => cluster.totals.all_eligible,
         false => cluster.peers.is_quorum_eligible(id, cx.now.monotonic),

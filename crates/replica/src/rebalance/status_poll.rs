@@ -1,7 +1,7 @@
-//! Asks all members for their progress when a client asks for the status, or for what moves.
+//! Polls all members for their progress when a client requests the cluster or transfer status.
 //!
-//! A report counts only if it was asked for after the client's question, since it says nothing of later writes. So a client that
-//! comes during a round waits for the next one.
+//! A report is used only if it was requested after the client's request, because it does not cover later
+//! writes. A client that arrives during a poll therefore waits for the next one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,26 +12,27 @@ use gramme_step::{ClientRequestId, Instant, RequestId, Timer};
 use gramme_wire::PeerMessage;
 use gramme_wire::peer::{GetProgress, Health, Progress};
 
-/// Time to live of a request, in microseconds.
+/// The time to live of a progress request, in microseconds.
 const MESSAGE_TTL_US: u64 = 5_000_000;
-/// How long a round waits for a member, in microseconds.
+/// The time that a poll waits for a member, in microseconds.
 const POLL_TIMEOUT_US: u64 = 500_000;
-/// How long after its beginning a round can show that a node may be taken away, in microseconds.
+/// The time after a poll starts during which its reports can show that a node is safe to stop, in
+/// microseconds.
 const REPORT_TTL_US: u64 = 1_000_000;
 
-/// Whether a node keeps others' data, and its health.
+/// A member's polled status: whether it holds data for other nodes, and its health.
 type MemberReport = (bool, Health);
 
 #[derive(Debug, Default)]
 pub(crate) struct StatusPoll {
-    /// Clients that wait for this round, and for the next one.
+    /// The clients waiting for the current poll.
     clients: Vec<ClientRequestId>,
     next_clients: Vec<ClientRequestId>,
     started_at: Instant,
-    /// The open requests of this round.
+    /// The in-flight requests of the current poll.
     pending: BTreeSet<RequestId>,
     reports: BTreeMap<NodeId, MemberReport>,
-    /// When the last complete round began, and what it found.
+    /// The start time and reports of the last completed poll.
     last: (Instant, BTreeMap<NodeId, MemberReport>),
 }
 
@@ -41,7 +42,7 @@ impl StatusPoll {
         self.start(local);
     }
 
-    /// Begins a round, unless one is under way or nobody waits.
+    /// Starts a poll if clients are waiting and no poll is in progress.
     fn start(&mut self, local: &mut ShardContext<'_>) {
         if !self.clients.is_empty() || self.next_clients.is_empty() {
             return;
@@ -55,7 +56,7 @@ impl StatusPoll {
         local.cx.timers.set(self.started_at + POLL_TIMEOUT_US, Timer::ProgressTimeout);
     }
 
-    /// Returns the clients to answer, if this was the last report.
+    /// Records a member's report. Returns the clients to respond to if it was the last one.
     pub(super) fn on_progress(
         &mut self,
         local: &mut ShardContext<'_>,
@@ -70,7 +71,7 @@ impl StatusPoll {
         if self.pending.is_empty() { self.finish(local) } else { Vec::new() }
     }
 
-    /// Ends the round without the members that have not reported. Returns the clients to answer.
+    /// Ends the poll without waiting for the remaining members. Returns the clients to respond to.
     pub(super) fn finish(&mut self, local: &mut ShardContext<'_>) -> Vec<ClientRequestId> {
         let clients = std::mem::take(&mut self.clients);
         if !clients.is_empty() {
@@ -82,15 +83,16 @@ impl StatusPoll {
         clients
     }
 
-    /// Whether a member keeps others' data, and its health, if it has just reported them. It has been in its present state `since`
-    /// then.
+    /// Returns a member's report from the last poll, if it is still fresh.
+    ///
+    /// The poll must not have started before `since`, the time at which the member entered its current state.
     pub(crate) fn health(&self, node: NodeId, since: Instant, now: Instant) -> Option<&MemberReport> {
         let (started_at, reports) = &self.last;
         reports.get(&node).filter(|_| *started_at >= since && now.since(*started_at) < REPORT_TTL_US)
     }
 }
 
-/// Asks nodes for their progress.
+/// Sends a progress request to each of `nodes`, and returns the request IDs.
 pub(super) fn request_progress(
     local: &mut ShardContext<'_>,
     nodes: Vec<NodeId>,

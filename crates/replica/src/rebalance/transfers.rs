@@ -1,9 +1,11 @@
-//! Moves partitions from old owners to new ones (`docs/rebalancing.md`), except for the copying, which exchanges do, and for what
-//! happens to the old owners' copies (`cleanup.rs`).
+//! Advances partitions through the stages of a transfer from old to new owners (`docs/rebalancing.md`).
 //!
-//! While partitions move, the members take turns. Whose turn it is asks all others for their progress a few times a second, and
-//! proposes the next step. After each decision the turn begins with the lowest id. After [`TURN_DURATION_US`] it passes to the next member,
-//! since one that cannot reach the others cannot propose anything. If two members think that it is their turn, the vote decides.
+//! Anti-entropy exchanges copy the data, and `cleanup.rs` drains and deletes the old owners' replicas.
+//!
+//! While partitions move, the members take turns as proposer. The proposer polls all other members for their
+//! progress a few times per second and proposes the next layout delta. After each decision, the turn starts
+//! at the lowest node ID. After [`TURN_DURATION_US`] it passes to the next member, because an isolated member
+//! cannot propose anything. If two members both act as proposer, Paxos decides between them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,24 +22,25 @@ use crate::global::GlobalStep;
 use crate::rebalance::plan;
 use crate::rebalance::status_poll::{StatusPoll, request_progress};
 
-/// Interval between two rounds of this work, in microseconds.
+/// The interval between polls of transfer progress, in microseconds.
 const POLL_INTERVAL_US: u64 = 250_000;
-/// How long a member's turn lasts, in microseconds.
+/// The duration of a member's turn as proposer, in microseconds.
 const TURN_DURATION_US: u64 = 2_000_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct Transfers {
     tracker: TransferTracker,
     pub(crate) status_poll: StatusPoll,
-    /// Nodes that have asked for this node's progress, with the number of lanes whose puts must end first.
+    /// The peers waiting for this node's progress, each with the number of shards whose puts must finish
+    /// first.
     progress_waiters: BTreeMap<NodeId, (RequestId, usize)>,
     is_timer_set: bool,
-    /// When the layout in force was adopted.
+    /// The time at which the current layout was adopted.
     since: Instant,
 }
 
 impl Transfers {
-    /// A layout is in force, or this node has started: there may be something to do.
+    /// Schedules a transfer poll after a layout change or at startup.
     pub(crate) fn on_layout(&mut self, cx: &mut StepContext) {
         self.since = cx.now.monotonic;
         self.schedule_poll(cx);
@@ -50,12 +53,14 @@ impl Transfers {
         }
     }
 
-    /// Partitions were split: earlier reports name those that are no more.
+    /// Discards all progress reports after a split, because they name partitions that no longer exist.
     pub(crate) fn reset_after_split(&mut self) {
         self.tracker = TransferTracker::default();
     }
 
-    /// Sets the next timer, if partitions move or `has_former_data`. Returns whether it is this node's turn to propose a step.
+    /// Handles the transfer timer. Returns `true` if it is this node's turn to propose a layout delta.
+    ///
+    /// The timer is set again if the layout is still changing or `has_former_partitions` is set.
     pub(crate) fn on_timer(&mut self, local: &mut ShardContext<'_>, has_former_partitions: bool) -> bool {
         self.is_timer_set = false;
         let layout = local.cluster.map.layout();
@@ -68,7 +73,9 @@ impl Transfers {
         is_changing && self.has_turn(local)
     }
 
-    /// Asks the other members for their progress. Returns a step to propose, if there is one. `own` is this node's progress.
+    /// Polls the other members for their progress, and returns the next layout delta to propose, if any.
+    ///
+    /// `own` is this node's progress.
     fn next_delta(&mut self, local: &mut ShardContext<'_>, own: &Progress) -> Option<LayoutDelta> {
         let (local_id, now) = (local.cx.local_id(), local.cx.now.monotonic);
         self.tracker.on_report(now.0, local_id, to_report(own));
@@ -80,19 +87,20 @@ impl Transfers {
             .or_else(|| plan::replace_lost_owners(local))
     }
 
-    /// A node asks for this node's progress. The report waits until the present puts of all lanes have ended.
+    /// Delays a progress report until the in-flight puts of all shards have finished.
     fn await_puts(&mut self, reply_to: ReplyTo, shard_count: usize) {
         self.progress_waiters.insert(reply_to.node, (reply_to.id, shard_count));
     }
 
-    /// The puts that a question waits for have ended in one lane. Returns whom to answer, if it was the last lane.
+    /// Records that one shard's puts have finished for a progress request. Returns the reply address if it
+    /// was the last shard.
     pub(crate) fn on_puts_ended(&mut self, node: NodeId, id: RequestId) -> Option<ReplyTo> {
         let (_, shard_count) = self.progress_waiters.get_mut(&node).filter(|(pending, _)| *pending == id)?;
         *shard_count -= 1;
         (*shard_count == 0).then(|| self.progress_waiters.remove(&node)).map(|_| ReplyTo { node, id })
     }
 
-    /// Whether it is this node's turn to propose.
+    /// Returns `true` if it is this node's turn to propose layout deltas.
     fn has_turn(&self, local: &ShardContext<'_>) -> bool {
         let ShardContext { cx, cluster, .. } = local;
         let has_vote = |id: &NodeId| {
@@ -116,7 +124,7 @@ impl Transfers {
         self.respond(local, clients);
     }
 
-    /// A client asks for everybody's progress, this node's included.
+    /// Handles a client's request for the transfer progress of all members, including this node.
     pub(crate) fn on_client_request(&mut self, local: &mut ShardContext<'_>, request_id: ClientRequestId) {
         self.status_poll.on_client_request(local, request_id);
     }
@@ -149,7 +157,7 @@ impl Transfers {
             };
             let inbound: Vec<_> = layout.transferring().filter(|(_, entry)| is_inbound(entry)).collect();
             let is_complete = |(partition, entry): &&(PartitionId, &Assignment)| {
-                // Readers ask the new owners only once they have everything.
+                // Reads go to the new owners only once they have all the data.
                 matches!(entry, Assignment::WriteBothReadNew { .. })
                     || report.is_some_and(|report| report.complete.contains(partition))
             };
@@ -175,9 +183,9 @@ impl Transfers {
     }
 }
 
-/// How far this node is with the partitions that move, in all of its lanes.
+/// Transfer progress across all shards of this node.
 impl GlobalStep<'_> {
-    /// Goes on with the partitions that move. Returns a step to propose, if there is one.
+    /// Advances partition transfers. Returns the layout delta to propose, if there is one.
     pub(crate) fn on_transfer_timer(&mut self) -> Option<LayoutDelta> {
         let mut has_former_partitions = false;
         self.for_each_shard(|cluster, shard| has_former_partitions |= shard.drive_transfers(cluster));
@@ -188,7 +196,7 @@ impl GlobalStep<'_> {
         self.transfers.next_delta(&mut self.shard.context(self.cluster), &own)
     }
 
-    /// A node asks for this node's progress.
+    /// Handles a request for this node's transfer progress and health.
     pub(crate) fn on_get_progress(&mut self, from: NodeId, id: RequestId, request: &GetProgress) {
         let reply_to = ReplyTo { node: from, id };
         if request.layout > self.cluster.map.layout().id() {
@@ -201,7 +209,7 @@ impl GlobalStep<'_> {
         self.for_each_shard(|_, shard| shard.coordinator.on_get_progress(&mut shard.cx, reply_to));
     }
 
-    /// Sends this node's progress, once everything in it is on the disk.
+    /// Sends this node's progress once all data that it reports is durable.
     pub(crate) fn send_progress(&mut self, reply_to: ReplyTo) {
         let progress = Box::new(self.progress());
         self.notify_after_barrier(WriteWaiter::Progress { reply_to, progress });
@@ -218,8 +226,8 @@ impl GlobalStep<'_> {
             one.health.large_groups.extend(other.health.large_groups);
             one
         };
-        // The first lane knows the machine.
-        all.into_iter().reduce(merge).unwrap_or_else(|| unreachable!("there is a lane"))
+        // The host status comes from shard 0.
+        all.into_iter().reduce(merge).unwrap_or_else(|| unreachable!("a node has at least one shard"))
     }
 }
 

@@ -1,12 +1,14 @@
-//! Forced layouts: without a majority, an operator names the members that are gone for good, and the cluster continues with the
-//! others (`gramme_ring`'s forced layouts).
+//! Unsafe recovery: forces a layout when no majority is available (see forced layouts in `gramme_ring`).
 //!
-//! This is a last resort, and wrong use loses data: nodes that are only cut off would continue on their own. So a node can only
-//! be given up if it is down, and only if no majority could decide. All remaining nodes must answer and have the same layout.
-//! Otherwise a node that was off while the ring changed could return partitions to nodes that have dropped them.
+//! An operator names the members that are permanently lost, and the cluster continues with the rest. This is
+//! a last resort, and misuse loses data: nodes that are only isolated would continue independently. A node
+//! can therefore be removed only if it is down, and only if no majority could decide. All remaining nodes
+//! must be reachable and have the same layout. Otherwise a node that was stopped during a layout change could
+//! assign partitions back to nodes that have dropped them.
 //!
-//! A member that has lost its vote with its disk counts as a lost member: if too few votes are left, an operator may force a
-//! layout with all members. No lost vote can be about a layout after the forced one, so these members then vote again.
+//! A member that lost its Paxos vote with its disk counts as lost. If too few votes remain, an operator may
+//! force a layout that keeps all members. No lost vote can apply to a layout after the forced one, so those
+//! members then resume voting.
 
 use std::collections::BTreeSet;
 
@@ -38,7 +40,8 @@ impl GlobalStep<'_> {
         layout.force_recover(lost).map_err(|error| PlanError::Impossible(error.into()))
     }
 
-    /// Whether a node that stays can vote on the next layout. An error if it does not answer, or has another layout.
+    /// Returns `true` if a surviving member can vote on the next layout. Fails if the member is unreachable
+    /// or has a different layout.
     fn has_vote(&self, node: NodeId) -> Result<bool, PlanError> {
         if node == self.shard.cx.local_id() {
             return Ok(!self.shard.store.has_lost_acceptor_state());
@@ -49,10 +52,10 @@ impl GlobalStep<'_> {
         Ok(!heartbeat.lost_acceptor_state)
     }
 
-    /// Reports what would be lost.
+    /// Responds with an estimate of the data that unsafe recovery without the `lost` nodes would lose.
     pub(crate) fn estimate_data_loss(&mut self, request_id: ClientRequestId, lost: &[NodeId]) {
         let lost: BTreeSet<NodeId> = lost.iter().copied().collect();
-        // Members that have lost data cannot replace lost copies.
+        // Members that have lost data cannot replace lost replicas.
         let members = self.cluster.map.members().iter().map(|member| member.id);
         let is_lost = |id: &NodeId| lost.contains(id) || self.has_vote(*id) == Ok(false);
         let data_loss = self.cluster.map.layout().estimate_data_loss(&members.filter(is_lost).collect());
@@ -66,7 +69,8 @@ impl GlobalStep<'_> {
         self.shard.cx.reply(request_id, Response::EstimateDataLoss(report));
     }
 
-    /// Forces a layout without `lost`. The remaining members take over their seats later, as after a plan that forgets nodes.
+    /// Forces a layout without the `lost` nodes. The remaining members take over their replicas later, as
+    /// after a force-remove.
     pub(crate) fn unsafe_recover(&mut self, request_id: ClientRequestId, lost: &[NodeId]) {
         let result = self.recovery_layout(&lost.iter().copied().collect()).map(|recovered| {
             self.adopt_layout(recovered);
@@ -74,7 +78,7 @@ impl GlobalStep<'_> {
             if self.shard.store.has_lost_acceptor_state() {
                 self.resume_voting();
             }
-            // The others ask for it.
+            // This also sends heartbeats, which make the other nodes request the new layout.
             self.pause_transfers(false);
             let Self { cluster, shard: Shard { cx, store, .. }, .. } = self;
             current_view(&ShardContext { cx, cluster, store })

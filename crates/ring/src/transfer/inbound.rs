@@ -1,4 +1,5 @@
-//! The partitions that this node is to own, and from whom it has taken them over.
+//! Tracks inbound transfers: the partitions that this node is acquiring, and the old owners that it has
+//! synced from.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -8,22 +9,22 @@ use crate::layout::LayoutId;
 use crate::{Layout, NodeId, PartitionId};
 use gramme_base::planted;
 
-/// A partition that this node is to own.
+/// The state of one partition that is being transferred to this node.
 #[derive(Clone, Debug)]
 struct InboundTransfer {
-    /// The decision under which it moves.
+    /// The partition epoch of the transfer.
     epoch: LayoutId,
-    /// The old owners. This node may be one of them.
+    /// The old owners, which may include this node.
     from: Vec<NodeId>,
     to: Vec<NodeId>,
-    /// From how many old owners this node must have everything.
+    /// The number of old owners that this node must sync from.
     required_sources: usize,
-    /// The old owners whose data is all here, durably.
+    /// The old owners whose data this node has completely and durably received.
     received_from: BTreeSet<NodeId>,
 }
 
 impl InboundTransfer {
-    /// The old owner that a new one without any data asks first.
+    /// Returns the old owner that a new owner without any data should sync from first.
     fn preferred_source(
         &self,
         partition: PartitionId,
@@ -36,7 +37,7 @@ impl InboundTransfer {
     }
 }
 
-/// The partitions that this node is to own, and how far it has taken them over.
+/// The progress of all partition transfers to this node.
 #[derive(Clone, Debug, Default)]
 pub struct InboundTransfers {
     local_id: Option<NodeId>,
@@ -44,7 +45,8 @@ pub struct InboundTransfers {
 }
 
 impl InboundTransfers {
-    /// A layout is in force. What was taken under an earlier decision of a partition does not count for a later one.
+    /// Updates the inbound transfers for a new layout. A partition's progress is discarded if its epoch has
+    /// changed.
     pub fn on_layout(&mut self, local_id: NodeId, layout: &Layout) {
         self.local_id = Some(local_id);
         let mut before = core::mem::take(&mut self.by_partition);
@@ -55,7 +57,7 @@ impl InboundTransfers {
                 let before = before.remove(&partition);
                 let same =
                     before.filter(|transfer| transfer.epoch == epoch || planted!(KeepCancelledTransfer));
-                // Of those that are gone for good, nothing can be taken.
+                // Removed nodes cannot be sources.
                 let surviving = from.iter().filter(|node| !layout.is_removed(**node)).count();
                 let required_sources =
                     Assignment::required_sources(from.len(), Quorums::majority(from.len())).min(surviving);
@@ -71,14 +73,16 @@ impl InboundTransfers {
         }
     }
 
-    /// Data was lost here, perhaps some of what was taken over.
+    /// Resets all transfer progress after local data loss, which may include transferred data.
     pub fn on_data_loss(&mut self) {
         self.by_partition.values_mut().for_each(|transfer| transfer.received_from.clear());
     }
 
-    /// The partitions to take over from a peer now. A node that has nothing of a partition takes it from one old owner
-    /// first, since otherwise all of them would send everything. It prefers one that gives the partition up, if that
-    /// `is_available` and its copy counts.
+    /// Returns the partitions that this node should sync from `peer` now.
+    ///
+    /// A node with no data for a partition syncs from a single old owner first, because otherwise every old
+    /// owner would send everything. It prefers an owner that is losing the partition, if `is_available`
+    /// reports that owner as reachable and quorum-eligible.
     pub fn pending_from(
         &self,
         peer: NodeId,
@@ -96,20 +100,22 @@ impl InboundTransfers {
         self.by_partition.iter().filter(wants).map(|(partition, _)| *partition).collect()
     }
 
-    /// Whether everything that a peer had of a partition is here.
+    /// Returns `true` if this node has received all of `peer`'s data for the partition.
     #[must_use]
     pub fn has_received(&self, partition: PartitionId, peer: NodeId) -> bool {
         self.by_partition.get(&partition).is_some_and(|transfer| transfer.received_from.contains(&peer))
     }
 
-    /// Whether anything is to be taken from anybody.
+    /// Returns `true` if no partition is being transferred to this node.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.by_partition.is_empty()
     }
 
-    /// Everything that a peer had of a partition is here. `fenced` is the layout that the peer had on its disk before the
-    /// copy began. If that is of an earlier decision, later writes may have come to the peer behind the copy.
+    /// Records that this node has received all of `peer`'s data for a partition.
+    ///
+    /// `fenced` is the layout that the peer had durably stored before the sync started. If it predates the
+    /// transfer's epoch, the sync is ignored, because the peer may have accepted writes that the sync missed.
     pub fn on_received(&mut self, partition: PartitionId, peer: NodeId, fenced: LayoutId) {
         if let Some(transfer) = self.by_partition.get_mut(&partition)
             && transfer.from.contains(&peer)
@@ -119,8 +125,11 @@ impl InboundTransfers {
         }
     }
 
-    /// The partitions of which this node has everything: from so many old owners that every write is among them, and from
-    /// all that are there and count. The node counts itself if it is an old owner and has the layout on its disk (`fenced`).
+    /// Returns the partitions whose transfer to this node is complete.
+    ///
+    /// A transfer is complete when the node has synced from enough old owners to intersect every write
+    /// quorum, and from every old owner that is reachable and quorum-eligible. The node counts itself if it
+    /// is an old owner and has durably stored the transfer's layout (`fenced`).
     pub fn completed(
         &self,
         fenced: LayoutId,

@@ -1,4 +1,5 @@
-//! The partitions that this node no longer owns, and who has taken them over.
+//! Tracks outbound transfers: the partitions that this node no longer owns, and the owners that have received
+//! them.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -7,19 +8,19 @@ use crate::assignment::Assignment;
 use crate::layout::LayoutId;
 use crate::{Layout, NodeId, PartitionId};
 
-/// How many partitions are handed over at once.
+/// The maximum number of partitions that a former owner drains concurrently.
 const MAX_CONCURRENT_TRANSFERS: usize = 1_024;
-/// How long an owner may take before it is asked again, in microseconds.
+/// The time to wait for an owner's confirmation before repeating a drain request, in microseconds.
 const RETRY_INTERVAL_US: u64 = 15_000_000;
 
-/// A partition that this node no longer owns.
+/// The drain state of one partition that this node stores but no longer owns.
 #[derive(Clone, Debug)]
 struct OutboundTransfer {
     epoch: LayoutId,
     owners: Vec<NodeId>,
-    /// The owners that durably have all that is here.
+    /// The owners that have durably received all of this node's data for the partition.
     confirmed: BTreeSet<NodeId>,
-    /// When each owner that was asked is asked again.
+    /// The time at which to repeat the request to each owner that has been contacted.
     retry_at: BTreeMap<NodeId, u64>,
 }
 
@@ -29,19 +30,22 @@ impl OutboundTransfer {
     }
 }
 
-/// The partitions that this node is handing over.
+/// The partitions that this node, as a former owner, is draining to their current owners.
 #[derive(Clone, Debug, Default)]
 pub struct OutboundTransfers {
     by_partition: BTreeMap<PartitionId, OutboundTransfer>,
 }
 
 impl OutboundTransfers {
-    /// A layout is in force, and on this node's disk. `left` are the partitions that the node has and does not own. Those
-    /// that still move must wait.
+    /// Updates the outbound transfers for a layout that this node has durably adopted.
+    ///
+    /// `unowned` lists the partitions that the node stores but does not own. Partitions that are not yet
+    /// stable are skipped.
     pub fn on_layout(&mut self, layout: &Layout, unowned: impl Iterator<Item = PartitionId>) {
         let mut before = core::mem::take(&mut self.by_partition);
         for partition in unowned {
-            // More than half of all owners, not of those that are left: others may still have to take the place of some.
+            // Require a majority of all owners, including removed ones, whose replacements may still need the
+            // data.
             let Some(Assignment::Stable(owners)) = layout.assignment(partition) else { continue };
             let epoch = layout.epoch(partition);
             let same = before.remove(&partition).filter(|transfer| transfer.epoch == epoch);
@@ -55,7 +59,7 @@ impl OutboundTransfers {
         }
     }
 
-    /// The owners to ask now, each with the partition that it should take over.
+    /// Returns the drain requests to send now, as pairs of partition and owner, and schedules their retries.
     pub fn due_requests(
         &mut self,
         now: u64,
@@ -79,7 +83,7 @@ impl OutboundTransfers {
         due
     }
 
-    /// A request to an owner has failed.
+    /// Reschedules a failed drain request for `retry_at`.
     pub fn on_failed(&mut self, partition: PartitionId, owner: NodeId, retry_at: u64) {
         if let Some(scheduled) =
             self.by_partition.get_mut(&partition).and_then(|transfer| transfer.retry_at.get_mut(&owner))
@@ -88,8 +92,9 @@ impl OutboundTransfers {
         }
     }
 
-    /// An owner has all that was here when it was asked. Says whether enough owners have, so that the partition can be
-    /// dropped.
+    /// Records that `owner` has all data that this node held for the partition when it sent the request.
+    ///
+    /// Returns `true` if a majority of the owners have confirmed, so that the partition can be dropped.
     pub fn on_confirmed(&mut self, partition: PartitionId, owner: NodeId, epoch: LayoutId) -> bool {
         let Some(transfer) = self.by_partition.get_mut(&partition).filter(|transfer| transfer.epoch == epoch)
         else {
@@ -101,7 +106,7 @@ impl OutboundTransfers {
         transfer.is_complete()
     }
 
-    /// The partition is being dropped.
+    /// Stops tracking a partition that is being dropped.
     pub fn remove(&mut self, partition: PartitionId) {
         self.by_partition.remove(&partition);
     }

@@ -1,4 +1,4 @@
-//! Which partitions may go on to their next stage, by the reports of all nodes.
+//! Decides which partition transfers can advance, based on progress reports from all nodes.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 
@@ -9,40 +9,42 @@ use crate::delta::{LayoutDelta, PartitionChange};
 use crate::layout::LayoutId;
 use crate::{Layout, NodeId, PartitionId};
 
-/// How long a report counts, in microseconds.
+/// How long a progress report remains valid, in microseconds.
 const REPORT_TTL_US: u64 = 5_000_000;
 
-/// A node's progress.
+/// A node's report of its progress in partition transfers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProgressReport {
-    /// The layout on its disk: it takes no requests of earlier decisions.
+    /// The layout that the node has durably stored. The node rejects requests from earlier epochs.
     pub layout_id: LayoutId,
-    /// Partitions that it is to own, and durably has completely.
+    /// The inbound partitions that the node has completely and durably received.
     pub complete: BTreeSet<PartitionId>,
-    /// Partitions whose copies there do not count.
+    /// The partitions for which the node's replica is not quorum-eligible.
     pub ineligible: BTreeSet<PartitionId>,
-    /// Whether it has something that is not its own.
+    /// Whether the node still stores data that it must hand off to other nodes.
     pub has_pending_handoff: bool,
 }
 
-/// The last report of each node.
+/// The latest transfer progress report from each node, used to decide the next layout delta.
 #[derive(Clone, Debug, Default)]
 pub struct TransferTracker {
     reports: BTreeMap<NodeId, (ProgressReport, u64)>,
 }
 
 impl TransferTracker {
-    /// A node has reported its progress.
+    /// Records a node's progress report.
     pub fn on_report(&mut self, now: u64, node: NodeId, report: ProgressReport) {
         self.reports.insert(node, (report, now));
     }
 
-    /// What can be decided now: partitions that go on, and members that have left. `None` if nothing can.
+    /// Returns a delta that advances ready transfers and removes drained members, or `None` if nothing is
+    /// ready.
     ///
-    /// For quorums of more than half, it would do to wait for as many nodes as the rules ask for. But a write with a smaller
-    /// W may be at one owner alone, so all owners that can be reached are waited for. And a read with a smaller R may ask
-    /// any new owner, so each new owner is waited for until it has everything, wherever it is. One that was an owner before
-    /// has what it had then.
+    /// With majority quorums, the thresholds of the stage rules would suffice. However, a write with a
+    /// smaller W may be on a single owner, so a transfer waits for all reachable owners. A read with a
+    /// smaller R may use any new owner, so a transfer also waits until every new owner is complete, even an
+    /// unreachable one. A new owner that was also an old owner is exempt from the second rule, because it
+    /// still has its data.
     #[must_use]
     pub fn next_delta(
         &self,
@@ -83,7 +85,7 @@ impl TransferTracker {
         (delta.roster.is_some() || !delta.changes.is_empty()).then_some(delta)
     }
 
-    /// A node's report, if it is only seconds old.
+    /// Returns a node's latest progress report, unless it is 5 seconds old or older.
     #[must_use]
     pub fn report(&self, now: u64, node: NodeId) -> Option<&ProgressReport> {
         let (report, at) = self.reports.get(&node)?;
@@ -94,7 +96,8 @@ impl TransferTracker {
         self.report(now, node).is_some_and(|report| report.ineligible.contains(&partition))
     }
 
-    /// The roster without the members that were to leave, own nothing any more, and have handed on everything.
+    /// Returns the roster without the leaving members that own no partitions and have handed off all data, if
+    /// any.
     fn roster_without_drained_members(&self, now: u64, layout: &Layout) -> Option<crate::layout::Roster> {
         let is_drained = |node: &NodeId| {
             let is_empty = self
@@ -108,7 +111,7 @@ impl TransferTracker {
     }
 }
 
-/// Whether all owners that it moves to are gone for good, and an old one is left.
+/// Returns `true` if all of a transfer's new owners are permanently lost and at least one old owner survives.
 fn cannot_complete(assignment: &Assignment, lost: &BTreeSet<NodeId>) -> bool {
     match assignment {
         Assignment::Stable(_) => false,
@@ -118,7 +121,8 @@ fn cannot_complete(assignment: &Assignment, lost: &BTreeSet<NodeId>) -> bool {
     }
 }
 
-/// Whether all nodes that can be reached have done their part.
+/// Returns `true` if all reachable owners are ready for the next stage, and no added owner is still
+/// incomplete.
 fn all_available_nodes_ready(
     assignment: &Assignment,
     progress: &TransferProgress,

@@ -1,46 +1,50 @@
-//! The rules by which a partition changes owners, tested against a model: with all of them no reader misses an acknowledged
-//! write, and without any one of them some reader does.
+//! Model-based tests of the partition transfer rules.
+//!
+//! With all rules in force, no read misses an acknowledged write. If any single rule is violated, some read
+//! does.
 
 mod model;
 
 use model::Model;
 
-/// A rule that is broken.
+/// A transfer rule that the model deliberately violates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Violation {
-    /// The new owners count as soon as the change is decided: Riak's way.
+    /// New owners count toward quorums as soon as the change is decided, as in Riak.
     CountNewOwnersImmediately,
-    /// Replicas take requests of earlier decisions: Cassandra's way.
+    /// Replicas accept writes from earlier epochs, as in Cassandra.
     AcceptStaleRequests,
-    /// Readers are answered even if they act on an outdated decision.
+    /// Replicas serve reads from earlier epochs.
     ServeStaleReaders,
-    /// A fence counts before it is synced.
+    /// A replica is considered fenced before the new epoch is synced to disk.
     FenceUnsynced,
-    /// A copy begins before its source is fenced.
+    /// A scan starts before its source is fenced.
     ScanUnfenced,
-    /// A copy from one old owner is enough.
+    /// A new owner is considered complete after a scan of one old owner.
     OneSource,
-    /// Copied data counts before it is synced.
+    /// Transferred data is considered received before it is synced to disk.
     PushUnsynced,
-    /// A copy that began under an earlier change goes on under the next.
+    /// A scan that started during an earlier transfer continues during the next one.
     KeepCursor,
-    /// Acknowledgements of an earlier decision count for the next.
+    /// Acknowledgments from an earlier epoch count toward the next one.
     CarryAcknowledgements,
     /// A write is acknowledged before it is synced.
     AcknowledgeUnsynced,
-    /// A replica that lost its disk counts.
+    /// A replica that lost its disk counts toward quorums before it has recovered.
     CountRecovering,
-    /// An acknowledgement of a tenure that is over counts.
+    /// An acknowledgment from a superseded actor epoch counts toward the quorum.
     CountStaleActorEpochs,
-    /// An old owner drops its data when readers have left it, and then the change is undone.
+    /// An old owner drops its data as soon as reads have switched, although the transfer can still be
+    /// canceled.
     DropBeforeStable,
-    /// A node that is gone for good counts as one that was copied from.
+    /// A permanently lost owner is counted as a completed source.
     CountLostOwners,
 }
 
 const STEPS: usize = 1_500;
 
-/// Returns the first write that a reader would miss, and how many changes went through.
+/// Runs the model. Returns the first write that a read could miss, if any, and the number of completed
+/// transfers.
 fn run(seed: u64, violation: Option<Violation>) -> (Option<String>, usize) {
     let mut model = Model::new(seed, violation);
     let missed = (0..STEPS).find_map(|_| model.step());
@@ -55,7 +59,7 @@ fn reads_never_miss_acknowledged_writes() {
         assert_eq!(missed, None, "seed {seed}");
         completed += changes;
     }
-    assert!(completed > 400, "only {completed} changes went through");
+    assert!(completed > 400, "only {completed} transfers completed");
 }
 
 #[test]

@@ -1,7 +1,9 @@
-//! One partition that changes owners, with crashes, lost disks, coordinators that stall and messages in any order. After
-//! each step an oracle asks: could a reader, under any decision, miss an acknowledged write now?
+//! A model of one partition's transfers under crashes, disk loss, stalled coordinators and reordered
+//! messages.
 //!
-//! Decisions come one after the other. That each has only one successor is the business of `gramme-paxos`.
+//! After each step, an oracle checks whether a read at any epoch could miss an acknowledged write.
+//!
+//! The model assumes a linear sequence of layout decisions, which `gramme-paxos` guarantees.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,18 +21,20 @@ pub(crate) const QUORUMS: Quorums = Quorums { r: 2, w: 2 };
 const REPLICAS: usize = 3;
 const NODES: u64 = 6;
 
-/// One write, by its number.
+/// The sequence number that identifies a write.
 type Write = usize;
-/// A decision, by its place in the order.
+/// A partition epoch, represented as an index into the sequence of decided assignments.
 type Epoch = usize;
 
 #[derive(Clone, Debug, Default)]
 struct Disk {
     writes: BTreeSet<Write>,
     epoch: Epoch,
-    /// The scans that were completed here: of which node, change and tenures.
+    /// The scans that this node has completed, as `(source, transfer, source actor epoch, target actor
+    /// epoch)`.
     scans: BTreeSet<(NodeId, Epoch, u32, u32)>,
-    /// The nodes that were pulled from since the disk was lost, while this one does not count.
+    /// The nodes that this node has fully synced from since losing its disk, or `None` if it is not
+    /// recovering.
     recovery_sources: Option<BTreeSet<NodeId>>,
     actor_epoch: u32,
 }
@@ -39,9 +43,9 @@ struct Disk {
 struct Node {
     synced: Disk,
     current: Disk,
-    /// Acknowledgements that wait for the next sync: of which put, and under which decision.
+    /// The acknowledgments that wait for the next disk sync, as `(put, epoch)`.
     pending_acks: Vec<(usize, Epoch)>,
-    /// The tenures of others, as far as this node knows.
+    /// The latest actor epoch of each other node that this node has observed.
     known_actor_epochs: BTreeMap<NodeId, u32>,
 }
 
@@ -65,7 +69,7 @@ enum Message {
     },
 }
 
-/// A coordinator's put. It may stall for any time.
+/// A put in progress at a coordinator, which may stall indefinitely.
 #[derive(Clone, Debug)]
 struct Put {
     epoch: Epoch,
@@ -73,7 +77,7 @@ struct Put {
     is_done: bool,
 }
 
-/// A copy from an old owner to a new one.
+/// A scan that copies an old owner's writes to a new owner.
 #[derive(Clone, Debug)]
 struct Scan {
     from: NodeId,
@@ -87,17 +91,17 @@ pub(crate) struct Model {
     violation: Option<Violation>,
     rng: ChaCha8Rng,
     decided: Vec<Assignment>,
-    /// The decision that began the present change. Cursors belong to it.
+    /// The epoch at which the current transfer started. Scans are valid only for this transfer.
     change: Epoch,
     nodes: BTreeMap<NodeId, Node>,
     puts: Vec<Put>,
     messages: Vec<Message>,
     scans: Vec<Scan>,
-    /// How many changes went through.
+    /// The number of completed transfers.
     pub(crate) completed_changes: usize,
     lost_disks: usize,
     aborted: bool,
-    /// A node that never comes back, and the decision that says so.
+    /// A permanently failed node, and the epoch at which it was force-removed, if it was.
     dead: Option<(NodeId, Option<Epoch>)>,
 }
 
@@ -137,7 +141,8 @@ impl Model {
         NodeId(self.rng.random_range(1..=NODES))
     }
 
-    /// Makes one random step, and returns what a reader would then miss.
+    /// Runs one random step. Returns a description of an acknowledged write that a read could now miss, if
+    /// any.
     pub(crate) fn step(&mut self) -> Option<String> {
         match self.rng.random_range(0..1_000) {
             0..60 => self.start_put(),
@@ -160,12 +165,12 @@ impl Model {
         self.find_missed_write()
     }
 
-    /// One node may die, if no disk is lost. Later it is declared gone, whatever the partition does.
+    /// Permanently fails one node if no disk was lost. A later call force-removes it, in any transfer stage.
     fn kill_node(&mut self) {
         match self.dead {
             None if self.lost_disks == 0 => {
                 let node = self.random_node();
-                self.nodes.get_mut(&node).expect("a node").pending_acks.clear();
+                self.nodes.get_mut(&node).expect("node exists").pending_acks.clear();
                 self.dead = Some((node, None));
             }
             Some((node, None)) => {
@@ -182,12 +187,12 @@ impl Model {
         self.dead.is_some_and(|(dead, _)| dead == node)
     }
 
-    /// The node that is gone for good under a decision.
+    /// Returns the node that has been force-removed as of epoch `at`, if any.
     fn lost_node(&self, at: Epoch) -> Option<NodeId> {
         self.dead.filter(|(_, since)| since.is_some_and(|since| since <= at)).map(|(node, _)| node)
     }
 
-    /// How many of a set must answer: all that are left, if those are fewer.
+    /// Returns the number of responses required from `set`: `quorum`, or all survivors if there are fewer.
     fn required_responses(&self, set: &[NodeId], at: Epoch, quorum: usize) -> usize {
         let lost = self.lost_node(at);
         set.iter().filter(|node| Some(**node) != lost).count().min(quorum)
@@ -195,7 +200,7 @@ impl Model {
 
     fn start_put(&mut self) {
         let last = self.last_epoch();
-        // Mostly puts under the present decision. Some have stalled since an earlier one.
+        // Most puts use the current epoch. Some have been stalled since an earlier one.
         let epoch = if self.rng.random_range(0..4) == 0 { self.rng.random_range(0..=last) } else { last };
         let request = self.puts.len();
         self.puts.push(Put { epoch, acks: Vec::new(), is_done: false });
@@ -238,7 +243,7 @@ impl Model {
         let (is_cassandra, early) =
             (self.violates(Violation::AcceptStaleRequests), self.violates(Violation::AcknowledgeUnsynced));
         let assignment = self.decided[epoch].clone();
-        let node = self.nodes.get_mut(&to).expect("a node");
+        let node = self.nodes.get_mut(&to).expect("node exists");
         if node.current.epoch > epoch && !is_cassandra {
             let stale = Message::Stale { request, epoch: node.current.epoch };
             return self.messages.push(stale);
@@ -257,10 +262,12 @@ impl Model {
         }
     }
 
-    /// A node's knowledge of tenures is that of now, not of when the write came: a node that lost its disk may have pulled
-    /// from this one meanwhile, and not got what was not synced.
+    /// Sends a node's pending acknowledgments, with the actor epochs that it has observed by now.
+    ///
+    /// The epochs observed when the write arrived are not sufficient: a node that lost its disk may have run
+    /// a full sync from this node since then, and missed the unsynced write.
     fn acknowledge(&mut self, from: NodeId) {
-        let node = self.nodes.get_mut(&from).expect("a node");
+        let node = self.nodes.get_mut(&from).expect("node exists");
         for (request, epoch) in std::mem::take(&mut node.pending_acks) {
             let (actor_epoch, known_actor_epochs) =
                 (node.current.actor_epoch, node.known_actor_epochs.clone());
@@ -275,7 +282,8 @@ impl Model {
             return;
         }
         put.acks.push(ack);
-        // A tenure does not count if another counted node knows it to be over.
+        // Ignore an acknowledgment if another acknowledging node has observed a later actor epoch of its
+        // sender.
         let is_stale = |(node, actor_epoch, _): &(NodeId, u32, BTreeMap<NodeId, u32>)| {
             put.acks.iter().any(|(.., known_actor_epochs)| {
                 known_actor_epochs.get(node).is_some_and(|newer| newer > actor_epoch)
@@ -300,19 +308,20 @@ impl Model {
         if self.is_dead(id) {
             return;
         }
-        let node = self.nodes.get_mut(&id).expect("a node");
+        let node = self.nodes.get_mut(&id).expect("node exists");
         node.synced = node.current.clone();
         self.acknowledge(id);
     }
 
     fn crash(&mut self) {
         let node = self.random_node();
-        let node = self.nodes.get_mut(&node).expect("a node");
+        let node = self.nodes.get_mut(&node).expect("node exists");
         node.pending_acks.clear();
         node.current = node.synced.clone();
     }
 
-    /// At most one owner loses its disk at a time: with two, an acknowledged write may rightly be gone.
+    /// Simulates a disk loss on at most one node at a time. With two, an acknowledged write may legitimately
+    /// be lost.
     fn lose_disk(&mut self) {
         let none_recovering = self.nodes.values().all(|node| node.current.recovery_sources.is_none());
         if !none_recovering || self.dead.is_some() || self.lost_disks >= 2 || self.rng.random_range(0..3) > 0
@@ -321,15 +330,15 @@ impl Model {
         }
         self.lost_disks += 1;
         let node = self.random_node();
-        let node = self.nodes.get_mut(&node).expect("a node");
+        let node = self.nodes.get_mut(&node).expect("node exists");
         let actor_epoch = node.current.actor_epoch + 1;
         node.current = Disk { recovery_sources: Some(BTreeSet::new()), actor_epoch, ..Disk::default() };
         node.synced = node.current.clone();
         node.pending_acks.clear();
-        // Messages on their way from it stay on their way.
+        // Messages that the node has already sent remain in flight.
     }
 
-    /// A node that lost its disk takes over another's data, and the decision that the other knows.
+    /// Copies the data and partition epoch of a random owner to a node that is recovering from disk loss.
     fn full_sync(&mut self) {
         let (node, from) = (self.random_node(), self.random_node());
         let last = self.last_epoch();
@@ -338,7 +347,7 @@ impl Model {
         let is_source =
             reads.contains(&from) && source.synced.recovery_sources.is_none() && source.synced.epoch == last;
         let actor_epoch = source.current.actor_epoch;
-        let this = self.nodes.get_mut(&node).expect("a node");
+        let this = self.nodes.get_mut(&node).expect("node exists");
         let Some(synced_from) = this.current.recovery_sources.as_mut().filter(|_| node != from && is_source)
         else {
             return;
@@ -354,10 +363,10 @@ impl Model {
         }
         let actor_epoch = this.current.actor_epoch;
         this.synced = this.current.clone();
-        self.nodes.get_mut(&from).expect("a node").known_actor_epochs.insert(node, actor_epoch);
+        self.nodes.get_mut(&from).expect("node exists").known_actor_epochs.insert(node, actor_epoch);
     }
 
-    /// One node hears of the last decision, and another of that node's tenure.
+    /// Delivers the latest epoch, and another node's actor epoch, to a random node.
     fn learn_layout(&mut self) {
         let (node, other) = (self.random_node(), self.random_node());
         if self.is_dead(node) {
@@ -365,7 +374,7 @@ impl Model {
         }
         let (last, actor_epoch) = (self.last_epoch(), self.nodes[&other].current.actor_epoch);
         let fences_unsynced = self.violates(Violation::FenceUnsynced);
-        let this = self.nodes.get_mut(&node).expect("a node");
+        let this = self.nodes.get_mut(&node).expect("node exists");
         this.current.epoch = last;
         this.known_actor_epochs.insert(other, actor_epoch);
         if fences_unsynced && self.rng.random_range(0..2) == 0 {
@@ -376,7 +385,7 @@ impl Model {
         }
     }
 
-    /// Whether a node durably refuses requests older than this decision.
+    /// Returns `true` if `node` durably rejects requests from epochs before `at`.
     fn is_fenced(&self, node: NodeId, at: Epoch) -> bool {
         let node = &self.nodes[&node];
         let disk = if self.violates(Violation::FenceUnsynced) { &node.current } else { &node.synced };
@@ -402,7 +411,8 @@ impl Model {
         self.scans.push(Scan { from, to, change: self.change, actor_epochs, remaining });
     }
 
-    /// A part of a copy arrives durably. At its end the new owner has all that the old one had.
+    /// Durably copies one batch of a random scan. After the last batch, the new owner has all of the source's
+    /// writes.
     fn copy_batch(&mut self) {
         if self.scans.is_empty() {
             return;
@@ -415,7 +425,7 @@ impl Model {
         let (change, keeps_cursor) = (self.change, self.violates(Violation::KeepCursor));
         let is_unsynced = self.violates(Violation::PushUnsynced);
         let scan = &mut self.scans[at];
-        let target = self.nodes.get_mut(&scan.to).expect("a node");
+        let target = self.nodes.get_mut(&scan.to).expect("node exists");
         if !keeps_cursor && (scan.change != change || target.current.actor_epoch != scan.actor_epochs.1) {
             self.scans.swap_remove(at);
             return;
@@ -491,7 +501,7 @@ impl Model {
     }
 
     fn abort(&mut self) {
-        // Only now and then, so that it does not go to and fro for ever.
+        // Cancel rarely, so that transfers do not reverse direction indefinitely.
         if self.aborted || self.rng.random_range(0..3) > 0 {
             return;
         }
@@ -501,7 +511,7 @@ impl Model {
         }
     }
 
-    /// An old owner drops its data once all of it has reached the owners after its own last fence.
+    /// Drains a fenced former owner to the current owners and drops its data.
     fn drop_old(&mut self) {
         let node = self.random_node();
         let owners = match self.assignment() {
@@ -514,10 +524,10 @@ impl Model {
         if owners.contains(&node) || self.is_dead(node) || !self.is_fenced(node, self.last_epoch()) {
             return;
         }
-        // The second scan, one way and all at once, since nothing more comes to a fenced node.
+        // The drain is modeled as one atomic, one-way copy, because a fenced node receives no more writes.
         let writes = self.nodes[&node].current.writes.clone();
         for owner in owners.into_iter().filter(|owner| !self.is_dead(*owner)).collect::<Vec<_>>() {
-            let owner = self.nodes.get_mut(&owner).expect("a node");
+            let owner = self.nodes.get_mut(&owner).expect("node exists");
             owner.current.writes.extend(writes.iter().copied());
             owner.synced.writes.extend(writes.iter().copied());
         }
@@ -525,14 +535,15 @@ impl Model {
     }
 
     fn clear_data(&mut self, node: NodeId) {
-        let node = self.nodes.get_mut(&node).expect("a node");
+        let node = self.nodes.get_mut(&node).expect("node exists");
         node.current.writes.clear();
         node.synced.writes.clear();
         node.current.scans.clear();
         node.synced.scans.clear();
     }
 
-    /// A decision under which R replicas would answer a reader, and lack an acknowledged write.
+    /// Searches for an epoch at which R replicas would serve a read although they all lack an acknowledged
+    /// write.
     fn find_missed_write(&self) -> Option<String> {
         let (is_unfenced, counts_recovering) =
             (self.violates(Violation::ServeStaleReaders), self.violates(Violation::CountRecovering));
@@ -548,9 +559,7 @@ impl Model {
                 let without = serving.iter().filter(|node| !self.nodes[node].current.writes.contains(&write));
                 let required_responses = self.required_responses(assignment.read_set(), epoch, QUORUMS.r);
                 if without.count() >= required_responses.max(1) {
-                    return Some(format!(
-                        "a reader of decision {epoch}, {assignment:?}, may miss write {write}"
-                    ));
+                    return Some(format!("a read at epoch {epoch}, {assignment:?}, may miss write {write}"));
                 }
             }
         }

@@ -1,4 +1,7 @@
-//! Figure 8 of the paper: efficiency (mean load over greatest load) at S=30 nodes, N=3, random placement.
+//! Data and measurements for figure 8 of the Dynamo paper.
+//!
+//! The figure shows efficiency (mean load divided by maximum load) for S = 30 nodes, N = 3 and random
+//! placement.
 
 use gramme_ring::strategies::{efficiency, equal_partitions, random_ranges, random_tokens_equal_partitions};
 use rand::rngs::ChaCha8Rng;
@@ -7,17 +10,20 @@ use rand::{RngExt, SeedableRng};
 
 pub(crate) const NODES: usize = 30;
 pub(crate) const REPLICAS: usize = 3;
-/// Metadata units: tokens of strategy 1, partitions of strategy 3.
+/// The metadata sizes on the figure's x-axis: tokens for strategy 1, partitions for strategy 3.
 pub(crate) const METADATA: [usize; 10] = [60, 120, 240, 480, 960, 1_920, 3_840, 7_680, 15_360, 30_720];
-/// What the paper's figure shows, strategy by strategy.
+/// The efficiencies published in the paper's figure 8, with one row per strategy.
 pub(crate) const PAPER: [[f64; 10]; 3] = [
     [0.52, 0.61, 0.69, 0.76, 0.82, 0.87, 0.91, 0.93, 0.95, 0.96],
     [0.53, 0.61, 0.70, 0.76, 0.82, 0.85, 0.88, 0.87, 0.85, 0.84],
     [0.86, 0.87, 0.90, 0.92, 0.94, 0.96, 0.97, 0.98, 0.98, 0.99],
 ];
 
-/// A strategy's efficiency for this much metadata: the mean over enough draws to keep the noise well under a hundredth. The
-/// paper does not say how strategy 2 splits its metadata between tokens and partitions. Here each gets half.
+/// Measures a strategy's efficiency at a metadata size, averaged over enough samples to keep noise well below
+/// 0.01.
+///
+/// The paper does not say how strategy 2 divides its metadata between tokens and partitions. Each gets half
+/// here.
 pub(crate) fn measured_efficiency(strategy: usize, metadata: usize) -> f64 {
     match strategy {
         1 => mean(metadata, |rng| random_ranges(random_tokens(metadata, rng), NODES, REPLICAS)),

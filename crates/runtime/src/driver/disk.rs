@@ -1,7 +1,9 @@
-//! Connects the replica to the store: turns its changes into rows, and reports the store's progress.
+//! The adapter between the replica and the storage engine, which submits write batches and reports commit
+//! progress.
 //!
-//! The batches of a lane's turn go to the store together, as one. If each went alone, the first would wake the log's thread,
-//! which would write and sync it while the others are still being made.
+//! All batches from one iteration of a worker's event loop are submitted together. If each were submitted
+//! alone, the first would wake the commit log thread, which would write and sync it while the remaining
+//! batches are still being built.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,23 +17,25 @@ use gramme_storage::{CommitEvent, Hooks, OpenedStore, ReopenReason, RowKey, Stat
 use gramme_wire::peer::DiskPressure;
 use tokio::sync::Notify;
 
-/// The estimated overhead per row in an engine: key, checksums and its part of the tree.
+/// The estimated storage overhead per row in bytes, for its key, checksums and share of the engine's tree.
 const ROW_OVERHEAD_BYTES: u64 = 128;
-/// So many bytes of batches do not wait for the end of the turn: the store paces and bounds its writes between batches.
+/// The size at which buffered batches are submitted before the end of the loop iteration.
+///
+/// The store can throttle and bound its writes only between batches.
 const FLUSH_THRESHOLD_BYTES: u64 = 128 << 10;
 
-/// The progress of commits, with the store's sequence numbers, which continue across restarts.
+/// The commit progress of the store, as store sequence numbers, which continue across restarts.
 #[derive(Debug, Default)]
 pub(super) struct Commits {
     written: AtomicU64,
     synced: AtomicU64,
-    /// The last synced batch for which the store's thread has also woken the lanes.
+    /// The last synced batch for which the store's thread has also woken the shards.
     notified: AtomicU64,
     has_failed: AtomicBool,
     shards: [ShardCommits; MAX_SHARDS as usize],
 }
 
-/// A lane's own batches. The replica counts them from 1.
+/// The commit progress of one shard. The replica numbers each shard's batches from 1.
 #[derive(Debug, Default)]
 struct ShardCommits {
     unsynced: Mutex<UnsyncedBatches>,
@@ -40,14 +44,18 @@ struct ShardCommits {
 
 #[derive(Debug, Default)]
 struct UnsyncedBatches {
-    /// The store's numbers of the batches that are not synced yet. Several may have the same.
+    /// The store sequence number of each unsynced batch. Batches that were submitted together have the same
+    /// number.
     sequences: VecDeque<u64>,
-    /// How many are synced.
+    /// The number of the shard's batches that have been synced.
     synced: u64,
 }
 
 impl Commits {
-    /// The store does not report as written what it syncs at once.
+    /// Returns the sequence number of the last written batch.
+    ///
+    /// Includes synced batches, because the store sends no `Written` event for a batch that it syncs
+    /// immediately.
     fn written(&self) -> u64 {
         self.written.load(Ordering::Acquire).max(self.synced.load(Ordering::Acquire))
     }
@@ -56,7 +64,7 @@ impl Commits {
         self.shards[shard].unsynced.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Wakes the lanes that have batches up to this one.
+    /// Wakes every shard that has an unsynced batch with a sequence number of at most `through`.
     fn notify_shards(&self, through: u64) {
         for shard in 0..self.shards.len() {
             if self.unsynced(shard).sequences.front().is_some_and(|first| *first <= through) {
@@ -66,24 +74,27 @@ impl Commits {
     }
 }
 
-/// An open store. Each thread has a clone.
+/// A handle to the open store that buffers write batches. Each worker thread has its own clone.
 #[derive(Clone)]
 pub(super) struct Disk {
     store: Arc<Store>,
     commits: Arc<Commits>,
-    /// The store's number of the last batch before this start.
+    /// The store sequence number of the last batch before this run.
     base: u64,
-    /// Whether `flush` blocks until the batch is synced and the lanes are told. Tests with paused time need this, because no other
-    /// thread may work then, or wake a task.
+    /// Whether `flush` blocks until the batch is synced and the shards have been notified.
+    ///
+    /// Tests with paused time need this, because no other thread may run or wake a task while they advance.
     blocks_until_synced: bool,
-    /// What this thread has not handed to the store yet: the rows, their size, the lane of each batch, and whether one must be synced.
+    /// The operations that this thread has buffered but not yet submitted to the store.
+    ///
+    /// The following fields hold their size, the shard of each batch, and whether any batch must be synced.
     rows: Vec<gramme_storage::BatchOp>,
     bytes: u64,
     batches: Vec<usize>,
     sync: bool,
 }
 
-/// Notifies the lanes of commits.
+/// Returns store hooks that record commit progress and wake the affected shards.
 pub(super) fn hooks(commits: Arc<Commits>) -> Hooks {
     Hooks::on_commit(move |commit| {
         match commit {
@@ -106,7 +117,7 @@ pub(super) fn hooks(commits: Arc<Commits>) -> Hooks {
     })
 }
 
-/// The state from which a replica starts.
+/// Converts the contents of a newly opened store to the replica's initial state.
 pub(crate) fn stored_state(opened: &OpenedStore) -> StoredState {
     let partition = |row: &gramme_storage::PartitionRow| StoredPartition {
         total: row.total,
@@ -146,12 +157,14 @@ impl Disk {
         }
     }
 
-    /// A row, or its absence, if that is known without reading from disk. Otherwise `None`.
+    /// Looks up a row without disk I/O.
+    ///
+    /// Returns `Some(None)` if the row is known not to exist, and `None` if a disk read is needed.
     pub(crate) fn load_buffered(&self, hashed_key: &HashedKey) -> Option<Option<Bytes>> {
         self.store.get_buffered(&row_key(hashed_key))
     }
 
-    /// Commits a lane's batch, with the next [`Self::flush`] at the latest.
+    /// Buffers a shard's write batch, which is submitted to the store no later than the next [`Self::flush`].
     pub(crate) fn commit(&mut self, shard: usize, changes: Vec<BatchOp>, sync: bool) {
         self.bytes += changes.iter().map(BatchOp::size).sum::<u64>();
         self.rows.extend(changes.into_iter().map(batch_op));
@@ -162,7 +175,9 @@ impl Disk {
         }
     }
 
-    /// Hands all batches to the store. Their lanes must not have been stepped by another thread since.
+    /// Submits all buffered batches to the store.
+    ///
+    /// No other thread may have stepped the batches' shards since the batches were buffered.
     pub(crate) fn flush(&mut self) {
         if self.batches.is_empty() {
             return;
@@ -173,7 +188,7 @@ impl Disk {
         for same in self.batches.chunk_by(usize::eq) {
             commits.unsynced(same[0]).sequences.extend(same.iter().map(|_| number));
             if commits.written() >= number {
-                // The store was faster, and has found nobody to tell.
+                // The store committed the batch before it was registered, so its hook did not wake the shard.
                 commits.shards[same[0]].changed.notify_one();
             }
         }
@@ -187,15 +202,16 @@ impl Disk {
         }
     }
 
-    /// Resolves when [`Self::progress`] may have changed.
+    /// Waits until [`Self::progress`] may have changed for `shard`.
     pub(crate) async fn changed(&self, shard: usize) {
         self.commits.shards[shard].changed.notified().await;
     }
 
-    /// A lane's last written and last synced batch, and how many batches of all lanes are synced.
+    /// Returns the numbers of a shard's last written and last synced batch, and the number of store batches
+    /// synced in this run.
     pub(crate) fn progress(&self, shard: usize) -> (u64, u64, u64) {
         let commits = &self.commits;
-        // Read `synced` first, because whatever is synced has been written by then.
+        // Read `synced` first, because every synced batch has already been written.
         let synced = commits.synced.load(Ordering::Acquire);
         let written = commits.written();
         let mut unsynced = commits.unsynced(shard);
@@ -206,22 +222,23 @@ impl Disk {
         (unsynced.synced + only_written, unsynced.synced, synced.saturating_sub(self.base))
     }
 
-    /// Whether a commit has failed.
+    /// Returns `true` if a commit has failed.
     pub(crate) fn has_failed(&self) -> bool {
         self.commits.has_failed.load(Ordering::Acquire)
     }
 
-    /// Rows are missing that the store has not missed.
+    /// Reports to the store that a partition is missing rows, which the store did not detect itself.
     pub(crate) fn report_corruption(&self, partition: PartitionId) {
-        self.store.report_corruption(&format!("the rows of partition {partition} do not add up"));
+        self.store
+            .report_corruption(&format!("the rows of partition {partition} do not match its Merkle tree"));
     }
 
-    /// What was damaged at the start is recorded.
+    /// Clears the store's corruption marker after the replica has recorded the corruption found at startup.
     pub(crate) fn ack_startup_corruption(&self) {
         self.store.clear_corruption_marker();
     }
 
-    /// Why the node must begin anew to mend its store.
+    /// Returns the reason that the store must be reopened for repair, if any.
     pub(crate) fn reopen_reason(&self) -> Option<ReopenReason> {
         self.store.reopen_reason()
     }
@@ -234,14 +251,15 @@ impl Disk {
         }
     }
 
-    /// How full the disk is, in percent.
+    /// Returns the disk usage in percent.
     pub(crate) fn used_percent(&self) -> u8 {
         let stats = self.store.stats();
         let free = stats.disk_free_bytes.saturating_mul(100).checked_div(stats.disk_size_bytes);
         free.map_or(0, |free| 100_u8.saturating_sub(free as u8))
     }
 
-    /// Tells the store how many bytes are live, so that it can compact an engine that takes far more space.
+    /// Reports the size of the live data to the store, so that it can defragment an engine that uses much
+    /// more space.
     pub(crate) fn set_live_bytes(&self, stats: &gramme_api::Stats) {
         let rows = stats.keys + stats.hints_pending;
         self.store
@@ -257,7 +275,7 @@ impl Disk {
         match Arc::into_inner(self.store) {
             Some(store) => store.close(),
             None => tracing::error!(
-                "the store is still in use and was not closed cleanly; all data is in the log"
+                "the store is still in use and was not closed cleanly; all data is in the commit log"
             ),
         }
     }
@@ -270,7 +288,7 @@ pub(super) const fn storage_namespace(namespace: gramme_api::Namespace) -> gramm
     }
 }
 
-/// The name of a key's row.
+/// Converts a hashed key to the storage key of its row.
 pub(super) fn row_key(hashed_key: &HashedKey) -> RowKey {
     let namespace = storage_namespace(hashed_key.namespace);
     RowKey { namespace, hash: hashed_key.hash.0, key: hashed_key.key.as_bytes().clone() }
@@ -308,7 +326,7 @@ mod tests {
     fn open(directory: &tempfile::TempDir, hooks: Hooks) -> Arc<Store> {
         let (path, options) = (directory.path().join("data"), Options::new(Some(EngineKind::Memory), 4));
         Store::create(&path, [1; 16], &options).expect("a new store");
-        Store::open(&path, options, hooks).expect("a whole store").store.into()
+        Store::open(&path, options, hooks).expect("an intact store").store.into()
     }
 
     fn change(bytes: usize) -> Vec<BatchOp> {
@@ -318,7 +336,7 @@ mod tests {
     #[test]
     fn shard_is_woken_if_sync_completes_before_registration() {
         let (directory, commits) = (tempfile::tempdir().expect("a directory"), Arc::<Commits>::default());
-        // All that the store's hook leaves behind if it comes first.
+        // Simulate the store's hook running before the batch is registered.
         commits.synced.store(1, Ordering::Release);
         let mut disk = Disk::new(open(&directory, Hooks::on_commit(|_| {})), 0, commits, false);
         disk.commit(0, change(1), true);
@@ -334,6 +352,6 @@ mod tests {
         disk.flush();
         assert_eq!([disk.progress(0), disk.progress(1)], [(3, 3, 1), (1, 1, 1)]);
         (0..4).for_each(|_| disk.commit(1, change(1 << 20), true));
-        assert_eq!(disk.progress(1), (5, 5, 5), "large ones go alone");
+        assert_eq!(disk.progress(1), (5, 5, 5), "large batches are submitted separately");
     }
 }

@@ -1,4 +1,4 @@
-//! Turns frames from links into inputs for the replica, and the replica's messages into frames.
+//! Converts frames received on connections to replica inputs, and the replica's messages to frames.
 
 use std::time::Duration;
 
@@ -14,15 +14,18 @@ use super::worker::{ControlEvent, Requester, Worker, WorkerMessage};
 use crate::interfaces::native::{self, NativeRequest};
 
 impl Worker {
-    /// Sends a message. Returns an input for the replica if it is a request that cannot be sent. If an object does not fit, "busy"
-    /// does, so that another replica is asked. Other replies that cannot be sent are dropped.
+    /// Sends a message to a peer. Returns an `Undelivered` input for the replica if a request cannot be sent.
+    ///
+    /// If a read reply does not fit in the send queue, sends an `Overloaded` reply instead, so that the
+    /// coordinator queries another replica. Other replies that cannot be sent are dropped.
     pub(super) fn send(&self, to: NodeId, id: u64, ttl: u64, message: &PeerMessage) -> Option<Input> {
         let kind = if message.is_reply() { Kind::Reply } else { Kind::Request };
         let ttl = u32::try_from(ttl).unwrap_or(u32::MAX);
         let frame_header = FrameHeader { kind, method: message.method(), id, ttl };
         let (connection, priority) =
             (self.peer_snapshot.connection(to), transport_priority(message.priority()));
-        // Send the hello on a second link too: both ends need it to find out which process is behind that link.
+        // Also send the heartbeat on a duplicate connection. Both ends need it to identify the process at the
+        // other end.
         if let (PeerMessage::Heartbeat(_), Some(duplicate)) = (message, self.peer_snapshot.duplicate(to)) {
             let _ = duplicate.send_with(priority, frame_header, |out| message.encode(out));
         }
@@ -47,7 +50,7 @@ impl Worker {
                         object: StoredObject::default(),
                         extras: None,
                     });
-                    // There is always room for a small reply.
+                    // A small reply always fits in the send queue.
                     let _ = connection.send_with(priority, frame_header, |out| busy.encode(out));
                 }
             }
@@ -119,7 +122,7 @@ impl Worker {
                     connection.close("undecodable message");
                 }
             },
-            // A request that has begun cannot be taken back. The client drops its answer.
+            // A request that has started cannot be canceled. The client discards the response.
             Kind::Cancel | Kind::Reply | Kind::Ping | Kind::Pong => {}
         }
     }
@@ -137,7 +140,7 @@ impl Worker {
                 let (layout, addresses) =
                     (Layout::clone(&self.peer_snapshot.layout), self.peer_snapshot.addresses.clone());
                 let ring = client::RingReply { layout, addresses, ..self.shared.ring.clone() };
-                // The client asks again.
+                // If the reply cannot be sent, the client retries.
                 let _ = try_reply(connection, id, &ClientMessage::RingReply(ring));
             }
             Some(NativeRequest::Rejected(response)) => self.respond_native(connection, id, response),
@@ -160,17 +163,19 @@ const fn transport_priority(wire_priority: Priority) -> gramme_transport::Priori
     }
 }
 
-/// Whether a request has waited longer than its time to live.
+/// Returns `true` if `frame` is a request that has waited longer than its time to live.
 fn is_expired(frame: &Frame, waited: Duration) -> bool {
     let ttl = Duration::from_micros(u64::from(frame.ttl));
     frame.kind == Kind::Request && frame.ttl > 0 && waited > ttl
 }
 
-/// Sends a reply. There is always room for a small one, unless the client does not read. It then learns from the end of its link
-/// that no answer will come.
+/// Sends a small reply to a native client, or closes the connection if the reply does not fit.
+///
+/// A small reply always fits unless the client has stopped reading. Closing the connection signals that no
+/// response will arrive.
 fn reply(connection: &Connection, id: u64, message: &ClientMessage) {
     if let Err(SendError::Busy | SendError::TooLarge) = try_reply(connection, id, message) {
-        connection.close("replies are not read");
+        connection.close("the client is not reading replies");
     }
 }
 

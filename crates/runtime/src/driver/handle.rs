@@ -1,4 +1,4 @@
-//! Speaking to a driver from other threads.
+//! The request handle and shared state through which other threads access the driver.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -19,7 +19,7 @@ use crate::access::Authorizer;
 use crate::history::History;
 use crate::metrics::{ConnectionCounts, Interface, Metrics};
 
-/// Whoever takes memory or places: a user if one is known, otherwise an address.
+/// The identity to which memory and permits are charged: the user if authenticated, otherwise the IP address.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ClientId {
     Address(IpAddr),
@@ -31,32 +31,32 @@ pub struct Shared {
     pub ring: RingReply,
     pub(crate) metrics: Metrics,
     pub max_value_bytes: usize,
-    /// Whether the node goes on though its cluster has given it up.
+    /// Whether the node is running in rescue mode after being force-removed from its cluster.
     pub is_rescue_mode: bool,
     pub stopping: AtomicBool,
     pub open_connections: Arc<ConnectionCounts>,
-    /// Memory for the bodies and answers of HTTP.
+    /// The memory pool for in-flight HTTP and Redis requests and responses.
     pub memory_pool: Arc<FairPool<ClientId>>,
-    /// How many listings there may be at the same time.
+    /// The permits that limit the number of concurrent key listings.
     pub listing_pool: Arc<FairPool<ClientId>>,
-    /// In seconds since 1970.
+    /// The expiry of the node's certificate as Unix time in seconds.
     pub cert_expires_at: AtomicU64,
-    /// When the thread that serves HTTP has last come round.
+    /// The time at which the threads that serve clients last reported that they are responsive.
     last_served_at: Mutex<std::time::Instant>,
     pub(super) commits: Arc<Commits>,
     peer_snapshot: Mutex<Arc<PeerSnapshot>>,
-    /// How often it was replaced.
+    /// The number of times that `peer_snapshot` has been replaced.
     snapshot_version: AtomicU64,
     stats: Mutex<StatsSnapshot>,
-    /// When the driver last reported that it is ready.
+    /// The time at which the driver last reported that it is ready.
     ready_at: Mutex<Option<std::time::Instant>>,
     identity_conflict: Mutex<Option<(std::time::Instant, String)>>,
     pub history: History,
-    /// `None` until this node has heard of them.
+    /// The cluster's users, or `None` until this node has received them.
     users: Mutex<Option<Arc<Authorizer>>>,
 }
 
-/// The driver's counters, as last published.
+/// The replica and storage metrics that the driver last published.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StatsSnapshot {
     pub replica: gramme_api::Stats,
@@ -100,28 +100,32 @@ impl Shared {
         *self.ready_at.lock().unwrap_or_else(PoisonError::into_inner) = at;
     }
 
+    /// Returns the replica and storage metrics that the driver last published.
     pub fn stats(&self) -> StatsSnapshot {
         *self.stats.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether all copies of this node count, and every key has a quorum of owners that can be reached and count. A driver that
-    /// hangs stops reporting, and is then not ready.
+    /// Returns `true` if all of this node's replicas are quorum-eligible, and every key has a quorum of
+    /// reachable, eligible owners.
+    ///
+    /// A hung driver stops reporting, and the node is then not ready.
     pub fn is_ready(&self) -> bool {
         let at = *self.ready_at.lock().unwrap_or_else(PoisonError::into_inner);
         at.is_some_and(|at| at.elapsed() < READY_TTL) && !self.stopping.load(Ordering::Acquire)
     }
 
-    /// The present links to other nodes.
+    /// Returns the current snapshot of the connections to other nodes.
     pub(super) fn peer_snapshot(&self) -> Arc<PeerSnapshot> {
         Arc::clone(&self.peer_snapshot.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// How many members the cluster has.
+    /// Returns the number of members in the cluster.
     pub fn members(&self) -> usize {
         self.peer_snapshot().layout.members().len()
     }
 
-    /// Replaces a view if it is outdated. `seen` counts the views.
+    /// Replaces `snapshot` with the current peer snapshot if `seen_version` is outdated, and updates
+    /// `seen_version`.
     pub(super) fn refresh(&self, seen_version: &mut u64, snapshot: &mut Arc<PeerSnapshot>) {
         let version = self.snapshot_version.load(Ordering::Acquire);
         if std::mem::replace(seen_version, version) != version {
@@ -134,11 +138,12 @@ impl Shared {
         self.snapshot_version.fetch_add(1, Ordering::Release);
     }
 
+    /// Records that the threads that serve clients are currently responsive.
     pub fn mark_serving(&self) {
         *self.last_served_at.lock().unwrap_or_else(PoisonError::into_inner) = std::time::Instant::now();
     }
 
-    /// Whether clients get no answers over HTTP: its thread is stuck.
+    /// Returns `true` if a thread that serves HTTP is stuck, so that clients receive no responses.
     pub(super) fn is_unresponsive(&self) -> bool {
         self.last_served_at.lock().unwrap_or_else(PoisonError::into_inner).elapsed() > UNRESPONSIVE_TIMEOUT
     }
@@ -147,7 +152,7 @@ impl Shared {
         *self.users.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(users));
     }
 
-    /// Who may use the cluster, if this node has heard of it.
+    /// Returns the cluster's users, or `None` if this node has not received them yet.
     pub fn users(&self) -> Option<Arc<Authorizer>> {
         self.users.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -158,7 +163,7 @@ impl Shared {
         *self.identity_conflict.lock().unwrap_or_else(PoisonError::into_inner) = Some((now, message));
     }
 
-    /// The recorded conflict, if it is recent.
+    /// Returns the description of a recently observed identity conflict, if any.
     pub fn identity_conflict(&self) -> Option<String> {
         let conflict = self.identity_conflict.lock().unwrap_or_else(PoisonError::into_inner);
         conflict
@@ -168,28 +173,31 @@ impl Shared {
     }
 }
 
-/// How many listings there may be at the same time: each reads all data.
+/// The maximum number of concurrent key listings. Each listing reads all data.
 const MAX_CONCURRENT_LISTINGS: u64 = 16;
-/// How long a driver's report of being ready is valid. The driver repeats it several times a second.
+/// The time for which the driver's readiness report remains valid. The driver renews it several times per
+/// second.
 const READY_TTL: Duration = Duration::from_secs(3);
-/// How long the threads that serve HTTP may be busy with something else. They come round every two seconds.
+/// The time without a report from the HTTP threads after which the node is unresponsive. They report every
+/// two seconds.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the status shows a conflict after it was last seen. The second process retries every few seconds.
+/// The time for which the status reports an identity conflict after it was last observed. The duplicate
+/// process retries every few seconds.
 const IDENTITY_CONFLICT_TTL: Duration = Duration::from_secs(15);
 
-/// The lanes' queues of requests.
+/// The request queues of the worker threads, with the replica that maps requests to shards.
 #[derive(Clone)]
 pub(super) struct RequestQueues {
     pub(super) replica: Arc<Replica>,
     pub(super) workers: Arc<[mpsc::Sender<QueuedRequest>]>,
 }
 
-/// Sends requests to a driver. Cheap to clone.
+/// A handle for sending client requests to the node's driver. Cheap to clone.
 #[derive(Clone)]
 pub struct Handle {
     queues: RequestQueues,
     pub shared: Arc<Shared>,
-    /// On whose behalf it is used.
+    /// The client on whose behalf requests are sent.
     pub client_id: ClientId,
     /// The `interface` label of the requests. `None` for the node's own requests, whose duration is not recorded.
     interface: Option<Interface>,
@@ -206,7 +214,7 @@ impl Handle {
         Self { interface: Some(interface), ..self }
     }
 
-    /// The same on behalf of somebody else.
+    /// Returns a clone of this handle that sends requests on behalf of `client_id`.
     pub fn for_client(&self, client_id: ClientId) -> Self {
         Self { client_id, ..self.clone() }
     }

@@ -1,4 +1,5 @@
-//! Lane 0, and what exists once for each process: the links to other nodes, the ring file, and the state of the machine.
+//! The main worker, which runs shard 0 and manages process-wide state: peer connections, the ring file and
+//! host status.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -24,48 +25,49 @@ use super::ring_file_writer::RingFileWriter;
 use super::worker::{ControlEvent, Sources, Worker, WorkerMessage};
 use crate::metrics::Interface;
 
-/// How often to check the disk's free space and publish metrics.
+/// The interval at which the main worker checks free disk space and publishes metrics.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long a node puts off to mend its store while others are away.
+/// The maximum time for which a node defers reopening a corrupt store while other nodes are down.
 const MAX_REOPEN_DEFERRAL: Duration = Duration::from_secs(3_600);
-/// The time between the turns of two members, and how many turns there are.
+/// The delay between consecutive members reopening their stores after corruption. There are `REOPEN_SLOTS`
+/// distinct delays.
 const REOPEN_STAGGER: Duration = Duration::from_secs(3);
 const REOPEN_SLOTS: usize = 16;
 
-/// Lane 0, and the state of the process.
+/// The worker for shard 0, which also owns the process-wide state.
 pub(super) struct MainWorker {
     pub(super) worker: Worker,
-    /// The ring file.
+    /// The path of the ring file.
     pub(super) ring_path: PathBuf,
-    /// Where to look for all other nodes, beside their own addresses.
+    /// The seed addresses, which are tried for every peer in addition to the peer's own addresses.
     pub(super) seeds: Vec<String>,
     pub(super) ring_file_writer: RingFileWriter,
     pub(super) readers: ReaderPool,
     pub(super) peers: Peers,
     /// The peers to stay connected to, with their addresses.
     pub(super) targets: BTreeMap<NodeId, watch::Sender<Target>>,
-    /// Dials the peers. Set once there is an endpoint.
+    /// The manager that dials the peers. `None` until the QUIC endpoint exists.
     pub(super) connection_manager: Option<ConnectionManager>,
-    /// Where each peer was reached last. Names may not resolve when they are needed.
+    /// The socket address at which each peer was last reached, kept in case DNS resolution fails later.
     pub(super) last_reached: BTreeMap<NodeId, String>,
-    /// The addresses of all nodes, as clients receive them.
+    /// The addresses of all nodes, as sent to clients.
     pub(super) addresses: Vec<(NodeId, Vec<String>)>,
     pub(super) fatal: Option<&'static str>,
-    /// Why the node must begin anew, if its store must be mended, and since when it must.
+    /// The reason to reopen the store for repair, set once reopening is no longer deferred.
     pub(super) reopen_reason: Option<ReopenReason>,
     pub(super) reopen_needed_since: Option<Instant>,
-    /// Set if this node was removed from the cluster: the message to log.
+    /// The message to log if this node was removed from the cluster.
     pub(super) removed: Option<&'static str>,
     pub(super) disk_pressure: DiskPressure,
     pub(super) host_status: HostStatus,
-    /// Whether these problems have been logged.
+    /// Whether some partitions were recovering at the last check, tracked so that only changes are logged.
     pub(super) is_recovering: bool,
     pub(super) has_clock_skew: bool,
     pub(super) worker_threads: WorkerThreads,
 }
 
-/// The threads of the other lanes.
+/// The worker threads for all shards other than shard 0.
 #[derive(Default)]
 pub(super) struct WorkerThreads {
     pub(super) stop: watch::Sender<bool>,
@@ -73,18 +75,18 @@ pub(super) struct WorkerThreads {
 }
 
 impl WorkerThreads {
-    /// Ends all threads, and waits for that.
+    /// Signals all worker threads to stop, and waits for them to exit.
     fn stop_and_join(self) {
         self.stop.send_replace(true);
         for thread in self.threads {
-            // A lane that panicked has said so.
+            // A worker that panicked has already reported the panic.
             let _ = thread.join();
         }
     }
 }
 
 impl MainWorker {
-    /// Handles what concerns the whole process.
+    /// Handles the queued process-wide events, such as connection changes and fatal errors.
     pub(super) fn handle_control_events(&mut self) {
         while let Some(control_event) = self.worker.control_events.pop_front() {
             match control_event {
@@ -107,12 +109,13 @@ impl MainWorker {
                 self.removed = Some(gramme_config::removal::reason(is_force_removed));
             }
             Effect::SplitBrain => self.report_split_brain(),
-            _ => debug_assert!(false, "an effect of a lane"),
+            _ => debug_assert!(false, "a shard's effect reached the main worker"),
         }
     }
 
-    /// Reports a second cluster with the same identity. This cluster continues as before. The log gets one line per
-    /// conflict.
+    /// Reports a split brain, which is a second cluster with the same identity.
+    ///
+    /// This cluster continues to run. Each conflict is logged once.
     fn report_split_brain(&self) {
         let message = gramme_config::removal::SPLIT_BRAIN_MESSAGE;
         if self.worker.shared.identity_conflict().as_deref() != Some(message) {
@@ -121,7 +124,7 @@ impl MainWorker {
         self.worker.shared.record_identity_conflict(message.to_owned());
     }
 
-    /// Updates a node's addresses, for dialling it and for clients.
+    /// Updates the addresses at which a node is dialed and which are sent to clients.
     fn update_addresses(&mut self, node: NodeId, addresses: Vec<String>) {
         match self.addresses.iter_mut().find(|(id, _)| *id == node) {
             Some(known) if known.1 == addresses => {}
@@ -150,11 +153,12 @@ impl MainWorker {
         }
     }
 
-    /// Nodes that were removed from the cluster are hardly dialled any more, and not named to clients.
+    /// Reduces dialing of removed nodes to a minimum, and stops advertising them to clients.
     fn prune_removed_nodes(&mut self) {
         let layout = &self.worker.peer_snapshot.layout;
         for (node, target) in self.targets.iter().filter(|(node, _)| layout.is_removed(**node)) {
-            // Not at the seeds: somebody else answers there, though the node may only be cut off.
+            // Skip the seeds. Another node responds there, although the removed node may only be behind a
+            // network partition.
             let own = self.addresses.iter().find(|(known, _)| known == node);
             target.send_if_modified(|target| {
                 target.addresses = own.map_or_else(|| target.addresses.clone(), |(_, own)| own.clone());
@@ -164,7 +168,9 @@ impl MainWorker {
         self.addresses.retain(|(node, _)| !layout.is_removed(*node));
     }
 
-    /// How long to wait after damage was found. Each member waits for another time, as one cause may damage several at once.
+    /// Returns the delay between detecting corruption and reopening the store.
+    ///
+    /// The delay differs between members, because one cause may corrupt several stores at the same time.
     fn reopen_delay(&self) -> Duration {
         let mut members = self.worker.peer_snapshot.layout.members().iter();
         let position = members.position(|member| member.id == self.worker.replica.id()).unwrap_or_default();
@@ -186,12 +192,12 @@ impl MainWorker {
         let disk_pressure = self.worker.disk.disk_pressure();
         if std::mem::replace(&mut self.disk_pressure, disk_pressure) != disk_pressure {
             match disk_pressure {
-                DiskPressure::Normal => tracing::info!("there is enough room on the disk again"),
+                DiskPressure::Normal => tracing::info!("the disk has enough free space again"),
                 DiskPressure::Low => tracing::warn!(
-                    "the disk is nearly full: this node only takes deletes until there is room"
+                    "the disk is nearly full; this node accepts only deletes until space is freed"
                 ),
                 DiskPressure::Full => {
-                    tracing::error!("the disk is full: this node takes no writes until there is room");
+                    tracing::error!("the disk is full; this node accepts no writes until space is freed");
                 }
             }
             self.worker.push_global_input(Input::DiskPressure(disk_pressure));
@@ -209,10 +215,11 @@ impl MainWorker {
             match is_recovering {
                 true => tracing::error!(
                     partitions = stats.partitions_recovering,
-                    "this data directory may lack acknowledged writes: the disk was lost or is damaged, or this is an old \
-                     backup or a copy. These partitions accept writes, but do not count towards quorums yet"
+                    "this data directory may lack acknowledged writes: the disk was lost or is \
+                     corrupt, or this is an old backup or a copy. These partitions accept writes, but \
+                     do not count toward quorums yet"
                 ),
-                false => tracing::info!("all partitions count towards quorums again"),
+                false => tracing::info!("all partitions count toward quorums again"),
             }
         }
         let is_skewed = stats.clock_skew_us > 0;
@@ -226,7 +233,8 @@ impl MainWorker {
                 false => tracing::info!("this node's clock agrees with the other nodes' clocks again"),
             }
         }
-        // Not two nodes at once: until the others are back, requests that need what is damaged go to them.
+        // Avoid taking two nodes down at the same time. While reopening is deferred, other replicas serve the
+        // corrupt data's keys.
         let (is_ready, reopen_reason) = (self.worker.replica.is_ready(), self.worker.disk.reopen_reason());
         let are_others_up = stats.members_down + stats.members_suspect == 0 && is_ready;
         let has_waited = self.reopen_needed_since.is_some_and(|since| since.elapsed() > MAX_REOPEN_DEFERRAL);
@@ -244,17 +252,18 @@ impl MainWorker {
     }
 }
 
-/// Why a driver has ended by itself.
+/// The reason that a driver exited without being stopped.
 #[derive(Debug, thiserror::Error)]
 pub enum ExitReason {
     #[error("the node cannot continue: {0}; restart it to recover from its disk")]
     Failed(String),
-    /// A new start mends the store.
-    #[error("the node must begin anew: {0}")]
+    /// The store must be reopened, which repairs it.
+    #[error("reopening the store: {0}")]
     ReopenStore(ReopenReason),
 }
 
-/// Runs lane 0 until it is stopped or cannot continue, then ends the other lanes and closes the store.
+/// Runs the main worker until it is stopped or cannot continue, and then stops the other workers and closes
+/// the store.
 pub(super) async fn run(
     mut main_worker: MainWorker,
     endpoint: Endpoint,
@@ -284,12 +293,12 @@ pub(super) async fn run(
         main_worker;
     worker_threads.stop_and_join();
     let (disk, reads) = (worker.disk, worker.reads);
-    // Damage also makes commits fail.
+    // Corruption also causes commits to fail.
     let reopen_reason =
         reopen_reason.or_else(|| fatal.and_then(|_| disk.reopen_reason())).map(ExitReason::ReopenStore);
     match reopen_reason.or(fatal.map(|cause| ExitReason::Failed(cause.to_owned()))) {
-        // Do not flush anything after a fatal error: the next start recovers from what is on disk. `forget` also prevents an
-        // engine from flushing on drop, which would panic if the disk fails.
+        // Do not flush anything after a fatal error, because the next run recovers from the data on disk.
+        // `forget` also prevents an engine from flushing on drop, which would panic if the disk fails.
         Some(cause) => {
             std::mem::forget((disk, reads, readers));
             Err(cause)
@@ -307,7 +316,7 @@ pub(super) async fn run(
     }
 }
 
-/// Decides about the links to other nodes, for all lanes.
+/// Management of the peer connections on behalf of all workers.
 impl MainWorker {
     pub(super) fn on_connection_event(&mut self, event: ConnectionEvent) {
         match event {
@@ -321,8 +330,8 @@ impl MainWorker {
                     self.worker.push_global_input(Input::PeerSuspect(node));
                 }
             }
-            // Requests to it fail at once from now on.
-            ConnectionEvent::Unresponsive(connection) => self.on_down(&connection, "no answer", false),
+            // From now on, requests to this peer fail immediately.
+            ConnectionEvent::Unresponsive(connection) => self.on_down(&connection, "no response", false),
             ConnectionEvent::Recovered(connection) => match self.current_peer(&connection) {
                 Some(node) => self.worker.push_global_input(Input::PeerUp(node)),
                 None => self.on_up(connection),
@@ -333,7 +342,7 @@ impl MainWorker {
                 }
                 self.on_down(&connection, &reason, closed_locally);
             }
-            // Their lane has handled them.
+            // The receiving worker has already handled the frames.
             ConnectionEvent::Frames { .. } => {}
         }
     }
@@ -343,8 +352,9 @@ impl MainWorker {
             let peer_event = self.peers.up(node, connection);
             self.publish();
             match peer_event {
-                // A hello on both links tells both ends which process is behind the new one. If the current link is silent, the node
-                // may have restarted, and must not pass for alive until the new link has replaced it.
+                // A heartbeat on both connections lets both ends identify the process behind the new one. If
+                // the active connection is silent, the node may have restarted, and must not be reported as
+                // up until the new connection replaces it.
                 None if self.peers.is_responsive(node) => self.worker.push_global_input(Input::PeerUp(node)),
                 peer_event => self.on_peer_change(peer_event),
             }
@@ -356,7 +366,7 @@ impl MainWorker {
             if !by_us && reason.contains(DUPLICATE_IDENTITY_REASON) {
                 self.worker
                     .shared
-                    .record_identity_conflict(format!("{node} says: {DUPLICATE_IDENTITY_REASON}"));
+                    .record_identity_conflict(format!("{node} reports: {DUPLICATE_IDENTITY_REASON}"));
                 tracing::error!(peer = %node, "a peer rejected this process: {DUPLICATE_IDENTITY_REASON}");
             } else if self.peers.is_active(node, connection.id()) {
                 tracing::warn!(peer = %node, %reason, "disconnected");
@@ -366,7 +376,8 @@ impl MainWorker {
         }
     }
 
-    /// A message says who is behind its link, or came before this node had accepted the link.
+    /// Handles a peer message that identifies the sending process, or that arrived before this node accepted
+    /// its connection.
     fn on_message(&mut self, connection: &Connection, id: u64, message: PeerMessage) {
         let Role::Node(node) = *connection.role() else { return };
         if let PeerMessage::Heartbeat(heartbeat) = &message {
@@ -378,7 +389,7 @@ impl MainWorker {
             }
             self.publish();
         }
-        // A copy of the node may be behind another link.
+        // Any other connection may belong to a duplicate of the node.
         if !self.worker.peer_snapshot.is_accepted(node, connection.id()) {
             return;
         }
@@ -387,14 +398,14 @@ impl MainWorker {
         {
             let description = "another process with this node's identity is running, and was rejected";
             tracing::error!(peer = %node, description);
-            return self.worker.shared.record_identity_conflict(format!("{node} says: {description}"));
+            return self.worker.shared.record_identity_conflict(format!("{node} reports: {description}"));
         }
         let id = RequestId(id);
         let shard = self.worker.replica.shard_for(id, &message);
         self.worker.dispatch(shard, WorkerMessage::Input(Input::Message { from: node, id, message }));
     }
 
-    /// Shows all lanes the present links.
+    /// Publishes the current connections, layout and addresses to all workers.
     pub(super) fn publish(&mut self) {
         let layout = self.worker.replica.layout();
         let snapshot =
@@ -431,7 +442,7 @@ impl MainWorker {
         }
     }
 
-    /// Tells the peer's dialling task whether there is a connection.
+    /// Notifies the peer's dialing task of whether the peer is connected.
     fn set_connected(&self, node: NodeId, is_connected: bool) {
         if let Some(target) = self.targets.get(&node) {
             target.send_modify(|target| target.is_connected = is_connected);
@@ -440,7 +451,7 @@ impl MainWorker {
 
     fn on_identity_conflict(&mut self, IdentityConflict { node, rejected, is_replaced }: &IdentityConflict) {
         let description =
-            "two processes run with the identity of this node; the one that started later is rejected";
+            "two processes are running with this node's identity; the one that started later is rejected";
         tracing::error!(peer = %node, description);
         self.worker.shared.record_identity_conflict(format!("{node}: {description}"));
         if *is_replaced {
@@ -452,14 +463,14 @@ impl MainWorker {
         self.worker.send(*node, 0, 0, &duplicate_identity);
     }
 
-    /// Resolves conflicts between links that claim the same identity.
+    /// Resolves conflicts between connections that claim the same node identity.
     fn resolve_duplicate_connections(&mut self) {
         for peer_event in self.peers.resolve_duplicates() {
             self.on_peer_change(Some(peer_event));
         }
     }
 
-    /// The node, if `link` is the current connection to it.
+    /// Returns the peer's node ID if `connection` is the active connection to that peer.
     fn current_peer(&self, connection: &Connection) -> Option<NodeId> {
         let Role::Node(node) = *connection.role() else { return None };
         self.peers.is_active(node, connection.id()).then_some(node)

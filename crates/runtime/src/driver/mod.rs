@@ -1,8 +1,8 @@
-//! Runs one replica: feeds it inputs, and performs its effects. Each of its lanes has a thread.
+//! The driver, which runs a replica's state machine by feeding it inputs and performing its effects.
 //!
-//! Everything that blocks runs elsewhere: the commit log, checkpoints, reads from disk and HTTP have their own threads. A lane's
-//! thread collects all pending events, steps the lane through them, and then lets the links send the results. So one wake-up
-//! serves many requests.
+//! Each shard of the replica has a worker thread. Blocking work runs elsewhere: the commit log, checkpoints,
+//! disk reads and HTTP have their own threads. A worker collects all pending events, steps its shard through
+//! them, and then lets the connections send the results. One wakeup therefore serves many requests.
 
 mod disk;
 mod frames;

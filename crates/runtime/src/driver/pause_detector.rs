@@ -1,23 +1,25 @@
-//! Notices that the whole process has stood still: a paused container, or a virtual machine of which a snapshot was made.
+//! Detects that the whole process was paused, as in a frozen container or during a virtual machine snapshot.
 //!
-//! Often all nodes stand still together. When they go on, their connections have timed out, and are there again a moment later.
-//! Until then every request would be refused. So the first ones for keys wait.
+//! Often all nodes are paused together. When they resume, their connections have timed out and are
+//! reestablished a moment later. Until then every request would be rejected, so the first requests for keys
+//! are deferred instead.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The loop turns several times a second, so such a pause has another cause.
+/// The gap between event loop iterations that indicates a process pause. The loop normally runs several times
+/// per second.
 const PAUSE_THRESHOLD: Duration = Duration::from_secs(2);
-/// How long it takes to notice that connections have ended.
+/// The time that it takes to detect closed connections after a pause.
 const DISCONNECT_DETECTION_DELAY: Duration = Duration::from_millis(500);
-/// How long requests wait for the other nodes at most.
+/// The maximum time for which requests wait for other nodes to reconnect after a pause.
 const MAX_REQUEST_DEFERRAL: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
 pub(super) struct PauseDetector {
     last_tick: Instant,
-    /// When the process went on.
+    /// The time at which the process resumed from a pause, while requests are deferred.
     resumed_at: Option<Instant>,
 }
 
@@ -26,11 +28,12 @@ impl PauseDetector {
         Self { last_tick: now, resumed_at: None }
     }
 
-    /// Call this at each turn of the loop. Returns whether requests should wait. `is_ready` says whether the other nodes can be
-    /// reached.
+    /// Records an iteration of the event loop. Returns `true` if requests should be deferred.
+    ///
+    /// `is_ready` indicates whether the other nodes are reachable.
     pub(super) fn tick(&mut self, now: Instant, is_ready: bool) -> bool {
         if now - std::mem::replace(&mut self.last_tick, now) > PAUSE_THRESHOLD {
-            // If it happens again at once, nobody waits longer because of that.
+            // A second pause immediately afterward does not extend the deferral.
             self.resumed_at.get_or_insert(now);
         }
         let deferral = if is_ready { DISCONNECT_DETECTION_DELAY } else { MAX_REQUEST_DEFERRAL };
@@ -48,8 +51,8 @@ mod tests {
         let started_at = Instant::now();
         let at = |millis: u64| started_at + Duration::from_millis(millis);
         let mut detector = PauseDetector::new(started_at);
-        assert!(!detector.tick(at(1_000), false), "who is alone for another reason refuses at once");
-        // The others seem to be there, as nobody has noticed yet that they are not.
+        assert!(!detector.tick(at(1_000), false), "requests are not deferred without a pause");
+        // The peers appear reachable, because the closed connections have not been detected yet.
         assert!(
             detector.tick(at(9_000), true)
                 && detector.tick(at(9_400), true)

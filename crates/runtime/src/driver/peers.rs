@@ -1,19 +1,24 @@
-//! The links to the other nodes.
+//! Tracks the connections to other nodes, and resolves duplicate connections.
 //!
-//! # Two processes with one identity
+//! # Problem
 //!
-//! If a data directory is copied and started elsewhere, two processes have the same certificate, and so the same identity.
-//! If a new link simply replaced the old one, the copy could cut off the real node unnoticed. If it were refused, a node
-//! that was killed could not come back until its old link has timed out.
+//! If a data directory is copied and started elsewhere, two processes have the same certificate and therefore
+//! the same identity. If a new connection simply replaced the old one, the copy could disconnect the real
+//! node unnoticed. If the new connection were refused, a node that was killed could not reconnect until its
+//! old connection timed out.
 //!
-//! So a second link from a node is first kept as a *rival*. If the first link turns out to be silent, the rival replaces it.
-//! If both are alive, there are two processes, and the one that started first stays. The other one is told why, and retries
-//! later in case the first one has ended. The first process is told as well, because operators look at its log.
+//! # Design
 //!
-//! Two links can also belong to the same process, if both nodes dialled each other at the same time. The two ends may
-//! disagree about which link came first. So both processes identify themselves on both links, and both ends keep the link
-//! that the node with the smaller id dialled. A process that has not identified itself on a link is never rejected as a
-//! copy, because that is permanent.
+//! A second connection from a node is first kept as a *duplicate*. If the active connection turns out to be
+//! silent, the duplicate replaces it. If both are alive, there are two processes, and the one that started
+//! first is kept. The later process receives the reason, and retries in case the first one has exited. The
+//! first process is also notified, because operators read its log.
+//!
+//! Two connections can also belong to the same process, if both nodes dialed each other at the same time. The
+//! two ends may disagree about which connection came first. Both processes therefore identify themselves on
+//! both connections, and both ends keep the connection that the node with the smaller ID dialed. A process
+//! that has not identified itself on a connection is never rejected as a copy, because rejection is
+//! permanent.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -23,22 +28,25 @@ use gramme_ring::{Layout, NodeId};
 use gramme_transport::{Connection, ConnectionId};
 use tokio::time::Instant;
 
-/// A rival replaces the current link if that has been silent for this long.
+/// The time for which the active connection must be silent before a duplicate connection replaces it.
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(450);
-/// A rival whose process has not identified itself after this time is closed. Normally it does so every second.
+/// The time after which a duplicate connection is closed if its process has not identified itself.
+///
+/// A process normally identifies itself every second.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How many rejected processes are remembered.
+/// The maximum number of rejected duplicate processes that are tracked.
 const MAX_REJECTED_PROCESSES: usize = 256;
 
-/// The reason for closing the link of a process that is not the first with its identity. That process recognises it.
+/// The close reason sent to a process whose identity is already in use by an older process. The receiver
+/// matches on this text.
 pub(crate) const DUPLICATE_IDENTITY_REASON: &str =
     "another process with this node's identity is connected, and started first";
 
 #[derive(Debug)]
 struct ActiveConnection {
     connection: Connection,
-    /// The process at the other end, once it has identified itself.
+    /// The ID of the process at the other end, once that process has identified itself.
     process: Option<u64>,
 }
 
@@ -49,7 +57,7 @@ struct DuplicateConnection {
 }
 
 impl DuplicateConnection {
-    /// Whether the same process is behind both links.
+    /// Returns `true` if this connection and `active` belong to the same peer process.
     fn is_same_process(&self, active: &ActiveConnection) -> bool {
         active.process.is_some() && self.candidate.process == active.process
     }
@@ -61,35 +69,35 @@ struct Peer {
     duplicate: Option<DuplicateConnection>,
 }
 
-/// A change of the links to a peer.
+/// A change in the connections to a peer.
 #[derive(Debug)]
 pub(super) enum PeerEvent {
-    /// The first link to the node is up.
+    /// The first connection to the node was established.
     Up(NodeId),
     /// Another connection or process replaced the previous one.
     Replaced(NodeId),
-    /// The last link to the node is gone.
+    /// The last connection to the node was closed.
     Down(NodeId),
-    /// Two processes have this node's identity. The one that started later was rejected.
+    /// Two processes have the peer's identity. The process that started later was rejected.
     IdentityConflict(IdentityConflict),
 }
 
-/// Two processes with the same identity.
+/// A conflict between two processes that have the same node identity.
 #[derive(Debug)]
 pub(super) struct IdentityConflict {
     pub(super) node: NodeId,
-    /// The rejected process, if it has identified itself.
+    /// The ID of the rejected process, if it has identified itself.
     pub(super) rejected: Option<u64>,
-    /// Whether the rejected process was the connected one until now.
+    /// Whether the rejected process held the active connection until now.
     pub(super) is_replaced: bool,
 }
 
-/// The links to all peers.
+/// The active and duplicate connections to all peers.
 #[derive(Debug)]
 pub(super) struct Peers {
     local_id: NodeId,
     peers: BTreeMap<NodeId, Peer>,
-    /// The processes that were rejected last.
+    /// The most recently rejected duplicate processes.
     rejected_processes: VecDeque<(NodeId, u64)>,
 }
 
@@ -98,7 +106,7 @@ impl Peers {
         Self { local_id, peers: BTreeMap::new(), rejected_processes: VecDeque::new() }
     }
 
-    /// The links, for those who only send and receive.
+    /// Returns a copy of each peer's connections, for the workers that send and receive on them.
     pub(super) fn connections(&self) -> BTreeMap<NodeId, PeerConnections> {
         let to_connections = |Peer { active, duplicate }: &Peer| PeerConnections {
             connection: active.connection.clone(),
@@ -108,27 +116,27 @@ impl Peers {
         self.peers.iter().map(|(node, peer)| (*node, to_connections(peer))).collect()
     }
 
-    /// The second link to a node, while it is undecided which one to keep.
+    /// Returns the unresolved duplicate connection to `node`, if any.
     fn duplicate(&self, node: NodeId) -> Option<&Connection> {
         self.peers.get(&node)?.duplicate.as_ref().map(|duplicate| &duplicate.candidate.connection)
     }
 
-    /// The current link to a node.
+    /// Returns the active connection to `node`, if any.
     pub(super) fn connection(&self, node: NodeId) -> Option<&Connection> {
         self.peers.get(&node).map(|peer| &peer.active.connection)
     }
 
-    /// Whether this is the current link to the node.
+    /// Returns `true` if `connection` is the active connection to `node`.
     pub(super) fn is_active(&self, node: NodeId, connection: ConnectionId) -> bool {
         self.connection(node).is_some_and(|active| active.id() == connection)
     }
 
-    /// Whether the current link to a node is not silent.
+    /// Returns `true` if the active connection to `node` has been silent for less than `SILENCE_TIMEOUT`.
     pub(super) fn is_responsive(&self, node: NodeId) -> bool {
         self.connection(node).is_some_and(|connection| connection.unacked_for() < SILENCE_TIMEOUT)
     }
 
-    /// Adds a new link, or one that answers again.
+    /// Registers a connection that is new or has become responsive again.
     pub(super) fn up(&mut self, node: NodeId, connection: Connection) -> Option<PeerEvent> {
         let is_duplicate = self.duplicate(node).is_some_and(|duplicate| duplicate.id() == connection.id());
         let active = ActiveConnection { connection, process: None };
@@ -142,15 +150,17 @@ impl Peers {
                 let before =
                     peer.duplicate.replace(DuplicateConnection { candidate: active, since: Instant::now() });
                 if let Some(duplicate) = before {
-                    duplicate.candidate.connection.close("a newer connection has come");
+                    duplicate.candidate.connection.close("replaced by a newer connection");
                 }
                 None
             }
         }
     }
 
-    /// Notes which process is behind a link. A process that was rejected before is rejected again, even if the older process
-    /// is silent now: its messages would be taken for those of the real node.
+    /// Records which peer process is at the other end of a connection.
+    ///
+    /// A previously rejected process is rejected again, even if the older process is now silent. Otherwise,
+    /// its messages would be mistaken for those of the real node.
     pub(super) fn record_process(
         &mut self,
         node: NodeId,
@@ -176,7 +186,7 @@ impl Peers {
         None
     }
 
-    /// Removes a link that has closed, or is lost.
+    /// Removes a connection that has closed or become unresponsive.
     pub(super) fn down(&mut self, node: NodeId, connection: ConnectionId) -> Option<PeerEvent> {
         let peer = self.peers.get_mut(&node)?;
         if peer.duplicate.as_ref().is_some_and(|duplicate| duplicate.candidate.connection.id() == connection)
@@ -199,7 +209,8 @@ impl Peers {
         }
     }
 
-    /// Decides about rivals. Must be called several times per second.
+    /// Decides which connection to keep for each peer with a duplicate. Must be called several times per
+    /// second.
     pub(super) fn resolve_duplicates(&mut self) -> Vec<PeerEvent> {
         let local_id = self.local_id;
         let events =
@@ -219,16 +230,20 @@ impl Peers {
 }
 
 impl Peer {
-    /// `dials` is true if this node has the smaller id, and is therefore the one that should dial.
+    /// Decides whether to keep the active or the duplicate connection to `node`.
+    ///
+    /// `is_initiator` is `true` if the local node has the smaller ID and is therefore responsible for
+    /// dialing.
     fn resolve_duplicate(&mut self, node: NodeId, is_initiator: bool) -> Option<PeerEvent> {
         let duplicate = self.duplicate.as_ref()?;
         let waited = duplicate.since.elapsed();
         if self.active.connection.is_closed()
             || waited >= SILENCE_TIMEOUT && self.active.connection.unacked_for() >= SILENCE_TIMEOUT
         {
-            return self.replace(node, "a newer connection has come");
+            return self.replace(node, "replaced by a newer connection");
         }
-        // The current link has answered a ping since the rival came up, so both are alive.
+        // The active connection has responded to a ping since the duplicate was established, so both are
+        // alive.
         let both_alive =
             self.active.connection.has_responded_since(duplicate.since) && waited >= SILENCE_TIMEOUT;
         match (self.active.process, duplicate.candidate.process) {
@@ -236,10 +251,10 @@ impl Peer {
             (Some(active), Some(other)) if active == other => {
                 let is_preferred = |connection: &Connection| connection.is_outbound() == is_initiator;
                 if !is_preferred(&self.active.connection) || is_preferred(&duplicate.candidate.connection) {
-                    return self.replace(node, "a newer connection has come");
+                    return self.replace(node, "replaced by a newer connection");
                 }
                 if both_alive {
-                    self.duplicate.take()?.candidate.connection.close("one connection is enough");
+                    self.duplicate.take()?.candidate.connection.close("redundant connection");
                 }
                 None
             }
@@ -247,9 +262,9 @@ impl Peer {
                 self.replace(node, DUPLICATE_IDENTITY_REASON)
             }
             (Some(_), Some(_)) if both_alive => self.reject_duplicate(node),
-            // The rival does not identify itself. Drop the link, but do not reject the process.
+            // The duplicate has not identified itself. Close the connection, but do not reject the process.
             (_, None) if both_alive && waited >= IDENTIFY_TIMEOUT => {
-                self.duplicate.take()?.candidate.connection.close("it says nothing");
+                self.duplicate.take()?.candidate.connection.close("the peer did not identify itself");
                 None
             }
             _ => None,
@@ -278,20 +293,20 @@ impl Peer {
     }
 }
 
-/// The links to a node.
+/// The active and duplicate connections to one peer.
 #[derive(Clone, Debug)]
 pub(super) struct PeerConnections {
     pub(super) connection: Connection,
-    /// A second link, while it is undecided which one to keep.
+    /// A second connection, kept until the duplicate is resolved.
     pub(super) duplicate: Option<Connection>,
-    /// Whether the same process is behind both.
+    /// Whether both connections belong to the same peer process.
     is_same_process: bool,
 }
 
-/// What all lanes' threads see of the links to other nodes. Lane 0 decides about them, and publishes this.
+/// An immutable snapshot of the peer connections, which the main worker publishes to all workers.
 #[derive(Clone, Debug)]
 pub(super) struct PeerSnapshot {
-    /// The layout in force, a moment ago.
+    /// The cluster layout at the time of the snapshot.
     pub(super) layout: Arc<Layout>,
     pub(super) nodes: BTreeMap<NodeId, PeerConnections>,
     /// The addresses of all nodes, for clients.
@@ -299,18 +314,20 @@ pub(super) struct PeerSnapshot {
 }
 
 impl PeerSnapshot {
-    /// The current link to a node.
+    /// Returns the active connection to `node`, if any.
     pub(super) fn connection(&self, node: NodeId) -> Option<&Connection> {
         self.nodes.get(&node).map(|connections| &connections.connection)
     }
 
-    /// The second link to a node.
+    /// Returns the duplicate connection to `node`, if any.
     pub(super) fn duplicate(&self, node: NodeId) -> Option<&Connection> {
         self.nodes.get(&node)?.duplicate.as_ref()
     }
 
-    /// Whether the connected process is behind a link: the current one, or a second one of that process. The two ends may
-    /// disagree for a moment about which of them is current.
+    /// Returns `true` if `connection` is the active connection to `node`, or a duplicate from the same
+    /// process.
+    ///
+    /// The two ends may briefly disagree about which connection is active.
     pub(super) fn is_accepted(&self, node: NodeId, connection: ConnectionId) -> bool {
         self.nodes.get(&node).is_some_and(|connections| {
             let duplicate = connections.duplicate.as_ref().filter(|_| connections.is_same_process);

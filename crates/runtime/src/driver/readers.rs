@@ -1,4 +1,6 @@
-//! Threads that read from disk. The lanes' threads must not block, because they also answer pings.
+//! A thread pool for blocking disk reads.
+//!
+//! Worker threads must not block, because they also respond to pings.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
@@ -14,42 +16,44 @@ use tokio::sync::Notify;
 
 use super::disk::{row_key, storage_namespace};
 
-/// With several threads, one slow read does not delay the others.
+/// The number of disk reader threads. With several threads, one slow read does not delay other reads.
 const READER_THREADS: usize = 4;
 
-/// A read from disk.
+/// A point read or range scan for a reader thread to execute.
 #[derive(Debug)]
 pub(super) enum ReadJob {
     Load { load: u64, hashed_key: HashedKey },
     Scan { scan: u64, rows: ScanRange, after: Option<HashedKey>, limit: usize },
 }
 
-/// Finished reads that a lane has not taken yet.
+/// The results of completed disk reads that a worker has not collected yet.
 #[derive(Debug, Default)]
 struct ReadResults {
     inputs: Mutex<Vec<Input>>,
     ready: Notify,
 }
 
-/// The pool of reader threads.
+/// The pool of threads that execute blocking disk reads.
 #[derive(Debug)]
 pub(super) struct ReaderPool {
     threads: Vec<JoinHandle<()>>,
     stopping: Arc<AtomicBool>,
 }
 
-/// A lane's way to the readers.
+/// A worker's handle for submitting disk reads and collecting their results.
 #[derive(Debug)]
 pub(super) struct ReadHandle {
     store: Arc<Store>,
-    /// `None` if reads run on the caller's thread.
+    /// The job queue of the reader pool, or `None` if reads run on the caller's thread.
     jobs: Option<Sender<(ReadJob, Arc<ReadResults>)>>,
     results: Arc<ReadResults>,
 }
 
 impl ReaderPool {
-    /// Returns also the lanes' ways to them. With `inline`, reads run on the caller's thread. Tests with paused time need this,
-    /// because no other thread may work then.
+    /// Starts the reader threads, and returns the pool with one `ReadHandle` per shard.
+    ///
+    /// If `inline` is set, reads run on the caller's thread. Tests with paused time need this, because no
+    /// other thread may run while they advance.
     pub(super) fn start(
         store: &Arc<Store>,
         shard_count: usize,
@@ -77,7 +81,8 @@ impl ReaderPool {
         Ok((readers, (0..shard_count).map(reads).collect()))
     }
 
-    /// Stops the threads without finishing the queued reads, and releases the store. All lanes must have ended.
+    /// Stops the reader threads without finishing queued reads, and releases the store. All workers must have
+    /// exited.
     pub(super) fn stop(self) {
         self.stopping.store(true, Ordering::Relaxed);
         for thread in self.threads {
@@ -91,18 +96,18 @@ impl ReaderPool {
 impl ReadHandle {
     pub(super) fn read(&self, job: ReadJob) {
         match &self.jobs {
-            // The readers end last.
+            // The readers outlive the workers, so sending cannot fail.
             Some(jobs) => drop(jobs.send((job, Arc::clone(&self.results)))),
             None => self.results.push(read(&self.store, job)),
         }
     }
 
-    /// Resolves when results are ready.
+    /// Waits until read results are available.
     pub(super) async fn ready(&self) {
         self.results.ready.notified().await;
     }
 
-    /// Takes the results.
+    /// Removes and returns the results of all completed reads.
     pub(super) fn take(&self) -> Vec<Input> {
         std::mem::take(&mut self.results.inputs.lock().unwrap_or_else(PoisonError::into_inner))
     }
@@ -119,7 +124,7 @@ fn next<T>(queue: &Mutex<Receiver<T>>) -> Option<T> {
     queue.lock().unwrap_or_else(PoisonError::into_inner).recv().ok()
 }
 
-/// Turns a panic into a failed read, so that the replica does not wait for ever.
+/// Executes a read and converts a panic into a failed read, so that the replica does not wait indefinitely.
 fn read_catching_panics(store: &Store, job: ReadJob) -> Input {
     let failed = match &job {
         ReadJob::Load { load, .. } => Input::Loaded { load: *load, result: Err(LoadFailed) },

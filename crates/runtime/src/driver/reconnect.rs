@@ -1,7 +1,8 @@
-//! Keeps the node connected to every peer. Of each two nodes, the one with the smaller id dials.
+//! Keeps the node connected to every peer. In each pair of nodes, the one with the smaller ID dials.
 //!
-//! If a node restarts at another address, peers that dial its old address cannot find it. They learn the new address by
-//! gossip, which needs a connection. So after a while without a connection, the node with the greater id dials too.
+//! If a node restarts at another address, peers that dial its old address cannot reach it. They receive the
+//! new address through gossip, which needs a connection. After some time without a connection, the node with
+//! the larger ID therefore also dials.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,24 +16,28 @@ use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// The pause between two attempts, in milliseconds.
+/// The range of the random delay between connection attempts, in milliseconds.
 const RETRY_INTERVAL_MS: std::ops::Range<u64> = 100..300;
-/// If a connection ends within this time, the peer has rejected it, so we wait longer before the next attempt.
+/// The time within which a closed connection is treated as rejected by the peer, which triggers a longer
+/// backoff.
 const REJECTION_WINDOW: Duration = Duration::from_secs(2);
 const REJECTED_BACKOFF: Duration = Duration::from_secs(1);
-/// The pause after somebody else has answered at the peer's address. He is not to be asked all the time.
+/// The backoff after a different node responded at the peer's address, so that this node is not dialed
+/// continuously.
 const WRONG_NODE_BACKOFF: Duration = Duration::from_secs(5);
-/// How long to wait for the address of a name.
+/// The timeout for DNS resolution.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often a node is dialled that was removed, until somebody else has taken its place.
+/// The interval at which a removed node is dialed, until a different node responds at its address.
 const REMOVED_NODE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// How long the node with the greater id waits before it dials too, in milliseconds.
+/// The range of the random delay before the node with the larger ID also dials, in milliseconds.
 const NON_INITIATOR_DELAY_MS: std::ops::Range<u64> = 2_000..4_000;
-/// With more peers than this it waits longer, up to `MAX_DELAY_FACTOR` times: when all start at once, the first one's turn may come late.
+/// The number of peers for each multiple of the non-initiator's dial delay, up to `MAX_DELAY_FACTOR`.
+///
+/// When all nodes of a large cluster start together, the initiator may take longer to dial each peer.
 const PEERS_PER_DELAY_FACTOR: usize = 10;
 const MAX_DELAY_FACTOR: usize = 8;
 
-/// Who has answered at a peer's addresses.
+/// The result of dialing a peer's addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum ConnectOutcome {
     NoResponse,
@@ -40,22 +45,23 @@ enum ConnectOutcome {
     Connected,
 }
 
-/// The addresses of a peer, and whether we are connected to it.
+/// The addresses and connection status of a peer to stay connected to.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Target {
     pub(crate) addresses: Vec<String>,
     pub(crate) is_connected: bool,
-    /// Whether the cluster goes on without it. It may not know that, or have gone on by itself.
+    /// Whether the peer was removed from the cluster. The peer may be unaware of this, or may have continued
+    /// as a separate cluster.
     pub(crate) is_removed: bool,
 }
 
-/// Runs a dialling task for each peer. The tasks end when this is dropped.
+/// The owner of one dialing task per peer. Dropping the manager aborts the tasks.
 pub(super) struct ConnectionManager {
     pub(crate) endpoint: Endpoint,
     pub(crate) local_id: NodeId,
     pub(crate) rng: StdRng,
     pub(crate) tasks: tokio::task::JoinSet<()>,
-    /// How many peers there are.
+    /// The number of peers that have a dialing task.
     pub(crate) peer_count: Arc<AtomicUsize>,
 }
 
@@ -69,19 +75,21 @@ impl ConnectionManager {
     }
 }
 
-/// Maintains the connection to one peer.
+/// The task that maintains the connection to one peer.
 pub(super) struct Reconnector {
     pub(crate) endpoint: Endpoint,
     pub(crate) peer: NodeId,
-    /// Whether this is the node with the smaller id, which dials at once.
+    /// Whether the local node has the smaller ID, and therefore dials without delay.
     pub(crate) is_initiator: bool,
-    /// How many peers this node has.
+    /// The number of peers of the local node.
     pub(crate) peer_count: Arc<AtomicUsize>,
 }
 
 impl Reconnector {
-    /// Dials the peer whenever there is no connection. Runs until the driver stops, or until the peer was removed
-    /// and somebody else answers in its place.
+    /// Dials the peer whenever there is no connection.
+    ///
+    /// Runs until the driver stops, or until the peer has been removed and a different node responds at its
+    /// address.
     pub(crate) async fn keep_connected(self, mut target: watch::Receiver<Target>, mut rng: StdRng) {
         let mut warned = false;
         loop {
@@ -92,7 +100,7 @@ impl Reconnector {
             let addresses = target.borrow_and_update().addresses.clone();
             let mut outcome = ConnectOutcome::NoResponse;
             for text in &addresses {
-                // The peer may have connected to us in the meantime.
+                // The peer may have connected to this node during the previous attempt.
                 if !target.borrow().is_connected {
                     outcome = outcome.max(self.connect(text, &mut warned).await);
                 }
@@ -110,7 +118,7 @@ impl Reconnector {
         }
     }
 
-    /// Waits until a connection is needed. Returns false if the driver has stopped.
+    /// Waits until this node should dial the peer. Returns `false` if the driver has stopped.
     async fn wait_until_needed(&self, target: &mut watch::Receiver<Target>, rng: &mut StdRng) -> bool {
         loop {
             if target.wait_for(|target| !target.is_connected).await.is_err() {
@@ -131,7 +139,8 @@ impl Reconnector {
         }
     }
 
-    /// Tries each address that `text` resolves to. Returns when the connections have ended or all attempts have failed.
+    /// Dials each address that `text` resolves to. Returns when the connections have closed or all attempts
+    /// have failed.
     async fn connect(&self, text: &str, warned: &mut bool) -> ConnectOutcome {
         let mut outcome = ConnectOutcome::NoResponse;
         let peer = self.peer;
@@ -174,7 +183,7 @@ async fn resolve(text: &str) -> std::io::Result<Vec<SocketAddr>> {
     if let Ok(address) = text.parse() {
         return Ok(vec![address]);
     }
-    // A resolver that does not answer must not keep the peer's other addresses from being tried.
+    // An unresponsive resolver must not prevent attempts on the peer's other addresses.
     let found = tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(text)).await;
     Ok(found.map_err(|_| std::io::Error::from(std::io::ErrorKind::TimedOut))??.collect())
 }

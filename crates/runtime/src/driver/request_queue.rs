@@ -1,8 +1,9 @@
-//! Requests and answers between a thread that serves many clients and the lanes.
+//! Batches requests and responses between a client-serving thread and the workers.
 //!
-//! To wake a task on another thread takes a system call, even while that thread is awake. And a lane that is woken for each request
-//! sends a packet for each. So such a thread has one queue for both directions, which it empties when its other tasks have had their
-//! turn. Nothing waits for company: a single request goes at once.
+//! Waking a task on another thread takes a system call, even if that thread is running. A worker that is
+//! woken for each request also sends a separate packet for each. Each client thread therefore has one queue
+//! for both directions, which it drains after its other ready tasks have run. There is no batching delay, so
+//! a single request is sent immediately.
 
 use std::cell::RefCell;
 
@@ -11,20 +12,23 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::metrics::Interface;
 
-/// It needs no bound: each request has its place in a lane's queue, and each answer a request.
+/// A client thread's queue of outgoing requests and incoming responses.
+///
+/// It needs no bound, because each request holds a permit for a worker's queue and each response belongs to a
+/// request.
 type Queue = mpsc::UnboundedSender<Envelope>;
 
 thread_local! {
     static QUEUE: RefCell<Option<Queue>> = const { RefCell::new(None) };
 }
 
-/// A request from another thread.
+/// A client request sent to a worker from another thread, with its reply channel.
 pub(super) struct QueuedRequest {
     pub(super) request: ClientRequest,
     pub(super) reply: Reply,
 }
 
-/// The way back to whoever has asked.
+/// The channel that returns a response to the requesting task.
 pub(super) struct Reply {
     to: oneshot::Sender<Response>,
     via: Option<Queue>,
@@ -37,7 +41,7 @@ enum Envelope {
     Response(oneshot::Sender<Response>, Response),
 }
 
-/// Gives this thread a queue, and delivers what is in it. Never ends.
+/// Installs the current thread's request queue and delivers its entries. Never returns.
 pub(crate) async fn run_request_queue() {
     let ((queue, mut receiver), mut batch) = (mpsc::unbounded_channel(), Vec::new());
     QUEUE.set(Some(queue));
@@ -46,7 +50,7 @@ pub(crate) async fn run_request_queue() {
     }
 }
 
-/// Sends a request to a lane, and waits for the answer. There is none if the node is shutting down.
+/// Sends a request to a worker and waits for the response. Returns `None` if the node is shutting down.
 pub(super) async fn send_request(
     worker: &mpsc::Sender<QueuedRequest>,
     request: ClientRequest,
@@ -67,7 +71,7 @@ impl Reply {
     }
 }
 
-/// Whoever it is for may be gone.
+/// Send errors are ignored, because the recipient may have exited.
 impl Envelope {
     fn send(self, via: Option<&Queue>) {
         match via {
@@ -78,7 +82,8 @@ impl Envelope {
 
     fn deliver(self) {
         match self {
-            // The queue of a lane that has ended would still take it, and nobody would answer.
+            // With a permit, the queue of an exited worker would still accept the request, which would never
+            // get a response.
             Self::Request(worker, ..) if worker.is_closed() => {}
             Self::Request(_, permit, queued) => drop(permit.send(queued)),
             Self::Response(to, response) => drop(to.send(response)),

@@ -1,7 +1,8 @@
-//! Keeps the ring file up to date, so that a node that loses its data still knows its cluster.
+//! Keeps the ring file up to date, so that a node that loses its data directory can still find its cluster.
 //!
-//! The founder's original ring file lists only the founder. With that file and an empty disk, the node would form a cluster
-//! of its own. So the file is rewritten whenever the stored layout or a node's address changes.
+//! The initial member's original ring file lists only that member. With that file and an empty disk, the node
+//! would form a separate cluster. The file is therefore rewritten whenever the stored layout or a node's
+//! address changes.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -13,13 +14,13 @@ use gramme_ring::{Layout, NodeId};
 use gramme_wire::client::RingReply;
 use tokio::task::JoinHandle;
 
-/// Writes the ring file.
+/// A writer that updates the ring file in the background when the layout or addresses change.
 pub(super) struct RingFileWriter {
     path: PathBuf,
     signing_keys: SigningKeys,
-    /// The layout's rank and the addresses in the file.
+    /// The layout ID and addresses that were last written to the file.
     written: (LayoutId, Vec<(NodeId, Vec<String>)>),
-    /// What was logged of the layout.
+    /// The layout summary that was last logged.
     logged_summary: String,
     write_task: Option<JoinHandle<()>>,
 }
@@ -37,9 +38,11 @@ impl RingFileWriter {
         }
     }
 
-    /// Rewrites the file in the background if it is out of date. Does nothing while an earlier write is still running.
+    /// Rewrites the ring file in the background if it is out of date. Does nothing while an earlier write is
+    /// still running.
     ///
-    /// The last address at which a node was `reached` follows its own ones, as names may not resolve at the next start.
+    /// Each node's address in `last_reached` is stored after its advertised addresses, because host names may
+    /// not resolve at the next restart.
     pub(super) fn update(
         &mut self,
         layout: &Layout,
@@ -74,7 +77,7 @@ impl RingFileWriter {
     }
 }
 
-/// What operators change in a layout.
+/// Summarizes a layout's members, replication factor and partition count for the log.
 fn layout_summary(layout: &Layout) -> String {
     let members: Vec<String> = layout.members().iter().map(|member| member.id.to_string()).collect();
     let moves = if layout.transferring().next().is_some() { ", some of which change owners" } else { "" };

@@ -1,4 +1,5 @@
-//! Starting a driver: its store, its replica, its socket and its thread.
+//! Driver startup, which opens the store, creates the replica, binds the socket and spawns the worker
+//! threads.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -42,12 +43,12 @@ use crate::memory::{self, MemoryBudget};
 use crate::node_info::NodeInfo;
 use crate::startup_wait;
 
-/// A running driver.
+/// A running replica with its store, QUIC endpoint and worker threads.
 pub struct Driver {
     pub handle: Handle,
     pub endpoint: Endpoint,
     stop: Option<oneshot::Sender<()>>,
-    /// Resolves when the driver has ended.
+    /// A channel that resolves when the driver has exited.
     pub exited: oneshot::Receiver<()>,
     thread: JoinHandle<Result<(), ExitReason>>,
 }
@@ -65,12 +66,12 @@ impl Driver {
         }
     }
 
-    /// The address on which other nodes and native clients reach this node.
+    /// Returns the local address of the QUIC endpoint used by other nodes and native clients.
     pub fn address(&self) -> std::io::Result<SocketAddr> {
         self.endpoint.local_address()
     }
 
-    /// Lets nodes with a token join from now on.
+    /// Starts accepting requests from nodes that present a join token, and sends them to `join_requests`.
     pub fn accept_joins(&self, join_requests: mpsc::Sender<JoinRequest>) -> anyhow::Result<()> {
         Ok(self.endpoint.accept_joins(join_requests)?)
     }
@@ -78,7 +79,7 @@ impl Driver {
     /// Stops the driver, and waits until its store is closed.
     ///
     /// # Errors
-    /// [`ExitReason`] if it had ended by itself.
+    /// Returns an [`ExitReason`] if the driver had already exited on its own.
     pub fn stop(mut self) -> anyhow::Result<()> {
         if let Some(stop) = self.stop.take() {
             let _ = stop.send(());
@@ -87,9 +88,11 @@ impl Driver {
     }
 }
 
-/// Opens the store, and starts the replica and its thread. `memory_bytes` overrides the detected amount of memory.
+/// Opens the store, and starts the replica and its worker threads. `memory_bytes` overrides the detected
+/// amount of memory.
 pub fn start(config: &Config, memory_bytes: Option<u64>) -> anyhow::Result<Driver> {
-    // Wait before opening the store, because every opening counts as a start, of which the other nodes are told.
+    // Wait before opening the store, because every open counts as a new run, which is reported to the other
+    // nodes.
     startup_wait::wait_for_previous_process(config)?;
     let PreparedDriver { main_worker, resources, request_queues, stop, shared } =
         prepare(config, Environment::real(memory_bytes)?)?;
@@ -115,13 +118,13 @@ pub fn start(config: &Config, memory_bytes: Option<u64>) -> anyhow::Result<Drive
     }
 }
 
-/// The clock and the randomness of a driver, which tests replace.
+/// The clock, random seed and other environment of a driver, which tests replace.
 pub(super) struct Environment {
     pub(super) seed: [u8; 32],
     pub(super) wall_clock: WallClock,
     /// Whether commits block until they are synced.
     pub(super) blocks_until_synced: bool,
-    /// Overrides the detected amount of memory.
+    /// The amount of memory to use instead of the detected amount.
     pub(super) memory_bytes: Option<u64>,
 }
 
@@ -139,7 +142,7 @@ impl Environment {
     }
 }
 
-/// A driver without its socket and its thread.
+/// An initialized driver whose socket has not been bound and whose threads have not been started.
 pub(super) struct PreparedDriver {
     pub(super) main_worker: MainWorker,
     pub(super) resources: ThreadResources,
@@ -160,7 +163,7 @@ pub(super) fn prepare(config: &Config, env: Environment) -> anyhow::Result<Prepa
         Arc::new(Shared::new(ring.clone(), config.max_value_bytes, budget.http, config.is_rescue_mode));
     let has_replicas = ring.layout.replication_factor() > 1;
     let initial_depth = Some(ring.layout.depth() - ring.layout.splits());
-    // A row written by a later version is whole.
+    // A row in the format of a later version is not corrupt.
     let is_intact: fn(&Bytes) -> bool = |stored| !matches!(Object::decode(stored), Err(Checksum | Malformed));
     let options = Options::new(config.engine, LEAF_BITS);
     let (buffer_bytes, checkpoint_bytes) = (budget.buffer, budget.buffer / 4);
@@ -209,18 +212,20 @@ pub(super) fn prepare(config: &Config, env: Environment) -> anyhow::Result<Prepa
     Ok(PreparedDriver { main_worker, resources, request_queues, stop, shared })
 }
 
-/// The length of a lane's queue of requests. When it is full, senders wait.
+/// The capacity of a worker's request queue. Senders wait when the queue is full.
 const REQUEST_QUEUE_CAPACITY: usize = 4_096;
 
-/// How much larger than its value a client's message may be, for names, headers and a context.
+/// The number of bytes by which a client message may exceed the value size, for names, headers and a context.
 const CLIENT_FRAME_OVERHEAD_BYTES: usize = 1 << 20;
 
 pub(super) const EVENT_QUEUE_CAPACITY: usize = 1_024;
 
-/// Timeout for the thread to bind its socket.
+/// The timeout for the main worker thread to bind its socket.
 const BIND_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The node that the certificate names. The ring must contain it: as a member, or with addresses if it joined later.
+/// Returns the node ID in this node's certificate.
+///
+/// The ring must contain that ID, either as a member or in the address list if the node joined later.
 fn node_id_from_cert(config: &Config, credentials: &Credentials, ring: &RingReply) -> anyhow::Result<NodeId> {
     let Role::Node(node) = *credentials.role() else {
         bail!("{} is a client's certificate, not a node's", config.cert_file.display());
@@ -233,7 +238,7 @@ fn node_id_from_cert(config: &Config, credentials: &Credentials, ring: &RingRepl
     Ok(node)
 }
 
-/// The addresses in the ring file, with this node's current one.
+/// Returns the node addresses from the ring file, updated with this node's current address.
 fn addresses(config: &Config, node: NodeId, ring: &RingReply) -> BTreeMap<NodeId, Vec<String>> {
     let mut addresses: BTreeMap<_, _> = ring.addresses.iter().cloned().collect();
     match &config.advertise_addr {
@@ -292,7 +297,7 @@ impl MainWorker {
         };
         let mut workers = (0..replica.shards()).map(worker);
         let mut main_worker = Self {
-            worker: workers.next().context("there is a lane")?,
+            worker: workers.next().context("the replica has no shards")?,
             ring_path: settings.ring_file.clone(),
             seeds: settings.seeds.clone(),
             ring_file_writer,
@@ -315,7 +320,7 @@ impl MainWorker {
         main_worker.worker.perform_startup_effects(effects);
         main_worker.handle_control_events();
         main_worker.worker.disk.ack_startup_corruption();
-        let inbox = inboxes.pop_front().context("there is a lane")?;
+        let inbox = inboxes.pop_front().context("the replica has no shards")?;
         Ok(StartedWorkers {
             main_worker,
             inbox,
@@ -325,7 +330,7 @@ impl MainWorker {
     }
 }
 
-/// What a start makes: lane 0 with its core, the other lanes, and the way to all of them.
+/// The workers created at startup, with their inboxes and request queues.
 struct StartedWorkers {
     main_worker: MainWorker,
     inbox: Inbox,
@@ -333,21 +338,23 @@ struct StartedWorkers {
     request_queues: RequestQueues,
 }
 
-/// What the driver's thread needs besides its core.
+/// The resources that the main worker thread needs in addition to its `MainWorker`.
 pub(super) struct ThreadResources {
     rng: StdRng,
     node: NodeId,
     pub(super) credentials: Arc<Credentials>,
     pub(super) max_client_frame: usize,
     inbox: Inbox,
-    /// The other lanes.
+    /// The workers for all shards other than shard 0, with their inboxes.
     other_workers: Vec<(Worker, Inbox)>,
     stopped: oneshot::Receiver<()>,
 }
 
 type WorkerRuntime = (runtime::Handle, mpsc::Sender<ConnectionEvent>);
 
-/// Starts the thread of another lane than 0. Returns it, and where its links live.
+/// Spawns the thread of a worker other than the main worker.
+///
+/// Returns the thread, and the runtime and event channel for the worker's connections.
 fn start_worker(
     worker: Worker,
     inbox: Inbox,
@@ -362,15 +369,14 @@ fn start_worker(
             runtime.block_on(worker.run(Sources::new(connection_events, inbox), stop));
         });
         if std::panic::catch_unwind(run).is_err() {
-            // The others cannot go on without its keys.
-            let _ =
-                main_worker.send(WorkerMessage::Control(ControlEvent::Fatal("a lane's thread has panicked")));
+            // The node cannot continue without this shard's keys.
+            let _ = main_worker.send(WorkerMessage::Control(ControlEvent::Fatal("a worker thread panicked")));
         }
     };
     Ok((std::thread::Builder::new().name(name).spawn(work)?, slot))
 }
 
-/// Runs the driver's thread, from binding the socket to closing the store.
+/// Runs the main worker thread, from binding the socket to closing the store.
 fn run_main_thread(
     mut main_worker: MainWorker,
     mut resources: ThreadResources,
@@ -396,13 +402,13 @@ fn run_main_thread(
             runtimes,
         );
         let bind_result = endpoint.as_ref().map(Endpoint::clone).map_err(ToString::to_string);
-        // If the receiver is gone, `stop` follows.
+        // If the receiver was dropped, the stop signal follows.
         let _ = bound.send(bind_result);
         let endpoint = endpoint.map_err(|error| ExitReason::Failed(error.to_string()))?;
         endpoint.block(NetworkPartition::current().unreachable_from(quic));
         drive(main_worker, resources, endpoint, event_rx).await
     });
-    // A resolver that does not answer holds a thread for longer.
+    // Do not wait for an unresponsive DNS resolver, which can block a thread for longer.
     runtime.shutdown_timeout(Duration::from_millis(100));
     exit
 }
@@ -427,7 +433,7 @@ pub(super) async fn drive(
     run(main_worker, endpoint, Sources::new(connection_events, inbox), stopped).await
 }
 
-/// Opens the store, and says what is missing in it.
+/// Opens the store, and logs any corrupt partitions.
 fn open(
     directory: &Path,
     options: Options,
@@ -435,7 +441,7 @@ fn open(
 ) -> anyhow::Result<gramme_storage::OpenedStore> {
     let started_at = Instant::now();
     let opened = Store::open(directory, options, disk::hooks(Arc::clone(&shared.commits)))?;
-    // One line, however many partitions there are.
+    // Log one line regardless of the number of partitions.
     if let Some((partition, corruption)) = opened.corrupt_partitions.first_key_value() {
         let count = opened.corrupt_partitions.len();
         tracing::error!(count, first = %partition, ?corruption, "partitions may lack acknowledged writes");

@@ -1,8 +1,9 @@
-//! Tests with real drivers, stores and QUIC on a simulated network with paused time. A minute of silence takes no time, and
-//! tests control what happens to each datagram.
+//! Integration tests that run real drivers, stores and QUIC on a simulated network with paused time.
 //!
-//! No other thread may work while time is paused: if one takes a millisecond, the clock may skip minutes. So commits block
-//! until they are synced ([`Environment::blocks_until_synced`]).
+//! A minute of silence takes no real time, and tests control the delivery of each datagram.
+//!
+//! No other thread may run while time is paused, because the clock may skip minutes while that thread takes a
+//! millisecond. Commits therefore block until they are synced ([`Environment::blocks_until_synced`]).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -51,7 +52,7 @@ fn address(node: u8) -> SocketAddr {
     ([10, 0, 0, node], 4_000).into()
 }
 
-/// Creates three nodes that have never been started, in a temporary directory.
+/// Bootstraps a three-node cluster in a temporary directory, without starting the nodes.
 fn bootstrap_cluster() -> tempfile::TempDir {
     let directory = tempfile::tempdir().expect("a directory");
     let spec = |node: u8| NodeSpec {
@@ -85,7 +86,7 @@ impl Cluster {
         config.worker_threads = 1;
         let started_at = self.started_at;
         let wall_clock = Arc::new(move || START_TIME_US + started_at.elapsed().as_micros() as u64);
-        // Each start needs its own seed, because tenures must be unique.
+        // Each run needs its own seed, because actor epochs must be unique.
         let start = self.started_at.elapsed().as_micros() as u64;
         let mut seed = [node; 32];
         seed[..8].copy_from_slice(&start.to_le_bytes());
@@ -107,7 +108,7 @@ impl Cluster {
         self.nodes.insert(node, Node { handle: Handle::new(request_queues, shared), endpoint, stop, task });
     }
 
-    /// Stops a node without notifying the others.
+    /// Stops a node abruptly, without notifying its peers.
     async fn kill(&mut self, node: u8) {
         self.net.disconnect(address(node));
         let node = self.nodes.remove(&node).expect("a node");
@@ -120,13 +121,13 @@ impl Cluster {
     async fn put(&self, node: u8, key: &str, value: &[u8], w: Quorum) -> Response {
         let options = PutOptions { w, timeout_ms: 2_000, ..PutOptions::default() };
         let put = ClientPut { options, ..ClientPut::new(key_of(key), Some(Content::from_body(value))) };
-        self.nodes[&node].handle.request(ClientRequest::Put(Box::new(put))).await.expect("an answer")
+        self.nodes[&node].handle.request(ClientRequest::Put(Box::new(put))).await.expect("a response")
     }
 
     async fn get(&self, node: u8, key: &str, r: Quorum) -> Response {
         let options = GetOptions { r, timeout_ms: 2_000, ..GetOptions::default() };
         let get = ClientRequest::Get(ClientGet::new(key_of(key), options));
-        self.nodes[&node].handle.request(get).await.expect("an answer")
+        self.nodes[&node].handle.request(get).await.expect("a response")
     }
 
     async fn wait_until_ready(&self) {
@@ -143,7 +144,7 @@ impl Cluster {
         status.node
     }
 
-    /// Disconnects node 3 from the others, or reconnects it.
+    /// Isolates node 3 from the other nodes, or heals that network partition.
     fn set_node3_isolated(&self, is_isolated: bool) {
         for other in [1, 2] {
             self.net.partition(address(3), address(other), is_isolated);
@@ -153,7 +154,7 @@ impl Cluster {
     async fn stop(self) {
         for (_, Node { stop, task, .. }) in self.nodes {
             let _ = stop.send(());
-            task.await.expect("no panic").expect("a clean end");
+            task.await.expect("no panic").expect("a clean exit");
         }
     }
 }
@@ -185,11 +186,11 @@ async fn network_partition_is_detected_tolerated_and_healed() {
     let Response::Put(Err(PutError::Unavailable(_))) =
         cluster.put(3, "key", b"alone", Quorum::Majority).await
     else {
-        panic!("one node is no quorum")
+        panic!("a single node must not reach a quorum")
     };
     assert!(
         started_at.elapsed() < SECOND,
-        "no waiting for a node that is known to be down: {:?}",
+        "requests must not wait for a node that is known to be down: {:?}",
         started_at.elapsed()
     );
     cluster.set_node3_isolated(false);
@@ -238,7 +239,9 @@ async fn killed_node_reconnects_after_restart() {
     cluster.stop().await;
 }
 
-/// Each node sees its own link first and the other's second. This must not look like two processes.
+/// Checks that two nodes that dial each other simultaneously are not reported as an identity conflict.
+///
+/// Each node sees its own connection first and its peer's connection second.
 #[tokio::test(start_paused = true)]
 async fn simultaneous_connect_is_not_identity_conflict() {
     let directory = bootstrap_cluster();
@@ -269,8 +272,10 @@ fn copy_all(from: &Path, to: &Path) {
     assert!(status.expect("cp").success());
 }
 
-/// While node 3 is cut off, a copy of its directory is started and takes its place. When node 3 is back, the copy is
-/// rejected by all nodes, although they remember newer things about the copy than node 3 knows about itself.
+/// Checks that a clone of node 3, started during a network partition, is rejected once the original
+/// reconnects.
+///
+/// All nodes reject the clone, although they have newer state for the clone than node 3 has for itself.
 #[tokio::test(start_paused = true)]
 async fn cloned_node_is_rejected_when_original_reconnects() {
     for seed in 0..4 {
@@ -285,13 +290,14 @@ async fn cloned_node_is_rejected_when_original_reconnects() {
         assert!(is_ok(&cluster.put(33, "key", b"x", Quorum::Majority).await));
         cluster.set_node3_isolated(false);
         sleep(30 * SECOND).await;
-        assert!(is_ok(&cluster.put(3, "key", b"x", Quorum::All).await), "the elder stays");
-        assert!(!is_ok(&cluster.put(33, "key", b"x", Quorum::Majority).await), "the copy is cut off");
+        assert!(is_ok(&cluster.put(3, "key", b"x", Quorum::All).await), "the older process is kept");
+        assert!(!is_ok(&cluster.put(33, "key", b"x", Quorum::Majority).await), "the clone is rejected");
         cluster.stop().await;
     }
 }
 
-/// If the process behind a link does not identify itself, the link is dropped, but no conflict is reported.
+/// Checks that a connection whose process does not identify itself is closed without reporting an identity
+/// conflict.
 #[tokio::test(start_paused = true)]
 async fn unidentified_connection_is_closed_without_identity_conflict() {
     let directory = bootstrap_cluster();
@@ -306,7 +312,7 @@ async fn unidentified_connection_is_closed_without_identity_conflict() {
     let endpoint =
         Endpoint::in_memory(&cluster.net, address(98), credentials, Some(1 << 20), events, [9; 32]);
     let connection = endpoint.expect("an endpoint").connect(address(1), Protocol::Node, Some(one)).await;
-    let connection = connection.expect("a link");
+    let connection = connection.expect("a connection");
     sleep(8 * SECOND).await;
     assert!(connection.is_closed());
     assert_eq!(cluster.nodes[&1].handle.shared.identity_conflict(), None);
@@ -314,14 +320,14 @@ async fn unidentified_connection_is_closed_without_identity_conflict() {
     cluster.stop().await;
 }
 
-/// Renews each node's certificate while requests continue. New links use the new certificates.
+/// Checks that requests continue while each node's certificate is renewed, and that new connections use the
+/// new certificates.
 #[tokio::test(start_paused = true)]
 async fn certificate_renewal_does_not_interrupt_requests() {
     let directory = bootstrap_cluster();
     let mut cluster = Cluster::start(directory.path(), 6).await;
     let read = |name: &str| std::fs::read_to_string(directory.path().join(name)).expect("a file");
-    let ca = CertificateAuthority::load("test", read("ca.pem"), read("n1/ca.key"))
-        .expect("the cluster's authority");
+    let ca = CertificateAuthority::load("test", read("ca.pem"), read("n1/ca.key")).expect("the cluster's CA");
     for node in 1..=3 {
         let key = read(&format!("n{node}/node.key"));
         let renewed = ca.renew_node(&key, &[]).expect("a certificate");
@@ -345,19 +351,20 @@ async fn certificate_renewal_does_not_interrupt_requests() {
     cluster.stop().await;
 }
 
-/// A client that sends many requests but reads no replies only harms itself: its node stays within its limits, and answers
-/// others as before.
+/// Checks that a client that sends many requests but reads no replies does not affect other clients.
+///
+/// The node stays within its limits and keeps responding.
 #[tokio::test(start_paused = true)]
 async fn slow_reader_does_not_block_other_clients() {
     let directory = bootstrap_cluster();
     let cluster = Cluster::start(directory.path(), 4).await;
     assert!(is_ok(&cluster.put(1, "large", &vec![7; 900_000], Quorum::All).await));
-    // The queue holds one event and nobody takes it, so the client's side stops reading.
+    // The queue holds one event and is never drained, so the client stops reading.
     let (events, _unread) = mpsc::channel::<ConnectionEvent>(1);
     let client = Arc::new(client_credentials(directory.path()));
     let endpoint = Endpoint::in_memory(&cluster.net, address(99), client, None, events, [9; 32]);
     let connection = endpoint.expect("an endpoint").connect(address(1), Protocol::Client, None).await;
-    let connection = connection.expect("a link");
+    let connection = connection.expect("a connection");
     let options = GetOptions { r: Quorum::One, timeout_ms: 60_000, ..GetOptions::default() };
     let get = Get { key: key_of("large"), options };
     let mut body = Vec::new();
@@ -366,7 +373,7 @@ async fn slow_reader_does_not_block_other_clients() {
     for id in 0..500 {
         let (method, body) = (message.method(), body.clone().into());
         let frame = Frame { kind: Kind::Request, method, id, ttl: 60_000_000, body };
-        // A full outbox refuses frames: that is the limit being tested.
+        // A full send queue rejects frames, which is the limit under test.
         let _ = connection.send(frame);
     }
     sleep(5 * SECOND).await;
@@ -395,12 +402,12 @@ async fn native_connection_is_counted_until_closed() {
 }
 
 fn client_credentials(directory: &Path) -> Credentials {
-    let read = |name: &str| std::fs::read(directory.join(name)).expect("what the founding made");
+    let read = |name: &str| std::fs::read(directory.join(name)).expect("a file created by the bootstrap");
     let (ca, certificate, key) = (read("ca.pem"), read("client.pem"), read("client.key"));
     Credentials::from_pem(&ca, &certificate, &key).expect("credentials")
 }
 
-/// Sends many requests at once over a network that loses, duplicates and reorders datagrams.
+/// Sends many concurrent requests over a network that loses, duplicates and reorders datagrams.
 async fn run_on_lossy_network(directory: &Path) -> (Vec<TraceEntry>, usize) {
     let cluster = Arc::new(Cluster::start(directory, 5).await);
     for (from, to) in (1..=3).flat_map(|from| (1..=3).map(move |to| (from, to))) {
@@ -426,7 +433,8 @@ async fn run_on_lossy_network(directory: &Path) -> (Vec<TraceEntry>, usize) {
     (trace, successes)
 }
 
-/// With the same certificates and seed, two runs are identical, down to the time and size of each datagram.
+/// Checks that two runs with the same certificates and seed are identical, down to the time and size of each
+/// datagram.
 #[test]
 fn lossy_network_run_succeeds_deterministically() {
     let directory = bootstrap_cluster();
@@ -443,5 +451,5 @@ fn lossy_network_run_succeeds_deterministically() {
     let (second_trace, _) = run();
     let same = trace.iter().zip(&second_trace).take_while(|(one, other)| one == other).count();
     let [next, other] = [&trace, &second_trace].map(|trace| trace[same..].iter().take(5).collect::<Vec<_>>());
-    assert_eq!(next, other, "the same for {same} datagrams of {}", trace.len());
+    assert_eq!(next, other, "the runs diverge after {same} of {} datagrams", trace.len());
 }

@@ -1,15 +1,15 @@
-//! Finds out what blocks the driver's loop.
+//! Detects and reports steps that stall a worker's event loop.
 //!
-//! A shard does everything on one thread, so one slow step delays all others, including the answers to pings. A node with
-//! slow steps looks dead to its peers, and quorums may be lost (garage#1396). So steps that take more than a few
-//! milliseconds are counted by name, and much slower ones are logged. Background work is split into parts; this shows which
-//! parts are too large.
+//! A shard does everything on one thread, so one slow step delays all other work, including responses to
+//! pings. A node with slow steps appears dead to its peers, and quorums may be lost (garage#1396). Steps that
+//! take more than a few milliseconds are therefore counted by name, and much slower steps are logged.
+//! Background work is split into parts, and these reports show which parts are too large.
 //!
-//! If a slow step used little processor time, the thread was waiting: for a processor on a busy machine, for a disk or for a
-//! lock. These cases are reported as waiting.
+//! If a slow step used little CPU time, the thread was waiting for a core on a busy machine, for a disk or
+//! for a lock. These cases are reported as waiting.
 //!
-//! Most steps take less time than reading an exact clock twice. So the clock here is the coarse one, which goes in ticks of 1 to 10 ms,
-//! and the processor time is read at most once in a tick.
+//! Most steps take less time than reading a precise clock twice. The watchdog therefore uses the coarse
+//! clock, which advances in ticks of 1 to 10 ms, and reads the CPU time at most once per tick.
 
 use std::time::Duration;
 
@@ -19,16 +19,16 @@ use rustix::time::{ClockId, Timespec, clock_getres, clock_gettime};
 
 use super::handle::Shared;
 
-/// Steps that have certainly taken this long are counted.
+/// The minimum duration of a step that is counted as a stall.
 const STALL_THRESHOLD: Duration = Duration::from_millis(5);
-/// Steps that take this long are also logged.
+/// The minimum duration of a stall that is also logged.
 const LOG_THRESHOLD: Duration = Duration::from_millis(50);
 
 const fn duration(time: Timespec) -> Duration {
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
-/// The step that the loop is about to execute.
+/// The name under which a step of the event loop is reported if it stalls.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StepLabel {
     kind: &'static str,
@@ -53,7 +53,9 @@ impl StepLabel {
     }
 }
 
-/// The coarse clock and the thread's processor time, as they were at most a tick before the present step.
+/// A detector of slow steps in a worker's event loop.
+///
+/// It holds the coarse clock and the thread's CPU time, sampled at most one tick before the current step.
 #[derive(Debug, Default)]
 pub(super) struct Watchdog {
     at: Duration,
@@ -61,12 +63,12 @@ pub(super) struct Watchdog {
 }
 
 impl Watchdog {
-    /// Call this before steps.
+    /// Samples the clocks. Call this method before a sequence of steps.
     pub(super) fn before_steps(&mut self) {
         self.advance();
     }
 
-    /// Call this after each step. Reports it if it was slow.
+    /// Reports the step that just ran if it was slow. Call this method after each step.
     pub(super) fn after_step(&mut self, label: StepLabel, guard: &ShardGuard<'_>, shared: &Shared) {
         let Some((elapsed, cpu_time)) = self.advance().filter(|(elapsed, _)| *elapsed >= STALL_THRESHOLD)
         else {
@@ -88,7 +90,9 @@ impl Watchdog {
         shared.metrics.record_stall(cause);
     }
 
-    /// How much time has at least passed, and how much was used, if the coarse clock has gone on.
+    /// Returns a lower bound on the elapsed time, and the CPU time used, since the last sample.
+    ///
+    /// Returns `None` if the coarse clock has not advanced.
     fn advance(&mut self) -> Option<(Duration, Duration)> {
         let at = Some(duration(clock_gettime(ClockId::MonotonicCoarse))).filter(|at| *at != self.at)?;
         let before =

@@ -1,9 +1,10 @@
-//! A lane's thread: takes all that has gathered, steps the replica's lanes through it, and does what they say.
+//! The event loop of a worker thread, which collects pending events, steps shards through them and performs
+//! the effects.
 //!
-//! A thread gets the messages of its own links, and those may be for any lane. To wake another thread costs more than to handle a
-//! message. So a thread with a few messages for another lane steps that lane itself, if it is free. With more of them, it passes them
-//! to the lane's own thread, so that all processors have something to do. What concerns the whole process is news for lane 0
-//! (`main_worker.rs`).
+//! A worker receives the messages of its own connections, which may be for any shard. Waking another thread
+//! costs more than handling a message. A worker with only a few messages for another shard therefore steps
+//! that shard itself, if the shard is idle. It passes larger batches to the shard's own worker, so that all
+//! cores are used. Process-wide events go to the main worker (`main_worker.rs`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -27,12 +28,12 @@ use super::watchdog::{StepLabel, Watchdog};
 use crate::access::Authorizer;
 use crate::metrics::{Interface, Operation};
 
-/// How many events are taken from a queue at once.
+/// The maximum number of events received from a queue in one batch.
 const RECV_BATCH_SIZE: usize = 256;
-/// How many messages a thread handles for another lane at once.
+/// The maximum number of messages for another shard that a worker handles itself instead of forwarding them.
 const MAX_INLINE_MESSAGES: usize = 4;
 
-/// Where the answer to a request goes.
+/// The destination of a response: a task in this process, or a native client connection.
 pub(super) enum Requester {
     Local(Reply),
     Native { connection: Connection, id: u64 },
@@ -44,43 +45,45 @@ struct PendingRequest {
     started_at: Instant,
 }
 
-/// The time in microseconds since 1970.
+/// A function that returns the current Unix time in microseconds.
 pub(super) type WallClock = Arc<dyn Fn() -> u64 + Send + Sync>;
 
-/// What one lane's thread hands to another's.
+/// A message from one worker thread to another.
 pub(super) enum WorkerMessage {
     Input(Input),
-    /// The share of a link's receive buffer that the things before it have taken. It bounds the queue.
+    /// The receive buffer permit for the preceding messages. Holding it until they are handled bounds the
+    /// queue.
     Permit(Arc<RecvPermit>),
     Request(ClientRequest, Requester),
     Control(ControlEvent),
-    /// The lane has another timer.
+    /// Another worker has changed the shard's timer deadline.
     TimerChanged,
-    /// Many of these. A queue costs both threads something for each entry.
+    /// Several messages sent as one queue entry, because each entry has a cost for both threads.
     Batch(Vec<WorkerMessage>),
 }
 
-/// What only lane 0 can handle, which holds all links together and decides for the process.
+/// An event for the main worker, which manages all peer connections and the process-wide state.
 pub(super) enum ControlEvent {
     Connection(ConnectionEvent),
-    /// A message that says who is behind its link, or came on a link that has not been accepted.
+    /// A peer message that identifies the sending process, or that arrived on a connection that has not been
+    /// accepted.
     Message {
         connection: Connection,
         id: u64,
         message: Box<PeerMessage>,
     },
-    /// As [`WorkerMessage::Permit`].
+    /// The receive buffer permit for the preceding events. See [`WorkerMessage::Permit`].
     Permit(Arc<RecvPermit>),
-    /// An effect of the whole node.
+    /// A node-wide effect.
     Effect(Effect),
     Fatal(&'static str),
 }
 
-/// Where a lane's work comes from.
+/// The queues from which a worker receives events.
 pub(super) struct Sources {
     connection_events: mpsc::Receiver<ConnectionEvent>,
     inbox: Inbox,
-    /// What was taken from them. The allocations are reused.
+    /// A reusable buffer for received connection events.
     events: Vec<ConnectionEvent>,
     messages: Vec<WorkerMessage>,
 }
@@ -91,16 +94,17 @@ impl Sources {
     }
 }
 
-/// What other threads send to a lane.
+/// The receivers for the messages and requests that other threads send to a worker.
 pub(super) struct Inbox {
     pub(super) messages: mpsc::UnboundedReceiver<WorkerMessage>,
     pub(super) requests: mpsc::Receiver<QueuedRequest>,
 }
 
-/// What a lane remembers between two turns.
+/// The I/O state of a shard that persists across event loop iterations: commit progress, timer and pending
+/// requests.
 #[derive(Default)]
 pub(super) struct ShardIoState {
-    /// The last disk progress that the lane was told: batches written and synced.
+    /// The numbers of the last written and last synced batch that were reported to the shard.
     reported_progress: (u64, u64),
     timer: Option<u64>,
     pending: BTreeMap<ClientRequestId, PendingRequest>,
@@ -111,25 +115,25 @@ pub(super) struct Worker {
     pub(super) index: usize,
     pub(super) replica: Arc<Replica>,
     pub(super) disk: Disk,
-    /// The ways of all lanes to the readers.
+    /// The handles to the disk reader pool, one per shard.
     pub(super) reads: Arc<[ReadHandle]>,
     pub(super) shared: Arc<Shared>,
     pub(super) peer_snapshot: Arc<PeerSnapshot>,
-    /// How many views there have been.
+    /// The version of `peer_snapshot`, used to detect a newer snapshot.
     snapshot_version: u64,
     pub(super) started_at: Instant,
     pub(super) wall_clock: WallClock,
-    /// The open work of all lanes. Whoever steps a lane holds its own.
+    /// The I/O state of each shard. A worker holds a shard's lock while it steps that shard.
     io_states: Arc<[Mutex<ShardIoState>]>,
-    /// What each lane is to get, except for this one's inputs.
+    /// The pending messages for each shard, except for the inputs of this worker's own shard.
     outboxes: Vec<Vec<WorkerMessage>>,
     inputs: VecDeque<Input>,
     effects: Vec<Effect>,
     pause_detector: PauseDetector,
     watchdog: Watchdog,
-    /// Requests that wait until the other nodes can be reached.
+    /// The requests that are deferred until the other nodes are reachable.
     deferred_requests: Vec<QueuedRequest>,
-    /// The queues of all lanes.
+    /// The message queues of all workers.
     pub(super) queues: Arc<[mpsc::UnboundedSender<WorkerMessage>]>,
     pub(super) control_events: VecDeque<ControlEvent>,
 }
@@ -168,7 +172,7 @@ impl Worker {
         }
     }
 
-    /// Works until it is stopped.
+    /// Runs the worker's event loop until `stop` is signaled.
     pub(super) async fn run(mut self, mut sources: Sources, mut stop: watch::Receiver<bool>) {
         loop {
             tokio::select! {
@@ -182,18 +186,21 @@ impl Worker {
         }
     }
 
-    /// Waits for something to do, and takes all of its kind that has gathered.
+    /// Waits until an event source is ready, and receives a batch of events from that source.
     pub(super) async fn poll_sources(
         &mut self,
         Sources { connection_events, inbox, events, messages }: &mut Sources,
     ) {
-        debug_assert!(self.inputs.is_empty() && self.control_events.is_empty(), "a lane sleeps on its work");
+        debug_assert!(
+            self.inputs.is_empty() && self.control_events.is_empty(),
+            "a worker must not sleep with pending work"
+        );
         let due = lock(&self.io_states[self.index]).timer;
         let due = due.map_or(Duration::from_secs(86_400), Duration::from_micros);
         tokio::select! {
             _ = connection_events.recv_many(events, RECV_BATCH_SIZE) => {}
             _ = inbox.messages.recv_many(messages, RECV_BATCH_SIZE) => {}
-            // A turn begins with the progress.
+            // `run_once` starts by reading the commit progress.
             () = self.disk.changed(self.index) => {}
             () = self.reads[self.index].ready() => self.inputs.extend(self.reads[self.index].take()),
             _ = inbox.requests.recv_many(&mut self.deferred_requests, RECV_BATCH_SIZE) => {}
@@ -219,7 +226,7 @@ impl Worker {
         self.outboxes[self.index].extend(due);
     }
 
-    /// Has something handled by a lane, perhaps this one.
+    /// Queues a message for `shard`, which may be this worker's own shard.
     pub(super) fn dispatch(&mut self, shard: usize, message: WorkerMessage) {
         match message {
             WorkerMessage::Input(input) if shard == self.index => self.inputs.push_back(input),
@@ -230,7 +237,8 @@ impl Worker {
         }
     }
 
-    /// Keeps a link's share of its receive buffer until other threads have taken what was passed to them.
+    /// Holds a connection's receive buffer permit until other workers have received the messages forwarded to
+    /// them.
     pub(super) fn retain_permit(&mut self, permit: RecvPermit) {
         if self.outboxes.len() > 1 {
             let permit = Arc::new(permit);
@@ -242,19 +250,20 @@ impl Worker {
         }
     }
 
-    /// Has an input of the whole node handled.
+    /// Queues a node-wide input, which shard 0 handles.
     pub(super) fn push_global_input(&mut self, input: Input) {
         self.dispatch(0, WorkerMessage::Input(input));
     }
 
-    /// Does this lane's work, and sees to that of others which has come in here.
+    /// Processes this shard's pending inputs, and either processes or forwards the pending messages for other
+    /// shards.
     pub(super) fn process(&mut self) {
         let io_states = Arc::clone(&self.io_states);
         loop {
             let mut inputs = std::mem::take(&mut self.inputs);
             self.run_once(self.index, &mut lock(&io_states[self.index]), &mut inputs);
             if self.inputs.is_empty() {
-                // All were handled. The allocation is reused.
+                // All inputs were handled, so reuse the allocation.
                 self.inputs = inputs;
             }
             let others = (0..io_states.len()).filter(|shard| *shard != self.index);
@@ -280,11 +289,11 @@ impl Worker {
     }
 
     fn send_to(&self, shard: usize, message: WorkerMessage) {
-        // If the lane has ended, so will this one.
+        // If that worker has exited, the node is stopping and this worker will also exit.
         let _ = self.queues[shard].send(message);
     }
 
-    /// Steps a lane through `inputs` and its parcel, and performs the effects.
+    /// Steps a shard through `inputs` and its outbox, and performs the resulting effects.
     fn run_once(&mut self, shard: usize, io_state: &mut ShardIoState, inputs: &mut VecDeque<Input>) {
         let started_at = Instant::now();
         for message in self.outboxes[shard].drain(..) {
@@ -296,9 +305,9 @@ impl Worker {
                     inputs.push_back(io_state.register(request, requester, started_at));
                 }
                 WorkerMessage::Control(control_event) => self.control_events.push_back(control_event),
-                // It is set anew after the turn.
+                // `poll_sources` reads the new deadline in the next iteration.
                 WorkerMessage::TimerChanged => {}
-                WorkerMessage::Batch(_) => unreachable!("`pass` unpacks it"),
+                WorkerMessage::Batch(_) => unreachable!("`dispatch` unpacks batches"),
             }
         }
         self.report_commit_progress(shard, io_state, inputs);
@@ -332,8 +341,9 @@ impl Worker {
         }
     }
 
-    /// Reports the disk's progress before other inputs. Otherwise, after a pause, finished writes would look as if they had
-    /// timed out.
+    /// Queues the shard's commit progress ahead of its other inputs.
+    ///
+    /// Otherwise, completed writes would appear to have timed out after a pause.
     fn report_commit_progress(
         &self,
         shard: usize,
@@ -349,13 +359,13 @@ impl Worker {
         }
     }
 
-    /// Performs the effects of a start.
+    /// Performs the effects that the replica produced at startup.
     pub(super) fn perform_startup_effects(&mut self, effects: Vec<Effect>) {
         let (io_states, mut inputs) = (Arc::clone(&self.io_states), VecDeque::new());
         let mut io_state = lock(&io_states[self.index]);
         for effect in effects {
             match effect {
-                // Needed before the first node is dialled.
+                // The addresses are needed before the first peer is dialed.
                 Effect::Addresses { .. } => self.control_events.push_back(ControlEvent::Effect(effect)),
                 effect => self.perform(self.index, &mut io_state, effect, &mut inputs),
             }
@@ -364,7 +374,7 @@ impl Worker {
         self.inputs.extend(inputs);
     }
 
-    /// Performs an effect of a lane. Its answer may be there at once.
+    /// Performs one effect of a shard. A result that is immediately available is appended to `inputs`.
     fn perform(
         &mut self,
         shard: usize,
@@ -394,7 +404,8 @@ impl Worker {
             Effect::SetTimer(at) => io_state.timer = Some(at.0),
             Effect::Corruption(partition) => self.disk.report_corruption(partition),
             Effect::Fatal(reason) => self.control_events.push_back(ControlEvent::Fatal(reason)),
-            // Any thread may step lane 0, and an earlier state must not overtake a later one.
+            // Apply this directly, because any thread may step shard 0 and an older state must not overwrite
+            // a newer one.
             Effect::Users(users) => self.shared.set_users(Authorizer::new(users)),
             Effect::Addresses { .. } | Effect::Removed { .. } | Effect::SplitBrain => {
                 self.send_to(0, WorkerMessage::Control(ControlEvent::Effect(effect)));
@@ -404,7 +415,7 @@ impl Worker {
 }
 
 fn lock(io_state: &Mutex<ShardIoState>) -> MutexGuard<'_, ShardIoState> {
-    io_state.lock().expect("no lane goes on after one has panicked")
+    io_state.lock().expect("no worker continues after another has panicked")
 }
 
 impl ShardIoState {
@@ -416,7 +427,10 @@ impl ShardIoState {
         Input::Client { request_id, request }
     }
 
-    /// Answers a client of this process. Returns the answer to any other.
+    /// Completes a pending request and records its latency.
+    ///
+    /// Sends the response directly to an in-process requester. For a native client, returns the response for
+    /// the caller to send.
     fn respond(
         &mut self,
         shared: &Shared,

@@ -1,8 +1,9 @@
-//! The open connections: how many there are, of whom, and which one must go when there are too many.
+//! Limits the number of open client connections by evicting idle ones.
 //!
-//! A limit alone lets whoever comes first keep all others out, also health checks. So a new connection is always taken. If its
-//! address has more than a quarter of all places then, or no place is left, another one is closed: the one on which nothing has
-//! been sent for the longest time.
+//! A plain limit would let the first client lock out all later clients, including health checks. A new
+//! connection is therefore always accepted. If its address then has more than a quarter of the limit, the
+//! longest-idle connection from that address is closed. Otherwise, if the limit is exceeded, the longest-idle
+//! connection of the address with the most connections is closed.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -17,12 +18,15 @@ use crate::metrics::{ConnectionCounts, Interface};
 
 /// The maximum number of connections that clients may keep open.
 pub(crate) const MAX_CONNECTIONS: usize = 4_096;
-/// The size of a connection's buffer for what arrives. The headers of a request must fit into it.
+/// The size of a connection's read buffer. The headers of a request must fit in it.
 pub const READ_BUFFER_BYTES: usize = 64 << 10;
-/// File descriptors that are reserved for the store, the links and the log.
+/// The number of file descriptors reserved for the store, peer connections and the log.
 const RESERVED_FDS: u64 = 512;
 
-/// Whom an address belongs to: one machine has a whole network of the version 6 for itself.
+/// Returns the address to which per-client limits apply: an IPv4 address unchanged, or the /64 prefix of an
+/// IPv6 address.
+///
+/// A single machine can own a whole IPv6 /64 network.
 pub fn client_network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
@@ -30,21 +34,23 @@ pub fn client_network(address: IpAddr) -> IpAddr {
     }
 }
 
-/// Raises the limit of open files to the most that the process may set. A store needs many.
+/// Raises the process's limit on open files to the hard limit, because the store needs many files.
 pub fn raise_fd_limit() {
     let limit = getrlimit(Resource::Nofile);
-    // If that is refused, there are fewer connections.
+    // If this fails, the connection limit is lower.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum });
 }
 
-/// The number of connections for which there are file descriptors, and memory for their buffers. If the store could not open a
-/// file, the process would end. So we reserve some descriptors.
+/// Returns the client connection limit that the available file descriptors and `memory_limit` allow.
+///
+/// Some descriptors are reserved, because the process would exit if the store could not open a file.
 pub fn max_connections(memory_limit: u64) -> usize {
     let files =
         getrlimit(Resource::Nofile).current.map_or(u64::MAX, |files| files.saturating_sub(RESERVED_FDS));
     MAX_CONNECTIONS.min(files.min(memory_limit / (2 * READ_BUFFER_BYTES as u64)).max(64) as usize)
 }
 
+/// The registry of open HTTP and Redis connections, which enforces the connection limit by eviction.
 #[derive(Debug)]
 pub struct Connections {
     limit: usize,
@@ -57,26 +63,29 @@ pub struct Connections {
 #[derive(Debug, Default)]
 struct OpenConnections {
     last_id: u64,
-    /// By number.
+    /// The open connections by ID.
     by_id: BTreeMap<u64, Connection>,
-    /// How many each address has.
+    /// The number of open connections from each address.
     count_by_peer: BTreeMap<IpAddr, usize>,
 }
 
 #[derive(Debug)]
 struct Connection {
     peer: IpAddr,
-    /// When something was sent last, in microseconds since the node serves.
+    /// The time of the last read or write, in microseconds since the node started serving.
     last_used_us: Arc<AtomicU64>,
     evict: Arc<Notify>,
 }
 
 impl Connections {
+    /// Creates an empty registry that allows at most `limit` connections and reports them to `counts`.
     pub fn new(limit: usize, counts: Arc<ConnectionCounts>) -> Arc<Self> {
         Arc::new(Self { limit, counts, started_at: Instant::now(), open: Mutex::default() })
     }
 
-    /// Takes a new connection, and closes another if there are too many. O(connections) in that case.
+    /// Admits a new connection, and evicts another connection if a limit is exceeded.
+    ///
+    /// Eviction takes time linear in the number of connections.
     pub fn admit(self: &Arc<Self>, peer: IpAddr, interface: Interface) -> ConnectionPermit {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         let own = open.count_by_peer.get(&peer).copied().unwrap_or(0);
@@ -121,7 +130,7 @@ impl OpenConnections {
     }
 }
 
-/// The place of one connection, which is free again when this is dropped.
+/// A permit for one open client connection, released when the permit is dropped.
 #[derive(Debug)]
 pub struct ConnectionPermit {
     connections: Arc<Connections>,
@@ -132,12 +141,12 @@ pub struct ConnectionPermit {
 }
 
 impl ConnectionPermit {
-    /// Something was sent, by the client or to it.
+    /// Records that data was sent or received, which resets the connection's idle time.
     pub fn mark_used(&self) {
         self.last_used_us.store(self.connections.started_at.elapsed().as_micros() as u64, Ordering::Relaxed);
     }
 
-    /// Resolves when the connection must go for the sake of another.
+    /// Waits until the connection is evicted in favor of another connection.
     pub async fn evicted(&self) {
         self.evict.notified().await;
     }

@@ -9,17 +9,17 @@ use gramme_wire::client::{self, GetReply, GetResult, PutReply, PutResult, RangeQ
 
 use crate::requests::clamp_timeout;
 
-/// What a client's message requests.
+/// A request decoded from a native client's message.
 pub(crate) enum NativeRequest {
     /// A request for the replica.
     Request(ClientRequest),
-    /// The ring.
+    /// A request for the cluster layout and node addresses.
     Ring,
-    /// A request that is refused without asking the replica, with the response.
+    /// A request that was rejected before it reached the replica, with the response to send.
     Rejected(Response),
 }
 
-/// Converts a client's message. Returns `None` for replies, which clients do not send.
+/// Converts a native client's message to a request. Returns `None` for replies, which clients must not send.
 pub(crate) fn parse_request(message: ClientMessage, max_value: usize) -> Option<NativeRequest> {
     Some(match message {
         ClientMessage::GetRing(_) => NativeRequest::Ring,
@@ -42,7 +42,7 @@ pub(crate) fn parse_request(message: ClientMessage, max_value: usize) -> Option<
                 return Some(NativeRequest::Rejected(Response::Put(Err(error))));
             }
             NativeRequest::Request(ClientRequest::Put(Box::new(ClientPut {
-                // Empty if the client has read nothing. Its delete then replaces nothing.
+                // The context is empty if the client has not read the key. A delete then supersedes nothing.
                 context: Some(put.context),
                 change: put.change,
                 expiry: put.expiry,
@@ -59,8 +59,11 @@ pub(crate) fn parse_request(message: ClientMessage, max_value: usize) -> Option<
     })
 }
 
-/// The small reply in place of one that does not fit: a value can be read elsewhere, or later, and a put is done all the same.
-/// Its context goes with the value, as it covers siblings that the writer now does not see.
+/// Replaces a reply that does not fit in the send queue with a small one.
+///
+/// A read becomes an `Overloaded` error, because it can be retried later or on another node. A put still
+/// succeeds, but loses its object and also its context, which would cover siblings that the client has not
+/// seen.
 pub(crate) fn without_value(message: ClientMessage) -> ClientMessage {
     match message {
         ClientMessage::GetReply(reply) => {
@@ -82,7 +85,8 @@ pub(crate) fn without_value(message: ClientMessage) -> ClientMessage {
     }
 }
 
-/// Converts a response to a message. Returns `None` for responses that native clients cannot request.
+/// Converts a response to a native protocol reply. Returns `None` for responses that native clients cannot
+/// request.
 pub(crate) fn to_reply(ring: u64, response: Response) -> Option<ClientMessage> {
     let encoded = |object: Object| Bytes::from(object.encode());
     let found =
@@ -130,7 +134,7 @@ mod tests {
 
     use super::*;
 
-    /// `None` would delete whatever is there.
+    /// Checks that an empty context is passed as `Some`, because `None` would delete all current versions.
     #[test]
     fn delete_without_context_replaces_nothing() {
         let key = Key::new("default", "b", "k").expect("valid parts");

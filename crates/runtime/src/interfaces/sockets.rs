@@ -1,4 +1,4 @@
-//! Listening for clients that speak TCP, and greeting them.
+//! TCP listeners and TLS handshakes for HTTP and Redis clients.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -12,23 +12,24 @@ use super::connections::MAX_CONNECTIONS;
 use crate::driver::Shared;
 use crate::startup_wait::cannot_listen;
 
-/// Timeout for the greeting of a client that encrypts.
+/// The timeout for a client's TLS handshake.
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for a client that does not read its response.
+/// The timeout for writing to a client that does not read its response.
 pub const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The first byte of a client's greeting in TLS.
+/// The first byte of a TLS handshake record.
 const TLS_HANDSHAKE_BYTE: u8 = 0x16;
-/// How long requests may continue after the node begins to shut down.
+/// The time for which in-flight requests may continue after the node begins to shut down.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the first requests wait for a node that has just started. Without its peers it would refuse requests that succeed a
-/// moment later.
+/// The maximum time for which the first requests wait for a newly started node to become ready.
+///
+/// Without its peers, the node would reject requests that succeed a moment later.
 const WARM_UP_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often to look whether it is ready.
+/// The interval at which `warm_up` checks whether the node is ready.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// The pause after a connection could not be accepted, usually for lack of file descriptors.
+/// The backoff after a failure to accept a connection, usually for lack of file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Binds the address of a setting.
+/// Binds a TCP listener to `address`. `setting` is the configuration key to name in the error message.
 pub fn bind(setting: &str, address: SocketAddr) -> anyhow::Result<TcpListener> {
     let listen = || {
         let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
@@ -39,7 +40,9 @@ pub fn bind(setting: &str, address: SocketAddr) -> anyhow::Result<TcpListener> {
     listen().with_context(|| cannot_listen(setting, address))
 }
 
-/// Waits a moment for a node that has just started. Meanwhile, connections wait to be accepted.
+/// Waits up to `WARM_UP_TIMEOUT` for a newly started node to become ready.
+///
+/// New connections remain in the listen backlog during this time.
 pub async fn warm_up(shared: &Shared) {
     let started_at = tokio::time::Instant::now();
     while !shared.is_ready() && started_at.elapsed() < WARM_UP_TIMEOUT {
@@ -47,7 +50,7 @@ pub async fn warm_up(shared: &Shared) {
     }
 }
 
-/// The next connection, and its client.
+/// Accepts the next connection, retrying after errors, and returns it with the client's address.
 pub async fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
     loop {
         match listener.accept().await {
@@ -58,23 +61,29 @@ pub async fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
     }
 }
 
-/// Whether a client is on this machine. A node that listens at one address only is reached from there, too.
+/// Returns `true` if the client at `peer` is on this machine.
+///
+/// A local client connects from a loopback address, or from `own` if the node listens only on that address.
 pub fn is_local(peer: IpAddr, own: IpAddr) -> bool {
     peer.is_loopback() || peer == own
 }
 
+/// A client's byte stream, either plain TCP or TLS.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
-/// Greets a client, if connections are encrypted. One that does not encrypt is sent the `refusal`.
+/// Prepares an accepted socket, and performs the TLS handshake if `tls` is set.
+///
+/// If TLS is required, a plaintext client is sent `plaintext_error`. Returns `None` if the connection cannot
+/// be used.
 pub async fn open(
     stream: std::net::TcpStream,
     tls: Option<&TlsServer>,
     plaintext_error: &[u8],
 ) -> Option<Box<dyn Stream>> {
     let mut stream = TcpStream::from_std(stream).ok()?;
-    // Without this, small responses would be delayed. An error only means that they are slower.
+    // Disable Nagle's algorithm, which would delay small responses. A failure only makes them slower.
     let _ = stream.set_nodelay(true);
     let Some(tls) = tls else { return Some(Box::new(stream)) };
     let handshake = async {

@@ -1,4 +1,6 @@
-//! The threads that serve clients' TCP connections. Parsing and answering is a third of a request, so there is one for each lane.
+//! The threads that serve clients' TCP connections.
+//!
+//! Parsing and responding account for a third of a request's cost, so there is one such thread per worker.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -7,13 +9,15 @@ use tokio::sync::oneshot;
 
 use crate::driver::run_request_queue;
 
+/// A pool of threads that serve HTTP and Redis connections, each with a single-threaded runtime.
 pub struct ClientThreads {
-    /// A thread ends when its sender is dropped.
+    /// The runtime and stop signal of each thread. A thread exits when its sender is dropped.
     threads: Vec<(Handle, oneshot::Sender<()>)>,
     next_index: AtomicUsize,
 }
 
 impl ClientThreads {
+    /// Starts `count` client threads.
     pub fn start(count: u8) -> std::io::Result<Self> {
         let start = |number| {
             let runtime = Builder::new_current_thread().enable_all().build()?;
@@ -30,15 +34,15 @@ impl ClientThreads {
         })
     }
 
-    /// The thread for a new connection.
+    /// Returns the runtime on which to serve a new connection, chosen round-robin.
     pub fn next(&self) -> &Handle {
         &self.threads[self.next_index.fetch_add(1, Ordering::Relaxed) % self.threads.len()].0
     }
 
-    /// Resolves when every thread has shown that it is not stuck.
+    /// Waits until every client thread has run a task, which shows that none is stuck.
     pub async fn ping_all(&self) {
         for (thread, _) in &self.threads {
-            // It fails only while the process ends.
+            // This fails only while the process is exiting.
             let _ = thread.spawn(async {}).await;
         }
     }

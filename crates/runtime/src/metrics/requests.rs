@@ -1,4 +1,4 @@
-//! Latencies of client requests, and what held up the node's thread.
+//! Metrics for client request latency and event loop stalls.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use prometheus_client::registry::{Registry, Unit};
 
 use super::Interface;
 
-/// The kind of a client's request.
+/// The kind of a client request, used as the `operation` label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
 #[allow(non_camel_case_types, reason = "the names are the labels' values")]
 #[repr(u8)]
@@ -73,9 +73,9 @@ struct StallLabels {
 
 /// Metrics that are measured outside the replica.
 pub struct Metrics {
-    /// Latencies of clients' requests, from when the node received them until it answered.
+    /// The latency of client requests, from when the node received them until it responded.
     latency: Family<Labels, Histogram, fn() -> Histogram>,
-    /// How often the driver's loop was held up, by cause.
+    /// The number of event loop stalls, by cause.
     stalls: Family<StallLabels, Counter>,
 }
 
@@ -102,7 +102,7 @@ impl Metrics {
         );
     }
 
-    /// Counts an event that held up the driver's loop.
+    /// Records a stall of a worker's event loop.
     pub(crate) fn record_stall(&self, cause: String) {
         self.stalls.get_or_create(&StallLabels { cause }).inc();
     }

@@ -4,10 +4,10 @@ mod objects;
 
 pub use objects::{RequestError, keys_page, range, read, write};
 
-/// The longest timeout of a request, in milliseconds.
+/// The maximum timeout of a request, in milliseconds.
 pub const MAX_TIMEOUT: u32 = 600_000;
 
-/// Limits a timeout to the maximum.
+/// Limits a timeout to `MAX_TIMEOUT`.
 pub(crate) const fn clamp_timeout(millis: u32) -> u32 {
     if millis > MAX_TIMEOUT { MAX_TIMEOUT } else { millis }
 }

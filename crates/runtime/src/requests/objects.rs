@@ -10,18 +10,18 @@ use gramme_wire::client::RangeQuery;
 
 use crate::driver::Handle;
 
-/// Why a request failed.
+/// Error returned when a read, write, listing or backup request fails.
 #[derive(Debug)]
 pub enum RequestError {
     Get(GetError),
     Put(PutError),
-    /// The condition of a read does not hold.
+    /// The precondition of a conditional read is not met.
     Precondition(PreconditionFailed),
-    /// There is no such partition, or a place is outside it.
+    /// The partition does not exist, or a requested hash is outside it.
     UnknownPartition,
     /// The object to restore for this key is malformed.
     MalformedRow(Key),
-    /// The node is shutting down. A write may be stored and seen later.
+    /// The node is shutting down. A write may still be stored and become visible later.
     ShuttingDown {
         is_write: bool,
     },
@@ -43,7 +43,7 @@ pub async fn write(handle: &Handle, put: ClientPut) -> Result<PutResult, Request
     }
 }
 
-/// The next page of a listing.
+/// Reads the next page of a key listing.
 pub async fn keys_page(handle: &Handle, keys: ClientListKeys) -> Result<KeysPage, RequestError> {
     match handle.request(ClientRequest::ListKeys(keys)).await {
         Some(Response::ListKeys(result)) => result.map_err(RequestError::Get),
@@ -51,7 +51,7 @@ pub async fn keys_page(handle: &Handle, keys: ClientListKeys) -> Result<KeysPage
     }
 }
 
-/// A page of a group.
+/// Runs a range query on a key group, and returns one page of results.
 pub async fn range(handle: &Handle, query: RangeQuery) -> Result<RangeResult, RequestError> {
     match handle.request(ClientRequest::Range(Box::new(query))).await {
         Some(Response::Range(result)) => result.map_err(RequestError::Get),

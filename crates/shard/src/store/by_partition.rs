@@ -1,12 +1,14 @@
-//! What a shard keeps for each of its partitions.
+//! A table for per-partition state, indexed by partition prefix.
 //!
-//! A write looks its partition up some twenty times. In an ordered map of a thousand partitions, each of those goes through four
-//! nodes that are seldom in the processor's cache. But the partitions of a layout are numbered without gaps, so the number is the
-//! place in a table.
+//! A write looks up its partition about twenty times. In an ordered map of a thousand partitions, each lookup
+//! visits four tree nodes that are rarely in the CPU cache. The partitions of a layout are numbered without
+//! gaps, so the number can index a table instead.
 
 use gramme_ring::PartitionId;
 
-/// A map from partitions of one depth, in their order. Look-ups are O(1). Going through it is O(partitions of the ring).
+/// An ordered map whose keys are partitions of a single depth.
+///
+/// Lookups take O(1) time. Iteration takes time proportional to the number of partitions in the ring.
 #[derive(Debug)]
 pub(super) struct ByPartition<T>(Vec<Option<Box<(PartitionId, T)>>>);
 
@@ -24,7 +26,7 @@ impl<T> ByPartition<T> {
     pub(super) fn insert(&mut self, id: PartitionId, value: T) {
         debug_assert!(
             self.iter().take(1).all(|(other, _)| other.depth == id.depth),
-            "partitions of two depths"
+            "all partitions must have the same depth"
         );
         let at = id.prefix as usize;
         self.0.resize_with(self.0.len().max(at + 1), || None);
@@ -39,7 +41,7 @@ impl<T> ByPartition<T> {
         self.iter_from(0)
     }
 
-    /// Those from this prefix on.
+    /// Returns the entries whose prefix is at least `prefix`.
     pub(super) fn iter_from(&self, prefix: u32) -> impl Iterator<Item = (&PartitionId, &T)> {
         self.0.iter().skip(prefix as usize).flatten().map(|entry| (&entry.0, &entry.1))
     }

@@ -1,12 +1,15 @@
-//! The overlay: objects that are being loaded, are staged and not yet durable, or were used a moment ago.
+//! The object cache, which holds objects that are being loaded, are staged but not yet durable, or were
+//! recently used.
 //!
-//! The problem: a write must merge with the key's newest state, but a batch takes a moment to become durable. Merging with
-//! the state on disk would lose the batch in flight. Showing the batch's state would reveal data that a crash can undo.
+//! A write must merge with the key's newest state, but a batch takes time to become durable. Merging with the
+//! state on disk would lose the in-flight batch. Returning the batch's state to readers would expose data
+//! that a crash can undo.
 //!
-//! The idea: each key with work on it has a slot. The first operation loads the object, and others queue meanwhile. Then
-//! each runs on the slot's object, which is the newest staged state. A write stages a batch, and is acknowledged once that
-//! is durable. A read takes the present state, and is answered once the last batch in it is durable. Idle slots stay for a
-//! while as a cache. The oldest are evicted first, except for those used since.
+//! Each key with pending work therefore has a cache entry. The first operation loads the object while later
+//! operations queue. Each then runs on the entry's object, which is the newest staged state. A write stages a
+//! batch and is acknowledged once that batch is durable. A read takes a snapshot of the current state and
+//! responds once the last batch in the snapshot is durable. Idle entries stay cached. The oldest are evicted
+//! first, unless they have been used since they became idle.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -20,27 +23,27 @@ enum CacheEntry {
     Loaded { cached: CachedObject, idle: Option<u64>, is_used: bool },
 }
 
-#[allow(clippy::disallowed_types, reason = "never gone through: its order shows nowhere")]
+#[allow(clippy::disallowed_types, reason = "never iterated, so its order is not observable")]
 type Entries = std::collections::HashMap<HashedKey, CacheEntry, FixedState>;
 
 #[derive(Debug)]
 pub(super) struct ObjectCache {
     entries: Entries,
-    /// Rows being read, with their start times.
+    /// The rows being loaded and their start times, by load ID.
     loads: BTreeMap<u64, (HashedKey, Instant)>,
-    /// Operations waiting for a load, the writes among them, and bytes.
+    /// The number of operations that are waiting for a load.
     queued: usize,
     queued_writes: usize,
     queued_bytes: u64,
     next_load: u64,
-    /// Idle slots, oldest first, each with the number assigned when it became idle.
+    /// The idle entries, oldest first, each with the sequence number assigned when it became idle.
     idle: VecDeque<(u64, HashedKey)>,
     next_idle: u64,
     idle_bytes: u64,
 }
 
 impl ObjectCache {
-    /// An empty overlay. `seed` must stay secret, or others could choose keys that collide.
+    /// Creates an empty cache. `seed` must be secret, or an attacker could choose keys whose hashes collide.
     pub(super) fn new(seed: u64) -> Self {
         Self {
             entries: Entries::with_hasher(FixedState::with_seed(seed)),
@@ -55,18 +58,20 @@ impl ObjectCache {
         }
     }
 
-    /// Operations that wait for a row to be read.
+    /// Returns the number of operations that are waiting for a row to be loaded.
     pub(super) const fn queued(&self) -> usize {
         self.queued
     }
 
-    /// Number and bytes of the waiting operations that will each commit a batch.
+    /// Returns the number and total size in bytes of the queued operations that will each commit a batch.
     pub(super) const fn queued_writes(&self) -> (usize, u64) {
         (self.queued_writes, self.queued_bytes)
     }
 
-    /// Returns the operation if the key is loaded. Otherwise queues it, and returns the number of the load to request, or
-    /// `None` if one is already in flight.
+    /// Returns `operation` for immediate execution if the key is cached, and otherwise queues it.
+    ///
+    /// If the operation was queued, the error holds the ID of the load to start, or `None` if a load is
+    /// already in flight.
     pub(super) fn get_or_queue(
         &mut self,
         now: Instant,
@@ -95,7 +100,8 @@ impl ObjectCache {
         }
     }
 
-    /// Ends a load and frees its slot. Returns the place, the load's start time, and the operations that waited.
+    /// Removes the cache entry of a finished load. Returns the key, the load's start time and the queued
+    /// operations.
     pub(super) fn finish_load(&mut self, load: u64) -> Option<(HashedKey, Instant, KeyOp, Vec<KeyOp>)> {
         let (hashed_key, started_at) = self.loads.remove(&load)?;
         match self.entries.remove(&hashed_key) {
@@ -107,18 +113,18 @@ impl ObjectCache {
                 Some((hashed_key, started_at, first, others))
             }
             entry => {
-                debug_assert!(false, "a load ends on {entry:?}");
+                debug_assert!(false, "load finished for an entry that is not loading: {entry:?}");
                 None
             }
         }
     }
 
-    /// Whether a key is neither in memory nor being loaded.
+    /// Returns `true` if the key is neither cached nor being loaded.
     pub(super) fn is_absent(&self, hashed_key: &HashedKey) -> bool {
         !self.entries.contains_key(hashed_key)
     }
 
-    /// Whether a hint may be about to be stored, since its old row is being read.
+    /// Returns `true` if a hint's row is being loaded, in which case a hint may be about to be stored.
     pub(super) fn is_loading_hints(&self) -> bool {
         self.loads.values().any(|(hashed_key, _)| matches!(hashed_key.namespace, Namespace::Hints(_)))
     }
@@ -130,7 +136,7 @@ impl ObjectCache {
         }
     }
 
-    /// Sets a key's state. A staged state stays until [`Self::mark_idle`].
+    /// Sets the cached state of a key. A staged state cannot be evicted until [`Self::mark_idle`] is called.
     pub(super) fn set(&mut self, hashed_key: &HashedKey, cached: CachedObject) {
         let is_staged = cached.staged.is_some();
         match self.entries.get_mut(hashed_key) {
@@ -165,8 +171,11 @@ impl ObjectCache {
         self.idle.push_back((self.next_idle, hashed_key.clone()));
     }
 
-    /// Drops idle slots until the rest have at most `most` bytes, and number at most `most / ENTRY_OVERHEAD_BYTES`. Called at the
-    /// end of a step, so that every object loaded in a step stays until then.
+    /// Evicts idle entries until they total at most `max_bytes` and number at most
+    /// `max_bytes / ENTRY_OVERHEAD_BYTES`.
+    ///
+    /// This is called at the end of a step, so an object that is loaded during a step stays cached for the
+    /// rest of it.
     pub(super) fn evict(&mut self, max_bytes: u64) {
         self.check_invariants();
         while self.idle_bytes > max_bytes || self.idle.len() as u64 > max_bytes / ENTRY_OVERHEAD_BYTES {
@@ -189,18 +198,18 @@ impl ObjectCache {
     }
 
     fn check_invariants(&self) {
-        debug_assert!(self.loads.len() <= self.queued, "a row is read for nobody");
+        debug_assert!(self.loads.len() <= self.queued, "a load has no waiting operation");
         debug_assert!(self.queued_writes <= self.queued);
         debug_assert!(self.queued_writes > 0 || self.queued_bytes == 0);
         debug_assert!(
             !self.idle.is_empty() || self.idle_bytes == 0,
-            "{} idle bytes of no key",
+            "{} idle bytes without idle entries",
             self.idle_bytes
         );
     }
 }
 
-/// Approximate size of a small object's slot, without its bytes.
+/// The approximate size of a small object's cache entry, excluding the encoded object.
 const ENTRY_OVERHEAD_BYTES: u64 = 512;
 
 #[cfg(test)]
@@ -232,7 +241,9 @@ mod tests {
                 cache.get_or_queue(Instant(0), &hashed_key(1), KeyOp::Coordinate(RequestId(put))).err()
             })
             .collect();
-        let [Some(Some(load)), Some(None), Some(None)] = loads[..] else { panic!("one load: {loads:?}") };
+        let [Some(Some(load)), Some(None), Some(None)] = loads[..] else {
+            panic!("expected one load: {loads:?}")
+        };
         (3..5).for_each(|put| {
             assert!(
                 cache.get_or_queue(Instant(0), &hashed_key(2), KeyOp::Coordinate(RequestId(put))).is_err()
@@ -241,7 +252,7 @@ mod tests {
         assert_eq!(cache.queued(), 5);
         let (_, _, _, others) = cache.finish_load(load).expect("the load");
         assert_eq!((others.len(), cache.queued()), (2, 2));
-        assert!(cache.finish_load(load).is_none(), "it has ended");
+        assert!(cache.finish_load(load).is_none(), "the load has already finished");
     }
 
     #[test]
@@ -261,7 +272,8 @@ mod tests {
         assert_eq!(cache.queued_writes(), (1, 5));
     }
 
-    /// The cache stays full, however many objects have passed through, and keeps used objects longer.
+    /// The cache stays at its byte limit however many objects pass through, and retains frequently used
+    /// objects.
     #[test]
     fn cache_keeps_recent_objects_within_byte_limit() {
         const MAX_BYTES: u64 = 100_000;
@@ -270,14 +282,14 @@ mod tests {
             cache.set(&hashed_key(number), cached(1_000));
             assert!(
                 cache.get_or_queue(Instant(0), &hashed_key(0), KeyOp::Coordinate(RequestId(0))).is_ok(),
-                "key 0 is used all the time"
+                "key 0 is used constantly and must stay cached"
             );
             cache.evict(MAX_BYTES);
         }
         let retained = (0..1_000).filter(|number| cache.cached(&hashed_key(*number)).is_some()).count();
         assert_eq!(retained as u64, MAX_BYTES / 1_000);
         assert_eq!(cache.idle_bytes, MAX_BYTES);
-        // A staged object is never evicted, and takes no room from idle ones.
+        // A staged object is never evicted and does not count toward the limit for idle entries.
         cache.set(
             &hashed_key(7),
             CachedObject { staged: Some((BatchSeq(9), DurabilityLevel::Synced)), ..cached(50_000) },
@@ -286,7 +298,7 @@ mod tests {
         assert_eq!((cache.entries.len(), cache.idle_bytes), (1, 0));
         cache.mark_idle(&hashed_key(7), BatchSeq(8));
         cache.evict(0);
-        assert_eq!(cache.entries.len(), 1, "a later batch is under way");
+        assert_eq!(cache.entries.len(), 1, "a later batch is still in flight");
         cache.mark_idle(&hashed_key(7), BatchSeq(9));
         cache.evict(0);
         assert_eq!((cache.entries.len(), cache.idle_bytes), (0, 0));

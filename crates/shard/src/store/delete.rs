@@ -1,4 +1,5 @@
-//! Dropping data: delivered hints, versions replaced elsewhere, expired values, and what every owner has seen.
+//! Deletes data from the store: delivered hints, superseded versions, expired values, and tombstones that
+//! every owner has seen.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,14 +20,14 @@ use gramme_wire::peer::{Priority, ReplicaStatus};
 use super::gc::last_change;
 use super::{OwnerReport, ShardStore};
 
-/// About how many keys are checked for reclaiming at once.
+/// The approximate number of keys checked for tombstone GC in one batch.
 const GC_CHECK_BATCH_SIZE: usize = 2_048;
 
-/// A partition's disk life and change count. If two of these are equal, no row has changed in between.
+/// A partition's disk ID and change count. If two markers are equal, no row changed between them.
 pub type ChangeMarker = Option<(u64, u64)>;
 
 impl ShardStore {
-    /// Drops a hint that was durably delivered, unless it has changed since.
+    /// Deletes a hint that was durably delivered, unless it has changed since it was sent.
     pub fn delete_hint(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, stored: Bytes) {
         self.submit(cx, hashed_key, KeyOp::DeleteHint(stored));
     }
@@ -40,7 +41,7 @@ impl ShardStore {
         let (Some(old), Namespace::Hints(target)) =
             (self.cache.cached(hashed_key).cloned(), hashed_key.namespace)
         else {
-            return debug_assert!(false, "what is forgotten is a hinted copy, and loaded");
+            return debug_assert!(false, "the row to delete must be a loaded hint");
         };
         if old.stored.is_empty() || old.stored != *stored {
             return;
@@ -50,7 +51,7 @@ impl ShardStore {
         self.remove(cx, hashed_key, &old, vec![sum]);
     }
 
-    /// Commits the removal of a row, together with other changes.
+    /// Commits the removal of a row in one batch with `extra_changes`.
     pub(super) fn remove(
         &mut self,
         cx: &mut StepContext,
@@ -69,7 +70,8 @@ impl ShardStore {
         cx.commits.wait(sequence, level, CommitWaiter::CacheEntry(hashed_key.clone(), sequence));
     }
 
-    /// Updates a partition's tree, record and counters for a changed row. Returns the rows to commit with it.
+    /// Updates a partition's Merkle tree, record and counters for a changed row. Returns the rows to commit
+    /// in the same batch.
     pub(super) fn replace(
         &mut self,
         cx: &mut StepContext,
@@ -85,7 +87,7 @@ impl ShardStore {
         Some(rows)
     }
 
-    /// Buries versions: drops them here, since another replica has seen them replaced, and notifies the writer.
+    /// Drops the local versions that another replica has seen superseded, and notifies `writer`.
     pub fn drop_superseded(
         &mut self,
         cx: &mut StepContext,
@@ -104,7 +106,7 @@ impl ShardStore {
         writer: WriteWaiter,
     ) {
         let Some(old) = self.cache.cached(hashed_key).cloned() else {
-            debug_assert!(false, "a key is changed that is not loaded");
+            debug_assert!(false, "modified a key that is not loaded");
             return cx.notify(writer, ReplicaStatus::DiskError);
         };
         let level = DurabilityLevel::Written;
@@ -125,29 +127,37 @@ impl ShardStore {
         cx.notify_when_durable(sequence, level, writer, done_status(level), Superseded::default());
     }
 
-    // What owners have seen.
+    // Seen-sets and tombstone GC.
 
+    /// Returns a partition's disk ID and seen-set, or `None` if the partition is not readable on this node.
     pub fn seen(&self, partition: PartitionId) -> Option<(u64, &SeenSet)> {
         self.readable(partition).map(|readable| (readable.disk_id(), readable.seen()))
     }
 
-    /// Starts to record new dots of a partition, for [`Self::has_new_dots`].
+    /// Starts recording the new dots of a partition for [`Self::has_new_dots`].
+    ///
+    /// Returns the current position in the log of new dots, or `None` if this node does not own the
+    /// partition.
     pub fn watch(&mut self, partition: PartitionId) -> Option<usize> {
         self.owned_mut(partition).map(super::Partition::watch)
     }
 
+    /// Ends one recording of new dots that `watch` started.
     pub fn unwatch(&mut self, partition: PartitionId) {
         if let Some(owned) = self.partitions.get_mut(&partition) {
             owned.unwatch();
         }
     }
 
-    /// Whether one of `dots` arrived after `since`, and not in an exchange with `peer`.
+    /// Returns `true` if any of `dots` arrived after log position `since`, other than in an exchange with
+    /// `peer`.
     pub fn has_new_dots(&self, partition: PartitionId, since: usize, dots: &SeenSet, peer: NodeId) -> bool {
         self.owned(partition).is_none_or(|owned| owned.has_new_dots(since, dots, peer))
     }
 
-    /// Takes over the synced seen-set of another owner. All data that this owner had then has been merged here.
+    /// Merges another owner's synced seen-set into the local one.
+    ///
+    /// All data that the owner had at that time must already have been merged locally.
     pub fn merge_seen(
         &mut self,
         cx: &mut StepContext,
@@ -163,17 +173,20 @@ impl ShardStore {
         self.gc.record_report(partition, peer, report);
     }
 
-    /// Time up to which all writes that reached other owners of a partition are here, in milliseconds since 1970.
+    /// Returns the time before which all writes that reached the partition's other owners are also stored
+    /// locally, as Unix time in milliseconds.
     pub fn stable_before(&self, partition: PartitionId) -> u64 {
         self.gc.stable_before(partition)
     }
 
-    /// The partitions that have keys to reclaim, with their other owners.
+    /// Returns the partitions that have keys waiting for tombstone GC, each with its other owners.
     pub fn gc_partitions(&self) -> impl Iterator<Item = (PartitionId, Vec<NodeId>)> {
         self.gc.pending_partitions()
     }
 
-    /// The owners that block a key's reclaiming. `None` if it has nothing to forget, or this node does not own it.
+    /// Returns the owners that are blocking tombstone GC of a key.
+    ///
+    /// Returns `None` if the key has nothing to collect or this node does not own it.
     pub fn gc_blockers(
         &self,
         local_id: NodeId,
@@ -184,14 +197,15 @@ impl ShardStore {
         self.gc.blockers(hashed_key, object, (local_id, owned.seen()))
     }
 
-    /// A partition's change count, if all staged batches are written.
+    /// Returns a partition's change count, or `None` unless the partition is owned and all staged batches are
+    /// written.
     pub fn change_count(&self, cx: &StepContext, partition: PartitionId) -> Option<u64> {
         let owned = self.owned(partition)?;
         let (_, is_written) = cx.commits.last(DurabilityLevel::Written);
         is_written.then(|| owned.change_count())
     }
 
-    /// Corrects a partition's size to that of its objects, `bytes`.
+    /// Corrects a partition's recorded size to `bytes`, the measured size of its objects.
     pub fn correct_size(&mut self, cx: &mut StepContext, partition: PartitionId, bytes: u64) {
         let Some(owned) = self.owned_mut(partition) else { return };
         let delta = owned.correct_size(bytes);
@@ -202,18 +216,18 @@ impl ShardStore {
         }
     }
 
-    /// A partition's change count, including staged batches.
+    /// Returns a marker that changes whenever a row of the partition changes, including in staged batches.
     pub fn change_marker(&self, partition: PartitionId) -> ChangeMarker {
         self.partitions.get(&partition).map(|entry| (entry.disk_id(), entry.change_count()))
     }
 
-    /// Whether a key can be reclaimed now, and is not already queued for it.
+    /// Returns `true` if a key can be garbage-collected now and is not already queued for GC.
     pub fn can_gc(&self, cx: &StepContext, hashed_key: &HashedKey, object: &Object) -> bool {
         let owned = self.owned(hashed_key.partition);
         owned.is_some_and(|owned| self.gc.can_gc(hashed_key, object, owned.seen(), cx.now))
     }
 
-    /// Puts a key's newest state, read by a scan, in the overlay for the next operation.
+    /// Caches a key's newest state, as read by a scan, so that the next operation need not load it.
     pub fn cache_scanned(&mut self, hashed_key: &HashedKey, object: &Object, stored: &Bytes) {
         if self.cache.is_absent(hashed_key) {
             let (object, stored) = (Arc::new(object.clone()), stored.clone());
@@ -221,8 +235,11 @@ impl ShardStore {
         }
     }
 
-    /// Reclaims a key found on the disk, now or once every owner has seen what it replaced. In a last-write-wins bucket,
-    /// `by_clock` returns the time up to which all writes have reached an owner, in milliseconds since 1970.
+    /// Garbage-collects a key found by a scan, or queues it until every owner has seen the versions that it
+    /// superseded.
+    ///
+    /// For a last-write-wins bucket, `lww_stable_before` returns the time before which all writes have
+    /// reached an owner, as Unix time in milliseconds.
     pub fn gc_scanned(
         &mut self,
         cx: &mut StepContext,
@@ -237,12 +254,14 @@ impl ShardStore {
         }
     }
 
-    /// Partitions that may have more keys to reclaim than memory lists. Their rows must be read.
+    /// Returns the partitions that must be scanned because they may have more GC candidates than the
+    /// in-memory queue holds.
     pub fn take_gc_overflow(&mut self) -> BTreeSet<PartitionId> {
         self.gc.take_overflow()
     }
 
-    /// Checks keys that may have something to forget, and reclaims at most `most` of them. Returns how many.
+    /// Checks the queued GC candidates and submits at most `max` of them for collection. Returns the number
+    /// submitted.
     pub fn run_gc(
         &mut self,
         cx: &mut StepContext,
@@ -266,24 +285,28 @@ impl ShardStore {
 
     // Expired values.
 
-    /// Takes a partition and a range of its leaves with values that have expired by `millis`, in milliseconds since 1970.
+    /// Removes and returns a partition and a range of its leaves that have values expired by `millis` (Unix
+    /// time in milliseconds).
     pub fn take_expired(&mut self, millis: u64) -> Option<(PartitionId, u32, u32)> {
         self.expiry_index.take_due(millis)
     }
 
-    /// Schedules a read of a leaf after `expires`, in milliseconds since 1970.
+    /// Schedules a scan of a leaf after `expires_at_ms` (Unix time in milliseconds).
     pub fn schedule_expiry(&mut self, partition: PartitionId, leaf: u32, expires_at_ms: u64) {
         self.expiry_index.schedule((partition, leaf), expires_at_ms);
     }
 
-    /// Drops a key's values that have expired at this time, in milliseconds since 1970.
+    /// Purges the values of a key that have expired by `millis` (Unix time in milliseconds).
     pub fn purge(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, millis: u64, is_lww: bool) {
         self.submit(cx, hashed_key, KeyOp::Purge { millis, is_lww });
     }
 
-    /// Drops expired values. If that ends the key, its row is removed at once, even while another owner is away: any data of
-    /// that owner has expired, too ([`gramme_object::Sibling::needs_no_tombstone`]). Last-write-wins buckets keep the row, since an
-    /// older write may still arrive that has lost against this one.
+    /// Purges the expired values of a loaded key.
+    ///
+    /// If no remaining version needs a tombstone ([`gramme_object::Sibling::needs_no_tombstone`]), the row is
+    /// removed immediately, even while another owner is unreachable, because that owner's data has expired
+    /// too. Last-write-wins buckets keep the row, because an older write that loses to this one may still
+    /// arrive.
     pub(super) fn purge_loaded(
         &mut self,
         cx: &mut StepContext,
@@ -325,7 +348,7 @@ impl ShardStore {
         if lww_stable_before
             .is_some_and(|stable_before_ms| last_change(hashed_key, &old.object, cx.now) > stable_before_ms)
         {
-            // An older write may still come, and would then be shown.
+            // An older write may still arrive, and would become visible.
             return self.gc.record(hashed_key, &old.object, cx.now);
         }
         let object = match lww_stable_before {
@@ -340,7 +363,7 @@ impl ShardStore {
         self.stage_or_remove(cx, hashed_key, &old, object);
     }
 
-    /// Keeps what is left of a key, or removes its row.
+    /// Stages `object` as the key's new state, or removes the row if the object is empty.
     pub(super) fn stage_or_remove(
         &mut self,
         cx: &mut StepContext,

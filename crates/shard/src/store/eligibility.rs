@@ -1,4 +1,4 @@
-//! Which partitions count towards R and W, and what changes that: a start, a proof, a loss, and the end of amnesia.
+//! Tracks which local replicas count toward R and W across restarts, verification, data loss and recovery.
 
 use gramme_base::planted;
 use gramme_quorum::ActorEpoch;
@@ -12,8 +12,10 @@ use super::partition::{Ineligible, NewEpoch, Partition};
 use super::record::{DataLossState, Role};
 
 impl ShardStore {
-    /// Whether this node's copy of a partition counts towards R and W. Its hints count if all partitions that it owns do,
-    /// since a disk that lost data of a partition may have lost hints.
+    /// Checks whether the local replica of `partition` counts toward R and W.
+    ///
+    /// As a fallback, this node counts only if all partitions that it owns do, because a disk that lost
+    /// partition data may also have lost hints.
     pub fn check_eligible(&self, partition: PartitionId) -> Result<(), Ineligible> {
         let own = self.owned(partition).map(Partition::check_eligible);
         let any = || self.ineligible_reason.or(self.ineligible_elsewhere);
@@ -21,48 +23,53 @@ impl ShardStore {
         if planted!(CountRecovering) { Ok(()) } else { result }
     }
 
-    /// Why the first uncounted partition of this lane does not count, if there is one.
+    /// Returns the reason why this shard's first quorum-ineligible partition is ineligible, if there is one.
     pub const fn first_ineligible(&self) -> Option<Ineligible> {
         self.ineligible_reason
     }
 
-    /// Notes why a partition of another lane does not count. Hints count only if all of the node's partitions do.
+    /// Records why a partition of another shard is not quorum-eligible.
+    ///
+    /// Hints count toward quorums only if all of the node's partitions do.
     pub const fn set_ineligible_elsewhere(&mut self, reason: Option<Ineligible>) {
         self.ineligible_elsewhere = reason;
     }
 
-    /// Whether all partitions count.
+    /// Returns `true` if all of this shard's partitions count toward quorums.
     pub const fn all_eligible(&self) -> bool {
         self.ineligible_reason.is_none()
     }
 
-    /// Partitions that do not count.
+    /// Returns the owned partitions that do not count toward quorums.
     pub fn ineligible_partitions(&self) -> impl Iterator<Item = PartitionId> {
         let ineligible =
             self.partitions.iter().filter(|(_, entry)| entry.is_owned() && entry.check_eligible().is_err());
         ineligible.map(|(id, _)| *id)
     }
 
+    /// Returns `true` if all owned partitions have passed the rollback check since the last restart.
     pub fn all_verified(&self) -> bool {
         self.partitions.values().filter(|entry| entry.is_owned()).all(Partition::is_verified)
     }
 
-    /// The partitions that may lack acknowledged writes.
+    /// Returns the owned partitions that may lack acknowledged writes.
     pub fn recovering_partitions(&self) -> impl Iterator<Item = PartitionId> {
         let recovering =
             self.partitions.iter().filter(|(_, entry)| entry.is_owned() && entry.is_recovering());
         recovering.map(|(id, _)| *id)
     }
 
-    /// Number of keys in an owned partition.
+    /// Returns the number of keys in `partition`, or 0 if this node does not own it.
     pub fn key_count(&self, partition: PartitionId) -> u64 {
         self.owned(partition).map_or(0, |owned| owned.total().count)
     }
 
-    /// Data was lost: no partition counts any more. `boot` is later than any earlier start and tenure. Returns the rows to store.
+    /// Puts all partitions into recovery after a data loss, and returns the rows to store.
+    ///
+    /// `boot` must be later than every previous boot time and actor epoch.
     pub fn on_data_loss(&mut self, cx: &mut StepContext, boot: u64) -> Vec<BatchOp> {
         (cx.boot, self.latest_epoch_start_us) = (boot, boot);
-        // If memory was rolled back with the disk, the old actors would mint the same dots again.
+        // If memory was rolled back with the disk, the old actors would issue the same dots again.
         self.hints.clear_actors();
         self.actor_epoch = ActorEpoch { actor: Some(Actor(cx.random())), started_at_us: cx.boot };
         self.data_loss = DataLossState::DataAndVotes;
@@ -79,7 +86,9 @@ impl ShardStore {
         rows
     }
 
-    /// Lets amnesiac partitions count again. The log has their merged writes before this record.
+    /// Ends recovery for `partitions`, so that they count toward quorums again.
+    ///
+    /// The log orders this change after the writes that recovery merged.
     pub fn finish_recovery(&mut self, cx: &mut StepContext, partitions: &[PartitionId]) {
         let rows: Vec<BatchOp> =
             partitions.iter().filter_map(|id| Some(self.owned_mut(*id)?.finish_recovery())).collect();
@@ -87,7 +96,7 @@ impl ShardStore {
         self.refresh_eligibility(cx);
     }
 
-    /// Marks the partitions that are proven.
+    /// Marks the unverified partitions for which `is_verified` returns `true` as verified.
     pub fn mark_verified(&mut self, cx: &mut StepContext, is_verified: impl Fn(PartitionId) -> bool) {
         for (id, owned) in
             self.partitions.iter_mut().filter(|(_, entry)| entry.is_owned() && !entry.is_verified())
@@ -99,7 +108,8 @@ impl ShardStore {
         self.refresh_eligibility(cx);
     }
 
-    /// Begins to count. Returns the rows of a start: each partition's record, with its new tenure.
+    /// Initializes the statistics and quorum eligibility at startup. Returns each partition's record, with
+    /// its new actor epoch, for storing.
     pub fn initialize(&mut self, cx: &mut StepContext) -> Vec<BatchOp> {
         let readable = || self.partitions.values().filter(|entry| entry.role() != Role::Dropping);
         cx.stats.keys = readable().map(|entry| entry.total().count).sum();
@@ -108,7 +118,9 @@ impl ShardStore {
         self.partitions.values_mut().map(Partition::record).collect()
     }
 
-    /// Adds to the size of all objects. While the sizes of split halves are guesses, their sum may be negative.
+    /// Adjusts the total size of all objects by `delta` bytes.
+    ///
+    /// The total may be negative while the sizes of split partitions are estimates.
     pub(super) fn add_bytes(&mut self, cx: &mut StepContext, delta: i64) {
         self.bytes += delta;
         cx.stats.object_bytes = self.bytes.max(0).cast_unsigned();

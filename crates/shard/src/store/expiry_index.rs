@@ -1,29 +1,34 @@
-//! Which leaves have values that expire.
+//! An in-memory index of the Merkle leaves that contain expiring values.
 //!
-//! An index of all expiries would cost every write one more row. Purging is not urgent, since readers no longer see an
-//! expired value (`gramme_object::Expiry`). So memory keeps one time for each leaf, at which the leaf is read. Times are
-//! rounded up, so that a leaf with steady expiries is read once for many values.
+//! An index of all expiry times would cost every write an extra row. Purging is not urgent, because reads
+//! already hide expired values (`gramme_object::Expiry`). The index therefore keeps only one time per leaf,
+//! at which the leaf is scanned. Times are rounded up, so that one scan of a leaf with frequent expiries
+//! purges many values.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use gramme_ring::PartitionId;
 
-/// Times are rounded up to a multiple of this, in milliseconds.
+/// The granularity to which expiry scan times are rounded up, in milliseconds.
 const GRANULARITY_MS: u64 = 30_000;
 
-/// Leaves at most this far apart are read together, since finding a row costs as much as reading many.
+/// The maximum distance between leaves that are scanned together. Seeking to a row costs as much as reading
+/// many.
 const MAX_LEAF_GAP: u32 = 8;
 
 #[derive(Debug, Default)]
 pub(super) struct ExpiryIndex {
-    /// Next read of each leaf, in milliseconds since 1970. `due` is sorted by time.
+    /// The next scan time of each leaf, as Unix time in milliseconds. `due` holds the same entries sorted by
+    /// time.
     leaves: BTreeMap<(PartitionId, u32), u64>,
     due: BTreeSet<(u64, PartitionId, u32)>,
 }
 
 impl ExpiryIndex {
-    /// Schedules a read of a leaf after `expires`, in milliseconds since 1970. An earlier time stays, since a new value may
-    /// have arrived while the leaf was being read.
+    /// Schedules a scan of a leaf after `expires_at_ms` (Unix time in milliseconds).
+    ///
+    /// An earlier scheduled time is kept, because a new value may have arrived while the leaf was being
+    /// scanned.
     pub(super) fn schedule(&mut self, leaf: (PartitionId, u32), expires_at_ms: u64) {
         let at = round_up(expires_at_ms);
         let before = self.leaves.get(&leaf).copied();
@@ -34,7 +39,9 @@ impl ExpiryIndex {
         }
     }
 
-    /// Takes the due leaves of one partition, as the first and last of a range. Few other leaves lie in between.
+    /// Removes and returns a range of one partition's leaves that are due for a scan at `millis`.
+    ///
+    /// The range may include a few leaves that are not due.
     pub(super) fn take_due(&mut self, millis: u64) -> Option<(PartitionId, u32, u32)> {
         let &(at, partition, first) = self.due.first().filter(|(at, ..)| *at <= millis)?;
         let mut last = first;
@@ -51,7 +58,7 @@ impl ExpiryIndex {
     }
 }
 
-/// The first step after this time.
+/// Returns the first multiple of `GRANULARITY_MS` that is greater than `millis`.
 const fn round_up(millis: u64) -> u64 {
     (millis / GRANULARITY_MS + 1).saturating_mul(GRANULARITY_MS)
 }
@@ -67,7 +74,7 @@ mod tests {
         index.schedule(leaf, 1_000);
         assert_eq!(index.take_due(GRANULARITY_MS), Some((leaf.0, 7, 7)));
         index.schedule(leaf, 2_000);
-        // The reading ends, and has seen only what expires in a year.
+        // The scan finishes, having seen only a value that expires in a year.
         index.schedule(leaf, 365 * 86_400_000);
         assert_eq!(index.take_due(GRANULARITY_MS), Some((leaf.0, 7, 7)));
         assert_eq!((index.take_due(u64::MAX), index.leaves.len()), (None, 0));

@@ -1,15 +1,18 @@
-//! Reclaiming: when a key may forget what it has replaced (`docs/causality.md`, Forgetting).
+//! Tombstone GC: decides when a key's tombstones and context can be deleted (`docs/causality.md`).
 //!
-//! A tombstone or a context keeps replaced versions from coming back. A time limit would not be safe: a node may be away for
-//! longer, or a message may be later. So a key is reclaimed by proof. Each owner refuses versions that are in its seen-set and
-//! not live. Once every owner has seen all that a key's context covers, no message and no disk can bring any of it back. Then
-//! the key may forget the whole context at once. Forgotten entry by entry, the context would cover too little in between.
+//! A tombstone or context prevents superseded versions from reappearing. A grace period would not be safe,
+//! because a node can be down, or a message delayed, for longer than any limit. Keys are therefore collected
+//! only when it is provably safe. Each owner rejects versions that are in its seen-set but not live. Once
+//! every owner has seen everything that a key's context covers, no message or disk can bring any of it back.
+//! The key can then drop its whole context in one step. If it were dropped entry by entry, the intermediate
+//! contexts would cover too little.
 //!
-//! So each owner needs the durable seen-sets of the others. It receives them in exchanges (`repair/src/antientropy/full_sync.rs`), and keeps
-//! them in memory only, since they are sent again.
+//! Each owner therefore needs the durable seen-sets of the other owners. It receives them in full syncs
+//! (`repair/src/antientropy/full_sync.rs`) and keeps them only in memory, because they are sent again.
 //!
-//! A limited number of keys wait here to be reclaimed. The others are found when the partition's rows are next read. Each key
-//! waits for a moment before it is checked. That is not needed for safety, but saves work if the key is soon written again.
+//! A limited number of candidate keys are queued in memory. The rest are found by the next scan of their
+//! partition. Each key waits briefly before it is checked. This is not needed for safety, but saves work if
+//! the key is soon written again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -23,52 +26,56 @@ use gramme_vclock::{Actor, Context, SeenSet};
 
 use super::by_partition::ByPartition;
 
-/// The most keys that wait, of all partitions together.
+/// The maximum number of keys queued for tombstone GC across all of a shard's partitions.
 const MAX_CANDIDATES: usize = 16_384;
-/// How long a key waits before it is checked, in microseconds.
+/// The time that a key is queued before it is checked for tombstone GC, in microseconds.
 const MIN_CANDIDATE_AGE_US: u64 = 3_000_000;
 
-/// Time in microseconds after which a key is suspected of waiting for dots that no owner will ever receive.
+/// The time after which a GC candidate is suspected of waiting for dots that no owner will ever receive, in
+/// microseconds.
 const BLOCKED_AFTER_US: u64 = 15_000_000;
 
-/// A key with something to forget.
+/// A key that is queued for tombstone GC.
 #[derive(Debug)]
 struct GcCandidate {
     context: Context,
-    /// The time of the newest version, or the key's end, in milliseconds since 1970.
+    /// The time of the newest version, or of the key's expiry if that is later, as Unix time in milliseconds.
     written_at_ms: u64,
     since: Instant,
 }
 
-/// Another owner's report, as of the last time that its data was taken over.
+/// Another owner's seen-set and stable time, as of the last full sync from that owner.
 #[derive(Debug)]
 pub struct OwnerReport {
     pub seen: SeenSet,
-    /// Time up to which all writes had reached an owner by then, in milliseconds since 1970.
+    /// The time before which every write had reached an owner when the full sync started, as Unix time in
+    /// milliseconds.
     pub stable_before_ms: u64,
 }
 
 #[derive(Debug, Default)]
 struct PartitionGc {
-    /// The other owners, with their last reports.
+    /// The other owners, each with its latest report.
     others: BTreeMap<NodeId, Option<OwnerReport>>,
     candidates: BTreeMap<HashedKey, GcCandidate>,
-    /// Whether there may be more keys than there was room for.
+    /// Whether the partition may have GC candidates that did not fit in the queue.
     has_overflow: bool,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct TombstoneGc {
     partitions: ByPartition<PartitionGc>,
-    /// Partitions that have changed since their keys were last checked.
+    /// The partitions that have changed since their candidates were last checked.
     changed: BTreeSet<PartitionId>,
-    /// The partition checked last. The next check begins after it.
+    /// The partition that was checked last. The next check starts after it.
     last: Option<PartitionId>,
     count: usize,
 }
 
 impl TombstoneGc {
-    /// The partitions of this node, each with its other owners. Which keys wait in them is not known yet.
+    /// Creates the GC state for this node's partitions, each given with its other owners.
+    ///
+    /// Their candidates are unknown until the partitions are scanned.
     pub(super) fn new(partitions: impl Iterator<Item = (PartitionId, Vec<NodeId>)>) -> Self {
         let state = |(id, others): (PartitionId, Vec<NodeId>)| {
             let others = others.into_iter().map(|node| (node, None)).collect();
@@ -78,8 +85,9 @@ impl TombstoneGc {
         Self { partitions, changed: BTreeSet::new(), last: None, count: 0 }
     }
 
-    /// Sets a partition's other owners, whose seen-sets must be received again. `None` if this node no longer owns the
-    /// partition.
+    /// Sets a partition's other owners and discards their reports, which must be received again.
+    ///
+    /// `others` is `None` if this node no longer owns the partition.
     pub(super) fn set_other_owners(&mut self, partition: PartitionId, others: Option<Vec<NodeId>>) {
         let before = self.partitions.remove(&partition);
         let Some(others) = others else {
@@ -91,22 +99,22 @@ impl TombstoneGc {
         let (candidates, has_overflow) =
             before.map_or((BTreeMap::new(), true), |state| (state.candidates, state.has_overflow));
         self.partitions.insert(partition, PartitionGc { others, candidates, has_overflow });
-        // Without other owners, keys can be reclaimed at once.
+        // If there are no other owners, keys can be collected immediately.
         self.changed.insert(partition);
     }
 
-    /// How many keys wait.
+    /// Returns the number of keys queued for tombstone GC.
     pub(super) const fn len(&self) -> usize {
         self.count
     }
 
-    /// The partitions in which keys wait, with their other owners.
+    /// Returns the partitions that have queued candidates, each with its other owners.
     pub(super) fn pending_partitions(&self) -> impl Iterator<Item = (PartitionId, Vec<NodeId>)> {
         let waiting = self.partitions.iter().filter(|(_, state)| !state.candidates.is_empty());
         waiting.map(|(id, state)| (*id, state.others.keys().copied().collect()))
     }
 
-    /// Records a key's new state.
+    /// Adds, updates or removes a key's GC candidate to reflect the key's new state.
     pub(super) fn record(&mut self, hashed_key: &HashedKey, object: &Object, now: Now) {
         let Some(state) = self.partitions.get_mut(&hashed_key.partition) else { return };
         if !state.is_candidate(hashed_key, object, now) {
@@ -135,8 +143,11 @@ impl TombstoneGc {
         }
     }
 
-    /// Whether one more key of a partition may wait. If there is no room, the partition with the most waiting keys gives up
-    /// half of its places. Otherwise one partition with an absent owner could keep all others from forgetting.
+    /// Makes space in the GC queue for one more key of `partition`. Returns `false` if there is none.
+    ///
+    /// If the queue is full, the partition with the most candidates loses half of them, unless it is
+    /// `partition` itself. Otherwise one partition with an unreachable owner could block GC for all other
+    /// partitions.
     fn reserve_capacity(&mut self, partition: PartitionId) -> bool {
         if self.count < MAX_CANDIDATES {
             return true;
@@ -151,7 +162,7 @@ impl TombstoneGc {
         true
     }
 
-    /// Whether a key can be reclaimed now, and does not wait here. `ours` is this node's seen-set.
+    /// Returns `true` if a key can be collected now and is not already queued. `ours` is the local seen-set.
     pub(super) fn can_gc(&self, hashed_key: &HashedKey, object: &Object, ours: &SeenSet, now: Now) -> bool {
         let state = self
             .partitions
@@ -162,7 +173,9 @@ impl TombstoneGc {
         })
     }
 
-    /// Records the state of a key read from disk. It may have changed since.
+    /// Queues a key found by a scan if it is a GC candidate.
+    ///
+    /// An existing candidate is left unchanged, because the scanned state may be outdated.
     pub(super) fn record_scanned(&mut self, hashed_key: &HashedKey, object: &Object, now: Now) {
         let state = self.partitions.get(&hashed_key.partition);
         let Some(state) = state.filter(|state| !state.candidates.contains_key(hashed_key)) else { return };
@@ -171,10 +184,12 @@ impl TombstoneGc {
         }
     }
 
-    /// The partitions whose rows must be read for more keys, if there is room for those, or if no key of the partition
-    /// waits.
+    /// Returns the overflowed partitions that should be scanned for more candidates, and clears their
+    /// overflow flags.
+    ///
+    /// A partition is returned if the queue has enough free space, or if none of its keys are queued.
     pub(super) fn take_overflow(&mut self) -> BTreeSet<PartitionId> {
-        // `reserve_capacity` may just have removed half of a partition's waiting keys.
+        // `reserve_capacity` may just have removed half of a partition's candidates.
         let has_capacity = self.count < MAX_CANDIDATES / 4;
         let is_due =
             |state: &PartitionGc| state.has_overflow && (has_capacity || state.candidates.is_empty());
@@ -187,7 +202,8 @@ impl TombstoneGc {
             .collect()
     }
 
-    /// Records another owner's seen-set. Everything that it held at that time has been merged here.
+    /// Records another owner's seen-set. All data that the owner held at that time must have been merged
+    /// locally.
     pub(super) fn record_report(&mut self, partition: PartitionId, node: NodeId, report: OwnerReport) {
         let theirs = self.partitions.get_mut(&partition).and_then(|state| state.others.get_mut(&node));
         if let Some(theirs) = theirs {
@@ -196,17 +212,19 @@ impl TombstoneGc {
         }
     }
 
-    /// Whether every owner has seen all that a context covers. `ours` is this node's seen-set.
+    /// Returns `true` if every owner has seen all dots that `context` covers. `ours` is the local seen-set.
     pub(super) fn is_seen_by_all(&self, partition: PartitionId, ours: &SeenSet, context: &Context) -> bool {
         self.partitions.get(&partition).is_some_and(|state| state.is_seen_by_all(ours, context))
     }
 
-    /// Time up to which all writes that reached other owners of a partition are here, in milliseconds since 1970.
+    /// Returns the time before which all writes that reached the partition's other owners are also stored
+    /// locally, as Unix time in milliseconds.
     pub(super) fn stable_before(&self, partition: PartitionId) -> u64 {
         self.partitions.get(&partition).map_or(0, PartitionGc::stable_before)
     }
 
-    /// The owners that have not seen all that a key's context covers. `None` if the key has nothing to forget.
+    /// Returns the owners that are not known to have seen everything that a key's context covers, or `None`
+    /// if the key has nothing to collect.
     pub(super) fn blockers(
         &self,
         hashed_key: &HashedKey,
@@ -229,13 +247,14 @@ impl TombstoneGc {
         Some(ours.into_iter().chain(others).collect())
     }
 
-    /// Marks a partition for another check of its keys.
+    /// Marks a partition so that its GC candidates are checked again.
     pub(super) fn mark_changed(&mut self, partition: PartitionId) {
         self.changed.insert(partition);
     }
 
-    /// The actors whose dots have blocked a key for long: not every owner has seen them, although all have sent their
-    /// seen-sets.
+    /// Returns the actors whose dots have blocked tombstone GC of a key for a long time.
+    ///
+    /// These are dots that some owner has not seen, even though all owners have sent their seen-sets.
     pub(super) fn blocking_actors(
         &self,
         partition: PartitionId,
@@ -261,7 +280,8 @@ impl TombstoneGc {
             .collect()
     }
 
-    /// The next partitions to check, in rotation, with about `keys` waiting keys in total.
+    /// Returns the next changed partitions to check, in round-robin order, with about `keys` candidates in
+    /// total.
     pub(super) fn take_changed(&mut self, keys: usize) -> Vec<PartitionId> {
         let last = self.last.unwrap_or(PartitionId { prefix: 0, depth: 0 });
         let later = self.changed.range((Bound::Excluded(last), Bound::Unbounded));
@@ -280,8 +300,9 @@ impl TombstoneGc {
         batch
     }
 
-    /// Takes at most `most` keys of a partition that have waited for long enough and can be reclaimed. `is_lww` says
-    /// whether a key's bucket shows only the last writer.
+    /// Removes and returns at most `max` of a partition's candidates that are old enough and safe to collect.
+    ///
+    /// `is_lww` reports whether a key is in a last-write-wins bucket.
     pub(super) fn take_ready(
         &mut self,
         partition: PartitionId,
@@ -312,7 +333,8 @@ impl TombstoneGc {
 }
 
 impl PartitionGc {
-    /// Whether a key has something to forget. One with data types goes as a whole when it has ended.
+    /// Returns `true` if a key has anything to collect. A CRDT key is collected as a whole once it has fully
+    /// expired.
     fn is_candidate(&self, hashed_key: &HashedKey, object: &Object, now: Now) -> bool {
         has_garbage(object, self.others.len())
             || !object.is_empty() && expired_at(hashed_key, object, now).is_some()
@@ -325,7 +347,8 @@ impl PartitionGc {
         ours.includes_context(context) && self.others.values().all(has)
     }
 
-    /// Time up to which all writes that reached other owners are here, in milliseconds since 1970.
+    /// Returns the time before which all writes that reached the other owners are also stored locally, as
+    /// Unix time in milliseconds.
     fn stable_before(&self) -> u64 {
         self.others
             .values()
@@ -335,7 +358,7 @@ impl PartitionGc {
     }
 }
 
-/// When a key with data types has ended, if it has, in milliseconds since 1970.
+/// Returns the time at which a CRDT key fully expired, as Unix time in milliseconds, or `None` if it has not.
 fn expired_at(hashed_key: &HashedKey, object: &Object, now: Now) -> Option<u64> {
     hashed_key
         .key
@@ -344,13 +367,15 @@ fn expired_at(hashed_key: &HashedKey, object: &Object, now: Now) -> Option<u64> 
         .filter(|end| *end <= now.wall_clock_us / 1_000)
 }
 
-/// When a key was last written, or has ended, in milliseconds since 1970.
+/// Returns the time of a key's last write, or of its expiry if that is later, as Unix time in milliseconds.
 pub(super) fn last_change(hashed_key: &HashedKey, object: &Object, now: Now) -> u64 {
     object.newest_timestamp().millis().max(expired_at(hashed_key, object, now).unwrap_or(0))
 }
 
-/// Whether a key is worth reclaiming: it has a tombstone, or nothing but a context, or a context longer than its versions
-/// and owners account for. Shorter contexts do not grow, and the next put would create them again.
+/// Returns `true` if an object is worth garbage-collecting.
+///
+/// That is the case if it has a tombstone, has only a context, or has a context that is longer than its
+/// versions and owners account for. Shorter contexts do not grow, and the next put would recreate them.
 pub(super) fn has_garbage(object: &Object, others: usize) -> bool {
     let versions = object.versions();
     let is_long = object.context().len() > versions.len() + others + 1;
@@ -369,7 +394,8 @@ mod tests {
 
     const START: Now = Now { monotonic: Instant(0), wall_clock_us: 0 };
 
-    /// An owner of one partition is away, and more keys are deleted there than may wait.
+    /// Tombstone GC continues in other partitions while one partition has an unreachable owner and more
+    /// deleted keys than the queue holds.
     #[test]
     fn blocked_partition_does_not_starve_gc_of_others() {
         let partitions = [0, 1].map(|prefix| PartitionId { prefix, depth: 1 });
@@ -388,7 +414,7 @@ mod tests {
             HashedKey { namespace: Namespace::Data, partition, hash: KeyHash(number), key }
         };
         (0..20_000).for_each(|number| gc.record(&hashed_key(partitions[0], number), &object, START));
-        // One delete elsewhere does not cause the waiting keys to be read again.
+        // A single delete in another partition does not trigger a rescan of the blocked partition.
         let mut all = SeenSet::new();
         all.insert(Dot::new(Actor(1), 1));
         gc.record(&hashed_key(partitions[1], 1), &object, START);
@@ -406,7 +432,7 @@ mod tests {
         let waiting = partitions.map(|id| gc.partitions.get(&id).expect("kept").candidates.len());
         assert!(gc.len() == waiting[0] + waiting[1] && gc.len() <= MAX_CANDIDATES, "{waiting:?}");
         assert!(waiting.iter().all(|count| *count > MAX_CANDIDATES / 8), "{waiting:?}");
-        // Keys that found no place are looked for once there is room, or once no other key of the partition waits.
+        // Overflowed keys are rescanned once the queue has space, or once their partition has no queued keys.
         assert!(gc.take_overflow().is_empty());
         assert_eq!(
             gc.take_ready(partitions[1], &all, Instant(2 * MIN_CANDIDATE_AGE_US), usize::MAX, |_| true).len(),

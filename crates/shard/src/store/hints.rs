@@ -1,18 +1,22 @@
-//! This node as a fallback: its hints, their sums for each target, and its actors.
+//! Fallback state: the hints that this node holds, their totals per target, and the actors that it uses as a
+//! fallback.
 //!
-//! A fallback is no replica: it has no tree and no seen-set for the partition, and its hints are delivered and then dropped.
-//! The only check on them is a sum of their digests for each target, stored with each batch. A start compares that sum with
-//! the hints that it finds. There is a sum for each sixteenth of the ring, as the next start may have other lanes.
+//! A fallback is not a full replica. It has no Merkle tree or seen-set for the partition, and its hints are
+//! deleted once they are delivered. Their only integrity check is a sum of their digests per target, which is
+//! stored with each batch. At startup, the sum is compared with the hints found on disk. There is one sum per
+//! sixteenth of the ring, because the next run may have a different number of shards.
 //!
 //! # Writing without an owner
 //!
-//! If no owner can be reached, a fallback coordinates. It draws an actor for each partition, in memory only, since no tenure
-//! outlives its start. Like an owner, it raises its own vector entry, so that contexts do not grow by a dot with every
-//! write. The raised entry covers every older dot of the actor under this key. That is correct only if the written state
-//! contains all of these versions that are still live. Once a hint is delivered it does not: the versions live on at the
-//! owner, and this node has no record of them. So the actor is dropped with each hint of the partition that is dropped. A
-//! fallback coordinates a key only on the hint for the owner of the first slot. If the partition's owners change, that is
-//! another hint, so the actor is dropped, too.
+//! If no owner is reachable, a fallback coordinates the write. It draws an actor for each partition and keeps
+//! it only in memory, because no actor epoch outlives a run. Like an owner, it advances its own vector entry,
+//! so that contexts do not grow by one dot per write. The advanced entry covers every older dot of that actor
+//! for the key. This is correct only if the written state contains all of those versions that are still live.
+//! That stops being true once a hint is delivered: the versions live on at the owner, and this node has no
+//! record of them. The actor is therefore dropped whenever a hint of the partition is deleted.
+//!
+//! A fallback coordinates a key only on the hint for the first owner. If the partition's owners change, that
+//! is a different hint, so the actor is dropped then too.
 
 use std::collections::BTreeMap;
 
@@ -25,23 +29,23 @@ use gramme_step::{
 };
 use gramme_vclock::{Actor, Dot};
 
-/// The sum of the hints for one target in one sixteenth of the ring.
+/// The on-disk record kind for the totals of one target's hints in one sixteenth of the ring.
 pub const HINTS: RecordKind<HintBacklog> = RecordKind::new("hints/", 1);
 
-/// The sums of hints, by target and sixteenth of the ring.
+/// The hint totals, by target node and sixteenth of the ring.
 pub type HintTotals = BTreeMap<(NodeId, u8), HintBacklog>;
 
-/// A finished read of a key's hints.
+/// A finished read of a key's hints: the waiting reader, the key and the merged result.
 pub(super) type CompletedRead = (ReadWaiter, HashedKey, Result<CachedObject, LoadFailed>);
 
-/// This node's actor as a fallback for a partition.
+/// The actor and dot counter that this node uses as a fallback for one partition.
 #[derive(Clone, Copy, Debug)]
 struct FallbackActor {
     actor: Actor,
     counter: u64,
 }
 
-/// A read of all hints of one key.
+/// An in-progress read that merges all local hints for one key.
 #[derive(Debug)]
 struct PendingRead {
     reader: ReadWaiter,
@@ -53,7 +57,7 @@ struct PendingRead {
 #[derive(Debug, Default)]
 pub(super) struct Hints {
     totals: HintTotals,
-    /// The same by target alone.
+    /// The hint totals by target node.
     hint_backlogs: BTreeMap<NodeId, HintBacklog>,
     actors: BTreeMap<PartitionId, FallbackActor>,
     reads: BTreeMap<u64, PendingRead>,
@@ -61,7 +65,7 @@ pub(super) struct Hints {
 }
 
 impl Hints {
-    /// Begins with the hints that the last start kept.
+    /// Creates the fallback state from the hint totals stored by the previous run.
     pub(super) fn new(totals: HintTotals) -> Self {
         let mut hint_backlogs = BTreeMap::<NodeId, HintBacklog>::new();
         for ((target, _), sum) in &totals {
@@ -75,7 +79,7 @@ impl Hints {
         &self.hint_backlogs
     }
 
-    /// Mints a dot for a partition that this node does not own.
+    /// Issues the next dot for a partition that this node does not own.
     pub(super) fn next_dot(&mut self, cx: &mut StepContext, partition: PartitionId) -> Dot {
         let actor = Actor(cx.random());
         let fallback = self.actors.entry(partition).or_insert(FallbackActor { actor, counter: 0 });
@@ -87,22 +91,24 @@ impl Hints {
         self.actors.entry(partition).and_modify(|fallback| fallback.counter -= 1);
     }
 
-    /// The actor under which this node writes as a fallback for a partition, if it does.
+    /// Returns the actor that this node uses as a fallback for `partition`, if it has one.
     pub(super) fn actor(&self, partition: PartitionId) -> Option<Actor> {
         self.actors.get(&partition).map(|fallback| fallback.actor)
     }
 
-    /// Drops a partition's actor, since new owners mean other hints.
+    /// Drops a partition's fallback actor. This is required when its owners change, because writes then go to
+    /// different hints.
     pub(super) fn remove_actor(&mut self, partition: PartitionId) {
         self.actors.remove(&partition);
     }
 
-    /// Drops all actors. New writes draw new ones.
+    /// Drops all fallback actors. Later writes draw new ones.
     pub(super) fn clear_actors(&mut self) {
         self.actors.clear();
     }
 
-    /// Begins to read the hints of a key, if there are any, and returns the number of the read.
+    /// Starts a read that merges `hint_count` hints of a key. Returns the read ID, or `None` if there are no
+    /// hints.
     pub(super) fn start_read(
         &mut self,
         hashed_key: &HashedKey,
@@ -119,8 +125,10 @@ impl Hints {
         Some(self.next_read_id)
     }
 
-    /// Adds a hint to a read. The last one ends the read. If one cannot be read the whole read fails, since the versions in
-    /// it must not be taken for absent.
+    /// Merges one loaded hint into a read, and returns the completed read after the last hint.
+    ///
+    /// If any hint cannot be loaded, the whole read fails, because its versions must not be treated as
+    /// absent.
     pub(super) fn add(
         &mut self,
         read: u64,
@@ -149,7 +157,7 @@ impl Hints {
         ))
     }
 
-    /// Replaces a hint's digest and size. Returns the row to commit in the same batch.
+    /// Updates the hint totals for a changed hint. Returns the row to commit in the same batch.
     pub(super) fn replace(
         &mut self,
         target: NodeId,
@@ -166,16 +174,17 @@ impl Hints {
     }
 }
 
-/// Replaces an entry in one of the sums, and returns the new sum. Empty ones are dropped.
+/// Replaces one hint's contribution to the total for `key`, and returns the new total. Empty totals are
+/// removed.
 fn replace<T: Ord + Copy>(
     totals: &mut BTreeMap<T, HintBacklog>,
     key: T,
     (old, new): (RowSummary, RowSummary),
 ) -> HintBacklog {
     let sum = totals.entry(key).or_default();
-    debug_assert!(old.digest.is_none() || sum.summary.count > 0, "a copy goes that was not counted");
+    debug_assert!(old.digest.is_none() || sum.summary.count > 0, "removed a hint that was not counted");
     sum.summary.replace(old.digest.filter(|_| sum.summary.count > 0), new.digest);
-    // The size of a damaged hint is unknown.
+    // The size of a corrupt hint is unknown.
     sum.bytes = (sum.bytes + new.bytes).saturating_sub(old.bytes);
     let sum = *sum;
     if sum.summary.count == 0 {
@@ -184,7 +193,7 @@ fn replace<T: Ord + Copy>(
     sum
 }
 
-/// The stored sums of hints.
+/// Loads the non-empty hint totals from the stored metadata records.
 pub fn load_hint_totals(meta: &MetaRecords) -> Result<HintTotals, DecodeError> {
     Ok(HINTS.all(meta)?.into_iter().filter(|(_, backlog)| backlog.summary.count > 0).collect())
 }
@@ -207,7 +216,7 @@ mod tests {
         HashedKey { namespace: Namespace::Hints(B), partition, hash: KeyHash(3 << 60), key }
     }
 
-    /// The entry of a row with this digest, or of none.
+    /// Builds a row summary with the given digest. A digest of 0 means that there is no row.
     fn entry(digest: u128, bytes: u64) -> RowSummary {
         RowSummary { digest: (digest > 0).then_some(Digest(digest)), bytes }
     }

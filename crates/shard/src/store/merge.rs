@@ -1,8 +1,10 @@
-//! The single write path: merges a state into the key's newest staged one, and commits it with the metadata that depends on it.
+//! The single write path: merges an object into the key's newest staged state, and commits it with its
+//! dependent metadata.
 //!
-//! Replica writes, read repairs, delivered hints and exchanges end in [`ShardStore::merge`], and this node's own puts in
-//! [`ShardStore::stage_put`]. A version that a partition has seen and no longer holds was replaced. It is refused whoever sends
-//! it, and the sender is told so (`docs/causality.md`, Merging).
+//! Replica writes, read repairs, delivered hints and anti-entropy all go through [`ShardStore::merge`], and
+//! this node's own puts go through [`ShardStore::stage_put`]. A version that a partition has seen but no
+//! longer holds was superseded. It is rejected from any sender, and the reply reports it as superseded
+//! (`docs/causality.md`).
 
 use std::sync::Arc;
 
@@ -18,7 +20,8 @@ use gramme_wire::peer::{Priority, ReplicaStatus};
 use super::ShardStore;
 
 impl ShardStore {
-    /// Merges a state into a key, and tells the writer when that is durable to the level.
+    /// Merges an incoming object into a key, and notifies the writer once the result has the requested
+    /// durability.
     pub fn merge(
         &mut self,
         cx: &mut StepContext,
@@ -29,8 +32,9 @@ impl ShardStore {
         self.submit(cx, hashed_key, KeyOp::Merge { incoming: Box::new(incoming), write_options });
     }
 
-    /// Stages the result of a put on a key that was loaded in this step. `new` has the encoded object. The same bytes go to the
-    /// other replicas.
+    /// Stages the result of a put on a key that was loaded in this step.
+    ///
+    /// `new` includes the encoded object, whose bytes are also sent to the other replicas.
     pub fn stage_put(
         &mut self,
         cx: &mut StepContext,
@@ -40,7 +44,7 @@ impl ShardStore {
     ) {
         let WriteOptions { writer, level, priority } = write_options;
         let Some(old) = self.cache.cached(hashed_key).cloned() else {
-            debug_assert!(false, "a put is staged on a key that is not loaded");
+            debug_assert!(false, "staged a put on a key that is not loaded");
             return cx.notify(writer, ReplicaStatus::DiskError);
         };
         let CachedObject { object, stored, .. } = new;
@@ -61,7 +65,7 @@ impl ShardStore {
     ) {
         let WriteOptions { writer, level, priority } = write_options;
         let Some(old) = self.cache.cached(hashed_key).cloned() else {
-            debug_assert!(false, "a state is merged into a key that is not loaded");
+            debug_assert!(false, "merged into a key that is not loaded");
             return cx.notify(writer, ReplicaStatus::DiskError);
         };
         if priority == Priority::Foreground && cx.commits.is_over_hard_limit(&cx.limits) {
@@ -70,15 +74,16 @@ impl ShardStore {
         if let WriteWaiter::Peer { dot: Some(dot), .. } = writer
             && self.is_retired(hashed_key.partition, dot)
         {
-            // Checked here and not earlier, as the tenure may have been closed while the key was loaded.
+            // Checked this late because the actor may have been retired while the key was loading.
             return cx.notify(writer, ReplicaStatus::ActorRetired);
         }
         let IncomingObject { mut object, stored } = incoming;
         let before = object.versions().len();
-        // A version that was seen here and is not here any more was replaced, and is refused from any source.
+        // A version that was seen locally but is no longer live was superseded, and is rejected from any
+        // source.
         let owned = self.owned(hashed_key.partition).filter(|_| hashed_key.namespace == Namespace::Data);
         let mut superseded = Vec::new();
-        // Whether there were versions, and every one that is removed now ends its key on expiry.
+        // `has_ended` is set if there were versions and none of those being removed needs a tombstone.
         let had_versions = if old.stored.is_empty() { before > 0 } else { !old.object.versions().is_empty() };
         let mut has_ended = owned.is_some()
             && had_versions
@@ -99,10 +104,11 @@ impl ShardStore {
         } else {
             done_status(level)
         };
-        // The sender drops a version that is reported as replaced. So the replacement must be synced here first.
+        // The sender drops any version that is reported as superseded, so the superseding version must be
+        // synced here first.
         let level = if superseded.is_empty() { level } else { DurabilityLevel::Synced };
-        // A state that includes ours, as the usual overwrite does, is stored as it came, unless it has values that were
-        // purged here.
+        // An incoming state that includes the local one, as a normal overwrite does, is stored as received,
+        // unless it has values that were purged locally.
         let includes_ours = superseded.is_empty()
             && object.context().includes(old.object.context())
             && !old.object.siblings().iter().any(|(dot, ours)| object.differs(*dot, ours));
@@ -128,7 +134,7 @@ impl ShardStore {
         let Some(mut new_dots) = self.mark_seen(hashed_key, &object, &writer) else {
             return cx.notify(writer, ReplicaStatus::NotOwner);
         };
-        // After a loss that an operator has accepted, a version may be here that does not count as seen.
+        // After an operator has accepted a data loss, a local version may be missing from the seen-set.
         new_dots
             .extend(merged.iter().flat_map(|merged| self.mark_seen(hashed_key, merged, &writer)).flatten());
         let has_no_versions = merged.as_ref().unwrap_or(&object).versions().is_empty();
@@ -152,8 +158,9 @@ impl ShardStore {
         cx.notify_when_durable(sequence, level, writer, status, superseded);
     }
 
-    /// Adds an object's dots to the seen-set, and returns the new ones. `None` if this node does not own the partition.
-    /// Hints have no seen-set.
+    /// Adds an object's dots to the partition's seen-set and returns the new ones.
+    ///
+    /// Returns `None` if this node does not own the partition. Hints have no seen-set.
     pub(super) fn mark_seen(
         &mut self,
         hashed_key: &HashedKey,
@@ -172,7 +179,9 @@ impl ShardStore {
         }
     }
 
-    /// At once, if a new key may have made its group too large. Otherwise the scrub would notice that only in a day.
+    /// Returns an immediate scan time if a new key may have made its key group oversized.
+    ///
+    /// Otherwise the scrub could take a day to detect the oversized group.
     fn group_size_check_due(&self, hashed_key: &HashedKey, old: &CachedObject) -> Option<u64> {
         hashed_key.key.group().filter(|_| old.stored.is_empty())?;
         let (keys, max) = (
@@ -182,8 +191,8 @@ impl ShardStore {
         (keys % max == max / 100 && (keys / max).is_power_of_two()).then_some(0)
     }
 
-    /// Commits a key's new object as one batch with its leaf and its partition's note, or with the sum of its target's
-    /// hints.
+    /// Commits a key's new object in one batch with its Merkle leaf and partition delta or, for a hint, with
+    /// the target's hint totals.
     pub(super) fn stage(
         &mut self,
         cx: &mut StepContext,
@@ -208,7 +217,7 @@ impl ShardStore {
                     self.owned(hashed_key.partition).is_none_or(|owned| {
                         owned.is_recovering() || object.versions().dots().all(|dot| owned.has_seen(dot))
                     }),
-                    "a live version was never seen"
+                    "a live version is missing from the seen-set"
                 );
                 changes.extend(self.replace(cx, hashed_key, entries, new_dots).into_iter().flatten());
                 self.gc.record(hashed_key, &object, cx.now);
@@ -221,7 +230,7 @@ impl ShardStore {
                 }
             }
         }
-        // A state is shown only once it satisfies the strictest of its batches.
+        // A state becomes visible only once it reaches the strictest durability among its batches.
         let visible_level = old.staged.map_or(level, |(_, staged)| staged.max(level));
         let sequence = cx.commit(changes, visible_level, priority);
         let cached =

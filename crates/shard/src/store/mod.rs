@@ -1,11 +1,12 @@
-//! The shard stores the data. It is the only part that changes objects and partitions. It holds the partitions with their
-//! seen-sets, and the staged objects.
+//! The shard store, which holds a shard's partitions, their seen-sets and the staged objects. No other
+//! component modifies objects or partitions.
 //!
-//! All writes take one path (`merge.rs`), and build on the newest staged state. A read of a key with a batch in flight waits
-//! for that batch, so that no reader sees a state that a crash could undo.
+//! All writes take a single path (`merge.rs`) and build on the newest staged state. A read of a key that has
+//! a batch in flight waits for that batch, so that no reader sees a state that a crash could undo.
 //!
-//! The shard calls no other part. It reports finished work as [`Completion`] values, which `replica/src/shard.rs` passes to the waiting
-//! requests. Each lane has one shard, with the partitions of its part of the ring.
+//! The store does not call other components. It reports finished work as [`Completion`] values, which
+//! `replica/src/shard.rs` dispatches to the waiting requests. Each shard has one store, for the partitions in
+//! its range of the ring.
 
 mod by_partition;
 mod cache;
@@ -51,35 +52,36 @@ pub use partition::{Ineligible, NewEpoch, Partition};
 pub(crate) use record::RetiredActors;
 pub use record::{BOOT, DATA_LOSS, DataLossState, MAX_EPOCHS_PER_RUN, Role, load_retired_actors};
 
+/// The data of one shard: its partitions, hints, object cache and tombstone GC state.
 #[derive(Debug)]
 pub struct ShardStore {
-    /// Owned partitions, and former ones that are not dropped yet.
+    /// The owned partitions, and the formerly owned ones that have not been dropped yet.
     partitions: ByPartition<Partition>,
-    /// Bits of the hash that name a partition, and the next ones that name a leaf.
+    /// The number of hash bits that select a partition. The next `leaf_bits` bits select a Merkle leaf.
     depth: u8,
     leaf_bits: u8,
-    /// What this directory has ever lost.
+    /// The kind of data loss that this data directory has had, if any.
     data_loss: DataLossState,
-    /// Birth of the youngest tenure.
+    /// The start time of the newest actor epoch, in microseconds.
     latest_epoch_start_us: u64,
-    /// Why the first uncounted partition does not count.
+    /// The reason why this shard's first quorum-ineligible partition is ineligible.
     ineligible_reason: Option<Ineligible>,
-    /// The same for the other lanes' partitions.
+    /// The reason why a partition of another shard is not quorum-eligible.
     ineligible_elsewhere: Option<Ineligible>,
     hints: Hints,
     gc: TombstoneGc,
     expiry_index: ExpiryIndex,
     retired_actors: RetiredActors,
-    /// This start's tenure as a fallback.
+    /// The actor epoch that this node reports as a fallback during this run.
     actor_epoch: ActorEpoch,
-    /// Bytes of all objects in partitions. After a split some of these are guesses.
+    /// The total size of all objects in partitions, in bytes. After a split, this includes estimates.
     bytes: i64,
     cache: ObjectCache,
     scans: BTreeMap<u64, ScanWaiter>,
     next_scan: u64,
 }
 
-/// The state recovered from disk.
+/// The shard state that was loaded from disk at startup.
 pub struct RecoveredState {
     pub partitions: BTreeMap<PartitionId, Partition>,
     pub hints: HintTotals,
@@ -88,6 +90,9 @@ pub struct RecoveredState {
 }
 
 impl ShardStore {
+    /// Creates a shard's store from the state loaded at startup.
+    ///
+    /// `seed` keys the object cache's hash function and must be secret.
     pub fn new(
         local_id: NodeId,
         layout: &Layout,
@@ -118,9 +123,9 @@ impl ShardStore {
         }
     }
 
-    // Contents.
+    // Accessors.
 
-    /// Whether this node takes a partition's writes.
+    /// Returns `true` if this node owns `partition` and accepts its writes.
     pub fn owns(&self, partition: PartitionId) -> bool {
         self.owned(partition).is_some()
     }
@@ -133,80 +138,80 @@ impl ShardStore {
         self.partitions.get_mut(&partition).filter(|partition| partition.is_owned())
     }
 
-    /// This node's tenure on a partition, and its disk's life there.
+    /// Returns this node's actor epoch and disk ID for `partition`.
     pub fn actor_epoch(&self, partition: PartitionId) -> (ActorEpoch, u64) {
         match self.partitions.get(&partition) {
             Some(entry) if entry.is_owned() => (entry.actor_epoch(), entry.disk_id()),
-            // This node writes as a fallback, but its former copy has a disk life.
+            // This node writes as a fallback, but its former replica still has a disk ID.
             Some(entry) => (self.actor_epoch, entry.disk_id()),
             None => (self.actor_epoch, 0),
         }
     }
 
-    /// The other owners' tenures, if this node is one.
+    /// Returns the other owners' known actor epochs, or `None` if this node does not own `partition`.
     pub(crate) fn known_actor_epochs(&self, partition: PartitionId) -> Option<Vec<(NodeId, ActorEpoch)>> {
         self.owned(partition).map(Partition::known_epochs)
     }
 
-    /// The sum over the keys of each partition that this node owns.
+    /// Returns the Merkle root (key count and digest sum) of each owned partition.
     pub fn totals(&self) -> impl Iterator<Item = (PartitionId, Leaf)> {
         let owned = self.partitions.iter().filter(|(_, partition)| partition.is_owned());
         owned.map(|(id, owned)| (*id, owned.total()))
     }
 
-    /// The non-empty leaves of a partition that other nodes may read.
+    /// Returns the non-empty Merkle leaves of a readable partition.
     pub fn leaves(&self, partition: PartitionId) -> Vec<(u32, RangeDigest)> {
         self.readable(partition).map(Partition::leaves).unwrap_or_default()
     }
 
-    /// The same with the disk's life there.
+    /// Returns a readable partition's non-empty Merkle leaves and its disk ID.
     pub fn leaves_of(&self, partition: PartitionId) -> Option<PartitionLeaves> {
         let readable = self.readable(partition)?;
         Some(PartitionLeaves { partition, disk_id: readable.disk_id(), leaves: readable.leaves() })
     }
 
-    /// The number of a key's leaf in its partition.
+    /// Returns the index of a key's Merkle leaf within its partition.
     pub fn leaf_of(&self, hashed_key: &HashedKey) -> u32 {
         hashed_key.leaf(self.leaf_bits)
     }
 
-    /// How many leaves each partition has.
+    /// Returns the number of Merkle leaves per partition.
     pub const fn leaves_per_partition(&self) -> u32 {
         1 << self.leaf_bits
     }
 
-    /// One leaf of a partition.
+    /// Returns one Merkle leaf of a readable partition.
     pub fn leaf(&self, partition: PartitionId, number: u32) -> Option<Leaf> {
         self.readable(partition).map(|readable| readable.leaf(number))
     }
 
-    /// The hints for others, summed up by target.
+    /// Returns the totals of the hints held for each target node.
     pub const fn hint_backlogs(&self) -> &BTreeMap<NodeId, HintBacklog> {
         self.hints.hint_backlogs()
     }
 
-    /// Whether an owned partition has merged or overwritten a version.
+    /// Returns `true` if `partition` is owned and its seen-set contains `dot`.
     pub fn has_seen(&self, partition: PartitionId, dot: Dot) -> bool {
         self.owned(partition).is_some_and(|owned| owned.has_seen(dot))
     }
 
-    /// Whether too many writes wait for a row or for the disk to accept another.
+    /// Returns `true` if too many writes are waiting for a load or a commit to accept another.
     pub fn is_full(&self, cx: &StepContext, priority: Priority) -> bool {
         let (writes, bytes) = self.cache.queued_writes();
         cx.commits.is_full(&cx.limits, priority, writes, bytes)
     }
 
-    /// Whether too many requests wait for a row or a batch to accept another.
+    /// Returns `true` if too many requests are waiting for a load, scan or commit to accept another.
     pub fn is_overloaded(&self, cx: &StepContext) -> bool {
         self.cache.queued() + cx.commits.waiter_count() + self.scans.len() >= cx.limits.pending_reads
     }
 
-    /// The newest state of a key that was loaded in this step.
+    /// Returns the newest state of a cached key. A key that was loaded in this step is always cached.
     pub fn cached(&self, hashed_key: &HashedKey) -> Option<&CachedObject> {
         self.cache.cached(hashed_key)
     }
 
-    /// Whether a crash could take back a key's newest state.
+    /// Returns `true` if a key's newest state is not durable yet, so that a crash could undo it.
     pub(crate) fn is_staged(&self, cx: &StepContext, hashed_key: &HashedKey) -> bool {
         let staged = self.cache.cached(hashed_key).and_then(|cached| cached.staged);
         staged.is_some_and(|(sequence, level)| !cx.commits.is_durable(sequence, level))
@@ -214,6 +219,7 @@ impl ShardStore {
 
     // Events.
 
+    /// Handles the result of loading a row, and runs or fails the operations that were waiting for it.
     pub fn on_loaded(&mut self, cx: &mut StepContext, load: u64, result: Result<Option<Bytes>, LoadFailed>) {
         let Some((hashed_key, started_at, first, others)) = self.cache.finish_load(load) else { return };
         let hashed_key = self.with_current_partition(hashed_key);
@@ -233,12 +239,14 @@ impl ShardStore {
         }
     }
 
+    /// Queues the result of a scan as a completion for its waiter.
     pub fn on_scanned(&mut self, cx: &mut StepContext, scan: u64, result: Result<ScanPage, LoadFailed>) {
         if let Some(scanner) = self.scans.remove(&scan) {
             cx.completions.push_back(Completion::Scanned { scanner, result });
         }
     }
 
+    /// Records that the batches up to `written` and `synced` are durable, and resumes their waiters.
     pub fn on_committed(&mut self, cx: &mut StepContext, written: BatchSeq, synced: BatchSeq) {
         cx.on_committed(written, synced);
         while let Some(waiter) = cx.commits.next_ready() {
@@ -258,7 +266,7 @@ impl ShardStore {
         }
     }
 
-    /// Ends the step: idle keys may leave the overlay.
+    /// Ends a step by evicting idle objects that exceed the cache limit.
     pub fn end_step(&mut self, cx: &StepContext) {
         self.cache.evict(cx.limits.cache_bytes);
         let count_all = || {
@@ -267,8 +275,11 @@ impl ShardStore {
                 .map(|readable| readable.total().count)
                 .sum::<u64>()
         };
-        // Real clusters have thousands of partitions, and would spend most of each step on this.
-        debug_assert!(self.depth > 6 || cx.stats.keys == count_all(), "keys are not counted right");
+        // Check only small rings: with thousands of partitions, this would dominate each step.
+        debug_assert!(
+            self.depth > 6 || cx.stats.keys == count_all(),
+            "the key count does not match the partitions"
+        );
     }
 
     // Requests.
@@ -277,7 +288,8 @@ impl ShardStore {
         self.submit(cx, hashed_key, KeyOp::Read(reader));
     }
 
-    /// Reads the hints of a key whose partition this node does not own. A hint may also be for a former owner.
+    /// Reads and merges all hints for a key whose partition this node does not own, including hints for
+    /// former owners.
     pub(crate) fn read_hints(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, reader: ReadWaiter) {
         let namespaces: Vec<Namespace> =
             self.hints.hint_backlogs().keys().copied().map(Namespace::Hints).collect();
@@ -309,8 +321,10 @@ impl ShardStore {
         self.submit(cx, hashed_key, KeyOp::Coordinate(put));
     }
 
-    /// Reads the next rows after a place. Those of a partition include what is staged now: a staged write may be acknowledged a
-    /// moment later.
+    /// Starts a scan of the next page of `rows` after the key `after`.
+    ///
+    /// A scan of a partition range includes the writes that are currently staged, because they may be about
+    /// to be acknowledged.
     pub fn scan(
         &mut self,
         cx: &mut StepContext,
@@ -334,7 +348,7 @@ impl ShardStore {
         }
     }
 
-    /// Mints a dot for a new write, as an owner or as a fallback.
+    /// Issues a dot for a new write, as an owner or as a fallback.
     pub fn next_dot(&mut self, cx: &mut StepContext, partition: PartitionId) -> Dot {
         match self.owned_mut(partition) {
             Some(owned) => owned.next_dot(),
@@ -342,7 +356,9 @@ impl ShardStore {
         }
     }
 
-    /// Takes back the dot that was just minted, as nothing was written. A gap would keep contexts from being forgotten.
+    /// Releases the most recently issued dot because nothing was written.
+    ///
+    /// A gap in the dots would block tombstone GC of later contexts.
     pub fn release_dot(&mut self, partition: PartitionId) {
         match self.owned_mut(partition) {
             Some(owned) => owned.release_dot(),
@@ -350,7 +366,7 @@ impl ShardStore {
         }
     }
 
-    /// Records the sender's tenure from a reply.
+    /// Records another owner's actor epoch, as reported in a reply.
     pub(crate) fn record_actor_epoch(
         &mut self,
         partition: PartitionId,
@@ -362,12 +378,13 @@ impl ShardStore {
         }
     }
 
-    /// A key's place as it is now: its partition may have been split meanwhile.
+    /// Recomputes the partition of `hashed_key`, which may have been split since the key was hashed.
     fn with_current_partition(&self, hashed_key: HashedKey) -> HashedKey {
         HashedKey { partition: PartitionId::from_hash(hashed_key.hash, self.depth), ..hashed_key }
     }
 
-    /// Runs an operation on a key's object, now or once it is loaded.
+    /// Runs an operation on a key's object, immediately if the object is cached and otherwise once it is
+    /// loaded.
     fn submit(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, operation: KeyOp) {
         match self.cache.get_or_queue(cx.now.monotonic, hashed_key, operation) {
             Ok(operation) if hashed_key.partition.depth != self.depth => {
@@ -395,7 +412,8 @@ impl ShardStore {
         }
     }
 
-    /// The disk failed. No requester may take that for an absent key.
+    /// Fails an operation whose key could not be loaded. A read error must never be reported as a missing
+    /// key.
     fn fail(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, operation: KeyOp) {
         match operation {
             KeyOp::Read(reader) => {
@@ -413,16 +431,16 @@ impl ShardStore {
             KeyOp::Purge { millis, .. } => {
                 self.schedule_expiry(hashed_key.partition, hashed_key.leaf(self.leaf_bits), millis);
             }
-            // Handoff or the scrub will repeat it.
+            // Hinted handoff or the scrub retries the operation.
             KeyOp::DeleteHint(_) | KeyOp::Gc(_) => {}
-            // The row is deleted unread, since no node needs it.
+            // Delete the row without reading it, because no node needs it.
             KeyOp::Drop => self.drop_unreadable(cx, hashed_key),
         }
     }
 
     fn read_loaded(&mut self, cx: &mut StepContext, hashed_key: &HashedKey, target: ReadTarget) {
         let Some(cached) = self.cache.cached(hashed_key).cloned() else {
-            debug_assert!(false, "a key is shown that is not loaded");
+            debug_assert!(false, "read a key that is not loaded");
             return self.fail(
                 cx,
                 hashed_key,
@@ -453,7 +471,8 @@ impl ShardStore {
         }
     }
 
-    /// A key's present state, with the answers to the reader's questions about other versions.
+    /// Takes a snapshot of a key's state, including which of the versions that the reader queried were seen
+    /// or superseded.
     fn snapshot(&self, hashed_key: &HashedKey, cached: CachedObject, reader: &ReadWaiter) -> ObjectSnapshot {
         let extras = reader.extras.as_deref().map(|requested| {
             let versions = cached.object.versions();
@@ -473,10 +492,10 @@ impl ShardStore {
     }
 }
 
-/// The recipient of a key's state.
+/// The destination for the result of reading a key.
 enum ReadTarget {
     Reader(ReadWaiter),
-    /// Merged with other hints.
+    /// A read that merges several hints, identified by its ID.
     HintRead(u64),
 }
 

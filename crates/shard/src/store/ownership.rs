@@ -1,23 +1,25 @@
-//! The partitions on this node: those that it owns, and those that it owned before.
+//! Partition ownership in the store: gaining, losing, dropping and splitting partitions.
 //!
-//! A gained partition starts empty, with a new tenure, and takes writes at once. Data of the other owners is copied in the
-//! background. A lost partition takes no more writes. It is dropped once the owners have all of its data.
+//! A newly gained partition starts empty with a new actor epoch, and accepts writes immediately. The other
+//! owners' data is copied in the background. A partition that this node no longer owns accepts no more
+//! writes, and is dropped once the owners have all of its data.
 //!
-//! Dropping makes any earlier mistake permanent, and adds a subtle risk. Another replica may pull from this copy, and then
-//! take over its seen-set. If rows were dropped during the pull, the replica would treat versions that it never received as
-//! replaced. So this copy first gets a new disk life and an empty seen-set, and is hidden from other nodes. That is durable
-//! before any row is dropped.
+//! Dropping makes any earlier error permanent, and adds a subtle risk. Another replica may run a full sync
+//! from this replica and then adopt its seen-set. If rows were dropped during the sync, that replica would
+//! treat versions that it never received as superseded. This replica therefore first gets a new disk ID and
+//! an empty seen-set, and is hidden from other nodes. That change is durable before any row is dropped.
 //!
 //! # Splitting
 //!
-//! Splitting partitions: each becomes two, with the same owners (section 6.2 of the paper).
+//! A split divides each partition into two with the same owners (section 6.2 of the Dynamo paper).
 //!
-//! A cluster that grows far beyond its founding size has too few partitions to be spread evenly. Rows are named by their
-//! hashes, so a split moves none of them. It changes only the partitions' metadata: one record each on the disk, all
-//! replaced in one batch with the new layout.
+//! A cluster that grows far beyond its initial size has too few partitions to balance evenly. Rows are keyed
+//! by hash, so a split moves none of them. It changes only the partitions' metadata: one record each on disk,
+//! all replaced in the same batch as the new layout.
 //!
-//! In memory a split is like a restart. Each half begins its own tenure, with the seen-set of the whole. State that can only
-//! come from reading rows is rebuilt. Requests in flight look up the new partitions of their keys.
+//! In memory, a split resembles a restart. Each half starts its own actor epoch and inherits the parent's
+//! seen-set. State that can only be derived by reading rows is rebuilt. In-flight requests look up the new
+//! partitions of their keys.
 
 use gramme_api::{HashedKey, is_within};
 use gramme_base::planted;
@@ -35,29 +37,30 @@ use super::partition::{NewEpoch, Partition};
 use super::record::{DataLossState, Role};
 
 impl ShardStore {
-    /// A partition that other nodes may read: an owned one, or one that is not being dropped yet.
+    /// Returns a partition if other nodes may read it: it is owned, or formerly owned and not being dropped
+    /// yet.
     pub(super) fn readable(&self, partition: PartitionId) -> Option<&Partition> {
         self.partitions
             .get(&partition)
             .filter(|entry| entry.role() != Role::Dropping || planted!(ServeWhileDropping))
     }
 
-    /// Whether this node has a partition that it may show to others.
+    /// Returns `true` if this node has a replica of `partition` that other nodes may read.
     pub(crate) fn is_readable(&self, partition: PartitionId) -> bool {
         self.readable(partition).is_some()
     }
 
-    /// The partitions whose rows may be shown to others.
+    /// Returns the partitions that other nodes may read, which are all except those being dropped.
     pub fn readable_partitions(&self) -> impl Iterator<Item = PartitionId> {
         self.partitions.iter().filter(|(_, entry)| entry.role() != Role::Dropping).map(|(id, _)| *id)
     }
 
-    /// The partitions that this node no longer owns, and has not begun to drop.
+    /// Returns the partitions that this node no longer owns and has not started to drop.
     pub fn former_partitions(&self) -> impl Iterator<Item = PartitionId> {
         self.with_role(Role::Former)
     }
 
-    /// Whether this node has data of a partition that it no longer owns.
+    /// Returns `true` if this node still has data of `partition` but no longer owns it.
     pub(crate) fn has_former_data(&self, partition: PartitionId) -> bool {
         self.partitions.get(&partition).is_some_and(|entry| !entry.is_owned())
     }
@@ -66,34 +69,38 @@ impl ShardStore {
         self.partitions.iter().filter(move |(_, entry)| entry.role() == role).map(|(id, _)| *id)
     }
 
-    /// Whether this node holds data for others: former partitions, hints, or hints that are about to be stored.
+    /// Returns `true` if this node holds data for other nodes: former partitions, hints, or hints that are
+    /// about to be stored.
     pub fn has_pending_handoff(&self) -> bool {
         let has_hints = !self.hints.hint_backlogs().is_empty() || self.cache.is_loading_hints();
         has_hints || self.partitions.values().any(|entry| !entry.is_owned())
     }
 
-    /// Whether this node may have lost a vote on the next layout.
+    /// Returns `true` if this node may have lost a Paxos vote on the next layout.
     pub const fn has_lost_acceptor_state(&self) -> bool {
         matches!(self.data_loss, DataLossState::DataAndVotes)
     }
 
-    /// Whether this directory has ever lost data.
+    /// Returns `true` if this data directory has ever lost data.
     pub const fn has_ever_lost_data(&self) -> bool {
         !matches!(self.data_loss, DataLossState::None)
     }
 
-    /// No lost vote was on the next layout, or on a later one.
+    /// Records that no lost vote applied to the next layout or a later one, so that this node may vote again.
     pub const fn resume_voting(&mut self) {
         self.data_loss = DataLossState::Data;
     }
 
-    /// Birth of the youngest tenure.
+    /// Returns the start time of the newest actor epoch, in microseconds.
     pub const fn latest_epoch_start_us(&self) -> u64 {
         self.latest_epoch_start_us
     }
 
-    /// Applies a later layout: begins the partitions that this node gains, and stops writes to those that it loses. Returns the rows
-    /// to store in one batch with the layout, so that all later changes follow it in the log.
+    /// Applies a newer layout: creates the partitions that this node gains and stops writes to those that it
+    /// loses.
+    ///
+    /// Returns the rows to store in one batch with the layout, so that all later changes follow the layout in
+    /// the log.
     pub fn apply_layout(
         &mut self,
         cx: &mut StepContext,
@@ -118,7 +125,7 @@ impl ShardStore {
                 _ => {}
             }
             if changed.binary_search(&partition).is_err() {
-                // Its owners' reports remain valid.
+                // The owners are unchanged, so their reports remain valid.
                 continue;
             }
             if let Some(owned) = self.owned_mut(partition) {
@@ -147,7 +154,7 @@ impl ShardStore {
         row
     }
 
-    /// A new tenure, younger than any that this start has begun before.
+    /// Creates an actor epoch that starts later than all earlier ones in this run.
     pub(super) fn next_actor_epoch(&mut self, cx: &mut StepContext) -> NewEpoch {
         self.latest_epoch_start_us = (self.latest_epoch_start_us + 1).max(cx.boot);
         NewEpoch {
@@ -157,7 +164,7 @@ impl ShardStore {
         }
     }
 
-    /// Begins to drop a former partition, once the owners have all of its data.
+    /// Starts dropping a former partition. Call this only once the owners have all of its data.
     pub fn start_dropping(&mut self, cx: &mut StepContext, partition: PartitionId) {
         let disk_id = cx.random();
         let entry = self.partitions.get_mut(&partition).filter(|entry| entry.role() == Role::Former);
@@ -168,13 +175,14 @@ impl ShardStore {
         self.add_bytes(cx, -bytes);
     }
 
-    /// A partition whose rows are to be dropped.
+    /// Returns a partition whose rows are waiting to be dropped, if there is one.
     pub fn next_to_drop(&self) -> Option<PartitionId> {
         self.with_role(Role::Dropping).next()
     }
 
-    /// Reads rows of a partition that is being dropped, once everything staged is written. That includes late writes, and
-    /// the removal of the rows that were read before.
+    /// Scans the rows of a partition that is being dropped, once all staged batches are written.
+    ///
+    /// The scan therefore reflects late writes and the removal of previously scanned rows.
     pub fn scan_dropped(&mut self, cx: &mut StepContext, partition: PartitionId, after: Option<HashedKey>) {
         let (first, last) = partition.range();
         self.scan(cx, ScanRange::Range { partition, first, last }, after, ScanWaiter::Dropping(partition));
@@ -191,7 +199,9 @@ impl ShardStore {
         }
     }
 
-    /// Deletes a row that cannot be read. Its digest is unknown, so the leaf is corrected after the last row.
+    /// Deletes an unreadable row of a partition that is being dropped.
+    ///
+    /// The row's digest is unknown, so its Merkle leaf is reset after the last row is deleted.
     pub(super) fn drop_unreadable(&mut self, cx: &mut StepContext, hashed_key: &HashedKey) {
         cx.commit(
             vec![BatchOp::Removed { hashed_key: hashed_key.clone() }],
@@ -209,7 +219,8 @@ impl ShardStore {
         self.remove(cx, hashed_key, old, extra_changes);
     }
 
-    /// Removes a partition whose rows have all been dropped. If this node owns it again by now, the partition starts empty.
+    /// Removes a partition whose rows have all been dropped. If this node owns the partition again, it is
+    /// recreated empty.
     pub fn finish_dropping(&mut self, cx: &mut StepContext, layout: &Layout, partition: PartitionId) {
         let Some(entry) = self.partitions.remove(&partition) else { return };
         cx.stats.partitions_dropped += 1;
@@ -230,7 +241,7 @@ impl ShardStore {
             return rows;
         }
         while self.depth < layout.depth() {
-            // Includes dropped partitions, which left a record.
+            // This includes dropped partitions, which leave a record behind.
             let all = (0..1 << self.depth).map(|prefix| PartitionId { prefix, depth: self.depth });
             rows.extend(
                 all.filter(|partition| cx.contains(*partition)).map(|partition| BatchOp::Split { partition }),
@@ -247,7 +258,7 @@ impl ShardStore {
         self.gc = TombstoneGc::default();
         self.expiry_index = ExpiryIndex::default();
         self.hints.clear_actors();
-        // Requests that scan a partition restart with its halves.
+        // Requests that scan a partition restart on its halves.
         self.scans.retain(|_, scanner| matches!(scanner, ScanWaiter::Handoff(..)));
         rows
     }

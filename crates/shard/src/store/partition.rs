@@ -1,4 +1,4 @@
-//! One partition on this node: its role, tenure, counter, seen-set and hash tree.
+//! The local state of one partition: its role, actor epoch, dot counter, seen-set and Merkle tree.
 
 use std::collections::BTreeSet;
 
@@ -15,69 +15,72 @@ use smallvec::SmallVec;
 
 use super::record::{PartitionDelta, PartitionRecord, Role};
 
-/// A record is rewritten after this many notes, so that a start reads few.
+/// The number of deltas after which a partition's full record is rewritten, which bounds the deltas read at
+/// startup.
 const DELTAS_PER_RECORD: u32 = 64;
 
-/// Why a partition's copy here does not count.
+/// The reason why a local replica does not count toward quorums.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ineligible {
-    /// It may lack acknowledged writes.
+    /// The replica may lack acknowledged writes.
     Recovering,
-    /// Not yet confirmed by the other owners.
+    /// The other owners have not yet confirmed that the replica was not rolled back.
     Unverified,
 }
 
-/// A partition that this node has.
+/// The metadata of this node's replica of one partition.
 #[derive(Clone, Debug)]
 pub struct Partition {
     id: PartitionId,
     role: Role,
     actor: Actor,
     started_at_us: u64,
-    /// Dots minted in this tenure.
+    /// The number of dots issued in the current actor epoch.
     counter: u64,
-    /// Random number of the disk's life. Replaced when data was lost or rolled back, 0 once all rows are dropped.
+    /// A random ID for this replica's stored data. It changes after a data loss or rollback, and is 0 once
+    /// all rows are dropped.
     disk_id: u64,
-    /// Batches that changed the partition, over all tenures.
+    /// The number of batches that have changed the partition, across all actor epochs.
     change_count: u64,
     seen: SeenSet,
     tree: Tree,
     total: Leaf,
-    /// Size of all objects, in bytes. After a split each half has an estimate, which may be negative. Only their sum is exact.
+    /// The total size of all objects, in bytes. After a split, each half has an estimate, which may be
+    /// negative. Only their sum is exact.
     bytes: i64,
-    /// The other owners' tenures. Each reply is compared with them.
+    /// The other owners' latest known actor epochs, which are updated from each reply.
     known_epochs: SmallVec<[(NodeId, ActorEpoch); 2]>,
-    /// Dead tenures whose writes may not all be here yet.
+    /// The actors being retired, whose writes may not all be stored locally yet.
     retiring: BTreeSet<Actor>,
     is_recovering: bool,
     is_verified: bool,
     delta_count: u32,
-    /// Dots recorded as new during pulls, see [`Self::watch`].
+    /// The new dots recorded during full syncs. See [`Self::watch`].
     dot_log: DotLog,
 }
 
-/// New dots, each with the peer if an exchange brought it.
+/// A log of newly seen dots, each with the sending peer if it arrived through anti-entropy.
 #[derive(Clone, Debug, Default)]
 struct DotLog {
     watchers: usize,
     dots: Vec<(Dot, Option<NodeId>)>,
 }
 
-/// Maximum number of recorded gains. A pull during which more arrive must be repeated.
+/// The maximum length of the log of new dots. A full sync during which the log fills up must be repeated.
 const MAX_DOT_LOG_LEN: usize = 65_536;
 
-/// Values for a new tenure.
+/// The parameters for starting a new actor epoch on a partition.
 #[derive(Clone, Copy, Debug)]
 pub struct NewEpoch {
     pub actor: Actor,
-    /// The disk's life, if it has none yet.
+    /// The disk ID to use if the partition needs a new one.
     pub disk_id: u64,
-    /// Later than the birth of any earlier tenure.
+    /// The start time in microseconds, which must be later than that of every earlier actor epoch.
     pub started_at_us: u64,
 }
 
 impl Partition {
-    /// Begins a new tenure on what is stored.
+    /// Opens a stored partition and starts a new actor epoch on it.
     pub fn open(
         id: PartitionId,
         stored: &StoredPartition,
@@ -103,7 +106,7 @@ impl Partition {
             }
         }
         if planted!(KeepActorEpoch) && !stored.record.is_empty() {
-            // A margin for what a crash may have taken.
+            // Leave a margin for dots that a crash may have lost.
             counter += 64;
         }
         let mut created = Self::from_record(id, record, tree, stored.total, NewEpoch { actor, ..new_epoch });
@@ -120,12 +123,13 @@ impl Partition {
         Self::from_record(id, record, tree, Leaf::default(), new_epoch)
     }
 
-    /// Splits the partition. Each half keeps the seen-set, and begins a new tenure.
+    /// Splits the partition in two. Each half inherits the seen-set and starts a new actor epoch.
     pub(crate) fn split(mut self, new_epoch: [NewEpoch; 2]) -> [Self; 2] {
         let tree = std::mem::replace(&mut self.tree, Tree::new(0));
         let (ids, [lower, upper]) = (self.id.split(), tree.split());
-        // The size of each half is known only once its rows are read. Until then the bytes are split in proportion to the
-        // number of keys plus one, as a half without keys may still have rows without versions.
+        // The size of each half is known only after its rows are scanned. Until then, divide the bytes in
+        // proportion to the key count plus one, because a half without keys may still have rows without
+        // versions.
         let keys = |count: u64| i128::from(count) + 1;
         let share = i128::from(self.bytes) * keys(lower.total(0, 0).count) / (keys(self.total.count) + 1);
         let bytes = [share as i64, self.bytes - share as i64];
@@ -154,7 +158,7 @@ impl Partition {
             id,
             role: record.role,
             actor: new_epoch.actor,
-            // Later than any earlier one, even if the clock went back.
+            // Later than every earlier actor epoch, even if the clock went backward.
             started_at_us: new_epoch.started_at_us.max(record.started_at_us + 1),
             counter: 0,
             disk_id: record.disk_id,
@@ -176,22 +180,25 @@ impl Partition {
         self.id
     }
 
+    /// Returns this node's role for the partition.
     pub const fn role(&self) -> Role {
         self.role
     }
 
-    /// Whether this node takes the partition's writes.
+    /// Returns `true` if this node owns the partition and accepts its writes.
     pub(crate) const fn is_owned(&self) -> bool {
         matches!(self.role, Role::Owner)
     }
 
-    /// Sets the role. Returns whether it has changed.
+    /// Sets this node's role for the partition. Returns `true` if the role changed.
     pub fn set_role(&mut self, role: Role) -> bool {
         std::mem::replace(&mut self.role, role) != role
     }
 
-    /// Marks the partition as being dropped. Its rows no longer match its seen-set, so that is emptied. Pulls from the old
-    /// disk life fail.
+    /// Marks the partition as being dropped, and returns the record to store.
+    ///
+    /// The seen-set is cleared because the rows will no longer match it. The new `disk_id` makes in-progress
+    /// full syncs from this replica fail.
     pub(crate) fn start_dropping(&mut self, disk_id: u64) -> BatchOp {
         if planted!(ServeWhileDropping) {
             self.role = Role::Dropping;
@@ -202,12 +209,13 @@ impl Partition {
         self.record()
     }
 
-    /// Whether all rows were dropped.
+    /// Returns `true` if all rows of the partition have been dropped.
     pub fn is_dropped(&self) -> bool {
         self.role == Role::Dropping && self.disk_id == 0
     }
 
-    /// No row of it is left. Returns the rows to store.
+    /// Returns the rows that clear the Merkle leaves and mark the partition as dropped, once all of its
+    /// objects are deleted.
     pub(crate) fn into_dropped_rows(mut self) -> Vec<BatchOp> {
         let full = (0..1 << self.tree.bits()).filter(|number| self.tree.leaf(*number) != Leaf::default());
         let empty = |number| self.leaf_row(number, Leaf::default());
@@ -218,7 +226,7 @@ impl Partition {
         rows
     }
 
-    /// This node's tenure.
+    /// Returns this node's current actor epoch for the partition.
     pub(crate) const fn actor_epoch(&self) -> ActorEpoch {
         ActorEpoch { actor: Some(self.actor), started_at_us: self.started_at_us }
     }
@@ -227,11 +235,12 @@ impl Partition {
         self.disk_id
     }
 
+    /// Returns the partition's Merkle root: its key count and digest sum.
     pub const fn total(&self) -> Leaf {
         self.total
     }
 
-    /// The leaves that are not empty, by number.
+    /// Returns the non-empty Merkle leaves with their indexes.
     pub(crate) fn leaves(&self) -> Vec<(u32, RangeDigest)> {
         let leaves = (0..1 << self.tree.bits()).map(|number| (number, self.tree.leaf(number)));
         leaves
@@ -244,17 +253,20 @@ impl Partition {
         self.tree.leaf(number)
     }
 
-    /// How often it has changed.
+    /// Returns the number of batches that have changed the partition.
     pub(crate) const fn change_count(&self) -> u64 {
         self.change_count
     }
 
-    /// Corrects the size of its objects. Returns by how much it was wrong.
+    /// Sets the total size of the partition's objects to `bytes`. Returns the difference from the previous
+    /// value.
     pub(crate) const fn correct_size(&mut self, bytes: u64) -> i64 {
         let bytes = bytes.cast_signed();
         bytes - std::mem::replace(&mut self.bytes, bytes)
     }
 
+    /// Returns the total size of the partition's objects, in bytes. After a split this is an estimate and may
+    /// be negative.
     pub const fn bytes(&self) -> i64 {
         self.bytes
     }
@@ -267,7 +279,7 @@ impl Partition {
         self.is_verified
     }
 
-    /// Whether its copy here counts towards R and W.
+    /// Checks whether this replica counts toward R and W.
     pub(crate) const fn check_eligible(&self) -> Result<(), Ineligible> {
         if self.is_recovering {
             Err(Ineligible::Recovering)
@@ -286,7 +298,7 @@ impl Partition {
         self.seen.contains(dot)
     }
 
-    /// Mints a dot for a new write. The dot counts as seen with the batch that carries it.
+    /// Issues a dot for a new write. The dot is added to the seen-set with the batch that stores the write.
     pub(crate) const fn next_dot(&mut self) -> Dot {
         self.counter += 1;
         Dot::new(self.actor, self.counter)
@@ -296,8 +308,10 @@ impl Partition {
         self.counter -= 1;
     }
 
-    /// Marks an object's live dots and the dots outside its vector as seen. Never its vector, which also covers dots that
-    /// this replica has not received. Returns the new dots. `from` is the peer if an exchange brought the object.
+    /// Adds an object's live dots and extra context dots to the seen-set, and returns the newly seen dots.
+    ///
+    /// The version vector is never added, because it also covers dots that this replica has not received.
+    /// `from` is the peer if the object arrived through anti-entropy.
     pub(crate) fn mark_seen(&mut self, object: &Object, from: Option<NodeId>) -> NewDots {
         if planted!(SeenFromVector) {
             for (actor, counter) in object.context().vector().iter() {
@@ -318,19 +332,23 @@ impl Partition {
         &self.seen
     }
 
-    /// Takes over another replica's seen-set. All data that the replica had then is here. Returns whether any dot was new.
+    /// Merges another replica's seen-set into the local one. Returns `true` if any dot was new.
+    ///
+    /// All data that the replica had at that time must already be stored locally.
     pub(crate) fn merge_seen(&mut self, theirs: &SeenSet) -> bool {
         let is_new = !self.seen.includes(theirs);
         if is_new {
             self.seen.join(theirs);
-            // That replica has all writes of these, and so has this one.
+            // The other replica has all writes of the actors that it has retired, so this replica now has
+            // them too.
             let seen = &self.seen;
             self.retiring.retain(|actor| !seen.is_retired(*actor));
         }
         is_new
     }
 
-    /// Starts to record new dots, and returns their start index. Ended by [`Self::unwatch`].
+    /// Starts recording new dots until [`Self::unwatch`] is called. Returns the current position in the dot
+    /// log.
     pub(crate) const fn watch(&mut self) -> usize {
         self.dot_log.watchers += 1;
         self.dot_log.dots.len()
@@ -343,15 +361,19 @@ impl Partition {
         }
     }
 
-    /// Whether one of `dots` arrived after `since`, and not in an exchange with `peer`. Also true if too many are new.
+    /// Returns `true` if any of `dots` arrived after log position `since`, other than in an exchange with
+    /// `peer`.
+    ///
+    /// Also returns `true` if the dot log has overflowed.
     pub(crate) fn has_new_dots(&self, since: usize, dots: &SeenSet, peer: NodeId) -> bool {
         let mut added = self.dot_log.dots.iter().skip(since);
         self.dot_log.dots.len() >= MAX_DOT_LOG_LEN
             || added.any(|(dot, from)| *from != Some(peer) && dots.contains(*dot))
     }
 
-    /// Records a data loss: the copy does not count, and gets a new disk life. It also gets a new actor, since the counters
-    /// that the old one has used are unknown.
+    /// Puts the replica into recovery after a data loss, with a new disk ID and a new actor.
+    ///
+    /// The actor must change because it is unknown which counters the old one has used.
     pub(crate) fn on_data_loss(&mut self, new_epoch: NewEpoch) {
         self.disk_id = new_epoch.disk_id;
         (self.actor, self.started_at_us, self.counter) =
@@ -359,24 +381,25 @@ impl Partition {
         self.is_recovering = true;
     }
 
-    /// Rows are missing. It is unknown which versions they held, and which of those live on at other replicas. So the
-    /// seen-set is emptied.
+    /// Puts the replica into recovery and clears its seen-set after rows were lost.
+    ///
+    /// It is unknown which versions the rows held, and which of those are still live on other replicas.
     fn on_rows_lost(&mut self, disk_id: u64) {
         (self.disk_id, self.seen, self.is_recovering) = (disk_id, SeenSet::new(), true);
     }
 
-    /// The copy may lack writes that it acknowledged.
+    /// Marks the replica as recovering, because it may lack writes that it acknowledged.
     pub(crate) const fn start_recovery(&mut self) {
         self.is_recovering = true;
     }
 
-    /// Ends amnesia. Returns the record to store.
+    /// Ends replica recovery, and returns the record to store.
     pub(crate) fn finish_recovery(&mut self) -> BatchOp {
         self.is_recovering = false;
         self.record()
     }
 
-    /// Records another member's tenure, if it is younger than the known one.
+    /// Records another owner's actor epoch if it is newer than the known one.
     pub(crate) fn record_actor_epoch(&mut self, node: NodeId, actor_epoch: ActorEpoch) {
         match self.known_epochs.iter_mut().find(|(other, _)| *other == node) {
             _ if actor_epoch.actor.is_none() => {}
@@ -388,34 +411,39 @@ impl Partition {
         }
     }
 
-    /// Forgets the tenures of nodes that do not own the partition any more.
+    /// Discards the actor epochs of nodes that no longer own the partition.
     pub fn retain_owner_epochs(&mut self, is_owner: impl Fn(NodeId) -> bool) {
         self.known_epochs.retain(|(node, _)| is_owner(*node));
     }
 
-    /// The other members' tenures.
+    /// Returns the other owners' latest known actor epochs.
     pub(crate) fn known_epochs(&self) -> Vec<(NodeId, ActorEpoch)> {
         self.known_epochs.to_vec()
     }
 
-    /// Whether an actor is that of a known present tenure, of this node or another.
+    /// Returns `true` if `actor` belongs to the current actor epoch of this node or, as far as is known, of
+    /// another owner.
     pub(crate) fn is_current_actor(&self, actor: Actor) -> bool {
         self.actor == actor
             || self.known_epochs.iter().any(|(_, actor_epoch)| actor_epoch.actor == Some(actor))
     }
 
-    /// Tenures that are being closed.
+    /// Returns the actors that are being retired.
     pub(crate) fn retiring(&self) -> impl Iterator<Item = Actor> {
         self.retiring.iter().copied()
     }
 
-    /// Whether a write must be refused: its tenure is closed, or is being closed and the write was not taken before. All
-    /// dots of a closed tenure count as seen, even those that never came, so the write must not be acknowledged.
+    /// Returns `true` if a write with `dot` must be rejected because of actor retirement.
+    ///
+    /// This is the case if its actor is retired, or is being retired and the write was not accepted before.
+    /// All dots of a retired actor count as seen, even those that never arrived, so the write must not be
+    /// acknowledged.
     pub(crate) fn is_retired(&self, dot: Dot) -> bool {
         self.retiring.contains(&dot.actor) && !self.seen.contains(dot) || self.seen.is_retired(dot.actor)
     }
 
-    /// Refuses new writes of these actors. Returns whether any was added.
+    /// Starts retiring `actors`, so that their new writes are rejected. Returns `true` if any actor was
+    /// added.
     pub(crate) fn retire(&mut self, actors: &[Actor]) -> bool {
         let seen = &self.seen;
         let before = self.retiring.len();
@@ -423,7 +451,8 @@ impl Partition {
         self.retiring.len() > before
     }
 
-    /// All writes of these actors are here, and count as seen.
+    /// Finishes retiring `actors` by marking all of their dots as seen. All of their writes must be stored
+    /// locally.
     pub(crate) fn finish_retirement(&mut self, actors: &[Actor]) {
         for actor in actors {
             self.retiring.remove(actor);
@@ -431,7 +460,8 @@ impl Partition {
         }
     }
 
-    /// Replaces a key's digest and size. Returns the row of its leaf, which must be committed in the same batch.
+    /// Updates the Merkle tree and size for a changed key. Returns the leaf's row, which must be committed in
+    /// the same batch as the key.
     pub(crate) fn replace(
         &mut self,
         hashed_key: &HashedKey,
@@ -444,27 +474,34 @@ impl Partition {
         self.leaf_row(number, self.tree.leaf(number))
     }
 
-    /// The row of a leaf, under the name that the leaf was made with.
+    /// Builds the row that stores a Merkle leaf, keyed by the original partition from before any splits.
     fn leaf_row(&self, number: u32, leaf: Leaf) -> BatchOp {
         let (partition, first) = origin_partition(self.id, self.tree.bits());
         BatchOp::Leaf { partition, number: first + number, leaf }
     }
 
-    /// What must hold whenever a batch of this partition is made.
+    /// Asserts the invariants that must hold whenever a batch is built for this partition.
     fn check_invariants(&self) {
-        debug_assert_eq!(self.total, self.tree.total(0, 0), "the total is the sum of the leaves");
-        debug_assert!(self.total.count > 0 || self.total.sum == 0, "no keys have no digests");
-        debug_assert!(!self.retiring.iter().any(|actor| self.seen.is_retired(*actor)), "closed, and closing");
-        debug_assert!(!self.retiring.contains(&self.actor), "this tenure is closing, and writes");
+        debug_assert_eq!(self.total, self.tree.total(0, 0), "the total must equal the sum of the leaves");
+        debug_assert!(
+            self.total.count > 0 || self.total.sum == 0,
+            "an empty partition must have a zero digest sum"
+        );
+        debug_assert!(
+            !self.retiring.iter().any(|actor| self.seen.is_retired(*actor)),
+            "an actor is both retired and retiring"
+        );
+        debug_assert!(!self.retiring.contains(&self.actor), "the current actor is being retired");
         debug_assert!(
             self.role != Role::Dropping
                 || self.retiring.is_empty() && self.seen.is_empty()
                 || planted!(ServeWhileDropping),
-            "a partition that is dropped has seen nothing"
+            "a partition that is being dropped must have an empty seen-set"
         );
     }
 
-    /// The next batch's row for this partition: a note, or now and then the whole record.
+    /// Returns the partition's metadata row for the next batch: usually a delta, and periodically the full
+    /// record.
     pub(crate) fn next_row(&mut self, dots: NewDots) -> BatchOp {
         self.check_invariants();
         self.change_count += 1;
@@ -478,7 +515,7 @@ impl Partition {
         BatchOp::Delta { partition: self.id, total: self.total, delta: delta.encode() }
     }
 
-    /// The whole record. Resets the count of notes.
+    /// Returns the row that stores the partition's full record, and resets the delta count.
     pub(crate) fn record(&mut self) -> BatchOp {
         self.delta_count = 0;
         let record = PartitionRecord {
@@ -498,12 +535,12 @@ impl Partition {
     }
 }
 
-/// A leaf as it is sent.
+/// Converts a Merkle leaf to its wire format.
 pub(crate) const fn to_range_digest(leaf: Leaf) -> RangeDigest {
     RangeDigest { count: leaf.count, sum: leaf.sum }
 }
 
-/// The record of an empty partition.
+/// Returns the record of a new, empty partition.
 fn initial_record(new_epoch: NewEpoch) -> PartitionRecord {
     PartitionRecord {
         role: Role::Owner,
@@ -555,7 +592,7 @@ mod tests {
     }
 
     fn delta(partition: &mut Partition, dots: NewDots) -> Bytes {
-        let BatchOp::Delta { delta, .. } = partition.next_row(dots) else { panic!("a note") };
+        let BatchOp::Delta { delta, .. } = partition.next_row(dots) else { panic!("a delta") };
         delta
     }
 
@@ -563,7 +600,7 @@ mod tests {
         StoredPartition { total: source.total, record, deltas, ..StoredPartition::default() }
     }
 
-    /// The bytes on every disk.
+    /// Pins the on-disk encoding of partition records and deltas.
     #[test]
     fn record_and_delta_match_golden() {
         let mut partition = partition();
@@ -583,12 +620,12 @@ mod tests {
         old.seen.insert(dot);
         old.bytes = 77;
         let delta = delta(&mut old, [dot].into());
-        let mut new =
-            open_partition(&stored(&old, record, vec![delta.clone(), delta]), 8, 5).expect("its own record");
+        let mut new = open_partition(&stored(&old, record, vec![delta.clone(), delta]), 8, 5)
+            .expect("stored record decodes");
         assert_eq!((new.seen.clone(), new.disk_id, new.bytes), (old.seen.clone(), 8, 77));
         assert!(
             new.actor_epoch().started_at_us > old.actor_epoch().started_at_us,
-            "the clock went back, births do not"
+            "actor epochs must advance even if the clock goes backward"
         );
         assert_eq!(new.next_dot(), Dot::new(Actor(8), 1));
         assert_eq!(new.known_epochs(), old.known_epochs());
@@ -608,7 +645,7 @@ mod tests {
         assert!(new.has_seen(Dot::new(Actor(7), 1)));
     }
 
-    /// The sizes of the halves are guesses, but their sum is exact.
+    /// After a split, the sizes of the halves are estimates, but their sum is exact.
     #[test]
     fn estimated_sizes_of_halves_add_up() {
         let mut parent = partition();
@@ -616,7 +653,7 @@ mod tests {
         let new_epoch = NewEpoch { actor: Actor(8), disk_id: 1, started_at_us: 1 };
         let [mut lower, mut upper] = parent.split([new_epoch, new_epoch]);
         assert!(lower.bytes > 0 && upper.bytes > 0 && lower.bytes + upper.bytes == 1_000);
-        // Nearly all was in one.
+        // Nearly all of the bytes were in one half.
         let key = gramme_object::Key::new("default", "b", "k").expect("valid parts");
         let hashed_key = HashedKey {
             namespace: Default::default(),
@@ -644,7 +681,7 @@ mod tests {
         for end in 1..record.len() {
             assert!(
                 open_partition(&stored(&partition(), record.slice(..end), vec![]), 1, 0).is_err(),
-                "cut at {end}"
+                "truncated at {end}"
             );
         }
     }
@@ -655,7 +692,8 @@ mod tests {
         let disk_id = partition.disk_id();
         let row = partition.start_dropping(disk_id + 1);
         let BatchOp::Partition { record, .. } = row else { panic!("a record") };
-        let reopened = open_partition(&stored(&partition, record, vec![]), 1, 0).expect("its own record");
+        let reopened =
+            open_partition(&stored(&partition, record, vec![]), 1, 0).expect("stored record decodes");
         assert_eq!(
             (reopened.role(), reopened.disk_id(), reopened.seen.is_empty()),
             (Role::Dropping, disk_id + 1, true)

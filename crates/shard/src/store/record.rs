@@ -1,13 +1,15 @@
-//! How a partition is stored: a record that is rewritten now and then, and small notes in between, one in each batch. Notes
-//! only ever add, so reading one twice, or one that is older than the record, does no harm.
+//! The on-disk format of partition metadata: a full record that is rewritten periodically, and a small delta
+//! in each batch in between.
+//!
+//! Deltas are additive, so it is harmless to read one twice or to read one that is older than the record.
 //!
 //! ```text
-//! record  u8 format = 2 | role | actor | born | counter | life | changes | bytes | seen-set | amnesia (0 or 1)
-//!         | tenures being closed (actors) | known tenures (id, tenure)
-//! note    u8 format = 2 | actor | counter | changes | bytes | dots
+//! record  u8 format = 2 | role | actor | start time | counter | disk ID | change count | bytes | seen-set
+//!         | recovering (0 or 1) | retiring actors | known actor epochs (node ID, actor epoch)
+//! delta   u8 format = 2 | actor | counter | change count | bytes | dots
 //! ```
 //!
-//! The partition's owners and its epoch are in the layout's own row (`cluster/src/layout_sync.rs`).
+//! The partition's owners and partition epoch are stored in the layout's row (`cluster/src/layout_sync.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,52 +22,56 @@ use gramme_vclock::{Actor, Dot, SeenSet};
 
 const FORMAT: u8 = 2;
 
-/// This node's last start, by its `boot`.
+/// The on-disk record kind for the boot time of this node's latest run.
 pub const BOOT: RecordKind<u64> = RecordKind::new("boot", 0);
-/// The most tenures that one start begins with later layouts, each born one later than the last. Only the birth of the start itself
-/// is remembered, here and at other nodes.
+/// The maximum number of actor epochs that one run starts through layout changes.
+///
+/// Each starts one microsecond after the previous one. Only the run's boot time is recorded, locally and on
+/// other nodes, so the next run must skip this range.
 pub const MAX_EPOCHS_PER_RUN: u64 = 1 << 20;
 
+/// The on-disk record kind for this data directory's [`DataLossState`].
 pub const DATA_LOSS: RecordKind<DataLossState> = RecordKind::new("lost", 1);
-/// Closed tenures of a partition that this node does not own.
+/// The on-disk record kind for the retired actors of a partition that this node does not own.
 pub(crate) const RETIRED_ACTORS: RecordKind<Vec<Actor>> = RecordKind::new("closed/", 1);
 
-/// What this directory has ever lost.
+/// The kind of data loss that a data directory has had, if any.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DataLossState {
     #[default]
     None,
-    /// Data, and perhaps votes on the next layout.
+    /// Data was lost, possibly including Paxos votes on the next layout.
     DataAndVotes,
-    /// Data. If votes were lost with it, those decisions are over.
+    /// Data was lost, but any votes that were lost with it apply only to finished decisions.
     Data,
 }
 
 gramme_base::enums! { DataLossState { None = 0, DataAndVotes = 1, Data = 2 } }
 
-/// Closed tenures of partitions that this node does not own.
+/// The retired actors of the partitions that this node does not own.
 pub(crate) type RetiredActors = BTreeMap<PartitionId, BTreeSet<Actor>>;
 
-/// Restores the stored ones.
+/// Loads the retired actors of non-owned partitions from the stored metadata records.
 pub fn load_retired_actors(meta: &MetaRecords) -> Result<RetiredActors, DecodeError> {
     let all = RETIRED_ACTORS.all(meta)?;
     Ok(all.into_iter().map(|(partition, actors)| (partition, actors.into_iter().collect())).collect())
 }
 
-/// This node's role in a partition.
+/// This node's ownership role for a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// An owner, old or new: it takes writes.
+    /// An old or new owner, which accepts writes.
     Owner,
-    /// A former owner: it keeps its data until the owners have all of it.
+    /// A former owner, which keeps its data until the current owners have all of it.
     Former,
-    /// The owners have all of it: the rows are being deleted, and hidden from other nodes.
+    /// A former owner whose data has been drained. Its rows are being deleted and are hidden from other
+    /// nodes.
     Dropping,
 }
 
 gramme_base::enums! { Role { Owner = 1, Former = 2, Dropping = 3 } }
 
-/// A partition's record.
+/// The full on-disk metadata record of a partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PartitionRecord {
     pub(crate) role: Role,
@@ -97,7 +103,7 @@ gramme_base::structs! {
     }
 }
 
-/// What a batch adds to a partition's record.
+/// The changes that one batch makes to a partition's record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PartitionDelta {
     pub(crate) actor: Actor,
@@ -121,7 +127,8 @@ impl PartitionRecord {
 
 impl PartitionDelta {
     pub(crate) fn encode(&self) -> Bytes {
-        // Each write has one. A vector of the right size becomes `Bytes` without another allocation.
+        // Every write encodes a delta. A vector of the exact size converts to `Bytes` without another
+        // allocation.
         encode(self, 1 + Self::MIN_SIZE + self.dots.len() * Dot::MIN_SIZE)
     }
 

@@ -1,8 +1,8 @@
-//! Dead tenures that are being closed: no node writes under them any more (`docs/causality.md`, Forgetting).
+//! Tracks retired and retiring actors, which no node writes as anymore (`docs/causality.md`).
 //!
-//! An owner lists them in the partition's record until it has seen all of their writes. Other members store them in a record
-//! of their own, so that they refuse a late write that is to become a hint. That record is never deleted, since a message
-//! may be arbitrarily late.
+//! An owner lists such an actor in the partition's record until it has seen all of the actor's writes. Other
+//! members store the actor in a separate record, so that they reject a late write that would become a hint.
+//! That record is never deleted, because a message can be delayed indefinitely.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,18 +15,18 @@ use gramme_wire::peer::Priority;
 use super::ShardStore;
 use super::record::RETIRED_ACTORS;
 
-/// Partitions searched at once for tenures to close.
+/// The number of partitions searched for actors to retire in one call.
 const SEARCH_BATCH_SIZE: usize = 64;
 
 impl ShardStore {
-    /// Those of `actors` under which this node still writes.
+    /// Returns the subset of `actors` that this node still uses for writes to `partition`.
     pub fn active_actors(&self, partition: PartitionId, actors: &[Actor]) -> Vec<Actor> {
         let entry = self.partitions.get(&partition).and_then(|entry| entry.actor_epoch().actor);
         let ours = [entry, self.hints.actor(partition)];
         actors.iter().copied().filter(|actor| ours.contains(&Some(*actor))).collect()
     }
 
-    /// Records that these tenures are closed, and tells the writer.
+    /// Durably records that new writes from `actors` must be rejected, and then notifies `writer`.
     pub fn retire_actors(
         &mut self,
         cx: &mut StepContext,
@@ -47,11 +47,11 @@ impl ShardStore {
         cx.commit_and_notify(row.into_iter().collect(), DurabilityLevel::Synced, writer);
     }
 
-    /// Whether a write must be refused because its tenure is closed.
+    /// Returns `true` if a write with `dot` must be rejected because its actor is retired.
     pub(super) fn is_retired(&self, partition: PartitionId, dot: Dot) -> bool {
         match self.owned(partition) {
             Some(owned) => owned.is_retired(dot),
-            // The partition may have been split since.
+            // The partition may have been split since the actor was retired.
             None => (0..=LEAF_BITS - self.leaf_bits).any(|splits| {
                 let retired = self.retired_actors.get(&partition.ancestor(splits));
                 retired.is_some_and(|retired| retired.contains(&dot.actor))
@@ -59,7 +59,7 @@ impl ShardStore {
         }
     }
 
-    /// All writes of these tenures are here.
+    /// Finishes retiring `actors`, once all of their writes are stored locally.
     pub fn finish_retirement(&mut self, cx: &mut StepContext, partition: PartitionId, actors: &[Actor]) {
         if let Some(owned) = self.owned_mut(partition) {
             owned.finish_retirement(actors);
@@ -69,8 +69,10 @@ impl ShardStore {
         }
     }
 
-    /// The tenures that block reclaiming or are being closed, by partition. Searches `SEARCH_BATCH_SIZE` partitions from `from` on, and
-    /// returns where to continue.
+    /// Returns the inactive actors that block tombstone GC or are being retired, by partition.
+    ///
+    /// Searches `SEARCH_BATCH_SIZE` partitions starting at `from`, and also returns the partition at which to
+    /// continue.
     pub fn gc_blocking_actors(
         &self,
         now: Instant,
@@ -91,7 +93,7 @@ impl ShardStore {
         (all, self.partitions.iter_from(from).nth(SEARCH_BATCH_SIZE).map(|(id, _)| *id))
     }
 
-    /// The partitions that have tenures to close.
+    /// Returns the owned partitions that have actors being retired.
     pub fn retiring_partitions(&self) -> impl Iterator<Item = PartitionId> {
         let retiring =
             self.partitions.iter().filter(|(_, entry)| entry.is_owned() && entry.retiring().next().is_some());

@@ -34,7 +34,7 @@ const CONTENT_TYPE: &str = "content-type";
 const BINARY: &str = "application/octet-stream";
 const JSON: &str = "application/json";
 
-/// One value with its metadata.
+/// One line of an export: a value with its key and metadata.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 struct Line {
@@ -52,7 +52,7 @@ struct Line {
     value: Option<Value>,
     #[serde(skip_serializing_if = "Option::is_none")]
     value_base64: Option<String>,
-    /// A hash or a set, in place of a value.
+    /// A CRDT hash or set. Mutually exclusive with `value`.
     #[serde(skip_serializing_if = "Option::is_none")]
     collection: Option<Collection>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -66,7 +66,7 @@ struct Line {
     modified: Option<String>,
 }
 
-/// The bytes as text if they are UTF-8, otherwise in base64.
+/// Returns the bytes as text in the first element if they are UTF-8, or else as base64 in the second.
 fn text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
     match std::str::from_utf8(bytes) {
         Ok(text) => (Some(text.to_owned()), None),
@@ -190,7 +190,8 @@ pub(crate) fn export(args: &ExportArgs) -> anyhow::Result<()> {
                 }
             };
             let object = Object::decode(&row.object)?;
-            // Where siblings are not kept, clients see only the last write. If that is a delete, there is nothing to export.
+            // Without siblings, only the last write is visible. If that write is a delete, nothing is
+            // exported.
             let object = object
                 .visible(ConflictResolution::for_key(&row.key, keeps_siblings), TimeBounds::exact(now))
                 .unwrap_or_default();
@@ -205,7 +206,7 @@ pub(crate) fn export(args: &ExportArgs) -> anyhow::Result<()> {
         })?;
     }
     if count == 0 {
-        eprintln!("gramme: there was nothing to export");
+        eprintln!("gramme: nothing to export");
     }
     source.check_all_responded()
 }
@@ -252,7 +253,7 @@ pub(crate) fn import(args: &ImportArgs) -> anyhow::Result<()> {
     target.send(&mut batch)?;
     let Batch { written, skipped, rejected, .. } = batch;
     crate::commands::get::write_stdout(
-        format!("{written} values written, {skipped} skipped as present or replaced\n").as_bytes(),
+        format!("{written} values written, {skipped} skipped as already present or superseded\n").as_bytes(),
     )?;
     check_rejected(rejected)
 }
@@ -282,7 +283,7 @@ mod tests {
             let line = Line::from_sibling(&key, &sibling).expect("a value");
             let text = serde_json::to_string(&line).expect("JSON");
             let (parsed_key, other) =
-                serde_json::from_str::<Line>(&text).expect("its own").parse(0).expect("valid");
+                serde_json::from_str::<Line>(&text).expect("valid JSON").parse(0).expect("valid");
             assert_eq!(
                 (parsed_key, &other.content, other.expires_at_ms),
                 (key.clone(), &sibling.content, sibling.expires_at_ms),

@@ -1,4 +1,4 @@
-//! `manifest.json` lists the files of a backup. Files that it does not list are left-overs.
+//! The backup manifest, `manifest.json`, which lists the files of a backup. Unlisted files are obsolete.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -16,36 +16,33 @@ use super::source::Source;
 
 const VERSION: u32 = 1;
 const FILE_NAME: &str = "manifest.json";
-/// The directory of the partitions' files.
+/// The subdirectory of a backup that holds the segment files.
 pub(super) const ROWS_DIR: &str = "rows";
 
-/// The content of `manifest.json`.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Manifest {
     version: u32,
     pub(super) cluster: String,
-    /// Tells clusters with the same name apart.
+    /// The ID that distinguishes clusters with the same name.
     pub(super) cluster_id: String,
-    /// How many backups were made into this directory.
+    /// The number of backups that have been written to this directory.
     pub(super) run: u64,
-    /// When this backup began. It contains every write that was acknowledged before.
+    /// The start time of the backup, which contains every write acknowledged before this time.
     #[serde(rename = "began")]
     pub(super) started_at: String,
     pub(super) partitions: u32,
-    /// The properties that were set for buckets and types.
     pub(super) properties: Vec<SavedProperties>,
-    /// Partitions that have keys, in order.
+    /// The segment files of all non-empty partitions, in partition order.
     pub(super) segments: Vec<Segment>,
 }
 
-/// The file of one partition.
+/// The manifest entry for the backup file of one partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Segment {
     pub(super) partition: u32,
     pub(super) file: String,
     pub(super) keys: u64,
     pub(super) bytes: u64,
-    /// The checksum of the whole file.
     pub(super) blake3: String,
 }
 
@@ -63,7 +60,7 @@ impl Manifest {
         })
     }
 
-    /// The backup in a directory, if there is one.
+    /// Reads the manifest in `directory`. Returns `None` if the directory contains no backup.
     pub(super) fn read(directory: &Path) -> anyhow::Result<Option<Self>> {
         let path = directory.join(FILE_NAME);
         let text = match fs::read(&path) {
@@ -86,12 +83,12 @@ impl Manifest {
         self.segments.iter().find(|segment| segment.partition == partition)
     }
 
-    /// Makes this the directory's current backup.
+    /// Writes the manifest, which makes this backup the current one in `directory`.
     pub(super) fn write(&self, directory: &Path) -> anyhow::Result<()> {
         write_private(&directory.join(FILE_NAME), &serde_json::to_vec_pretty(self)?)
     }
 
-    /// Deletes files of earlier backups that this one does not use.
+    /// Deletes the segment files that this manifest does not list.
     pub(super) fn remove_unreferenced_files(&self, directory: &Path) -> anyhow::Result<()> {
         let referenced: BTreeSet<&str> = self.segments.iter().map(|segment| segment.file.as_str()).collect();
         let files = match fs::read_dir(directory.join(ROWS_DIR)) {

@@ -1,23 +1,11 @@
-//! `gramme backup`, `restore`, `export` and `import`: copy data out of a running cluster, and into another.
+//! `gramme backup`, `restore`, `export` and `import`: copy data out of and into a running cluster.
 //!
-//! # The problem
+//! Copying the nodes' data directories would copy every key N times, each at a different moment, and the
+//! result could only be restored to a cluster with the same layout.
 //!
-//! Copying the nodes' data directories would copy every key N times, each at a different moment, and would only fit a
-//! cluster of the same shape.
-//!
-//! # The idea
-//!
-//! A backup contains keys with their versions, partition by partition, merged from all owners. The directory always holds
-//! one complete backup. A later run compares the digests of each partition's leaves first, and reads only the leaves that
-//! have changed. It writes new files next to the old ones, and then replaces the manifest, which lists the valid files.
-//!
-//! | part | what it does |
-//! |---|---|
-//! | `source` | reads rows from a cluster |
-//! | `manifest` | lists the files of a backup |
-//! | `segment` | the file of one partition |
-//! | `restore` | writes rows to a cluster |
-//! | `lines` | export and import as text, for other systems |
+//! Instead, a backup contains each key once, with the versions merged from all owners, in one file per
+//! partition. A later run compares Merkle leaf digests and reads only the changed leaves. It writes new files
+//! next to the old ones and then replaces the manifest, so the directory always holds one complete backup.
 
 pub(crate) mod lines;
 mod manifest;
@@ -43,7 +31,6 @@ use manifest::Manifest;
 use segment::PartitionBackupResult;
 use source::Source;
 
-/// How many partitions are copied or restored at the same time.
 const MAX_CONCURRENT_PARTITIONS: usize = 4;
 
 pub(crate) fn run(args: &BackupArgs) -> anyhow::Result<()> {
@@ -61,35 +48,34 @@ pub(crate) fn run(args: &BackupArgs) -> anyhow::Result<()> {
     if args.partial && previous.is_some() {
         let directory = args.dir.display();
         bail!(
-            "{directory} contains a backup, which may have more; choose another directory for a partial one"
+            "{directory} contains a backup that may be more complete; choose another directory for a \
+             partial backup"
         );
     }
     let mut copied = copy_all(&source, &args.dir, previous.as_ref());
     if copied.is_err() && source.is_split() {
-        eprintln!("gramme: partitions were split during the backup; starting again");
+        eprintln!("gramme: partitions were split during the backup; restarting");
         source = Source::new(&args.endpoint, args.partial)?;
         copied = copy_all(&source, &args.dir, previous.as_ref());
     }
     let (manifest, changed, bytes) = copied.context(
-        "the last backup in this directory, if any, stays as it is; `--partial` into another one copies what can be read",
+        "backup failed; any previous backup in this directory is unchanged (to copy all readable data, \
+         use `--partial` with another directory)",
     )?;
-    // One call instead of an fsync for each of a thousand files.
+    // One `syncfs` call replaces an fsync for each of about a thousand files.
     rustix::fs::syncfs(File::open(&args.dir)?).context("cannot sync the backup to disk")?;
     manifest.write(&args.dir)?;
     manifest.remove_unreferenced_files(&args.dir)?;
     let keys: u64 = manifest.segments.iter().map(|segment| segment.keys).sum();
     let seconds = started_at.elapsed().as_secs_f64();
     write_stdout(
-        format!(
-            "{keys} keys; {changed} partitions had changed, {bytes} bytes were copied in {seconds:.1} s\n"
-        )
-        .as_bytes(),
+        format!("{keys} keys; {changed} partitions changed, {bytes} bytes copied in {seconds:.1} s\n")
+            .as_bytes(),
     )?;
     source.check_all_responded()
 }
 
-/// Copies what has changed since the previous backup. Returns the manifest, the number of changed partitions, and the bytes
-/// read.
+/// Copies all changes. Returns the manifest, the number of changed partitions and the bytes read.
 fn copy_all(
     source: &Source,
     directory: &Path,
@@ -97,7 +83,7 @@ fn copy_all(
 ) -> anyhow::Result<(Manifest, usize, u64)> {
     let mut manifest = Manifest::new(source, previous)?;
     let number = manifest.run;
-    // After a split, the files of the previous backup do not match the partitions any more.
+    // After a split, the files of the previous backup no longer match the partitions.
     let previous = previous.filter(|previous| previous.partitions == source.partitions);
     let copied = in_parallel(source.partitions, |partition| {
         let previous = previous.and_then(|previous| previous.segment(partition));

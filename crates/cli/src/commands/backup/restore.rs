@@ -1,4 +1,4 @@
-//! `gramme restore`: writes the values of a backup into a cluster, whose shape may differ.
+//! `gramme restore`: writes the values of a backup to a cluster, which can have a different layout.
 
 use std::time::Duration;
 
@@ -14,31 +14,32 @@ use crate::commands::get::write_stdout;
 use crate::commands::http_client::{HttpClient, HttpRequest, parse_json};
 use crate::logging;
 
-/// Timeout for a batch.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(60);
-/// Limits of a batch.
 const MAX_BATCH_ROWS: usize = 500;
 const MAX_BATCH_BYTES: usize = 1 << 20;
 
-/// Writes rows to a cluster, in batches.
+/// The destination cluster of a restore or import, which receives rows in batches.
 pub(super) struct Target {
     client: HttpClient,
 }
 
-/// Rows to send together, and the results of the batches sent so far.
+/// The rows buffered for the next request, and the totals of the requests sent so far.
 #[derive(Default)]
 pub(super) struct Batch {
     rows: usize,
     body: Vec<u8>,
     pub(super) written: u64,
     pub(super) skipped: u64,
-    /// Keys that the cluster refused.
+    /// The number of keys or input lines that were rejected.
     pub(super) rejected: u64,
 }
 
-/// Says how much was refused, once all else is done.
+/// Fails if any keys were rejected. Called after all other keys have been written.
 pub(super) fn check_rejected(rejected: u64) -> anyhow::Result<()> {
-    ensure!(rejected == 0, "{rejected} keys were refused, for the reasons above; all others are written");
+    ensure!(
+        rejected == 0,
+        "{rejected} keys were rejected for the reasons above; all other keys were written"
+    );
     Ok(())
 }
 
@@ -63,7 +64,7 @@ impl Target {
         }
         let path = format!("/admin/backup/objects?timeout={}", BATCH_TIMEOUT.as_millis() / 2);
         let body = std::mem::take(&mut batch.body);
-        // The node skips values that it already has.
+        // Retrying is safe because the node skips values that it already has.
         let headers = vec![("content-type", "application/octet-stream".to_owned())];
         let response =
             with_retries(&self.client, MAX_ATTEMPTS, &HttpRequest { method: "POST", path, headers, body })?;
@@ -82,7 +83,7 @@ impl Target {
 pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
     let manifest =
         Manifest::read(&args.dir)?.with_context(|| format!("{} contains no backup", args.dir.display()))?;
-    let description = format!("of the cluster '{}', begun {}", manifest.cluster, manifest.started_at);
+    let description = format!("of cluster '{}', started {}", manifest.cluster, manifest.started_at);
     let segment_at = |at: u32| &manifest.segments[at as usize];
     let count = manifest.segments.len() as u32;
     if args.dry_run {
@@ -94,7 +95,8 @@ pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
         let (path, body) = (properties.path.clone(), serde_json::to_vec(&properties.body)?);
         let set = target.client.send(&HttpRequest { method: "PUT", path, body, ..HttpRequest::default() })?;
         if set.status >= 300 {
-            // A smaller cluster cannot satisfy all properties, and all nodes must answer. Restore the data anyway.
+            // This fails if the cluster is too small for the properties or a node is down. Restore the data
+            // anyway.
             logging::print_stderr(&format!(
                 "gramme: cannot set these properties: {}: {}",
                 serde_json::to_string(properties)?,
@@ -102,7 +104,7 @@ pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
             ));
             has_failed = true;
             if set.status == 503 {
-                // Nor will the others be set.
+                // The remaining properties would fail for the same reason.
                 break;
             }
         }
@@ -112,16 +114,20 @@ pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
     let skipped: u64 = batches.iter().map(|batch| batch.skipped).sum();
     write_stdout(
         format!(
-            "{written} values written, {skipped} skipped as present or replaced: a backup {description}\n"
+            "{written} values written, {skipped} skipped as already present or superseded, from a \
+             backup {description}\n"
         )
         .as_bytes(),
     )?;
     check_rejected(batches.iter().map(|batch| batch.rejected).sum())?;
-    ensure!(!has_failed, "not all buckets have got their properties: run this again when all nodes answer");
+    ensure!(
+        !has_failed,
+        "some bucket properties were not restored; run this command again when all nodes are reachable"
+    );
     Ok(())
 }
 
-/// Checks that every row of a file can be read, and counts the keys.
+/// Checks that every row of a segment file is readable, and returns the number of keys.
 fn check(args: &RestoreArgs, segment: &Segment) -> anyhow::Result<u64> {
     let mut rows = segment::open(&args.dir, segment)?.rows;
     Ok(rows.try_fold(0, |count, row| row.map(|_| count + 1))?)

@@ -1,12 +1,12 @@
-//! The backup file of one partition.
+//! Segment files, each of which holds the backup of one partition.
 //!
 //! ```text
-//! "GRMROWS1" | rows, in the order of their places | leaves: (u32 number, text or nothing)* | u32 length of the leaves
+//! "GRMROWS1" | rows, ordered by key hash | leaves: (u32 index, optional digest)* | u32 length of the leaves
 //! ```
 //!
-//! A leaf's digest is stored only if it matches the rows that were read. Suppose that a key is written between the request
-//! for the digests and the one for the rows. If it is later deleted, the leaf has its old digest again, so the next backup
-//! would reuse these rows and keep the deleted key.
+//! A Merkle leaf's digest is stored only if it matches the rows that were read. Otherwise, a key written
+//! between the digest request and the row request could stay in the backup: deleting the key restores the old
+//! digest, so the next backup would reuse the rows that contain it.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -27,27 +27,22 @@ use super::manifest::{ROWS_DIR, Segment};
 use super::source::{Leaves, Source};
 
 const MAGIC: &[u8; 8] = b"GRMROWS1";
-/// Bytes per write to the file.
 const WRITE_BUFFER_BYTES: usize = 1 << 20;
 
-/// The result of copying a partition.
 pub(super) struct PartitionBackupResult {
-    /// `None` if the partition is empty.
+    /// The manifest entry, or `None` if the partition is empty.
     pub(super) segment: Option<Segment>,
-    /// Bytes that were read from the cluster.
     pub(super) bytes_read: u64,
 }
 
-/// Rows of a file, in order.
 type Rows = Box<dyn Iterator<Item = std::io::Result<Row>>>;
 
-/// An open backup file.
 pub(super) struct SegmentReader {
     leaves: Leaves,
     pub(super) rows: Rows,
 }
 
-/// Opens the file of a partition after checking its checksum.
+/// Verifies the checksum of a segment file and opens it.
 pub(super) fn open(directory: &Path, segment: &Segment) -> anyhow::Result<SegmentReader> {
     let path = directory.join(ROWS_DIR).join(&segment.file);
     let open = || -> anyhow::Result<SegmentReader> {
@@ -56,16 +51,16 @@ pub(super) fn open(directory: &Path, segment: &Segment) -> anyhow::Result<Segmen
         let size = std::io::copy(&mut file, &mut hasher)?;
         ensure!(
             hasher.finalize().to_hex().as_str() == segment.blake3,
-            "the file is damaged: its checksum does not match"
+            "the file is corrupt: checksum mismatch"
         );
         read(file, size)
     };
     open().with_context(|| format!("{}", path.display()))
 }
 
-/// Parses a file of `size` bytes. The rows are read lazily.
+/// Parses a segment file of `size` bytes. The rows are read lazily.
 fn read(mut file: impl Read + Seek + 'static, size: u64) -> anyhow::Result<SegmentReader> {
-    let unsupported = "this is not a backup file that this version can read";
+    let unsupported = "unsupported backup file format";
     let (mut magic, mut length) = ([0; MAGIC.len()], [0; 4]);
     let end = size.checked_sub(length.len() as u64).context(unsupported)?;
     file.seek(SeekFrom::Start(end))?;
@@ -86,7 +81,6 @@ fn read(mut file: impl Read + Seek + 'static, size: u64) -> anyhow::Result<Segme
     })
 }
 
-/// A file that is being written.
 struct SegmentWriter<W> {
     out: W,
     hasher: blake3::Hasher,
@@ -122,7 +116,7 @@ impl<W: Write> SegmentWriter<W> {
     fn finish(mut self, leaves: Leaves, partition: u32, file: String) -> anyhow::Result<Segment> {
         let leaves = leaves.into_iter().collect::<Vec<_>>().to_bytes();
         self.buffer.extend_from_slice(&leaves);
-        // There are 64 leaves at most.
+        // There are at most 64 leaves, so the length fits.
         self.buffer.extend_from_slice(&(leaves.len() as u32).to_le_bytes());
         self.flush()?;
         let blake3 = self.hasher.finalize().to_hex().to_string();
@@ -130,7 +124,7 @@ impl<W: Write> SegmentWriter<W> {
     }
 }
 
-/// Copies a partition: changed leaves from the cluster, the others from the previous backup.
+/// Backs up a partition: changed Merkle leaves from the cluster, the rest from the previous backup.
 pub(super) fn copy(
     source: &Source,
     directory: &Path,
@@ -161,7 +155,7 @@ pub(super) fn copy(
     create_private_dir(&directory.join(ROWS_DIR))?;
     let file = format!("{partition:05}-{run}.rows");
     let path = directory.join(ROWS_DIR).join(&file);
-    let out = File::create(&path).with_context(|| format!("cannot make {}", path.display()))?;
+    let out = File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
     let mut backup = PartitionBackup {
         source,
         partition,
@@ -175,14 +169,11 @@ pub(super) fn copy(
     Ok(PartitionBackupResult { segment: Some(writer.finish(leaves, partition, file)?), bytes_read })
 }
 
-/// A partition that is being copied.
 struct PartitionBackup<'a, W> {
     source: &'a Source,
     partition: u32,
-    /// The leaves in the previous backup, and as the owners have them now.
     previous_leaves: Leaves,
     leaves: Leaves,
-    /// Bytes that were read from the cluster.
     bytes_read: u64,
     writer: SegmentWriter<W>,
 }
@@ -193,8 +184,7 @@ impl<W: Write> PartitionBackup<'_, W> {
         now == self.previous_leaves.get(&leaf) && now != Some(&None)
     }
 
-    /// Goes through the leaves in order. Runs of changed leaves are read from the cluster, the others from the previous
-    /// file.
+    /// Writes all Merkle leaves in order, reading changed ones from the cluster and the rest from `rows`.
     fn copy_leaves(&mut self, mut rows: Peekable<Rows>) -> anyhow::Result<()> {
         let mut remaining = self.source.all_leaves().peekable();
         while let Some(leaf) = remaining.next() {
@@ -234,7 +224,7 @@ impl<W: Write> PartitionBackup<'_, W> {
     }
 }
 
-/// Digests of the rows that were read, summed per leaf as the owners do.
+/// The key count and digest sum of each Merkle leaf, computed from rows as the owners do.
 #[derive(Default)]
 struct LeafDigests(BTreeMap<u32, (u64, u128)>);
 
@@ -279,7 +269,9 @@ mod tests {
         (Row { hash: 7, key, object: object.encode().into() }, object)
     }
 
-    /// If a key arrives after the digests were requested, storing them would keep that key for ever once it is deleted.
+    /// Checks that a leaf digest is dropped if a key was written after the digests were requested.
+    ///
+    /// Storing the digest would keep that key in all later backups after it is deleted.
     #[test]
     fn digest_is_dropped_if_rows_do_not_match() {
         let ((row, object), (late, late_object)) = (self::row("k"), self::row("late"));
@@ -294,21 +286,21 @@ mod tests {
         assert_eq!(leaves, Leaves::from([(0, None), (1, None)]));
     }
 
-    /// The format of backup files.
+    /// Checks that the segment file format has not changed.
     #[test]
     fn format_matches_golden_file() {
         let (row, object) = row("k");
         let mut bytes = Vec::new();
         let mut writer = SegmentWriter::new(&mut bytes);
         writer.add(&row, object.clone()).expect("a row");
-        writer.add(&row, Object::new()).expect("a key without a value is left out");
+        writer.add(&row, Object::new()).expect("a key without a value is skipped");
         let leaves = Leaves::from([(5, Some("1-2".to_owned())), (6, None)]);
         let segment = writer.finish(leaves.clone(), 0, "f".to_owned()).expect("a file");
         assert_eq!((segment.keys, segment.bytes), (1, bytes.len() as u64));
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         let format_matches_golden_file = include_str!("../../../tests/golden/rows-1.hex").trim();
         assert!(hex == format_matches_golden_file, "the format has changed; it is now\n{hex}");
-        let reader = read(Cursor::new(bytes.clone()), bytes.len() as u64).expect("its own bytes");
+        let reader = read(Cursor::new(bytes.clone()), bytes.len() as u64).expect("a valid segment");
         assert_eq!(reader.leaves, leaves);
         assert_eq!(reader.rows.map(|row| row.expect("a row")).collect::<Vec<_>>(), [row]);
         for end in 0..bytes.len() {

@@ -19,31 +19,29 @@ use crate::cli::Endpoint;
 use crate::commands::http_client::{HttpClient, HttpRequest, HttpResponse, parse_json};
 use crate::commands::names;
 
-/// Timeout for one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often a request is retried while a node is busy, and the pause between attempts.
+/// The maximum number of attempts for a request while a node is busy or unavailable.
 pub(super) const MAX_ATTEMPTS: u32 = 20;
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// How often all owners are asked before a silent one is reported as missing.
+/// The number of attempts before an unresponsive owner is reported as missing.
 const MAX_ATTEMPTS_FOR_ALL_OWNERS: u32 = 10;
 
-/// The cluster that is backed up.
 pub(super) struct Source {
     client: HttpClient,
     pub(super) cluster: String,
     pub(super) cluster_id: String,
     pub(super) partitions: u32,
-    /// How many bits of a key's hash select its leaf within the partition.
+    /// The number of key hash bits that select a Merkle leaf within a partition.
     leaf_bits: u8,
     /// Whether one owner of each key is enough, instead of a quorum.
     is_partial: bool,
-    /// Owners that did not answer some request.
+    /// The owners that failed to respond to at least one request.
     missing: Mutex<BTreeSet<String>>,
-    /// How many partitions were left out, as none of their owners answers.
+    /// The number of partitions that were skipped because none of their owners responded.
     skipped_partitions: AtomicU32,
 }
 
-/// The digest of each leaf of a partition, or `None` where its owners disagree.
+/// The digest of each Merkle leaf of a partition, or `None` for a leaf on which the owners disagree.
 pub(super) type Leaves = BTreeMap<u32, Option<String>>;
 
 /// The bucket property that determines whether concurrent writes are kept as siblings.
@@ -68,14 +66,14 @@ impl Source {
         })
     }
 
-    /// Whether a bucket keeps siblings, or only the last write.
+    /// Returns `true` if the bucket keeps siblings, and `false` if the last write wins.
     pub(super) fn keeps_siblings(&self, bucket_type: &str, bucket: &[u8]) -> anyhow::Result<bool> {
         let (bucket_type, bucket) = (encode_segment(bucket_type.as_bytes()), encode_segment(bucket));
         let response = self.get(format!("/types/{bucket_type}/buckets/{bucket}/props"))?;
         Ok(parse_json::<PropertiesBody<SiblingPolicy>>(&response.body)?.props.allow_mult)
     }
 
-    /// The properties that were set for buckets and types, each with the path to set it again.
+    /// Fetches the properties set on buckets and bucket types, as requests that restore them.
     pub(super) fn properties(&self) -> anyhow::Result<Vec<SavedProperties>> {
         self.client.get_json("/admin/backup/properties")
     }
@@ -89,8 +87,7 @@ impl Source {
         Ok(leaves.into_iter().collect())
     }
 
-    /// Passes the rows of a partition to `take` in order, optionally only those in a range of places. Returns the bytes
-    /// read.
+    /// Calls `on_row` for each row in a partition or key hash `range`, in order. Returns the bytes read.
     pub(super) fn rows(
         &self,
         partition: u32,
@@ -112,7 +109,7 @@ impl Source {
             let last_hash = response
                 .header(LAST_HASH_HEADER)
                 .and_then(|last_hash| u64::from_str_radix(last_hash, 16).ok());
-            let last_hash = last_hash.context("the node does not say how far its answer goes")?;
+            let last_hash = last_hash.context("the response has no valid x-gramme-last-hash header")?;
             bytes += response.body.len() as u64;
             Row::read_all(&response.body)?.into_iter().try_for_each(&mut on_row)?;
             let end = last.unwrap_or_else(|| self.partition_id(partition).range().1);
@@ -128,23 +125,22 @@ impl Source {
         PartitionId { prefix: partition, depth: self.partitions.trailing_zeros() as u8 }
     }
 
-    /// The numbers of a partition's leaves.
     pub(super) const fn all_leaves(&self) -> Range<u32> {
         0..1 << self.leaf_bits
     }
 
-    /// The number of the leaf in which a place lies.
+    /// Returns the index of the Merkle leaf that contains a key hash.
     pub(super) fn leaf_of(&self, hash: u64) -> u32 {
         let depth = self.partitions.trailing_zeros() as u8;
         PartitionId::from_hash(KeyHash(hash), depth + self.leaf_bits).prefix & (self.all_leaves().end - 1)
     }
 
-    /// The first and the last place of a leaf.
+    /// Returns the first and last key hash of a Merkle leaf.
     pub(super) fn leaf_range(&self, partition: u32, leaf: u32) -> (u64, u64) {
         leaf_range(self.partition_id(partition), self.leaf_bits, leaf)
     }
 
-    /// The leaves of a partition, if it has any. If a part is enough, a partition that cannot be read is left out.
+    /// Fetches a partition's leaf digests, or `None` if it is empty or a partial backup skips it.
     pub(super) fn leaves_if_any(&self, partition: u32) -> anyhow::Result<Option<Leaves>> {
         match self.leaves(partition) {
             Ok(leaves) => Ok(Some(leaves).filter(|leaves| !leaves.is_empty())),
@@ -155,27 +151,32 @@ impl Source {
         }
     }
 
-    /// Fails if owners did not answer. What was copied is all the same of use.
+    /// Fails if any owner did not respond. The data that was copied is still usable.
     pub(super) fn check_all_responded(&self) -> anyhow::Result<()> {
         let missing = std::mem::take(&mut *self.missing.lock().unwrap_or_else(PoisonError::into_inner));
         let skipped_partitions = self.skipped_partitions.load(Ordering::Relaxed);
         if missing.is_empty() && skipped_partitions == 0 {
             return Ok(());
         }
-        let mut text = "done, but not all is there".to_owned();
+        let mut text = "finished, but data may be missing".to_owned();
         if !missing.is_empty() {
             let missing: Vec<String> = missing.into_iter().collect();
-            text +=
-                &format!("; {} did not answer: what only these nodes have is missing", missing.join(", "));
+            text += &format!(
+                "; {} did not respond, so writes stored only there were not copied",
+                missing.join(", ")
+            );
         }
         if skipped_partitions > 0 {
-            text += &format!("; no owner of {skipped_partitions} of {} partitions answered", self.partitions);
+            text +=
+                &format!("; no owner responded for {skipped_partitions} of {} partitions", self.partitions);
         }
         Err(exit_error(UNHEALTHY, names::fetch(&self.client)?.replace_ids(&text)))
     }
 
-    /// Sends a request that all owners should answer. If one does not, it is retried for a few seconds, because that owner
-    /// may have just started or be handing the partition over. Each silent owner costs this time once per backup.
+    /// Sends a request that needs all owners, retrying for a few seconds if one does not respond.
+    ///
+    /// The owner may have just started or be transferring the partition. Each owner causes this delay once
+    /// per backup.
     fn get_from_all(&self, path: &str) -> anyhow::Result<HttpResponse> {
         for attempt in 1.. {
             let response = self.get(format!("{path}&partial={}", self.is_partial))?;
@@ -198,7 +199,7 @@ impl Source {
     }
 
     fn get(&self, path: String) -> anyhow::Result<HttpResponse> {
-        // Whoever wants a part knows that nodes are missing.
+        // A partial backup expects nodes to be down, so it does not retry.
         let attempts = if self.is_partial { 1 } else { MAX_ATTEMPTS };
         let response = with_retries(
             &self.client,
@@ -211,13 +212,13 @@ impl Source {
         response
     }
 
-    /// Whether the partitions have been split since the backup began.
+    /// Returns `true` if the partitions have been split since the backup started.
     pub(super) fn is_split(&self) -> bool {
         self.client.status().is_ok_and(|status| status.partitions != self.partitions)
     }
 }
 
-/// Retries while a node is overloaded or too few owners answer. Only for requests that may be executed twice.
+/// Sends an idempotent request, retrying while the node is overloaded or too few owners respond.
 pub(super) fn with_retries(
     client: &HttpClient,
     attempts: u32,

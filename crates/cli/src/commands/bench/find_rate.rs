@@ -1,17 +1,17 @@
-//! `gramme bench --find-rate 'p99.9<20ms'`: the highest rate at which latency stays below a limit.
+//! `gramme bench --find-rate 'p99.9<20ms'`: finds the highest request rate that meets a latency SLO.
 //!
-//! A closed loop shows what a cluster can do at most, when nobody minds waiting. Users come whether the cluster is busy or not,
-//! and mind. So requests are sent at fixed rates, and the highest one is searched that keeps the promise.
+//! A closed loop measures peak throughput but hides queueing, because real users send requests whether or not
+//! the cluster is busy. The search therefore tests fixed rates.
 
 use std::str::FromStr;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 
-/// The search ends when the rate is known to this part of it.
+/// The relative precision at which the rate search stops.
 const PRECISION: f64 = 0.05;
 
-/// A promise on latency.
+/// A latency objective: an upper limit for one quantile.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct LatencySlo {
     text: String,
@@ -50,7 +50,7 @@ fn parse(text: &str) -> Option<LatencySlo> {
     is_valid.then(|| LatencySlo { text: text.to_owned(), quantile: percentile / 100.0, limit })
 }
 
-/// Searches between no load and `most`. `keeps` tries a rate.
+/// Finds the highest rate up to `max_rate` that satisfies `meets_slo`, by binary search.
 pub(super) fn search(
     max_rate: f64,
     mut meets_slo: impl FnMut(u32) -> anyhow::Result<bool>,
@@ -58,10 +58,10 @@ pub(super) fn search(
     let (mut good, mut bad) = (0.0, max_rate);
     while bad - good > PRECISION * bad {
         let middle = f64::midpoint(good, bad);
-        ensure!(middle >= 1.0, "no rate keeps the promise");
+        ensure!(middle >= 1.0, "no rate meets the latency objective");
         if meets_slo(middle as u32)? { good = middle } else { bad = middle }
     }
-    Some(good as u32).filter(|rate| *rate > 0).context("no rate keeps the promise")
+    Some(good as u32).filter(|rate| *rate > 0).context("no rate meets the latency objective")
 }
 
 #[cfg(test)]

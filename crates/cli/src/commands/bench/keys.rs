@@ -1,12 +1,10 @@
-//! Which keys a worker uses, and in what order.
-//!
-//! Each worker has its own keys, so it replaces only values that it wrote itself.
+//! Assigns keys to benchmark workers. Each worker has its own keys, so it overwrites only its own values.
 
 use rand::seq::SliceRandom as _;
 
 use crate::cli::{BenchArgs, Workload};
 
-/// The keys of one worker: every `concurrency`-th one. There are at least as many keys as workers, so each worker has one.
+/// The keys of one worker: every `concurrency`-th key. Each worker has at least one.
 pub(super) struct Keys {
     worker: u64,
     workers: u64,
@@ -18,12 +16,12 @@ impl Keys {
         Self { worker, workers: u64::from(args.concurrency), key_count: args.keys }
     }
 
-    /// Each key once, in order.
+    /// Returns each of the worker's keys once, in order.
     pub(super) fn iter(&self) -> impl Iterator<Item = u64> + use<> {
         (self.worker..self.key_count).step_by(self.workers as usize)
     }
 
-    /// The keys in the order of the workload: each key once with `--once`, otherwise an endless sequence.
+    /// Returns the key sequence for the workload: each key once with `--once`, otherwise endless.
     pub(super) fn order(self, args: &BenchArgs) -> Box<dyn Iterator<Item = u64> + Send> {
         let Self { worker, workers, key_count } = self;
         let own_count = self.iter().count() as u64;

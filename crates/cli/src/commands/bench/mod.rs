@@ -1,8 +1,8 @@
-//! `gramme bench`: sends requests to a running cluster and measures throughput, latency and processor time.
+//! `gramme bench`: sends requests to a running cluster and measures throughput, latency and CPU time.
 //!
-//! By default a closed loop: each worker sends its next request when the previous one is answered, so the cluster is never
-//! overloaded. With `--rate`, requests are due at fixed times, and latency is measured from the time when the request was
-//! due.
+//! The default is a closed loop: each worker waits for a response before its next request, so the cluster is
+//! never overloaded. With `--rate`, requests follow a fixed schedule, and latency is measured from the
+//! scheduled time.
 
 mod find_rate;
 mod keys;
@@ -29,24 +29,26 @@ pub(crate) use self::find_rate::LatencySlo;
 use self::keys::Keys;
 use self::worker::{LoadWorker, SharedConfig};
 
-/// The longest latency that the histogram can record, in microseconds.
 const MAX_LATENCY_US: u64 = 60_000_000;
-/// The first second is not measured, while connections and caches warm up.
+/// The initial period that is not measured, while connections and caches warm up.
 const WARM_UP: Duration = Duration::from_secs(1);
-/// A request that is overdue by this much is skipped.
+/// The maximum delay of a scheduled request before it is skipped.
 const MAX_SEND_DELAY: Duration = Duration::from_secs(1);
 
 fn check_args(args: &BenchArgs) -> anyhow::Result<()> {
     ensure!(
         args.value_size <= limits::DEFAULT_MAX_VALUE_BYTES,
-        "--value-size: at most {} bytes",
+        "--value-size must be at most {} bytes",
         limits::DEFAULT_MAX_VALUE_BYTES
     );
-    ensure!(args.keys >= u64::from(args.concurrency), "--keys: must be at least --concurrency");
+    ensure!(args.keys >= u64::from(args.concurrency), "--keys must be at least --concurrency");
     // A new process does not have the contexts that are needed to replace the values of an earlier run.
-    ensure!(args.workload != Workload::Put || args.prefix.is_none(), "--prefix: only with insert and get");
+    ensure!(
+        args.workload != Workload::Put || args.prefix.is_none(),
+        "--prefix requires --workload insert or get"
+    );
     let is_plain = |prefix: &String| prefix.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-    ensure!(args.prefix.iter().all(is_plain), "--prefix: letters, digits and '-' only");
+    ensure!(args.prefix.iter().all(is_plain), "--prefix can contain only letters, digits and '-'");
     Ok(())
 }
 
@@ -55,7 +57,7 @@ pub(crate) fn run(args: &BenchArgs) -> anyhow::Result<()> {
     let cluster = ClusterFile::read(&path)?;
     check_args(args).map_err(|error| exit_error(USAGE, error.to_string()))?;
     if cfg!(debug_assertions) {
-        eprintln!("warning: this is a debug build, and several times slower than one with `--release`");
+        eprintln!("warning: this is a debug build, which is several times slower than a `--release` build");
     }
     let bucket = format!("bench-{}", args.durability);
     set_durability(&cluster, &bucket, &args.durability)?;
@@ -84,17 +86,17 @@ pub(crate) fn run(args: &BenchArgs) -> anyhow::Result<()> {
 struct Measurement {
     stats: RequestStats,
     seconds: f64,
-    /// Processor time that all nodes used.
+    /// The total CPU time used by all nodes.
     server_cpu: Duration,
 }
 
-/// The results of requests.
+/// The latencies and outcome counts of benchmark requests.
 struct RequestStats {
     latencies: Histogram<u64>,
-    /// Successful requests, by the second in which they were due.
+    /// The number of successful requests, indexed by the second in which they were scheduled.
     by_second: Vec<u64>,
     errors: u64,
-    /// With `--rate`: requests that were skipped because they were overdue.
+    /// The number of requests that were skipped because they were overdue (only with `--rate`).
     unsent: u64,
 }
 
@@ -142,7 +144,7 @@ async fn measure(
         let connected = Client::connect(Config::from_cluster_json(path)?).await;
         clients.push(connected.map_err(|error| exit_error(UNREACHABLE, error.to_string()))?);
     }
-    // A random prefix keeps this run apart from the keys of earlier runs.
+    // A random prefix avoids collisions with the keys of earlier runs.
     let prefix = args.prefix.clone().unwrap_or_else(|| format!("{:016x}", rand::random::<u64>()));
     let prefix = Arc::from(prefix);
     let common = SharedConfig { cluster, clients, bucket, prefix, value_size: args.value_size };
@@ -171,7 +173,7 @@ async fn prepare(args: &BenchArgs, workers: Vec<LoadWorker>) -> anyhow::Result<V
     }
     let mut workers = Vec::new();
     for writer in writers {
-        workers.push(writer.await?.context("preparing the keys")?);
+        workers.push(writer.await?.context("cannot write the initial keys")?);
     }
     Ok(workers)
 }
@@ -206,21 +208,20 @@ async fn run_workers(
     Ok(Measurement { stats: all, seconds: seconds.as_secs_f64(), server_cpu })
 }
 
-/// The schedule of a worker's requests with `--rate`.
 struct Schedule {
     next: Instant,
     period: Duration,
 }
 
 impl Schedule {
-    /// Workers take turns, evenly spaced.
+    /// Creates a worker's schedule, offset so that the requests of all workers are evenly spaced.
     fn for_worker(worker: u64, rate: u32, workers: u16, start: Instant) -> Self {
         let period = Duration::from_secs_f64(f64::from(workers) / f64::from(rate));
         let first = start.checked_sub(WARM_UP).unwrap_or(start);
         Self { next: first + period.mul_f64(worker as f64 / f64::from(workers)), period }
     }
 
-    /// Waits until the next request is due. Returns when it was due, and how many overdue requests were skipped.
+    /// Waits for the next request. Returns its scheduled time and the number of skipped requests.
     async fn wait(&mut self, end: Option<Instant>) -> (Instant, u64) {
         let late = Instant::now().saturating_duration_since(self.next + MAX_SEND_DELAY);
         let skipped = (late.as_secs_f64() / self.period.as_secs_f64()).ceil() as u64;
@@ -269,7 +270,7 @@ async fn drive(
     Ok(all)
 }
 
-/// The processor time that all nodes have used so far.
+/// Returns the total CPU time that all nodes have used so far.
 async fn cluster_cpu_time(cluster: &ClusterFile) -> anyhow::Result<Duration> {
     let addresses: Vec<String> = cluster.nodes.iter().map(|node| node.http.clone()).collect();
     // These are blocking requests, which must not delay the workers.
@@ -278,23 +279,23 @@ async fn cluster_cpu_time(cluster: &ClusterFile) -> anyhow::Result<Duration> {
     Ok(Duration::from_secs_f64(task.await??))
 }
 
-/// The processor time of one node in seconds.
+/// Reads the CPU time of one node, in seconds, from its `/metrics` endpoint.
 fn node_cpu_secs(http: String) -> anyhow::Result<f64> {
     let client = HttpClient::new(&Endpoint::from_address(&http), Duration::from_secs(5))?;
     let request = HttpRequest { method: "GET", path: "/metrics".to_owned(), ..HttpRequest::default() };
     let metrics = String::from_utf8(client.send(&request)?.body)?;
     let line = metrics.lines().find_map(|line| line.strip_prefix("process_cpu_seconds_total "));
-    let seconds = line.with_context(|| format!("{http} does not report its processor time"))?;
+    let seconds = line.with_context(|| format!("{http} does not report its CPU time"))?;
     Ok(seconds.trim().parse()?)
 }
 
-/// What was measured of the requests.
+/// The throughput, latency percentiles in microseconds, and CPU cost of a benchmark run.
 struct BenchSummary {
     per_second: f64,
     p50: u64,
     p99: u64,
     p999: u64,
-    /// Processor time for each operation over all nodes, in microseconds.
+    /// The CPU time per operation, summed over all nodes.
     cpu_us_per_op: f64,
 }
 
@@ -312,8 +313,9 @@ fn format_summary(measurement: &Measurement) -> anyhow::Result<String> {
     let BenchSummary { per_second, p50, p99, p999, cpu_us_per_op } = summarize(measurement)?;
     let RequestStats { latencies, errors, unsent, .. } = &measurement.stats;
     Ok(format!(
-        "{per_second:.0} operations/s; latency p50 {p50} µs, p99 {p99} µs, p99.9 {p999} µs; {cpu_us_per_op:.0} µs of processor time \
-         per operation over all nodes; {} operations, {errors} errors, {unsent} not sent",
+        "{per_second:.0} operations/s; latency p50 {p50} µs, p99 {p99} µs, p99.9 {p999} µs; \
+         {cpu_us_per_op:.0} µs of CPU time per operation over all nodes; {} operations, {errors} \
+         errors, {unsent} not sent",
         latencies.len()
     ))
 }

@@ -1,4 +1,4 @@
-//! A worker sends one request at a time and waits for the answer.
+//! A benchmark worker, which sends one request at a time and waits for the response.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,14 +17,12 @@ use crate::commands::cluster_file::ClusterFile;
 pub(super) struct LoadWorker {
     client: BenchClient,
     bucket: String,
-    /// The prefix of this run's keys.
     prefix: Arc<str>,
     value_size: usize,
     /// The context that the last put of each key returned.
     contexts: BTreeMap<u64, SavedContext>,
 }
 
-/// The protocol to the cluster.
 enum BenchClient {
     Native(Client),
     Http { sender: http1::SendRequest<Full<Bytes>>, host: String },
@@ -35,10 +33,9 @@ enum SavedContext {
     Http(String),
 }
 
-/// What all workers share.
 pub(super) struct SharedConfig<'a> {
     pub(super) cluster: &'a ClusterFile,
-    /// None for HTTP.
+    /// The native clients. Empty if the benchmark uses HTTP.
     pub(super) clients: Vec<Client>,
     pub(super) bucket: String,
     pub(super) prefix: Arc<str>,
@@ -89,7 +86,8 @@ impl LoadWorker {
                 }
                 let response = send(sender, request.body(Full::new(value.into()))?).await?;
                 ensure!(response.status() == 204, "HTTP {}", response.status());
-                let context = response.headers().get("x-gramme-context").context("no context")?;
+                let context =
+                    response.headers().get("x-gramme-context").context("the response has no context")?;
                 Ok(SavedContext::Http(context.to_str()?.to_owned()))
             }
         }

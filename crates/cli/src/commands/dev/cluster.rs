@@ -1,4 +1,4 @@
-//! The cluster of a running `gramme dev`, as the commands that change it see it from another process.
+//! A handle through which `gramme dev` subcommands control a cluster that another process runs.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -22,13 +22,13 @@ use crate::commands::http_client::HttpClient;
 
 /// Timeout for a node to start or exit.
 pub(super) const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long to wait until a start is proven. That takes two seconds if some owners are down.
+/// The timeout for a restarted node's rollback check, which takes two seconds if some owners are down.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Committing a plan may take ten seconds.
+/// The timeout for admin requests. Committing a plan can take ten seconds.
 pub(super) const COMMIT_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// One of the two lists of nodes in the status.
+/// Selects one of the two node lists in the status response.
 #[derive(Clone, Copy)]
 pub(super) enum NodeList {
     Members,
@@ -41,7 +41,6 @@ struct Stats {
     partitions_unverified: u64,
 }
 
-/// A running cluster of `gramme dev`.
 pub(super) struct DevCluster {
     pub(super) path: PathBuf,
     pub(super) directory: PathBuf,
@@ -51,18 +50,22 @@ pub(super) struct DevCluster {
 
 impl DevCluster {
     pub(super) fn open(directory: Option<&Path>) -> anyhow::Result<Self> {
-        let not_found =
-            |_| exit_error(UNREACHABLE, "no `gramme dev` runs: start one, or name its directory with --dir");
+        let not_found = |_| {
+            exit_error(
+                UNREACHABLE,
+                "`gramme dev` is not running; start it, or specify its directory with --dir",
+            )
+        };
         let path = directory.map_or_else(
             || ClusterFile::last_path().map_err(not_found),
             |directory| Ok(directory.join("cluster.json")),
         )?;
-        let directory = path.parent().context("a file lies in a directory")?.to_owned();
-        // The description in a copy of the directory names the processes and files of the original.
+        let directory = path.parent().context("cluster.json has no parent directory")?.to_owned();
+        // In a copy of the directory, `cluster.json` refers to the processes and files of the original.
         let is_locked = |file: File| flock(file, FlockOperation::NonBlockingLockShared).is_err();
         if !File::open(directory.join(LOCK_FILE)).is_ok_and(is_locked) {
             let message = format!(
-                "no `gramme dev` runs in {0}: `gramme dev --dir {0}` starts one",
+                "`gramme dev` is not running in {0}; start it with `gramme dev --dir {0}`",
                 directory.display()
             );
             return Err(exit_error(UNREACHABLE, message));
@@ -72,23 +75,23 @@ impl DevCluster {
         Ok(Self { path, directory, cluster, network_partition })
     }
 
-    /// The same, and nobody else adds a node or changes the cut until the file is dropped.
+    /// Opens the cluster and excludes concurrent `add`, `isolate` and `heal` until the file is dropped.
     pub(super) fn lock(directory: Option<&Path>) -> anyhow::Result<(Self, File)> {
         let directory = Self::open(directory)?.directory;
         let try_lock = || lock(&directory.join("CHANGING"), FlockOperation::NonBlockingLockExclusive).ok();
         let guard =
-            wait_for("another `gramme dev add`, `isolate` or `heal` to end", 4 * START_TIMEOUT, try_lock)?;
+            wait_for("another `gramme dev add`, `isolate` or `heal` to finish", 4 * START_TIMEOUT, try_lock)?;
         Ok((Self::open(Some(&directory))?, guard))
     }
 
     pub(super) fn check_not_partitioned(&self) -> anyhow::Result<()> {
         match self.network_partition.sides.is_empty() {
             true => Ok(()),
-            false => Err(exit_error(REJECTED, "the network is cut: `gramme dev heal` first")),
+            false => Err(exit_error(REJECTED, "a network partition is active; run `gramme dev heal` first")),
         }
     }
 
-    /// Whether no cut is between two nodes.
+    /// Returns `true` if no network partition separates the two nodes.
     pub(super) fn can_reach(&self, one: &NodeEntry, other: &NodeEntry) -> bool {
         address(one)
             .zip(address(other))
@@ -113,7 +116,7 @@ impl DevCluster {
 
     pub(super) fn find(&self, name_or_id: &str) -> anyhow::Result<&NodeEntry> {
         let is_match = |node: &&NodeEntry| node.id == name_or_id || name(node) == name_or_id;
-        let not_found = || exit_error(NOT_FOUND, format!("no node of this cluster is called {name_or_id}"));
+        let not_found = || exit_error(NOT_FOUND, format!("unknown node '{name_or_id}'"));
         self.cluster.nodes.iter().find(is_match).ok_or_else(not_found)
     }
 
@@ -121,7 +124,7 @@ impl DevCluster {
         self.client(node).and_then(|client| client.admin("GET", "/livez")).is_ok()
     }
 
-    /// Has the node with this directory and id started, and waits until it answers.
+    /// Requests that `gramme dev` start the node in `directory`, and waits until the node responds.
     pub(super) fn launch(&self, directory: &Path, id: &str) -> anyhow::Result<()> {
         let before = self.find(id).ok().map(|node| node.pid);
         fs::write(directory.with_extension(REQUEST_EXTENSION), "")?;
@@ -130,18 +133,18 @@ impl DevCluster {
             if Some(node.pid) != before && pid(&node).is_none_or(|pid| test_kill_process(pid).is_err()) {
                 return Some(Err(exit_error(
                     REJECTED,
-                    format!("{} has ended; {}", name(&node), log_tail(directory)),
+                    format!("{} exited; {}", name(&node), log_tail(directory)),
                 )));
             }
             self.is_responding(&node).then_some(Ok(()))
         })?
     }
 
-    /// Waits until all other nodes on its side see this one as alive. Nodes send no requests to one that they consider down.
+    /// Waits until all nodes that can reach node `id` see it as alive, and therefore send requests to it.
     pub(super) fn wait_until_seen(&self, id: &str, list: NodeList) -> anyhow::Result<()> {
         let is_reachable =
             |other: &NodeEntry| self.find(id).ok().is_none_or(|node| self.can_reach(node, other));
-        wait_for("the other nodes to see it", START_TIMEOUT, || {
+        wait_for("the other nodes to see the node as alive", START_TIMEOUT, || {
             let others = self.cluster.nodes.iter().filter(|other| other.id != id && is_reachable(other));
             // Skip nodes that are down themselves.
             let mut seen = others.filter_map(|other| self.alive_according_to(other, list));
@@ -149,7 +152,7 @@ impl DevCluster {
         })
     }
 
-    /// Waits a moment until the copies of all running nodes count. Returns whether they do.
+    /// Waits briefly until all running nodes have verified their replicas. Returns `true` if they have.
     pub(super) fn wait_until_verified(&self) -> bool {
         let unverified = |entry: &NodeEntry| {
             let stats = self.client(entry).and_then(|client| client.get_json::<Stats>("/stats")).ok()?;
@@ -157,27 +160,27 @@ impl DevCluster {
         };
         let mut running = Vec::new();
         let is_verified = |running: &[u64]| running.iter().all(|unverified| *unverified == 0);
-        let _ = wait_for("copies to count", VERIFY_TIMEOUT, || {
+        let _ = wait_for("replicas to be verified", VERIFY_TIMEOUT, || {
             running = self.cluster.nodes.iter().filter_map(unverified).collect();
-            // A node that is alone has nobody to prove its start.
+            // A node that runs alone has no peer to verify its replicas against.
             (running.len() < 2 || is_verified(&running)).then_some(())
         });
         is_verified(&running)
     }
 
-    /// The zone of each member, by its id.
+    /// Returns the zone of each member, keyed by node ID.
     pub(super) fn zones(&self) -> anyhow::Result<BTreeMap<String, String>> {
         let ring: RingResponse = self.client_for_other_node("")?.get_json("/admin/ring")?;
         Ok(ring.members.into_iter().map(|member| (member.id, member.zone)).collect())
     }
 
-    /// Any node that answers, except `but`.
+    /// Returns a client for any responsive node other than `excluded`.
     pub(super) fn client_for_other_node(&self, excluded: &str) -> anyhow::Result<HttpClient> {
         let others = self.cluster.nodes.iter().filter(|node| node.id != excluded);
         let responds = |node: &&NodeEntry| {
             self.client(node).and_then(|client| client.admin("GET", "/admin/ring")).is_ok()
         };
-        let node = others.into_iter().find(responds).context("no other node answers")?;
+        let node = others.into_iter().find(responds).context("no other node is reachable")?;
         self.client(node)
     }
 }
@@ -199,12 +202,12 @@ pub(super) fn wait_for<T>(
     }
 }
 
-/// The address by which a cut knows a node.
+/// Returns the QUIC address that identifies a node in a simulated network partition.
 pub(super) fn address(node: &NodeEntry) -> Option<SocketAddr> {
     node.quic.first()?.parse().ok()
 }
 
-/// The name of a node's directory, such as n1.
+/// Returns the node's name, such as `n1`, which is the name of its directory.
 pub(super) fn name(node: &NodeEntry) -> &str {
     node.dir.file_name().and_then(|name| name.to_str()).unwrap_or(&node.id)
 }

@@ -1,4 +1,4 @@
-//! What `gramme dev` keeps in its directory.
+//! The files in the directory of a `gramme dev` cluster.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -6,23 +6,23 @@ use std::path::{Path, PathBuf};
 use anyhow::ensure;
 use rustix::fs::{FlockOperation, flock};
 
-/// A file `n3.asked` asks `gramme dev` to start n3, or to forget it if its directory is gone. It lies beside the node's directory,
-/// so that no snapshot has it.
+/// The extension of request files: `n3.asked` makes `gramme dev` start n3, or drop it if its directory is
+/// gone. The file is outside the node's directory so that snapshots do not include it.
 pub(crate) const REQUEST_EXTENSION: &str = "asked";
 
-/// Holds R and W of a new cluster with two zones until the nodes have them, so that an interrupted founding is finished.
+/// The file that holds R and W of a new two-zone cluster until they are set, so an interrupted bootstrap can
+/// resume.
 pub(crate) const QUORUM_FILE: &str = "quorum";
 
-/// A running `gramme dev` holds this file.
 pub(crate) const LOCK_FILE: &str = "LOCK";
 
-/// The end of the log of a node that has ended, and how to do what that may advise.
+/// Returns the last lines of a node's log, followed by the command to run the node manually.
 pub(crate) fn log_tail(node: &Path) -> String {
     let log = fs::read_to_string(node.join("node.log")).unwrap_or_default();
     let lines: Vec<_> = log.lines().collect();
     let (end, config) = (lines[lines.len().saturating_sub(10)..].join("\n"), node.join("gramme.toml"));
     format!(
-        "the end of its log:\n{end}\nTo give it an option, run it yourself: gramme node --config {}",
+        "last lines of its log:\n{end}\nTo pass options, run the node manually: gramme node --config {}",
         config.display()
     )
 }
@@ -34,7 +34,7 @@ pub(crate) fn lock(path: &Path, operation: FlockOperation) -> anyhow::Result<Fil
     Ok(file)
 }
 
-/// The node directories of an existing cluster in `directory`, in order.
+/// Returns the node directories of the cluster in `directory`, sorted by node number.
 pub(crate) fn node_directories(directory: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut numbered = Vec::new();
     let mut others = 0;

@@ -1,4 +1,4 @@
-//! `gramme dev`: creates a temporary cluster, runs its nodes as child processes, and stops them at the end.
+//! `gramme dev`: bootstraps a local cluster, runs its nodes as child processes, and stops them on exit.
 
 mod cluster;
 mod directory;
@@ -40,9 +40,8 @@ use crate::commands::http_client::{HttpClient, HttpRequest};
 use directory::{LOCK_FILE, QUORUM_FILE, REQUEST_EXTENSION, log_tail, node_directories};
 use topology::Topology;
 
-/// Timeout for all nodes to see each other.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
-/// A node that still runs this long after SIGTERM is killed.
+/// The time between SIGTERM and SIGKILL when nodes are stopped.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -63,21 +62,23 @@ pub(crate) fn run(args: &DevArgs) -> anyhow::Result<()> {
     let directory = match (&args.dir, &temporary) {
         (Some(directory), _) => directory.clone(),
         (None, Some(temporary)) => temporary.path().to_owned(),
-        (None, None) => bail!("there is no directory to work in"),
+        (None, None) => bail!("no cluster directory"),
     };
     create_private_dir(&directory)?;
     let directory = directory.canonicalize()?;
     if directory.metadata()?.uid() != rustix::process::geteuid().as_raw() {
-        let message =
-            format!("{} belongs to another user, who could read and change everything", directory.display());
+        let message = format!(
+            "{} is owned by another user, who could read and modify the cluster's files",
+            directory.display()
+        );
         return Err(exit_error(USAGE, message));
     }
-    // Only one `gramme dev` may run in a directory. Other commands hold the lock for a moment, to see whether one does.
+    // Only one `gramme dev` can run per directory. Other commands hold the lock briefly to test for one.
     let try_lock = || lock(&directory.join(LOCK_FILE), FlockOperation::NonBlockingLockExclusive);
     let _lock = cluster::wait_for("the lock", Duration::from_secs(1), || try_lock().ok())
         .or_else(|_| try_lock())
-        .with_context(|| format!("another gramme dev runs in {}", directory.display()))?;
-    // The files of an earlier run speak of processes that are gone.
+        .with_context(|| format!("another `gramme dev` is running in {}", directory.display()))?;
+    // The files of an earlier run refer to processes that no longer exist.
     let _ = ["cluster.json", network_partition::FILE_NAME].map(|name| fs::remove_file(directory.join(name)));
     // Handle signals from here on, so that an interrupted start still removes the temporary directory.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -140,7 +141,7 @@ fn bootstrap_in(directory: &Path, args: &DevArgs) -> anyhow::Result<Vec<PathBuf>
     );
     ensure!(
         !http.iter().any(|port| redis.contains(port)),
-        "--http-port and --redis-port must be {count} apart"
+        "--http-port and --redis-port must be at least {count} apart"
     );
     let mut picked = ports::pick(usize::from(count) * 3, &[&http[..], &redis].concat())?.into_iter();
     let mut local = |named: Option<&u16>| {
@@ -162,13 +163,13 @@ fn bootstrap_in(directory: &Path, args: &DevArgs) -> anyhow::Result<Vec<PathBuf>
     Ok(specs.iter().map(|spec| directory.join(&spec.name)).collect())
 }
 
-/// The ports of all nodes if an option names the first one, otherwise none.
+/// Returns `count` consecutive ports starting at `first`, or no ports if `first` is `None`.
 fn named_ports(option: &str, first: Option<u16>, count: u16) -> anyhow::Result<Vec<u16>> {
     let Some(first) = first else { return Ok(Vec::new()) };
     let wanted: Vec<u16> = (0..count).filter_map(|at| first.checked_add(at)).collect();
     ensure!(
         wanted.len() == usize::from(count),
-        "{option} {first}: {count} nodes need ports up to 65535 at most; choose a lower port"
+        "{option} {first}: the ports for {count} nodes would exceed 65535; choose a lower port"
     );
     match wanted.iter().find(|&&port| !ports::is_free(port)) {
         Some(taken) => bail!("port {taken} is in use; choose another {option}"),
@@ -176,16 +177,15 @@ fn named_ports(option: &str, first: Option<u16>, count: u16) -> anyhow::Result<V
     }
 }
 
-/// A node's child process.
 struct NodeProcess {
     child: Child,
     config: Config,
     entry: NodeEntry,
-    /// How the process ended, or `None` while it runs.
+    /// A description of how the process exited, or `None` while it is running.
     exit_status: Option<String>,
 }
 
-/// Stops all running nodes when it is dropped.
+/// A guard that stops all node processes when dropped.
 struct Nodes(Vec<NodeProcess>);
 
 impl Drop for Nodes {
@@ -211,7 +211,7 @@ impl Drop for Nodes {
 }
 
 impl NodeProcess {
-    /// Starts a node with so many lanes, or with its share of the processors.
+    /// Spawns a node with `worker_threads` threads, or by default with its share of the CPU cores.
     fn start(directory: &Path, worker_threads: Option<u8>) -> anyhow::Result<Self> {
         let _ = fs::remove_file(directory.with_extension(REQUEST_EXTENSION));
         let path = directory.join("gramme.toml");
@@ -230,7 +230,7 @@ impl NodeProcess {
         let log = File::options().create(true).append(true).open(directory.join("node.log"))?;
         let child = Command::new(&command[0])
             .args(&command[1..])
-            // Settings in our environment are meant for some other node.
+            // Inherited `GRAMME_*` settings are meant for a different node.
             .env_clear()
             .envs(std::env::vars_os().filter(|(name, _)| !name.to_string_lossy().starts_with("GRAMME_")))
             .env(DEV_PARENT_ENV, std::process::id().to_string())
@@ -258,15 +258,15 @@ impl NodeProcess {
             && let Ok(Some(status)) = self.child.try_wait()
         {
             self.exit_status = Some(match (status.code(), status.signal()) {
-                (Some(code), _) => format!("ended with code {code}"),
-                (None, Some(signal)) => format!("was ended by signal {signal}"),
+                (Some(code), _) => format!("exited with code {code}"),
+                (None, Some(signal)) => format!("was killed by signal {signal}"),
                 (None, None) => "ended".to_owned(),
             });
         }
         self.exit_status.is_none()
     }
 
-    /// Whether this node is ready and sees these as alive. Members whose directory is gone are not waited for.
+    /// Returns `true` if this node is ready and sees every member in `all` as alive.
     fn is_ready(&self, all: &[Self]) -> bool {
         let endpoint = Endpoint::local_admin(self.entry.dir.join("gramme.toml"));
         let status = HttpClient::new(&endpoint, Duration::from_secs(1)).and_then(|client| client.status());
@@ -327,16 +327,16 @@ async fn run_nodes(
     Ok(())
 }
 
-/// Names the members that are not waited for. Without a quorum, the others do not get ready.
+/// Warns about members that have no directory. The cluster cannot become ready if the rest lack a quorum.
 fn report_missing_members(running: &[NodeProcess]) {
-    // A node whose file is missing says so itself.
+    // A node whose ring file is missing reports the error itself.
     let Some(file) = running.iter().find_map(|node| RingFile::read(&node.config.ring_file).ok()) else {
         return;
     };
     let layout = file.ring.layout;
     let is_here = |id: &String| running.iter().any(|node| node.entry.id == *id);
     for id in layout.members().iter().map(|member| member.id.to_string()).filter(|id| !is_here(id)) {
-        eprintln!("gramme: the member {id} has no directory here, and is not started");
+        eprintln!("gramme: member {id} has no directory here and will not be started");
     }
 }
 
@@ -350,11 +350,11 @@ async fn wait_until_ready(running: &mut Vec<NodeProcess>) -> anyhow::Result<()> 
         );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    // A foreign process may have answered on one of the ports.
+    // An unrelated process may have responded on one of the ports.
     check_all_alive(running)
 }
 
-/// Fails if a node has ended. Those that were removed from the cluster, and learn it now, are left out.
+/// Fails if a node has exited. Nodes removed from the cluster are dropped from `running` instead.
 fn check_all_alive(running: &mut Vec<NodeProcess>) -> anyhow::Result<()> {
     running.retain_mut(|node| {
         let reason =
@@ -370,11 +370,11 @@ fn check_all_alive(running: &mut Vec<NodeProcess>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Gives a new cluster with two zones its R and W, for all types of buckets.
+/// Sets R and W for all built-in bucket types of a new two-zone cluster.
 fn set_quorum(directory: &Path, node: &NodeProcess) -> anyhow::Result<()> {
     let path = directory.join(QUORUM_FILE);
     let Ok(quorum) = fs::read_to_string(&path) else { return Ok(()) };
-    let quorum: u8 = quorum.trim().parse().with_context(|| format!("{} is damaged", path.display()))?;
+    let quorum: u8 = quorum.trim().parse().with_context(|| format!("{} is corrupt", path.display()))?;
     let client =
         HttpClient::new(&Endpoint::local_admin(node.entry.dir.join("gramme.toml")), cluster::COMMIT_TIMEOUT)?;
     for name in BUILTIN_TYPES {
@@ -386,7 +386,8 @@ fn set_quorum(directory: &Path, node: &NodeProcess) -> anyhow::Result<()> {
         ensure!(response.status == 204, response.error());
     }
     fs::remove_file(path)?;
-    let message = "each zone goes on during `gramme dev isolate`, and a read may miss what the other wrote a moment ago";
+    let message = "both zones stay available during `gramme dev isolate`, and a read may miss a recent write from \
+         the other zone";
     write_stdout(format!("N = {}, r={quorum} w={quorum}: {message}\n\n", 2 * quorum).as_bytes())
 }
 
@@ -416,8 +417,8 @@ fn print_cluster(path: &Path, running: &[NodeProcess], layout: &Layout) -> anyho
     write_stdout(format!("{}\n\ntry: {try_next}\nready\n", table.trim_fmt()).as_bytes())
 }
 
-/// Does what `gramme dev start`, `add` and `remove` ask for, and returns whether there was anything. Directories that just come and
-/// go are left alone: somebody may be restoring a snapshot.
+/// Handles the request files of `gramme dev start`, `add` and `remove`. Returns `true` if there were any.
+/// Node directories without a request are ignored, because the user may be restoring a snapshot.
 fn handle_requests(
     directory: &Path,
     running: &mut Vec<NodeProcess>,
@@ -428,7 +429,7 @@ fn handle_requests(
     for request_file in files.filter(|file| file.extension() == Some(REQUEST_EXTENSION.as_ref())) {
         let path = request_file.with_extension("");
         let known = running.iter().position(|node| node.entry.dir == path);
-        // A node that answers no more may still be ending.
+        // A node that no longer responds may still be shutting down.
         if known.is_some_and(|at| running[at].is_alive()) || fs::remove_file(request_file).is_err() {
             continue;
         }
@@ -436,7 +437,7 @@ fn handle_requests(
             (None, _) => running.retain(|node| node.entry.dir != path),
             (Some(Ok(started)), Some(at)) => running[at] = started,
             (Some(Ok(started)), None) => running.push(started),
-            // The other nodes go on.
+            // The other nodes keep running.
             (Some(Err(error)), _) => {
                 eprintln!("gramme: cannot start the node in {}: {error:#}", path.display());
             }
@@ -446,7 +447,7 @@ fn handle_requests(
     Ok(is_changed)
 }
 
-/// The command with which the user can run this program again from the current directory.
+/// Returns the command that runs this binary from the current directory.
 fn binary_path_for_display() -> String {
     let exe = std::env::current_exe().ok();
     let current_dir = std::env::current_dir().ok();
@@ -467,7 +468,7 @@ fn report_exited(running: &mut [NodeProcess]) {
             let status = node.exit_status.as_deref().unwrap_or_default();
             let name = &node.config.name;
             let next = match gramme_config::removal::check(&node.config.ring_file) {
-                Ok(()) => format!("`gramme dev start {name}` restarts it"),
+                Ok(()) => format!("restart it with `gramme dev start {name}`"),
                 Err(reason) => reason.to_string(),
             };
             eprintln!("node {name} {status}; {next}");

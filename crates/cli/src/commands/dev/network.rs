@@ -1,6 +1,6 @@
-//! `gramme dev isolate` and `heal`: break the network between the nodes of a running `gramme dev`, and mend it.
+//! `gramme dev isolate` and `heal`: create and end network partitions in a running `gramme dev` cluster.
 //!
-//! Both return when the nodes have noticed, so that a script can go on without guessing how long that takes.
+//! Both commands return only after the nodes have detected the change, so scripts do not need to sleep.
 
 use std::path::Path;
 
@@ -27,14 +27,17 @@ pub(super) fn isolate(directory: Option<&Path>, names: &[String]) -> anyhow::Res
             let known = known.join(", ");
             return Err(exit_error(
                 NOT_FOUND,
-                format!("no node or zone is called '{target}'; there are {known}"),
+                format!("unknown node or zone '{target}'; expected one of {known}"),
             ));
         }
         named.extend(nodes.iter().filter(is_match).filter_map(address));
     }
     let all: Vec<_> = nodes.iter().filter_map(address).collect();
     if all.iter().all(|node| named.contains(node)) {
-        return Err(exit_error(USAGE, "these are all the nodes: name those on one side of the cut"));
+        return Err(exit_error(
+            USAGE,
+            "cannot isolate all nodes; specify the nodes on one side of the network partition",
+        ));
     }
     dev.network_partition = dev.network_partition.with_isolated(&named, all);
     apply_and_wait(&dev)?;
@@ -43,29 +46,31 @@ pub(super) fn isolate(directory: Option<&Path>, names: &[String]) -> anyhow::Res
         |side: &Vec<_>| nodes.iter().filter(|node| is_on(side, node)).map(name).collect::<Vec<_>>().join(" ");
     let mut sides: Vec<_> = dev.network_partition.sides.iter().map(on).collect();
     sides.sort();
-    write_stdout(format!("cut: {}; `gramme dev heal` ends it\n", sides.join(" | ")).as_bytes())
+    write_stdout(
+        format!("network partition: {}; run `gramme dev heal` to end it\n", sides.join(" | ")).as_bytes(),
+    )
 }
 
 pub(super) fn heal(directory: Option<&Path>) -> anyhow::Result<()> {
     let (mut dev, _guard) = DevCluster::lock(directory)?;
     let output = match std::mem::take(&mut dev.network_partition) == NetworkPartition::default() {
-        true => "there is no cut\n",
-        false => "healed; `gramme status --wait` waits until each side has what it missed\n",
+        true => "there is no network partition\n",
+        false => "healed; run `gramme status --wait` to wait until all nodes have caught up\n",
     };
     apply_and_wait(&dev)?;
     write_stdout(output.as_bytes())
 }
 
-/// Tells the nodes of the cut, and waits until each that runs sees those of its side that run, and none of another side.
+/// Applies the network partition, and waits until each running member sees exactly its own side as alive.
 fn apply_and_wait(dev: &DevCluster) -> anyhow::Result<()> {
     dev.network_partition.write(&dev.directory.join(FILE_NAME))?;
     record_change();
     let nodes = &dev.cluster.nodes;
-    wait_for("the nodes to notice; see `gramme status`", START_TIMEOUT, || {
+    wait_for("the nodes to detect the change; see `gramme status`", START_TIMEOUT, || {
         let seen =
             nodes.iter().filter_map(|node| Some((node, dev.alive_according_to(node, NodeList::Members)?)));
         let running: Vec<_> = seen.collect();
-        // One that does not list itself has joined, but is no member.
+        // A node that does not list itself has joined but is not a member yet.
         let members = || running.iter().filter(|(node, alive)| alive.contains(&node.id));
         let has_converged = |(node, alive): &(&NodeEntry, Vec<String>)| {
             members().all(|(other, _)| alive.contains(&other.id) == dev.can_reach(node, other))

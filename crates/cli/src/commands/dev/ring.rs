@@ -1,7 +1,7 @@
-//! `gramme dev add`, `remove`, `kill` and `start`: change the nodes of a running `gramme dev` cluster.
+//! `gramme dev add`, `remove`, `kill` and `start`: manage the nodes of a running `gramme dev` cluster.
 //!
-//! They take the same steps as an operator: create a token, join, start a process, commit a plan. Node processes are started
-//! by the `gramme dev` that runs the cluster, which looks for requests in its directory.
+//! These commands take the same steps as an operator: create a join token, join, start a process and commit a
+//! plan. The main `gramme dev` process starts the nodes when it finds request files in its directory.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -31,11 +31,11 @@ use crate::commands::http_client::{HttpClient, HttpRequest, parse_json, record_c
 use crate::commands::join::make_token;
 use crate::commands::{names, plan};
 
-/// How often a change is retried when other changes are committed first.
+/// The maximum number of attempts to commit a change that conflicts with concurrent changes.
 const MAX_COMMIT_ATTEMPTS: u32 = 100;
 
 pub(crate) fn add(directory: Option<&Path>, zone: &str, weight: u32) -> anyhow::Result<()> {
-    // Add one node at a time, because its name and its ports are those that no other has.
+    // Add one node at a time, so that each gets a unique name and unique ports.
     let (dev, guard) = DevCluster::lock(directory)?;
     dev.check_not_partitioned()?;
     check_can_add(&dev, zone)?;
@@ -47,7 +47,8 @@ pub(crate) fn add(directory: Option<&Path>, zone: &str, weight: u32) -> anyhow::
     dev.launch(&dev.directory.join(&spec.name), &id)?;
     drop(guard);
     write_stdout(
-        format!("{} is {id}, at {}, for Redis clients at {}\n", spec.name, spec.http, spec.redis).as_bytes(),
+        format!("started {} with ID {id}, HTTP at {}, Redis at {}\n", spec.name, spec.http, spec.redis)
+            .as_bytes(),
     )?;
     dev.wait_until_seen(&id, NodeList::Unassigned)?;
     change(&client, &Change::Add { node: id, zone: zone.to_owned(), weight })?;
@@ -55,7 +56,7 @@ pub(crate) fn add(directory: Option<&Path>, zone: &str, weight: u32) -> anyhow::
     write_stdout(format!("{} has received its partitions\n", spec.name).as_bytes())
 }
 
-/// Refuses what would leave a node that has joined, and cannot be added as it should.
+/// Checks the preconditions of `add` before a node joins, so that a failure leaves no unassigned node behind.
 fn check_can_add(dev: &DevCluster, zone: &str) -> anyhow::Result<()> {
     let members = dev.zones()?;
     let alive = dev
@@ -66,7 +67,8 @@ fn check_can_add(dev: &DevCluster, zone: &str) -> anyhow::Result<()> {
         .unwrap_or_default();
     if let Some(id) = members.keys().find(|id| dev.find(id).is_err() && !alive.contains(id)) {
         let message = format!(
-            "the member {id} is not here: if it is gone for good, `gramme plan force-remove {id}` first"
+            "member {id} is down and has no directory here; if it is permanently lost, run `gramme \
+             plan force-remove {id}` first"
         );
         return Err(exit_error(REJECTED, message));
     }
@@ -75,14 +77,17 @@ fn check_can_add(dev: &DevCluster, zone: &str) -> anyhow::Result<()> {
         true => Ok(()),
         false => Err(exit_error(
             USAGE,
-            format!("give the node a --zone: one of {zones:?}, or a new name (no spaces, not like n1)"),
+            format!(
+                "specify a --zone: one of {zones:?}, or a new name (no spaces, and not a node name such as n1)"
+            ),
         )),
     }
 }
 
 /// Creates the directory of a new node and joins it to the cluster.
 fn join_new(dev: &DevCluster) -> anyhow::Result<(NodeId, NodeSpec)> {
-    let host = dev.cluster.nodes.iter().find(|node| dev.is_responding(node)).context("no node answers")?;
+    let host =
+        dev.cluster.nodes.iter().find(|node| dev.is_responding(node)).context("no node is reachable")?;
     let host = Config::load(&host.dir.join("gramme.toml"), &[], |_| None)?;
     let token = JoinToken::from_text(&make_token(&host, START_TIMEOUT, 1, false)?)?;
     let number = |path: PathBuf| path.file_name()?.to_str()?.strip_prefix('n')?.parse::<u32>().ok();
@@ -106,45 +111,46 @@ pub(crate) fn remove(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()
     dev.check_not_partitioned()?;
     let client = dev.client_for_other_node(&node.id)?;
     if is_applied(&client, &Change::Remove { node: node.id.clone() })? {
-        eprintln!("gramme: {name} is no member any more, or is about to leave");
+        eprintln!("gramme: {name} has already left the cluster or is leaving");
     } else {
         check_no_staged_plan(&client)?;
         change(&client, &Change::Remove { node: node.id.clone() })?;
     }
     wait_until_stable(&client)?;
-    wait_for("the node to end", START_TIMEOUT, || (!dev.is_responding(node)).then_some(()))?;
-    // The others may have ended waiting because it does not answer.
+    wait_for("the node to exit", START_TIMEOUT, || (!dev.is_responding(node)).then_some(()))?;
+    // The wait also ends if the node is down, in which case it is still a member.
     let ring: RingResponse = client.get_json("/admin/ring")?;
     if ring.members.iter().any(|member| member.id == node.id) {
         let message = format!(
-            "{name} does not answer, and still has to hand over data: `gramme dev start {name}`, or continue without it (`gramme plan force-remove {}`)",
+            "{name} is unreachable and still has data to transfer; run `gramme dev start {name}`, or \
+             `gramme plan force-remove {}` to continue without it",
             node.id
         );
         return Err(exit_error(REJECTED, message));
     }
     fs::remove_dir_all(&node.dir).with_context(|| format!("cannot remove {}", node.dir.display()))?;
     fs::write(node.dir.with_extension(REQUEST_EXTENSION), "")?;
-    wait_for("`gramme dev` to notice", START_TIMEOUT, || {
+    wait_for("`gramme dev` to detect the removal", START_TIMEOUT, || {
         let cluster = ClusterFile::read(&dev.path).ok()?;
         cluster.nodes.iter().all(|entry| entry.id != node.id).then_some(())
     })?;
-    write_stdout(format!("{name} has handed over its partitions and is removed\n").as_bytes())
+    write_stdout(format!("{name} has transferred its partitions and was removed\n").as_bytes())
 }
 
 pub(crate) fn kill(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()> {
     let dev = DevCluster::open(dir.as_deref())?;
     let node = dev.find(name)?;
     let _ = fs::remove_file(node.dir.with_extension(REQUEST_EXTENSION));
-    let pid = pid(node).context("cluster.json lists no valid process id")?;
+    let pid = pid(node).context("cluster.json has no valid process ID for the node")?;
     if !dev.is_responding(node) || kill_process(pid, Signal::KILL).is_err() {
         return Err(exit_error(
             REJECTED,
-            format!("{name} is not running, or `gramme dev` has not started it"),
+            format!("{name} is not running, or was not started by `gramme dev`"),
         ));
     }
     record_change();
-    wait_for("the node to end", START_TIMEOUT, || (!dev.is_responding(node)).then_some(()))?;
-    write_stdout(format!("{name} has stopped; `gramme dev start {name}` restarts it\n").as_bytes())
+    wait_for("the node to exit", START_TIMEOUT, || (!dev.is_responding(node)).then_some(()))?;
+    write_stdout(format!("{name} has stopped; restart it with `gramme dev start {name}`\n").as_bytes())
 }
 
 pub(crate) fn start(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()> {
@@ -161,17 +167,20 @@ pub(crate) fn start(DevNode { node: name, dir }: &DevNode) -> anyhow::Result<()>
     dev.wait_until_seen(&node.id, NodeList::Members)?;
     let caveat = match (dev.wait_until_verified(), dev.network_partition.sides.is_empty()) {
         (true, _) => "",
-        (false, true) => "; until you start another node, too, reads of some keys may fail",
-        (false, false) => "; until it reaches another node, requests may fail: `gramme dev heal`",
+        (false, true) => "; reads of some keys may fail until you start another node",
+        (false, false) => "; requests may fail until it can reach another node (run `gramme dev heal`)",
     };
     write_stdout(format!("{name} is running again{caveat}\n").as_bytes())
 }
 
-/// Fails if something is staged already: it would be committed, too. It may be another `gramme dev`, and soon over.
+/// Fails if a plan is already staged and stays so, because it would be committed too.
 fn check_no_staged_plan(client: &HttpClient) -> anyhow::Result<()> {
     let is_free = || client.admin("GET", "/admin/plan").is_err().then_some(());
     wait_for("the staged plan", COMMIT_TIMEOUT, is_free).map_err(|_| {
-        exit_error(REJECTED, "there is a staged plan: `gramme plan commit` or `gramme plan abort` it first")
+        exit_error(
+            REJECTED,
+            "a plan is already staged; run `gramme plan commit` or `gramme plan abort` first",
+        )
     })
 }
 
@@ -181,9 +190,9 @@ fn change(client: &HttpClient, change: &Change) -> anyhow::Result<()> {
         let view = plan::stage(client, change.clone())?;
         let response = client.send(&HttpRequest::json("/admin/plan/commit", Vec::new()))?;
         let is_done = response.status == 200 || is_applied(client, change)?;
-        // Another change was committed first, or the outcome is unknown: stage the change anew.
+        // Another change was committed first, or the outcome is unknown. Stage the change again.
         if !is_done && matches!(response.status, 409 | 503) && attempt < MAX_COMMIT_ATTEMPTS {
-            eprintln!("gramme: {}; trying again", response.error());
+            eprintln!("gramme: {}; retrying", response.error());
             client.admin("DELETE", "/admin/plan").ok();
             std::thread::sleep(POLL_INTERVAL);
             continue;
@@ -196,7 +205,7 @@ fn change(client: &HttpClient, change: &Change) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether the change has taken effect: the added node is a member, or the removed one is leaving or gone.
+/// Returns `true` if an added node is now a member, or a removed node is leaving or gone.
 fn is_applied(client: &HttpClient, change: &Change) -> anyhow::Result<bool> {
     let ring: RingResponse = client.get_json("/admin/ring")?;
     let mut members = ring.members.iter();
@@ -207,7 +216,7 @@ fn is_applied(client: &HttpClient, change: &Change) -> anyhow::Result<bool> {
     })
 }
 
-/// Waits until nothing moves, and prints the progress when it changes.
+/// Waits until all transfers have finished, and prints the progress when it changes.
 fn wait_until_stable(client: &HttpClient) -> anyhow::Result<()> {
     let mut output = String::new();
     loop {

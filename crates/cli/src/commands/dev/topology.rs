@@ -1,19 +1,18 @@
-//! The shape of a new cluster of `gramme dev`: how many nodes, in which zones, with how many copies.
+//! The topology of a new `gramme dev` cluster: its nodes, zones and replication factor.
 
 use std::collections::BTreeSet;
 
 use gramme_config::exit::{USAGE, exit_error};
 
-/// The number of nodes, and of replicas (N), if nothing else is said.
+/// The default number of nodes, which is also the default replication factor.
 const DEFAULT_NODES: u16 = 3;
 const MAX_NODES: usize = 200;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Topology {
-    /// The zone of each node.
     pub(super) zones: Vec<String>,
     pub(super) replicas: u8,
-    /// R and W, if not a majority. With two zones they are what one zone has, as `docs/multiple-data-centers.md` advises.
+    /// R and W, or `None` for a majority. With two zones, the number of replicas per zone.
     pub(super) quorum: Option<u8>,
 }
 
@@ -25,13 +24,14 @@ impl Topology {
         if zones.len() == 1
             || zones.iter().filter(|zone| is_valid_zone(zone)).collect::<BTreeSet<_>>().len() < zones.len()
         {
-            let message = "--zones takes two or more different names (no spaces, not like n1): north,south";
+            let message = "--zones needs two or more distinct names, such as north,south (no spaces, and no node \
+                 names such as n1)";
             return reject(message.to_owned());
         }
         let count = zones.len().max(1);
         if !nodes.is_multiple_of(count) || nodes > MAX_NODES {
             return reject(format!(
-                "--nodes must be a multiple of the {count} zones, and at most {MAX_NODES}"
+                "--nodes must be a multiple of the number of zones ({count}), and at most {MAX_NODES}"
             ));
         }
         let nodes_per_zone = nodes / count;
@@ -43,7 +43,7 @@ impl Topology {
     }
 }
 
-/// Whether a zone may have this name. `gramme dev isolate` takes zones and nodes alike.
+/// Returns `true` for a valid zone name. Node names are invalid, since `dev isolate` accepts both.
 pub(super) fn is_valid_zone(name: &str) -> bool {
     let is_node = name.strip_prefix('n').is_some_and(|number| number.parse::<u16>().is_ok());
     !name.is_empty() && !name.contains([' ', ',']) && !is_node
