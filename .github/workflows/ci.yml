@@ -19,5 +19,5 @@ jobs:
             ~/.cargo/registry
             target
           key: ${{ runner.os }}-${{ hashFiles('Cargo.lock') }}
-      - run: sudo apt-get update && sudo apt-get install --yes strace
+      - run: sudo apt-get update && sudo apt-get install --yes redis-tools strace
       - run: .ci/run

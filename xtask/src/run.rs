@@ -123,3 +123,12 @@ pub(crate) fn markdown<const N: usize>(header: [&str; N]) -> Table {
     table.load_preset(presets::ASCII_MARKDOWN).set_header(header);
     table
 }
+
+/// Installs the Debian package that provides `program`, unless `program --version` already succeeds.
+pub(crate) fn require_program(program: &str, package: &str) -> anyhow::Result<()> {
+    let is_present = || succeeds(program, &["--version"]);
+    let install = || succeeds("apt-get", &["update"]) && succeeds("apt-get", &["install", "--yes", package]);
+    ensure!(is_present() || (install() && is_present()), "this test needs {program}; install {package} and run it again");
+    Ok(())
+}
+

@@ -66,7 +66,7 @@ pub struct BlockingOwner {
 /// Formats the response as text, with node names in place of IDs.
 pub fn render(result: &ExplainResponse, names: &NodeNames) -> String {
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_header(["node", "role", "state", "holds"]);
+    table.load_preset(presets::NOTHING).set_header(["node", "role", "state", "versions"]);
     for replica in &result.preference_list {
         let role = match replica.replica_index {
             Some(index) => format!("owner {index}"),

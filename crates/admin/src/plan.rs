@@ -97,7 +97,14 @@ pub fn render_data_loss(partitions: usize, lost_partitions: usize, quorum_lost: 
 pub fn render(view: &PlanResponse, names: &NodeNames) -> String {
     let mut output: String = view.changes.iter().map(|change| names.replace_ids(change) + "\n").collect();
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_header(["node", "state", "zone", "weight", "partitions", "then"]);
+    table.load_preset(presets::NOTHING).set_header([
+        "node",
+        "state",
+        "zone",
+        "weight",
+        "partitions",
+        "planned",
+    ]);
     for node in &view.nodes {
         table.add_row([
             names.replace_ids(&node.id),

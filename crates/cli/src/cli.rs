@@ -134,9 +134,15 @@ pub(crate) enum Command {
     /// Measure the throughput, latency and CPU time of a cluster started by `gramme dev`
     Bench(BenchArgs),
     /// Print the completion script for SHELL, for example `source <(gramme completions bash)`
-    Completions { shell: clap_complete::Shell },
+    Completions {
+        /// The shell to generate the script for
+        shell: clap_complete::Shell,
+    },
     /// Write a man page for each command to the directory DIR
-    Man { dir: PathBuf },
+    Man {
+        /// The output directory
+        dir: PathBuf,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -232,6 +238,7 @@ pub(crate) struct UserArgs {
 pub(crate) enum UserCommand {
     /// Add the user NAME and print the secret, which cannot be shown again. Add the first user with --config
     Add {
+        /// The user's name
         name: String,
         /// The user's role
         #[arg(long, value_parser = ["read", "write", "admin"], required = true)]
@@ -246,6 +253,7 @@ pub(crate) enum UserCommand {
     },
     /// Replace the secret of the user NAME and print the new one. The old secret is rejected from then on
     RotateSecret {
+        /// The user's name
         name: String,
         /// The user's new role (default: unchanged)
         #[arg(long, value_parser = ["read", "write", "admin"])]
@@ -261,7 +269,10 @@ pub(crate) enum UserCommand {
     /// List all users with their roles, buckets and expiry times
     List,
     /// Remove the user NAME. The user's secret is rejected from then on
-    Remove { name: String },
+    Remove {
+        /// The user's name
+        name: String,
+    },
 }
 
 #[derive(Debug, Args)]

@@ -299,17 +299,17 @@ mod tests {
         let hex = |record: &MetadataRecord| -> String {
             PROPERTIES.encode(record).iter().map(|byte| format!("{byte:02x}")).collect()
         };
-        let record_encoding_matches_golden = include_str!("../tests/golden/properties-1.hex").trim();
+        let golden = include_str!("../tests/golden/properties-1.hex").trim();
         assert_eq!(
             hex(&record),
-            record_encoding_matches_golden,
+            golden,
             "the encoding of a record without newer properties must not change"
         );
         assert_eq!(PROPERTIES.decode(PROPERTIES.encode(&record)).as_ref(), Ok(&record));
         // A newer property only lengthens the records that set it.
         let patch = PropertiesPatch { read_only: Some(false), ..*record.patch().expect("properties") };
         let newer = MetadataRecord { content: Content::Properties(patch), ..record };
-        assert_eq!(hex(&newer), format!("{record_encoding_matches_golden}0100"));
+        assert_eq!(hex(&newer), format!("{golden}0100"));
         assert_eq!(PROPERTIES.decode(PROPERTIES.encode(&newer)), Ok(newer));
     }
 

@@ -156,7 +156,7 @@ async fn route_others(
         (Resource::Transfers, Method::GET | Method::HEAD) => {
             ring::transfers(handle, ClientRequest::Transfers).await
         }
-        (Resource::Transfers, Method::POST) => ring::hold(handle, &parts, body).await,
+        (Resource::Transfers, Method::POST) => ring::pause_transfers(handle, &parts, body).await,
         (Resource::Transfers, Method::DELETE) => ring::plan(handle, PlanCommand::Cancel).await,
         (Resource::Transfers, _) => Err(HttpError::method("GET, HEAD, POST, DELETE")),
         (Resource::Ring, Method::GET | Method::HEAD) => ring::get(handle).await,

@@ -148,7 +148,11 @@ pub(crate) async fn get(handle: &Handle) -> Result<Response, HttpError> {
 }
 
 /// Pauses or resumes partition transfers.
-pub(crate) async fn hold(handle: &Handle, parts: &Parts, body: Body) -> Result<Response, HttpError> {
+pub(crate) async fn pause_transfers(
+    handle: &Handle,
+    parts: &Parts,
+    body: Body,
+) -> Result<Response, HttpError> {
     let PauseRequest { paused } = parse(handle, parts, body).await?;
     transfers(handle, ClientRequest::PauseTransfers(paused)).await
 }

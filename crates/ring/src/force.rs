@@ -104,7 +104,7 @@ mod tests {
             (1..=3).map(|id| Member { weight: u32::from(id != 3) * 100, ..Member::new(NodeId(id)) });
         let mut layout = Layout::new(1, 0, 1, members.collect(), &[0]).expect("sound");
         layout.roster.leaving.push(NodeId(3));
-        let force_recover = layout.force_recover(&ids(&[1, 2])).expect("one member remains");
-        assert_eq!((force_recover.members()[0].weight, force_recover.roster.leaving.len()), (100, 0));
+        let recovered = layout.force_recover(&ids(&[1, 2])).expect("one member remains");
+        assert_eq!((recovered.members()[0].weight, recovered.roster.leaving.len()), (100, 0));
     }
 }

@@ -192,8 +192,8 @@ mod tests {
     fn frame_format_matches_golden_bytes() {
         let mut bytes = Vec::new();
         frame(b"hi").encode(&mut bytes);
-        let frame_format_matches_golden_bytes = b"\x12\0\0\0\x01\0\x03\0\x04\0\0\0\0\0\0\0\x05\0\0\0hi";
-        assert_eq!(bytes, frame_format_matches_golden_bytes);
+        let golden = b"\x12\0\0\0\x01\0\x03\0\x04\0\0\0\0\0\0\0\x05\0\0\0hi";
+        assert_eq!(bytes, golden);
     }
 
     #[test]

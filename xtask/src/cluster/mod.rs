@@ -88,8 +88,9 @@ pub(crate) struct Args {
 
 type Test = fn(&Programs) -> anyhow::Result<()>;
 
-const TESTS: [(&str, Test); 36] = [
+const TESTS: &[(&str, Test)] = &[
     ("interface", interface::run),
+    ("readme", operations::readme),
     ("riak", riak::run),
     ("redis-replies", redis::replies::run),
     ("redis-limits", redis::limits::run),
@@ -133,9 +134,9 @@ const MOSTLY_IDLE_TESTS: [&str; 6] =
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let is_wanted = |name: &str| args.only.as_ref().is_none_or(|only| name.contains(only.as_str()));
-    let tests: Vec<_> = TESTS.into_iter().filter(|(name, _)| is_wanted(name)).collect();
+    let tests: Vec<_> = TESTS.iter().copied().filter(|(name, _)| is_wanted(name)).collect();
     let names = |tests: &[(&'static str, Test)]| tests.iter().map(|(name, _)| *name).collect::<Vec<_>>();
-    ensure!(!tests.is_empty(), "no test has this name; there are: {}", names(&TESTS).join(", "));
+    ensure!(!tests.is_empty(), "no test has this name; there are: {}", names(TESTS).join(", "));
     if args.list {
         println!("{}", names(&tests).join("\n"));
         return Ok(());

@@ -36,6 +36,13 @@ pub(crate) fn groups(programs: &Programs) -> anyhow::Result<()> {
     run_page(programs, "docs/key-groups.md")
 }
 
+/// Runs the README's quick start, with the prebuilt binary in place of `cargo run`.
+pub(crate) fn readme(programs: &Programs) -> anyhow::Result<()> {
+    super::redis::require_redis_cli()?;
+    let text = std::fs::read_to_string(root().join("README.md"))?;
+    run_page_text(programs, &text.replace("$ cargo run -- ", "$ gramme "), Vec::new())
+}
+
 fn run_page(programs: &Programs, page: &str) -> anyhow::Result<()> {
     run_page_text(programs, &std::fs::read_to_string(root().join(page))?, Vec::new())
 }

@@ -10,14 +10,14 @@ use rustix::process::Signal;
 
 use super::dev::{DevCluster, send, wait_for};
 use super::programs::Programs;
-use crate::run::succeeds;
+use crate::run::require_program;
 
 const PUTS: usize = 40;
 const TRACED: &str =
     "trace=write,pwrite64,pwritev,writev,fsync,fdatasync,sendto,sendmsg,rename,renameat,renameat2";
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    install_strace()?;
+    require_program("strace", "strace")?;
     let parent = tempfile::tempdir()?;
     let directory = parent.path().join("traced");
     let mut dev = DevCluster::start(&programs.gramme, &directory, &["--nodes", "1"])?;
@@ -51,14 +51,6 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     check(&text, &node.join("data"), &address)
 }
 
-fn install_strace() -> anyhow::Result<()> {
-    if succeeds("strace", &["-V"]) {
-        return Ok(());
-    }
-    let installed = succeeds("apt-get", &["update"]) && succeeds("apt-get", &["install", "--yes", "strace"]);
-    ensure!(installed && succeeds("strace", &["-V"]), "this test needs strace; install it and run again");
-    Ok(())
-}
 
 fn child_of(parent: u32) -> anyhow::Result<u32> {
     let children = std::fs::read_to_string(format!("/proc/{parent}/task/{parent}/children"))?;

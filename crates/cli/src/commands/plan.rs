@@ -230,7 +230,7 @@ fn render_transfers(view: &TransfersResponse, names: &NodeNames) -> String {
         );
     }
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_header(["node", "state", "arrived", "of", ""]);
+    table.load_preset(presets::NOTHING).set_header(["node", "state", "received", "inbound", ""]);
     for node in &view.nodes {
         table.add_row([
             names.replace_ids(&node.id),

@@ -90,7 +90,7 @@ fn wait(client: &HttpClient) -> anyhow::Result<()> {
 
 fn render(status: &StatusResponse) -> String {
     let mut table = Table::new();
-    let header = ["node", "state", "for", "keys", "bytes", "partitions", "http", "id", "version"];
+    let header = ["node", "state", "duration", "keys", "bytes", "partitions", "http", "id", "version"];
     table.load_preset(presets::NOTHING).set_header(header);
     for node in &status.nodes {
         let mut state = node.state.to_string();

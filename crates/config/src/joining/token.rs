@@ -67,9 +67,9 @@ mod tests {
         let addresses = vec!["n1.example.org:7098".to_owned()];
         let token = JoinToken { cluster: "shop".to_owned(), key: [1; 32], secret: [2; 16], addresses };
         let text = token.to_text();
-        let encoding_matches_golden_text = "gramme1-BAAAAHNob3ABAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQICAgICAgICAgICAgICAgIBAAAAEwAAAG4xLmV4YW1w\
+        let golden = "gramme1-BAAAAHNob3ABAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQICAgICAgICAgICAgICAgIBAAAAEwAAAG4xLmV4YW1w\
                       bGUub3JnOjcwOTgYhKgW";
-        assert_eq!(text, encoding_matches_golden_text);
+        assert_eq!(text, golden);
         assert_eq!(JoinToken::from_text(&format!(" {text}\n")).expect("a valid token"), token);
         for end in 0..text.len() {
             assert!(JoinToken::from_text(&text[..end]).is_err(), "truncated at {end}");

@@ -29,7 +29,10 @@ pub(super) fn chart(title: &str, unit: &str, samples: &[Sample], metric: fn(&Sam
             svg viewBox=(format!("0 0 {WIDTH} {HEIGHT}")) preserveAspectRatio="none" role="img" aria-label=(label) {
                 polyline points=(points) {}
             }
-            p { "peak per second: " (format_compact(highest)) " in " (minutes) " min" }
+            p {
+                "Peak of " (format_compact(highest)) " " (if unit == "/s" { "per second" } else { unit })
+                " in the last " (minutes) " min"
+            }
         }
     }
 }

@@ -18,9 +18,9 @@ async function refresh() {
     prepare();
   } catch {
     document.title = "Unreachable";
-    const verdict = document.querySelector(".verdict");
-    verdict.classList.add("unwell");
-    verdict.querySelector("h2").textContent = "! This node is not responding";
+    const health = document.querySelector(".health");
+    health.classList.add("unhealthy");
+    health.querySelector("h2").textContent = "! This node is not responding";
   }
 }
 

@@ -80,7 +80,7 @@ fn health_checks(status: &StatusResponse, headline: &str, is_healthy: bool) -> M
     let (problems, notes): (Vec<_>, Vec<_>) =
         status.checks.iter().partition(|check| check.severity != Severity::Info);
     html! {
-        section.verdict.unwell[!is_healthy] {
+        section.health.unhealthy[!is_healthy] {
             div role="status" { h2 { (if is_healthy { "✓ " } else { "! " }) (headline) } }
             @for check in problems { p { (health_check(check)) } }
         }

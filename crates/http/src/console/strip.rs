@@ -25,9 +25,9 @@ impl PartitionHealth {
 
     pub(super) const fn name(self) -> &'static str {
         match self {
-            Self::Healthy => "whole",
+            Self::Healthy => "healthy",
             Self::Transferring => "moving",
-            Self::UnderReplicated => "thin",
+            Self::UnderReplicated => "degraded",
             Self::Unavailable => "lost",
         }
     }

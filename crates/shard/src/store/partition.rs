@@ -608,8 +608,8 @@ mod tests {
         let delta = delta(&mut partition, [dot].into());
         let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
         let lines = format!("record {}\nnote {}\n", hex(&record(&mut partition)), hex(&delta));
-        let record_and_delta_match_golden = include_str!("../../tests/golden/partition-2.txt");
-        assert!(lines == record_and_delta_match_golden, "the format has changed; it is now\n{lines}");
+        let golden = include_str!("../../tests/golden/partition-2.txt");
+        assert!(lines == golden, "the format has changed; it is now\n{lines}");
     }
 
     #[test]

@@ -298,8 +298,8 @@ mod tests {
         let segment = writer.finish(leaves.clone(), 0, "f".to_owned()).expect("a file");
         assert_eq!((segment.keys, segment.bytes), (1, bytes.len() as u64));
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        let format_matches_golden_file = include_str!("../../../tests/golden/rows-1.hex").trim();
-        assert!(hex == format_matches_golden_file, "the format has changed; it is now\n{hex}");
+        let golden = include_str!("../../../tests/golden/rows-1.hex").trim();
+        assert!(hex == golden, "the format has changed; it is now\n{hex}");
         let reader = read(Cursor::new(bytes.clone()), bytes.len() as u64).expect("a valid segment");
         assert_eq!(reader.leaves, leaves);
         assert_eq!(reader.rows.map(|row| row.expect("a row")).collect::<Vec<_>>(), [row]);
