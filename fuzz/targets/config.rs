@@ -1,5 +1,5 @@
 #![no_main]
 #![forbid(unsafe_code)]
-//! See `gramme_config::fuzz::files`.
+//! Fuzz target for configuration files. See `gramme_config::fuzz::files`.
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| gramme_config::fuzz::files(input));

@@ -1,5 +1,5 @@
 #![no_main]
 #![forbid(unsafe_code)]
-//! See `gramme_object::fuzz::objects`.
+//! Fuzz target for object decoding. See `gramme_object::fuzz::objects`.
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| gramme_object::fuzz::objects(input));

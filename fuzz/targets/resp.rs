@@ -1,5 +1,5 @@
 #![no_main]
 #![forbid(unsafe_code)]
-//! See `gramme_resp::fuzz::requests`.
+//! Fuzz target for Redis protocol requests. See `gramme_resp::fuzz::requests`.
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| gramme_resp::fuzz::requests(input));

@@ -1,5 +1,5 @@
 #![no_main]
 #![forbid(unsafe_code)]
-//! See `gramme_storage::fuzz::files`.
+//! Fuzz target for storage files. See `gramme_storage::fuzz::files`.
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| gramme_storage::fuzz::files(input));

@@ -1,14 +1,15 @@
-//! Detects which members do not answer. The result is only this node's own opinion.
+//! SWIM-style failure detector. Its results are local to this node.
 //!
-//! A single missing answer proves nothing: the message may be lost, one direction may be interrupted, or either node may be
-//! busy. So if a member does not answer a ping, other members are asked to ping it (as in SWIM). The member counts as down
-//! only after several failures in a row. If others can reach it but we cannot, it stays suspect: requests should avoid it,
-//! but it is not down. If this node itself was not running when a ping timed out, the result does not count (as in
-//! Lifeguard).
+//! A single missed response proves nothing: the message may be lost, one direction may be blocked, or either
+//! node may be overloaded. If a member does not respond to a ping, other members are therefore asked to ping
+//! it (as in SWIM). The member is marked down only after several consecutive failures. If other members can
+//! reach it but this node cannot, it stays suspect: requests should avoid it, but it is not down. A timeout
+//! is ignored if this node was itself stalled when the timeout expired (as in Lifeguard).
 //!
-//! Pinging the members one after the other would find a dead one late in a large cluster, and pinging all of them is too
-//! expensive. So a node that finds a member down spreads a rumour for some rounds. Nodes that hear it ping that member
-//! themselves. They never simply believe a rumour, so a false one does no harm and need not be withdrawn.
+//! Round-robin probing is slow to detect a failure in a large cluster, and probing all members is too
+//! expensive. A node that marks a member down therefore gossips a suspicion for several rounds. Each node
+//! that receives the suspicion probes that member itself. A suspicion alone never changes a member's state,
+//! so a false suspicion is harmless and need not be retracted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,16 +20,17 @@ use rand::seq::{IteratorRandom, SliceRandom};
 use crate::io::{Config, Effect, MemberState};
 use crate::message::{MAX_SUSPICIONS_PER_MESSAGE, Message};
 
-/// The maximum number of members to ping in a period.
+/// The maximum number of members to ping in one round.
 const MAX_PROBES_PER_ROUND: usize = 4;
-/// The maximum number of pings for others at the same time.
+/// The maximum number of concurrent pings on behalf of other members.
 const MAX_INDIRECT_PROBES: usize = 64;
-/// How many periods a rumour is passed on, and for how many more it is remembered, so that it does not start again.
+/// The number of rounds for which a suspicion is gossiped. It is then retained for
+/// `SUSPICION_RETENTION_ROUNDS`, so that it does not start to spread again.
 const SUSPICION_GOSSIP_ROUNDS: u64 = 12;
 const SUSPICION_RETENTION_ROUNDS: u64 = 30;
-/// The maximum number of rumours.
+/// The maximum number of suspicions that the detector tracks.
 const MAX_SUSPICIONS: usize = 64;
-/// How many timeouts in a row may be ignored because they were noticed late.
+/// The maximum number of consecutive probe timeouts that are ignored because this node handled them late.
 const MAX_IGNORED_TIMEOUTS: u8 = 3;
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -41,9 +43,10 @@ struct PeerState {
 #[derive(Clone, Debug)]
 struct Probe {
     target: NodeId,
-    /// When the ping times out.
+    /// The time at which the ping times out.
     deadline: u64,
-    /// The members that were asked to ping the target, once it has not answered us.
+    /// The members that received an indirect ping request for the target. `None` until the direct ping has
+    /// timed out.
     helpers: Option<Vec<NodeId>>,
 }
 
@@ -67,9 +70,10 @@ pub(crate) struct FailureDetector {
     config: Config,
     members: BTreeSet<NodeId>,
     peers: BTreeMap<NodeId, PeerState>,
-    /// The members that have not been pinged in the current cycle, in random order.
+    /// The members that have not been pinged in the current round-robin cycle, in random order.
     probe_order: Vec<NodeId>,
-    /// Members to ping soon, because of this node's own observations, or because of rumours.
+    /// Members to ping soon because of this node's own observations. Members that peers suspect are in
+    /// `suspected_by_peers`.
     urgent_probes: BTreeSet<NodeId>,
     suspected_by_peers: BTreeSet<NodeId>,
     probes: BTreeMap<u64, Probe>,
@@ -79,7 +83,8 @@ pub(crate) struct FailureDetector {
 }
 
 impl FailureDetector {
-    /// Pings are numbered from `numbers` on, so that answers to an earlier start's pings do not match.
+    /// Creates a failure detector whose ping sequence numbers start after `last_seq`, so that acks from an
+    /// earlier run do not match.
     pub(crate) fn new(config: Config, last_seq: u64) -> Self {
         Self {
             config,
@@ -99,12 +104,12 @@ impl FailureDetector {
         self.peers.get(&node).copied().unwrap_or_default().state
     }
 
-    /// When the next ping times out.
+    /// Returns the time at which the next ping times out.
     pub(crate) fn next_deadline(&self) -> Option<u64> {
         self.probes.values().map(|probe| probe.deadline).min()
     }
 
-    /// Forgets a node that is no longer a member.
+    /// Discards all state for a node that is no longer a member.
     pub(crate) fn remove_member(&mut self, node: NodeId) {
         self.members.remove(&node);
         self.probes.retain(|_, probe| probe.target != node);
@@ -114,31 +119,31 @@ impl FailureDetector {
         self.suspicions.remove(&node);
     }
 
-    /// A member has restarted, so old rumours about it are dropped.
+    /// Handles a member's restart by dropping its stale suspicion and scheduling a probe.
     pub(crate) fn on_restart(&mut self, node: NodeId) {
         self.suspicions.remove(&node);
         self.schedule_probe(node);
     }
 
-    /// Schedules a ping to this member.
+    /// Schedules a ping to `node`.
     pub(crate) fn schedule_probe(&mut self, node: NodeId) {
         self.urgent_probes.insert(node);
     }
 
-    /// A member has answered one of our messages.
+    /// Marks a member alive because it responded to a message from this node.
     pub(crate) fn on_response(&mut self, node: NodeId, out: &mut Vec<Effect>) {
         self.probes.retain(|_, probe| probe.target != node);
         self.urgent_probes.remove(&node);
         self.suspected_by_peers.remove(&node);
-        // Keep the rumour for a while without passing it on. Otherwise, members that have not checked it yet could start it
-        // again.
+        // Retain the suspicion without gossiping it. Otherwise, members that have not verified it yet could
+        // spread it again.
         if let Some(suspicion) = self.suspicions.get_mut(&node) {
             suspicion.gossip_until = 0;
         }
         self.set_state(node, PeerState::default(), out);
     }
 
-    /// A request to a member has failed, or the connection was closed.
+    /// Handles a failed request or closed connection by marking a live member suspect and scheduling a probe.
     pub(crate) fn on_request_failed(&mut self, node: NodeId, out: &mut Vec<Effect>) {
         self.schedule_probe(node);
         let peer = self.peers.get(&node).copied().unwrap_or_default();
@@ -147,7 +152,8 @@ impl FailureDetector {
         }
     }
 
-    /// Sends the pings of a period: to the next member in the cycle, and to members about which there are doubts.
+    /// Sends one round of pings: to the next member in the round-robin cycle, and to members that may have
+    /// failed.
     pub(crate) fn send_probes(
         &mut self,
         now: u64,
@@ -165,7 +171,8 @@ impl FailureDetector {
                 && self.members.contains(node)
                 && !self.urgent_probes.contains(node)
         });
-        // One ping is for the cycle and at least one for suspects. Rumours have the lowest priority.
+        // Reserve one ping for the round-robin cycle and at least one for suspects. Suspicions from peers
+        // have the lowest priority.
         let mut targets: Vec<NodeId> = suspects.map(|(node, _)| *node).sample(rng, 1);
         for candidates in [&self.urgent_probes, &self.suspected_by_peers] {
             let free_slots = MAX_PROBES_PER_ROUND - 1 - targets.len();
@@ -204,13 +211,13 @@ impl FailureDetector {
         self.last_seq
     }
 
-    /// Handles timeouts: asks other members for help, or changes the opinion.
+    /// Handles expired probes by starting an indirect probe or updating the member's state.
     pub(crate) fn handle_timeouts(&mut self, now: u64, rng: &mut impl Rng, out: &mut Vec<Effect>) {
         let is_due = |(seq, probe): (&u64, &Probe)| (probe.deadline <= now).then_some(*seq);
         for seq in self.probes.iter().filter_map(is_due).collect::<Vec<_>>() {
             let Some(Probe { target, deadline, helpers }) = self.probes.remove(&seq) else { continue };
             if now >= deadline + self.config.probe_timeout / 2 && self.should_ignore_timeout(target) {
-                // This node was not running in time to receive an answer, so ping again.
+                // This node was stalled and may have missed the response, so ping again.
                 self.schedule_probe(target);
             } else if helpers.is_some() {
                 self.on_probe_timeout(now, target, out);
@@ -220,8 +227,10 @@ impl FailureDetector {
         }
     }
 
-    /// Whether to ignore a timeout that was noticed late. This is limited, or a node that is always late would never find
-    /// anybody down.
+    /// Returns `true` if a probe timeout that was handled late should be ignored.
+    ///
+    /// The number of ignored timeouts is limited. Otherwise, a node that is always late would never mark a
+    /// member down.
     fn should_ignore_timeout(&mut self, node: NodeId) -> bool {
         let peer = self.peers.entry(node).or_default();
         peer.ignored_timeouts = peer.ignored_timeouts.saturating_add(1);
@@ -274,8 +283,10 @@ impl FailureDetector {
         out.push(Effect::Send { to: from, message: Message::Ack { seq, suspicions } });
     }
 
-    /// Handles the answer to a ping. Unexpected and late answers prove nothing. Like any message of a member that is not
-    /// considered alive, they only cause another ping.
+    /// Handles the response to a ping.
+    ///
+    /// Unsolicited and late acks do not mark the sender alive. Like any message from a member that is not
+    /// considered alive, they only trigger another ping.
     pub(crate) fn on_ack(&mut self, from: NodeId, seq: u64, out: &mut Vec<Effect>) {
         if let Some(indirect) =
             self.indirect_probes.get(&seq).copied().filter(|indirect| indirect.target == from)
@@ -291,7 +302,7 @@ impl FailureDetector {
         }
     }
 
-    /// Pings a member on behalf of another.
+    /// Pings `target` on behalf of the member `from`.
     pub(crate) fn on_ping_req(
         &mut self,
         now: u64,
@@ -314,7 +325,8 @@ impl FailureDetector {
         });
     }
 
-    /// A helper has reached a member that does not answer us. So it is alive, but requests should avoid it.
+    /// Handles a successful indirect probe by marking the target suspect. The target is alive but unreachable
+    /// from this node, so requests should avoid it.
     pub(crate) fn on_indirect_ack(&mut self, from: NodeId, seq: u64, out: &mut Vec<Effect>) {
         let is_helper =
             |probe: &&Probe| probe.helpers.as_ref().is_some_and(|helpers| helpers.contains(&from));
@@ -325,7 +337,7 @@ impl FailureDetector {
         self.set_state(target, PeerState { state: MemberState::Suspect, ..PeerState::default() }, out);
     }
 
-    /// Schedules a ping for each member in new rumours.
+    /// Schedules a ping for each member that peers newly suspect.
     pub(crate) fn on_suspicions(&mut self, now: u64, suspicions: &[NodeId]) {
         let is_new = |detector: &Self, node| {
             detector.members.contains(&node) && !detector.suspicions.contains_key(&node)
@@ -350,7 +362,7 @@ impl FailureDetector {
         self.suspicions.insert(node, suspicion);
     }
 
-    /// The rumours to pass on, newest first.
+    /// Returns the suspicions to gossip, newest first.
     fn suspicions(&self, now: u64) -> Vec<NodeId> {
         let mut suspicions: Vec<_> =
             self.suspicions.iter().filter(|(_, suspicion)| suspicion.gossip_until > now).collect();

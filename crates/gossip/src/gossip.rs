@@ -1,4 +1,4 @@
-//! The state machine of a member: takes inputs and returns effects.
+//! The gossip state machine of one member. It consumes inputs and returns effects, without I/O.
 
 use bytes::Bytes;
 use gramme_ring::NodeId;
@@ -12,25 +12,27 @@ use crate::record::{MemberRecord, NodeMetadata};
 use crate::sync::{self, TokenBucket};
 use crate::table::{MemberTable, Selection};
 
-/// One in this many rounds goes to a member that is down, because it may be back, or an interrupted network may work again.
-/// So any member can reconnect two halves of a cluster.
+/// One in this many gossip rounds targets a member that is marked down.
+///
+/// The member may have recovered, or a network partition may have healed. This lets any member reconnect the
+/// two sides of a network partition.
 const DOWN_MEMBER_ROUND_RATIO: u32 = 8;
 
-/// Counters.
+/// Message and error counters of a gossip member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
     pub messages: u64,
-    /// Bytes of these messages.
+    /// The total size of the sent messages, in bytes.
     pub bytes: u64,
-    /// Messages that were dropped because the budget was used up.
+    /// The number of messages dropped by the rate limit.
     pub throttled: u64,
-    /// Messages from nodes that are not members.
+    /// The number of messages received from nodes that are not members.
     pub non_member_messages: u64,
-    /// Records that were refused because they or the table are too large.
+    /// The number of records rejected because they were too large or the member table was full.
     pub rejected: u64,
 }
 
-/// A member's knowledge of the cluster, and its part in spreading that.
+/// The gossip state machine of one member: its member table and its failure detector.
 #[derive(Debug)]
 pub struct Gossip {
     config: Config,
@@ -39,14 +41,15 @@ pub struct Gossip {
     budget: TokenBucket,
     rng: StdRng,
     next_round: u64,
-    /// The addresses and details that were published in this start.
+    /// The addresses and metadata that this node has published in the current run.
     published: Option<(Vec<String>, Bytes)>,
     stats: Stats,
 }
 
 impl Gossip {
-    /// A member with the records that it has stored. At its first start, these are the records that it was given, including
-    /// its own.
+    /// Creates a member from its persisted records.
+    ///
+    /// On the first run, pass the initial records, including the member's own.
     #[must_use]
     pub fn new(config: Config, records: Vec<MemberRecord>, mut rng: StdRng) -> Self {
         let (mut table, mut stats) = (MemberTable::new(), Stats::default());
@@ -59,42 +62,42 @@ impl Gossip {
         Self { config, table, detector, budget, rng, next_round: 0, published: None, stats }
     }
 
-    /// When the next [`Input::Timer`] is due.
+    /// Returns the time at which the next [`Input::Timer`] is due.
     #[must_use]
     pub fn next_timer(&self) -> u64 {
         self.detector.next_deadline().map_or(self.next_round, |due| due.min(self.next_round))
     }
 
-    /// All records, including those of removed nodes.
+    /// Returns all member records, including those of removed nodes.
     pub fn records(&self) -> impl Iterator<Item = &MemberRecord> {
         self.table.records()
     }
 
-    /// The record of a node.
+    /// Returns the member record of `node`.
     #[must_use]
     pub fn record(&self, node: NodeId) -> Option<&MemberRecord> {
         self.table.get(node)
     }
 
-    /// This node's opinion of another node.
+    /// Returns the state of `node` according to the local failure detector.
     #[must_use]
     pub fn state(&self, node: NodeId) -> MemberState {
         self.detector.state(node)
     }
 
-    /// A hash of all records. It is the same on all nodes with the same records.
+    /// Returns a hash of all member records. Nodes with the same records have the same hash.
     #[must_use]
     pub fn root_hash(&self) -> u64 {
         self.table.root_hash()
     }
 
-    /// The counters.
+    /// Returns the message and error counters.
     #[must_use]
     pub const fn stats(&self) -> &Stats {
         &self.stats
     }
 
-    /// Handles an input at `now`. Time must never go back.
+    /// Handles an input at time `now` and appends the resulting effects to `out`. `now` must never decrease.
     pub fn step(&mut self, now: u64, input: Input, out: &mut Vec<Effect>) {
         let first = out.len();
         match input {
@@ -133,7 +136,7 @@ impl Gossip {
         if now < self.next_round {
             return;
         }
-        // Vary the period, so that members do not all send at the same time.
+        // Add jitter so that members do not all send at the same time.
         self.next_round = now + (self.config.probe_interval * self.rng.random_range(9..=11) / 10).max(1);
         self.budget.refill(now);
         if self.is_member(self.config.local_id) {
@@ -142,7 +145,7 @@ impl Gossip {
         }
     }
 
-    /// Sends the hash of the table to another member.
+    /// Starts a gossip round by sending the member table's root hash to a random member.
     fn start_round(&mut self, out: &mut Vec<Effect>) {
         let wants_down = self.rng.random_ratio(1, DOWN_MEMBER_ROUND_RATIO);
         let others = self.table.members().filter(|node| *node != self.config.local_id);
@@ -161,7 +164,7 @@ impl Gossip {
         self.send(to, Some(Message::Records { records, wants: Vec::new() }), out);
     }
 
-    /// Sends a message if the budget allows it, otherwise drops it.
+    /// Sends a message, or drops it if it would exceed the rate limit.
     fn send(&mut self, to: NodeId, message: Option<Message>, out: &mut Vec<Effect>) {
         let Some(message) = message else { return };
         if self.budget.try_consume(&message) {
@@ -178,8 +181,8 @@ impl Gossip {
             return;
         };
         if !record.is_member() {
-            // The sender does not know that it was removed, so tell it. Do not answer records: two nodes that have removed
-            // each other would never stop.
+            // Notify the sender that it was removed. Do not respond to records, or two nodes that have
+            // removed each other would reply to each other forever.
             if matches!(message, Message::Records { .. }) {
                 return;
             }
@@ -195,8 +198,10 @@ impl Gossip {
         self.dispatch(now, from, message, out);
     }
 
-    /// Whether this node may handle the message as a member. If this node was removed, it tells the sender, because it may
-    /// be the only one that knows. If it does not have its own record yet, it only accepts records.
+    /// Returns `true` if this node may handle the message as a member.
+    ///
+    /// If this node was removed, it notifies the sender, because no other node may have the removal yet. If
+    /// this node does not have its own record yet, it accepts only `Records` messages.
     fn can_participate(&mut self, from: NodeId, message: &Message, out: &mut Vec<Effect>) -> bool {
         let is_records = matches!(message, Message::Records { .. });
         match self.table.get(self.config.local_id) {
@@ -260,7 +265,7 @@ impl Gossip {
         }
         let Some(merged) = self.table.get(record.node).cloned() else { return };
         if merged.node == self.config.local_id && !merged.is_member() {
-            // This node was removed, so nobody listens to it any more.
+            // This node was removed, so other members no longer respond to its probes.
             self.detector = FailureDetector::new(self.config.clone(), 0);
         } else if !merged.is_member() {
             self.detector.remove_member(merged.node);
@@ -275,8 +280,10 @@ impl Gossip {
         }
     }
 
-    /// Another member has newer information about this node than this start has published. It comes from an earlier start
-    /// whose data was lost, or from a copy of this node. Publishes again with a higher number.
+    /// Republishes this node's metadata with a higher incarnation number than `theirs`.
+    ///
+    /// Called when a peer has newer metadata for this node than the current run has published. That metadata
+    /// comes from an earlier run whose data was lost, or from another process with the same identity.
     fn refute(&mut self, theirs: u64, out: &mut Vec<Effect>) {
         self.config.incarnation = self.config.incarnation.max(theirs.saturating_add(1));
         let local =
@@ -284,7 +291,7 @@ impl Gossip {
         self.publish(self.published.clone().unwrap_or((local.addresses, local.user_data)), out);
     }
 
-    /// Publishes a newer version of this node's own record. Does nothing if it would be too large.
+    /// Publishes a newer version of this node's own record. Does nothing if the record would be too large.
     fn publish(&mut self, update: (Vec<String>, Bytes), out: &mut Vec<Effect>) {
         let Some(local) = self.table.get(self.config.local_id) else { return };
         let before = &local.metadata;

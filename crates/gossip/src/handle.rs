@@ -1,5 +1,5 @@
-//! A [`Membership`] with a socket, a clock and a task of its own: the loop that every program for tokio would write.
-#![allow(clippy::disallowed_types, reason = "this is the one module with a clock")]
+//! Runs a [`Membership`] in a Tokio task with a UDP socket and the system clock.
+#![allow(clippy::disallowed_types, reason = "the only module that reads the clock")]
 
 use std::io;
 use std::net::SocketAddr;
@@ -17,10 +17,12 @@ use crate::membership::{
     Event, MemberInfo, Membership, MetadataTooLongError, UnknownMemberError, validate_address,
 };
 
-/// How many datagrams may wait for a name to be looked up. More are dropped.
+/// The maximum number of datagrams waiting for a DNS lookup. Further datagrams are dropped.
 const MAX_PENDING_LOOKUPS: usize = 64;
 
-/// A running member of a group. When it is dropped, the others see it go down.
+/// A handle to a gossip member that runs in a background task.
+///
+/// Dropping the handle stops the member, and the other members then mark it down.
 pub struct GossipHandle {
     shared: Arc<Shared>,
     name: String,
@@ -36,11 +38,15 @@ struct Shared {
 }
 
 impl GossipHandle {
-    /// Listens at an address that others can reach, and joins whoever answers at `others` with the same secret, now or later.
-    /// No other member may have its name.
+    /// Starts a member that listens on `address` and joins the cluster through `seeds`.
+    ///
+    /// Other members must be able to reach `address`, and `name` must be unique in the cluster. Seeds must
+    /// use the same secret. Seeds that are unreachable now are retried later.
     ///
     /// # Errors
-    /// If the address cannot be bound, or for a [`StartError`](crate::StartError), also about one of the others.
+    ///
+    /// Returns an error if `address` cannot be bound. Returns a wrapped [`StartError`](crate::StartError) if
+    /// the name, the address or a seed address is invalid.
     pub async fn start(
         name: &str,
         address: impl ToSocketAddrs + std::fmt::Display,
@@ -67,20 +73,22 @@ impl GossipHandle {
         Ok(Self { shared, name: name.to_owned(), address, _task: task })
     }
 
-    /// Where it listens.
+    /// Returns the local address that the member listens on.
     #[must_use]
     pub const fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// All members, this one included, whether they are alive or not.
+    /// Returns all members in any state, including the local member.
     #[must_use]
     pub fn members(&self) -> Vec<MemberInfo> {
         self.shared.lock().members().collect()
     }
 
-    /// Whom to give work to: the other members that seem to be alive and have details, in a new random order each time. None
-    /// if this member was removed: it watches nobody then.
+    /// Returns the other members that are considered alive and have published metadata, in random order.
+    ///
+    /// Use this to choose a member to send work to. The list is empty if the local member was removed,
+    /// because it then no longer probes its peers.
     #[must_use]
     pub fn live_peers(&self) -> Vec<MemberInfo> {
         let mut peers = self.members();
@@ -95,25 +103,30 @@ impl GossipHandle {
         peers
     }
 
-    /// Waits until [`Self::members`] has news of others since the last call, and returns it. For one task at a time. It may be
-    /// cancelled, as in `select!`.
+    /// Waits until another member has changed since the last call, and returns [`Self::members`].
+    ///
+    /// Only one task may wait at a time. This method is cancel safe and can be used in `select!`.
     pub async fn changed(&self) -> Vec<MemberInfo> {
         self.shared.changed.notified().await;
         self.members()
     }
 
-    /// See [`Membership::set_metadata`].
+    /// Publishes application metadata for the local member. See [`Membership::set_metadata`].
     ///
     /// # Errors
-    /// [`MetadataTooLongError`].
+    ///
+    /// Returns [`MetadataTooLongError`] if the metadata exceeds 750 bytes.
     pub fn set_metadata(&self, metadata: impl ToString) -> Result<(), MetadataTooLongError> {
         self.shared.lock().set_metadata(self.shared.now(), &metadata.to_string())
     }
 
-    /// Removes a member for good: it can only come back under another name. To leave, a member removes itself.
+    /// Permanently removes a member. It can rejoin only under another name.
+    ///
+    /// To leave the cluster, a member removes itself.
     ///
     /// # Errors
-    /// [`UnknownMemberError`].
+    ///
+    /// Returns [`UnknownMemberError`] if no member has this name.
     pub async fn remove(&self, name: &str) -> Result<(), UnknownMemberError> {
         let (mut events, mut lookups) = (Vec::new(), JoinSet::new());
         self.shared.lock().remove(self.shared.now(), name, &mut events)?;
@@ -132,7 +145,8 @@ impl Shared {
         self.started_at.elapsed().as_micros() as u64
     }
 
-    /// Datagrams that are lost, or come from strangers, do no harm, so no error ends this.
+    /// Runs the member's event loop. Errors are ignored, because lost and unauthenticated datagrams are
+    /// harmless.
     async fn run(self: Arc<Self>) {
         let (mut buffer, mut lookups) = (vec![0; 1 << 16], JoinSet::new());
         loop {
@@ -155,7 +169,7 @@ impl Shared {
             if let Ok(address) = to.parse::<SocketAddr>() {
                 let _ = self.socket.send_to(&datagram, address).await;
             } else if lookups.len() < MAX_PENDING_LOOKUPS {
-                // A slow name server must not make this member look dead.
+                // Resolve in the background, so that a slow DNS server does not make this member appear down.
                 lookups.spawn(send_by_name(Arc::clone(&self.socket), to, datagram));
             }
         }

@@ -1,4 +1,4 @@
-//! The inputs and effects of the state machine, and its configuration.
+//! The inputs, effects and configuration of the gossip state machine.
 
 use bytes::Bytes;
 use gramme_ring::NodeId;
@@ -6,29 +6,35 @@ use gramme_ring::NodeId;
 use crate::message::Message;
 use crate::record::MemberRecord;
 
-/// The configuration of a member. All times are in microseconds.
+/// The configuration of a gossip member. All durations are in microseconds.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// This node's id.
+    /// The ID of this node.
     pub local_id: NodeId,
-    /// The number of this start of the node. It must be higher than those of all earlier starts, as far as the node knows.
+    /// The incarnation number of this run of the node. It must be higher than that of every earlier run known
+    /// to the node.
     pub incarnation: u64,
-    /// The time between rounds. In each round, the member sends its table's hash to one other member, and pings some.
+    /// The interval between gossip rounds.
+    ///
+    /// In each round, the member sends the root hash of its member table to one peer and pings a few peers.
     pub probe_interval: u64,
-    /// The timeout of a ping. A ping through other members may take twice as long.
+    /// The timeout of a direct ping. The timeout of an indirect ping is twice as long.
     pub probe_timeout: u64,
-    /// How many other members are asked to ping one that does not answer.
+    /// The number of members that ping an unresponsive member on this node's behalf.
     pub indirect_checks: usize,
-    /// After this many timeouts in a row, a member is considered down.
+    /// The number of consecutive failed probes after which a member is marked down.
     pub max_missed_probes: u32,
-    /// The limit for synchronising tables, in bytes per second.
+    /// The rate limit for synchronizing member tables, in bytes per second.
     pub bytes_per_second: u32,
-    /// The limit for a message with several records, in bytes.
+    /// The maximum size of a message that contains several records, in bytes.
     pub max_message_bytes: usize,
 }
 
 impl Config {
-    /// One round per second, 300 ms for a ping, three helpers, four timeouts, and 32 KiB per second.
+    /// Creates a configuration with default settings.
+    ///
+    /// The defaults are one round per second, a ping timeout of 300 ms, three indirect checks, four missed
+    /// probes, and a rate limit of 32 KiB per second.
     #[must_use]
     pub const fn new(local_id: NodeId, incarnation: u64) -> Self {
         Self {
@@ -44,10 +50,10 @@ impl Config {
     }
 }
 
-/// An event.
+/// An event that advances the gossip state machine.
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// The time of [`Gossip::next_timer`](crate::Gossip::next_timer) has been reached.
+    /// The time returned by [`Gossip::next_timer`](crate::Gossip::next_timer) has been reached.
     Timer,
     /// A message from another member.
     Message {
@@ -55,49 +61,51 @@ pub enum Input {
         from: NodeId,
         message: Message,
     },
-    /// A member has answered a request that is not part of this protocol.
+    /// A member responded to an application request outside the gossip protocol.
     RequestSucceeded(NodeId),
-    /// A connection to a member was established. The member is told this node's address at once, because either of them may
-    /// have moved. If one of them stopped before the next round, they might not find each other again.
+    /// A connection to a member was established.
+    ///
+    /// This node's address is sent to the member immediately, because either address may have changed. If one
+    /// of the two nodes stopped before the next round, they might otherwise not find each other again.
     Connected(NodeId),
     /// A request to a member has failed, or the connection was closed.
     RequestFailed(NodeId),
-    /// Sets what this node publishes about itself. Needed at each start.
+    /// Sets the addresses and metadata that this node publishes. Required at the start of each run.
     Publish {
-        /// The addresses where other nodes reach this node.
+        /// The addresses at which other nodes reach this node.
         addresses: Vec<String>,
-        /// Additional information, see [`NodeMetadata::user_data`](crate::NodeMetadata::user_data).
+        /// Application metadata. See [`NodeMetadata::user_data`](crate::NodeMetadata::user_data).
         metadata: Bytes,
     },
-    /// An administrator admits a node with this record.
+    /// An administrator adds the node with this record to the cluster.
     AddMember(MemberRecord),
     /// An administrator removes a node permanently.
     Remove {
         node: NodeId,
-        /// The time of the removal, in microseconds since 1970.
+        /// The time of the removal, as Unix time in microseconds.
         at: u64,
     },
 }
 
-/// An action for the caller.
+/// An action that the gossip state machine requests from its caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Send a message to another member. It may get lost.
+    /// Send a message to another member. Delivery need not be reliable.
     Send { to: NodeId, message: Message },
-    /// Store this record for the next start.
+    /// Persist this member record for the next run.
     Store(MemberRecord),
-    /// The opinion of a member has changed.
+    /// The local failure detector changed a member's state.
     StateChanged { node: NodeId, state: MemberState },
 }
 
-/// Whether a member seems to be alive.
+/// The liveness of a member according to the local failure detector.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MemberState {
-    /// The member answers, or has not been pinged yet.
+    /// The member responds to pings, or has not been pinged yet.
     #[default]
     Alive,
-    /// The member has not answered recently, or only other nodes can reach it. Prefer other members.
+    /// The member missed a recent probe, or only other nodes can reach it. Prefer other members.
     Suspect,
-    /// The member has not answered for some time, neither us nor the members that pinged it for us. Do not wait for it.
+    /// The member missed several consecutive direct and indirect probes. Do not wait for it.
     Down,
 }

@@ -23,7 +23,7 @@ pub use membership::{
 pub use message::Message;
 pub use record::{MAX_ADDRESS_BYTES, MAX_ADDRESSES, MAX_METADATA_BYTES, MemberRecord, NodeMetadata};
 
-// Public signatures have types of these.
+// Re-exported because their types appear in public signatures.
 pub use bytes;
 pub use gramme_ring;
 pub use rand;

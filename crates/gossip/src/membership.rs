@@ -1,14 +1,17 @@
-//! Membership over datagrams: the state machine with addresses, joining and bytes.
+//! Cluster membership over datagrams. Adds addressing, joining and authenticated encoding to the gossip state
+//! machine.
 //!
-//! [`Gossip`] knows members by their ids, and needs an administrator who admits each of them. Most programs have neither: they
-//! have a socket and the address of somebody. So here, whoever knows the secret of the group may join it, and messages go to the
-//! address in the recipient's record.
+//! [`Gossip`] identifies members by ID and requires an administrator to add each member. Most applications
+//! have only a socket and a seed address. In this module, any node that has the cluster's shared secret can
+//! join, and messages are sent to the address in the recipient's record.
 //!
 //! ```text
-//! datagram  16 bytes of the keyed hash of the rest | u8 version = 2 | u64 sender | u8 kind: 1 message, 2 join, 3 record | body
+//! datagram  16-byte keyed hash of the rest | u8 version = 2 | u64 sender | u8 kind | body
+//! kind      1 message, 2 join, 3 record
 //! ```
 //!
-//! The machine knows ids, and passes details on without reading them. So a member's name travels in its details.
+//! The state machine uses only IDs and treats metadata as opaque, so a member's name is encoded in its
+//! metadata.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -27,41 +30,46 @@ use crate::record::{MAX_ADDRESS_BYTES, MAX_METADATA_BYTES, MemberRecord};
 
 const VERSION: u8 = 2;
 const MAC_BYTES: usize = 16;
-/// Larger datagrams are sent in fragments, which some networks drop.
+/// The target size limit of a datagram. Larger datagrams are fragmented, and some networks drop fragments.
 const MAX_DATAGRAM_BYTES: usize = 1_200;
-/// The longest name and the longest details, in bytes. A record has room for both, and for their lengths.
+/// The maximum length of a member's name, in bytes. The name, the application metadata and their length
+/// prefixes must fit in a record together.
 const MAX_NAME_BYTES: usize = 255;
 const MAX_USER_METADATA_BYTES: usize = 750;
 const _: () = assert!(MAX_NAME_BYTES + MAX_USER_METADATA_BYTES + 8 <= MAX_METADATA_BYTES);
 
-/// What members send each other.
+/// The payload of a datagram between members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Datagram {
     Message(Message),
-    /// The sender wants to join.
+    /// A request to add the sender to the cluster.
     Join(MemberRecord),
-    /// A record that the recipient should have at once: the sender's own for a new member, or that of somebody who was removed.
+    /// A member record to merge immediately: the sender's own record in response to a join, or the record of
+    /// a removed member.
     Record(MemberRecord),
 }
 
 gramme_base::enums! { Datagram { Message(message) = 1, Join(record) = 2, Record(record) = 3 } }
 
-/// What is known of a member. Prints as `worker1 at 10.0.0.1:7000 is alive`.
+/// The name, address, metadata and state of a member. Displays as `worker1 at 10.0.0.1:7000 is alive`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MemberInfo {
     pub name: String,
-    /// Where it takes gossip.
+    /// The member's gossip address.
     pub address: String,
-    /// What it has said about itself. Empty until that has arrived.
+    /// The application metadata that the member published. Empty until it has been received.
     pub metadata: String,
-    /// Alive until a ping has failed. So a member that has just started takes those that died long ago for alive, until it has
-    /// pinged them, one after the other. Remove those that are gone for good.
+    /// The member's liveness according to the local failure detector.
+    ///
+    /// A member is considered alive until a ping to it fails. After a restart, the local member therefore
+    /// reports long-dead members as alive until it has pinged each of them. Remove members that are
+    /// permanently lost.
     pub state: MemberState,
 }
 
 impl MemberInfo {
-    /// A record without a name gets its id for one.
+    /// Creates a `MemberInfo` from a record. If the record contains no name, the node ID is used as the name.
     fn new(record: &MemberRecord, state: MemberState) -> Self {
         let decoded = <(String, String)>::decode_exact(record.metadata.user_data.clone());
         let (name, metadata) = decoded.unwrap_or_else(|_| (record.node.to_string(), String::new()));
@@ -69,7 +77,7 @@ impl MemberInfo {
         Self { name, address, metadata, state }
     }
 
-    /// The details of a record, from which [`Self::new`] reads these two.
+    /// Encodes a name and application metadata as a record's `user_data`, which [`Self::new`] decodes.
     fn encode_metadata(name: &str, metadata: &str) -> Bytes {
         (name.to_owned(), metadata.to_owned()).to_bytes()
     }
@@ -86,60 +94,67 @@ impl fmt::Display for MemberInfo {
     }
 }
 
-/// What the caller should do, or may want to know.
+/// A datagram to send or a membership change, returned to the caller of `Membership`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Event {
-    /// Send this datagram. It may get lost.
+    /// Send this datagram. Delivery need not be reliable.
     Send { to: String, datagram: Vec<u8> },
-    /// Somebody joined, has another address or other details, or this member's opinion of it has changed.
+    /// A member joined, or its address, metadata or state changed.
     Changed(MemberInfo),
-    /// The member of this name was removed, perhaps this one itself.
+    /// The member with this name was removed. This may be the local member.
     Removed(String),
 }
 
-/// A datagram was dropped: it was not sent by a member of this group, or it was damaged on the way.
+/// Error returned if a datagram was dropped because it is corrupt or was not sent by a member of this
+/// cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the datagram is damaged, or its sender has another secret or version")]
+#[error("the datagram is corrupt, or its sender uses a different secret or protocol version")]
 pub struct InvalidDatagramError;
 
-/// Why there can be no such member.
+/// Error returned if a member cannot be created because its name or address is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StartError {
-    /// An address must have a port, and must not be the one of all interfaces (`0.0.0.0`).
-    #[error("no member can be reached at '{0}': give a host and a port, such as 10.0.0.1:7000")]
+    /// The address is malformed, has no port, or is a wildcard address such as `0.0.0.0`.
+    #[error("invalid member address '{0}': use a reachable host and port, such as 10.0.0.1:7000")]
     InvalidAddress(String),
-    #[error("the name of a member has 1 to {MAX_NAME_BYTES} bytes")]
+    #[error("a member name must be 1 to {MAX_NAME_BYTES} bytes long")]
     InvalidName,
 }
 
-/// Nobody was removed.
+/// Error returned by `remove` if no member has the given name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("no member is called '{0}'")]
+#[error("no member is named '{0}'")]
 pub struct UnknownMemberError(String);
 
-/// Details were refused, and the old ones stay.
+/// Error returned by `set_metadata` if the metadata is too long. The previous metadata stays in effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the details of a member have at most {MAX_USER_METADATA_BYTES} bytes")]
+#[error("member metadata exceeds the limit of {MAX_USER_METADATA_BYTES} bytes")]
 pub struct MetadataTooLongError;
 
-/// A member of a group, which finds the others and watches them. Times are in microseconds, on any clock that never goes back.
+/// A cluster member that discovers its peers and detects their failures, without performing I/O.
+///
+/// Times are in microseconds and may come from any monotonic clock.
 pub struct Membership {
     name: String,
     local_id: NodeId,
     started_at: u64,
     secret: [u8; 32],
     gossip: Gossip,
-    /// Whom to ask for others, the next one first.
+    /// The seed addresses that join requests are sent to, starting with the next one to use.
     seeds: Vec<String>,
 }
 
 impl Membership {
-    /// A member that others reach at `address`. No other member may have its name. `started` must be higher at each start: take the
-    /// microseconds since 1970. Whoever knows the secret can join, and see and change everything.
+    /// Creates a member that peers can reach at `address`.
+    ///
+    /// `name` must be unique in the cluster. `started_at` must increase with each restart; use the Unix time
+    /// in microseconds. Any node that has `secret` can join the cluster, and can read and modify all
+    /// membership data.
     ///
     /// # Errors
-    /// [`StartError`].
+    ///
+    /// Returns [`StartError`] if the name or the address is invalid.
     pub fn new(name: &str, address: &str, started_at: u64, secret: [u8; 32]) -> Result<Self, StartError> {
         validate_address(address)?;
         if !(1..=MAX_NAME_BYTES).contains(&name.len()) {
@@ -164,16 +179,21 @@ impl Membership {
         Ok(Self { name: name.to_owned(), local_id, started_at, secret, gossip, seeds: Vec::new() })
     }
 
-    /// Joins the group of whoever answers at these addresses, now or later. Needed at each start, also of the first member: a
-    /// restarted one knows nobody. Addresses of members that are down do no harm.
+    /// Adds seed addresses through which this member joins the cluster. Seeds that are down are retried
+    /// later.
+    ///
+    /// Call this after every restart, including on the first member, because the member list is not
+    /// persisted.
     pub fn join(&mut self, addresses: impl IntoIterator<Item = impl Into<String>>) {
         self.seeds.extend(addresses.into_iter().map(Into::into));
     }
 
-    /// Tells the others something about this member, such as a port or its load, within the next rounds.
+    /// Publishes application metadata for this member, such as a port or its load. Peers receive it within
+    /// the next gossip rounds.
     ///
     /// # Errors
-    /// [`MetadataTooLongError`].
+    ///
+    /// Returns [`MetadataTooLongError`] if the metadata exceeds 750 bytes.
     pub fn set_metadata(&mut self, now: u64, metadata: &str) -> Result<(), MetadataTooLongError> {
         let metadata = (metadata.len() <= MAX_USER_METADATA_BYTES)
             .then(|| MemberInfo::encode_metadata(&self.name, metadata))
@@ -183,16 +203,17 @@ impl Membership {
         Ok(())
     }
 
-    /// When to call [`Membership::step`] again if no datagram arrives.
+    /// Returns the time at which to call [`Membership::step`] again if no datagram arrives.
     #[must_use]
     pub fn next_timer(&self) -> u64 {
         self.gossip.next_timer()
     }
 
-    /// Handles a datagram, if there is one, and whatever is due at `now`.
+    /// Handles a received datagram, if any, and all timers that are due at `now`.
     ///
     /// # Errors
-    /// [`InvalidDatagramError`] if the datagram was dropped. Everything else was done.
+    ///
+    /// Returns [`InvalidDatagramError`] if the datagram was dropped. Timers are still handled.
     pub fn step(
         &mut self,
         now: u64,
@@ -201,7 +222,8 @@ impl Membership {
     ) -> Result<(), InvalidDatagramError> {
         let result = datagram.map_or(Ok(()), |datagram| self.receive(now, datagram, out));
         if self.next_timer() <= now {
-            // One is enough to bring together groups that were founded apart. A member that is alone asks all.
+            // One seed per round is enough to merge clusters that were bootstrapped separately. A member
+            // without peers contacts all seeds.
             let seed_count =
                 if self.records().nth(1).is_none() { self.seeds.len() } else { 1.min(self.seeds.len()) };
             if let Some(join) = self.local_record().map(Datagram::Join) {
@@ -213,11 +235,15 @@ impl Membership {
         result
     }
 
-    /// Removes a member, for as long as any member that has heard of it goes on. Its machine can come back under another name. To
-    /// leave, a member removes itself, and sends what that returns.
+    /// Removes a member from the cluster.
+    ///
+    /// The removal lasts as long as any member that received it keeps running. The removed machine can rejoin
+    /// under another name. To leave the cluster, a member removes itself and sends the datagrams appended to
+    /// `out`.
     ///
     /// # Errors
-    /// [`UnknownMemberError`], so that a mistyped name is not banned.
+    ///
+    /// Returns [`UnknownMemberError`] if no member has this name, so that a mistyped name is not banned.
     pub fn remove(&mut self, now: u64, name: &str, out: &mut Vec<Event>) -> Result<(), UnknownMemberError> {
         let node = NodeId::from_name(name);
         self.gossip.record(node).ok_or_else(|| UnknownMemberError(name.to_owned()))?;
@@ -229,7 +255,7 @@ impl Membership {
         Ok(())
     }
 
-    /// All members, this one included, whether they are alive or not.
+    /// Returns all members in any state, including the local member.
     pub fn members(&self) -> impl Iterator<Item = MemberInfo> {
         self.records().map(|record| self.member_info(record))
     }
@@ -263,14 +289,15 @@ impl Membership {
             }
             Datagram::Record(record) => {
                 self.step_gossip(now, Input::AddMember(record), out);
-                // Compares the tables at once, and not after the next round.
+                // Send the local record immediately instead of waiting for the next round.
                 self.step_gossip(now, Input::Connected(from), out);
             }
         }
         Ok(())
     }
 
-    /// Hands an input on, and finds the addresses for what the machine wants to send.
+    /// Passes an input to the gossip state machine and converts its effects to events, resolving node IDs to
+    /// addresses.
     fn step_gossip(&mut self, now: u64, input: Input, out: &mut Vec<Event>) {
         let mut effects = Vec::new();
         self.gossip.step(now, input, &mut effects);
@@ -305,7 +332,7 @@ impl Membership {
 
     fn verify_and_decode(&self, datagram: &[u8]) -> Option<(NodeId, Datagram)> {
         let (mac, rest) = datagram.split_first_chunk::<MAC_BYTES>()?;
-        // Compared as hashes, which takes the same time wherever they differ.
+        // Compare as `blake3::Hash` values, whose comparison runs in constant time.
         if blake3::hash(mac) != blake3::hash(&self.mac(rest)) {
             return None;
         }
@@ -320,7 +347,7 @@ impl Membership {
     }
 }
 
-/// Refuses what cannot be the address of a member.
+/// Checks that `address` is a `host:port` pair that other members could send to.
 pub(crate) fn validate_address(address: &str) -> Result<(), StartError> {
     let is_label = |label: &str| {
         !label.is_empty()

@@ -1,27 +1,27 @@
-//! The messages between members.
+//! The messages of the gossip protocol.
 
 use gramme_base::Codec;
 use gramme_ring::NodeId;
 
 use crate::record::MemberRecord;
 
-/// The maximum number of rumours in a ping or its answer.
+/// The maximum number of suspicions piggybacked on a ping or an ack.
 pub(crate) const MAX_SUSPICIONS_PER_MESSAGE: usize = 8;
 
-/// A message. Lost, late and duplicate messages do no harm, because each is complete by itself.
+/// A gossip protocol message. Each message is self-contained, so loss, delay and duplication are harmless.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message {
-    /// The hash of the sender's table. It is answered only if it differs.
+    /// The root hash of the sender's member table. The recipient responds only if its own hash differs.
     Root(u64),
-    /// The hashes of the sender's buckets.
+    /// The bucket hashes of the sender's member table.
     Buckets(Vec<u64>),
-    /// The hashes of the sender's records in some buckets, between two ids.
+    /// The hashes of the sender's records in the selected buckets, for node IDs from `first` to `last`.
     Digest {
-        /// The buckets, one bit for each.
+        /// A bitmask of the selected buckets.
         buckets: u64,
         first: NodeId,
         last: NodeId,
-        /// Each node's id with the hash of its record.
+        /// Each node's ID and the hash of its record.
         records: Vec<(NodeId, u64)>,
     },
     /// Records that the recipient lacks or has in another version, and requests for records.
@@ -31,29 +31,29 @@ pub enum Message {
         /// Nodes whose records the sender requests.
         wants: Vec<NodeId>,
     },
-    /// Asks whether the recipient is alive.
+    /// A probe that checks whether the recipient is alive.
     Ping {
-        /// The number that the answer must repeat.
+        /// The sequence number that the ack must echo.
         seq: u64,
-        /// Nodes that are rumoured to be down.
+        /// Nodes that are suspected to be down.
         suspicions: Vec<NodeId>,
     },
-    /// The answer to a ping.
+    /// The response to a ping.
     Ack {
         seq: u64,
-        /// Nodes that are rumoured to be down.
+        /// Nodes that are suspected to be down.
         suspicions: Vec<NodeId>,
     },
-    /// Asks the recipient to ping another node.
+    /// A request to ping another node on the sender's behalf.
     PingReq {
-        /// The number that the answer must repeat.
+        /// The sequence number that the indirect ack must echo.
         seq: u64,
         /// The node to ping.
         target: NodeId,
     },
-    /// The answer to a probe: the other node is alive.
+    /// The response to a `PingReq`, confirming that the target is alive.
     IndirectAck { seq: u64 },
-    /// An unknown message of a later version, which is ignored.
+    /// A message from a later protocol version, which is ignored.
     Unknown,
 }
 
@@ -72,7 +72,7 @@ gramme_base::enums! {
 }
 
 impl Message {
-    /// The size of the encoded message in bytes.
+    /// Returns the size of the encoded message in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
         match self {

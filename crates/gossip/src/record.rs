@@ -1,46 +1,50 @@
-//! The record of a node, and how to merge two versions of it.
+//! Member records and their merge rules.
 //!
-//! If the last writer won, clocks would have to agree, and a late message could undo newer changes. So each field is merged
-//! in a way that does not depend on the order: the earliest time of joining, the earliest removal, and the latest profile.
-//! Only the node itself numbers its profiles (section 4.8 of the Dynamo paper; the incarnations are those of SWIM).
+//! Last-write-wins would require synchronized clocks, and a delayed message could undo newer changes.
+//! Instead, each field has an order-independent merge: the earliest join time, the earliest removal and the
+//! latest metadata win. Only the node itself assigns version numbers to its metadata (section 4.8 of the
+//! Dynamo paper; incarnation numbers are from SWIM).
 
 use bytes::Bytes;
 use gramme_base::Codec;
 use gramme_ring::NodeId;
 
-/// The maximum number of a node's addresses.
+/// The maximum number of addresses per node.
 pub const MAX_ADDRESSES: usize = 8;
 /// The maximum length of an address in bytes.
 pub const MAX_ADDRESS_BYTES: usize = 256;
-/// The maximum length of a node's details in bytes.
+/// The maximum length of a node's application metadata in bytes.
 pub const MAX_METADATA_BYTES: usize = 1_024;
 
 /// An upper limit for the size of a record, and of other messages that cannot be split.
 pub(crate) const MAX_RECORD_BYTES: usize = MAX_ADDRESSES * (MAX_ADDRESS_BYTES + 4) + MAX_METADATA_BYTES + 128;
 
-/// A current or former member of the cluster.
+/// The gossiped record of a current or former cluster member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberRecord {
     pub node: NodeId,
-    /// When the node became a member, in microseconds since 1970, by the clock of the node that admitted it.
+    /// The time at which the node joined, as Unix time in microseconds on the clock of the node that admitted
+    /// it.
     pub joined: u64,
-    /// When the node was removed. A removed node never comes back; the machine would have to join with a new id.
+    /// The time at which the node was removed, if it was. Removal is permanent; the machine can rejoin only
+    /// with a new ID.
     pub removed: Option<u64>,
-    /// What the node says about itself.
+    /// The addresses and application metadata that the node published.
     pub metadata: NodeMetadata,
 }
 
-/// What a node says about itself. Only the node itself creates new versions.
+/// The versioned addresses and application metadata that a node publishes. Only the node itself creates new
+/// versions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NodeMetadata {
-    /// The number of the node's start. Later starts have higher numbers.
+    /// The incarnation number of the node, which increases with each restart.
     pub incarnation: u64,
-    /// Counts the changes within a start.
+    /// The number of metadata changes within the current incarnation.
     pub revision: u32,
-    /// The addresses where other nodes reach the node.
+    /// The addresses at which other nodes reach the node.
     pub addresses: Vec<String>,
-    /// Additional information in the application's own format. Members pass it on even if they do not understand it, so
-    /// later versions can add information here.
+    /// Opaque application metadata. Members forward it without decoding it, so later versions can add fields
+    /// here.
     pub user_data: Bytes,
 }
 
@@ -50,38 +54,40 @@ gramme_base::structs! {
 }
 
 impl MemberRecord {
-    /// The record of a new member, which has not published anything itself yet.
+    /// Creates the record of a new member that has not published any metadata yet.
     #[must_use]
     pub fn joined(node: NodeId, at: u64, addresses: Vec<String>) -> Self {
         let metadata = NodeMetadata { addresses, ..NodeMetadata::default() };
         Self { node, joined: at, removed: None, metadata }
     }
 
-    /// Whether the node is currently a member.
+    /// Returns `true` if the node has not been removed.
     #[must_use]
     pub const fn is_member(&self) -> bool {
         self.removed.is_none()
     }
 
-    /// Whether the record is within the size limits.
+    /// Returns `true` if the record is within the size limits and its incarnation number can still be
+    /// incremented.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         let NodeMetadata { addresses, user_data, .. } = &self.metadata;
-        // The node must be able to publish with a higher number.
+        // The node must be able to refute the record with a higher incarnation number.
         self.metadata.incarnation < u64::MAX
             && addresses.len() <= MAX_ADDRESSES
             && addresses.iter().all(|address| address.len() <= MAX_ADDRESS_BYTES)
             && user_data.len() <= MAX_METADATA_BYTES
     }
 
-    /// Merges another version of this record. Returns whether that changed anything.
+    /// Merges another version of this record. Returns `true` if this record changed.
     pub(crate) fn merge(&mut self, other: &Self) -> bool {
         let joined = self.joined.min(other.joined);
         let removed = match (self.removed, other.removed) {
             (Some(one), Some(two)) => Some(one.min(two)),
             (one, two) => one.or(two),
         };
-        // If two profiles have the same number, two processes have the same identity. All members choose the same profile.
+        // Different metadata with equal version numbers means that two processes share an identity. The total
+        // order makes all members choose the same metadata.
         let is_later = other.metadata > self.metadata;
         let is_changed = is_later || (joined, removed) != (self.joined, self.removed);
         (self.joined, self.removed) = (joined, removed);
@@ -92,12 +98,13 @@ impl MemberRecord {
         is_changed
     }
 
-    /// Copies the details, so that the record does not keep the whole message in memory.
+    /// Copies `user_data` into its own allocation, so that the record does not keep the whole message buffer
+    /// in memory.
     pub(crate) fn detach(&mut self) {
         self.metadata.user_data = Bytes::copy_from_slice(&self.metadata.user_data);
     }
 
-    /// A hash of the record.
+    /// Returns a hash of the encoded record.
     pub(crate) fn hash(&self) -> u64 {
         let hash = blake3::hash(&self.to_bytes());
         hash.as_bytes().first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))

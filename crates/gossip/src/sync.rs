@@ -1,8 +1,9 @@
-//! Synchronises two tables: computes the answers to a hash, to bucket hashes, to a digest and to requests for records.
+//! Synchronizes two member tables by computing the responses to root hashes, bucket hashes, digests and
+//! record requests.
 //!
-//! There is no state between messages that could get out of step. All answers are limited by a budget that fills over time.
-//! What does not fit is found again in a later round. Buckets are processed in a different random order each time, so that
-//! nothing is blocked for ever by something large.
+//! The protocol keeps no state between messages. All responses are rate-limited by a token bucket, and
+//! differences that do not fit are found again in a later round. Buckets are processed in a different random
+//! order each time, so that a large bucket cannot starve the others.
 
 use std::collections::BTreeMap;
 
@@ -16,13 +17,14 @@ use crate::message::Message;
 use crate::record::{MAX_RECORD_BYTES, MemberRecord};
 use crate::table::{BUCKET_COUNT, FULL_ID_RANGE, MemberTable, Selection, bucket};
 
-/// The size of such a message without its records or hashes.
+/// An upper bound on the size of a `Digest` or `Records` message, excluding its records and hashes.
 const MESSAGE_OVERHEAD_BYTES: usize = 32;
 
-/// With less room than this, no answer is computed.
+/// The minimum number of bytes that the rate limit must allow before a response is computed.
 const MIN_RESPONSE_BYTES: usize = 1_024;
 
-/// Limits the bytes that are sent. Kept in millionths of a byte, so that short times are not rounded down to nothing.
+/// A rate limiter for outgoing bytes. Tokens are millionths of a byte, so that short intervals do not round
+/// down to zero.
 #[derive(Debug)]
 pub(crate) struct TokenBucket {
     bytes_per_second: u64,
@@ -36,7 +38,7 @@ const MICROBYTES_PER_BYTE: u64 = 1_000_000;
 
 impl TokenBucket {
     pub(crate) fn new(config: &Config) -> Self {
-        // The budget must have room for the largest record.
+        // The bucket must be able to hold the largest record.
         let bytes_per_second = u64::from(config.bytes_per_second).max(MAX_RECORD_BYTES as u64);
         Self {
             bytes_per_second,
@@ -46,7 +48,7 @@ impl TokenBucket {
         }
     }
 
-    /// Fills the budget for the time until `now`, up to one second's worth.
+    /// Adds tokens for the time elapsed until `now`, up to one second's worth.
     pub(crate) fn refill(&mut self, now: u64) {
         let elapsed = now.saturating_sub(self.refilled_at).min(1_000_000);
         self.tokens =
@@ -54,30 +56,30 @@ impl TokenBucket {
         self.refilled_at = now;
     }
 
-    /// Takes the message's size from the budget. Returns false if there is not enough left.
+    /// Consumes tokens for the message's size. Returns `false` if there are not enough tokens.
     pub(crate) fn try_consume(&mut self, message: &Message) -> bool {
         let rest = self.tokens.checked_sub(message.size() as u64 * MICROBYTES_PER_BYTE);
         self.tokens = rest.unwrap_or(self.tokens);
         rest.is_some()
     }
 
-    /// How large the next message may be.
+    /// Returns the maximum size of the next message in bytes.
     fn available_bytes(&self) -> usize {
         (self.tokens / MICROBYTES_PER_BYTE).min(self.max_message_bytes) as usize
     }
 
-    /// Whether there is enough room for a useful answer.
+    /// Returns `true` if the rate limit allows a response of at least `MIN_RESPONSE_BYTES`.
     pub(crate) fn has_capacity(&self) -> bool {
         self.available_bytes() >= MIN_RESPONSE_BYTES
     }
 }
 
-/// The answer to the hash of another member's table.
+/// Responds to a peer's root hash with the local bucket hashes, if the root hashes differ.
 pub(crate) fn on_root(table: &MemberTable, root: u64) -> Option<Message> {
     (root != table.root_hash()).then(|| Message::Buckets(table.buckets().to_vec()))
 }
 
-/// The answer to the hashes of another member's buckets: a digest of the buckets that differ, as far as there is room.
+/// Responds to a peer's bucket hashes with a digest of as many differing buckets as the rate limit allows.
 pub(crate) fn on_buckets(
     table: &MemberTable,
     budget: &TokenBucket,
@@ -114,9 +116,9 @@ pub(crate) fn on_buckets(
     (buckets != 0).then_some(Message::Digest { buckets, first, last, records })
 }
 
-/// A random part of a bucket that is too large for one message.
+/// Returns a digest of a random part of a bucket that is too large for one message.
 fn partial_digest(index: usize, all: &[(NodeId, u64)], max_records: usize, rng: &mut impl Rng) -> Message {
-    // There is room for at least one record, or no answer would be computed.
+    // At least one record fits, or no response would be computed.
     let start = rng.random_range(0..all.len().div_ceil(max_records.max(1))) * max_records;
     let records = all[start..].iter().copied().take(max_records).collect::<Vec<_>>();
     let is_end = start + records.len() == all.len();
@@ -125,7 +127,8 @@ fn partial_digest(index: usize, all: &[(NodeId, u64)], max_records: usize, rng: 
     Message::Digest { buckets: 1 << index, first, last, records }
 }
 
-/// The answer to a digest: our versions of the records that differ, and a request for the other member's versions.
+/// Responds to a digest with the local versions of the differing records and a request for the peer's
+/// versions.
 pub(crate) fn on_digest(
     table: &MemberTable,
     budget: &TokenBucket,
@@ -145,7 +148,7 @@ pub(crate) fn on_digest(
     (!records.is_empty() || !wants.is_empty()).then_some(Message::Records { records, wants })
 }
 
-/// The answer to a request for records.
+/// Responds to a request for member records.
 pub(crate) fn on_wants(
     table: &MemberTable,
     budget: &TokenBucket,
@@ -156,7 +159,8 @@ pub(crate) fn on_wants(
     (!records.is_empty()).then_some(Message::Records { records, wants: Vec::new() })
 }
 
-/// A random selection of the records that fits next to `beside` other bytes.
+/// Returns a random subset of the records of `nodes` that fits in `max_bytes` along with `reserved_bytes` of
+/// other data.
 fn select_records(
     table: &MemberTable,
     mut nodes: Vec<NodeId>,
@@ -169,7 +173,7 @@ fn select_records(
     let mut records = Vec::new();
     for record in nodes.into_iter().filter_map(|node| table.get(node)) {
         let bytes = record.to_bytes().len();
-        // One that fits into no message goes alone.
+        // A record that exceeds the message size limit is sent alone.
         if size + bytes <= max_bytes
             || records.is_empty() && reserved_bytes == 0 && max_bytes >= crate::record::MAX_METADATA_BYTES
         {

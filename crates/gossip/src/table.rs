@@ -1,7 +1,7 @@
-//! All records, with hashes that reveal cheaply where two tables differ.
+//! The member table: all member records, with hashes for cheaply finding differences between two tables.
 //!
-//! One hash covers the whole table, and 64 hashes cover its buckets. The hash of a bucket is the exclusive or of its
-//! records' hashes, so updating it after a change costs the same in tables of any size.
+//! One root hash covers the whole table, and 64 hashes cover its buckets. The hash of a bucket is the XOR of
+//! its records' hashes, so an update takes constant time.
 
 use std::collections::BTreeMap;
 
@@ -9,17 +9,17 @@ use gramme_ring::NodeId;
 
 use crate::record::MemberRecord;
 
-/// The number of buckets.
+/// The number of hash buckets in the member table.
 pub(crate) const BUCKET_COUNT: usize = 64;
-/// The maximum number of records.
+/// The maximum number of records in the member table.
 const MAX_RECORDS: usize = 16_384;
-/// The range of all ids.
+/// The inclusive range of all node IDs.
 pub(crate) const FULL_ID_RANGE: (NodeId, NodeId) = (NodeId(0), NodeId(u64::MAX));
 
-/// The records of some nodes: those in some buckets, with ids between two.
+/// A filter that selects member records by bucket and by an inclusive range of node IDs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Selection {
-    /// One bit for each bucket.
+    /// A bitmask of the selected buckets.
     pub(crate) buckets: u64,
     pub(crate) first: NodeId,
     pub(crate) last: NodeId,
@@ -37,7 +37,7 @@ pub(crate) struct MemberTable {
     buckets: [u64; BUCKET_COUNT],
 }
 
-/// The bucket of a node. Small consecutive ids are spread over the buckets too.
+/// Returns the bucket index of a node. Small consecutive IDs are also spread across the buckets.
 pub(crate) const fn bucket(node: NodeId) -> usize {
     (node.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 58) as usize
 }
@@ -47,12 +47,13 @@ impl MemberTable {
         Self { entries: BTreeMap::new(), buckets: [0; BUCKET_COUNT] }
     }
 
-    /// Whether the record is valid and the table has room for it.
+    /// Returns `true` if the record is valid and would not exceed the table's capacity.
     pub(crate) fn can_accept(&self, record: &MemberRecord) -> bool {
         record.is_valid() && (self.entries.len() < MAX_RECORDS || self.entries.contains_key(&record.node))
     }
 
-    /// Merges a record. Returns whether that changed anything. Does nothing if the table cannot take the record.
+    /// Merges a record into the table and returns `true` if the table changed. Does nothing if `can_accept`
+    /// rejects the record.
     pub(crate) fn merge(&mut self, record: &MemberRecord) -> bool {
         if !self.can_accept(record) {
             return false;
@@ -80,12 +81,14 @@ impl MemberTable {
         self.entries.values().map(|entry| &entry.record)
     }
 
-    /// The ids of all current members.
+    /// Returns the IDs of all current members.
     pub(crate) fn members(&self) -> impl Iterator<Item = NodeId> {
         self.records().filter(|record| record.is_member()).map(|record| record.node)
     }
 
-    /// The hash of the whole table. This is not the sum of the buckets' hashes, because equal changes in two buckets could
+    /// Returns the hash of the whole table.
+    ///
+    /// The bucket hashes are hashed instead of combined with XOR, because equal changes in two buckets would
     /// cancel out.
     pub(crate) fn root_hash(&self) -> u64 {
         let mut hasher = blake3::Hasher::new();
@@ -99,7 +102,7 @@ impl MemberTable {
         &self.buckets
     }
 
-    /// A selection of the records, with their hashes.
+    /// Returns the records that match `selection`, with their hashes.
     pub(crate) fn select(&self, selection: Selection) -> impl Iterator<Item = (&MemberRecord, u64)> {
         let Selection { buckets, first, last } = selection;
         let ids = (first <= last).then_some(first..=last);

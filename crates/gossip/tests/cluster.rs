@@ -1,7 +1,7 @@
-//! Tests of whole clusters: how information spreads, and which nodes are considered down.
+//! Tests of propagation and failure detection in simulated clusters.
 
 #[path = "../examples/measure/cluster.rs"]
-#[allow(dead_code, reason = "shared with the example that measures")]
+#[allow(dead_code, reason = "shared with the `measure` example")]
 mod cluster;
 
 use bytes::Bytes;
@@ -31,7 +31,7 @@ fn change_reaches_all_members() {
             Some(&addresses("moved:1")),
             "{id}"
         );
-        assert!(*id == A || cluster.disks[id].contains_key(&A), "what was learnt is stored");
+        assert!(*id == A || cluster.disks[id].contains_key(&A), "received records are persisted");
     }
 }
 
@@ -40,7 +40,7 @@ fn idle_cluster_sends_little_traffic() {
     let mut cluster = Cluster::new(50, 2);
     cluster.run_for(100 * SECOND_US);
     let per_second = cluster.bytes_sent() / 50 / 100;
-    assert!(per_second < 80, "{per_second} bytes per node and second");
+    assert!(per_second < 80, "{per_second} bytes per node per second");
 }
 
 #[test]
@@ -70,10 +70,10 @@ fn removed_node_stays_removed_and_is_notified() {
     assert!(cluster.run_until(60 * SECOND_US, is_removed_everywhere));
     let before = cluster.nodes[&B].stats().messages;
     cluster.run_for(20 * SECOND_US);
-    assert!(cluster.nodes[&B].stats().messages <= before + 1, "a removed node is silent");
+    assert!(cluster.nodes[&B].stats().messages <= before + 1, "a removed node stops sending");
 }
 
-/// What a node publishes replaces what its earlier starts published, even if its directory was lost in between.
+/// A restarted node's metadata supersedes that of its earlier runs, even if its data directory was lost.
 #[test]
 fn restarted_node_refutes_stale_metadata() {
     let mut cluster = Cluster::new(10, 5);
@@ -106,7 +106,7 @@ fn dead_node_is_marked_down_then_alive_after_restart() {
         );
         assert!(
             cluster.state_changes.iter().all(|(_, _, subject, _)| *subject == B),
-            "nobody else is suspected"
+            "no other node is suspected"
         );
         cluster.start(B, 1, stored);
         cluster.step(B, publish("again:1"));
@@ -126,11 +126,11 @@ fn packet_loss_of_20_percent_marks_no_node_down() {
     assert_eq!(downs, 0);
     assert!(
         cluster.state_changes.iter().any(|(.., state)| *state == MemberState::Suspect),
-        "the loss was felt"
+        "message loss caused suspicions"
     );
 }
 
-/// If one node cannot reach another but the rest can, it is suspect there, and not down anywhere.
+/// A node that only one peer cannot reach is marked suspect by that peer, and is not marked down by any node.
 #[test]
 fn one_way_network_partition_marks_no_node_down() {
     let mut cluster = Cluster::new(10, 8);

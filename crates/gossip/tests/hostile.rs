@@ -1,7 +1,7 @@
-//! Faulty, late or malicious members, and administrative commands in unusual situations.
+//! Tests with faulty, slow or malicious members, and edge cases of adding and removing members.
 
 #[path = "../examples/measure/cluster.rs"]
-#[allow(dead_code, reason = "shared with the example that measures")]
+#[allow(dead_code, reason = "shared with the `measure` example")]
 mod cluster;
 
 use bytes::Bytes;
@@ -20,7 +20,7 @@ fn record(id: u64) -> MemberRecord {
     MemberRecord::joined(NodeId(id), 0, vec![format!("host-{id}:1")])
 }
 
-/// Node A in a cluster of this size.
+/// Creates the state machine of node A in a cluster of `nodes` members.
 fn gossip(nodes: u64) -> Gossip {
     Gossip::new(Config::new(A, 1), (1..=nodes).map(record).collect(), StdRng::seed_from_u64(1))
 }
@@ -67,7 +67,7 @@ fn removal_of_unknown_node_is_retained() {
     assert_eq!(gossip.record(NodeId(50)).map(MemberRecord::is_member), Some(false));
 }
 
-/// Ids can be chosen so that too many for one message fall into the same bucket.
+/// Tables converge even if node IDs are chosen so that one bucket has more records than fit in a message.
 #[test]
 fn bucket_larger_than_message_is_compared_in_parts() {
     let bucket = |id: u64| id.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 58;
@@ -122,7 +122,7 @@ fn indirect_ack_is_accepted_only_from_helpers() {
         deliver(&mut gossip, 1_000_100, liar, Message::IndirectAck { seq });
     }
     assert_eq!(gossip.state(target), MemberState::Alive);
-    // Now other members are asked for help.
+    // The direct ping times out, which starts an indirect probe.
     let due = gossip.next_timer();
     let effects = step(&mut gossip, due, Input::Timer);
     let helper = effects.iter().find_map(|effect| match effect {
@@ -171,7 +171,8 @@ fn node_without_own_record_accepts_only_records() {
     assert!(gossip.record(A).is_some_and(MemberRecord::is_member));
 }
 
-/// If a record does not fit, smaller ones are still sent. And every valid record fits at some time.
+/// Every valid record is eventually sent, even with the lowest rate limit. A record that does not fit does
+/// not block smaller records.
 #[test]
 fn low_rate_limit_still_sends_largest_record() {
     let large = NodeMetadata {
@@ -206,7 +207,7 @@ fn dead_nodes_are_detected_when_timers_are_always_late() {
     assert_eq!((gossip.state(B), gossip.state(C)), (MemberState::Down, MemberState::Down));
 }
 
-/// Many false rumours must not prevent a member from finding the dead one.
+/// A flood of false suspicions does not prevent members from detecting a real failure.
 #[test]
 fn false_suspicions_do_not_starve_failure_detection() {
     let mut cluster = Cluster::new(60, 5);
@@ -226,8 +227,10 @@ fn false_suspicions_do_not_starve_failure_detection() {
     assert!(found > others.len() * 9 / 10, "{found} of {}", others.len());
 }
 
-/// A node that has moved may stop before the next round. Without an immediate message, the two nodes could not find each
-/// other again.
+/// A node sends its address as soon as it connects to a member.
+///
+/// A node whose address changed may stop before the next round. Without an immediate message, the two nodes
+/// could not find each other again.
 #[test]
 fn newly_connected_member_receives_local_address() {
     let mut moved = gossip(3);
@@ -238,5 +241,5 @@ fn newly_connected_member_receives_local_address() {
         panic!("{effects:?}")
     };
     assert_eq!(records[0].metadata.addresses, addresses);
-    assert!(step(&mut moved, 0, Input::Connected(NodeId(99))).is_empty(), "no member");
+    assert!(step(&mut moved, 0, Input::Connected(NodeId(99))).is_empty(), "nothing is sent to a non-member");
 }

@@ -1,4 +1,5 @@
-//! A group over a simulated network of datagrams: joining, dying, coming back, and strangers.
+//! Tests of `Membership` on a simulated datagram network: joins, failures, restarts and unauthenticated
+//! senders.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -7,7 +8,7 @@ use gramme_gossip::{Event, InvalidDatagramError, MemberState, Membership};
 const SECOND_US: u64 = 1_000_000;
 const SECRET: [u8; 32] = [7; 32];
 
-/// Members by their addresses. Datagrams to others get lost.
+/// A simulated network of members, keyed by address. Datagrams to unknown addresses are dropped.
 #[derive(Default)]
 struct Net {
     now: u64,
@@ -25,7 +26,7 @@ impl Net {
     fn step(&mut self, address: &str, datagram: Option<&[u8]>) {
         let Some(member) = self.members.get_mut(address) else { return };
         let mut events = Vec::new();
-        member.step(self.now, datagram, &mut events).expect("all know the secret");
+        member.step(self.now, datagram, &mut events).expect("all members share the secret");
         self.datagrams.extend(events.into_iter().filter_map(|event| match event {
             Event::Send { to, datagram } => Some((to, datagram)),
             _ => None,
@@ -47,7 +48,7 @@ impl Net {
         }
     }
 
-    /// The names that a member knows to be alive.
+    /// Returns the number of members that the member at `address` considers alive.
     fn alive_count(&self, address: &str) -> usize {
         let member = &self.members[address];
         member.members().filter(|peer| peer.state == MemberState::Alive).count()
@@ -58,7 +59,7 @@ impl Net {
 fn members_discover_each_other_and_detect_failure() {
     let mut net = Net::default();
     net.start("one", "a:1", &[]);
-    // One knows the first, the other only the second. None of them is there yet.
+    // Each member has only the previous member as a seed, and none has joined yet.
     net.start("two", "b:1", &["a:1"]);
     net.start("three", "c:1", &["b:1"]);
     net.run(5 * SECOND_US);
@@ -66,8 +67,8 @@ fn members_discover_each_other_and_detect_failure() {
     net.members.remove("b:1");
     net.run(20 * SECOND_US);
     assert_eq!(["a:1", "c:1"].map(|address| net.alive_count(address)), [2, 2]);
-    assert_eq!(net.members["a:1"].members().count(), 3, "it stays a member");
-    // It comes back at another address.
+    assert_eq!(net.members["a:1"].members().count(), 3, "a failed node remains a member");
+    // The failed member restarts at another address.
     net.start("two", "b:2", &["c:1"]);
     net.run(20 * SECOND_US);
     assert_eq!(["a:1", "b:2", "c:1"].map(|address| net.alive_count(address)), [3, 3, 3]);
@@ -91,7 +92,7 @@ fn max_length_name_and_metadata_propagate() {
 fn separate_groups_merge_and_removal_propagates_immediately() {
     let mut net = Net::default();
     let all = ["a:1", "b:1", "c:1", "d:1"];
-    // Two of them start, then the other two in a network where they only reach each other.
+    // Start two members, then start the other two in a separate network.
     net.start("a", "a:1", &all);
     net.start("b", "b:1", &all);
     net.run(5 * SECOND_US);
@@ -144,7 +145,7 @@ fn unauthenticated_datagrams_are_rejected() {
     other.join(["a:1"]);
     let mut events = Vec::new();
     other.step(0, None, &mut events).expect("no datagram");
-    let Some(Event::Send { datagram, .. }) = events.pop() else { panic!("it asks to join") };
+    let Some(Event::Send { datagram, .. }) = events.pop() else { panic!("expected a join request") };
     assert_eq!(ours.step(0, Some(&datagram), &mut events), Err(InvalidDatagramError));
     assert_eq!(ours.step(0, Some(b""), &mut events), Err(InvalidDatagramError));
     assert_eq!(ours.members().count(), 1);
@@ -156,7 +157,7 @@ fn datagram_format_matches_golden_file() {
     member.join(["b:1"]);
     let mut events = Vec::new();
     member.step(0, None, &mut events).expect("no datagram");
-    let Some(Event::Send { to, datagram }) = events.first() else { panic!("it asks to join") };
+    let Some(Event::Send { to, datagram }) = events.first() else { panic!("expected a join request") };
     let hex: String = datagram.iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!((to.as_str(), hex.as_str()), ("b:1", include_str!("golden/datagram-2.hex").trim()));
 }

@@ -1,4 +1,4 @@
-//! Records and messages: their encoding, and that the order of merging does not matter.
+//! Tests of the encoding of records and messages, and of order-independent merging.
 
 use bytes::Bytes;
 use gramme_base::Codec;
@@ -27,7 +27,7 @@ fn hex(value: &impl Codec) -> String {
     value.to_bytes().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// The format on disks and in messages. Later additions to a node's profile belong in its details.
+/// Pins the disk and wire format of records and messages. New node metadata belongs in `user_data`.
 #[test]
 fn record_and_message_encodings_match_golden_bytes() {
     let bytes = "030000000000000004000000000000000107000000000000000500000000000000060000000100000003000000613a310100000064";
@@ -97,7 +97,7 @@ proptest! {
     }
 }
 
-/// Records that are too large are refused and counted.
+/// Oversized records are rejected and counted in the statistics.
 #[test]
 fn oversized_record_is_rejected() {
     let members =
@@ -129,7 +129,7 @@ fn oversized_record_is_rejected() {
     assert_eq!((effects, gossip.root_hash(), gossip.stats().rejected), (vec![], root, 4));
 }
 
-/// A refused address is not published later either, when the node has to replace an outdated profile.
+/// A rejected address is not published later, when the node refutes stale metadata.
 #[test]
 fn rejected_address_is_not_republished_on_refutation() {
     let mut gossip =
@@ -146,7 +146,7 @@ fn rejected_address_is_not_republished_on_refutation() {
     assert_eq!((mine.incarnation, &mine.addresses[0][..]), (10, "true:1"));
 }
 
-/// A member never sends more than its budget allows, whatever others request. Nodes that are not members get nothing.
+/// A member never exceeds its rate limit, regardless of what peers request. Non-members receive no response.
 #[test]
 fn responses_never_exceed_rate_limit() {
     let address = || vec!["a".repeat(MAX_ADDRESS_BYTES)];

@@ -1,9 +1,11 @@
-//! What a put and a get cost: three replicas and their wire format, one request at a time, without sockets,
-//! disks or threads. Every message is encoded and decoded, every commit is durable at once.
+//! Measures the cost of a put and a get on three replicas, including the wire format.
 //!
-//! `path` counts the allocations of one of each; `path put 1000` only runs puts, for a profiler to count
-//! instructions.
-#![allow(clippy::print_stdout, reason = "it is a command")]
+//! Requests run one at a time, without sockets, disks or threads. Every message is encoded and decoded, and
+//! every commit is durable immediately.
+//!
+//! `path` counts the allocations per put and per get. `path put 1000` only runs puts, so that a profiler can
+//! count instructions.
+#![allow(clippy::print_stdout, reason = "command-line tool")]
 
 use std::collections::{BTreeMap, VecDeque};
 use std::error::Error;
@@ -20,12 +22,12 @@ use gramme_step::{
 };
 use gramme_wire::PeerMessage;
 
-/// The operations that an average is taken of.
+/// The number of operations that each average is computed over.
 const ITERATIONS: u64 = 1_000;
 
 fn main() -> Result<(), Box<dyn Error>> {
     let mut cluster = Cluster::start()?;
-    // What grows once, such as tables and buffers, is no cost of a request.
+    // Warm up, so that one-time growth of maps and buffers is not attributed to requests.
     (0..ITERATIONS).for_each(|_| cluster.put());
     (0..ITERATIONS).for_each(|_| cluster.get());
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -41,7 +43,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Allocations of one operation, on average.
+/// Returns the average number of allocations per call of `operation`.
 fn allocations(mut operation: impl FnMut()) -> u64 {
     allocation_counter::measure(|| (0..ITERATIONS).for_each(|_| operation())).count_total / ITERATIONS
 }
@@ -138,7 +140,7 @@ impl Cluster {
         self.response.take()
     }
 
-    /// Until nothing is left to do.
+    /// Processes queued inputs until the queue is empty.
     fn run(&mut self) {
         while let Some((at, input)) = self.inputs.pop_front() {
             self.now += 10;
@@ -170,22 +172,23 @@ impl Cluster {
                     ));
                 }
                 Effect::Scan { .. } | Effect::SetTimer(_) | Effect::Addresses { .. } | Effect::Users(_) => {}
-                Effect::ForwardToShard { .. } => panic!("there is one lane"),
+                Effect::ForwardToShard { .. } => panic!("there is only one shard"),
                 Effect::Fatal(why) => panic!("{why}"),
                 Effect::Corruption(_) | Effect::Removed { .. } | Effect::SplitBrain => {
-                    panic!("nobody changes the layout")
+                    panic!("the layout never changes")
                 }
             }
         }
         self.nodes[at].effects = effects;
     }
 
-    /// Through the wire format. One allocation is that of the received frame, as on a connection.
+    /// Encodes and decodes a message, then queues it for the recipient. As on a real connection, the received
+    /// frame costs one allocation.
     fn send(&mut self, from: usize, to: NodeId, id: RequestId, message: &PeerMessage) {
         self.frame.clear();
         message.encode(&mut self.frame);
         let body = Bytes::copy_from_slice(&self.frame);
-        let message = PeerMessage::decode(message.method(), body).expect("what was encoded");
+        let message = PeerMessage::decode(message.method(), body).expect("an encoded message should decode");
         let from = NodeId(from as u64 + 1);
         self.inputs.push_back((to.0 as usize - 1, Input::Message { from, id, message }));
     }

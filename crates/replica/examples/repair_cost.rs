@@ -1,10 +1,11 @@
-//! What mending costs: two replicas of many keys, some of which only one of them has. Counted are the bytes of all
-//! messages of the exchange, encoded as on the network, and the rows that both have read. Then what keeping the hash
-//! tree costs beside the merge that it belongs to.
+//! Measures the cost of anti-entropy between two replicas that differ in a few of many keys.
 //!
-//! `repair_cost KEYS…` for other numbers of keys than ten thousand, a hundred thousand and a million.
-#![allow(clippy::print_stdout, reason = "it is a command")]
-#![allow(clippy::disallowed_types, reason = "it measures time")]
+//! Reports the encoded size of all messages in the exchange and the number of rows that both replicas read.
+//! Also compares the time spent updating the Merkle tree with the time of the whole write.
+//!
+//! `repair_cost KEYS…` overrides the default key counts of 10,000, 100,000 and 1,000,000.
+#![allow(clippy::print_stdout, reason = "command-line tool")]
+#![allow(clippy::disallowed_types, reason = "measures elapsed time")]
 
 use std::collections::{BTreeMap, VecDeque};
 use std::error::Error;
@@ -27,9 +28,9 @@ use gramme_wire::peer::{Durability, LogPosition, RequestHeader, Write};
 
 const PARTITIONER: Partitioner = Partitioner::new([5; 32]);
 const WALL_CLOCK_US: u64 = 1_700_000_000_000_000;
-/// Q = 1,024, as founded.
+/// The ring depth for 1,024 partitions, the default of a new cluster.
 const DEPTH: u8 = 10;
-/// How long may pass without the replicas being equal, in microseconds.
+/// The maximum simulated time for the replicas to converge, in microseconds.
 const CONVERGENCE_TIMEOUT_US: u64 = 600_000_000;
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -119,12 +120,12 @@ impl Pair {
         self.run();
     }
 
-    /// The next key's write, as another coordinator sends it.
+    /// Returns the next key's name and a write for that key, as a remote coordinator would send it.
     fn write(&mut self) -> (String, PeerMessage) {
         self.next += 1;
         let name = self.next.to_string();
-        let key =
-            Key::new("default", "bucket", name.as_bytes()).unwrap_or_else(|_| unreachable!("a short name"));
+        let key = Key::new("default", "bucket", name.as_bytes())
+            .unwrap_or_else(|_| unreachable!("the key is valid"));
         let partition = self.layout.partition_of(PARTITIONER.hash(key.as_bytes()));
         let dot = Dot::new(Actor(9), self.next);
         let header = RequestHeader {
@@ -143,14 +144,15 @@ impl Pair {
         self.run();
     }
 
-    /// Gives so many keys to one of the two alone, and counts what it takes until the other has them.
+    /// Writes `differing` keys to one replica only, and returns the cost of syncing them to the second
+    /// replica.
     fn repair(&mut self, differing: u64) -> Result<RepairCost, Box<dyn Error>> {
         for _ in 0..differing {
             let (_, write) = self.write();
             self.send(0, &write);
         }
         self.cost = RepairCost::default();
-        // They meet again, as after a cut.
+        // Reconnect the nodes, as after a network partition.
         self.connect();
         if differing == 0 {
             self.wait(2_000_000);
@@ -163,7 +165,7 @@ impl Pair {
         let deadline = self.now + CONVERGENCE_TIMEOUT_US;
         while self.nodes[0].rows.len() != self.nodes[1].rows.len() {
             if self.now > deadline {
-                return Err("the replicas do not become equal".into());
+                return Err("the replicas did not converge".into());
             }
             self.wait(100_000);
         }
@@ -183,7 +185,7 @@ impl Pair {
         self.now = deadline;
     }
 
-    /// Until nothing is left to do.
+    /// Processes queued inputs until the queue is empty.
     fn run(&mut self) {
         while let Some((at, input)) = self.inputs.pop_front() {
             let (now, mut effects) = (self.time(), Vec::new());
@@ -214,15 +216,16 @@ impl Pair {
             }
             Effect::SetTimer(due) => self.nodes[at].timer = due.0,
             Effect::Reply { .. } | Effect::Addresses { .. } | Effect::Users(_) => {}
-            Effect::ForwardToShard { .. } => unreachable!("there is one lane"),
+            Effect::ForwardToShard { .. } => unreachable!("there is only one shard"),
             Effect::Fatal(why) => unreachable!("{why}"),
             Effect::Corruption(_) | Effect::Removed { .. } | Effect::SplitBrain => {
-                unreachable!("nobody changes the layout")
+                unreachable!("the layout never changes")
             }
         }
     }
 
-    /// Through the wire format. Only what belongs to the exchange is counted.
+    /// Encodes and decodes a message, then queues it for the peer. Only anti-entropy messages count toward
+    /// the cost.
     fn deliver(&mut self, from: usize, id: RequestId, message: &PeerMessage) {
         let mut body = Vec::new();
         message.encode(&mut body);
@@ -238,7 +241,8 @@ impl Pair {
         );
         self.cost.bytes += if is_counted { body.len() } else { 0 };
         let message = PeerMessage::decode(message.method(), body.into());
-        let message = message.unwrap_or_else(|error| unreachable!("what was encoded: {error}"));
+        let message =
+            message.unwrap_or_else(|error| unreachable!("cannot decode an encoded message: {error}"));
         self.inputs.push_back((1 - from, Input::Message { from: NodeId(from as u64 + 1), id, message }));
     }
 
@@ -260,9 +264,9 @@ impl Pair {
     }
 }
 
-/// Before every row of this place.
+/// Returns a hashed key that sorts before every row with the hash `first`.
 fn lower_bound(partition: PartitionId, first: u64) -> HashedKey {
-    let key = Key::new("a", "\0", "\0").unwrap_or_else(|_| unreachable!("a short name"));
+    let key = Key::new("a", "\0", "\0").unwrap_or_else(|_| unreachable!("the key is valid"));
     HashedKey { namespace: gramme_api::Namespace::Data, partition, hash: gramme_ring::KeyHash(first), key }
 }
 
@@ -277,7 +281,7 @@ fn sibling() -> Sibling {
     }
 }
 
-/// The time that one replica spends on a write, and what of it is the tree's.
+/// Measures one replica's time per write, and the share of that time spent updating the Merkle tree.
 fn tree_overhead() -> Result<String, Box<dyn Error>> {
     const ITERATIONS: u32 = 100_000;
     let mut pair = Pair::new(1)?;
@@ -303,7 +307,7 @@ fn tree_overhead() -> Result<String, Box<dyn Error>> {
     let tree = started_at.elapsed() / ITERATIONS;
     let share = tree.as_nanos() as f64 * 100.0 / write.as_nanos() as f64;
     Ok(format!(
-        "One replica's part of a put, without network and disk: {write:?}; keeping the hash tree: {tree:?}, {share:.1} \
-         percent of it."
+        "Time per put on one replica, excluding network and disk: {write:?}. Merkle tree update: \
+         {tree:?} ({share:.1}%)."
     ))
 }

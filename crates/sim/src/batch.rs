@@ -13,28 +13,28 @@ use crate::history::History;
 use crate::recovery_stats::RecoveryStats;
 use crate::settings::Settings;
 
-/// The result of a seed's run.
+/// The result of simulating and checking one seed.
 #[derive(Clone, Debug)]
 pub struct RunResult {
     pub settings: Settings,
     pub violations: Vec<Violation>,
-    /// The history, if the run broke a promise and did not panic.
+    /// The history, if the run violated an invariant and did not panic.
     pub history: Option<History>,
-    /// How often each fault fired.
+    /// The number of times that each fault was injected.
     pub counts: FaultCounts,
-    /// How stale reads were.
+    /// Statistics on stale reads.
     pub staleness: Staleness,
     pub trace: String,
-    /// Operations that succeeded.
+    /// The number of client operations that succeeded.
     pub succeeded: u64,
-    /// Requests that were sent to another node, because the first was slow or unable.
+    /// The number of requests that were retried on another node because the first was slow or failed.
     pub retries: u64,
     pub batches_lost: u64,
     pub recovery: RecoveryStats,
     pub cpu: Duration,
 }
 
-/// Runs one seed and judges it. A panic counts as a broken promise.
+/// Runs one seed and checks its history. A panic is reported as an invariant violation.
 #[must_use]
 pub fn run_and_check(settings: Settings) -> RunResult {
     let started_at = cpu_time();
@@ -65,7 +65,7 @@ pub fn run_and_check(settings: Settings) -> RunResult {
         Err(panic) => {
             let text = panic.downcast_ref::<String>().cloned();
             let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
-            let description = text.unwrap_or_else(|| "without a message".to_owned());
+            let description = text.unwrap_or_else(|| "panic without a message".to_owned());
             RunResult {
                 settings,
                 violations: vec![Violation { invariant: Invariant::Panic, at: None, description }],
@@ -83,7 +83,8 @@ pub fn run_and_check(settings: Settings) -> RunResult {
     }
 }
 
-/// Runs and judges all `settings` in parallel. Passes the results to `told` in order, until that returns false.
+/// Runs and checks all `settings` in parallel. Passes the results to `on_result` in order, until it returns
+/// `false`.
 pub fn run_and_check_all(settings: &[Settings], mut on_result: impl FnMut(RunResult) -> bool + Send) {
     let next = AtomicU64::new(0);
     let waiting: Mutex<(u64, BTreeMap<u64, RunResult>)> = Mutex::new((0, BTreeMap::new()));
@@ -116,7 +117,7 @@ pub fn run_and_check_all(settings: &[Settings], mut on_result: impl FnMut(RunRes
     });
 }
 
-/// The CPU time of this thread.
+/// Returns the CPU time used by the current thread.
 fn cpu_time() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec as u32)

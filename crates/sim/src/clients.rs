@@ -1,8 +1,9 @@
-//! Simulated clients. Each does one operation at a time, and records the answer.
+//! Simulated clients, each of which runs one operation at a time and records the result.
 //!
-//! Some operations work like the native client: the router picks the nodes, a slow read is also sent to a second node, and a
-//! request that has certainly not begun is sent to the next. The others work like HTTP behind a load balancer: they are sent
-//! once to any node, without an identity by which a node could recognise a duplicate.
+//! Some operations behave like the native client: the router picks the nodes, a slow read is hedged to a
+//! second node, and a request that has certainly not started is retried on the next node. The rest behave
+//! like HTTP requests behind a load balancer: they are sent once to a random node, without an ID for
+//! deduplication.
 
 use std::collections::VecDeque;
 
@@ -21,12 +22,12 @@ use crate::history::{BucketKind, History, ReadRecord, WriteId, WriteOutcome, Wri
 use crate::random::Rng;
 use crate::settings::START_TIME_US;
 
-/// The usual timeout, in milliseconds.
+/// The default request timeout, in milliseconds.
 pub(crate) const TIMEOUT_MS: u32 = 1_000;
-/// The longest time after which a value expires, in milliseconds.
+/// The maximum TTL of a value, in milliseconds.
 const MAX_TTL_MS: u64 = 60_000;
 
-/// A client's context of a key, and the writes that it covers.
+/// A client's causal context for a key, and the writes that the context covers.
 #[derive(Clone, Debug, Default)]
 struct SavedContext {
     context: Bytes,
@@ -35,7 +36,7 @@ struct SavedContext {
 
 #[derive(Clone, Copy, Debug)]
 enum OpPhase {
-    /// The thresholds of the read, each of which sets a least number of owners.
+    /// A read with its quorums, each of which sets a minimum number of owners.
     Reading {
         r: Quorum,
         pr: Quorum,
@@ -45,10 +46,10 @@ enum OpPhase {
     },
 }
 
-/// An operation under way.
+/// A client operation in flight.
 #[derive(Debug)]
 pub(crate) struct PendingOp {
-    /// Identifies the operation.
+    /// The ID of the operation, which is distinct from the IDs of its requests.
     pub(crate) id: ClientRequestId,
     phase: OpPhase,
     key: usize,
@@ -56,29 +57,30 @@ pub(crate) struct PendingOp {
     session: Vec<WriteId>,
     sent: u64,
     pub(crate) request: ClientRequest,
-    /// Decides which nodes to ask, as in the native client.
+    /// The routing state that selects the nodes to contact, as in the native client.
     call: RequestState,
-    /// The open requests, with their nodes and times.
+    /// The requests in flight, each with its node and send time.
     in_flight: Vec<(ClientRequestId, NodeId, u64)>,
-    /// The answers so far.
+    /// The responses received so far.
     responses: Vec<(NodeId, Box<Response>)>,
 }
 
 impl PendingOp {
-    /// Notes a request to `node`. Returns whether it is not the first.
+    /// Records a request to `node`. Returns `true` if the request is a retry or hedge.
     pub(crate) fn record_request(&mut self, request_id: ClientRequestId, node: NodeId, now: u64) -> bool {
         let is_first = self.in_flight.is_empty() && self.responses.is_empty();
         self.in_flight.push((request_id, node, now));
         !is_first
     }
 
-    /// Microseconds until the client gives up, which is longer than the request's timeout.
+    /// Returns the time after which the client abandons the operation, in microseconds. This is longer than
+    /// the request's timeout.
     pub(crate) const fn deadline_us(&self) -> u64 {
         timeout_of(&self.request) as u64 * 1_500
     }
 }
 
-/// The timeout of a request, in milliseconds.
+/// Returns the timeout of `request`, in milliseconds.
 pub(crate) const fn timeout_of(request: &ClientRequest) -> u32 {
     match request {
         ClientRequest::Get(get) => get.options.timeout_ms,
@@ -89,7 +91,7 @@ pub(crate) const fn timeout_of(request: &ClientRequest) -> u32 {
         | ClientRequest::ExportRange { timeout_ms, .. }
         | ClientRequest::SetProperties { timeout_ms, .. } => *timeout_ms,
         ClientRequest::Put(put) => put.options.timeout_ms,
-        // Decisions have a fixed timeout.
+        // Layout decisions have a fixed timeout.
         ClientRequest::Plan(_) => 10_000,
         ClientRequest::Properties(_)
         | ClientRequest::Status
@@ -104,7 +106,7 @@ pub(crate) const fn timeout_of(request: &ClientRequest) -> u32 {
     }
 }
 
-/// A key as clients know it.
+/// A workload key and its hash.
 #[derive(Clone, Debug)]
 pub(crate) struct NamedKey {
     pub(crate) key: Key,
@@ -115,27 +117,27 @@ pub(crate) struct NamedKey {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OpKind {
     Read,
-    /// Writes with the client's context, or blindly with none.
+    /// A write with the client's context, or without a context if `blindly` is set.
     Write {
         blindly: bool,
     },
     Delete,
 }
 
-/// One client.
+/// A simulated client, with its router and its saved causal contexts.
 #[derive(Debug)]
 pub(crate) struct Client {
     number: usize,
     contexts: Vec<SavedContext>,
     router: Router,
-    /// The operation under way.
+    /// The operation in flight.
     pub(crate) pending: Option<PendingOp>,
-    /// Operations that the client must still complete.
+    /// Operations that the client must still complete to pass the liveness check.
     pub(crate) required_ops: VecDeque<(usize, OpKind)>,
     pub(crate) last_error: Option<String>,
 }
 
-/// The type and the name of a kind's bucket.
+/// Returns the bucket type and bucket name for `kind`.
 pub(crate) const fn bucket_of(kind: BucketKind) -> (&'static str, &'static str) {
     match kind {
         BucketKind::Fsync => ("default", "fsync"),
@@ -145,7 +147,7 @@ pub(crate) const fn bucket_of(kind: BucketKind) -> (&'static str, &'static str) 
     }
 }
 
-/// The name of a key.
+/// Returns the workload key with the given number, in the bucket for `kind`.
 pub(crate) fn key(number: usize, kind: BucketKind) -> Key {
     let (bucket_type, bucket) = bucket_of(kind);
     // Cannot fail: the parts are short and not empty.
@@ -153,7 +155,7 @@ pub(crate) fn key(number: usize, kind: BucketKind) -> Key {
 }
 
 impl Client {
-    /// Gives the client's router a layout.
+    /// Updates the layout in the client's router.
     pub(crate) fn set_layout(&mut self, layout: &gramme_ring::Layout) {
         self.router.set_layout(layout.clone());
     }
@@ -169,10 +171,10 @@ impl Client {
         }
     }
 
-    /// Draws the next operation and its key.
+    /// Randomly chooses the next operation and its key.
     ///
-    /// Every fourth client chains writes to the key with the largest values, and hardly ever reads. Its context then comes
-    /// from its own writes only, and becomes long beside siblings of other clients.
+    /// Every fourth client chains writes to the key with the largest values and rarely reads. Its context
+    /// then comes only from its own writes, and grows when other clients create siblings.
     pub(crate) fn next_op(&self, keys: usize, rng: &mut Rng) -> (usize, OpKind) {
         if self.number % 4 == 3 {
             let should_read = rng.random_range(0..40) == 0;
@@ -182,7 +184,7 @@ impl Client {
         let op_kind = match rng.random_range(0..20) {
             0..9 => OpKind::Read,
             9 => OpKind::Write { blindly: true },
-            // Without a context it would replace what the client has not seen.
+            // A delete without a context would remove versions that the client has not seen.
             10 if self.contexts[key].context.is_empty() => OpKind::Read,
             10 => OpKind::Delete,
             _ => OpKind::Write { blindly: false },
@@ -190,7 +192,7 @@ impl Client {
         (key, op_kind)
     }
 
-    /// Begins an operation on a key.
+    /// Starts an operation on a key.
     pub(crate) fn start_op(
         &mut self,
         op_id: ClientRequestId,
@@ -206,7 +208,8 @@ impl Client {
         let is_native = rng.random_range(0..4) > 0;
         if is_native {
             if rng.random_range(0..8) == 0 {
-                // Like a client with an old ring: the asked node may not be an owner, and forwards puts.
+                // Imitate a client with a stale ring: the chosen node may not be an owner, and then forwards
+                // puts.
                 others.shuffle(rng);
             }
         } else {
@@ -255,7 +258,7 @@ impl Client {
         self.pending.insert(pending)
     }
 
-    /// The next step of an operation, if it is still under way.
+    /// Returns the next routing action for the operation, or `None` if it is no longer in flight.
     pub(crate) fn next(&mut self, op_id: ClientRequestId, now: u64) -> Option<Action> {
         let pending = self.pending.as_mut().filter(|pending| pending.id == op_id)?;
         Some(pending.call.next(&mut self.router, now))
@@ -265,7 +268,7 @@ impl Client {
         let r = threshold(rng);
         let sloppy = sloppy(&key, rng);
         let pr = if rng.random_range(0..8) == 0 { threshold(rng) } else { Quorum::Count(0) };
-        // If fallbacks may answer, the number of owners that answer is not guaranteed.
+        // If fallbacks may respond, no minimum number of owners is guaranteed.
         let phase = OpPhase::Reading { r: if sloppy.is_none() { Quorum::Count(0) } else { r }, pr };
         // This planted bug waits for fewer replicas. The checkers use the original thresholds.
         let (r, pr) = if planted!(FirstReply) { (Quorum::One, Quorum::Count(0)) } else { (r, pr) };
@@ -304,7 +307,7 @@ impl Client {
         let occasionally = |rng: &mut Rng| rng.random_range(0..8) == 0;
         let mut w = threshold(rng);
         if self.number % 5 == 2 {
-            // Some clients only wait for one copy.
+            // Some clients wait for only one replica.
             w = Quorum::One;
         }
         let pw = if occasionally(rng) { threshold(rng) } else { Quorum::Default };
@@ -312,7 +315,7 @@ impl Client {
         let sloppy = sloppy(&key, rng);
         let content = (!is_delete).then(|| Content::from_body(&body(id, number, largest, rng)));
         let context = self.contexts[number].context.clone();
-        // Some writes are refused if there is anything that the client has not read.
+        // Some writes are conditional, and fail if the key has a version that the client has not read.
         let covered_by = occasionally(rng).then(|| context.clone()).filter(|context| !context.is_empty());
         let put = ClientPut {
             context: Some(context),
@@ -334,7 +337,8 @@ impl Client {
         (OpPhase::Writing { id }, ClientRequest::Put(Box::new(put)))
     }
 
-    /// Takes a node's answer to one of the client's requests.
+    /// Handles a node's response. Returns the operation's ID if the response belongs to the pending
+    /// operation.
     pub(crate) fn on_response(
         &mut self,
         now: u64,
@@ -350,7 +354,7 @@ impl Client {
         Some(pending.id)
     }
 
-    /// Ends the operation, and records its outcome. Returns whether it succeeded.
+    /// Finishes the pending operation and records its outcome. Returns `true` if it succeeded.
     pub(crate) fn finish_op(
         &mut self,
         now: u64,
@@ -385,7 +389,7 @@ impl Client {
                 let r = count(r).max(count(pr));
                 record_dots(partition_of(key), &found.object, history);
                 let values = values(&found.object);
-                // A later write with this context replaces these values.
+                // A later write with this context supersedes these values.
                 self.contexts[key] =
                     SavedContext { context: found.context.clone(), read: valid_writes(values.clone()) };
                 let (client, sent, by_fallbacks) = (self.number, pending.sent, found.owners == 0);
@@ -437,7 +441,7 @@ impl Client {
         }
     }
 
-    /// Gives up an operation that is still under way. Its outcome is unknown.
+    /// Abandons the operation, leaving its outcome unknown. Returns `true` if it was still in flight.
     pub(crate) fn abandon(&mut self, op_id: ClientRequestId, now: u64) -> bool {
         let Some(mut pending) = self.pending.take_if(|pending| pending.id == op_id) else { return false };
         pending.call.abort(&mut self.router, now);
@@ -445,7 +449,9 @@ impl Client {
     }
 }
 
-/// Returns what is wrong with an answer that no fault can excuse. The clients only send valid requests.
+/// Returns a description of the problem if `response` is wrong regardless of any fault.
+///
+/// Simulated clients send only valid requests.
 pub(crate) fn protocol_violation(
     request: &ClientRequest,
     response: &Response,
@@ -455,11 +461,11 @@ pub(crate) fn protocol_violation(
 // A removal from a key that does not exist writes nothing.
 && !(stored.context.is_empty() && stored.replies == [Ok(gramme_object::Reply::Number(0))])
     {
-        // All buckets of a run have a quorum as default.
+        // All simulated buckets default to a majority quorum.
         let needed = put.options.w.resolve(replicas, Quorum::Majority).unwrap_or_default();
         if stored.receipt.acks < needed {
             return Some(format!(
-                "{} acknowledgements are enough for w={}",
+                "a put succeeded with only {} acknowledgements for w={}",
                 stored.receipt.acks, put.options.w
             ));
         }
@@ -468,7 +474,7 @@ pub(crate) fn protocol_violation(
         let allows_fallbacks = put.options.sloppy != Some(false);
         if acks != primaries + fallbacks || primaries < required_owners || fallbacks > 0 && !allows_fallbacks
         {
-            return Some(format!("{:?} is no receipt for {put:?}", stored.receipt));
+            return Some(format!("invalid receipt {:?} for {put:?}", stored.receipt));
         }
     }
     let retry_class = match (request, response) {
@@ -491,7 +497,7 @@ pub(crate) fn protocol_violation(
             ClientRequest::Put(put),
             Response::Put(Err(PutError::Rejected(MutationError::PreconditionFailed(_)))),
         ) if put.covered_by.is_some() => None,
-        // The value was deleted meanwhile.
+        // The value was deleted concurrently.
         (ClientRequest::Put(put), Response::Put(Err(PutError::Rejected(MutationError::NotFound))))
             if put.change == WriteOp::Touch =>
         {
@@ -512,9 +518,10 @@ pub(crate) fn protocol_violation(
         | (ClientRequest::RecoveryStatus | ClientRequest::AcceptDataLoss, Response::RecoveryStatus(_)) => {
             None
         }
-        _ => return Some(format!("{response:?} answers {request:?}")),
+        _ => return Some(format!("unexpected response {response:?} to {request:?}")),
     };
-    (retry_class == Some(RetryClass::InvalidRequest)).then(|| format!("{response:?} refuses {request:?}"))
+    (retry_class == Some(RetryClass::InvalidRequest))
+        .then(|| format!("{response:?} rejects the valid request {request:?}"))
 }
 
 fn error_of(response: &Response) -> String {
@@ -525,7 +532,7 @@ fn error_of(response: &Response) -> String {
     }
 }
 
-/// What an answer means for the router. A node that is cut off from the others may answer fast, but cannot help.
+/// Classifies a response for the router. An isolated node may respond quickly but only with errors.
 fn outcome(response: &Response, after: u64) -> AttemptResult {
     let retry_class = match response {
         Response::Get(Err(error)) => error.retry_class(),
@@ -542,8 +549,10 @@ fn outcome(response: &Response, after: u64) -> AttemptResult {
     }
 }
 
-/// Every eighth value expires. Returns the expiry for the request, and the instant by a correct clock. The instant may have
-/// passed before the write is done.
+/// Randomly chooses an expiry for one in eight writes.
+///
+/// Returns the expiry for the request and the expiry time according to a correct clock. That time may pass
+/// before the write completes.
 fn expiry(op_kind: OpKind, now: u64, rng: &mut Rng) -> (Expiry, Option<u64>) {
     if op_kind == OpKind::Delete || rng.random_range(0..8) > 0 {
         return (Expiry::BucketDefault, None);
@@ -557,13 +566,15 @@ fn expiry(op_kind: OpKind, now: u64, rng: &mut Rng) -> (Expiry, Option<u64>) {
     (expiry, Some(expires))
 }
 
-/// A timeout in milliseconds. It is usually long enough, but sometimes too short if anything goes wrong.
+/// Randomly chooses a timeout in milliseconds. One in 16 is short enough that any fault can exceed it.
 fn timeout(rng: &mut Rng) -> u32 {
     if rng.random_range(0..16) == 0 { rng.random_range(1..200) } else { TIMEOUT_MS }
 }
 
-/// Uses the bucket's setting, or excludes fallbacks. Last-write-wins buckets always exclude them, since the checkers need
-/// the answers of owners to judge which write is last.
+/// Randomly chooses between the bucket's default and a strict quorum.
+///
+/// Last-write-wins buckets always use strict quorums, because the checkers need responses from owners to
+/// determine the last write.
 fn sloppy(key: &Key, rng: &mut Rng) -> Option<bool> {
     let is_strict = rng.random_range(0..2) == 0 || key.bucket_type() == LWW_TYPE;
     is_strict.then_some(false)
@@ -577,7 +588,8 @@ fn threshold(rng: &mut Rng) -> Quorum {
     }
 }
 
-/// A value that contains its write's number. Some values are long, and those of the first key always are.
+/// Returns a value that starts with its write ID. Some values are large, and those of the first key always
+/// are.
 fn body(id: WriteId, key: usize, largest: usize, rng: &mut Rng) -> Vec<u8> {
     let is_long = rng.random_range(0..32) == 0;
     let length = if key == 0 {
@@ -592,7 +604,7 @@ fn body(id: WriteId, key: usize, largest: usize, rng: &mut Rng) -> Vec<u8> {
     body
 }
 
-/// The writes of an object's values, sorted.
+/// Returns the sorted write IDs of an object's values.
 pub(crate) fn values(object: &Object) -> Vec<WriteId> {
     let contents = object.versions().values().filter_map(|sibling| sibling.content.as_ref());
     let mut values: Vec<_> = contents.map(value).collect();
@@ -600,7 +612,7 @@ pub(crate) fn values(object: &Object) -> Vec<WriteId> {
     values
 }
 
-/// Removes values that cannot be a write's. The checkers report them.
+/// Removes invalid write IDs, which the checkers report separately.
 fn valid_writes(mut values: Vec<WriteId>) -> Vec<WriteId> {
     values.retain(|id| *id != 0);
     values
@@ -610,7 +622,7 @@ fn value(content: &Content) -> WriteId {
     content.body().first_chunk().map_or(0, |bytes| WriteId::from_le_bytes(*bytes))
 }
 
-/// Records the writes of each dot, and the dots of each write.
+/// Records the mapping between dots and writes in both directions.
 pub(crate) fn record_dots(partition: u32, object: &Object, history: &mut History) {
     for (dot, sibling) in object.siblings() {
         let dot = dot.to_string();

@@ -1,7 +1,8 @@
-//! The commands that were sent to one key with data types, and what its value may be after them.
+//! A reference model for one CRDT key: the commands sent to the key, and the values that it may have
+//! afterward.
 //!
-//! It knows nothing of tables. Command number i adds 4^i to a counter, or the member i to a set. So the last value shows of each
-//! command whether it is lost, or counted twice.
+//! The model is independent of the CRDT implementation. Command number i adds 4^i to a counter, or the member
+//! i to a set. The final value therefore shows whether each command was lost or applied twice.
 
 use bytes::Bytes;
 use gramme_object::{Command, Content, Expiry, Reply, Value, parse_integer};
@@ -11,29 +12,29 @@ use rand::RngExt;
 use crate::random::Rng;
 use crate::settings::START_TIME_US;
 
-/// So many commands fit into a counter.
+/// The maximum number of commands per key, limited by the two bits that each command uses in a counter.
 pub(crate) const MAX_COMMANDS: usize = 30;
-/// How long a timed key lives after each command, in microseconds.
+/// The TTL that each command sets on the expiring key, in microseconds.
 const TTL_US: u64 = 1_500_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Workload {
     Counter,
-    /// A counter that is now and then read and set to 0.
+    /// A counter that is occasionally read and reset to 0.
     Collected,
     CountingField,
     Set,
     Hash,
-    /// A set that is now and then deleted.
+    /// A set that is occasionally deleted.
     Cart,
-    /// A set that gets a new deadline with each member.
+    /// A set whose expiry is renewed with each added member.
     Timed,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ModelOp {
     Add,
-    /// Of the command with this number.
+    /// Removes the element added by the command with this number.
     Remove(usize),
     Collect,
     Delete,
@@ -41,10 +42,10 @@ enum ModelOp {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum OpOutcome {
-    /// It may take effect at any time, or never.
+    /// The command may take effect at any time, or never.
     Unknown,
     Rejected,
-    /// It was acknowledged by this time, by enough copies for the run's faults.
+    /// The command was acknowledged by this time, by enough replicas to survive the run's faults.
     Done(u64, Reply),
 }
 
@@ -84,7 +85,7 @@ impl CrdtModel {
         all.map(|workload| Self { workload, entries: Vec::new() }).into()
     }
 
-    /// Draws the next write.
+    /// Randomly chooses the next write, records it, and returns its commands.
     pub(crate) fn next(&mut self, now: u64, request_id: ClientRequestId, rng: &mut Rng) -> Vec<Command> {
         let number = self.entries.len();
         let op = match (self.workload, rng.random_range(0..12)) {
@@ -117,14 +118,15 @@ impl CrdtModel {
         std::iter::once(command).chain(deadline).collect()
     }
 
-    /// Whether a timed key may still be shown at this time, if clocks are up to `skew` microseconds apart.
+    /// Returns `true` if the expiring key may still be visible at `now`, given clocks up to `skew`
+    /// microseconds apart.
     pub(crate) fn may_live(&self, now: u64, skew: u64) -> bool {
         self.entries
             .iter()
             .any(|entry| entry.outcome != OpOutcome::Rejected && now <= entry.sent + TTL_US + skew)
     }
 
-    /// The first command that the last value has too often, or not often enough.
+    /// Returns the number of the first command that the final value reflects too many or too few times.
     pub(crate) fn first_mismatch(&self, value: Option<&Value>, skew: u64) -> Option<usize> {
         let mut sum = match value {
             Some(Value::String(content)) => digits(Some(&content.body())),
@@ -135,7 +137,7 @@ impl CrdtModel {
             match &collect.outcome {
                 OpOutcome::Done(_, Reply::String(taken)) => sum += digits(taken.as_ref()),
                 OpOutcome::Rejected => {}
-                // Nobody knows how much it took.
+                // The amount that the reset removed is unknown.
                 _ => return None,
             }
         }
@@ -147,7 +149,7 @@ impl CrdtModel {
         (0..=MAX_COMMANDS).find(|number| !self.allowed(*number, skew).contains(&times(*number)))
     }
 
-    /// How often a command may be in the last value.
+    /// Returns how many times the command `number` may be reflected in the final value.
     fn allowed(&self, number: usize, skew: u64) -> std::ops::RangeInclusive<i64> {
         let is_added = |entry: &&Entry| {
             entry.op == ModelOp::Add

@@ -1,4 +1,4 @@
-//! The queue of future events, ordered by time. Events of the same time are in the order in which they were added.
+//! The simulator's event queue, ordered by time. Events with the same time keep their insertion order.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -11,7 +11,7 @@ use crate::network::Packet;
 
 #[derive(Debug)]
 pub(crate) enum Event {
-    /// A message reaches its node.
+    /// A peer message arrives at its node.
     Arrive(Packet),
     /// An input from the node itself, such as a loaded row or an undelivered message.
     Local {
@@ -30,58 +30,58 @@ pub(crate) enum Event {
         node: usize,
         run_id: u64,
     },
-    /// A sync ends.
+    /// A disk sync completes.
     Synced {
         node: usize,
         run_id: u64,
         sync: u64,
     },
-    /// A client begins its next operation.
+    /// A client starts its next operation.
     Client(usize),
     /// A client's request reaches its node.
     Request {
         client: Option<usize>,
         node: usize,
-        /// The process for which it is meant, if not for any.
+        /// The process that the request is for, or `None` for any process of the node.
         run_id: Option<u64>,
         request_id: ClientRequestId,
         request: Box<ClientRequest>,
     },
-    /// An answer reaches its client.
+    /// A response reaches its client.
     Response {
         client: usize,
         request_id: ClientRequestId,
         response: Box<gramme_api::Response>,
     },
-    /// A client has waited for a while, and may ask another node as well.
+    /// A client's hedge delay has elapsed, so it may also send the request to another node.
     Hedge {
         client: usize,
         operation: ClientRequestId,
     },
-    /// A client gives up.
+    /// A client's operation times out.
     ClientTimeout {
         client: usize,
         operation: ClientRequestId,
     },
-    /// A fault strikes.
+    /// A fault is injected.
     InjectFault(Fault),
-    /// A fault ends.
+    /// A fault is healed.
     Heal(Heal),
     Start(usize),
-    /// Two nodes notice that they cannot hear each other, unless they can again.
+    /// Two nodes detect that their connection is down, unless it has recovered.
     DetectDisconnect {
         between: (usize, usize),
     },
-    /// Two nodes connect, if they can.
+    /// Two nodes connect, if the network allows it.
     Connect {
         between: (usize, usize),
     },
 }
 
-/// The fault that ends.
+/// An action that ends an injected fault.
 #[derive(Clone, Debug)]
 pub(crate) enum Heal {
-    /// These directions are open again.
+    /// Unblocks the given `(from, to)` directions.
     NetworkPartition(Vec<(usize, usize)>),
     SlowNode(usize),
     SlowDisk(usize),
@@ -89,16 +89,16 @@ pub(crate) enum Heal {
     ReadErrors(usize),
     DiskFull(usize),
     Clock(usize),
-    /// The directory is replaced by its snapshot.
+    /// Replaces the node's data directory with its snapshot.
     RollBack(usize),
-    /// The process of a copied directory meets the original.
+    /// Stops either the cloned process or the original.
     Clone,
 }
 
-/// Events by time.
+/// A priority queue of events, ordered by simulated time.
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
-    /// Time, number and index of each event.
+    /// The time, insertion number and index in `events` of each event.
     order: BinaryHeap<Reverse<(u64, u64, usize)>>,
     events: Vec<Option<Event>>,
     free: Vec<usize>,
@@ -126,7 +126,7 @@ impl Queue {
         self.order.peek().map(|Reverse((at, ..))| *at)
     }
 
-    /// Drops the events that `keep` refuses.
+    /// Removes the events for which `keep` returns `false`.
     pub(crate) fn retain(&mut self, keep: impl Fn(&Event) -> bool) {
         let order = std::mem::take(&mut self.order).into_sorted_vec();
         for Reverse((at, number, index)) in order.into_iter().rev() {

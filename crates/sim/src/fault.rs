@@ -1,22 +1,23 @@
-//! The kinds of faults, and how often each one fired.
+//! The faults that the simulator can inject, and counters of how often each one fired.
 //!
-//! An enabled fault that never fires tests nothing. A prototype missed two planted bugs for that reason alone. So each fault
-//! has a name, each run prints the enabled ones, and all are counted.
+//! An enabled fault that never fires tests nothing, and a prototype missed two planted bugs for that reason
+//! alone. Each fault therefore has a name, each run prints the enabled faults, and every injection is
+//! counted.
 
 use std::fmt;
 use std::str::FromStr;
 
 macro_rules! faults {
     ($($(#[$doc:meta])* $variant:ident = $name:literal,)*) => {
-        /// One kind of fault.
+        /// A kind of fault that the simulator can inject.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Fault { $($(#[$doc])* $variant,)* }
 
         impl Fault {
-            /// Every kind.
+            /// All kinds of faults.
             pub const ALL: [Self; [$($name),*].len()] = [$(Self::$variant),*];
 
-            /// The fault's name on the command line.
+            /// Returns the fault's name on the command line.
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$variant => $name,)* }
@@ -30,41 +31,41 @@ faults! {
     Drop = "drop",
     /// A message arrives twice.
     Duplicate = "duplicate",
-    /// A message is late.
+    /// A message is delayed.
     Delay = "delay",
-    /// Messages overtake each other.
+    /// Messages are reordered.
     Reorder = "reorder",
-    /// A connection is overloaded, and refuses a message.
+    /// A connection is overloaded and rejects a message.
     Busy = "busy",
-    /// A connection ends though both sides are healthy.
+    /// A connection closes although both nodes are healthy.
     Disconnect = "disconnect",
-    /// One direction between two nodes is cut.
+    /// A network partition blocks one direction between two nodes.
     OneWayPartition = "one-way-partition",
-    /// Some pairs of nodes are cut off from each other.
+    /// A network partition separates some pairs of nodes.
     PartialPartition = "partial-partition",
-    /// Nodes are cut off one by one, and reconnected in another order.
+    /// Several nodes are isolated and then reconnected in a different order.
     Swizzle = "swizzle",
     /// Messages to a node arrive late.
     SlowNode = "slow-node",
     /// A disk is slow.
     SlowDisk = "slow-disk",
-    /// A disk does nothing at all for seconds.
+    /// A disk stalls completely for up to a few seconds.
     DiskStall = "disk-stall",
-    /// A process is paused, and then gets all inputs of that time at once.
+    /// A process is paused, and receives all queued inputs when it resumes.
     Freeze = "freeze",
-    /// A process ends without notice; the operating system goes on.
+    /// A process crashes while the operating system keeps running.
     Crash = "crash",
-    /// A process ends, and is not restarted for a long time.
+    /// A process crashes and is not restarted for a long time.
     LongOutage = "long-outage",
-    /// One machine loses its power.
+    /// One machine loses power.
     PowerLoss = "power-loss",
-    /// All machines lose their power at one instant.
+    /// All machines lose power at the same instant.
     ClusterPowerLoss = "cluster-power-loss",
     /// A disk is replaced by an empty one.
     DiskLost = "disk-lost",
-    /// A directory is replaced by an earlier snapshot of itself.
+    /// A node's data directory is replaced by an earlier snapshot.
     RolledBack = "rolled-back",
-    /// A running node's directory is copied, and the copy started.
+    /// A running node's data directory is copied, and the copy is started.
     Cloned = "cloned",
     /// Bits of stored objects flip.
     BitFlip = "bit-flip",
@@ -72,33 +73,35 @@ faults! {
     ReadError = "read-error",
     /// Writing a batch fails.
     WriteError = "write-error",
-    /// A sync fails, and its batches never reach the platter.
+    /// A sync fails, and its batches never become durable.
     SyncError = "sync-error",
     /// A disk is full for a while.
     DiskFull = "disk-full",
-    /// A wall clock jumps forwards or backwards.
+    /// A wall clock jumps forward or backward.
     ClockJump = "clock-jump",
     /// A client's request is lost.
     LostRequest = "lost-request",
-    /// The answer to a client is lost.
+    /// The response to a client is lost.
     LostReply = "lost-reply",
     /// A client's request arrives twice.
     RepeatedRequest = "repeated-request",
-    /// A node gets more requests at the same time than it accepts.
+    /// A node receives more concurrent requests than it accepts.
     Overload = "overload",
     /// A bucket's properties are changed.
     PropertyChange = "property-change",
     /// Members or their weights change, and partitions move.
     RingChange = "ring-change",
-    /// A machine never comes back, and the operator lets the others go on without it.
+    /// A machine is permanently lost, and the operator force-removes it.
     NodeLost = "node-lost",
-    /// An operator gives all nodes new disks, one after the other, each time when the status says that all is well.
+    /// An operator replaces the disks of all nodes one at a time, whenever the cluster status is healthy.
     DiskReplacement = "disk-replacement",
 }
 
 impl Fault {
-    /// Whether the fault destroys synced data. Only one node per run gets such faults, since with two an acknowledged write
-    /// could be lost without any bug.
+    /// Returns `true` if the fault destroys synced data.
+    ///
+    /// Only one node per run gets such faults, because with two an acknowledged write could legitimately be
+    /// lost.
     #[must_use]
     pub const fn is_destructive(self) -> bool {
         matches!(self, Self::DiskLost | Self::RolledBack | Self::Cloned | Self::BitFlip)
@@ -121,7 +124,7 @@ impl FromStr for Fault {
     fn from_str(name: &str) -> Result<Self, String> {
         let known = || Self::ALL.map(Self::name).join(", ");
         let fault = Self::ALL.into_iter().find(|fault| fault.name() == name);
-        fault.ok_or_else(|| format!("there is no fault '{name}'; there are {}", known()))
+        fault.ok_or_else(|| format!("unknown fault '{name}'; valid faults: {}", known()))
     }
 }
 
@@ -130,25 +133,25 @@ impl FromStr for Fault {
 pub struct FaultSet(u64);
 
 impl FaultSet {
-    /// All faults.
+    /// Returns the set of all faults.
     #[must_use]
     pub fn all() -> Self {
         Fault::ALL.into_iter().collect()
     }
 
-    /// Whether the set contains a fault.
+    /// Returns `true` if the set contains `fault`.
     #[must_use]
     pub const fn has(self, fault: Fault) -> bool {
         self.0 & fault.bit() != 0
     }
 
-    /// The set without one fault.
+    /// Returns a copy of the set without `fault`.
     #[must_use]
     pub const fn without(self, fault: Fault) -> Self {
         Self(self.0 & !fault.bit())
     }
 
-    /// The faults in the set.
+    /// Returns an iterator over the faults in the set.
     pub fn iter(self) -> impl Iterator<Item = Fault> {
         Fault::ALL.into_iter().filter(move |fault| self.has(*fault))
     }
@@ -187,7 +190,7 @@ impl FromStr for FaultSet {
     }
 }
 
-/// How often each fault fired.
+/// Counters of how often each kind of fault was injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FaultCounts([u64; Fault::ALL.len()]);
 
@@ -198,7 +201,7 @@ impl Default for FaultCounts {
 }
 
 impl FaultCounts {
-    /// How often a fault fired.
+    /// Returns the number of times that `fault` was injected.
     #[must_use]
     pub const fn get(&self, fault: Fault) -> u64 {
         self.0[fault as usize]
@@ -213,7 +216,7 @@ impl FaultCounts {
         self.0.iter_mut().zip(other.0).for_each(|(count, more)| *count += more);
     }
 
-    /// The faults of `enabled` that never fired.
+    /// Returns the faults in `enabled` that were never injected.
     #[must_use]
     pub fn never_fired(&self, enabled: FaultSet) -> Vec<Fault> {
         enabled.iter().filter(|fault| self.get(*fault) == 0).collect()

@@ -1,73 +1,75 @@
-//! The history of a run: the requests of clients, the answers, and the data that was destroyed meanwhile.
+//! The history of a run: client requests, their responses, and the data losses that occurred.
 //!
-//! Nothing in it comes from the system's own clocks. Each value is written only once in a run, and so identifies its write.
-//! Histories are saved as lines of JSON, so that clients of real processes can record one too.
+//! Nothing in a history depends on the system's own vector clocks or timestamps. Each value is written only
+//! once per run, so it identifies its write. Histories are saved as JSON Lines, so that clients of real
+//! processes can record them too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, Write as _};
 
 use serde::{Deserialize, Serialize};
 
-/// Identifies a write, and is also the value written. The n-th write of a history has number n, from 1.
+/// The ID of a write, which is also the value written. IDs are consecutive and start at 1.
 pub type WriteId = u64;
 
-/// The kind of a key's bucket.
+/// The durability and conflict resolution settings of a key's bucket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum BucketKind {
-    /// Siblings; each acknowledged copy is synced.
+    /// Keeps siblings, and every acknowledging replica syncs the write.
     #[default]
     Fsync,
-    /// Siblings; one acknowledged copy is synced.
+    /// Keeps siblings, and one acknowledging replica syncs the write.
     OneOfN,
-    /// Siblings; acknowledged copies need not be synced.
+    /// Keeps siblings, and acknowledging replicas need not sync the write.
     Buffered,
-    /// The last write wins; each acknowledged copy is synced.
+    /// The last write wins, and every acknowledging replica syncs the write.
     Lww,
 }
 
 impl BucketKind {
-    /// All kinds.
+    /// All bucket kinds.
     pub const ALL: [Self; 4] = [Self::Fsync, Self::OneOfN, Self::Buffered, Self::Lww];
 }
 
-/// A key.
+/// A key in a history, with its bucket kind and owners.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyRecord {
     pub kind: BucketKind,
-    /// The nodes that hold the key, if they are known.
+    /// The nodes that own or have owned the key, if known.
     #[serde(default)]
     pub owners: Vec<usize>,
-    /// Layouts that change the key's owners, or the stage of that change: from when on the first node, and until when not all
-    /// nodes had them.
+    /// The time spans in which a layout that changes the key's owners or transfer stage was propagating.
+    ///
+    /// Each span lasts from when the first node adopted the layout until all nodes had it.
     #[serde(default)]
     pub transfers: Vec<(u64, u64)>,
 }
 
-/// The outcome of a write, as its writer knows it.
+/// The outcome of a write, as observed by its client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum WriteOutcome {
-    /// The writer got no answer, or does not know whether the write was done.
+    /// The client received no response, or an error that leaves the outcome unknown.
     #[default]
     Unknown,
-    /// The write was certainly not done.
+    /// The write was definitely not applied.
     Rejected,
     /// The write was acknowledged.
     Acked {
         at: u64,
-        /// The least number of replicas that acknowledged it.
+        /// The minimum number of replicas that acknowledged the write.
         acks: u8,
-        /// The number of fallbacks among these.
+        /// The number of acknowledging replicas that were fallbacks.
         #[serde(default)]
         fallbacks: u8,
-        /// The number of these that had synced it.
+        /// The number of acknowledging replicas that had synced the write.
         synced: u8,
     },
 }
 
 impl WriteOutcome {
-    /// The least number of owners that acknowledged the write.
+    /// Returns the minimum number of owners that acknowledged the write.
     #[must_use]
     pub const fn primaries(self) -> u8 {
         match self {
@@ -77,25 +79,26 @@ impl WriteOutcome {
     }
 }
 
-/// One write.
+/// A put or delete in a history.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteRecord {
     pub client: usize,
-    /// The key's number.
+    /// The index of the key in `History::keys`.
     pub key: usize,
-    /// The writes that the sent context covers: those that the writer had read, or written itself.
+    /// The writes that the request's context covers, which the client had read or made itself.
     pub read: Vec<WriteId>,
     pub is_delete: bool,
-    /// When the value expires, if it was written at the time of sending, by a correct clock.
+    /// The expiry time according to a correct clock, assuming that the value was written when the request was
+    /// sent.
     #[serde(default)]
     pub expires: Option<u64>,
-    /// When it was sent.
+    /// The time at which the write was sent.
     pub sent: u64,
     pub outcome: WriteOutcome,
 }
 
 impl WriteRecord {
-    /// The time of the acknowledgement.
+    /// Returns the time of the acknowledgement, if the write was acknowledged.
     #[must_use]
     pub const fn acked(&self) -> Option<u64> {
         match self.outcome {
@@ -105,84 +108,88 @@ impl WriteRecord {
     }
 }
 
-/// A read that was answered.
+/// A successful read in a history.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadRecord {
     pub client: usize,
-    /// The key's number.
+    /// The index of the key in `History::keys`.
     pub key: usize,
-    /// The least number of owners that answered.
+    /// The minimum number of owners that responded.
     pub r: u8,
-    /// Whether only fallbacks answered. They may lack what the owners have seen and forgotten.
+    /// Whether only fallbacks responded. Fallbacks may lack causal information that the owners have already
+    /// garbage-collected.
     #[serde(default)]
     pub by_fallbacks: bool,
-    /// The writes that its session had read or written, which the read must show.
+    /// The writes that the read's session had read or made, which the read must reflect.
     #[serde(default)]
     pub session: Vec<WriteId>,
-    /// The values in the answer, sorted.
+    /// The returned values, sorted.
     pub values: Vec<WriteId>,
-    /// When it was sent.
+    /// The time at which the read was sent.
     pub sent: u64,
-    /// When it was answered.
+    /// The time at which the response arrived.
     pub responded: u64,
 }
 
-/// A change of a bucket's properties.
+/// A change to a bucket's properties in a history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangeRecord {
-    /// Identifies the bucket.
+    /// The kind of the changed bucket, which identifies the bucket.
     pub kind: BucketKind,
     /// The value that was set, which no other change sets.
     pub value: u32,
-    /// When it was sent.
+    /// The time at which the change was sent.
     pub sent: u64,
-    /// When the change was answered, and whether it succeeded.
+    /// The time of the response, and whether the change succeeded.
     pub result: Option<(u64, bool)>,
 }
 
-/// N from some time on. While a change spreads, nodes have different values.
+/// The range of the replication factor N across all nodes, from the time `at` onward. Nodes disagree while a
+/// change propagates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaCountRecord {
     pub at: u64,
-    /// The smallest N of any node.
+    /// The smallest replication factor on any node.
     pub min: u8,
-    /// The largest N of any node.
+    /// The largest replication factor on any node.
     pub max: u8,
 }
 
-/// Data of one node that was destroyed.
+/// A record of data destroyed on one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataLoss {
     pub node: usize,
     /// The earliest time from which writes may be lost.
     pub since: u64,
-    /// The end of the damage. Later writes are not affected.
+    /// The end of the affected period. Later writes are not affected.
     pub at: u64,
-    /// The affected key; all keys if there is none.
+    /// The affected key, or `None` if all keys are affected.
     #[serde(default)]
     pub key: Option<usize>,
     /// Whether synced data was destroyed, too.
     pub synced: bool,
-    /// When the node counted again, with all data that others still had.
+    /// The time at which the node became quorum-eligible again, with all data that survived on other
+    /// replicas.
     #[serde(default)]
     pub repaired_at: Option<u64>,
 }
 
-/// A broken promise that the simulator noticed itself.
+/// An invariant violation that the simulator detected during the run, rather than from the history.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RuntimeViolation {
-    /// Replicas differ after everything was healed and read.
+    /// Replicas still differ after all faults were healed and all keys were read.
     Diverged(String),
-    /// Something grows without limit, or never ends.
+    /// A resource grows without limit, or a request never completes.
     Unbounded(String),
-    /// Work is not done, though no fault prevents it.
+    /// The cluster makes no progress although no fault prevents it.
     NoProgress(String),
-    /// A node did something forbidden, such as not starting, ending, or sending messages that cannot be decoded.
+    /// A node violated the protocol, for example by failing to start, exiting unexpectedly, or sending an
+    /// undecodable message.
     Protocol(String),
 }
 
-/// A line of a saved history.
+/// One JSON line of a saved history.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 enum Line {
@@ -198,50 +205,52 @@ enum Line {
     Violation(RuntimeViolation),
 }
 
-/// The history of a whole run.
+/// The recorded operations and data losses of one run, which the checkers verify.
 #[derive(Clone, Debug, Default)]
 pub struct History {
-    /// N when the cluster was founded.
+    /// The replication factor N at cluster bootstrap.
     pub replicas: u8,
-    /// Changes of N, in order of time.
+    /// The changes of the replication factor, in time order.
     pub replica_counts: Vec<ReplicaCountRecord>,
-    /// The largest difference between two clocks by which values expire.
+    /// The maximum difference between two clocks that are used for expiry, in microseconds.
     pub skew: u64,
-    /// All keys, by number.
+    /// All keys, indexed by key number.
     pub keys: Vec<KeyRecord>,
-    /// All writes, by number less one.
+    /// All writes, indexed by write ID minus one.
     pub writes: Vec<WriteRecord>,
-    /// All reads, in the order of their answers.
+    /// All reads, in the order of their responses.
     pub reads: Vec<ReadRecord>,
-    /// Possible reads while owners changed, which nobody made: the answers of quorums that lack values of other owners.
+    /// Hypothetical reads during ownership changes: the results of quorums that would miss values stored on
+    /// other owners.
     pub views: Vec<ReadRecord>,
-    /// The last reads after everything was healed, several for each key.
+    /// The final reads after all faults were healed, several per key.
     pub final_reads: Vec<ReadRecord>,
     pub data_losses: Vec<DataLoss>,
-    /// When the fault began that lasts for ever on one node. If that node is frozen, its requests may end much later.
+    /// The time at which one node's permanent fault started. If that node is frozen, its requests may
+    /// complete much later.
     pub permanent_fault_since: Option<u64>,
     /// Changes of bucket properties, in the order in which they were sent.
     pub changes: Vec<ChangeRecord>,
     /// The final value of each bucket's property, if it was set.
     pub properties: Vec<(BucketKind, Option<u32>)>,
-    /// The write-ids of each dot of a partition. Only here does a history look at dots, and only as names.
+    /// The write IDs seen for each partition and dot. The checkers use dots only as opaque names.
     pub dots: BTreeMap<(u32, String), BTreeSet<u64>>,
-    /// The dots of each value.
+    /// The dots seen for each write.
     pub dots_by_write: BTreeMap<WriteId, BTreeSet<String>>,
-    /// Broken promises that the simulator noticed itself.
+    /// The invariant violations that the simulator detected during the run.
     pub violations: Vec<RuntimeViolation>,
 }
 
-/// Why a history cannot be read.
+/// Error returned if a saved history cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     /// The file cannot be read.
     #[error("cannot read the history: {0}")]
     Io(#[from] std::io::Error),
-    /// A line is not one of a history.
-    #[error("line {number} is not a line of a history: {error}")]
+    /// A line is not a valid history record.
+    #[error("line {number} is not a valid history record: {error}")]
     Line {
-        /// The line's number, from 1.
+        /// The line number, starting at 1.
         number: usize,
         error: serde_json::Error,
     },
@@ -251,7 +260,7 @@ pub enum ReadError {
 }
 
 impl History {
-    /// The smallest and the largest N of any node between two times.
+    /// Returns the smallest and largest replication factor on any node between the times `from` and `end`.
     #[must_use]
     pub fn replicas_between(&self, from: u64, end: u64) -> (u8, u8) {
         let initial = ReplicaCountRecord { at: 0, min: self.replicas, max: self.replicas };
@@ -261,16 +270,16 @@ impl History {
         during.fold((before.min, before.max), |(min, max), count| (min.min(count.min), max.max(count.max)))
     }
 
-    /// The write with this number, if there is one.
+    /// Returns the write with the given ID, if it exists.
     #[must_use]
     pub fn write(&self, id: WriteId) -> Option<&WriteRecord> {
         self.writes.get(id.checked_sub(1)? as usize)
     }
 
-    /// Saves the history as lines of JSON, without dots.
+    /// Writes the history as JSON Lines, without dots.
     ///
     /// # Errors
-    /// Errors of the output.
+    /// Returns any I/O error from `out`.
     pub fn write_to(&self, out: impl std::io::Write) -> std::io::Result<()> {
         let mut out = std::io::BufWriter::new(out);
         let mut line = |line: &Line| -> std::io::Result<()> {
@@ -290,10 +299,10 @@ impl History {
         out.flush()
     }
 
-    /// Reads a history that was saved by [`Self::write_to`], or by clients of real processes.
+    /// Reads a history that was saved by [`Self::write_to`] or by clients of real processes.
     ///
     /// # Errors
-    /// [`ReadError`] if the lines are not a history.
+    /// Returns [`ReadError`] if the input cannot be read or is not a valid history.
     pub fn read_from(input: impl BufRead) -> Result<Self, ReadError> {
         let mut history = Self { replicas: 3, ..Self::default() };
         for (at, text) in input.lines().enumerate() {

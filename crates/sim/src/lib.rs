@@ -34,7 +34,7 @@ pub use script::check_scripted_histories;
 pub use settings::Settings;
 pub use shrink::shrink;
 
-// Public signatures have types of these.
+// Re-exported because their types appear in public signatures.
 pub use bytes;
 pub use gramme_replica;
 pub use serde_json;

@@ -1,6 +1,6 @@
-//! `gramme-sim`: simulates clusters, and reports broken promises.
+//! The `gramme-sim` command, which simulates clusters and reports invariant violations.
 #![forbid(unsafe_code)]
-#![allow(clippy::print_stdout, reason = "it is a command")]
+#![allow(clippy::print_stdout, reason = "command-line tool")]
 
 mod args;
 #[cfg(gramme_planted)]
@@ -71,7 +71,7 @@ fn run_one(cli: &Args, settings: Settings) -> ExitCode {
     println!("{}", result.recovery);
     let idle = result.counts.never_fired(settings.faults);
     if !idle.is_empty() {
-        println!("enabled, but never fired: {}", idle.into_iter().collect::<FaultSet>());
+        println!("enabled but never fired: {}", idle.into_iter().collect::<FaultSet>());
     }
     summary::print_violations(&result, !cli.no_shrink);
     println!("{} of {} operations succeeded", result.succeeded, settings.operations);
@@ -94,7 +94,7 @@ fn check_history(path: &Path) -> anyhow::Result<ExitCode> {
     if let Some((key, at)) = violations.iter().find_map(|violation| violation.at) {
         println!("{}", report::key_timeline(&history, key, at));
     }
-    println!("{} promises broken", violations.len());
+    println!("{} invariant violations", violations.len());
     Ok(ExitCode::from(violations.first().map_or(0, |violation| violation.invariant.exit_code())))
 }
 

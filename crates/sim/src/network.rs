@@ -1,8 +1,8 @@
-//! A simulated network that loses, delays and duplicates messages, and can be cut. It also tracks which connections nodes
-//! believe to have.
+//! A simulated network that drops, delays and duplicates messages and supports network partitions.
 //!
-//! After a cut, two nodes still believe for a while that they are connected. Messages that they send then are silently lost,
-//! as on a real connection before its idle timeout. Once they notice the cut, sending fails at once.
+//! It also tracks which connections each node considers open. After a network partition starts, two nodes
+//! still consider themselves connected for a while. Messages sent in that time are silently lost, as on a
+//! real connection before its idle timeout. Once the nodes detect the failure, sending fails immediately.
 
 use bytes::Bytes;
 use gramme_step::RequestId;
@@ -12,7 +12,7 @@ use rand::RngExt;
 use crate::fault::{Fault, FaultCounts, FaultSet};
 use crate::random::Rng;
 
-/// An encoded message on its way.
+/// An encoded peer message in flight.
 #[derive(Clone, Debug)]
 pub(crate) struct Packet {
     pub(crate) from: usize,
@@ -58,14 +58,14 @@ impl FaultRates {
     }
 }
 
-/// What happens to a message.
+/// The outcome of sending a message over the simulated network.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Delivery {
-    /// It is not sent, and the sender is told.
+    /// The message is not sent, and the sender is notified.
     Undelivered { busy: bool },
-    /// It is lost, and nobody is told.
+    /// The message is silently lost.
     Lost,
-    /// It arrives at this time, and perhaps a second time.
+    /// The message arrives at the first time. A duplicate arrives at the second time, if there is one.
     Arrives(u64, Option<u64>),
 }
 
@@ -74,7 +74,7 @@ pub(crate) struct Network {
     nodes: usize,
     rates: FaultRates,
     rng: Rng,
-    /// The number of cuts in each direction, since faults overlap.
+    /// The number of faults that block each direction. Faults can overlap.
     blocks: Vec<u32>,
     connected: Vec<bool>,
     /// The arrival time of the last message in each direction.
@@ -104,13 +104,13 @@ impl Network {
         self.connected[self.at(from, to)]
     }
 
-    /// Sets whether `from` believes to be connected. Returns whether that is a change.
+    /// Sets whether `from` considers itself connected to `to`. Returns `true` if the state changed.
     pub(crate) fn set_connected(&mut self, from: usize, to: usize, connected: bool) -> bool {
         let at = self.at(from, to);
         std::mem::replace(&mut self.connected[at], connected) != connected
     }
 
-    /// Whether neither direction is cut.
+    /// Returns `true` if neither direction between `a` and `b` is blocked.
     pub(crate) fn is_open(&self, a: usize, b: usize) -> bool {
         self.blocks[self.at(a, b)] == 0 && self.blocks[self.at(b, a)] == 0
     }
@@ -125,13 +125,14 @@ impl Network {
         self.blocks[at] = self.blocks[at].saturating_sub(1);
     }
 
-    /// Ends all cuts between two nodes.
+    /// Unblocks both directions between two nodes, however many faults block them.
     pub(crate) fn unblock_all(&mut self, a: usize, b: usize) {
         let directions = [self.at(a, b), self.at(b, a)];
         directions.into_iter().for_each(|at| self.blocks[at] = 0);
     }
 
-    /// Ends all network faults, except for cuts to and from `but`, and its slowness.
+    /// Heals all network faults, except for the network partitions and the delay that affect the node
+    /// `except`.
     pub(crate) fn heal_all(&mut self, except: Option<usize>) {
         self.rates = FaultRates::default();
         for from in 0..self.nodes {
@@ -153,7 +154,7 @@ impl Network {
         per_mille > 0 && self.rng.random_range(0..1_000) < per_mille
     }
 
-    /// Decides what happens to one message.
+    /// Decides whether and when a message is delivered.
     pub(crate) fn send(&mut self, from: usize, to: usize, now: u64, counts: &mut FaultCounts) -> Delivery {
         if !self.is_connected(from, to) {
             return Delivery::Undelivered { busy: false };

@@ -1,4 +1,4 @@
-//! Plants one known bug after the other, and counts the seeds until a checker finds it.
+//! Tests the checkers by planting known bugs one at a time and counting the seeds until each is detected.
 
 use std::process::ExitCode;
 
@@ -17,11 +17,13 @@ const KNOWN_MISSES: [Bug; 7] = [
     Bug::CarryAcks,
 ];
 
-/// Prints the table of `docs/testing.md` for the bugs with `only` in their description.
+/// Runs the planted bugs whose description contains `only`, and prints the results as the table in
+/// `docs/testing.md`.
 ///
-/// Fails if `seeds` seeds do not find a bug that is not a known miss. Known misses run only if `only` selects them.
+/// Fails if a bug that is not a known miss goes undetected for `seeds` seeds. Known misses run only if `only`
+/// selects them.
 pub(crate) fn run(seeds: u64, operations: u64, only: &str) -> ExitCode {
-    println!("| planted | seeds until caught | by |\n|---|---|---|");
+    println!("| planted bug | seeds until detected | detected by |\n|---|---|---|");
     let settings: Vec<_> = (1..=seeds).map(|seed| Settings::from_seed(seed, operations)).collect();
     if !Bug::ALL.iter().any(|bug| bug.description().contains(only)) {
         eprintln!("no planted bug has '{only}' in its description");
@@ -44,7 +46,7 @@ pub(crate) fn run(seeds: u64, operations: u64, only: &str) -> ExitCode {
             }
         };
         if is_caught_by_script {
-            println!("|{} | none | a written history |", bug.description());
+            println!("|{} | none | a scripted history |", bug.description());
             continue;
         }
         let can_matter =

@@ -1,7 +1,7 @@
-//! A partition moves while the old owner that is copied first lacks a write.
+//! A scenario in which a partition is transferred while the first old owner to be synced is missing a write.
 //!
-//! Random runs hardly ever get there: a write must be missing at just that owner, and the others must stay out of reach until the
-//! readers have turned to the new owners.
+//! Random runs almost never reach this state. The write must be missing on exactly that owner, and the
+//! remaining owners must stay unreachable until reads have switched to the new owners.
 
 use gramme_api::{ClientRequest, PlanChange, PlanCommand};
 
@@ -10,12 +10,13 @@ use crate::scenario::Scenario;
 
 const SECOND: u64 = 1_000_000;
 
-/// Moves a partition to three other nodes, and says what goes wrong.
+/// Transfers a partition to three new owners and checks that no write is lost. Returns a description of the
+/// failure, if any.
 #[must_use]
 pub fn check_premature_transfer() -> Option<&'static str> {
     let mut nodes = Scenario::new(6);
     let (old, new) = nodes.owners_and_others();
-    // Only the second and third owner get the write, and nobody can compare with them.
+    // Only the second and third owner receive the write, and anti-entropy with them is blocked.
     nodes.hold("Write", old[1], old[0]);
     for (has, lacks) in
         old[1..].iter().flat_map(|has| new.iter().chain(&old[..1]).map(move |lacks| (*has, *lacks)))
@@ -25,7 +26,7 @@ pub fn check_premature_transfer() -> Option<&'static str> {
     }
     let put = nodes.put(old[1], "key", b"", 1);
     if nodes.wait_for_put(put).is_none() {
-        return Some("two owners do not take a write");
+        return Some("a write to two owners failed");
     }
     let changes = old.iter().map(|node| PlanChange::Weight(id_of(*node), 0)).collect();
     for command in [PlanCommand::Stage(changes), PlanCommand::Commit] {
@@ -38,13 +39,13 @@ pub fn check_premature_transfer() -> Option<&'static str> {
         nodes.wait_for_get(read).is_some_and(|(values, _)| values == [1])
     };
     if !is_visible(&mut nodes) {
-        return Some("a read misses the write while the partition moves");
+        return Some("a read missed the write during the transfer");
     }
     nodes.release();
     if !is_visible(&mut nodes) {
-        return Some("a read misses the write after the partition has moved");
+        return Some("a read missed the write after the transfer");
     }
     let mut owners = nodes.owners_and_others().0;
     owners.sort_unstable();
-    (owners != new).then_some("the partition has not moved")
+    (owners != new).then_some("the partition was not transferred")
 }

@@ -1,10 +1,11 @@
-//! Random generators, one for each purpose, all derived from one seed. So an additional draw for one purpose does not change
-//! the others.
+//! Random number generators, one per purpose, all derived from one seed.
+//!
+//! An additional draw for one purpose therefore does not affect any other purpose.
 
 use rand::SeedableRng;
 use rand::rngs::ChaCha8Rng;
 
-/// A random generator.
+/// The simulator's deterministic random number generator.
 pub(crate) type Rng = ChaCha8Rng;
 
 /// Derives the generator for `purpose` from `seed`.

@@ -1,47 +1,47 @@
-//! Counts how the cluster recovered from faults. A run without any recovery does not test it.
+//! Counters of the recovery mechanisms that a run exercised. A mechanism that never runs is not tested.
 
 use std::fmt;
 
-/// How often each kind of recovery happened.
+/// Counters of how often each recovery mechanism ran.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryStats {
-    /// Writes that fallbacks acknowledged, too.
+    /// The number of writes that at least one fallback acknowledged.
     pub fallback_writes: u64,
-    /// Writes that only fallbacks acknowledged.
+    /// The number of writes that only fallbacks acknowledged.
     pub fallback_only_writes: u64,
-    /// Hints that were delivered.
+    /// The number of hints delivered.
     pub hints_delivered: u64,
-    /// Ranges of keys that exchanges compared.
+    /// The number of key ranges compared by anti-entropy.
     pub exchanges: u64,
-    /// Objects that exchanges transferred.
+    /// The number of objects transferred by anti-entropy.
     pub objects_transferred: u64,
-    /// Nodes that lost data, and count again.
+    /// The number of times that a node finished recovering from a data loss.
     pub recoveries: u64,
-    /// Keys whose tombstones or contexts were removed.
+    /// The number of keys whose tombstones or contexts were garbage-collected.
     pub keys_collected: u64,
-    /// Dead tenures that were closed.
+    /// The number of actors retired.
     pub actors_retired: u64,
-    /// Versions that were dropped because another replica had seen them replaced.
+    /// The number of versions dropped because another replica reported them as superseded.
     pub versions_dropped: u64,
-    /// Pulls in which a version arrived late.
+    /// The number of full syncs during which a version arrived late.
     pub late_full_syncs: u64,
-    /// Damaged rows that were dropped.
+    /// The number of partitions in which corrupt rows were dropped.
     pub corrupt_partitions: u64,
-    /// Expired values that were dropped.
+    /// The number of expired values purged.
     pub purged: u64,
-    /// Layouts that were decided.
+    /// The number of layouts decided.
     pub layouts: u64,
-    /// Layouts that changed N.
+    /// The number of layouts that changed the replication factor.
     pub replica_count_changes: u64,
-    /// Splits of all partitions.
+    /// The number of times that all partitions were split.
     pub splits: u64,
-    /// Partitions that were handed over and dropped.
+    /// The number of partitions that former owners dropped after a transfer.
     pub dropped: u64,
-    /// Members that were removed.
+    /// The number of members removed.
     pub removed: u64,
-    /// Gets and puts that began again because the owners had changed.
+    /// The number of gets and puts that restarted because the owners changed.
     pub restarted: u64,
-    /// Requests that reached a node before the layout that they refer to.
+    /// The number of requests that reached a node before the layout that they refer to.
     pub deferred: u64,
 }
 
@@ -93,13 +93,15 @@ impl fmt::Display for RecoveryStats {
         let Self { layouts, replica_count_changes, splits, dropped, removed, restarted, deferred, .. } = self;
         write!(
             f,
-            "{fallback_writes} writes acknowledged by fallbacks too, {fallback_only_writes} by them alone; {hints_delivered} hints delivered; \
-             {exchanges} ranges compared, {objects_transferred} objects brought; {recoveries} nodes recovered lost data; \
-             {keys_collected} keys dropped tombstones or contexts, {actors_retired} tenures closed, \
-             {versions_dropped} replaced versions dropped, {late_full_syncs} pulls with late versions; {corrupt_partitions} damaged partitions mended, \
-             {purged} expired values; {layouts} layouts decided, {replica_count_changes} with another N, {splits} splits, \
-             {dropped} partitions handed over, {removed} members removed; {restarted} requests restarted and {deferred} \
-             held back because of another layout"
+            "{fallback_writes} writes acknowledged by fallbacks, {fallback_only_writes} by fallbacks \
+             only; {hints_delivered} hints delivered; {exchanges} ranges compared, \
+             {objects_transferred} objects transferred; {recoveries} nodes recovered from data loss; \
+             {keys_collected} keys garbage-collected, {actors_retired} actors retired, \
+             {versions_dropped} superseded versions dropped, {late_full_syncs} full syncs with late \
+             versions; {corrupt_partitions} corrupt partitions repaired, {purged} expired values \
+             purged; {layouts} layouts decided, {replica_count_changes} changes of N, {splits} splits, \
+             {dropped} partitions transferred, {removed} members removed; {restarted} requests \
+             restarted and {deferred} deferred by layout changes"
         )
     }
 }

@@ -1,14 +1,14 @@
-//! Prints the operations on the key of a broken promise, in order of time.
+//! Formats a timeline of the operations on the key involved in an invariant violation.
 
 use std::fmt::Write as _;
 
 use crate::history::{History, ReadRecord, WriteId, WriteOutcome, WriteRecord};
 
-/// Lines that are printed before the moment in question, and after it.
+/// The number of timeline lines to print before the time of the violation.
 const LINES_BEFORE: usize = 60;
 const LINES_AFTER: usize = 10;
 
-/// The events of a key around the time `at`, one per line, in order of sending.
+/// Formats the events of `key` around the time `at`, one per line, ordered by send time.
 #[must_use]
 pub fn key_timeline(history: &History, key: usize, at: u64) -> String {
     let mut lines: Vec<(u64, String)> = Vec::new();
@@ -21,7 +21,7 @@ pub fn key_timeline(history: &History, key: usize, at: u64) -> String {
     let owners = &history.keys[key].owners;
     for loss in &history.data_losses {
         if owners.contains(&loss.node) && loss.key.is_none_or(|lost_key| lost_key == key) {
-            let description = if loss.synced { "loses synced data" } else { "loses its power" };
+            let description = if loss.synced { "loses synced data" } else { "loses power" };
             lines.push((loss.at, format!("node {} {description}", loss.node)));
         }
     }
@@ -43,7 +43,7 @@ fn format_write(id: WriteId, write: &WriteRecord) -> String {
         WriteOutcome::Rejected => "rejected".to_owned(),
         WriteOutcome::Acked { at, acks, fallbacks, synced } => {
             format!(
-                "acknowledged at {} by {acks}, {fallbacks} of them fallbacks, {synced} synced",
+                "acknowledged at {} by {acks} replicas ({fallbacks} fallbacks, {synced} synced)",
                 micros(at)
             )
         }
@@ -52,12 +52,9 @@ fn format_write(id: WriteId, write: &WriteRecord) -> String {
 }
 
 fn format_read(read: &ReadRecord) -> String {
-    let reader = if read.client == usize::MAX {
-        "the last read".to_owned()
-    } else {
-        format!("client {}", read.client)
-    };
-    format!("{reader} at r={} shows {:?} at {}", read.r, read.values, micros(read.responded))
+    let reader =
+        if read.client == usize::MAX { "final read".to_owned() } else { format!("client {}", read.client) };
+    format!("{reader} with r={} gets {:?} at {}", read.r, read.values, micros(read.responded))
 }
 
 fn micros(at: u64) -> String {

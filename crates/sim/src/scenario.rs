@@ -1,19 +1,19 @@
-//! A simulated cluster that a test drives step by step, to reproduce a known interleaving.
+//! A simulated cluster that a test drives step by step to reproduce a known interleaving.
 //!
-//! There are no random faults and no clients. The test starts operations, holds back messages by their names, releases them
-//! later, ends processes or cuts their power, and checks the answers.
+//! There are no random faults and no clients. The test starts operations, holds back messages by type,
+//! releases them later, crashes nodes or makes them lose power, and checks the responses.
 //!
 //! ```
 //! use gramme_sim::Scenario;
 //!
 //! let mut cluster = Scenario::new(3);
-//! // Node 1 does not get the first write. A client that has read it replaces it there all the same.
+//! // Node 1 misses the first write. A put with that write's context still supersedes it on node 1.
 //! cluster.hold("Write", 0, 1);
 //! let first = cluster.put(0, "key", b"", 7);
 //! let context = cluster.wait_for_put(first).expect("two of three nodes are enough");
 //! let second = cluster.put(1, "key", &context, 8);
-//! cluster.wait_for_put(second).expect("all are up");
-//! assert_eq!(cluster.release(), 1, "the message that was held back");
+//! cluster.wait_for_put(second).expect("all nodes are up");
+//! assert_eq!(cluster.release(), 1, "one message was held back");
 //! let read = cluster.get(1, "key", 3);
 //! assert_eq!(cluster.wait_for_get(read).map(|(values, _)| values), Some(vec![8]));
 //! ```
@@ -32,7 +32,7 @@ use crate::settings::Settings;
 /// The maximum duration of an operation, in microseconds of simulated time.
 const OPERATION_TIMEOUT_US: u64 = 3_000_000;
 
-/// A cluster without random faults.
+/// A simulated cluster without random faults, which a test controls step by step.
 pub struct Scenario {
     pub(crate) cluster: Cluster,
     bucket_type: &'static str,
@@ -45,26 +45,26 @@ impl std::fmt::Debug for Scenario {
 }
 
 impl Scenario {
-    /// Starts and connects nodes 0 to `nodes` - 1, with N = 3 and one partition.
+    /// Starts and connects a cluster of `nodes` nodes, numbered from 0, with N = 3 and one partition.
     ///
     /// # Panics
-    /// With fewer than three nodes.
+    /// Panics if `nodes` is less than 3.
     #[must_use]
     pub fn new(nodes: usize) -> Self {
         Self::with_type("default", nodes)
     }
 
-    /// The same, with keys of a bucket that shows only the last writer.
+    /// Starts a cluster like [`Self::new`], but stores the keys in a last-write-wins bucket.
     ///
     /// # Panics
-    /// With fewer than three nodes.
+    /// Panics if `nodes` is less than 3.
     #[must_use]
     pub fn last_write_wins(nodes: usize) -> Self {
         Self::with_type("lww", nodes)
     }
 
     fn with_type(bucket_type: &'static str, nodes: usize) -> Self {
-        assert!(nodes >= 3, "N is 3");
+        assert!(nodes >= 3, "a scenario needs at least 3 nodes");
         let settings = Settings {
             seed: 0,
             operations: 0,
@@ -87,21 +87,23 @@ impl Scenario {
     }
 
     fn key(&self, name: &str) -> Key {
-        // The parts are short. An empty name is the caller's mistake.
-        Key::new(self.bucket_type, "scenario", name).unwrap_or_else(|_| unreachable!("a key's name"))
+        // Fails only if the caller passes an invalid name, such as an empty one.
+        Key::new(self.bucket_type, "scenario", name).unwrap_or_else(|_| unreachable!("invalid key name"))
     }
 
-    /// Writes `value` through `node` with a context, at W = quorum. [`Self::wait_for_put`] returns the answer.
+    /// Starts a put of `value` through `node`, with `context` and a majority write quorum.
+    /// [`Self::wait_for_put`] returns the result.
     pub fn put(&mut self, node: usize, key: &str, context: &[u8], value: u64) -> ClientRequestId {
         self.write(node, key, context, Some(Content::from_body(&value.to_le_bytes())))
     }
 
-    /// Deletes a key through `node` with a context, like [`Self::put`].
+    /// Starts a delete of `key` through `node`, with `context`. [`Self::wait_for_put`] returns the result.
     pub fn delete(&mut self, node: usize, key: &str, context: &[u8]) -> ClientRequestId {
         self.write(node, key, context, None)
     }
 
-    /// Gives the present value another expiry, a minute from now, like [`Self::put`].
+    /// Starts a touch that makes the current value of `key` expire in one minute. [`Self::wait_for_put`]
+    /// returns the result.
     pub fn touch(&mut self, node: usize, key: &str) -> ClientRequestId {
         let (change, expiry) = (WriteOp::Touch, Expiry::After(60_000));
         self.send(node, ClientPut { change, expiry, ..ClientPut::new(self.key(key), None) })
@@ -117,13 +119,13 @@ impl Scenario {
         self.cluster.send_request(node, ClientRequest::Put(Box::new(ClientPut { options, ..put })))
     }
 
-    /// Reads through `node` at R = `r`. [`Self::found`] returns the answer.
+    /// Starts a get through `node` with read quorum `r`. [`Self::wait_for_get`] returns the result.
     pub fn get(&mut self, node: usize, key: &str, r: u8) -> ClientRequestId {
         let options = GetOptions { r: Quorum::Count(r), timeout_ms: TIMEOUT_MS, ..GetOptions::default() };
         self.cluster.send_request(node, ClientRequest::Get(ClientGet::new(self.key(key), options)))
     }
 
-    /// Waits for a put's answer. Returns its context, or nothing if the put was not acknowledged.
+    /// Waits for a put's response. Returns the new context, or `None` if the put was not acknowledged.
     pub fn wait_for_put(&mut self, request_id: ClientRequestId) -> Option<Bytes> {
         match self.wait_for_response(request_id)? {
             Response::Put(Ok(stored)) => Some(stored.context),
@@ -131,7 +133,7 @@ impl Scenario {
         }
     }
 
-    /// Waits for a get's answer. Returns its values, sorted, and its context.
+    /// Waits for a get's response. Returns the sorted values and the context, or `None` if the get failed.
     pub fn wait_for_get(&mut self, request_id: ClientRequestId) -> Option<(Vec<u64>, Bytes)> {
         match self.wait_for_response(request_id)? {
             Response::Get(Ok(found)) => Some((clients::values(&found.object), found.context)),
@@ -153,42 +155,43 @@ impl Scenario {
         self.cluster.run_until(deadline);
     }
 
-    /// The nodes that own the keys, and the others.
+    /// Returns the nodes that own the keys, and the remaining nodes.
     pub fn owners_and_others(&mut self) -> (Vec<usize>, Vec<usize>) {
         self.cluster.owners_and_others()
     }
 
-    /// From now on, holds back messages of this name from one node to another. Names are such as `Write` or `ReadReply`.
+    /// Holds back all further messages of the type `name`, such as `Write` or `ReadReply`, from `from` to
+    /// `to`.
     pub fn hold(&mut self, name: &'static str, from: usize, to: usize) {
         self.cluster.hold(HoldRule { name, from, to });
     }
 
-    /// Sends all held messages, and holds back no more. Returns their number.
+    /// Delivers all held messages and removes all hold rules. Returns the number of messages delivered.
     pub fn release(&mut self) -> usize {
         self.cluster.release()
     }
 
-    /// Ends a node's process. Written data stays.
+    /// Crashes a node's process. Written data is preserved.
     pub fn crash(&mut self, node: usize) {
         self.cluster.kill(node);
     }
 
-    /// Cuts a node's power. Only synced data stays for certain.
+    /// Simulates a power failure on a node. Only synced data is guaranteed to survive.
     pub fn lose_power(&mut self, node: usize) {
         self.cluster.lose_power_now(node);
     }
 
-    /// Ends a node's process, and replaces its disk by an empty one.
+    /// Stops a node and replaces its disk with an empty one.
     pub fn lose_disk(&mut self, node: usize) {
         self.cluster.lose_disk_now(node);
     }
 
-    /// Saves what is on a node's disk.
+    /// Takes a snapshot of the synced data on a node's disk.
     pub fn take_snapshot(&mut self, node: usize) {
         self.cluster.take_snapshot_now(node);
     }
 
-    /// Ends a node's process, and puts its snapshot in the place of its directory.
+    /// Stops a node and restores its data directory from the snapshot.
     pub fn roll_back(&mut self, node: usize) {
         self.cluster.roll_back_now(node);
     }
@@ -199,7 +202,7 @@ impl Scenario {
         self.wait(100_000);
     }
 
-    /// The counters of a running node.
+    /// Returns a node's statistics, or `None` if the node is not running.
     #[must_use]
     pub fn stats(&self, node: usize) -> Option<Stats> {
         self.cluster.stats(node)

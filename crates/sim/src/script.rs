@@ -1,7 +1,9 @@
-//! Histories of one key with data types, written as lines of Redis commands (`histories/`), and played on a simulated cluster.
+//! Runs scripted histories of one CRDT key on a simulated cluster. Each history is a line of Redis commands
+//! in `histories/`.
 //!
-//! Random runs judge only what holds whatever each node had heard. Most rules of the data types say what happens if one has *not*
-//! heard of another. These lines arrange just that.
+//! Random runs check only the properties that hold regardless of which writes each node has received. Most
+//! CRDT rules define the result when a node has *not* received another node's write. The scripts set up
+//! exactly those cases.
 
 use bytes::Bytes;
 use gramme_api::{ClientGet, ClientPut, ClientRequest, Response};
@@ -14,14 +16,14 @@ const LINES: &str =
     concat!(include_str!("../histories/network-partitions.txt"), include_str!("../histories/rules.txt"));
 const SECOND: u64 = 1_000_000;
 
-/// Plays all histories, and describes the first that goes wrong.
+/// Runs all scripted histories. Returns a description of the first failure, if any.
 #[must_use]
 pub fn check_scripted_histories() -> Option<String> {
     let mut lines = LINES.lines().filter(|line| !line.starts_with('#'));
     lines.find_map(|line| play(line).err().map(|error| format!("{line}: {error}")))
 }
 
-/// Node 0 is A. Node 1 is B, and has node 2 on its side.
+/// Runs one scripted history. Node 0 is side A. Node 1 is side B, together with node 2.
 fn play(line: &str) -> Result<(), String> {
     let (mut nodes, mut before) = (Scenario::new(3), "first");
     let key = Key::new(REDIS_TYPE, "0", "k").map_err(|error| error.to_string())?;
@@ -40,11 +42,11 @@ fn play(line: &str) -> Result<(), String> {
                 let visible = [0, 1, 2]
                     .map(|node| get(&mut nodes, node, &key, 1).map(|found| format_reply(read, &found)));
                 if visible.iter().any(|visible| visible.as_ref() != Some(&expected)) {
-                    return Err(format!("{step}, but the nodes answer {visible:?}"));
+                    return Err(format!("expected {step}, but the nodes returned {visible:?}"));
                 }
             }
             _ => {
-                let change = WriteOp::Commands(vec![command(&words).ok_or("an unknown command")?]);
+                let change = WriteOp::Commands(vec![command(&words).ok_or("unknown command")?]);
                 let options = PutOptions { w: Quorum::Count(quorum), ..PutOptions::default() };
                 let put = ClientPut {
                     change,
@@ -53,7 +55,7 @@ fn play(line: &str) -> Result<(), String> {
                     ..ClientPut::new(key.clone(), None)
                 };
                 let request_id = nodes.cluster.send_request(node, ClientRequest::Put(Box::new(put)));
-                nodes.wait_for_put(request_id).ok_or_else(|| format!("{step} fails"))?;
+                nodes.wait_for_put(request_id).ok_or_else(|| format!("{step} failed"))?;
             }
         }
         nodes.wait(SECOND / 5);
@@ -61,7 +63,7 @@ fn play(line: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Sets up the network for the steps of a side.
+/// Configures the network for the next phase of a scripted history.
 fn set_up_network(nodes: &mut Scenario, side: &str, key: &Key) {
     let stop_exchanges = |nodes: &mut Scenario, from| (0..3).for_each(|to| nodes.hold("Roots", from, to));
     match side {
@@ -74,7 +76,7 @@ fn set_up_network(nodes: &mut Scenario, side: &str, key: &Key) {
     nodes.cluster.reconnect(0);
     nodes.wait(SECOND / 2);
     if side != "soon" {
-        // It repairs.
+        // Trigger read repair.
         get(nodes, 0, key, 3);
         nodes.wait(SECOND / 5);
     }
@@ -104,7 +106,7 @@ fn get(nodes: &mut Scenario, node: usize, key: &Key, r: u8) -> Option<Object> {
 }
 
 fn number(word: &str) -> u64 {
-    word.parse().unwrap_or_else(|_| unreachable!("{word} is a number"))
+    word.parse().unwrap_or_else(|_| unreachable!("{word} is not a number"))
 }
 
 fn command(words: &[&str]) -> Option<Command> {
@@ -130,7 +132,7 @@ fn command(words: &[&str]) -> Option<Command> {
     })
 }
 
-/// What a Redis client is answered, as words.
+/// Formats the reply that a Redis client would receive for the command `read`, as space-separated words.
 fn format_reply(read: &str, found: &Object) -> String {
     let visible = found
         .versions()

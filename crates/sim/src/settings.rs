@@ -1,4 +1,4 @@
-//! The settings of a run, which a seed determines.
+//! The settings of a simulation run, derived from its seed.
 
 use std::fmt;
 
@@ -8,46 +8,46 @@ use rand::RngExt;
 use crate::fault::{Fault, FaultSet};
 use crate::random::{Rng, fork};
 
-/// The most lanes of a simulated node.
+/// The maximum number of shards per simulated node.
 pub(crate) const MAX_SHARDS: usize = 4;
-/// The wall-clock time at the beginning of a run, in microseconds.
+/// The wall-clock time at the start of a run, in microseconds of Unix time.
 pub(crate) const START_TIME_US: u64 = 1_700_000_000_000_000;
 
-/// The settings of a run. The same settings always give exactly the same run.
+/// The settings of a simulation run. Equal settings always produce exactly the same run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// The source of all random draws.
+    /// The seed for all random number generators.
     pub seed: u64,
-    /// The number of operations of all clients together.
+    /// The total number of operations across all clients.
     pub operations: u64,
 
     pub nodes: usize,
 
     pub replicas: u8,
-    /// Q as a power of two.
+    /// The base-2 logarithm of the partition count.
     pub depth: u8,
 
     pub clients: usize,
 
     pub keys: usize,
-    /// Size of the longest values in bytes.
+    /// The maximum value size, in bytes.
     pub max_value_bytes: usize,
-    /// Batches that a node may have staged.
+    /// The maximum number of staged batches per node.
     pub staged: usize,
-    /// Bytes of objects that a node keeps in memory after use.
+    /// The size of each node's object cache, in bytes.
     pub cached: u64,
-    /// Bytes of hints that a node keeps for each other node.
+    /// The maximum size of the hints that a node stores per target node, in bytes.
     pub hints: u64,
-    /// Size in bytes from which a value is read from one owner only.
+    /// The size in bytes above which a value is read from only one owner.
     pub large_value_bytes: u32,
-    /// The factor by which faults are rarer than at the maximum.
+    /// The multiplier for the interval between faults. Larger values make faults rarer.
     pub fault_interval_factor: u64,
     /// The enabled faults.
     pub faults: FaultSet,
 }
 
 impl Settings {
-    /// The settings of a seed.
+    /// Derives the settings for a run of `operations` operations from `seed`.
     #[must_use]
     pub fn from_seed(seed: u64, operations: u64) -> Self {
         let mut rng = fork(seed, "settings");
@@ -67,8 +67,9 @@ impl Settings {
             depth: rng.random_range(0..5),
             clients: rng.random_range(2..13),
             keys: rng.random_range(1..25),
-            // Some objects are too large to be sent whole, and some values are so by themselves. But with hundreds of larger ones
-            // under a key, no replica could store all that others have (`limits::MAX_STORED_OBJECT_BYTES`), and they would never become equal.
+            // Make some objects, and some single values, too large to be sent in full. Larger sizes would let
+            // hundreds of siblings exceed `limits::MAX_STORED_OBJECT_BYTES`, so that replicas could never
+            // converge.
             max_value_bytes: match rng.random_range(0..16) {
                 0 => 50_000,
                 1 => 70_000,
@@ -83,7 +84,7 @@ impl Settings {
         }
     }
 
-    /// The command that repeats the run.
+    /// Returns the command line that reproduces the run.
     #[must_use]
     pub fn command(&self) -> String {
         let default = Self::from_seed(self.seed, self.operations);
@@ -100,7 +101,8 @@ impl Settings {
     }
 }
 
-/// A random subset, small or large, since some bugs only show with few faults, and others only with many.
+/// Chooses a random subset of faults. Its size varies, because some bugs appear only with few faults and
+/// others only with many.
 fn random_faults(rng: &mut Rng, nodes: usize) -> FaultSet {
     let share = rng.random_range(1..9);
     let mut faults: FaultSet = Fault::ALL.into_iter().filter(|_| rng.random_range(0..10) < share).collect();
@@ -108,7 +110,7 @@ fn random_faults(rng: &mut Rng, nodes: usize) -> FaultSet {
     let destructive: Vec<_> = faults.iter().filter(|fault| fault.is_destructive()).collect();
     let kept = rng.random_range(0..=destructive.len());
     for (at, fault) in destructive.iter().enumerate() {
-        // A cluster of two cannot decide on layouts after one node has lost its disk, and with it its vote.
+        // A two-node cluster cannot decide layouts after one node has lost its disk and therefore its vote.
         if at != kept || nodes < 3 && faults.has(Fault::RingChange) {
             faults = faults.without(*fault);
         }
@@ -136,16 +138,16 @@ impl fmt::Display for Settings {
         } = self;
         write!(
             f,
-            "seed {seed}: {operations} operations, {nodes} nodes, N={replicas}, Q={}, {clients} clients, \
-             {keys} keys, values to {max_value_bytes} bytes, {staged} batches staged, {cached} bytes cached, {hints} kept for each, \
-             values from {large_value_bytes} bytes on of one owner, calm {fault_interval_factor}; \
-             faults {faults}",
+            "seed {seed}: {operations} operations, {nodes} nodes, N={replicas}, {} partitions, \
+             {clients} clients, {keys} keys, values up to {max_value_bytes} bytes, {staged} staged \
+             batches, {cached} cache bytes, {hints} hint bytes per node, large value threshold \
+             {large_value_bytes} bytes, fault interval factor {fault_interval_factor}; faults {faults}",
             1_u32 << depth
         )
     }
 }
 
-/// Where keys are placed, in every run.
+/// Returns the key partitioner, which is the same in every run.
 pub(crate) const fn partitioner() -> Partitioner {
     Partitioner::new([3; 32])
 }

@@ -1,13 +1,15 @@
-//! Finds a shorter run that breaks the same promise, with fewer operations, faults, clients and keys. Each change also
-//! changes the random draws, so the result need not be the minimum.
+//! Shrinks a failing run to one with fewer operations, faults, clients and keys that violates the same
+//! invariant.
+//!
+//! Each reduction also changes the random draws, so the result is not necessarily minimal.
 
 use crate::check::Invariant;
 use crate::settings::Settings;
 
-/// The maximum number of runs in a search.
+/// The maximum number of runs tried while shrinking.
 const MAX_ATTEMPTS: usize = 300;
 
-/// The smallest settings found for which `breaks` still returns `promise`.
+/// Returns the smallest settings found for which `violates` still returns `invariant`.
 pub fn shrink(
     settings: Settings,
     invariant: Invariant,

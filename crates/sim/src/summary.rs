@@ -1,4 +1,4 @@
-//! Prints broken runs, and a summary of all runs.
+//! Prints failed runs and a summary of all runs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,16 +6,17 @@ use std::time::Duration;
 use gramme_sim::check::{Invariant, Staleness};
 use gramme_sim::{Fault, FaultCounts, FaultSet, RecoveryStats, RunResult, report, run_and_check, shrink};
 
-/// The most violations of one run that are printed.
+/// The maximum number of violations printed per run.
 pub(crate) const MAX_PRINTED_VIOLATIONS: usize = 5;
-/// The number of broken runs after which the simulator stops.
+/// The number of failed runs after which the simulator stops.
 const MAX_FAILED_RUNS: u64 = 20;
 
-/// Prints the promises that a run broke, and the command that replays it. With `shorten`, also searches for a shorter run,
-/// and prints the history of its key.
+/// Prints a run's invariant violations and the command that replays it.
+///
+/// If `shorten` is set, also shrinks the run and prints the timeline of the affected key.
 pub(crate) fn print_violations(result: &RunResult, shorten: bool) {
     let Some(first) = result.violations.first() else { return };
-    println!("seed {} broke {} promises", result.settings.seed, result.violations.len());
+    println!("seed {}: {} invariant violations", result.settings.seed, result.violations.len());
     for violation in result.violations.iter().take(MAX_PRINTED_VIOLATIONS) {
         println!("  {violation}");
     }
@@ -37,7 +38,7 @@ pub(crate) fn print_violations(result: &RunResult, shorten: bool) {
     }
 }
 
-/// Sums over all runs.
+/// Aggregate statistics over all runs.
 #[derive(Debug, Default)]
 pub(crate) struct Summary {
     runs: u64,
@@ -98,17 +99,17 @@ impl Summary {
         let never: FaultSet = Fault::ALL.into_iter().filter(|fault| self.counts.get(*fault) == 0).collect();
         let per_second = self.operations as f64 / self.cpu.as_secs_f64().max(f64::MIN_POSITIVE);
         [
-            format!("fired: {}; batches destroyed {}", self.counts, self.batches_lost),
+            format!("fired: {}; batches lost: {}", self.counts, self.batches_lost),
             format!(
-                "enabled, but never fired: {}",
+                "enabled but never fired: {}",
                 if idle.is_empty() { "none".to_owned() } else { idle.join(", ") }
             ),
             format!("never fired in any run: {never}"),
             self.staleness.to_string(),
             self.recovery.to_string(),
             format!(
-                "{} runs, {} broken; {} of {} operations succeeded, {} requests sent to another node; \
-                 {per_second:.0} operations a second of CPU time, {:.0} s",
+                "{} runs, {} failed; {} of {} operations succeeded, {} requests sent to another node; \
+                 {per_second:.0} operations per second of CPU time, {:.0} s",
                 self.runs,
                 self.failed_runs,
                 self.succeeded,

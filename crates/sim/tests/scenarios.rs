@@ -1,9 +1,9 @@
-//! Interleavings that have a name.
+//! Tests that reproduce specific interleavings of messages and faults.
 
 use gramme_sim::Scenario;
 
-/// A put's message that was held back over its coordinator's end arrives all the same, and changes nothing
-/// for whoever reads and writes meanwhile.
+/// A write that arrives after its coordinator has crashed becomes a sibling, and does not affect reads and
+/// writes made in between.
 #[test]
 fn late_write_from_crashed_coordinator_becomes_sibling() {
     let mut cluster = Scenario::new(3);
@@ -17,7 +17,8 @@ fn late_write_from_crashed_coordinator_becomes_sibling() {
     let context = cluster.wait_for_put(second).expect("two nodes are up");
     assert_eq!(cluster.release(), 2);
     cluster.wait(10_000);
-    // Whoever wrote second had not read the first: both are there, and one that has read both replaces both.
+    // The second writer had not read the first value, so both exist. A write with the context of both
+    // supersedes both.
     let read = cluster.get(2, "key", 2);
     let (values, both) = cluster.wait_for_get(read).expect("two nodes are up");
     assert_eq!(values, [1, 2]);
@@ -27,10 +28,10 @@ fn late_write_from_crashed_coordinator_becomes_sibling() {
     cluster.wait_for_put(merged).expect("two nodes are up");
     cluster.start(0);
     let read = cluster.get(0, "key", 3);
-    assert_eq!(cluster.wait_for_get(read).expect("all are up").0, [3, 4]);
+    assert_eq!(cluster.wait_for_get(read).expect("all nodes are up").0, [3, 4]);
 }
 
-/// The reply to a put of an earlier process must not count for one of the present process.
+/// A reply to a put from an earlier run of the coordinator does not count for a put of the current run.
 #[test]
 fn reply_to_previous_run_is_ignored() {
     let mut cluster = Scenario::new(3);
@@ -45,51 +46,53 @@ fn reply_to_previous_run_is_ignored() {
     cluster.hold("Write", 0, 2);
     let second = cluster.put(0, "other", b"", 2);
     cluster.wait(50_000);
-    // Only the replies go out: the writes stay where they are, so nobody else has the second value.
+    // Only the replies are delivered. The writes reach no running node, so no peer has the second value.
     cluster.crash(1);
     cluster.crash(2);
     cluster.release();
     assert_eq!(cluster.wait_for_put(second), None);
 }
 
-/// All power goes at once after an acknowledgement, and the value is there.
+/// An acknowledged value survives if all nodes lose power immediately after the acknowledgement.
 #[test]
 fn acknowledged_value_survives_cluster_power_loss() {
     let mut cluster = Scenario::new(3);
     for value in 1..=20 {
         let put = cluster.put(value as usize % 3, "key", b"", value);
-        cluster.wait_for_put(put).expect("all are up");
+        cluster.wait_for_put(put).expect("all nodes are up");
         (0..3).for_each(|node| cluster.lose_power(node));
         (0..3).for_each(|node| cluster.start(node));
     }
     let read = cluster.get(0, "key", 2);
-    assert_eq!(cluster.wait_for_get(read).expect("all are up").0, (1..=20).collect::<Vec<_>>());
+    assert_eq!(cluster.wait_for_get(read).expect("all nodes are up").0, (1..=20).collect::<Vec<_>>());
 }
 
-/// A node with an empty disk in place of its own counts for nothing, and says so.
+/// A node that restarts with an empty disk reports that it is recovering and does not count toward quorums.
 #[test]
 fn lost_disk_is_detected() {
     let mut cluster = Scenario::new(3);
     let put = cluster.put(0, "key", b"", 1);
-    cluster.wait_for_put(put).expect("all are up");
+    cluster.wait_for_put(put).expect("all nodes are up");
     cluster.wait(3_000_000);
     cluster.lose_disk(1);
     cluster.start(1);
-    assert!(cluster.stats(1).expect("it runs").partitions_recovering > 0);
+    assert!(cluster.stats(1).expect("the node is running").partitions_recovering > 0);
     cluster.crash(2);
-    // One of the two that are left cannot prove anything: a quorum is not there, rather than wrong.
+    // One of the two remaining nodes is recovering, so the read fails instead of returning a wrong result.
     let read = cluster.get(0, "key", 2);
     assert_eq!(cluster.wait_for_get(read), None);
     let read = cluster.get(0, "key", 1);
-    assert_eq!(cluster.wait_for_get(read).expect("one is well").0, [1]);
+    assert_eq!(cluster.wait_for_get(read).expect("one node is healthy").0, [1]);
 }
 
-/// The snapshot remembers a start of node 2 from before the one that node 2 has already made up for.
+/// A peer restored from an old snapshot does not restart recovery on node 2 by reporting a timeline from
+/// before a loss that node 2 has already recovered from.
 #[test]
 fn old_peer_snapshot_does_not_restart_recovery() {
     let mut cluster = Scenario::new(3);
-    let recovering =
-        |cluster: &Scenario, node| cluster.stats(node).expect("it runs").partitions_recovering > 0;
+    let recovering = |cluster: &Scenario, node| {
+        cluster.stats(node).expect("the node is running").partitions_recovering > 0
+    };
     cluster.wait(3_000_000);
     cluster.take_snapshot(1);
     for (node, end) in
@@ -98,17 +101,19 @@ fn old_peer_snapshot_does_not_restart_recovery() {
         end(&mut cluster, node);
         cluster.start(node);
         cluster.wait(60_000_000);
-        assert!((0..3).all(|node| !recovering(&cluster, node)), "after a start of node {node}");
+        assert!((0..3).all(|node| !recovering(&cluster, node)), "after restarting node {node}");
     }
-    // The snapshot's node has learnt node 2's new history, and notices the next loss by itself.
+    // The restored node now has node 2's new timeline history, and detects the next loss without node 0.
     cluster.crash(0);
     cluster.lose_disk(2);
     cluster.start(2);
     assert!(recovering(&cluster, 2));
 }
 
-/// A write that only fallbacks hold does not come back when a later delete has been forgotten. Nor does it once some owners
-/// have it, and others forget the delete before they have compared.
+/// A write held only by fallbacks does not reappear after a later last-write-wins delete.
+///
+/// This holds after the tombstone is garbage-collected, and also if some owners have the write while others
+/// collect the tombstone before an exchange.
 #[test]
 fn lww_delete_outlives_hints_on_fallbacks() {
     for is_exchange_blocked in [false, true] {
@@ -117,7 +122,7 @@ fn lww_delete_outlives_hints_on_fallbacks() {
         owners.iter().for_each(|owner| cluster.crash(*owner));
         cluster.wait(10_000_000);
         let put = cluster.put(fallbacks[0], "key", b"", 1);
-        cluster.wait_for_put(put).expect("two fallbacks stand in");
+        cluster.wait_for_put(put).expect("two fallbacks accept the write");
         fallbacks.iter().for_each(|fallback| cluster.crash(*fallback));
         owners.iter().for_each(|owner| cluster.start(*owner));
         cluster.wait(10_000_000);
@@ -134,19 +139,23 @@ fn lww_delete_outlives_hints_on_fallbacks() {
         cluster.release();
         cluster.wait(90_000_000);
         let read = cluster.get(owners[1], "key", 3);
-        assert_eq!(cluster.wait_for_get(read).expect("all are up").0, [0_u64; 0], "it was deleted later");
-        let collected = |node: &usize| cluster.stats(*node).expect("it runs").gc_keys_collected;
-        assert!(owners.iter().map(collected).sum::<u64>() > 0, "then it is forgotten");
+        assert_eq!(
+            cluster.wait_for_get(read).expect("all nodes are up").0,
+            [0_u64; 0],
+            "the later delete wins"
+        );
+        let collected = |node: &usize| cluster.stats(*node).expect("the node is running").gc_keys_collected;
+        assert!(owners.iter().map(collected).sum::<u64>() > 0, "the tombstone is eventually collected");
     }
 }
 
-/// Somebody logs out at one node while another request renews the session at a second one. Neither has heard of the other.
+/// A delete wins over a concurrent touch on another node, so a session renewal does not undo a logout.
 #[test]
 fn delete_wins_over_concurrent_touch() {
     for new in [Scenario::new, Scenario::last_write_wins] {
         let mut cluster = new(3);
         let put = cluster.put(0, "session", b"", 1);
-        cluster.wait_for_put(put).expect("all are up");
+        cluster.wait_for_put(put).expect("all nodes are up");
         for (from, to) in [(0, 1), (0, 2), (1, 0), (1, 2)] {
             cluster.hold("Write", from, to);
         }
@@ -156,22 +165,22 @@ fn delete_wins_over_concurrent_touch() {
         assert!(cluster.wait_for_put(touch).is_some() && cluster.wait_for_put(delete).is_some());
         for r in 1..=3 {
             let read = cluster.get(2, "session", r);
-            assert_eq!(cluster.wait_for_get(read).expect("all are up").0, [0_u64; 0], "r={r}");
+            assert_eq!(cluster.wait_for_get(read).expect("all nodes are up").0, [0_u64; 0], "r={r}");
         }
-        // Whoever logs in again is logged in.
+        // A new login after the logout succeeds.
         let put = cluster.put(2, "session", b"", 2);
-        cluster.wait_for_put(put).expect("all are up");
+        cluster.wait_for_put(put).expect("all nodes are up");
         let read = cluster.get(0, "session", 2);
-        assert_eq!(cluster.wait_for_get(read).expect("all are up").0, [2]);
+        assert_eq!(cluster.wait_for_get(read).expect("all nodes are up").0, [2]);
     }
 }
 
-/// A value that was written beside a delete, which did not know it, stays when it is touched.
+/// A touched value survives a concurrent delete whose context does not cover that value.
 #[test]
 fn touch_loses_only_to_delete_covering_touched_value() {
     let mut cluster = Scenario::new(3);
     let put = cluster.put(0, "key", b"", 1);
-    let context = cluster.wait_for_put(put).expect("all are up");
+    let context = cluster.wait_for_put(put).expect("all nodes are up");
     cluster.hold("Write", 1, 0);
     cluster.hold("Write", 1, 2);
     let delete = cluster.delete(1, "key", &context);
@@ -180,26 +189,26 @@ fn touch_loses_only_to_delete_covering_touched_value() {
     let touch = cluster.touch(0, "key");
     cluster.wait_for_put(touch).expect("two are enough");
     cluster.release();
-    cluster.wait_for_put(delete).expect("all are up");
+    cluster.wait_for_put(delete).expect("all nodes are up");
     let read = cluster.get(2, "key", 3);
-    assert_eq!(cluster.wait_for_get(read).expect("all are up").0, [2]);
+    assert_eq!(cluster.wait_for_get(read).expect("all nodes are up").0, [2]);
 }
 
-/// Two requests renew a session at two nodes, and neither knows of the other.
+/// A session stays readable and renewable after two concurrent touches on different nodes.
 #[test]
 fn touch_succeeds_after_concurrent_touches() {
     let mut cluster = Scenario::new(3);
     let put = cluster.put(0, "session", b"", 1);
-    cluster.wait_for_put(put).expect("all are up");
+    cluster.wait_for_put(put).expect("all nodes are up");
     for (from, to) in [(0, 1), (0, 2), (1, 0), (1, 2)] {
         cluster.hold("Write", from, to);
     }
     let touches = [cluster.touch(0, "session"), cluster.touch(1, "session")];
     cluster.wait(100_000);
     cluster.release();
-    touches.into_iter().for_each(|touch| drop(cluster.wait_for_put(touch).expect("all are up")));
+    touches.into_iter().for_each(|touch| drop(cluster.wait_for_put(touch).expect("all nodes are up")));
     let read = cluster.get(2, "session", 3);
-    assert_eq!(cluster.wait_for_get(read).expect("all are up").0, [1]);
+    assert_eq!(cluster.wait_for_get(read).expect("all nodes are up").0, [1]);
     let touch = cluster.touch(2, "session");
     assert!(cluster.wait_for_put(touch).is_some());
 }

@@ -1,4 +1,4 @@
-//! A fixed set of seeds. `cargo xtask sim` runs more.
+//! Runs the simulator on a fixed set of seeds. `cargo xtask sim` runs more.
 
 use gramme_sim::{Fault, FaultCounts, FaultSet, Settings, run_and_check, run_and_check_all};
 
@@ -16,52 +16,61 @@ fn fixed_seeds_violate_no_invariant_and_fire_every_fault() {
         true
     });
     let rare: Vec<_> = Fault::ALL.into_iter().filter(|fault| fired.get(*fault) < 5).collect();
-    assert!(rare.is_empty(), "faults that hardly fire test nothing: {rare:?} of {fired}");
+    assert!(rare.is_empty(), "these faults fired too rarely to be tested: {rare:?} of {fired}");
     assert!(succeeded > 120 * OPERATIONS / 2, "only {succeeded} operations succeeded");
 }
 
-/// Seeds that once broke a promise. What they found is told beside each. A seed leads to the same place only as
-/// long as the simulator draws the same numbers: the first four were found before it learnt to ask again, and
-/// are runs like any other now. What they found is planted (`--planted`), or tested in `gramme-replica`.
+/// Seeds that once violated an invariant still pass. Each seed's comment describes the bug that it found.
+///
+/// A seed reproduces its bug only while the simulator draws the same random numbers. The first four predate
+/// client retries and are now ordinary runs. Their bugs are covered by planted bugs (`--planted`) or by tests
+/// in `gramme-replica`.
 #[test]
 fn regression_seeds_violate_no_invariant() {
     let once = |seed, operations, faults: &str| {
-        let faults: FaultSet = faults.parse().expect("names of faults");
+        let faults: FaultSet = faults.parse().expect("valid fault names");
         Settings { faults, ..Settings::from_seed(seed, operations) }
     };
     let found = [
-        // A put's answer left out dots that its writer had read, because they were not live at the coordinator.
+        // A put's context omitted dots that its client had read, because they were not live on the
+        // coordinator.
         Settings::from_seed(650, 2_576),
-        // An entry was raised past a version that only the coordinator knew to be replaced.
+        // A version vector entry was raised past a version whose successor only the coordinator had.
         once(71, 3_481, "delay,busy,one-way-partition,freeze,sync-error,lost-request,lost-reply"),
-        // Two copies of one put were handed on to two owners, or a copy was applied after the deadline.
+        // Two duplicates of one put were forwarded to different owners, or a duplicate was applied after the
+        // deadline.
         once(2, 2_000, "duplicate,reorder,busy,freeze,disk-full,repeated-request"),
         once(42, 2_000, "duplicate,busy,one-way-partition,power-loss,lost-request,lost-reply"),
-        // Clients stayed with a node that was cut off and said so quickly.
+        // Clients kept using an isolated node because it returned errors quickly.
         once(81, 2_000, "duplicate,delay,one-way-partition,partial-partition,swizzle,disk-lost"),
-        // A page of a group was more than its new owner would stage, so the partition never arrived.
+        // A page of a key group exceeded the new owner's staging limit, so the transfer never completed.
         Settings::from_seed(8, 5_000),
-        // A partition was dropped as fast as its pages were read, however many rows still waited.
+        // A partition was dropped as fast as its pages were read, regardless of how many rows were still
+        // pending.
         Settings::from_seed(1_349, 5_000),
-        // Copies of a put that was under way waited, however many.
+        // An unbounded number of duplicates could wait for an in-flight put.
         Settings::from_seed(519, 683),
-        // Nobody remembered a directory whose name they had just heard, so its loss went unnoticed.
+        // Peers did not persist a newly received timeline, so the loss of its data directory went undetected.
         Settings::from_seed(4, 5_000),
-        // A copy of a put with `returnbody` was answered without the object, and with its whole context.
+        // A duplicate of a put with `returnbody` was returned the full context but not the object.
         Settings::from_seed(1_731, 2_496),
-        // A node that had lost data never counted again, since somebody always kept a copy for it: a key was written all the time.
+        // A node never finished recovery, because a continuously written key meant that some peer always had
+        // a hint for it.
         Settings::from_seed(1_811, 5_000),
-        // A node that was to go had said that it kept nothing for others, kept a copy after that, and was removed with it.
+        // A leaving node reported that it had no hints, then stored one and was removed with it.
         Settings::from_seed(6_155, 3_798),
-        // As in 1811, of a node that had lost damaged rows: what it had acknowledged before could not be told from what came after.
+        // Like seed 1811, but after corrupt rows were lost: acknowledgements from before and after the loss
+        // were indistinguishable.
         Settings::from_seed(1_483, 5_000),
-        // After a start a node still knew tenures of former owners, and never had them closed: keys kept their past for ever.
+        // After a restart, a node still tracked actor epochs of former owners and never retired them, so
+        // contexts were never pruned.
         Settings::from_seed(42, 5_000),
-        // One synced copy is wanted of old owners and of new ones, and the coordinator asked others for none.
+        // Both the old and the new owners need one synced replica, but the coordinator requested a sync from
+        // no peer.
         Settings::from_seed(7_871, 5_000),
-        // All other members were removed, and the one that was left had no clock to compare its own with.
+        // All other members were removed, and the remaining node had no peer clock to compare its own with.
         Settings::from_seed(2_982, 5_000),
-        // Writes that wait for a slow row did not count as batches that the disk will get.
+        // Writes waiting for a slow row load were not counted as pending batches.
         Settings::from_seed(7_412, 5_000),
     ];
     for settings in found {
@@ -77,14 +86,14 @@ fn same_seed_gives_same_trace() {
     assert_ne!(trace(7), trace(8));
 }
 
-/// In another process, where every hash map and every address is another.
+/// A seed gives the same trace in a separate process, where hash map seeds and memory addresses differ.
 #[test]
 fn same_seed_gives_same_trace_across_processes() {
     let run = || {
         let program = env!("CARGO_BIN_EXE_gramme-sim");
         let output =
             std::process::Command::new(program).args(["--seed", "7", "--operations", "2000"]).output();
-        let printed = String::from_utf8(output.expect("it runs").stdout).expect("text");
+        let printed = String::from_utf8(output.expect("the simulator should start").stdout).expect("text");
         printed.lines().last().expect("a last line").to_owned()
     };
     let first = run();
@@ -97,8 +106,8 @@ fn same_seed_gives_same_trace_across_processes() {
 fn history_round_trips_through_json() {
     let history = gramme_sim::run(Settings::from_seed(3, OPERATIONS)).history;
     let mut written = Vec::new();
-    history.write_to(&mut written).expect("memory takes it");
-    let read = gramme_sim::History::read_from(written.as_slice()).expect("its own lines");
+    history.write_to(&mut written).expect("writing to memory cannot fail");
+    let read = gramme_sim::History::read_from(written.as_slice()).expect("a saved history should parse");
     assert_eq!(
         (&read.writes, &read.reads, &read.final_reads),
         (&history.writes, &history.reads, &history.final_reads)

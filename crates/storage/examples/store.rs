@@ -1,5 +1,5 @@
 //! Writes an object durably, reopens the store, and reads the object: `cargo run -p gramme-storage --example store`.
-#![allow(clippy::print_stdout, reason = "it is a command")]
+#![allow(clippy::print_stdout, reason = "command-line program")]
 
 use std::error::Error;
 use std::sync::mpsc;
@@ -11,7 +11,8 @@ use gramme_storage::{
     BatchOp, CommitEvent, EngineKind, Hooks, Namespace, Options, RowKey, Store, WriteBatch,
 };
 
-/// The first four bits of a hash select the partition, the next four the leaf of its tree.
+/// The number of leading hash bits that select the partition. The next `LEAF_BITS` bits select the Merkle
+/// leaf.
 const DEPTH: u8 = 4;
 const LEAF_BITS: u8 = 4;
 
@@ -31,24 +32,25 @@ fn main() -> Result<(), Box<dyn Error>> {
         &path,
         options,
         Hooks::on_commit(move |commit| {
-            // The receiver is gone at the end.
+            // The receiver may already be dropped during shutdown.
             let _ = sender.send(commit);
         }),
     )?;
     let sequence = opened.store.submit(batch(&name, "book, pen"), true);
     // A write may be acknowledged only when it is durable.
     while !matches!(commits.recv()?, CommitEvent::Synced { through } if through >= sequence) {}
-    println!("batch {sequence} survives a loss of power");
+    println!("batch {sequence} is durable");
     opened.store.close();
 
     let opened = Store::open(&path, options, Hooks::on_commit(|_| ()))?;
-    println!("undamaged: {}, at batch {}", opened.corrupt_partitions.is_empty(), opened.last_sequence);
+    println!("no corruption: {}, at batch {}", opened.corrupt_partitions.is_empty(), opened.last_sequence);
     println!("{:?}", opened.store.get(&name)?);
     opened.store.close();
     Ok(())
 }
 
-/// An object with its leaf and the total of its partition, which together let the store verify the data.
+/// Builds a batch that writes an object along with its Merkle leaf and partition total, which the store uses
+/// to verify the data.
 fn batch(name: &RowKey, value: &'static str) -> WriteBatch {
     let partition = PartitionId::from_hash(KeyHash(name.hash), DEPTH);
     let number = leaf_of(name.hash << DEPTH, LEAF_BITS);

@@ -1,15 +1,15 @@
-//! Batches of changes, and their format in the log.
+//! Write batches and their encoding in the commit log.
 //!
 //! ```text
-//! u8 version = 2 | u32 rows | row*
-//! row = 1 data      name | u128 digest | u32 length, value
-//!     | 2 removed   name
-//!     | 3 leaf      partition | u32 number | u64 count | u128 sum
-//!     | 4 partition partition | u64 count | u128 sum | u32 length, record
-//!     | 5 note      partition | u64 count | u128 sum | u32 length, note
-//!     | 6 meta      u32 length, name | u32 length, value
-//!     | 7 split     partition
-//! name      = u8 space: 1 data, 2 hint (then u64 target) | u64 hash | u32 length, key
+//! u8 version = 2 | u32 count | op*
+//! op = 1 put object       name | u128 digest | u32 length, value
+//!    | 2 delete object    name
+//!    | 3 leaf             partition | u32 number | u64 count | u128 sum
+//!    | 4 partition        partition | u64 count | u128 sum | u32 length, record
+//!    | 5 partition delta  partition | u64 count | u128 sum | u32 length, delta
+//!    | 6 meta             u32 length, name | u32 length, value
+//!    | 7 split            partition
+//! name      = u8 namespace: 1 data, 2 hint (then u64 target) | u64 hash | u32 length, key
 //! partition = u32 prefix | u8 depth
 //! ```
 
@@ -20,19 +20,19 @@ use gramme_ring::PartitionId;
 
 const VERSION: u8 = 2;
 
-/// The reason for storing an object.
+/// The namespace of a stored object: regular data, or a hint for another node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Namespace {
     /// This node owns the key.
     #[default]
     Data,
-    /// A hint: the object is stored for the node with this id.
+    /// The object is a hint for the node with this ID.
     Hint(u64),
 }
 
 gramme_base::enums! { Namespace { Data = 1, Hint(target) = 2 } }
 
-/// The name of an object's row. Names are ordered by space, then by the hash of the key.
+/// The key of an object's row. Row keys are ordered by namespace, then by key hash.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RowKey {
     pub namespace: Namespace,
@@ -45,9 +45,9 @@ pub struct RowKey {
 gramme_base::structs! { RowKey { namespace: Namespace, hash: u64, key: Bytes } }
 
 impl RowKey {
-    /// The hash that identifies this name in a filter.
+    /// Returns the hash that identifies this row key in the key filters.
     pub(crate) fn filter_hash(&self) -> u64 {
-        // Many keys may have one hash.
+        // Many keys may share `self.hash`, so mix in the full key.
         let hash = self.hash ^ xxhash_rust::xxh3::xxh3_64(&self.key);
         match self.namespace {
             Namespace::Data => hash,
@@ -56,57 +56,58 @@ impl RowKey {
     }
 }
 
-/// One change of a batch.
+/// One operation in a write batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BatchOp {
     /// Stores an object.
     PutObject {
         name: RowKey,
-        /// The object's contribution to its leaf of the hash tree.
+        /// The object's contribution to its Merkle leaf.
         digest: Digest,
         /// The encoded object.
         value: Bytes,
     },
     /// Removes an object.
     DeleteObject { name: RowKey },
-    /// The new content of a leaf of the hash tree.
+    /// Sets the value of a Merkle leaf.
     Leaf {
-        /// The partition. Leaves keep their names when it is split.
+        /// The partition that contains the leaf. A leaf's row key does not change when the partition is
+        /// split.
         partition: PartitionId,
-        /// The leaf's number in the partition.
+        /// The leaf's index within the partition.
         number: u32,
         leaf: Leaf,
     },
-    /// Replaces a partition's record and drops its notes.
+    /// Replaces a partition's record and drops its deltas.
     Partition {
         partition: PartitionId,
-        /// The sum over all keys of the partition, after this batch.
+        /// The key count and digest sum of the whole partition after this batch.
         total: Leaf,
-        /// The record, whose content the store does not interpret.
+        /// The partition record, which is opaque to the store.
         record: Bytes,
     },
-    /// Appends a note to a partition's record.
+    /// Appends a delta to a partition's record.
     PartitionDelta {
         partition: PartitionId,
-        /// The sum over all keys of the partition, after this batch.
+        /// The key count and digest sum of the whole partition after this batch.
         total: Leaf,
-        /// The note, whose content the store does not interpret.
+        /// The change to the partition record, which is opaque to the store.
         delta: Bytes,
     },
-    /// Stores a record of the node itself, such as its bucket properties.
+    /// Stores a node-level metadata record, such as the bucket properties.
     Meta { name: Bytes, value: Bytes },
-    /// Removes the record and the notes of a partition that was split. Its halves have their own records.
+    /// Removes the record and deltas of a partition that was split. The two halves have their own records.
     Split { partition: PartitionId },
 }
 
-/// Changes that are committed atomically.
+/// A list of operations that are committed atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WriteBatch {
-    /// The changes. If two affect the same row, the later one wins.
+    /// The operations of the batch. If two affect the same row, the later one wins.
     pub ops: Vec<BatchOp>,
 }
 
-/// The bytes are not a valid batch.
+/// Error returned if bytes are not a valid encoded write batch.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct BatchDecodeError;
 
@@ -253,7 +254,7 @@ mod tests {
         }
     }
 
-    /// The format of all logs. To change it, add a new version.
+    /// Pins the batch format used in commit logs. To change the format, add a new version.
     #[test]
     fn batch_format_matches_golden_file() {
         let hex = |batch: WriteBatch| {
@@ -263,7 +264,7 @@ mod tests {
             bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()
         };
         assert_eq!(hex(batch()), include_str!("../tests/golden/batch-2.hex").trim());
-        // This row was added later. Logs contain it only after a split.
+        // `Split` is not in the golden file. Logs contain it only after a partition split.
         let split = BatchOp::Split { partition: PartitionId { prefix: 6, depth: 4 } };
         assert_eq!(hex(WriteBatch { ops: vec![split] }), "0201000000070600000004");
     }
@@ -275,7 +276,7 @@ mod tests {
         let bytes = Bytes::from(bytes);
         assert_eq!(WriteBatch::decode(&bytes), Ok(batch()));
         for end in 0..bytes.len() {
-            assert_eq!(WriteBatch::decode(&bytes.slice(..end)), Err(BatchDecodeError), "cut at {end}");
+            assert_eq!(WriteBatch::decode(&bytes.slice(..end)), Err(BatchDecodeError), "truncated at {end}");
         }
     }
 }

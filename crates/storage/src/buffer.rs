@@ -1,7 +1,9 @@
-//! The object buffer (section 6.1 of the Dynamo paper): everything that is committed but not yet in the engine.
+//! The object buffer (section 6.1 of the Dynamo paper), which holds committed writes that are not yet in the
+//! engine.
 //!
-//! It has two halves. Writes go to the active half. A checkpoint freezes that half and writes it to the engine, while a new
-//! active half fills. Reads check both halves, the newer first, and the filter, before they ask the engine.
+//! The buffer has two memtables. Writes go to the active memtable. A checkpoint freezes that memtable and
+//! writes it to the engine while a new active memtable fills. Reads check the active memtable, the frozen
+//! memtable and the key filter before they query the engine.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -16,7 +18,7 @@ use crate::batch::{BatchOp, RowKey, WriteBatch};
 use crate::filter::Filters;
 use crate::object_map::{BufferedRow, ObjectMap};
 
-/// What the buffer knows about a row.
+/// The result of looking up a row in the object buffer. Only `Miss` requires an engine lookup.
 #[derive(Clone, Debug)]
 pub(crate) enum BufferLookup {
     Hit(Bytes),
@@ -24,7 +26,7 @@ pub(crate) enum BufferLookup {
     Miss,
 }
 
-/// The current record of a partition, which is always completely in memory.
+/// A partition's current record, deltas and Merkle total, which are always kept in memory.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PartitionState {
     pub(crate) total: Leaf,
@@ -32,7 +34,7 @@ pub(crate) struct PartitionState {
     pub(crate) deltas: Vec<Bytes>,
 }
 
-/// Changed rows, with their approximate size in memory.
+/// An in-memory table of rows changed since a checkpoint, with their approximate size.
 #[derive(Debug, Default)]
 pub(crate) struct Memtable {
     pub(crate) objects: ObjectMap,
@@ -47,10 +49,10 @@ pub(crate) struct Memtable {
 pub(crate) struct Buffer {
     active: Memtable,
     frozen: Option<Arc<Memtable>>,
-    /// Which part of the frozen half is in the engine.
+    /// The fraction of the frozen memtable that has been written to the engine.
     checkpoint_progress: f64,
     pub(crate) partitions: HashMap<PartitionId, PartitionState>,
-    /// The last batch that was applied.
+    /// The sequence number of the last applied batch.
     pub(crate) sequence: u64,
     pub(crate) filters: Filters,
 }
@@ -69,7 +71,7 @@ impl Buffer {
         match op {
             BatchOp::PutObject { name, digest, value } => {
                 let hash = name.filter_hash();
-                // If there was a value, the filters have its name.
+                // If this replaces a buffered value, the filters already contain the key.
                 if !matches!(
                     self.active.insert(name, BufferedRow::Data { digest, value }),
                     Some(BufferedRow::Data { .. })
@@ -108,7 +110,7 @@ impl Buffer {
         }
     }
 
-    /// Looks up an object's row without asking the engine.
+    /// Looks up an object's row without querying the engine.
     pub(crate) fn get(&self, name: &RowKey) -> BufferLookup {
         let frozen = || self.frozen.as_ref().and_then(|frozen| frozen.objects.get(name));
         match self.active.objects.get(name).or_else(frozen) {
@@ -119,7 +121,9 @@ impl Buffer {
         }
     }
 
-    /// The first `limit` rows of each half between two names, or the last ones. Of two rows of one name, the newer comes first.
+    /// Returns the first `limit` rows in the key range from each memtable, or the last rows if `is_reversed`.
+    ///
+    /// If both memtables contain a key, the newer row comes first.
     pub(crate) fn objects_in_range(
         &self,
         names: (Bound<&RowKey>, Bound<&RowKey>),
@@ -134,19 +138,21 @@ impl Buffer {
         rows
     }
 
-    /// The node's own records in the log are of no use without the others.
+    /// Discards the node metadata records replayed from the log, which are unusable without the remaining
+    /// records.
     pub(crate) fn clear_meta(&mut self) {
         self.active.meta.clear();
     }
 
-    /// The next checkpoint writes this partition's record anew.
+    /// Marks a partition's record to be rewritten by the next checkpoint.
     pub(crate) fn mark_dirty(&mut self, partition: PartitionId) {
         if self.partitions.contains_key(&partition) {
             self.active.partitions.insert(partition);
         }
     }
 
-    /// The engine's keys will be read from now on.
+    /// Starts rebuilding the key filters, beginning with the buffered keys. The caller then scans the
+    /// engine's keys.
     pub(crate) fn start_filter_rebuild(&mut self) {
         let Self { active, frozen, filters, .. } = self;
         let memtables = frozen.iter().map(Arc::as_ref).chain([&*active]);
@@ -155,12 +161,12 @@ impl Buffer {
         );
     }
 
-    /// Both halves, the older one first.
+    /// Returns the frozen memtable, if any, followed by the active memtable.
     pub(crate) fn memtables(&self) -> impl Iterator<Item = &Memtable> {
         self.frozen.iter().map(Arc::as_ref).chain([&self.active])
     }
 
-    /// Freezes the active half for a checkpoint.
+    /// Freezes the active memtable for a checkpoint.
     pub(crate) fn freeze(&mut self) -> Arc<Memtable> {
         debug_assert!(self.frozen.is_none(), "one checkpoint at a time");
         let frozen = Arc::new(std::mem::take(&mut self.active));
@@ -168,12 +174,12 @@ impl Buffer {
         frozen
     }
 
-    /// Drops the frozen half after the engine has synced it.
+    /// Drops the frozen memtable after the engine has synced it.
     pub(crate) fn drop_frozen(&mut self) {
         self.frozen = None;
     }
 
-    /// The size of both halves in bytes.
+    /// Returns the combined size of both memtables in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.memtables().map(|memtable| memtable.bytes).sum()
     }
@@ -182,19 +188,21 @@ impl Buffer {
         self.checkpoint_progress = fraction;
     }
 
-    /// How far writes are ahead of the checkpoint, in parts of `half` bytes: the active half fills while the frozen one goes
-    /// to the engine. At 1 there is no more room before that is done.
+    /// Returns how far writes are ahead of the checkpoint, as a fraction of `memtable_bytes`.
+    ///
+    /// The active memtable fills while the frozen memtable is written to the engine. At 1, the buffer is full
+    /// before the checkpoint completes.
     pub(crate) fn checkpoint_lag(&self, memtable_bytes: u64) -> f64 {
         let done = if self.frozen.is_some() { self.checkpoint_progress } else { 1.0 };
         self.active.bytes as f64 / memtable_bytes as f64 - done
     }
 
-    /// The size of the active half in bytes.
+    /// Returns the size of the active memtable in bytes.
     pub(crate) fn active_bytes(&self) -> u64 {
         self.active.bytes
     }
 
-    /// Whether a checkpoint has anything to write.
+    /// Returns `true` if the active memtable has changes for a checkpoint to write.
     pub(crate) fn is_dirty(&self) -> bool {
         let Memtable { objects, leaves, meta, partitions, .. } = &self.active;
         !(objects.len() == 0 && leaves.is_empty() && meta.is_empty() && partitions.is_empty())
@@ -205,12 +213,12 @@ impl Buffer {
     }
 }
 
-/// The approximate overhead of a map per row, in bytes.
+/// The approximate memory overhead of one memtable row, in bytes.
 const ROW_OVERHEAD_BYTES: u64 = 128;
 const LEAF_OVERHEAD_BYTES: u64 = 64;
 
 impl Memtable {
-    /// Returns the row that is replaced.
+    /// Inserts a row and returns the row that it replaced.
     fn insert(&mut self, name: RowKey, row: BufferedRow) -> Option<BufferedRow> {
         let cost = |row: &BufferedRow| match row {
             BufferedRow::Data { value, .. } => value.len() as u64,

@@ -1,8 +1,9 @@
-//! Checkpoints: write the object buffer to the engine, once per key, and delete the log segments that are no longer needed.
+//! Checkpoints, which write the object buffer to the engine once per key and delete obsolete log segments.
 //!
-//! The order of the steps protects the data. First sync the log, so that the engine is never ahead of it after a crash. Then
-//! fill the engine, sync it, replace the manifest, and delete segments. After a crash between any two steps, the log still
-//! contains everything that the engine lacks. Replaying batches that the engine already has does no harm.
+//! Crash safety depends on the order of the steps. A checkpoint first syncs the log, so that the engine is
+//! never ahead of the log after a crash. It then writes to the engine, syncs the engine, replaces the
+//! manifest, and deletes segments. After a crash between any two steps, the log still contains everything
+//! that the engine lacks. Replaying batches that the engine already contains is harmless.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,30 +28,31 @@ use crate::rows;
 use crate::shared::Shared;
 use crate::stats::add;
 
-/// Limits for one write to the engine. They are small, because sled blocks readers during a write.
+/// The maximum number of rows in one engine write. Writes are kept small because sled blocks readers during a
+/// write.
 const MAX_WRITE_ROWS: usize = 64;
 const MAX_WRITE_BYTES: usize = 256 << 10;
-/// While the buffer has room, the checkpointer pauses this many times as long as it works.
+/// The ratio of sleep time to work time for the checkpointer while the buffer is less than half full.
 const THROTTLE_SLEEP_FACTOR: u32 = 2;
 
-/// The pause after the engine's keys could not be read.
+/// The delay before retrying a filter rebuild after reading the engine's keys failed.
 const FILTER_BUILD_BACKOFF: Duration = Duration::from_secs(60);
-/// How often to look whether a disk that was nearly full has room for a checkpoint.
+/// The interval at which a suspended checkpoint checks whether enough disk space is free.
 const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How often to check whether a replaced engine still has readers.
+/// The interval at which to check whether a replaced engine still has readers.
 const OBSOLETE_ENGINE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Requests to the checkpointer.
+/// A request to the checkpointer thread.
 #[derive(Debug)]
 pub(crate) enum CheckpointRequest {
-    /// Begin a checkpoint if the buffer is still large.
+    /// Start a checkpoint if one is still due.
     IfNeeded,
-    /// Begin a checkpoint now, and reply when it is done.
+    /// Start a checkpoint now, and reply when it is done.
     Now(Sender<()>),
     Stop,
 }
 
-/// Why a checkpoint failed. The log still contains all data.
+/// Error returned if a checkpoint failed. The log still contains all data.
 #[derive(Debug, thiserror::Error)]
 enum CheckpointError {
     #[error(transparent)]
@@ -64,18 +66,20 @@ enum CheckpointError {
 pub(crate) struct Checkpointer {
     shared: Arc<Shared>,
     commands: Sender<CommitterCommand>,
-    /// When the last checkpoint was considered.
+    /// The time at which a checkpoint was last attempted.
     last_checkpoint_attempt: Instant,
-    /// When a compaction was last considered, and whether a checkpoint has completed since.
+    /// The time of the last check for whether to defragment. `has_checkpoint` records whether a checkpoint
+    /// has completed since.
     last_defrag_check: Instant,
     has_checkpoint: bool,
     defrag: Option<Defrag>,
-    /// What the checkpoint has still to write to the new engine of a compaction.
+    /// The operations that the current checkpoint has yet to write to the new engine of a defragmentation, as
+    /// one run.
     run: Vec<EngineOp>,
     defrag_policy: DefragPolicy,
     obsolete: Option<ObsoleteEngine>,
     filter_builder: Option<FilterBuilder>,
-    /// When reading the keys has last failed.
+    /// The time at which reading the engine's keys for the filters last failed.
     filter_build_failed_at: Option<Instant>,
 }
 
@@ -101,7 +105,7 @@ impl Checkpointer {
     pub(crate) fn run(mut self, requests: &Receiver<CheckpointRequest>) {
         // On Linux, this only affects the current thread. If it fails, the thread keeps its normal priority.
         let _ = rustix::process::setpriority_process(None, BACKGROUND_NICE);
-        // After an opening that has not read the rows, the keys are not known.
+        // If the store was opened without scanning the rows, the key filters have not been built yet.
         self.build_filters();
         loop {
             let is_suspended = self.shared.checkpoints_suspended.load(Ordering::Acquire);
@@ -132,7 +136,7 @@ impl Checkpointer {
         }
     }
 
-    /// Reads the engine's keys for the filters, if that is due.
+    /// Starts or continues rebuilding the key filters from the engine's keys, if a rebuild is due.
     fn build_filters(&mut self) {
         let Some(builder) = &mut self.filter_builder else {
             let mut buffer = self.shared.buffer();
@@ -150,14 +154,16 @@ impl Checkpointer {
                 self.filter_builder.take().into_iter().for_each(|builder| builder.finish(&mut buffer));
             }
             Err(error) => {
-                tracing::warn!(%error, "cannot read the engine's keys; writing new ones is slower until that works");
+                tracing::warn!(%error, "cannot read the engine's keys to build the key filter; writes of new keys are slower \
+                     until a retry succeeds");
                 self.record_corruption(&error);
                 (self.filter_builder, self.filter_build_failed_at) = (None, Some(Instant::now()));
             }
         }
     }
 
-    /// An engine's damage is mended at the next opening. Nothing else can be done about it here.
+    /// Marks the store as corrupt if `error` indicates corruption, so that it is repaired the next time it is
+    /// opened.
     fn record_corruption(&self, error: &EngineError) {
         if error.is_corruption {
             self.shared.mark_corrupt(error, true);
@@ -174,7 +180,7 @@ impl Checkpointer {
         }
     }
 
-    /// Continues the current compaction, or begins one if it is due.
+    /// Continues the current defragmentation, or starts one if it is due.
     fn advance_defrag(&mut self) {
         let Some(defrag) = &mut self.defrag else { return self.start_defrag() };
         let started_at = Instant::now();
@@ -191,7 +197,7 @@ impl Checkpointer {
             self.emit(Event::DefragCopied);
         }
         if self.shared.directory.is_nearly_full(min_free.saturating_add(self.checkpoint_bytes_needed())) {
-            return self.cancel_defrag(&"not enough free space on the disk");
+            return self.cancel_defrag(&"not enough free disk space");
         }
         if !is_copied {
             return self.throttle(started_at.elapsed());
@@ -226,7 +232,7 @@ impl Checkpointer {
         let pending = self.checkpoint_bytes_needed();
         let Some(min_free) = defrag::required_free_bytes(directory, stored, pending, options.min_free_bytes)
         else {
-            return self.cancel_defrag(&"there is not enough free space for a copy of all rows");
+            return self.cancel_defrag(&"not enough free disk space for a copy of all rows");
         };
         let Some(kind) = other.or_else(|| engine.name().parse().ok()) else { return };
         let reason = if other.is_some() { "as configured" } else { "because it uses too much disk space" };
@@ -244,7 +250,7 @@ impl Checkpointer {
         self.emit(Event::DefragStarted);
     }
 
-    /// If the disk is short of room because replaced rows are still on it, has the engine drop them.
+    /// Makes the engine drop overwritten rows to free disk space, if they take up enough space to matter.
     fn shrink(&self) {
         let (engine, directory) = (self.shared.engine(), &self.shared.directory);
         let Ok(engine_bytes) = disk_bytes(&directory.engine(self.shared.engine_number())) else { return };
@@ -253,31 +259,27 @@ impl Checkpointer {
         if engine_bytes < copy.saturating_add(stored / 8) || directory.is_nearly_full(copy) {
             return;
         }
-        tracing::info!(
-            engine_bytes,
-            stored_bytes = stored,
-            "dropping replaced rows, because the disk is short of room"
-        );
+        tracing::info!(engine_bytes, stored_bytes = stored, "disk space is low; dropping overwritten rows");
         let shrunk = engine.shrink().and_then(|()| engine.maintain());
         match shrunk {
             Ok(needed) => self.shared.merge_bytes.store(needed, Ordering::Relaxed),
-            Err(error) => tracing::warn!(%error, "cannot drop replaced rows"),
+            Err(error) => tracing::warn!(%error, "cannot drop overwritten rows"),
         }
     }
 
-    /// The disk space that the next checkpoint may need.
+    /// Returns the disk space that the next checkpoint may need, in bytes.
     fn checkpoint_bytes_needed(&self) -> u64 {
         2 * self.shared.buffer().bytes()
     }
 
-    /// Cancels the compaction. The old engine stays in use.
+    /// Cancels the defragmentation. The old engine stays in use.
     fn cancel_defrag(&mut self, error: &dyn std::fmt::Display) {
-        tracing::warn!(%error, "cancelled a compaction; it will be retried later, and no data is lost");
+        tracing::warn!(%error, "defragmentation canceled; no data was lost, and it will be retried later");
         self.defrag_policy.record_failure();
         self.obsolete = self.defrag.take().map(Defrag::cancel);
     }
 
-    /// Replaces the old engine with the new one, which the manifest already names.
+    /// Replaces the old engine with the new engine, to which the manifest already refers.
     fn switch_engine(&mut self, Defrag { number, engine, .. }: Defrag) {
         let (before, old) = self.shared.replace_engine(number, engine);
         let path = self.shared.directory.engine(before);
@@ -287,7 +289,7 @@ impl Checkpointer {
         self.defrag_policy.record_success(engine_bytes);
         self.shared.counters.engine_bytes.store(engine_bytes, Ordering::Relaxed);
         add(&self.shared.counters.defrags, 1);
-        tracing::info!(engine_bytes, "compacted the engine");
+        tracing::info!(engine_bytes, "defragmented the engine");
         self.emit(Event::DefragDone);
     }
 
@@ -308,16 +310,18 @@ impl Checkpointer {
             let buffer = self.shared.buffer();
             (buffer.is_dirty(), buffer.bytes())
         };
-        // An engine that does not merge any more must not get more to merge, and nobody else asks whether it does.
+        // An engine whose compactions have stopped must not receive more data, and this is the only check for
+        // that.
         match self.shared.engine().maintain() {
             Ok(needed) => self.shared.merge_bytes.store(needed, Ordering::Relaxed),
             Err(error) => return self.fail(&error.into()),
         }
-        // A store that was opened with damage must get rid of its old log.
+        // A store that was opened with corruption must checkpoint to delete its old log.
         if !is_dirty && self.shared.verified_at.is_none() {
             return;
         }
-        // What is written now must be merged later. Without room for that, the engine would stop for good.
+        // Data written now must be compacted later. Without disk space for the compaction, the engine would
+        // stop permanently.
         let needed = |this: &Self| 2 * bytes + this.shared.merge_bytes.load(Ordering::Relaxed);
         if self.shared.directory.is_nearly_full(needed(self)) {
             self.shrink();
@@ -326,14 +330,15 @@ impl Checkpointer {
         match (self.shared.checkpoints_suspended.swap(is_suspended, Ordering::AcqRel), is_suspended) {
             (false, true) => {
                 tracing::warn!(
-                    "checkpoints wait, and soon new values: the disk lacks the room to merge them with the others"
+                    "not enough disk space for compaction; checkpoints are suspended, and writes of \
+                     new values will stall soon"
                 );
             }
-            (true, false) => tracing::info!("checkpoints go on: the disk has room again"),
+            (true, false) => tracing::info!("disk space is available again; checkpoints resumed"),
             _ => {}
         }
-        // The log has all data. But deletes free nothing before they reach the engine, and nothing is taken while the buffer is
-        // full.
+        // Waiting is safe because the log has all data. However, deletes free no space until they reach the
+        // engine, and no writes are accepted while the buffer is full.
         let may_wait =
             bytes < self.shared.options.buffer_bytes || self.shared.directory.is_nearly_full(2 * bytes);
         if is_suspended && may_wait && matches!(request, CheckpointRequest::IfNeeded) {
@@ -349,7 +354,7 @@ impl Checkpointer {
             self.record_corruption(error);
             self.shared.mark_engine_failed();
         }
-        tracing::error!(%error, "a checkpoint failed, so the process must restart; all data is in the log");
+        tracing::error!(%error, "checkpoint failed; all data is in the log, but the process must restart");
         self.shared.set_failed();
         let through = self.shared.buffer().sequence;
         let failed = CommitEvent::Failed { from: through + 1, through, error: CommitError::Fatal };
@@ -397,7 +402,8 @@ impl Checkpointer {
         Ok(())
     }
 
-    /// Replaces the manifest. If there is not enough space, cancels the compaction and tries again.
+    /// Replaces the manifest. If the write fails during a defragmentation, cancels the defragmentation to
+    /// free disk space and retries.
     fn write_manifest(
         &mut self,
         mut manifest: Manifest,
@@ -424,7 +430,7 @@ impl Checkpointer {
         Ok(())
     }
 
-    /// The new engine, if it is complete and synced.
+    /// Syncs and returns the new engine of the defragmentation, if all rows have been copied to it.
     fn copied_engine(&mut self) -> Option<Defrag> {
         let copied = self.defrag.take_if(|defrag| defrag.is_copied())?;
         match copied.engine.sync() {
@@ -466,7 +472,7 @@ impl Checkpointer {
             let checksummed = rows::append_checksum(&name, value);
             ops.push(EngineOp::Put(name, checksummed));
         };
-        // Engines take rows in the order of their keys best.
+        // Engines write rows fastest in key order.
         for ((partition, number), leaf) in frozen.leaves.iter().collect::<BTreeMap<_, _>>() {
             put(rows::leaf_key(*partition, *number), &leaf.to_bytes());
         }
@@ -485,11 +491,12 @@ impl Checkpointer {
             let rest = ops.split_off(ops.len().min(MAX_WRITE_ROWS));
             self.apply(std::mem::replace(&mut ops, rest))?;
         }
-        // Write the checkpoint's mark last: it proves that all other rows are there.
+        // Write the checkpoint marker last, so that its presence proves that all other rows were written.
         self.apply(mark.into_iter().collect())
     }
 
-    /// Pauses to leave the processor and the disk to clients' requests, unless the buffer is filling up.
+    /// Sleeps to leave CPU time and disk bandwidth for client requests, unless the buffer is at least half
+    /// full.
     fn throttle(&self, worked: Duration) {
         if self.shared.buffer().bytes() < self.shared.options.buffer_bytes / 2 {
             std::thread::sleep(worked * THROTTLE_SLEEP_FACTOR);
@@ -499,7 +506,7 @@ impl Checkpointer {
     fn apply(&mut self, ops: Vec<EngineOp>) -> Result<(), CheckpointError> {
         add(&self.shared.counters.checkpoint_rows, ops.len() as u64);
         match &self.defrag {
-            // These go at the end of the checkpoint, as one run.
+            // These operations are written as one run at the end of the checkpoint.
             Some(defrag) if defrag.engine.verifies_checksums() => self.run.extend(ops.iter().cloned()),
             Some(defrag) => {
                 if let Err(error) = defrag.engine.apply(ops.clone()) {
@@ -558,8 +565,10 @@ impl Checkpointer {
     }
 }
 
-/// An id for the chunks of a row. If a checkpoint is repeated after a crash, it either has another sequence or writes the
-/// same chunks.
+/// Returns an ID for the chunks of a large value.
+///
+/// A checkpoint that is repeated after a crash either has a different sequence number or writes the same
+/// chunks.
 fn chunk_id(sequence: u64, number: usize) -> u64 {
     sequence.rotate_left(24) ^ number as u64
 }

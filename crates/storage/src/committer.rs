@@ -1,13 +1,14 @@
-//! The committer: one thread that appends all waiting batches together, and syncs once for all of them.
+//! The committer thread, which implements group commit: it appends all queued batches to the log and syncs
+//! them together.
 //!
-//! While a checkpoint cannot keep up, each group of batches waits a little, and longer the further the writes are ahead. So
-//! clients are slowed down to the pace of the engine, and none is stopped. If the buffer is full all the same, the committer
-//! waits for the checkpoint. But checkpoints also send requests to the committer. So it
-//! keeps answering these while it waits, and handles them before any batch. Only barriers and the request to stop keep their
-//! order.
+//! While checkpoints lag behind, each group of batches is delayed, and the delay grows with the lag. This
+//! slows clients to the engine's throughput without stalling them. If the buffer fills up anyway, the
+//! committer waits for the checkpoint. Checkpoints also send requests to the committer, so it keeps serving
+//! those requests while it waits, ahead of any batch. Only barriers and the stop request stay ordered with
+//! the batches.
 //!
-//! It waits in the same way while the disk is full, perhaps by the doing of another program. Nothing is lost by that, reads go
-//! on, and writes that nobody can take are refused before they get here.
+//! The committer waits in the same way while the disk is full, which another process may cause. No data is
+//! lost and reads continue. Writes that cannot be accepted are rejected before they reach the committer.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,27 +27,30 @@ use crate::events::CommitEvent;
 use crate::shared::Shared;
 use crate::stats::add;
 
-/// A batch that did not ask for a sync is synced after this time at the latest.
+/// The maximum time until a batch that did not request a sync is synced.
 const MAX_SYNC_DELAY: Duration = Duration::from_secs(1);
-/// How many bytes of frames are collected for one write.
+/// The maximum number of bytes collected for one write to the log.
 const MAX_GROUP_BYTES: usize = 4 << 20;
-/// How often to check whether a full buffer has room again.
+/// The interval at which a stalled committer checks whether it can resume.
 const STALL_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The free disk space is checked after this many bytes or this much time.
+/// The number of written bytes after which free disk space is checked, unless `DISK_CHECK_INTERVAL` elapses
+/// first.
 const DISK_CHECK_INTERVAL_BYTES: u64 = 1 << 20;
 const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How far writes may be ahead of the checkpoint before they are slowed down, see [`crate::buffer::Buffer::checkpoint_lag`].
+/// The checkpoint lag above which writes are throttled. See [`crate::buffer::Buffer::checkpoint_lag`].
 const THROTTLE_LAG_THRESHOLD: f64 = 0.25;
 
-/// How long a write of so many bytes waits. The slope allows some 10 MB a second shortly above the free lead and 0.2 MB at the
-/// end, as engines and disks differ that much.
+/// Returns the throttling delay for a write of `bytes` bytes at checkpoint lag `lag`.
+///
+/// The curve allows about 10 MB/s shortly above the threshold and 0.2 MB/s when the buffer is full, because
+/// engines and disks vary that much in throughput.
 fn throttle_delay(lag: f64, bytes: usize) -> Duration {
     let over = (lag - THROTTLE_LAG_THRESHOLD).clamp(0.0, 1.0);
     Duration::from_secs_f64(0.067 * ((6.2 * over).exp() - 1.0) * bytes as f64 / 1e6)
 }
 
-/// Requests to the committer.
+/// A command for the committer thread.
 #[derive(Debug)]
 pub(crate) enum CommitterCommand {
     Submit {
@@ -54,16 +58,17 @@ pub(crate) enum CommitterCommand {
         batch: WriteBatch,
         sync: bool,
     },
-    /// Replies when everything that was submitted before is committed and synced.
+    /// Replies when all previously submitted batches are committed and synced.
     Barrier(Sender<()>),
-    /// Syncs everything that is written, then replies. Urgent.
+    /// Syncs all written batches, then replies. Handled ahead of queued batches.
     Sync(Sender<()>),
-    /// Replies with the first segment that contains a batch after this sequence. Urgent.
+    /// Replies with the first log segment that contains a batch after `sequence`. Handled ahead of queued
+    /// batches.
     FirstNeededSegment {
         sequence: u64,
         reply: Sender<u64>,
     },
-    /// Deletes the segments before this one, then replies. Urgent.
+    /// Deletes the log segments before `segment`, then replies. Handled ahead of queued batches.
     DeleteSegmentsBefore {
         segment: u64,
         reply: Sender<()>,
@@ -79,18 +84,19 @@ pub(crate) struct Committer {
     backlog: VecDeque<CommitterCommand>,
     written: u64,
     synced: u64,
-    /// When the oldest unsynced batch was written.
+    /// The time at which the oldest unsynced batch was written.
     unsynced_since: Option<Instant>,
-    /// After a failure, all further batches are refused, because they depend on the failed one.
+    /// The error that stopped the committer. All later batches are rejected, because they depend on the
+    /// failed batch.
     stopped: Option<CommitError>,
     frames: Vec<u8>,
-    /// When the free disk space was last checked, how many bytes were appended since, and whether the disk was full.
+    /// The time at which free disk space was last checked.
     disk_checked_at: Option<Instant>,
     bytes_since_disk_check: u64,
     is_full: bool,
 }
 
-/// Batches that are committed together.
+/// A group of write batches that share one log write and one sync.
 #[derive(Default)]
 struct CommitGroup {
     batches: Vec<(u64, WriteBatch)>,
@@ -154,9 +160,11 @@ impl Committer {
         }
     }
 
-    /// Waits until writes may go on: as long as these frames must, so that writes do not get far ahead of the checkpoint, and
-    /// until the object buffer and the disk have room. Does not wait if a barrier is pending, because then the checkpointer waits
-    /// for the committer.
+    /// Blocks for the current group's throttling delay, and until the object buffer and the disk have free
+    /// space.
+    ///
+    /// Throttling keeps writes from getting far ahead of the checkpoint. Does not block if a barrier is
+    /// pending, because the checkpointer is then waiting for the committer.
     fn wait_for_capacity(&mut self, commands: &Receiver<CommitterCommand>) {
         let started_at = Instant::now();
         while !self.shared.has_failed() && !self.has_pending_barrier() {
@@ -180,22 +188,24 @@ impl Committer {
         }
     }
 
-    /// Whether somebody waits until everything that came before is committed.
+    /// Returns `true` if a barrier or stop command is waiting for all earlier batches to commit.
     fn has_pending_barrier(&self) -> bool {
         self.backlog
             .iter()
             .any(|command| matches!(command, CommitterCommand::Barrier(_) | CommitterCommand::Stop))
     }
 
-    /// While checkpoints lack disk space, the buffer may grow a little more, for deletes and for what a starting node must
-    /// write.
+    /// Returns `true` if the object buffer exceeds its size limit.
+    ///
+    /// While checkpoints are suspended for lack of disk space, the limit is 25% higher, to allow deletes and
+    /// the writes that a node needs at startup.
     fn is_buffer_full(&self) -> bool {
         let limit = self.shared.options.buffer_bytes;
         let extra = if self.shared.checkpoints_suspended.load(Ordering::Acquire) { limit / 4 } else { 0 };
         self.shared.buffer().bytes() > limit + extra
     }
 
-    /// Collects the waiting submissions, up to the first barrier.
+    /// Collects queued batches into a commit group, up to the first barrier.
     fn collect_group(&mut self, commands: &Receiver<CommitterCommand>) -> CommitGroup {
         self.frames.clear();
         let mut group = CommitGroup::default();
@@ -227,7 +237,7 @@ impl Committer {
         }
     }
 
-    /// Handles a request from a checkpoint. The requester may be gone.
+    /// Handles a request from the checkpointer, which may no longer be waiting for the reply.
     fn handle_urgent(&mut self, command: CommitterCommand) {
         match command {
             CommitterCommand::Sync(reply) => {
@@ -239,7 +249,7 @@ impl Committer {
             }
             CommitterCommand::DeleteSegmentsBefore { segment, reply } => {
                 if let Err(error) = self.log.delete_segments_before(segment) {
-                    // The segment stays until the next checkpoint. That costs space, but no data.
+                    // The segment stays until the next checkpoint, which wastes disk space but loses no data.
                     tracing::warn!(%error, "cannot delete an old log segment");
                 }
                 self.shared.replay_bytes.store(self.log.total_bytes(), Ordering::Relaxed);
@@ -261,7 +271,7 @@ impl Committer {
                 return self.report_failure(first, last, error);
             }
             if self.is_disk_full() {
-                // Somebody waits for the end of this, such as the end of the process.
+                // A barrier or a shutdown is waiting, so fail instead of waiting for disk space.
                 return self.stop(first, last, CommitError::DiskFull);
             }
             match self.log.append(&self.frames, last) {
@@ -336,16 +346,17 @@ impl Committer {
             return self.is_full;
         }
         (self.disk_checked_at, self.bytes_since_disk_check) = (Some(Instant::now()), 0);
-        // What ends this must leave room for the reserve, or making that would begin it again.
+        // Leave the full state only when the reserve file fits too. Otherwise, recreating it would fill the
+        // disk again.
         let reserve = if self.is_full { 2 * RESERVE_BYTES } else { 0 };
         let is_full = self.shared.directory.is_nearly_full(self.shared.options.write_stop_bytes() + reserve);
         match (std::mem::replace(&mut self.is_full, is_full), is_full) {
             (false, true) => {
-                tracing::error!("the disk is full; writes wait until it has room");
+                tracing::error!("the disk is full; writes are blocked until disk space is freed");
                 self.shared.directory.release_reserve();
             }
             (true, false) => {
-                tracing::info!("the disk has room again");
+                tracing::info!("disk space is available again; writes resumed");
                 self.shared.directory.create_reserve();
             }
             _ => {}
@@ -372,7 +383,8 @@ impl Committer {
 mod tests {
     use super::*;
 
-    /// Whatever an engine can take, there is a lead at which writes come at that pace.
+    /// For any engine throughput, the checkpoint lag settles at a value where the write rate matches that
+    /// throughput.
     #[test]
     fn write_rate_converges_to_checkpoint_rate() {
         const MEMTABLE_BYTES: f64 = 64e6;
@@ -382,7 +394,7 @@ mod tests {
                 let mut written = 0.0;
                 let mut millis = 0.0;
                 while millis < 1_000.0 {
-                    // Without waiting, a megabyte takes 30 ms.
+                    // Without throttling, writing one megabyte takes 30 ms.
                     let elapsed_ms = 30.0 + throttle_delay(lag, 1_000_000).as_secs_f64() * 1_000.0;
                     millis += elapsed_ms;
                     written += 1e6;
@@ -392,7 +404,7 @@ mod tests {
                 by_second.push(written * 1_000.0 / millis);
             }
             let steady_rate = by_second[30..].iter().copied().fold(f64::MAX, f64::min);
-            assert!(lag < 1.0 && steady_rate > 0.8 * rate, "{rate}: lead {lag}, {by_second:?}");
+            assert!(lag < 1.0 && steady_rate > 0.8 * rate, "{rate}: lag {lag}, {by_second:?}");
         }
     }
 }

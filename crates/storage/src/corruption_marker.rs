@@ -1,14 +1,16 @@
-//! What is missing in a damaged store, on disk until its owner has recorded it.
+//! The corruption marker, a file that lists a corrupt store's losses until the caller has recorded them.
 //!
-//! Mending destroys the evidence: a copy without the bad rows reads perfectly, and corrected sums fit. If the process ended
-//! then, the next opening would find a healthy store that lacks acknowledged writes. So before anything is mended, this file
-//! says what is lost, and every opening reports it until [`Store::clear_corruption_marker`](crate::Store::clear_corruption_marker) deletes the file.
+//! Repair destroys the evidence: a copy without the corrupt rows reads without errors, and corrected totals
+//! match. If the process exited at that point, the next open would find an apparently healthy store that
+//! lacks acknowledged writes. The losses are therefore written to this file before any repair. Every open
+//! reports them until [`Store::clear_corruption_marker`](crate::Store::clear_corruption_marker) deletes the
+//! file.
 //!
 //! ```text
-//! why the store is in doubt
-//! copy                      if the engine itself has reported damage
-//! lost                      if records of the node itself, or the last batches, may be missing
-//! partition PREFIX DEPTH    for each partition that lacks something
+//! REASON                    why corruption is suspected
+//! copy                      if the engine itself reported corruption and must be rebuilt
+//! lost                      if node metadata or the last batches may be missing
+//! partition PREFIX DEPTH    for each partition that lacks data
 //! ```
 
 use std::collections::BTreeSet;
@@ -18,7 +20,8 @@ use gramme_ring::PartitionId;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CorruptionMarker {
     pub(crate) reason: String,
-    /// The engine must be replaced, even if all rows can be read: a damaged index or filter shows only in single lookups.
+    /// Whether the engine must be rebuilt even if a scan can read all rows. A corrupt index or filter affects
+    /// only point lookups.
     pub(crate) needs_rebuild: bool,
     pub(crate) lost_metadata: bool,
     pub(crate) partitions: BTreeSet<PartitionId>,
@@ -37,7 +40,10 @@ impl CorruptionMarker {
         format!("{}\n{copies}{lost}{}", self.reason, partitions.collect::<String>())
     }
 
-    /// A line that is not understood may have said anything, so all is lost. The same holds if the file cannot be read.
+    /// Parses the contents of a corruption marker file.
+    ///
+    /// An invalid line could have described any loss, so it sets `lost_metadata`. So does an empty or
+    /// unreadable file.
     pub(crate) fn parse(text: &str) -> Self {
         let (reason, rest) = text.split_once('\n').unwrap_or((text, "lost"));
         let mut marker = Self::new(reason);

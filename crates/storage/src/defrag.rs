@@ -1,11 +1,14 @@
-//! Compaction: if the engine uses far more disk space than its data needs, its rows are copied to a new engine.
+//! Defragmentation, which copies all rows to a new engine when the current engine uses far more disk space
+//! than its data needs.
 //!
-//! Engines keep the space of removed rows for later use. Even after everything was deleted, the files of sled are as large as
-//! before, and it cannot return this space. So the checkpointer copies the rows to a new engine in another directory, a few at a time. Only checkpoints change the engine, and during a
-//! compaction they write to both engines. When the copy is complete, the next manifest names the new directory. After an
-//! earlier crash, the old engine is still complete, and the next start deletes the new one.
+//! Engines keep the space of deleted rows for reuse. sled's files do not shrink even after all rows are
+//! deleted, and sled cannot release that space. The checkpointer therefore copies the rows in small batches
+//! to a new engine in another directory. Only checkpoints modify the engine, and during a defragmentation
+//! they write to both engines. When the copy is complete, the next manifest refers to the new directory.
+//! After a crash before that point, the old engine is still complete, and the next open deletes the new
+//! engine.
 //!
-//! The new engine may be of another kind. That is how a store changes its engine while it is in use.
+//! The new engine may be of a different kind, which is how a store migrates between engines online.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,29 +19,33 @@ use gramme_log::raw::{create_private_dir, remove_directory, sync_directory};
 use crate::directory::Directory;
 use crate::engine::{Engine, EngineError, EngineKind, EngineOp};
 
-/// The engine may use this many times the size of the data, plus [`Options::defrag_slack_bytes`](crate::Options::defrag_slack_bytes).
+/// The maximum ratio of engine size to data size before defragmentation, not counting
+/// [`Options::defrag_slack_bytes`](crate::Options::defrag_slack_bytes).
 const MAX_SPACE_AMPLIFICATION: u64 = 3;
-/// Limits for copying rows in one step. They are small, because engines block readers during a write.
+/// The maximum number of rows copied in one step. Steps are kept small because engines block readers during a
+/// write.
 const MAX_COPY_ROWS: usize = 64;
 const MAX_COPY_BYTES: usize = 256 << 10;
-/// The bytes of a step for an engine that takes sorted runs.
+/// The maximum number of bytes copied in one step to an engine that ingests sorted runs.
 const MAX_RUN_BYTES: usize = 16 << 20;
-/// The highest byte of an engine's number names its kind. It is 0 for the kind with which the store was created.
+/// The bit offset of the engine kind, which is stored in the highest byte of an engine number. Kind 0 is the
+/// kind that the store was created with.
 const ENGINE_KIND_SHIFT: u32 = 56;
-/// The minimum space for a checkpoint, however little is in the buffer, because engines write more than they are given.
+/// The minimum free disk space to keep for a checkpoint, even with a nearly empty buffer, because of write
+/// amplification.
 const MIN_FREE_BYTES: u64 = 8 << 20;
-/// The pause after a failed compaction.
+/// The delay before retrying a failed defragmentation.
 const RETRY_BACKOFF: Duration = Duration::from_secs(600);
 
-/// A compaction in progress.
+/// A defragmentation in progress.
 #[derive(Debug)]
 pub(crate) struct Defrag {
     pub(crate) number: u64,
     pub(crate) engine: Arc<dyn Engine>,
-    /// Where the next step begins, or `Full` when the copy is complete.
+    /// The key at which the next copy step starts, or `None` when the copy is complete.
     next: Option<Vec<u8>>,
-    /// The compaction is cancelled if less than this is free on the disk, so that it does not stop the writes that it should
-    /// make room for.
+    /// The free disk space below which the defragmentation is canceled, so that it does not block writes by
+    /// filling the disk.
     pub(crate) min_free_bytes: u64,
     path: PathBuf,
 }
@@ -52,11 +59,11 @@ impl Defrag {
         headroom: u64,
     ) -> Result<Self, EngineError> {
         let path = directory.engine(number);
-        // The manifest must never name a directory that a loss of power could remove.
+        // The manifest must never refer to a directory that a power loss could remove.
         let made = remove_directory(&path).and_then(|()| create_private_dir(&path));
         made.and_then(|()| sync_directory(directory.path())).map_err(|error| EngineError {
             engine: kind.name(),
-            action: "make a directory",
+            action: "create a directory",
             message: error.to_string(),
             is_corruption: false,
         })?;
@@ -64,7 +71,8 @@ impl Defrag {
         Ok(Self { number, engine, next: Some(Vec::new()), min_free_bytes: headroom, path })
     }
 
-    /// Copies the next rows, up to the first one that cannot be read. Returns the error of that one.
+    /// Copies the next batch of rows to the new engine. Stops at the first unreadable row and returns its
+    /// read error in `Ok`.
     pub(crate) fn copy_batch(&mut self, from: &dyn Engine) -> Result<Option<EngineError>, EngineError> {
         let Some(first) = self.next.take() else { return Ok(None) };
         let (mut ops, mut bytes) = (Vec::new(), 0);
@@ -90,21 +98,21 @@ impl Defrag {
         Ok(read.err())
     }
 
-    /// Leaves out rows that cannot be read, and returns the keys between which they are.
+    /// Advances the copy past unreadable rows, and returns the bounds of the skipped key range.
     pub(crate) fn skip_unreadable(&mut self, from: &dyn Engine) -> Result<[Vec<u8>; 2], EngineError> {
         let first = self.next.take().unwrap_or_default();
         let reads_at = |key: &[u8]| match from.range(key, None, &mut |_, _| false) {
             Err(error) if !error.is_corruption => Err(error),
             result => Ok(result.is_ok()),
         };
-        // Keys of one hash differ only near their ends. The damage lies within the keys that have this beginning.
+        // Keys with the same hash differ only near the end. Find a key prefix that covers the corrupt range.
         let mut shared = &first[..];
         while let Some(end) = crate::engine::prefix_end(shared)
             && !reads_at(&end)?
         {
             shared = &shared[..end.len() - 1];
         }
-        // Sixteen more bytes are enough to tell two keys apart.
+        // Sixteen more bytes are enough to distinguish two keys.
         let start = first[shared.len()..]
             .iter()
             .chain(&[0; 16])
@@ -134,14 +142,15 @@ impl Defrag {
         self.next.is_none()
     }
 
-    /// Cancels the compaction. The new engine must be deleted.
+    /// Cancels the defragmentation and returns the new engine, which the caller must delete.
     pub(crate) fn cancel(self) -> ObsoleteEngine {
         ObsoleteEngine { engine: self.engine, path: self.path }
     }
 }
 
-/// The kind of the engine with this number; `first` is that with which the store was created. `Full` if this build does not
-/// have it.
+/// Returns the kind of the engine with this number, or `None` if this build does not include that kind.
+///
+/// `first` is the kind that the store was created with.
 pub(crate) fn engine_kind(number: u64, first: EngineKind) -> Option<EngineKind> {
     match (number >> ENGINE_KIND_SHIFT) as u8 {
         0 => Some(first),
@@ -149,15 +158,18 @@ pub(crate) fn engine_kind(number: u64, first: EngineKind) -> Option<EngineKind> 
     }
 }
 
-/// The number of the engine after `number`, if it is of this kind; `Full` is the kind of the present engine.
+/// Returns the engine number that follows `number` for an engine of `kind`. `None` keeps the current kind.
 pub(crate) fn next_engine_number(number: u64, kind: Option<EngineKind>) -> u64 {
     let current = number >> ENGINE_KIND_SHIFT;
     let kind = kind.map_or(current, |kind| kind.code().into());
     kind << ENGINE_KIND_SHIFT | ((number & ((1 << ENGINE_KIND_SHIFT) - 1)) + 1)
 }
 
-/// How many bytes a compaction must leave free, or `Full` if there is too little space to begin. With enough space, it stays
-/// far from the limit. With little space, when a compaction is needed most, it only leaves what a last checkpoint needs.
+/// Returns the number of bytes that a defragmentation must leave free, or `None` if there is too little disk
+/// space to start.
+///
+/// With enough space, the defragmentation leaves all of `min_free`. With little space, when it is needed
+/// most, it leaves only enough for a final checkpoint.
 pub(crate) fn required_free_bytes(
     directory: &Directory,
     stored: u64,
@@ -169,22 +181,24 @@ pub(crate) fn required_free_bytes(
     [min_free, min_free / 4].map(|headroom| headroom.max(MIN_FREE_BYTES)).into_iter().find(fits)
 }
 
-/// Decides when to compact.
+/// The policy that decides when to defragment the engine.
 #[derive(Debug, Default)]
 pub(crate) struct DefragPolicy {
-    /// The engine's size right after the last compaction, which it cannot get below.
+    /// The engine's size right after the last defragmentation, used as a lower bound on what defragmentation
+    /// can achieve.
     bytes_after_last: u64,
     failed_at: Option<Instant>,
 }
 
 impl DefragPolicy {
-    /// Whether to compact an engine that uses `taken` bytes for `stored` bytes of data.
+    /// Returns `true` if an engine that uses `engine_bytes` of disk space for `stored` bytes of data should
+    /// be defragmented.
     pub(crate) fn is_due(&self, engine_bytes: u64, stored: u64, spare: u64) -> bool {
         let max_bytes = stored.saturating_mul(MAX_SPACE_AMPLIFICATION).saturating_add(spare);
         !self.is_paused() && engine_bytes > max_bytes && engine_bytes / 2 > self.bytes_after_last
     }
 
-    /// Whether a compaction has failed a short time ago.
+    /// Returns `true` if a defragmentation failed within the last `RETRY_BACKOFF`.
     pub(crate) fn is_paused(&self) -> bool {
         self.failed_at.is_some_and(|failed| failed.elapsed() < RETRY_BACKOFF)
     }
@@ -214,7 +228,7 @@ impl ObsoleteEngine {
         }
         drop(engine);
         if let Err(error) = remove_directory(&path) {
-            tracing::warn!(%error, "cannot delete an old engine; the next start will do that");
+            tracing::warn!(%error, "cannot delete an old engine; it will be deleted at the next restart");
         }
         None
     }

@@ -1,4 +1,4 @@
-//! The store's directory: its lock, its identity and its reserved disk space.
+//! The store's directory, with its lock, identity file and reserved disk space.
 
 use std::fs::{self, File};
 use std::io;
@@ -17,14 +17,15 @@ const MAGIC: &[u8; 8] = b"GRMSTORE";
 const VERSION: u32 = 2;
 const ENGINE_DIR: &str = "engine";
 const CORRUPTION_MARKER_FILE: &str = "DAMAGED";
-/// Released when the disk is nearly full, so that a last checkpoint can be written.
+/// The size of the reserve file, which is deleted when the disk is nearly full so that a final checkpoint can
+/// be written.
 pub(crate) const RESERVE_BYTES: u64 = 16 << 20;
 
 /// The properties of a store that are fixed when it is created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Identity {
     pub(crate) id: [u8; 16],
-    /// How many bits of the hash, after those of the partition, select a leaf of its hash tree.
+    /// The number of hash bits, after the partition prefix, that select a Merkle leaf.
     pub(crate) leaf_bits: u8,
     pub(crate) engine: EngineKind,
 }
@@ -50,7 +51,8 @@ impl Directory {
         self.path.join("log")
     }
 
-    /// The directory of an engine. Number 0 is the original engine, higher numbers come from compactions.
+    /// Returns the directory of an engine. Number 0 is the original engine; defragmentation creates higher
+    /// numbers.
     pub(crate) fn engine(&self, number: u64) -> PathBuf {
         match number {
             0 => self.path.join(ENGINE_DIR),
@@ -58,7 +60,7 @@ impl Directory {
         }
     }
 
-    /// Deletes the engines that compactions have left behind. Leaves all other files alone.
+    /// Deletes all engine directories except that of engine `number`. Other files are left untouched.
     pub(crate) fn remove_other_engines(&self, number: u64) {
         let number_of = |name: &str| match name.strip_prefix(ENGINE_DIR)? {
             "" => Some(0),
@@ -73,7 +75,7 @@ impl Directory {
         }
     }
 
-    /// Keeps a damaged engine, if it is there, and returns where.
+    /// Moves a corrupt engine's directory, if it exists, to a quarantine path and returns that path.
     pub(crate) fn quarantine(&self, engine: &Path) -> io::Result<PathBuf> {
         let mut target = (1..).map(|number| self.path.join(format!("damaged-engine-{number}")));
         let target =
@@ -84,7 +86,7 @@ impl Directory {
         Ok(target)
     }
 
-    /// Keeps a copy of the files of a damaged log.
+    /// Copies the files of a corrupt log to a quarantine directory.
     pub(crate) fn quarantine_log(&self, log: &Path) -> io::Result<()> {
         let mut target = (1..).map(|number| self.path.join(format!("damaged-log-{number}")));
         let target = target.find(|target| !target.exists()).unwrap_or_else(|| self.path.join("damaged-log"));
@@ -96,7 +98,7 @@ impl Directory {
         Ok(())
     }
 
-    /// What is missing in the store, if it is in doubt.
+    /// Reads the corruption marker. Returns `None` if there is no marker.
     pub(crate) fn read_corruption_marker(&self) -> Option<CorruptionMarker> {
         match fs::read(self.path.join(CORRUPTION_MARKER_FILE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
@@ -104,13 +106,15 @@ impl Directory {
         }
     }
 
-    /// Writes down what is missing, or only that the store is in doubt. Each opening reads all of it until [`Self::clear_corruption_marker`].
+    /// Writes the corruption marker, which records known losses or only that corruption is suspected.
+    ///
+    /// Every open verifies the whole store until [`Self::clear_corruption_marker`] is called.
     pub(crate) fn write_corruption_marker(&self, marker: &CorruptionMarker) -> io::Result<()> {
         self.release_reserve();
         write_atomically(&self.path.join(CORRUPTION_MARKER_FILE), marker.encode().as_bytes())
     }
 
-    /// The owner has recorded what is missing.
+    /// Deletes the corruption marker after the caller has recorded the losses.
     pub(crate) fn clear_corruption_marker(&self) -> io::Result<()> {
         fs::remove_file(self.path.join(CORRUPTION_MARKER_FILE))?;
         sync_directory(&self.path)
@@ -144,16 +148,15 @@ impl Directory {
             }
             Err(error) => return Err(OpenError::Io { path, error }),
         };
-        decode_identity(&bytes)
-            .ok_or_else(|| OpenError::corrupt(path, "it is not a valid identity of a store"))
+        decode_identity(&bytes).ok_or_else(|| OpenError::corrupt(path, "invalid store identity file"))
     }
 
-    /// How many bytes are free, and how many there are.
+    /// Returns the free and total size of the file system, in bytes.
     pub(crate) fn disk_space(&self) -> Option<(u64, u64)> {
         disk_space(&self.path)
     }
 
-    /// Whether less than `minimum` bytes are free.
+    /// Returns `true` if fewer than `minimum` bytes are free.
     pub(crate) fn is_nearly_full(&self, minimum: u64) -> bool {
         is_nearly_full(&self.path, minimum)
     }

@@ -1,39 +1,40 @@
-//! Errors, with one enum per operation.
+//! Error types of the store, with one enum per operation.
 
 use std::io;
 use std::path::PathBuf;
 
 use crate::engine::EngineError;
 
-/// Why a store could not be opened. Nothing was changed.
+/// Error returned if a store cannot be opened. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
     /// Another process uses the store.
-    #[error("{0} is in use by another process; stop that one first")]
+    #[error("{0} is in use by another process; stop that process first")]
     Locked(PathBuf),
-    /// There is no store. If this node had one, its disk is lost or not mounted.
+    /// The store does not exist. If this node had a store, its disk is lost or not mounted.
     #[error("{0} holds no store: it was never created, or its disk was lost or is not mounted")]
     Missing(PathBuf),
-    /// There is already a store.
-    #[error("{0} already holds a store, which is never overwritten")]
+    /// The directory already contains a store.
+    #[error("{0} already holds a store, which will not be overwritten")]
     Exists(PathBuf),
     /// A part of the store is missing or unreadable.
     #[error("{path}: {reason}; the store may lack acknowledged writes")]
     Corrupt { path: PathBuf, reason: String },
-    /// The store was created with other options.
+    /// The store was created with incompatible options.
     #[error("the store in {path} was created with {found}, not {expected}")]
     Mismatch { path: PathBuf, found: String, expected: String },
     /// The engine failed.
     #[error(transparent)]
     Engine(#[from] EngineError),
-    /// The operating system failed.
+    /// An I/O operation failed.
     #[error("{path}: {error}")]
     Io { path: PathBuf, error: io::Error },
 }
 
 impl OpenError {
-    /// A part of the store cannot be read, because it is damaged or for another reason.
+    /// Returns a function that converts a read error on `path` to a corruption error or an I/O error,
+    /// depending on its cause.
     pub(crate) fn unreadable(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         move |error| gramme_log::OpenError::unreadable(path)(error).into()
     }
@@ -43,7 +44,7 @@ impl OpenError {
         move |error| Self::Io { path, error }
     }
 
-    /// Whether a part of the store is damaged, so that the rest may still be of use.
+    /// Returns `true` if part of the store is corrupt, in which case the rest may still be salvaged.
     pub(crate) const fn is_corruption(&self) -> bool {
         matches!(self, Self::Corrupt { .. } | Self::Engine(EngineError { is_corruption: true, .. }))
     }
@@ -69,31 +70,31 @@ impl ReadError {
     }
 }
 
-/// Why a read failed. This must never be mistaken for an absent row.
+/// Error returned if a read fails. The caller must never treat this as an absent row.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
     /// The engine failed.
     #[error(transparent)]
     Engine(#[from] EngineError),
-    /// The row exists but is damaged.
-    #[error("a stored row is damaged: {0}")]
+    /// The row exists but is corrupt.
+    #[error("a stored row is corrupt: {0}")]
     Corrupt(&'static str),
 }
 
-/// Why a batch was not committed.
+/// Error reported if a write batch was not committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CommitError {
-    /// The disk is full. The batch was not stored. All later batches are refused until the store is reopened, because they
-    /// depend on this one.
+    /// The disk is full, and the batch was not stored. All later batches are rejected until the store is
+    /// reopened, because they depend on this batch.
     #[error("the disk is full; this batch was not stored, and the store must be reopened")]
     DiskFull,
-    /// A write or sync failed. It is unknown whether the batch is on disk, and the store refuses all further batches. The
-    /// process must restart to recover.
-    #[error("the disk failed; the process must restart to recover from it")]
+    /// A write or sync failed, and the batch may or may not be on disk. The store rejects all further
+    /// batches, and the process must restart to recover.
+    #[error("a disk write failed; the process must restart to recover")]
     Fatal,
     /// A thread of the store panicked because of a bug. The process must restart to recover.
-    #[error("a thread of the store panicked; the process must restart to recover from the disk")]
+    #[error("a storage thread panicked; the process must restart to recover from disk")]
     Panicked,
 }

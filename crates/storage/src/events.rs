@@ -1,25 +1,27 @@
-//! The store's reports to its owner.
+//! Events and callbacks through which the store notifies its caller.
 
 use std::fmt;
 
 use crate::error::CommitError;
 
-/// A report of the committer. Reports arrive in order, and their sequences are those that
-/// [`Store::submit`](crate::Store::submit) returned. Batches that are synced at once are only reported as synced.
+/// A notification that write batches were written, synced or rejected.
+///
+/// Events arrive in order and use the sequence numbers returned by [`Store::submit`](crate::Store::submit).
+/// Batches that are synced immediately are reported only as `Synced`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CommitEvent {
-    /// All batches up to `through` survive the end of the process.
+    /// All batches up to `through` survive a process crash.
     Written { through: u64 },
-    /// All batches up to `through` survive a loss of power.
+    /// All batches up to `through` survive a power loss.
     Synced { through: u64 },
     /// The batches from `from` to `through` were not committed.
     Failed { from: u64, through: u64, error: CommitError },
 }
 
-/// Stages of the store's background work, for metrics and tests.
+/// A stage of a checkpoint or defragmentation, reported for metrics and tests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A checkpoint has begun.
+    /// A checkpoint has started.
     CheckpointStarted,
     /// The engine has received all rows, but has not synced them.
     EngineFilled,
@@ -29,7 +31,7 @@ pub enum Event {
     ManifestWritten,
     /// The checkpoint is complete.
     CheckpointDone,
-    /// A compaction has begun, because the engine uses too much disk space.
+    /// A defragmentation has started.
     DefragStarted,
     /// All rows are copied. The next checkpoint replaces the old engine with the new one.
     DefragCopied,
@@ -37,16 +39,17 @@ pub enum Event {
     DefragDone,
 }
 
-/// Callbacks for the store's reports. The store's threads call them, so they must be fast, and must not call the store.
+/// Callbacks for the store's events. They run on the store's threads, so they must be fast and must not call
+/// the store.
 pub struct Hooks {
     /// Receives the results of submitted batches.
     pub on_commit: Box<dyn Fn(CommitEvent) + Send + Sync>,
-    /// Receives the stages of the background work.
+    /// Receives the stages of checkpoints and defragmentations.
     pub on_event: Box<dyn Fn(Event) + Send + Sync>,
 }
 
 impl Hooks {
-    /// Only reports commits.
+    /// Creates hooks that receive only commit events.
     pub fn on_commit(on_commit: impl Fn(CommitEvent) + Send + Sync + 'static) -> Self {
         Self { on_commit: Box::new(on_commit), on_event: Box::new(|_| ()) }
     }
@@ -58,13 +61,13 @@ impl fmt::Debug for Hooks {
     }
 }
 
-/// What the free disk space allows.
+/// The level of disk pressure, which determines the writes that the store should accept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskPressure {
-    /// All writes.
+    /// All writes are accepted.
     Normal,
-    /// Only deletes, which free space.
+    /// Only deletes are accepted, because they free disk space.
     Low,
-    /// No writes.
+    /// No writes are accepted.
     Full,
 }

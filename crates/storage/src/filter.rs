@@ -1,15 +1,17 @@
 //! Bloom filters of the keys in the engine.
 //!
-//! The first write of a key must know that there is no version to merge with. Looking up an absent key is the engine's
-//! slowest lookup, because nothing on the way is in its cache. So this filter in memory remembers all keys that are, or
-//! were, in the engine. It takes 12 bits per key and has about one false positive in 200, which only costs that lookup.
+//! The first write of a key must establish that there is no version to merge with. Looking up an absent key
+//! is the engine's slowest lookup, because none of the pages involved are cached. An in-memory filter
+//! therefore tracks all keys that are or were in the engine. It uses 12 bits per key and has a false positive
+//! rate of about 1 in 200. A false positive costs only the engine lookup.
 //!
-//! The filter is never stored. It is built after every start by reading the engine's keys, in the background if the start did
-//! not read them anyway. Until then the engine is asked for every key. Keys that are committed meanwhile are added at once, so
-//! the filter is never out of date. Removed keys stay in it until it is built anew, which happens when it has doubled.
+//! The filter is never persisted. It is built after every open by scanning the engine's keys, in the
+//! background unless the open has already scanned them. Until then, every lookup queries the engine. Keys
+//! committed in the meantime are added immediately, so the filter is never stale. Deleted keys stay in the
+//! filter until it is rebuilt, which happens when its key count has doubled.
 //!
-//! All bits of a key are in one block of 64 bytes, so a lookup costs one cache miss (Putze, Sanders and Singler, 2007). When
-//! the filter is full, a larger layer is added.
+//! All bits of a key are in one 64-byte block, so a lookup costs one cache miss (Putze, Sanders and Singler,
+//! 2007). When the filter is full, a larger layer is added.
 
 use crate::batch::{Namespace, RowKey};
 use crate::buffer::Buffer;
@@ -19,36 +21,36 @@ use crate::rows;
 const WORDS_PER_BLOCK: usize = 8;
 const BITS_PER_KEY: u64 = 12;
 const HASHES_PER_KEY: u32 = 6;
-/// A filter with fewer keys than this is not built anew.
+/// The number of keys below which a filter is never rebuilt.
 const MIN_REBUILD_KEYS: u64 = 1 << 20;
-/// The number of keys in the first layer. Each further layer has room for four times as many.
+/// The key capacity of a filter's first layer. Each further layer is four times as large.
 const FIRST_LAYER_KEYS: u64 = 4_096;
-/// How many rows are read at once.
+/// The number of rows read in one step of a filter rebuild.
 const ROWS_PER_BATCH: usize = 4_096;
 
 #[derive(Debug)]
 struct Layer {
     blocks: Vec<[u64; WORDS_PER_BLOCK]>,
-    /// How many more keys fit.
+    /// The number of additional keys that fit in this layer.
     remaining: u64,
 }
 
-/// What is known of the keys in the engine.
+/// The current Bloom filters of the store's keys, and the state of a rebuild in progress.
 #[derive(Debug, Default)]
 pub(crate) struct Filters {
-    /// `Full` until the keys were read for the first time.
+    /// The filters used for lookups. `None` until the first key scan completes.
     current: Option<KeyFilters>,
-    /// The next filters, which the keys that are committed now enter as well.
+    /// Filters that collect the keys committed during a rebuild.
     next: Option<KeyFilters>,
-    /// How many keys `known` had when it was built.
+    /// The number of keys in `current` when it was built.
     keys_at_build: u64,
 }
 
-/// Keys in the buffer or the engine, and some that were removed.
+/// Bloom filters of the keys in the buffer and the engine. They may also contain deleted keys.
 #[derive(Debug, Default)]
 pub(crate) struct KeyFilters {
     pub(crate) keys: Filter,
-    /// Those that the engine stores in chunks.
+    /// The keys whose values the engine stores in chunks.
     pub(crate) chunked: Filter,
 }
 
@@ -82,20 +84,22 @@ impl Filters {
         self.current.iter_mut().chain(&mut self.next).for_each(|filters| filters.chunked.insert(hash));
     }
 
-    /// Whether the engine's keys must be read: there is no filter, or half of it may be keys that are gone.
+    /// Returns `true` if there is no filter yet, or if half of the filter's keys may have been deleted.
     pub(crate) fn needs_rebuild(&self) -> bool {
         self.current
             .as_ref()
             .is_none_or(|filters| filters.keys.len() > 2 * self.keys_at_build + MIN_REBUILD_KEYS)
     }
 
-    /// The engine's keys will be read from now on. `buffered` may not be there yet.
+    /// Starts a rebuild. `buffered` yields the hashes of buffered keys, which the engine scan may miss.
     pub(crate) fn start_rebuild(&mut self, buffered: impl Iterator<Item = u64>) {
         let next = self.next.insert(KeyFilters::default());
         buffered.for_each(|hash| next.keys.insert(hash));
     }
 
-    /// All keys of the engine were read, since [`Self::start_rebuild`] if other threads use the store already.
+    /// Installs filters that were built from a scan of all engine keys.
+    ///
+    /// If other threads already use the store, [`Self::start_rebuild`] must have been called before the scan.
     pub(crate) fn finish_rebuild(&mut self, mut rebuilt: KeyFilters) {
         if let Some(next) = self.next.take() {
             rebuilt.keys.layers.extend(next.keys.layers);
@@ -106,24 +110,24 @@ impl Filters {
     }
 }
 
-/// A set of 64-bit hashes with false positives, but without false negatives.
+/// A scalable blocked Bloom filter of 64-bit hashes.
 #[derive(Debug, Default)]
 pub(crate) struct Filter {
     layers: Vec<Layer>,
 }
 
 impl Filter {
-    /// A filter with room for `keys` keys and some more.
+    /// Creates a filter sized for `keys` keys plus 50% headroom.
     pub(crate) fn with_capacity(keys: u64) -> Self {
         Self { layers: vec![Layer::new((keys + keys / 2).max(FIRST_LAYER_KEYS))] }
     }
 
-    /// Whether `hash` may have been inserted.
+    /// Returns `true` if `hash` may have been inserted.
     pub(crate) fn may_contain(&self, hash: u64) -> bool {
         self.layers.iter().any(|layer| layer.may_contain(hash))
     }
 
-    /// About how many hashes it has.
+    /// Returns the approximate number of inserted hashes.
     fn len(&self) -> u64 {
         self.layers.iter().map(|layer| layer.capacity().saturating_sub(layer.remaining)).sum()
     }
@@ -173,7 +177,8 @@ impl Layer {
     }
 }
 
-/// The bits of a block that represent a hash. Each is selected by nine bits of a second hash.
+/// Returns the bits of a block that represent a hash, as (word index, mask). Nine bits of a second hash
+/// select each bit.
 fn bits(mixed: u64) -> impl Iterator<Item = (usize, u64)> {
     let second_hash = mix(mixed ^ 0x9e37_79b9_7f4a_7c15);
     (0..HASHES_PER_KEY).map(move |number| {
@@ -182,17 +187,17 @@ fn bits(mixed: u64) -> impl Iterator<Item = (usize, u64)> {
     })
 }
 
-/// The finaliser of splitmix64.
+/// Mixes the bits of `x` with the splitmix64 finalizer.
 const fn mix(mut x: u64) -> u64 {
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     x ^ (x >> 31)
 }
 
-/// Reads the engine's keys in the background, for the filters.
+/// An incremental background scan of the engine's keys that builds the Bloom filters.
 ///
-/// A start that read all rows first would take half a minute for ten million of them. So a store whose engine proves itself
-/// opens at once, and the checkpointer reads the keys while it has nothing else to do.
+/// Reading all rows at startup would take half a minute for ten million rows. A store whose engine verifies
+/// its own checksums therefore opens immediately, and the checkpointer scans the keys while it is idle.
 #[derive(Debug)]
 pub(crate) struct FilterBuilder {
     filters: KeyFilters,
@@ -206,7 +211,7 @@ impl FilterBuilder {
         Self { filters: KeyFilters::with_capacity(keys), next: rows::namespace_prefix(Namespace::Data) }
     }
 
-    /// Reads the next keys. Returns whether there are more.
+    /// Adds the next batch of keys to the filters. Returns `true` if more keys remain.
     pub(crate) fn read_batch(&mut self, engine: &dyn Engine) -> Result<bool, EngineError> {
         let (mut remaining, mut next) = (ROWS_PER_BATCH, None);
         engine.range(&self.next, None, &mut |key, header| {
@@ -220,7 +225,7 @@ impl FilterBuilder {
                     let is_chunked = rows::read_header(key, &header).is_ok_and(|(_, is_chunked)| is_chunked);
                     self.filters.add(name.filter_hash(), is_chunked);
                 }
-                // Neither data nor hints: skip what is between them.
+                // Skip the rows between the data and hint namespaces.
                 None => {
                     next = Some(rows::hint_prefix().to_vec()).filter(|hints| key < &hints[..]);
                     return false;
@@ -250,7 +255,7 @@ mod tests {
             (0..50_000).for_each(|key| filter.insert(mix(key)));
             assert!((0..50_000).all(|key| filter.may_contain(mix(key))));
             let false_positives = (50_000..150_000).filter(|key| filter.may_contain(mix(*key))).count();
-            assert!(false_positives < 2_000, "{false_positives} false alarms in 100,000");
+            assert!(false_positives < 2_000, "{false_positives} false positives in 100,000");
         }
     }
 }

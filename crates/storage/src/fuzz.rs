@@ -4,7 +4,7 @@ use bytes::Bytes;
 use crate::batch::WriteBatch;
 use crate::{directory, manifest, rows};
 
-/// Decodes batches, log frames, manifests, identities and sealed rows.
+/// Decodes the input as a batch, log frames, a manifest, an identity file and checksummed rows.
 pub fn files(input: &[u8]) {
     let bytes = Bytes::copy_from_slice(input);
     if let Ok(batch) = WriteBatch::decode(&bytes) {

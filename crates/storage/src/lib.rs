@@ -37,7 +37,7 @@ pub use stats::Stats;
 pub use store::{OpenedStore, PartitionRow, ReopenReason, Store};
 pub use verify::Corruption;
 
-// Public signatures have types of these.
+// Re-exported because their types appear in public signatures.
 pub use bytes;
 pub use gramme_merkle;
 pub use gramme_ring;

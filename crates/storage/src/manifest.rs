@@ -24,12 +24,12 @@ const VERSION: u32 = 3;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Manifest {
     pub(crate) store_id: [u8; 16],
-    /// The engine contains all batches up to this one.
+    /// The sequence number up to which the engine contains all batches.
     pub(crate) sequence: u64,
     pub(crate) first_segment: u64,
     /// The number of the engine's directory.
     pub(crate) engine: u64,
-    /// The sum over all keys of each partition at this checkpoint.
+    /// The key count and digest sum of each partition at this checkpoint.
     pub(crate) totals: BTreeMap<PartitionId, Leaf>,
 }
 
@@ -61,7 +61,7 @@ impl Manifest {
             Ok(bytes) => Bytes::from(bytes),
             Err(error) => return Err(OpenError::unreadable(path)(error)),
         };
-        Self::decode(&bytes).ok_or_else(|| OpenError::corrupt(path, "not a manifest"))
+        Self::decode(&bytes).ok_or_else(|| OpenError::corrupt(path, "invalid manifest"))
     }
 
     fn decode(bytes: &Bytes) -> Option<Self> {

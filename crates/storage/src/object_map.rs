@@ -1,7 +1,8 @@
-//! The objects in one half of the object buffer, in the order of their names.
+//! The ordered map of objects in one memtable of the object buffer.
 //!
-//! In a single ordered map, each write and each read goes through four to six nodes that are seldom in the processor's cache. But
-//! names begin with a hash, so they spread evenly: the first bits choose one of many small maps.
+//! In a single B-tree, each read and write visits four to six nodes that are rarely in the CPU cache. Row
+//! keys start with a hash and are evenly distributed, so the leading hash bits instead select one of many
+//! small B-trees.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -11,12 +12,12 @@ use gramme_merkle::Digest;
 
 use crate::batch::{Namespace, RowKey};
 
-/// How many bits of the hash choose the map.
+/// The number of leading hash bits that select the inner map.
 const MAP_INDEX_BITS: u32 = 10;
-/// The map of all hints, whose names come after those of data.
+/// The index of the inner map that holds all hints. It is last because hint keys sort after data keys.
 const HINTS_MAP_INDEX: usize = 1 << MAP_INDEX_BITS;
 
-/// The future state of an object's row in the engine.
+/// A buffered write or deletion of an object, which a checkpoint will apply to the engine.
 #[derive(Clone, Debug)]
 pub(crate) enum BufferedRow {
     Data { digest: Digest, value: Bytes },
@@ -38,7 +39,7 @@ impl ObjectMap {
         self.maps[map_index(name)].get(name)
     }
 
-    /// Returns the row that is replaced.
+    /// Inserts a row and returns the row that it replaced.
     pub(crate) fn insert(&mut self, name: RowKey, row: BufferedRow) -> Option<BufferedRow> {
         let old = self.maps[map_index(&name)].insert(name, row);
         self.len += usize::from(old.is_none());
@@ -49,7 +50,7 @@ impl ObjectMap {
         self.maps.iter().flatten()
     }
 
-    /// The rows between two names.
+    /// Returns the rows in a range of row keys, in key order.
     pub(crate) fn range<'a>(
         &'a self,
         names: (Bound<&'a RowKey>, Bound<&'a RowKey>),

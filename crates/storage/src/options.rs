@@ -1,4 +1,4 @@
-//! The options of a store.
+//! Configuration options for a store.
 
 use std::time::Duration;
 
@@ -6,41 +6,50 @@ use bytes::Bytes;
 
 use crate::engine::EngineKind;
 
-/// The options of a store. All except the leaves can change when it is reopened.
+/// Configuration options for a store. All options except `leaf_bits` can change when the store is reopened.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// The storage engine. `Full` keeps the one that the store has, and takes the default for a new store. If the store has
-    /// another engine, its rows are copied while it is in use, and the new engine takes over when it has them all.
+    /// The storage engine to use. `None` keeps the store's current engine, or selects the default for a new
+    /// store.
+    ///
+    /// If the store has a different engine, its rows are copied online, and the store switches to the new
+    /// engine when the copy is complete.
     pub engine: Option<EngineKind>,
-    /// How many bits of the hash, after those of the partition, select a leaf of its hash tree. Fixed when the store is
-    /// created.
+    /// The number of hash bits, after the partition prefix, that select a Merkle leaf. Fixed when the store
+    /// is created.
     pub leaf_bits: u8,
-    /// How many bits named a partition when the cluster was founded, if the owner knows. Leaves keep the names that they had
-    /// then, and without any stored leaf nothing else tells them.
+    /// The length of a partition prefix in bits when the cluster was bootstrapped, if known.
+    ///
+    /// Merkle leaves stay keyed by the initial partitions. If no leaf is stored, the depth cannot be derived
+    /// from the store.
     pub initial_depth: Option<u8>,
-    /// Whether other nodes have copies of the data. Otherwise the files of a damaged engine or log are kept.
+    /// Whether other nodes have replicas of the data. If not, the files of a corrupt engine or log are kept
+    /// in quarantine.
     pub is_replicated: bool,
-    /// Whether a stored object is whole, as its owner sees it. Asked after damage was found.
+    /// A function that returns `true` if a stored object is intact. It is called only after corruption was
+    /// detected.
     pub validate_object: fn(&Bytes) -> bool,
-    /// A checkpoint begins when the object buffer reaches this size, or the log has grown by four times as much.
+    /// The object buffer size that triggers a checkpoint. A checkpoint also starts when the log has grown by
+    /// four times this size.
     pub checkpoint_bytes: u64,
-    /// Commits wait for a checkpoint while the object buffer is larger than this.
+    /// The object buffer size above which commits wait for a checkpoint.
     pub buffer_bytes: u64,
-    /// The longest time between checkpoints, if anything has changed.
+    /// The maximum time between checkpoints, if there are changes to write.
     pub checkpoint_interval: Duration,
-    /// A new log segment begins when the current one reaches this size.
+    /// The size at which the log starts a new segment.
     pub segment_bytes: u64,
-    /// How much disk space to keep free, in addition to what a checkpoint needs. With less, the store should accept no more
-    /// values, and with half of it, no writes at all ([`Store::disk_pressure`](crate::Store::disk_pressure)). With less than an eighth,
-    /// batches fail.
+    /// The disk space to keep free in addition to what a checkpoint needs.
+    ///
+    /// Below this amount, the caller should accept no new values, and below half of it, no writes at all
+    /// ([`Store::disk_pressure`](crate::Store::disk_pressure)). Below an eighth, batches are not committed.
     pub min_free_bytes: u64,
-    /// The engine is compacted when its files exceed three times the size of the data
-    /// ([`Store::set_stored_bytes`](crate::Store::set_stored_bytes)) by this many bytes.
+    /// The number of bytes by which the engine's files may exceed three times the data size
+    /// ([`Store::set_stored_bytes`](crate::Store::set_stored_bytes)) before the engine is defragmented.
     pub defrag_slack_bytes: u64,
 }
 
 impl Options {
-    /// The default sizes.
+    /// Creates options with the default sizes and intervals.
     #[must_use]
     pub fn new(engine: impl Into<Option<EngineKind>>, leaf_bits: u8) -> Self {
         Self {
@@ -58,7 +67,7 @@ impl Options {
         }
     }
 
-    /// With less free disk space than this, all batches are refused.
+    /// Returns the free disk space below which no batches are committed.
     pub(crate) const fn write_stop_bytes(&self) -> u64 {
         self.min_free_bytes / 8
     }

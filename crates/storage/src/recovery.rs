@@ -1,7 +1,8 @@
-//! Reads what a directory contains: its engine, its log, and whether they fit each other.
+//! Startup recovery: opens the engine, replays the log, and checks that they are consistent.
 //!
-//! If the store is in doubt, all of it is read, what is damaged is left out, and what is missing is noted. Otherwise damage is
-//! an error, and the caller notes the doubt (`corruption_marker.rs`).
+//! If a corruption marker exists, the whole store is read, corrupt rows are dropped, and the losses are
+//! recorded in the marker. Otherwise corruption is an error, and the caller writes the marker
+//! (`corruption_marker.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -31,7 +32,7 @@ pub(crate) struct RecoveredStore {
     pub(crate) buffer: Buffer,
     pub(crate) log: LogWriter,
     pub(crate) verification: VerifyReport,
-    /// The node's own records. Empty if they are lost.
+    /// The node metadata records. Empty if they were lost.
     pub(crate) meta: BTreeMap<Bytes, Bytes>,
     pub(crate) lost_metadata: bool,
 }
@@ -70,28 +71,28 @@ impl RecoveredStore {
         }
     }
 
-    /// Refuses any damage.
+    /// Returns an error if recovery found any corruption.
     fn reject_corruption(self, path: &Path) -> Result<Self, OpenError> {
         if self.verification.has_orphan_rows {
-            return Err(OpenError::corrupt(path, "it has rows of no partition"));
+            return Err(OpenError::corrupt(path, "the store has rows that belong to no partition"));
         }
         if let Some((partition, corruption)) = self.verification.corrupt_partitions.first_key_value() {
             return Err(OpenError::corrupt(path, format!("partition {partition}: {corruption:?}")));
         }
         if self.lost_metadata {
-            return Err(OpenError::corrupt(path, "one of the node's own records is damaged"));
+            return Err(OpenError::corrupt(path, "a node metadata record is corrupt"));
         }
         Ok(self)
     }
 
-    /// Adds what is missing to the verdict, and stores that before anything is mended.
+    /// Adds the detected losses to the corruption marker, and persists the marker before any repair.
     fn record_corruption(
         mut self,
         directory: &Directory,
         mut marker: CorruptionMarker,
     ) -> Result<Self, OpenError> {
         let path = directory.path();
-        // Some may have been split since they were noted.
+        // Partitions may have been split since they were added to the marker.
         let overlaps = |id: &&PartitionId| {
             let (first, last) = id.range();
             marker.partitions.iter().any(|marked| marked.range().0 <= last && first <= marked.range().1)
@@ -110,7 +111,7 @@ impl RecoveredStore {
         Ok(self)
     }
 
-    /// Removes the node's own records. Some of them would tell of a state that never was.
+    /// Deletes all node metadata records. An incomplete set could describe a state that never existed.
     fn clear_meta(&mut self) -> Result<(), EngineError> {
         let engine = self.engine.1.as_ref();
         let mut rows = Vec::new();
@@ -122,7 +123,7 @@ impl RecoveredStore {
     }
 }
 
-/// Opens the engine that the manifest names, or replaces it if it is damaged.
+/// Opens the engine that the manifest refers to, or replaces the engine if it is corrupt.
 fn open(
     directory: &Directory,
     options: &Options,
@@ -133,13 +134,13 @@ fn open(
     let path = directory.path();
     let unknown = || OpenError::Mismatch {
         path: path.to_owned(),
-        found: "an engine that this build does not have".to_owned(),
-        expected: "one of its own".to_owned(),
+        found: "an engine that this build does not include".to_owned(),
+        expected: "a supported engine".to_owned(),
     };
     let kind = defrag::engine_kind(manifest.engine, identity.engine).ok_or_else(unknown)?;
     check_options(path, kind, identity.leaf_bits, options)?;
     if manifest.store_id != identity.id {
-        return Err(OpenError::corrupt(directory.manifest(), "it belongs to another store"));
+        return Err(OpenError::corrupt(directory.manifest(), "the manifest belongs to another store"));
     }
     if directory.is_nearly_full(options.min_free_bytes) {
         // Opening the engine may need some space.
@@ -154,7 +155,8 @@ fn open(
     Ok(engine)
 }
 
-/// Adds what the log has to the buffer. Returns the partitions whose whole record was among that.
+/// Replays the log into the buffer. Returns the log writer and the partitions whose record the log replaced
+/// or removed.
 fn replay(
     directory: &Directory,
     options: &Options,
@@ -166,7 +168,7 @@ fn replay(
     let mut rewritten = BTreeSet::new();
     let replay = |frame: log::Frame| {
         let batch = WriteBatch::decode(&frame.batch)
-            .map_err(|_| gramme_log::OpenError::corrupt(directory.log(), "a batch is not well formed"))?;
+            .map_err(|_| gramme_log::OpenError::corrupt(directory.log(), "malformed batch"))?;
         rewritten.extend(batch.ops.iter().filter_map(replaced_partition_record));
         buffer.apply(frame.sequence, batch);
         Ok(())
@@ -175,7 +177,7 @@ fn replay(
         log::recover(&path, manifest.store_id, manifest.first_segment, manifest.sequence, replay);
     let writer = match (recovered_log.map_err(OpenError::from), marker) {
         (Err(error), Some(marker)) if error.is_corruption() => {
-            tracing::error!(%error, "the end of the commit log is lost");
+            tracing::error!(%error, "the commit log is corrupt; its tail is lost");
             if !options.is_replicated {
                 directory.quarantine_log(&path).map_err(OpenError::io(&path))?;
             }
@@ -188,14 +190,17 @@ fn replay(
     Ok((writer, rewritten))
 }
 
-/// A store can change its engine, but not to or from memory, where the log contains all data.
+/// Checks that `options` are compatible with the store.
+///
+/// `leaf_bits` must match. The engine may change, but not to or from the memory engine, whose data is only in
+/// the log.
 fn check_options(path: &Path, kind: EngineKind, leaf_bits: u8, options: &Options) -> Result<(), OpenError> {
     let expected = options.engine.unwrap_or(kind);
     let is_memory = |kind| kind == EngineKind::Memory;
     if leaf_bits == options.leaf_bits && is_memory(kind) == is_memory(expected) {
         return Ok(());
     }
-    let describe = |engine: &str, bits| format!("engine {engine}, 2^{bits} leaves a partition");
+    let describe = |engine: &str, bits| format!("engine {engine} and 2^{bits} leaves per partition");
     Err(OpenError::Mismatch {
         path: path.to_owned(),
         found: describe(kind.name(), leaf_bits),
@@ -203,8 +208,10 @@ fn check_options(path: &Path, kind: EngineKind, leaf_bits: u8, options: &Options
     })
 }
 
-/// Loads the partitions' records from the engine, with the totals from the manifest. If the engine is newer than the
-/// manifest, the log contains the difference. Returns the partitions whose record is missing or damaged.
+/// Loads the partition records from the engine and their totals from the manifest. Returns the partitions
+/// whose record is missing or corrupt.
+///
+/// If the engine is newer than the manifest, the log contains the difference.
 fn load_partitions(
     engine: &dyn Engine,
     manifest: &Manifest,
@@ -230,7 +237,7 @@ fn load_partitions(
     Ok(unreadable)
 }
 
-/// The partition whose record this row replaces or removes.
+/// Returns the partition whose record `op` replaces or removes.
 fn replaced_partition_record(op: &BatchOp) -> Option<PartitionId> {
     match op {
         BatchOp::Partition { partition, .. } | BatchOp::Split { partition } => Some(*partition),
@@ -238,7 +245,7 @@ fn replaced_partition_record(op: &BatchOp) -> Option<PartitionId> {
     }
 }
 
-/// The node's own records. `Full` if one of them is damaged.
+/// Loads the node metadata records. Returns `None` if any record is corrupt.
 fn load_meta(engine: &dyn Engine, buffer: &Buffer) -> Result<Option<BTreeMap<Bytes, Bytes>>, EngineError> {
     let prefix = rows::meta_prefix();
     let mut meta = BTreeMap::new();

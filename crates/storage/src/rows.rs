@@ -1,14 +1,16 @@
-//! The names and the format of rows in an engine.
+//! The key and value formats of engine rows.
 //!
-//! The first byte of a key is its type. The rest is, for data `hash u64 BE ‖ key`, for hints `target u64 BE ‖ hash u64 BE ‖
-//! key`, for leaves `prefix u32 BE ‖ depth ‖ number u32 BE`, for partitions `prefix u32 BE ‖ depth`, for meta records
-//! `name`, and for chunks `hash u64 BE ‖ id u64 BE ‖ number u32 BE`. One more row contains the sequence of the last
-//! checkpoint. So the data of a partition is a contiguous range of hashes, and splitting partitions moves no objects.
+//! The first byte of a key is its type. The rest is, for data `hash u64 BE ‖ key`, for hints
+//! `target u64 BE ‖ hash u64 BE ‖ key`, for leaves `prefix u32 BE ‖ depth ‖ number u32 BE`, for partitions
+//! `prefix u32 BE ‖ depth`, for meta records `name`, and for chunks
+//! `hash u64 BE ‖ id u64 BE ‖ number u32 BE`. One more row contains the sequence number of the last
+//! checkpoint. A partition's data is thus a contiguous range of hashes, and splitting a partition moves no
+//! objects.
 //!
-//! Every value is sealed, which means that it begins with a CRC-32 of its key and content. The content of a data row is
-//! `digest u128 ‖ 0 ‖ object`. Objects over 4 KiB are stored in separate chunks of at most 16 KiB, and their row, the head,
-//! contains `digest ‖ 1 ‖ length u32 ‖ id u64`. So a start needs to read only the heads. Chunks also avoid large values,
-//! which sled stores in files that it never syncs.
+//! Every value starts with a CRC-32 of its key and content. The content of a data row is
+//! `digest u128 ‖ 0 ‖ object`. Objects over 4 KiB are stored in separate chunks of at most 16 KiB, and their
+//! row contains only the header `digest ‖ 1 ‖ length u32 ‖ id u64`. Verification at startup therefore needs
+//! to read only the headers. Chunks also avoid large values, which sled stores in files that it never syncs.
 
 use bytes::{Buf, BufMut, Bytes};
 use gramme_merkle::{Digest, Leaf};
@@ -19,8 +21,10 @@ use crate::buffer::PartitionState;
 use crate::engine::{Engine, EngineOp};
 use crate::error::ReadError;
 
-/// The size of a chunk. An engine's page contains a few dozen rows. It must stay far below the size from which sled writes
-/// pages to separate files, which it does not sync.
+/// The size of one chunk of a large object.
+///
+/// An engine page contains a few dozen rows. It must stay far below the size at which sled writes pages to
+/// separate files, which it does not sync.
 pub(crate) const CHUNK_BYTES: usize = 16 << 10;
 
 const TAG_DATA: u8 = 1;
@@ -49,7 +53,7 @@ pub(crate) fn meta_prefix() -> [u8; 1] {
     [TAG_META]
 }
 
-/// The prefix of all object keys in a space.
+/// Returns the common prefix of all engine keys in a namespace.
 pub(crate) fn namespace_prefix(namespace: Namespace) -> Vec<u8> {
     match namespace {
         Namespace::Data => vec![TAG_DATA],
@@ -57,7 +61,7 @@ pub(crate) fn namespace_prefix(namespace: Namespace) -> Vec<u8> {
     }
 }
 
-/// The first possible key for `hash` in a space.
+/// Returns the smallest engine key for `hash` in a namespace.
 pub(crate) fn hash_start_key(namespace: Namespace, hash: u64) -> Vec<u8> {
     let mut out = namespace_prefix(namespace);
     out.put_u64(hash);
@@ -73,7 +77,7 @@ impl RowKey {
         out
     }
 
-    /// The name of the object with this engine key.
+    /// Parses an engine key that is known to belong to `namespace`.
     pub(crate) fn from_engine_key_in(namespace: Namespace, key: &[u8]) -> Option<Self> {
         let (hash, rest) = key.get(namespace_prefix(namespace).len()..)?.split_first_chunk::<8>()?;
         Some(Self { namespace, hash: u64::from_be_bytes(*hash), key: Bytes::copy_from_slice(rest) })
@@ -81,7 +85,7 @@ impl RowKey {
 }
 
 impl RowKey {
-    /// The name of the object with this engine key. `Full` if it is no object's.
+    /// Parses an engine key. Returns `None` if it is not the key of an object.
     pub(crate) fn from_engine_key(key: &[u8]) -> Option<Self> {
         let namespace = match *key.first()? {
             TAG_DATA => Namespace::Data,
@@ -92,18 +96,18 @@ impl RowKey {
     }
 }
 
-/// The prefix of all hints' keys, for any target.
+/// Returns the common prefix of the engine keys of all hints, for any target node.
 pub(crate) fn hint_prefix() -> [u8; 1] {
     [TAG_HINT]
 }
 
-/// The hash in the key of a data row, or `behind` if the key comes after them.
+/// Returns the hash in the key of a data row, or `fallback` if the key sorts after all data rows.
 pub(crate) fn data_hash(key: &[u8], fallback: u64) -> u64 {
     let is_data = key.first().is_none_or(|first| *first <= TAG_DATA);
     if is_data { hash_of(key).unwrap_or(0) } else { fallback }
 }
 
-/// The hash in the key of an object. Its chunks have the same hash.
+/// Returns the hash in an object's engine key. The object's chunks use the same hash.
 fn hash_of(key: &[u8]) -> Option<u64> {
     let skip = if key.first() == Some(&TAG_HINT) { 9 } else { 1 };
     key.get(skip..)?.first_chunk().map(|hash| u64::from_be_bytes(*hash))
@@ -124,7 +128,7 @@ pub(crate) fn leaf_key(partition: PartitionId, number: u32) -> Vec<u8> {
     out
 }
 
-/// Parses the key of a partition's or leaf's row: the partition, and the leaf's number.
+/// Parses the key of a partition row or leaf row into the partition and, for a leaf, its index.
 pub(crate) fn parse_partition_key(mut key: &[u8]) -> Option<(PartitionId, Option<u32>)> {
     key = key.get(1..)?;
     let partition = PartitionId { prefix: key.try_get_u32().ok()?, depth: key.try_get_u8().ok()? };
@@ -133,7 +137,7 @@ pub(crate) fn parse_partition_key(mut key: &[u8]) -> Option<(PartitionId, Option
     (is_valid && key.is_empty()).then_some((partition, number))
 }
 
-/// The key of the row with the last checkpoint's sequence (u64 LE).
+/// Returns the key of the row that stores the last checkpoint's sequence number (u64 LE).
 pub(crate) fn checkpoint_key() -> Vec<u8> {
     vec![TAG_CHECKPOINT]
 }
@@ -159,10 +163,11 @@ pub(crate) fn append_checksum(key: &[u8], value: &[u8]) -> Vec<u8> {
 }
 
 pub(crate) fn verify_checksum(key: &[u8], checksummed: &Bytes) -> Result<Bytes, ReadError> {
-    let (expected, value) =
-        checksummed.split_first_chunk::<4>().ok_or(ReadError::Corrupt("it is shorter than its checksum"))?;
+    let (expected, value) = checksummed
+        .split_first_chunk::<4>()
+        .ok_or(ReadError::Corrupt("the value is too short to contain a checksum"))?;
     if checksum(key, value) != u32::from_le_bytes(*expected) {
-        return Err(ReadError::Corrupt("its checksum does not fit"));
+        return Err(ReadError::Corrupt("checksum mismatch"));
     }
     Ok(checksummed.slice(4..))
 }
@@ -198,7 +203,7 @@ pub(crate) fn put_data(name: &[u8], digest: Digest, value: &[u8], id: u64, ops: 
 
 /// Adds the operations that remove the chunks of a stored object, if it has any.
 pub(crate) fn remove_chunks(name: &[u8], checksummed_header: &Bytes, ops: &mut Vec<EngineOp>) {
-    // If the head is unreadable, its chunks stay. That costs space, but no data.
+    // If the header is unreadable, its chunks stay, which wastes disk space but loses no data.
     let Ok(header) = verify_checksum(name, checksummed_header) else { return };
     let Ok(RowHeader { location: ValueLocation::Chunked { length, id }, .. }) = decode_header(header) else {
         return;
@@ -208,7 +213,7 @@ pub(crate) fn remove_chunks(name: &[u8], checksummed_header: &Bytes, ops: &mut V
     ops.extend(keys.map(EngineOp::Remove));
 }
 
-/// Whether an object of this size is stored in chunks.
+/// Returns `true` if an object of this size is stored in chunks.
 pub(crate) const fn is_chunked(bytes: usize) -> bool {
     bytes > INLINE_BYTES
 }
@@ -229,7 +234,7 @@ pub(crate) fn get_data(
     match location {
         ValueLocation::Inline(value) => Ok((digest, value)),
         ValueLocation::Chunked { length, id } => {
-            let hash = hash_of(name).ok_or(ReadError::Corrupt("its name is too short"))?;
+            let hash = hash_of(name).ok_or(ReadError::Corrupt("the key is too short"))?;
             Ok((digest, collect_chunks(engine, hash, id, length)?))
         }
     }
@@ -239,10 +244,14 @@ fn collect_chunks(engine: &dyn Engine, hash: u64, id: u64, length: usize) -> Res
     let mut value = Vec::new();
     for number in 0..length.div_ceil(CHUNK_BYTES) {
         let key = chunk_key(hash, id, number as u32);
-        let checksummed = engine.get(&key)?.ok_or(ReadError::Corrupt("a chunk of it is missing"))?;
+        let checksummed = engine.get(&key)?.ok_or(ReadError::Corrupt("a chunk is missing"))?;
         value.extend_from_slice(&verify_checksum(&key, &checksummed)?);
     }
-    if value.len() == length { Ok(value.into()) } else { Err(ReadError::Corrupt("its chunks do not add up")) }
+    if value.len() == length {
+        Ok(value.into())
+    } else {
+        Err(ReadError::Corrupt("the chunks do not match the object's length"))
+    }
 }
 
 struct RowHeader {
@@ -256,7 +265,7 @@ enum ValueLocation {
 }
 
 fn decode_header(mut header: Bytes) -> Result<RowHeader, ReadError> {
-    let corrupt = |_| ReadError::Corrupt("its head is too short");
+    let corrupt = |_| ReadError::Corrupt("the header is too short");
     let digest = Digest(header.try_get_u128_le().map_err(corrupt)?);
     let location = match header.try_get_u8().map_err(corrupt)? {
         INLINE => ValueLocation::Inline(header),
@@ -264,12 +273,12 @@ fn decode_header(mut header: Bytes) -> Result<RowHeader, ReadError> {
             length: header.try_get_u32_le().map_err(corrupt)? as usize,
             id: header.try_get_u64_le().map_err(corrupt)?,
         },
-        _ => return Err(ReadError::Corrupt("its head is of an unknown kind")),
+        _ => return Err(ReadError::Corrupt("unknown header type")),
     };
     Ok(RowHeader { digest, location })
 }
 
-/// The content of a partition's row: its total, its record and the notes after that.
+/// Encodes the value of a partition's row: its total, its record and the deltas that follow the record.
 pub(crate) fn encode_partition(state: &PartitionState) -> Vec<u8> {
     let mut out = Vec::new();
     out.extend_from_slice(&state.total.to_bytes());

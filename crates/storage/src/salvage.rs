@@ -1,11 +1,12 @@
-//! Replaces a damaged engine by a new one with all of its rows that can be read.
+//! Salvages a corrupt engine by copying all readable rows to a new engine.
 //!
-//! An engine reports a damaged block as an error, again and again, and stops reading there. So the rows of that block can
-//! neither be read nor deleted, and its own compaction may fail as well. Copying what is left to a new engine cures all of
-//! that. If the engine does not even open, the new one is empty, and the old one's files are kept.
+//! An engine returns an error every time it reaches a corrupt block, and stops reading there. The rows in
+//! that block can be neither read nor deleted, and the engine's compactions may fail too. Copying the
+//! remaining rows to a new engine solves all of these problems. If the engine cannot be opened at all, the
+//! new engine is empty and the old files are quarantined.
 //!
-//! A store may be in doubt although nothing is damaged: a full disk, too, makes engines fail for good until they are opened
-//! again. So an engine that can be read from end to end stays in place.
+//! A corruption marker does not prove corruption: a full disk also makes engines fail until they are
+//! reopened. An engine that can be read from end to end is therefore kept.
 
 use std::sync::Arc;
 
@@ -17,8 +18,11 @@ use crate::error::OpenError;
 use crate::manifest::Manifest;
 use crate::rows;
 
-/// Returns the engine that the manifest names, or what can be read of it, and adds what is missing to the verdict.
-/// `is_replicated` says whether other nodes have the data too. If not, the damaged engine is kept.
+/// Opens the engine that the manifest refers to, or a copy of its readable rows, and records any losses in
+/// `marker`.
+///
+/// `is_replicated` indicates whether other nodes also have the data. If not, the corrupt engine is
+/// quarantined instead of deleted.
 pub(crate) fn salvage(
     directory: &Directory,
     manifest: &mut Manifest,
@@ -31,7 +35,7 @@ pub(crate) fn salvage(
         Ok(old) => Some(old),
         Err(error) if error.is_corruption => {
             let quarantined = directory.quarantine(&path).map_err(OpenError::io(&path))?;
-            tracing::error!(%error, quarantined = %quarantined.display(), "the storage engine does not open, so an empty one takes its place");
+            tracing::error!(%error, quarantined = %quarantined.display(), "cannot open the storage engine; replacing it with an empty engine");
             None
         }
         Err(error) => return Err(error.into()),
@@ -41,13 +45,13 @@ pub(crate) fn salvage(
         match old.range(&[], None, &mut |_, _| true) {
             Err(error) if !error.is_corruption => return Err(error.into()),
             Ok(()) if checkpoint_row.is_ok() && !marker.needs_rebuild => return Ok(Arc::clone(old)),
-            _ => tracing::warn!(path = %path.display(), "copying what can be read to a new engine"),
+            _ => tracing::warn!(path = %path.display(), "copying all readable rows to a new engine"),
         }
         if let Err(error) = checkpoint_row {
             if !error.is_corruption {
                 return Err(error.into());
             }
-            // It has returned to an earlier state, and may do so again.
+            // The engine has rolled back to an earlier state, and may do so again.
             marker.lost_metadata = true;
         }
     }
@@ -62,7 +66,8 @@ pub(crate) fn salvage(
     directory.write_corruption_marker(marker).map_err(OpenError::io(directory.path()))?;
     drop(old);
     if !is_replicated {
-        // Nobody else has what is missing, and what the manifest does not name is deleted.
+        // No other node has the missing data, and an engine that the manifest does not refer to would be
+        // deleted.
         directory.quarantine(&path).map_err(OpenError::io(&path))?;
     }
     manifest.engine = number;
@@ -70,7 +75,7 @@ pub(crate) fn salvage(
     Ok(copied)
 }
 
-/// Copies what can be read to a new engine. Without an old one, the new one is empty.
+/// Copies the readable rows of `old` to a new engine. If `old` is `None`, the new engine is empty.
 fn copy_readable_rows(
     directory: &Directory,
     manifest: &Manifest,
@@ -86,10 +91,10 @@ fn copy_readable_rows(
             return Err(error);
         }
         let [from, to] = defrag.skip_unreadable(old)?;
-        tracing::error!(%error, "some rows cannot be read, and are left out");
+        tracing::error!(%error, "skipping unreadable rows");
         let meta = rows::meta_prefix().to_vec();
         marker.lost_metadata |= to > meta && prefix_end(&meta).is_none_or(|end| from < end);
-        // Sums do not show rows without versions.
+        // Mark the partitions explicitly, because the totals do not reveal the loss of rows without versions.
         let (first, last) = (rows::data_hash(&from, 0), rows::data_hash(&to, u64::MAX));
         let overlaps = |id: &&gramme_ring::PartitionId| id.range().0 <= last && first <= id.range().1;
         if from < rows::leaf_prefix().to_vec() {
@@ -103,7 +108,7 @@ fn copy_readable_rows(
     Ok(defrag.engine)
 }
 
-/// Opens the engine that the manifest names, and checks that it contains the last checkpoint.
+/// Opens the engine that the manifest refers to, and checks that it contains the last checkpoint.
 pub(crate) fn open_engine(
     directory: &Directory,
     manifest: &Manifest,
@@ -120,9 +125,9 @@ fn open_unchecked(
     kind: EngineKind,
 ) -> Result<Arc<dyn Engine>, EngineError> {
     let path = directory.engine(manifest.engine);
-    // An engine in memory has an empty directory, which may get lost when a store is copied.
+    // The memory engine's directory is empty, so it may be omitted when a store is copied.
     if !path.is_dir() && kind != EngineKind::Memory {
-        return Err(EngineError::corruption(kind.name(), "open", "its directory is missing"));
+        return Err(EngineError::corruption(kind.name(), "open", "the engine directory is missing"));
     }
     if manifest.sequence > 0 {
         kind.check_files(&path)?;
@@ -130,8 +135,10 @@ fn open_unchecked(
     kind.open(&path)
 }
 
-/// Checks that the engine contains the last checkpoint of the manifest. Leaves and totals verify the data, but records do
-/// not show how new they are. If a damaged engine returned to one of its earlier states, they could be outdated.
+/// Checks that the engine contains the manifest's checkpoint.
+///
+/// Leaves and totals verify the objects, but partition and metadata records carry no version. They could be
+/// stale if a corrupt engine rolled back to an earlier state.
 fn check_checkpoint_row(engine: &dyn Engine, manifest: &Manifest) -> Result<(), EngineError> {
     if !engine.is_persistent() || manifest.sequence == 0 {
         return Ok(());
@@ -143,6 +150,6 @@ fn check_checkpoint_row(engine: &dyn Engine, manifest: &Manifest) -> Result<(), 
         .and_then(|checkpoint_row| checkpoint_row.first_chunk().map(|bytes| u64::from_le_bytes(*bytes)));
     match checkpoint_row {
         Some(sequence) if sequence >= manifest.sequence => Ok(()),
-        _ => Err(EngineError::corruption(engine.name(), "open", "it does not contain its last checkpoint")),
+        _ => Err(EngineError::corruption(engine.name(), "open", "the last checkpoint is missing")),
     }
 }

@@ -1,7 +1,7 @@
-//! Reads pages of rows, in the order of their names, from the object buffer and the engine.
+//! Paginated range scans that merge the rows of the object buffer and the engine in key order.
 //!
-//! The buffer is read first. If a checkpoint moves a row to the engine at the same time, the row is seen twice, and never
-//! missed.
+//! The buffer is read first. If a concurrent checkpoint moves a row to the engine, the row is seen twice and
+//! never missed.
 
 use std::ops::Bound;
 
@@ -14,31 +14,33 @@ use crate::object_map::BufferedRow;
 use crate::rows;
 use crate::shared::Shared;
 
-/// A page ends when its objects reach this size, even if it has fewer rows than requested. One of a prefix ends at a quarter.
+/// The total object size at which a page ends, even if it has fewer rows than requested. Prefix scans use a
+/// quarter of this size.
 const PAGE_BYTES: usize = 4 << 20;
 
-/// The rows of a space whose hashes are between `first` and `last`, both included.
+/// A range of rows to scan: those in one namespace whose key hashes are in `first..=last`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Range {
     pub namespace: Namespace,
     pub first: u64,
     pub last: u64,
-    /// Only rows of the hash `first` whose keys begin like this, unless it is empty.
+    /// If not empty, restricts the scan to rows with the hash `first` whose keys start with this prefix.
     pub prefix: Bytes,
-    /// Whether the last row comes first.
+    /// Whether to scan in descending order.
     pub is_reversed: bool,
-    /// Only rows that come after this one.
+    /// The row after which to resume the scan, in scan order.
     pub after: Option<RowKey>,
 }
 
 impl Range {
-    /// All rows between two hashes, in ascending order.
+    /// Creates an ascending range of all rows with hashes in `first..=last`.
     #[must_use]
     pub const fn new(namespace: Namespace, first: u64, last: u64) -> Self {
         Self { namespace, first, last, prefix: Bytes::new(), is_reversed: false, after: None }
     }
 
-    /// The least name within it, and the least name of its space beyond it, if there is one.
+    /// Returns the range's inclusive lower bound and, if one exists in the namespace, its exclusive upper
+    /// bound.
     fn bounds(&self) -> (RowKey, Option<RowKey>) {
         let name = |hash, key| RowKey { namespace: self.namespace, hash, key };
         let (from, last) = (
@@ -55,11 +57,11 @@ impl Range {
     }
 }
 
-/// A page of rows, in order.
+/// One page of scan results, in scan order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page {
     pub rows: Vec<(RowKey, Bytes)>,
-    /// The last row that was read, if there may be more. The next page begins after it.
+    /// The last row that was read, if more rows may follow. The next page starts after this row.
     pub next: Option<RowKey>,
 }
 
@@ -68,7 +70,9 @@ enum ScanEntry {
     Header(Vec<u8>, Bytes),
 }
 
-/// Looks at `limit` rows at most, removed ones included. Each source gives one more, which shows whether the page is the last.
+/// Reads one page of a range, examining at most `limit` rows, including deleted rows.
+///
+/// One extra row is read from each source to determine whether the page is the last.
 pub(crate) fn page(shared: &Shared, range: &Range, limit: usize) -> Result<Page, ReadError> {
     let (limit, (from, to)) = (limit.clamp(1, usize::MAX - 1), range.bounds());
     if to.as_ref().is_some_and(|to| *to <= from) {
@@ -101,7 +105,7 @@ pub(crate) fn page(shared: &Shared, range: &Range, limit: usize) -> Result<Page,
         true => shared.engine().range_rev(&from.engine_key(), &end, &mut visit)?,
         false => shared.engine().range(&from.engine_key(), Some(&end), &mut visit)?,
     }
-    // The sort is stable, so the newest row of each name stays.
+    // The sort is stable, so deduplication keeps the newest row for each key.
     rows.sort_by(|(one, _), (other, _)| if range.is_reversed { other.cmp(one) } else { one.cmp(other) });
     rows.dedup_by(|(one, _), (other, _)| one == other);
     let (mut page, mut bytes, mut last) = (Page::default(), 0, None);
@@ -125,12 +129,12 @@ pub(crate) fn page(shared: &Shared, range: &Range, limit: usize) -> Result<Page,
     Ok(page)
 }
 
-/// Reads the object of a row from its head. Returns `Full` if the row was removed in the meantime.
+/// Reads the object that a row header describes. Returns `None` if the row was deleted concurrently.
 fn read_row(shared: &Shared, name: &RowKey, key: &[u8], header: &Bytes) -> Result<Option<Bytes>, ReadError> {
     let engine = shared.engine();
     match rows::get_data(engine.as_ref(), key, header) {
         Ok((_, object)) => Ok(Some(object)),
-        // A checkpoint has replaced the row in the meantime, so read it again.
+        // A concurrent checkpoint replaced the row, so read it again.
         Err(_) if engine.get(key)?.as_ref() != Some(header) => reread(shared, name, key),
         Err(error) => Err(error),
     }

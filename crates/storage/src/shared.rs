@@ -18,30 +18,32 @@ use crate::stats::Counters;
 pub(crate) struct Shared {
     pub(crate) options: Options,
     pub(crate) store_id: [u8; 16],
-    /// The current engine and its number. A compaction replaces them.
+    /// The current engine and its number. A defragmentation replaces both.
     engine: RwLock<(u64, Arc<dyn Engine>)>,
     buffer: Mutex<Buffer>,
     pub(crate) hooks: Hooks,
     pub(crate) counters: Counters,
     pub(crate) replay_bytes: AtomicU64,
-    /// What the last checkpoint left of the log: all of it, if the engine is not persistent.
+    /// The size of the log after the last checkpoint. If the engine is not persistent, checkpoints do not
+    /// shrink the log.
     pub(crate) replay_bytes_left: AtomicU64,
-    /// The size of all objects in bytes, as reported by the owner.
+    /// The total size of all objects in bytes, as reported by the caller.
     pub(crate) stored_bytes: AtomicU64,
-    /// Set when the disk has failed. The store then refuses all batches.
+    /// Whether the store has failed, for example because of a disk error. A failed store rejects all batches.
     failed: AtomicBool,
-    /// When this opening has read everything, because something was damaged.
+    /// The time of the full verification at open, if a corruption marker triggered one.
     pub(crate) verified_at: Option<Instant>,
-    /// Set when something in the store was found damaged.
+    /// Whether corruption has been detected since the store was opened.
     is_corrupt: AtomicBool,
     has_engine_failed: AtomicBool,
-    /// Since when the checkpointer waits for the engine.
+    /// The start time of the checkpointer's current engine call, if one is in progress.
     engine_call_started_at: Mutex<Option<Instant>>,
-    /// Set while checkpoints are suspended for lack of disk space.
+    /// Whether checkpoints are suspended for lack of disk space.
     pub(crate) checkpoints_suspended: AtomicBool,
-    /// The disk space that the engine's next own work may need.
+    /// The disk space that the engine's next compaction may need.
     pub(crate) merge_bytes: AtomicU64,
-    /// This must be the last field: the lock must outlive the engine, which writes when it is dropped.
+    /// The locked store directory. This must be the last field, because the lock must outlive the engine,
+    /// which writes when it is dropped.
     pub(crate) directory: Directory,
 }
 
@@ -80,7 +82,7 @@ impl Shared {
         self.buffer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The current engine. Operations that belong together must use the same `Arc`.
+    /// Returns the current engine. Related operations must use the same `Arc`.
     pub(crate) fn engine(&self) -> Arc<dyn Engine> {
         Arc::clone(&self.engine.read().unwrap_or_else(PoisonError::into_inner).1)
     }
@@ -94,7 +96,8 @@ impl Shared {
         std::mem::replace(&mut *self.engine.write().unwrap_or_else(PoisonError::into_inner), (number, engine))
     }
 
-    /// Whether enough has changed for a checkpoint. Overwritten keys fill the log, and not the buffer.
+    /// Returns `true` if the buffer or the log has grown enough for a checkpoint. Overwrites grow the log but
+    /// not the buffer.
     pub(crate) fn is_checkpoint_due(&self) -> bool {
         const LOG_GROWTH_FACTOR: u64 = 4;
         let (threshold, buffer) = (self.options.checkpoint_bytes, self.buffer());
@@ -107,13 +110,15 @@ impl Shared {
         self.failed.load(Ordering::Acquire)
     }
 
-    /// Something in the store cannot be read. The next opening looks for all that is damaged. If that cannot be written down,
-    /// the next opening would find nothing, so it is noted when the damage is met again.
+    /// Writes the corruption marker, so that the next open verifies the whole store.
+    ///
+    /// If the marker cannot be written, the store is not flagged as corrupt, because the next open would find
+    /// nothing. The write is retried when the corruption is encountered again.
     pub(crate) fn mark_corrupt(&self, error: &dyn fmt::Display, needs_rebuild: bool) {
         if self.is_corrupt() {
             return;
         }
-        tracing::error!(%error, "the store is damaged");
+        tracing::error!(%error, "the store is corrupt");
         let mut marker = self
             .directory
             .read_corruption_marker()
@@ -121,7 +126,7 @@ impl Shared {
         marker.needs_rebuild |= needs_rebuild;
         match self.directory.write_corruption_marker(&marker) {
             Ok(()) => self.is_corrupt.store(true, Ordering::Release),
-            Err(error) => tracing::error!(%error, "cannot write down that the store is damaged"),
+            Err(error) => tracing::error!(%error, "cannot write the corruption marker"),
         }
     }
 
@@ -129,7 +134,8 @@ impl Shared {
         self.is_corrupt.load(Ordering::Acquire)
     }
 
-    /// Calls an engine from the checkpointer's thread, so that an endless call is noticed.
+    /// Runs an engine call on the checkpointer's thread and records its start time, so that a hung call can
+    /// be detected.
     pub(crate) fn call_engine<T>(
         &self,
         call: impl FnOnce() -> Result<T, EngineError>,
@@ -141,13 +147,14 @@ impl Shared {
         result
     }
 
-    /// How long the checkpointer has waited for the engine's present call.
+    /// Returns how long the checkpointer's current engine call has been running.
     pub(crate) fn engine_call_elapsed(&self) -> Duration {
         let since = *self.engine_call_started_at.lock().unwrap_or_else(PoisonError::into_inner);
         since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// The engine has failed, perhaps for good. The log has everything, so opening the store again cures it.
+    /// Records that the engine has failed, possibly permanently. The log has all data, so reopening the store
+    /// recovers.
     pub(crate) fn mark_engine_failed(&self) {
         self.has_engine_failed.store(true, Ordering::Release);
     }
@@ -156,14 +163,15 @@ impl Shared {
         self.has_engine_failed.load(Ordering::Acquire)
     }
 
-    /// Makes the store refuse all further batches.
+    /// Makes the store reject all further batches.
     pub(crate) fn set_failed(&self) {
         self.failed.store(true, Ordering::Release);
     }
 }
 
-/// Reports a failure of the store if its thread panics. Otherwise, waiting for a commit would never end, and the node would
-/// look healthy.
+/// A guard that reports the store as failed if its thread panics.
+///
+/// Without it, callers would wait forever for their commits while the node appeared healthy.
 pub(crate) struct PanicGuard(pub(crate) Arc<Shared>);
 
 impl Drop for PanicGuard {

@@ -1,4 +1,4 @@
-//! The handle of an open store: creates, opens and closes the store, submits batches, and reads rows.
+//! The `Store` handle, which creates, opens and closes a store, submits write batches, and reads rows.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -31,54 +31,59 @@ use crate::shared::{PanicGuard, Shared};
 use crate::stats::{Stats, read};
 use crate::verify::Corruption;
 
-/// How long the engine may take for one call.
+/// The time after which an engine call is considered hung.
 const ENGINE_CALL_TIMEOUT: Duration = Duration::from_secs(300);
-/// Another search finds nothing more for this long.
+/// The time after a full verification during which `report_corruption` does not request another verification.
 const MIN_VERIFY_INTERVAL: Duration = Duration::from_secs(3_600);
 
-/// Why a store must be opened again.
+/// The reason that a store must be reopened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReopenReason {
-    /// The next opening finds out what is missing.
-    #[error("a part of its store is damaged")]
+    /// Corruption was detected. The next open determines which data is missing.
+    #[error("part of the store is corrupt")]
     Corrupt,
-    #[error("its storage engine has failed, or has hung for five minutes")]
+    #[error("the storage engine has failed or has been unresponsive for five minutes")]
     EngineFailed,
 }
 
-/// An open store, with everything that its owner keeps in memory.
+/// The result of opening a store: the handle, and the recovered state that the caller keeps in memory.
 #[derive(Debug)]
 pub struct OpenedStore {
     pub store: Store,
-    /// The sequence of the last committed batch.
+    /// The sequence number of the last committed batch.
     pub last_sequence: u64,
     pub partitions: BTreeMap<PartitionId, PartitionRow>,
-    /// The node's own records, by name.
+    /// The node metadata records, by name.
     pub meta: BTreeMap<Bytes, Bytes>,
-    /// Partitions that may lack acknowledged writes, and why. Their totals and leaves are those of what is left.
+    /// The partitions that may lack acknowledged writes, with the cause. Their totals and leaves describe the
+    /// remaining rows.
     pub corrupt_partitions: BTreeMap<PartitionId, Corruption>,
-    /// Whether the last batches or records of the node itself may be missing too.
+    /// Whether node metadata records or the last batches may be missing.
     pub lost_metadata: bool,
-    /// The sum over the hinted objects for each target, if all rows were read. The store does not know which ones there should
-    /// be.
+    /// The count and digest sum of the stored hints, by target node and the top four hash bits.
+    ///
+    /// `None` unless all rows were read. The store has no expected values to compare these with.
     pub hints: Option<BTreeMap<(u64, u8), Leaf>>,
 }
 
-/// The stored record of a partition.
+/// The stored record, deltas and Merkle leaves of a partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PartitionRow {
-    /// The sum over all keys of the partition.
+    /// The key count and digest sum of the whole partition.
     pub total: Leaf,
-    /// The last complete record.
+    /// The last complete partition record.
     pub record: Bytes,
-    /// The notes after that record, in order. After a crash, some may be duplicated or older than the record.
+    /// The deltas that follow `record`, in order. After a crash, some may be duplicated or older than the
+    /// record.
     pub deltas: Vec<Bytes>,
-    /// The non-empty leaves of the partition's hash tree, by number.
+    /// The non-empty leaves of the partition's Merkle tree, by index.
     pub leaves: BTreeMap<u32, Leaf>,
 }
 
-/// An open store, which can be used from any thread. [`Store::close`] writes a checkpoint first; dropping the store does
-/// not, so the next start has to replay the log.
+/// A thread-safe handle to an open store.
+///
+/// [`Store::close`] writes a checkpoint before closing. Dropping the store does not, so the next open has to
+/// replay the log.
 #[derive(Debug)]
 pub struct Store {
     shared: Arc<Shared>,
@@ -94,10 +99,11 @@ struct Submissions {
 }
 
 impl Store {
-    /// Creates a new, empty store in the directory `path`, and closes it again.
+    /// Creates an empty store in the directory `path` without leaving it open.
     ///
     /// # Errors
-    /// [`OpenError::Exists`] if there is already a store, or an error of the operating system.
+    ///
+    /// Returns [`OpenError::Exists`] if the directory already contains a store, or an I/O error.
     pub fn create(path: &Path, id: [u8; 16], options: &Options) -> Result<(), OpenError> {
         create_private_dir(path).map_err(OpenError::io(path))?;
         let directory = Directory::lock(path)?;
@@ -122,18 +128,21 @@ impl Store {
             Manifest { store_id: id, sequence: 0, first_segment: 1, engine: 0, totals: BTreeMap::new() };
         manifest.write(&directory.manifest()).map_err(OpenError::io(directory.manifest()))?;
         directory.create_reserve();
-        // Sync the parent directory too. Otherwise the whole store could disappear after a loss of power.
+        // Sync the parent directory too. Otherwise the whole store could disappear after a power loss.
         if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
             gramme_log::raw::sync_directory(parent).map_err(OpenError::io(parent))?;
         }
         directory.write_identity(&Identity { id, leaf_bits: options.leaf_bits, engine: kind })
     }
 
-    /// Checks that no other process uses the store in `path`. This does not open the store, because each opening counts as a
-    /// start of the node, which it announces to the other nodes.
+    /// Checks that no other process uses the store in `path`.
+    ///
+    /// This does not open the store, because each open is treated as a node restart and announced to the
+    /// other nodes.
     ///
     /// # Errors
-    /// [`OpenError::Locked`], [`OpenError::Missing`] or an error of the operating system.
+    ///
+    /// Returns [`OpenError::Locked`], [`OpenError::Missing`] or an I/O error.
     pub fn check_unused(path: &Path) -> Result<(), OpenError> {
         if !path.is_dir() {
             return Err(OpenError::Missing(path.to_owned()));
@@ -141,14 +150,18 @@ impl Store {
         Directory::lock(path).map(drop)
     }
 
-    /// Opens the store in `path` and replays its log. If the engine cannot prove by itself that its rows are whole, or damage
-    /// was found, this also reads all rows.
+    /// Opens the store in `path` and replays its log.
     ///
-    /// If something is damaged, the store opens with what can be read, and says what is missing. Call [`Store::clear_corruption_marker`] once
-    /// that is recorded. Until then, every opening finds the same damage.
+    /// This also reads all rows if the engine does not verify its own checksums, or if corruption was
+    /// detected.
+    ///
+    /// A corrupt store opens with its readable data, and the result reports what is missing. Call
+    /// [`Store::clear_corruption_marker`] after recording the losses. Until then, every open reports the same
+    /// corruption.
     ///
     /// # Errors
-    /// [`OpenError`] if the store is in use or does not exist, or if too much is damaged.
+    ///
+    /// Returns [`OpenError`] if the store is in use, does not exist, or is too corrupt to salvage.
     pub fn open(path: &Path, options: Options, hooks: Hooks) -> Result<OpenedStore, OpenError> {
         if !path.is_dir() {
             return Err(OpenError::Missing(path.to_owned()));
@@ -156,13 +169,13 @@ impl Store {
         create_private_dir(path).map_err(OpenError::io(path))?;
         let directory = Directory::lock(path)?;
         let recovered = match RecoveredStore::read(&directory, &options) {
-            // What is kept in memory has only its log, which cannot be mended.
+            // The memory engine's data is only in the log, so it cannot be salvaged.
             Err(error)
                 if error.is_corruption()
                     && directory.read_corruption_marker().is_none()
                     && directory.read_identity()?.engine != EngineKind::Memory =>
             {
-                tracing::error!(%error, "the store is damaged; reading all of it");
+                tracing::error!(%error, "the store is corrupt; verifying all rows");
                 let needs_rebuild = matches!(error, OpenError::Engine(_));
                 let marker = CorruptionMarker { needs_rebuild, ..CorruptionMarker::new(&error.to_string()) };
                 directory.write_corruption_marker(&marker).map_err(OpenError::io(path))?;
@@ -218,19 +231,23 @@ impl Store {
         Ok(Self { shared, submissions, checkpoints, threads })
     }
 
-    /// Submits a batch and returns its sequence. Batches are committed in this order, and [`Hooks::on_commit`](crate::Hooks::on_commit) receives the
-    /// results. With `sync`, the log is synced immediately, otherwise within a second.
+    /// Submits a write batch and returns its sequence number.
+    ///
+    /// Batches are committed in submission order, and [`Hooks::on_commit`](crate::Hooks::on_commit) receives
+    /// the results. If `sync` is `true`, the log is synced immediately, otherwise within one second.
     pub fn submit(&self, batch: WriteBatch, sync: bool) -> u64 {
         let mut submissions = self.submissions.lock().unwrap_or_else(PoisonError::into_inner);
         let sequence = submissions.next;
         submissions.next += 1;
-        // The committer ends only after it has reported a failure.
+        // The committer exits early only after it has reported a failure.
         let _ = submissions.commands.send(CommitterCommand::Submit { sequence, batch, sync });
         sequence
     }
 
-    /// The object of a key as of the last committed batch, if this is known without asking the engine: if it is in the
-    /// object buffer, or certainly does not exist. Never waits for the disk.
+    /// Looks up a key as of the last committed batch, without disk I/O.
+    ///
+    /// Returns `Some(Some(_))` if the object is in the object buffer, `Some(None)` if it is known not to
+    /// exist, and `None` if an engine lookup is required.
     #[must_use]
     pub fn get_buffered(&self, name: &RowKey) -> Option<Option<Bytes>> {
         match self.shared.buffer().get(name) {
@@ -240,10 +257,11 @@ impl Store {
         }
     }
 
-    /// The object of a key as of the last committed batch. May wait for the disk.
+    /// Returns the object for a key as of the last committed batch. May block on disk I/O.
     ///
     /// # Errors
-    /// [`ReadError`], which does not mean that the object does not exist.
+    ///
+    /// Returns [`ReadError`] if the read fails. This does not mean that the object is absent.
     pub fn get(&self, name: &RowKey) -> Result<Option<Bytes>, ReadError> {
         self.read_with_retry(|| self.lookup(name))
     }
@@ -260,23 +278,25 @@ impl Store {
         };
         match rows::get_data(engine, &key, &header) {
             Ok((_, value)) => Ok(Some(value)),
-            // A checkpoint may have replaced the object after its head was read. Then the new object is complete, because a
-            // checkpoint writes a row and its chunks together.
+            // A checkpoint may have replaced the object after its header was read. The new object is then
+            // complete, because a checkpoint writes a row and its chunks together.
             Err(_) if engine.get(&key)?.as_ref() != Some(&header) => self.lookup(name),
             Err(error) => Err(error),
         }
     }
 
-    /// Reads at most `limit` rows of `range`, in the order of their names, as of the last committed batch. May wait for the
-    /// disk.
+    /// Reads at most `limit` rows of `range` in key order, as of the last committed batch. May block on disk
+    /// I/O.
     ///
     /// # Errors
-    /// [`ReadError`]. Then no rows are returned.
+    ///
+    /// Returns [`ReadError`] if a read fails. No rows are returned in that case.
     pub fn scan(&self, range: &scan::Range, limit: usize) -> Result<Page, ReadError> {
         self.read_with_retry(|| scan::page(&self.shared, range, limit))
     }
 
-    /// Reads twice before it believes that something is damaged.
+    /// Runs a read and retries it once on corruption. Marks the store as corrupt if the retry also finds
+    /// corruption.
     fn read_with_retry<T>(&self, read: impl Fn() -> Result<T, ReadError>) -> Result<T, ReadError> {
         let result = read().or_else(|error| if error.is_corruption() { read() } else { Err(error) });
         if let Err(error) = result.as_ref()
@@ -287,20 +307,26 @@ impl Store {
         result
     }
 
-    /// The owner has found that something is wrong with its rows. The next opening looks for what is damaged. If this one has
-    /// done so, another would find no more.
+    /// Reports that the caller found inconsistent rows, so that the next open verifies the whole store.
+    ///
+    /// If the store was fully verified within the last hour, this only logs an error, because another
+    /// verification would find nothing new.
     pub fn report_corruption(&self, reason: &str) {
         if self.shared.verified_at.is_some_and(|verified_at| verified_at.elapsed() < MIN_VERIFY_INTERVAL) {
-            tracing::error!(reason, "but nothing is damaged in the store; please report this");
+            tracing::error!(
+                reason,
+                "rows are inconsistent, but a recent verification found no further corruption; please \
+                 report this as a bug"
+            );
         } else {
             self.shared.mark_corrupt(&reason, false);
         }
     }
 
-    /// Why the store must be opened again, if it must.
+    /// Returns the reason that the store must be reopened, or `None` if it need not be.
     #[must_use]
     pub fn reopen_reason(&self) -> Option<ReopenReason> {
-        // The rows may have to be copied.
+        // Salvaging may need disk space for a copy of all rows.
         let needed = self.shared.counters.engine_bytes.load(Ordering::Relaxed);
         if self.shared.engine_call_elapsed() > ENGINE_CALL_TIMEOUT || self.shared.has_engine_failed() {
             Some(ReopenReason::EngineFailed)
@@ -311,8 +337,10 @@ impl Store {
         }
     }
 
-    /// What was damaged at the opening is recorded in the batches that were submitted since. If one of them was refused, the next
-    /// opening reports the damage again.
+    /// Writes a checkpoint and deletes the corruption marker.
+    ///
+    /// Call this after submitting batches that record the losses reported at open. If one of those batches
+    /// was rejected, the marker is kept and the next open reports the corruption again.
     pub fn clear_corruption_marker(&self) {
         if self.shared.verified_at.is_none() {
             return;
@@ -324,7 +352,7 @@ impl Store {
             && !self.shared.is_corrupt()
             && let Err(error) = self.shared.directory.clear_corruption_marker()
         {
-            tracing::warn!(%error, "the next start will look for damage once more");
+            tracing::warn!(%error, "cannot delete the corruption marker; the store will be verified again at the next restart");
         }
     }
 
@@ -336,7 +364,7 @@ impl Store {
         }
     }
 
-    /// Commits everything that was submitted, writes a checkpoint, and closes the store.
+    /// Commits all submitted batches, writes a checkpoint, and closes the store.
     pub fn close(mut self) {
         self.checkpoint();
         self.stop();
@@ -359,14 +387,14 @@ impl Store {
         }
     }
 
-    /// What the free disk space allows, with enough left for a checkpoint of the buffer.
+    /// Returns the current disk pressure, allowing for the disk space that a checkpoint of the buffer needs.
     #[must_use]
     pub fn disk_pressure(&self) -> DiskPressure {
         let buffered = self.shared.buffer().bytes();
         let needed = 2 * buffered;
         let minimum = self.shared.options.min_free_bytes;
         let is_short_of = |bytes: u64| self.shared.directory.is_nearly_full(bytes.saturating_add(needed));
-        // Without checkpoints, the buffer is all that is left.
+        // While checkpoints are suspended, new writes can only accumulate in the buffer.
         let is_suspended = self.shared.checkpoints_suspended.load(Ordering::Acquire);
         if is_short_of(minimum / 2) || is_suspended && buffered > self.shared.options.buffer_bytes {
             DiskPressure::Full
@@ -377,19 +405,21 @@ impl Store {
         }
     }
 
-    /// Tells the store the total size of its objects, as their owner counts it. The store compacts its engine if that uses
-    /// far more disk space. Without this call, it never does.
+    /// Sets the total size of the stored objects, as measured by the caller.
+    ///
+    /// The store defragments its engine if the engine uses far more disk space than this. Without this call,
+    /// the store never defragments to free space.
     pub fn set_stored_bytes(&self, bytes: u64) {
         self.shared.stored_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// The name of the engine that is in use.
+    /// Returns the name of the current engine.
     #[must_use]
     pub fn engine(&self) -> &'static str {
         self.shared.engine().name()
     }
 
-    /// The store's current metrics.
+    /// Returns a snapshot of the store's metrics.
     #[must_use]
     pub fn stats(&self) -> Stats {
         let disk_full = u64::from(self.disk_pressure() != DiskPressure::Normal);
@@ -443,7 +473,8 @@ mod tests {
         Options::new(EngineKind::Sled, 4)
     }
 
-    /// Commits a row. Without a checkpoint, it is only in the log.
+    /// Opens the store and commits one operation. If `has_checkpoint` is `false`, the operation is only in
+    /// the log.
     fn commit(path: &Path, row: BatchOp, has_checkpoint: bool) {
         let (sender, receiver) = mpsc::channel();
         let hooks = Hooks::on_commit(move |commit| {
@@ -459,7 +490,8 @@ mod tests {
         }
     }
 
-    /// Engines return what they were given, whatever is in it.
+    /// A node metadata record with an invalid checksum is reported as lost until the corruption marker is
+    /// cleared.
     #[test]
     fn corrupt_node_metadata_is_reported_once() {
         let directory = tempfile::tempdir().expect("a temporary directory");
@@ -484,7 +516,7 @@ mod tests {
         engine.sync().expect("a change");
     }
 
-    /// A damaged record in the engine does no harm if the log contains a newer complete one.
+    /// A corrupt partition record in the engine is harmless if the log contains a newer complete record.
     #[test]
     fn corrupt_partition_record_is_restored_from_log() {
         let record = |record: &str| BatchOp::Partition {

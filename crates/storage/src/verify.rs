@@ -1,11 +1,12 @@
-//! Verifies at a start that the store still has all acknowledged data, as far as this disk can show.
+//! Verifies at startup that the store still has all acknowledged data, as far as the local disk can show.
 //!
-//! The digests of a partition's objects must add up to the total that the manifest, or a later batch in the log, has recorded.
-//! If the engine has lost or damaged a row, they do not. An engine that proves itself is not read for that at every start: then
-//! only the leaves are added up, and the rows when something was found damaged.
+//! The digests of a partition's objects must add up to the total recorded in the manifest or in a later batch
+//! in the log. A lost or corrupt row causes a mismatch. An engine that verifies its own checksums is not
+//! scanned at every open: only its Merkle leaves are summed, and its rows are read only after corruption was
+//! detected.
 //!
-//! All processors read heads in parallel, each for a part of the hash space. Objects in chunks are read only after damage was
-//! found; otherwise they are checked when they are used.
+//! Row headers are read in parallel, with one part of the hash space per thread. Chunked objects are read
+//! only after corruption was detected; otherwise they are verified when they are accessed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
@@ -23,31 +24,33 @@ use crate::object_map::BufferedRow;
 use crate::options::Options;
 use crate::rows;
 
-/// Why a partition may lack data.
+/// The reason that a partition may lack data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Corruption {
     /// The checksum of a stored row does not match, or a part of the row is missing.
     RowChecksum(String),
-    /// The objects do not add up to the partition's total.
+    /// The digests of the objects do not add up to the partition's total.
     DigestMismatch { found: u64, expected: u64 },
-    /// The partition's own record is missing or damaged.
+    /// The partition record is missing or corrupt.
     Record,
 }
 
 pub(crate) type Leaves = BTreeMap<(PartitionId, u32), Leaf>;
 
-/// The result of the verification.
+/// The result of verifying a store at startup.
 #[derive(Debug, Default)]
 pub(crate) struct VerifyReport {
     pub(crate) corrupt_partitions: BTreeMap<PartitionId, Corruption>,
     pub(crate) leaves: Leaves,
-    /// The sum over the hinted objects for each target in each sixteenth of the hashes, if all rows were read.
+    /// The count and digest sum of the stored hints, by target node and the top four hash bits. `None` unless
+    /// all rows were read.
     pub(crate) hints: Option<BTreeMap<(u64, u8), Leaf>>,
-    /// Whether there were rows of no partition. They are removed.
+    /// Whether any rows belonged to no partition. Such rows are deleted.
     pub(crate) has_orphan_rows: bool,
 }
 
-/// Adds up the stored leaves, for an engine that proves its rows itself.
+/// Verifies the partition totals against the stored Merkle leaves, without reading rows. Used for engines
+/// that verify their own checksums.
 pub(crate) fn sum_leaves(
     engine: &dyn Engine,
     buffer: &Buffer,
@@ -58,8 +61,10 @@ pub(crate) fn sum_leaves(
     Ok(VerifyReport { corrupt_partitions, leaves, ..VerifyReport::default() })
 }
 
-/// Reads all rows, builds the filters, and corrects in the buffer what does not fit: leaves and totals become those of the
-/// readable rows, and the others are removed. If `is_deep`, this also reads the chunks of large objects.
+/// Verifies all rows, builds the key filters, and applies corrections to the buffer.
+///
+/// Leaves and totals are recomputed from the readable rows, and unreadable rows are deleted. If `is_deep` is
+/// `true`, the chunks of large objects are read too.
 pub(crate) fn verify(
     engine: &dyn Engine,
     buffer: &mut Buffer,
@@ -69,7 +74,7 @@ pub(crate) fn verify(
     let stored = load_leaves(engine, buffer)?;
     let leaf_bits = options.leaf_bits;
     let known = buffer.partitions.keys().chain(stored.keys().map(|(partition, _)| partition));
-    // A split makes names longer.
+    // Splits increase the depth, so the smallest depth is the initial depth.
     let depth = options.initial_depth.or_else(|| known.map(|partition| partition.depth).min());
     let indexer = LeafIndexer { depth: depth.unwrap_or(0), leaf_bits };
     let known_partitions = KnownPartitions::from_buffer(buffer);
@@ -94,7 +99,7 @@ pub(crate) fn verify(
     let mut corrupt_partitions = compare_totals(buffer, &found.leaves, leaf_bits);
     let mut has_orphan_rows = false;
     for (name, reason) in &found.unreadable {
-        tracing::error!(key = ?name.key, reason, "a stored row is damaged");
+        tracing::error!(key = ?name.key, reason, "a stored row is corrupt");
         match known_partitions.find(name.hash).filter(|_| name.namespace == Namespace::Data) {
             Some(partition) => drop(
                 corrupt_partitions
@@ -122,7 +127,7 @@ pub(crate) fn verify(
     Ok(VerifyReport { corrupt_partitions, leaves: found.leaves, hints: Some(found.hints), has_orphan_rows })
 }
 
-/// The names of all leaves: the partitions that were founded, and the leaves in each.
+/// A mapping from key hashes to Merkle leaves, which are identified by initial partition and leaf index.
 #[derive(Clone, Copy)]
 struct LeafIndexer {
     depth: u8,
@@ -135,7 +140,7 @@ impl LeafIndexer {
     }
 }
 
-/// The partitions that have a record. While some are split there are several depths.
+/// The set of partitions that have a record. During a split, they have different depths.
 struct KnownPartitions {
     partitions: BTreeSet<PartitionId>,
     depths: BTreeSet<u8>,
@@ -154,19 +159,19 @@ impl KnownPartitions {
     }
 }
 
-/// The first hash of a leaf in a tree that covers all hashes.
+/// Returns the first hash of a leaf in a Merkle tree that covers the whole hash space.
 fn first_hash(leaf: u32, leaf_bits: u8) -> u64 {
     u64::from(leaf).checked_shl(64 - u32::from(leaf_bits)).unwrap_or(0)
 }
 
-/// What was found in a part of the engine.
+/// The Merkle sums, key hashes and unreadable rows collected by scanning part of the engine.
 #[derive(Default)]
 struct ScanTotals {
     leaves: Leaves,
     hints: BTreeMap<(u64, u8), Leaf>,
-    /// The objects' hashes for the filters, and whether they are stored in chunks.
+    /// Each object's filter hash, and whether the object is stored in chunks.
     hashes: Vec<(u64, bool)>,
-    /// Rows to remove, and why: they are damaged, or belong to no partition.
+    /// The rows to delete because they are corrupt or belong to no partition, each with the reason.
     unreadable: Vec<(RowKey, String)>,
 }
 
@@ -181,7 +186,7 @@ impl ScanTotals {
         let sum = match name.namespace {
             Namespace::Hint(target) => self.hints.entry((target, (name.hash >> 60) as u8)).or_default(),
             Namespace::Data if known_partitions.find(name.hash).is_none() => {
-                return self.unreadable.push((name.clone(), "it is of no partition".to_owned()));
+                return self.unreadable.push((name.clone(), "the row belongs to no partition".to_owned()));
             }
             Namespace::Data => self.leaves.entry(indexer.leaf_at(name.hash)).or_default(),
         };
@@ -196,18 +201,19 @@ impl ScanTotals {
     }
 }
 
-/// Reads the rows of all objects.
+/// A parallel scanner that reads and verifies the rows of all objects.
 struct Reader<'a> {
     engine: &'a dyn Engine,
     indexer: LeafIndexer,
     known_partitions: &'a KnownPartitions,
     pending: &'a BTreeMap<RowKey, BufferedRow>,
-    /// Reads objects with their chunks, and checks them by this.
+    /// If set, objects are read in full, including their chunks, and validated with this function.
     validate_object: Option<fn(&Bytes) -> bool>,
 }
 
 impl Reader<'_> {
-    /// Each thread reads a part of the hash space, and this one the hints.
+    /// Scans all object rows. Each spawned thread reads one part of the hash space, and the calling thread
+    /// reads the hints.
     fn read_all(&self) -> Result<ScanTotals, EngineError> {
         const MAX_THREADS: usize = 8;
         let threads = std::thread::available_parallelism().map_or(1, NonZero::get).min(MAX_THREADS) as u64;
@@ -225,7 +231,7 @@ impl Reader<'_> {
             let mut all =
                 self.read(&rows::hint_prefix(), crate::engine::prefix_end(&rows::hint_prefix()).as_deref())?;
             for thread in running {
-                // Engines catch their own panics, so this panic is a bug of ours.
+                // Engine panics are already caught, so this panic is a bug in this crate.
                 all.add(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?);
             }
             Ok(all)
@@ -243,8 +249,11 @@ impl Reader<'_> {
         failed.map_or(Ok(found), Err)
     }
 
+    /// Verifies one row and adds it to `found`.
+    ///
     /// # Errors
-    /// One that says nothing about the row, as if there were too many open files.
+    ///
+    /// Returns engine errors that do not indicate corruption, such as too many open files.
     fn read_row(
         &self,
         found: &mut ScanTotals,
@@ -259,7 +268,7 @@ impl Reader<'_> {
         }
         let checked = read.and_then(|(digest, _)| match self.validate_object {
             Some(validate_object) if !validate_object(&rows::get_data(self.engine, key, header)?.1) => {
-                Err(ReadError::Corrupt("its object is damaged"))
+                Err(ReadError::Corrupt("the object failed validation"))
             }
             _ => Ok(digest),
         });
@@ -272,7 +281,7 @@ impl Reader<'_> {
     }
 }
 
-/// The stored leaves. One that cannot be read is missing, and then the sums show it.
+/// Loads the stored Merkle leaves. Unreadable leaves are omitted, which later shows as a mismatch of totals.
 fn load_leaves(engine: &dyn Engine, buffer: &Buffer) -> Result<Leaves, EngineError> {
     let mut leaves = Leaves::new();
     scan_prefix(engine, &rows::leaf_prefix(), &mut |key, checksummed| {
@@ -287,8 +296,10 @@ fn load_leaves(engine: &dyn Engine, buffer: &Buffer) -> Result<Leaves, EngineErr
     Ok(leaves)
 }
 
-/// What the leaves of each recorded partition add up to. After a split, a leaf still has the name of the old partition, but
-/// belongs to one of its halves.
+/// Sums the Merkle leaves of each known partition.
+///
+/// After a split, a leaf is still keyed by the original partition, but is counted for the half that contains
+/// it.
 fn partition_totals(buffer: &Buffer, leaves: &Leaves, leaf_bits: u8) -> BTreeMap<PartitionId, Leaf> {
     let mut totals: BTreeMap<PartitionId, Leaf> = BTreeMap::new();
     let known_partitions = KnownPartitions::from_buffer(buffer);

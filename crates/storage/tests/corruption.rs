@@ -1,4 +1,4 @@
-//! Stores that lack something open with what is left, and say what is missing until that is recorded.
+//! Tests that a corrupt store opens with its remaining data and reports its losses until they are recorded.
 
 mod common;
 
@@ -7,12 +7,13 @@ use std::fs;
 use common::{TestStore, copy_dir, name, object};
 use gramme_storage::{BatchOp, Corruption, EngineKind, WriteBatch};
 
-/// Engines with files.
+/// Runs `test` for each persistent engine.
 fn each_on_disk(test: impl Fn(EngineKind)) {
     EngineKind::ALL.iter().filter(|engine| **engine != EngineKind::Memory).for_each(|engine| test(*engine));
 }
 
-/// It is replaced if others have the data, and then all of its partitions say what they lack, until that is recorded.
+/// A missing engine is replaced, and its partitions are reported as corrupt until the corruption marker is
+/// cleared.
 #[test]
 fn missing_engine_files_are_detected() {
     each_on_disk(|engine| {
@@ -22,7 +23,7 @@ fn missing_engine_files_are_detected() {
         fixture.close();
         fs::remove_dir_all(fixture.path().join("engine")).expect("the engine's files");
         for _ in 0..2 {
-            // As if the process had ended before its owner could record anything, after a checkpoint or not.
+            // Simulate a process exit before the caller recorded the losses, with or without a checkpoint.
             let opened = fixture.reopen_unchecked();
             assert!(
                 opened.lost_metadata && opened.meta.is_empty() && !opened.corrupt_partitions.is_empty(),
@@ -38,22 +39,22 @@ fn missing_engine_files_are_detected() {
     });
 }
 
-/// None of these says anything about the data.
+/// Neither a false corruption report nor unexpected directory permissions cause data loss.
 #[test]
 fn false_corruption_report_loses_no_data() {
     each_on_disk(|engine| {
         let mut fixture = TestStore::new(engine);
         fixture.options.is_replicated = true;
         (0..50).for_each(|key| fixture.put(&format!("key-{key}"), 100, true));
-        // Engines fail for good when the disk is full, until they are opened again.
-        fixture.store().report_corruption("it may be a full disk");
+        // On a full disk, engines fail until they are reopened.
+        fixture.store().report_corruption("possibly a full disk");
         let opened = fixture.reopen_unchecked();
         assert!(!opened.lost_metadata && opened.corrupt_partitions.is_empty());
         fixture.adopt(opened);
         fixture.check();
         fixture.store().clear_corruption_marker();
         fixture.close();
-        assert!(fixture.path().join("engine").exists(), "{engine:?} was copied for nothing");
+        assert!(fixture.path().join("engine").exists(), "{engine:?} was copied unnecessarily");
         let mode = |mode| {
             let permissions = std::os::unix::fs::PermissionsExt::from_mode(mode);
             fs::set_permissions(fixture.path().join("engine"), permissions).expect("a mode");
@@ -68,7 +69,7 @@ fn false_corruption_report_loses_no_data() {
     });
 }
 
-/// What a disk without room refuses is not recorded.
+/// The corruption marker is kept if a full disk rejects the batch that records the losses.
 #[test]
 fn corruption_is_reported_until_recorded() {
     let mut fixture = TestStore::new(EngineKind::Fjall);
@@ -87,7 +88,7 @@ fn corruption_is_reported_until_recorded() {
     assert!(fixture.reopen_unchecked().lost_metadata);
 }
 
-/// An engine that returns to an earlier state would bring back old records.
+/// An engine that rolled back to an earlier state is detected, because it would restore stale records.
 #[test]
 fn rolled_back_engine_is_detected() {
     let mut fixture = TestStore::new(EngineKind::Sled);
@@ -114,7 +115,7 @@ fn missing_object_is_detected() {
         let BatchOp::Leaf { partition, leaf: total, .. } = leaf else { panic!("a leaf") };
         let delta = BatchOp::PartitionDelta { partition, total, delta: "".into() };
         fixture.commit(vec![leaf, delta], true);
-        fixture.store().report_corruption("a sweep has added up the rows");
+        fixture.store().report_corruption("a scrub found a digest mismatch");
         let opened = fixture.reopen_unchecked();
         assert_eq!(
             opened.corrupt_partitions.get(&partition),
@@ -128,7 +129,7 @@ fn missing_object_is_detected() {
     });
 }
 
-/// Without other copies the rest of the log is the operator's to decide on; with them the store opens with what is before it.
+/// If the data is replicated, a store with a corrupt log opens with the batches that precede the corruption.
 #[test]
 fn corrupt_log_is_truncated_if_data_is_replicated() {
     each_on_disk(|engine| {
@@ -141,7 +142,7 @@ fn corrupt_log_is_truncated_if_data_is_replicated() {
         let third =
             flipped.windows(4).enumerate().filter(|(_, four)| four == b"GRFM").nth(2).expect("a frame").0;
         flipped[third + 100] ^= 1;
-        fs::write(&log, flipped).expect("a damaged log");
+        fs::write(&log, flipped).expect("a corrupt log");
         let opened = fixture.reopen_unchecked();
         assert!(opened.lost_metadata);
         assert_eq!(opened.last_sequence, 2);
@@ -158,7 +159,10 @@ fn corrupt_log_is_truncated_if_data_is_replicated() {
     });
 }
 
-/// The block holds nothing but parts of large values, which no start reads. Merging fails on it for ever.
+/// A corrupt block that only compactions read is detected after a restart.
+///
+/// The block holds only chunks of large values, which a normal open does not read. Every compaction fails on
+/// it.
 #[test]
 fn corrupt_block_seen_only_by_merge_is_found_on_restart() {
     let mut fixture = TestStore::new(EngineKind::Fjall);
@@ -176,7 +180,7 @@ fn corrupt_block_seen_only_by_merge_is_found_on_restart() {
     let middle = bytes.len() / 2;
     bytes[middle] ^= 0x10;
     fs::write(&largest, bytes).expect("writable");
-    // As a node does: it writes, and begins anew when the store must.
+    // Behave like a node: write, and reopen the store when it requires that.
     for start in 0..4 {
         let opened = fixture.reopen_unchecked();
         if !opened.corrupt_partitions.is_empty() {
@@ -195,5 +199,5 @@ fn corrupt_block_seen_only_by_merge_is_found_on_restart() {
             std::thread::sleep(std::time::Duration::from_millis(10));
         }
     }
-    panic!("four starts in a row have not found it");
+    panic!("the corruption was not detected in four consecutive opens");
 }

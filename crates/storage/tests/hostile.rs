@@ -1,10 +1,13 @@
-//! Truncates files and flips bits in copies of two stores: one that was closed, and one whose process was killed. A damaged copy
-//! must open with what is left and report the damage, fail, or return all acknowledged data. It must never lose data silently,
-//! and never panic. Once the damage is recorded, the store is like any other.
+//! Corruption tests that truncate files and flip bits in copies of a cleanly closed store and of a killed
+//! store.
 //!
-//! One loss cannot be detected locally: the last bytes of the log of a store that was not closed. As after any crash,
-//! nothing shows that they existed. The other nodes notice this loss, because they remember the node's newest position
-//! (`lineage` in `gramme-replica`).
+//! A corrupt copy must open with its remaining data and report the corruption, fail to open, or return all
+//! acknowledged data. It must never lose data silently or panic. After the corruption is recorded, the store
+//! must behave normally.
+//!
+//! One loss cannot be detected locally: the last bytes of the log of a store that was not closed. As after
+//! any crash, nothing shows that they existed. Other nodes detect this loss, because they track the node's
+//! latest log position (rollback detection in `gramme-replica`).
 
 mod common;
 
@@ -20,7 +23,8 @@ use gramme_storage::{EngineKind, Options, Store};
 
 type ExpectedContents = BTreeMap<Bytes, (u64, Bytes)>;
 
-/// A store with data in every file: chunks, replaced and removed rows, a checkpoint, and a log after it.
+/// Creates a store with data in every file: chunks, overwritten and deleted rows, a checkpoint, and later log
+/// entries.
 fn populated_store(engine: EngineKind) -> TestStore {
     let mut fixture = TestStore::new(engine);
     for round in 0..3 {
@@ -39,15 +43,15 @@ fn populated_store(engine: EngineKind) -> TestStore {
     fixture
 }
 
-/// The result of opening `directory`.
+/// The outcome of opening and reading a possibly corrupt store.
 #[derive(Debug, PartialEq, Eq)]
 enum Outcome {
     Rejected,
     Corrupt,
     Intact,
-    /// The store reports no damage, but lacks some of the last writes.
+    /// The store reports no corruption, but lacks some of the last writes.
     TailLost,
-    /// The store reports no damage, but its data is wrong.
+    /// The store reports no corruption, but its data is wrong.
     SilentCorruption(String),
 }
 
@@ -55,16 +59,16 @@ fn open(directory: &Path, options: Options, expected: &ExpectedContents) -> Outc
     let watcher = CommitWatcher::default();
     let opened = catch_unwind(AssertUnwindSafe(|| Store::open(directory, options, watcher.hooks(|_| ()))));
     match opened {
-        Err(_) => Outcome::SilentCorruption("it panicked".to_owned()),
+        Err(_) => Outcome::SilentCorruption("the store panicked".to_owned()),
         Ok(Err(_)) => Outcome::Rejected,
         Ok(Ok(opened)) if !opened.corrupt_partitions.is_empty() || opened.lost_metadata => {
             opened.store.clear_corruption_marker();
-            // Each row that is left is a right one, if not always the newest.
+            // Each remaining row must hold a value that was written, though not necessarily the newest.
             for (key, (hash, value)) in expected {
                 match opened.store.get(&name(*hash, key)) {
                     Ok(stored) if stored.as_ref().is_none_or(|stored| stored.len() <= value.len()) => {}
                     result => {
-                        return Outcome::SilentCorruption(format!("after damage, {key:?} is {result:?}"));
+                        return Outcome::SilentCorruption(format!("after corruption, {key:?} is {result:?}"));
                     }
                 }
             }
@@ -74,7 +78,7 @@ fn open(directory: &Path, options: Options, expected: &ExpectedContents) -> Outc
                     Outcome::Corrupt
                 }
                 reopened => Outcome::SilentCorruption(format!(
-                    "it is damaged for ever: {:?}",
+                    "the store stays corrupt after repair: {:?}",
                     reopened.map(|reopened| (reopened.lost_metadata, reopened.corrupt_partitions))
                 )),
             }
@@ -102,10 +106,11 @@ fn compare(store: &Store, expected: &ExpectedContents) -> Outcome {
     outcome
 }
 
-/// Different ways to damage a file, each with the remaining bytes, if the file is left.
+/// Returns corrupted variants of a file, each as a description and the new contents (`None` if the file is
+/// deleted).
 fn corruptions(original_bytes: &[u8]) -> Vec<(String, Option<Vec<u8>>)> {
     let mut variants = vec![("removed".to_owned(), None)];
-    // Zeros at the end of the log contain no data that could be damaged.
+    // The zero padding at the end of the log contains no data to corrupt.
     let length =
         if original_bytes.starts_with(b"GRMLOG") { frames_end(original_bytes) } else { original_bytes.len() };
     for truncated_len in
@@ -113,7 +118,7 @@ fn corruptions(original_bytes: &[u8]) -> Vec<(String, Option<Vec<u8>>)> {
     {
         if truncated_len < length {
             variants.push((
-                format!("cut to {truncated_len} of {length} bytes"),
+                format!("truncated to {truncated_len} of {length} bytes"),
                 Some(original_bytes[..truncated_len].to_vec()),
             ));
         }
@@ -135,7 +140,7 @@ fn corrupt_each_file(original: &Path, options: Options, expected: &ExpectedConte
     let victim = parent.path().join("victim");
     let log = original.join("log");
     let newest: Option<PathBuf> = files_below(&log).pop();
-    // After a clean end, the engine has all data. Only the memory engine still depends on its log.
+    // After a clean shutdown, the engine has all data. Only the memory engine still depends on its log.
     let has_tail = !closed || options.engine == Some(EngineKind::Memory);
     let mut outcomes: BTreeMap<String, u32> = BTreeMap::new();
     for file in files_below(original) {
@@ -145,7 +150,7 @@ fn corrupt_each_file(original: &Path, options: Options, expected: &ExpectedConte
             let _ = fs::remove_dir_all(&victim);
             copy_dir(original, &victim);
             match bytes {
-                Some(bytes) => fs::write(victim.join(name), bytes).expect("a damaged file"),
+                Some(bytes) => fs::write(victim.join(name), bytes).expect("a corrupt file"),
                 None => fs::remove_file(victim.join(name)).expect("a file"),
             }
             let outcome = open(&victim, options, expected);
@@ -165,12 +170,12 @@ fn corrupt_each_file(original: &Path, options: Options, expected: &ExpectedConte
         }
     }
     assert!(outcomes.contains_key("Rejected"), "{outcomes:?}");
-    // Cutting the newest segment in half looks like a torn tail.
+    // Truncating the newest segment to half its length looks like a torn tail.
     assert_eq!(outcomes.contains_key("TailLost"), has_tail, "{outcomes:?}");
 }
 
 fn check_corruption_detection(engine: EngineKind) {
-    // Engines' panics are caught. Do not print a hundred messages.
+    // Engine panics are caught and expected, so suppress their messages.
     if std::env::var("LOUD").is_err() {
         std::panic::set_hook(Box::new(|_| {}));
     }
@@ -198,8 +203,10 @@ fn corruption_of_any_memory_engine_file_is_detected() {
     check_corruption_detection(EngineKind::Memory);
 }
 
-/// Damage that a running store meets is found, and mended at the next opening. The other engines have all of this in memory.
-/// fjall takes a tree without one of its small files for the remains of an interrupted creation, and would delete it.
+/// A missing fjall file never causes unreplicated rows to be deleted.
+///
+/// fjall treats a tree that lacks one of its small files as a leftover of an interrupted creation, and would
+/// delete it.
 #[test]
 fn missing_file_never_deletes_unreplicated_rows() {
     let mut fixture = populated_store(EngineKind::Fjall);
@@ -234,7 +241,8 @@ fn corruption_in_running_store_is_repaired_on_reopen() {
     let mut fixture = TestStore::new(EngineKind::Fjall);
     fixture.options.is_replicated = true;
     (0..2_000).for_each(|key| fixture.put(&format!("key-{key}"), 400, false));
-    // An open store soon has these few blocks in its cache, and would not meet the damage. Opening does not read them.
+    // An open store would cache these few blocks and never read the corrupt bytes. Opening the store does not
+    // read them.
     fixture.close();
     let files = files_below(&fixture.path().join("engine"));
     let size = |file: &PathBuf| fs::metadata(file).map_or(0, |file| file.len());
@@ -262,7 +270,7 @@ fn corruption_in_running_store_is_repaired_on_reopen() {
     assert!(!opened.corrupt_partitions.is_empty());
     fixture.adopt(opened);
     fixture.store().clear_corruption_marker();
-    // A block has ten rows, and reading in order fails one or two rows before a damaged one.
+    // A block holds ten rows, and a sequential scan fails one or two rows before a corrupt block.
     let (all, left) = (expected.len(), read(&fixture));
     assert!(
         (all - 12 * 7..=readable).contains(&left),
@@ -276,8 +284,9 @@ fn corruption_in_running_store_is_repaired_on_reopen() {
     );
 }
 
-/// A copied directory can be opened, and contains everything that was acknowledged before the copy. The other nodes notice
-/// that there are two, because they remember the position of the original.
+/// A copy of a store's directory can be opened and contains all writes acknowledged before the copy.
+///
+/// Other nodes detect the duplicate, because they track the log position of the original.
 #[test]
 fn copied_directory_opens_alongside_original() {
     for &engine in EngineKind::ALL {
@@ -289,7 +298,7 @@ fn copied_directory_opens_alongside_original() {
         fixture.put("key-1", 5, true);
         assert_eq!(open(&copied, fixture.options, &then), Outcome::Intact);
         fixture.check();
-        assert!(fixture.try_open().is_err(), "the original is open, and opens once");
+        assert!(fixture.try_open().is_err(), "the original is still locked");
     }
 }
 

@@ -1,8 +1,9 @@
-//! Kills a writing process with `kill -9`, at every stage of the log, the checkpoint and the engine. No write that was
-//! reported as committed may be lost.
+//! Crash tests that kill a writing process with `kill -9` at every stage of the log, the checkpoint and the
+//! engine.
 //!
-//! The test starts itself again as the writer. The writer prints each acknowledged write and each stage of its checkpoints.
-//! The test kills it at a chosen stage, and opens the store that is left.
+//! No write that was reported as committed may be lost. The test binary runs itself as the writer, which
+//! prints each acknowledged write and each checkpoint stage. The test kills the writer at a chosen stage and
+//! opens the remaining store.
 
 mod common;
 
@@ -31,14 +32,14 @@ fn print_line(line: &str) {
     writeln!(out, "{line}").and_then(|()| out.flush()).expect("a reader");
 }
 
-/// Not a test by itself: this is the process that the tests below kill.
+/// The child process that the crash tests kill. Does nothing when run as a normal test.
 #[test]
 fn writer() {
     let Some(directory) = env::var_os(DIRECTORY) else { return };
     let directory = Path::new(&directory);
     let mut options = options(engine_of(directory));
     options.checkpoint_bytes = 300_000;
-    // Compact the engine as often as possible.
+    // Defragment the engine as often as possible.
     options.defrag_slack_bytes = 0;
     let watcher = CommitWatcher::default();
     let hooks = watcher.hooks(|event| print_line(&format!("event {event:?}")));
@@ -95,7 +96,8 @@ fn change(
     ]
 }
 
-/// Runs the writer until `count` lines have begun with `until`, kills it, and collects the acknowledged writes.
+/// Runs the writer until `count` output lines have started with `trigger`, kills it, and collects the
+/// acknowledged writes.
 fn write_until(directory: &Path, trigger: &str, count: usize, acked: &mut BTreeMap<u64, u64>) {
     let mut child = Command::new(env::current_exe().expect("this test"))
         .args(["--exact", "writer", "--nocapture", "--test-threads=1"])
@@ -117,13 +119,13 @@ fn write_until(directory: &Path, trigger: &str, count: usize, acked: &mut BTreeM
         seen += usize::from(line.starts_with(trigger));
         record_ack(&line);
     }
-    child.kill().expect("a living writer");
+    child.kill().expect("the writer is running");
     // Lines that are still in the pipe are acknowledged writes too.
     lines
         .map_while(Result::ok)
         .filter(|line| line.matches(' ').count() == 2)
         .for_each(|line| record_ack(&line));
-    child.wait().expect("a dead writer");
+    child.wait().expect("the writer exits");
 }
 
 fn check(directory: &Path, acked: &BTreeMap<u64, u64>, at: &str) {
@@ -163,7 +165,7 @@ fn kill_everywhere(engine: &str) {
         ("event CheckpointStarted", 1),
     ];
     for (trigger, count) in points {
-        // The memory engine has no manifest and no compactions.
+        // The memory engine writes no manifest and is never defragmented.
         let trigger = match engine {
             "memory" => trigger.replace("ManifestWritten", "EngineSynced").replace("Defrag", "Checkpoint"),
             _ => trigger.to_owned(),

@@ -97,7 +97,7 @@ fn records_deltas_and_meta_are_recovered_in_order() {
     });
 }
 
-/// A split only changes the names of records. It is atomic, whenever the process ends.
+/// A partition split rewrites only partition records, and is atomic regardless of when the process exits.
 #[test]
 fn partition_split_does_not_rewrite_objects() {
     for_each_engine(|engine| {
@@ -137,7 +137,7 @@ fn partition_split_does_not_rewrite_objects() {
         verify(&mut fixture);
         fixture.close();
         verify(&mut fixture);
-        // Restore the old manifest, as if the process had ended before the last checkpoint replaced it.
+        // Restore the old manifest, as if the process had exited before the last checkpoint replaced it.
         fixture.close();
         fs::write(fixture.path().join("MANIFEST"), manifest).expect("a manifest");
         verify(&mut fixture);
@@ -163,7 +163,8 @@ fn checkpoint_shrinks_log() {
     fixture.check();
 }
 
-/// The log of the memory engine never shrinks. What a checkpoint left of a log is no reason for the next one.
+/// Only log growth since the last checkpoint triggers a new checkpoint. This matters for the memory engine,
+/// whose log never shrinks.
 #[test]
 fn only_log_growth_triggers_checkpoint() {
     let mut fixture = TestStore::new(EngineKind::Memory);
@@ -176,7 +177,7 @@ fn only_log_growth_triggers_checkpoint() {
     assert!(stats.commitlog_replay_bytes > 600_000 && (1..=16).contains(&stats.checkpoints), "{stats:?}");
 }
 
-/// After most data was removed, the disk space is released, during reads and writes.
+/// After most rows are deleted, defragmentation releases the disk space while reads and writes continue.
 #[test]
 fn defrag_shrinks_engine_after_most_rows_are_deleted() {
     let mut fixture = TestStore::new(EngineKind::Sled);
@@ -211,7 +212,7 @@ fn defrag_shrinks_engine_after_most_rows_are_deleted() {
     assert_eq!(engines, ["engine-1"]);
 }
 
-/// Files next to the store that only look like an engine are not deleted.
+/// Files and directories whose names only resemble an engine directory are not deleted.
 #[test]
 fn only_obsolete_engine_directories_are_removed() {
     let mut fixture = TestStore::new(EngineKind::Sled);
@@ -284,7 +285,7 @@ fn torn_tail_is_truncated_and_mid_log_corruption_is_detected() {
         let original = fs::read(&log).expect("the log");
         // A torn frame at the end, alone or next to zeros. It was never synced.
         let (frames, ahead) = original.split_at(frames_end(&original));
-        assert!(!ahead.is_empty() && ahead.iter().all(|byte| *byte == 0), "{} bytes ahead", ahead.len());
+        assert!(!ahead.is_empty() && ahead.iter().all(|byte| *byte == 0), "{} bytes of padding", ahead.len());
         let torn = b"GRFM\x40\0\0\0torn";
         for rest in [&torn[..], &[&torn[..], ahead].concat(), &[ahead, torn].concat(), ahead, &[0], &[]] {
             fs::write(&log, [frames, rest].concat()).expect("a torn log");
@@ -295,13 +296,16 @@ fn torn_tail_is_truncated_and_mid_log_corruption_is_detected() {
         // Flip a bit in a frame that later frames report as synced.
         let mut flipped = original.clone();
         flipped[200] ^= 1;
-        fs::write(&log, &flipped).expect("a damaged log");
+        fs::write(&log, &flipped).expect("a corrupt log");
         if engine == EngineKind::Memory {
-            // There is nothing but the log.
+            // The log is the only source of data.
             assert!(matches!(fixture.try_open(), Err(OpenError::Corrupt { .. })));
         } else {
             assert!(fixture.reopen_unchecked().lost_metadata);
-            assert!(fixture.path().join("damaged-log-1").exists(), "nobody else has what is missing");
+            assert!(
+                fixture.path().join("damaged-log-1").exists(),
+                "the corrupt log of an unreplicated store is quarantined"
+            );
         }
     });
 }
@@ -314,13 +318,13 @@ fn full_disk_blocks_writes_but_not_reads() {
     assert!(has_reserve(&fixture));
     fixture.options.min_free_bytes = u64::MAX;
     fixture.reopen();
-    assert!(!has_reserve(&fixture), "on a full disk the reserve is what is left to work with");
+    assert!(!has_reserve(&fixture), "the reserve is released on a full disk");
     let (hash, key) = object("during");
     let ops = vec![fixture.row(hash, &key, value(hash, 10, 1))];
     fixture.store().submit(WriteBatch { ops }, true);
     assert_eq!((fixture.store().stats().disk_full, fixture.store().disk_pressure()), (1, DiskPressure::Full));
     fixture.check();
-    // The end does not wait for room. What nobody was told to be there is not.
+    // Shutdown does not wait for disk space. The unacknowledged write is discarded.
     fixture.options.min_free_bytes = 1;
     fixture.reopen();
     assert!(has_reserve(&fixture));
@@ -333,7 +337,7 @@ fn random_histories_survive_random_reopening() {
     for (seed, engine) in (0..4).flat_map(|seed| EngineKind::ALL.iter().map(move |engine| (seed, *engine))) {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let mut fixture = TestStore::new(engine);
-        // Compact the engine as often as possible.
+        // Defragment the engine as often as possible.
         fixture.options.defrag_slack_bytes = 0;
         for _ in 0..60 {
             match rng.random_range(0..12) {
@@ -359,8 +363,8 @@ fn random_histories_survive_random_reopening() {
     }
 }
 
-/// Commits wait for checkpoints when the buffer is full, and checkpoints wait for answers from the committer. This must not
-/// deadlock.
+/// A full buffer does not deadlock, although commits wait for checkpoints and checkpoints wait for the
+/// committer.
 #[test]
 fn full_buffer_drains_without_deadlock() {
     for_each_engine(|engine| {
@@ -382,7 +386,7 @@ fn full_buffer_drains_without_deadlock() {
     });
 }
 
-/// A value may contain the copy of another log. It must not be mistaken for frames, even after a torn frame.
+/// A value that contains another store's log is never parsed as log frames, even after a torn frame.
 #[test]
 fn value_is_never_mistaken_for_log_frame() {
     let mut fixture = TestStore::new(EngineKind::Sled);
@@ -399,8 +403,8 @@ fn value_is_never_mistaken_for_log_frame() {
     fixture.check();
 }
 
-/// A batch contains data that looks like frames, and one of its bits is flipped. The synced batches after it must still be
-/// found.
+/// Synced batches are still found after a corrupt batch whose contents look like log frames, so the
+/// corruption is reported.
 #[test]
 fn frame_like_content_does_not_hide_corruption() {
     for content in [b"GRFM".repeat(1 << 18), vec![7; 1 << 20]] {
@@ -415,12 +419,13 @@ fn frame_like_content_does_not_hide_corruption() {
         let log = fixture.newest_segment();
         let mut bytes = fs::read(&log).expect("the log");
         bytes[600_000] ^= 1;
-        fs::write(&log, bytes).expect("a damaged log");
+        fs::write(&log, bytes).expect("a corrupt log");
         assert!(matches!(fixture.try_open(), Err(OpenError::Corrupt { .. })));
     }
 }
 
-/// If a damaged header hides the length of its frame, the next intact frame must still be found.
+/// A corrupt frame header is detected, because the next intact frame is found even without a valid frame
+/// length.
 #[test]
 fn corrupt_frame_header_is_detected() {
     let mut fixture = TestStore::new(EngineKind::Memory);
@@ -435,7 +440,7 @@ fn corrupt_frame_header_is_detected() {
     for at in second..second + 32 {
         let mut bytes = original.clone();
         bytes[at] ^= 0x10;
-        fs::write(&log, bytes).expect("a damaged log");
+        fs::write(&log, bytes).expect("a corrupt log");
         assert!(matches!(fixture.try_open(), Err(OpenError::Corrupt { .. })), "byte {at}");
     }
 }
@@ -450,7 +455,7 @@ fn store_thread_panic_is_reported() {
         on_commit: Box::new(move |commit| {
             let _ = sender.send(commit);
         }),
-        on_event: Box::new(|event| assert_ne!(event, Event::EngineFilled, "on purpose")),
+        on_event: Box::new(|event| assert_ne!(event, Event::EngineFilled, "intentional panic")),
     };
     let opened = Store::open(&path, fixture.options, hooks).expect("it opens");
     let (hash, key) = object("key");
@@ -546,7 +551,7 @@ fn pages(store: &Store, mut range: Range, limit: usize) -> Vec<(RowKey, bytes::B
     }
 }
 
-/// Hints are separate from data with the same key, and do not belong to any hash tree.
+/// Hints are stored separately from data with the same key, and do not belong to any Merkle tree.
 #[test]
 fn hints_are_stored_separately_from_data() {
     for_each_engine(|engine| {
@@ -567,7 +572,7 @@ fn hints_are_stored_separately_from_data() {
         assert_eq!(fixture.store().scan(&range, 9).expect("readable").rows, [(hint(1), value(hash, 10, 1))]);
         let digest = |size, target| common::digest(&key, &value(hash, size, target));
         let sum = |digest: Digest| Leaf { count: 1, sum: digest.0 };
-        // An engine that proves itself is only read when damage was found.
+        // An engine that verifies its own checksums is scanned only after corruption was reported.
         let verify = |fixture: &mut TestStore| {
             fixture.reopen();
             fixture.store().report_corruption("on purpose");
@@ -592,7 +597,7 @@ fn hints_are_stored_separately_from_data() {
     });
 }
 
-/// The filter recognises keys that were never written, also after a restart.
+/// The Bloom filter avoids engine lookups for keys that were never written, including after a restart.
 #[test]
 fn bloom_filter_avoids_engine_lookup_for_absent_keys() {
     let mut fixture = TestStore::new(EngineKind::Sled);
@@ -606,10 +611,14 @@ fn bloom_filter_avoids_engine_lookup_for_absent_keys() {
     };
     let absent = (0..1_000).filter(|key| buffered(&format!("other-{key}")) == Some(None)).count();
     assert!(absent > 950, "{absent} of 1,000");
-    assert!((0..500).all(|key| buffered(&format!("key-{key}")).is_none()), "these must be looked for");
+    assert!(
+        (0..500).all(|key| buffered(&format!("key-{key}")).is_none()),
+        "existing keys require an engine lookup"
+    );
 }
 
-/// A store cannot be opened with another engine or another number of leaves than it was created with.
+/// Opening a store fails if `leaf_bits` has changed or the options select the memory engine for a persistent
+/// store.
 #[test]
 fn open_rejects_changed_leaf_bits_or_switch_to_memory_engine() {
     let mut fixture = TestStore::new(EngineKind::Sled);
@@ -627,7 +636,8 @@ fn open_rejects_changed_leaf_bits_or_switch_to_memory_engine() {
     fixture.check();
 }
 
-/// By its options alone, there and back, while it is written to.
+/// Changing the `engine` option migrates a store between persistent engines, in both directions, while writes
+/// continue.
 #[test]
 fn store_switches_engine_while_in_use() {
     let persistent = || EngineKind::ALL.iter().copied().filter(|kind| *kind != EngineKind::Memory);
@@ -644,10 +654,10 @@ fn store_switches_engine_while_in_use() {
             if fixture.store().engine() == engine.name() {
                 break;
             }
-            assert!(round < 10_000, "it never becomes {}", engine.name());
+            assert!(round < 10_000, "the store never switched to {}", engine.name());
         }
         fixture.check();
-        // Without a wish, it stays as it is.
+        // Without a configured engine, the store keeps its current engine.
         fixture.close();
         fixture.options.engine = None;
         fixture.reopen();

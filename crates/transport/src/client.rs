@@ -1,4 +1,5 @@
-//! The client of one server: finds it by its names, connects when there is something to ask, and again after a loss.
+//! A client for one server that resolves the server's addresses, connects on demand, and reconnects after a
+//! disconnect.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -12,11 +13,12 @@ use crate::connector::{Connector, lock};
 use crate::error::ConnectError;
 use crate::rpc::RpcClient;
 
-/// How long after a failed attempt a lost server is dialled again, if no call waits for it.
+/// The minimum delay between a failed connection attempt and the next background attempt.
 const RECONNECT_BACKOFF: Duration = Duration::from_millis(250);
 
-/// Keeps a connection to one node. Cheap to clone; all clones share a connection, which ends with the
-/// last of them.
+/// A client that maintains a connection to one node.
+///
+/// Cloning is cheap. All clones share one connection, which closes when the last clone is dropped.
 #[derive(Clone, Debug)]
 pub struct Client {
     inner: Arc<Inner>,
@@ -27,15 +29,16 @@ struct Inner {
     connector: Arc<Connector>,
     node: Option<NodeId>,
     addresses: Mutex<Vec<String>>,
-    /// How the last attempt ended, and when. Locked while the server is dialled, so that many calls dial it once.
+    /// The result and time of the last connection attempt. Locked during an attempt, so that concurrent calls
+    /// share it.
     last_attempt: Arc<tokio::sync::Mutex<Option<ConnectAttempt>>>,
-    /// What was last found in `dialled`, for while that is locked.
+    /// The last result of `is_disconnected`, returned while `last_attempt` is locked.
     is_disconnected: AtomicBool,
 }
 
 type ConnectAttempt = (Result<ConnectionGuard, ConnectError>, Instant);
 
-/// A connection that is closed when nobody keeps it.
+/// A guard that closes its connection when dropped.
 #[derive(Debug)]
 struct ConnectionGuard(RpcClient);
 
@@ -46,8 +49,9 @@ impl Drop for ConnectionGuard {
 }
 
 impl Client {
-    /// A client that connects at its first call, and shares its socket with others. Any server may answer at the addresses,
-    /// unless `node` is given.
+    /// Creates a client that connects on first use, through the sockets of `connector`.
+    ///
+    /// If `node` is `None`, any node of the cluster is accepted at these addresses.
     #[must_use]
     pub fn new(connector: &Arc<Connector>, node: Option<NodeId>, addresses: Vec<String>) -> Self {
         let (connector, addresses) = (Arc::clone(connector), addresses.into());
@@ -62,13 +66,15 @@ impl Client {
         }
     }
 
-    /// Sets the addresses for the next connection.
+    /// Sets the addresses to use for the next connection attempt.
     pub fn set_addresses(&self, addresses: Vec<String>) {
         *lock(&self.inner.addresses) = addresses;
     }
 
-    /// Whether the connection has ended, or the last attempt has failed. If so, the server is dialled in the background, so that a
-    /// program that can choose need not wait for it, and still learns when it is back.
+    /// Returns `true` if the connection has closed or the last connection attempt failed.
+    ///
+    /// In that case, this also reconnects in the background. A caller can therefore use another server
+    /// without waiting, and still detect when this server recovers.
     #[must_use]
     pub fn is_disconnected(&self) -> bool {
         let Ok(last_attempt) = self.inner.last_attempt.try_lock() else {
@@ -89,10 +95,11 @@ impl Client {
         is_disconnected
     }
 
-    /// The present connection, or a new one.
+    /// Returns an RPC client for the current connection, connecting first if necessary.
     ///
     /// # Errors
-    /// [`ConnectError`] if no server or a stranger answers.
+    ///
+    /// Returns [`ConnectError`] if no server responds or the server has an unexpected identity.
     pub async fn rpc(&self) -> Result<RpcClient, ConnectError> {
         let started_at = Instant::now();
         let mut last_attempt = Arc::clone(&self.inner.last_attempt).lock_owned().await;
@@ -100,22 +107,23 @@ impl Client {
             Some((Ok(ConnectionGuard(rpc)), _)) if self.inner.connector.is_open(rpc) => {
                 return Ok(rpc.clone());
             }
-            // It failed while this call waited.
+            // An attempt failed while this call was waiting for the lock.
             Some((Err(error), at)) if *at > started_at => return Err(error.clone()),
             _ => {}
         }
         let inner = Arc::clone(&self.inner);
-        // In a task of its own, because a connection may take longer than this call waits.
+        // Connect in a separate task, so that the attempt continues if this call times out.
         let task = tokio::spawn(async move {
             let (outcome, _) = last_attempt.insert((inner.connect().await, Instant::now()));
             outcome.as_ref().map(|guard| guard.0.clone()).map_err(Clone::clone)
         });
-        task.await.unwrap_or_else(|_| Err(ConnectError::Failed("the runtime is ending".to_owned())))
+        task.await.unwrap_or_else(|_| Err(ConnectError::Failed("the runtime is shutting down".to_owned())))
     }
 }
 
 impl Inner {
-    /// Tries all addresses at once: one at which nobody listens fails only after seconds.
+    /// Connects to all addresses concurrently and returns the first connection, because an attempt on a dead
+    /// address takes seconds to fail.
     async fn connect(&self) -> Result<ConnectionGuard, ConnectError> {
         let (result_tx, mut result_rx) = mpsc::unbounded_channel();
         for name in lock(&self.addresses).clone() {
@@ -126,12 +134,11 @@ impl Inner {
         while let Some(result) = result_rx.recv().await {
             match result {
                 Ok(guard) => return Ok(guard),
-                // Silence comes last, and says least.
+                // Keep the first error. Timeouts arrive last and are the least informative.
                 Err(error) => first_error = first_error.or(Some(error)),
             }
         }
-        let first_error =
-            first_error.unwrap_or_else(|| ConnectError::Failed("no address is known".to_owned()));
+        let first_error = first_error.unwrap_or_else(|| ConnectError::Failed("no known address".to_owned()));
         tracing::debug!(error = %first_error, addresses = ?lock(&self.addresses), "cannot connect");
         Err(first_error)
     }

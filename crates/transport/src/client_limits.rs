@@ -1,8 +1,10 @@
-//! What all clients of a node share: the number of their connections, and memory for what they send and are sent.
+//! Limits shared by all clients of a node: the number of connections, and memory for sent and received
+//! frames.
 //!
-//! Each link has limits of its own. But a thousand clients that ask for large values and do not read them, each within its
-//! limits, would fill any memory. So their links take from one room. What finds no place there is refused, and the small
-//! reply that says so always fits ([`crate::send_buffer`]).
+//! Each connection has its own limits. However, a thousand clients that request large values and never read
+//! them could exhaust memory while each stays within its limits. All client connections therefore draw from
+//! shared memory pools. Frames that do not fit are rejected, and the small reply that reports the rejection
+//! always fits ([`crate::send_buffer`]).
 
 use std::sync::Arc;
 
@@ -10,10 +12,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::settings::{CLIENT_RECV_MEMORY_BYTES, CLIENT_SEND_MEMORY_BYTES, MAX_CLIENTS};
 
-/// A place in a [`ByteSemaphore`], which is free again when this is dropped.
+/// A permit from a [`ByteSemaphore`], which is released when dropped.
 pub(crate) type BytePermit = OwnedSemaphorePermit;
 
-/// Room for a number of bytes, counted in kibibytes.
+/// A semaphore that limits a number of bytes, with a granularity of 1 KiB.
 #[derive(Clone, Debug)]
 pub(crate) struct ByteSemaphore(Arc<Semaphore>);
 
@@ -22,12 +24,12 @@ impl ByteSemaphore {
         Self(Arc::new(Semaphore::new(bytes / 1024)))
     }
 
-    /// Takes a share for `bytes`, if there is one.
+    /// Acquires a permit for `bytes` without waiting. Returns `None` if there is not enough capacity.
     pub(crate) fn try_acquire(&self, bytes: usize) -> Option<BytePermit> {
         Arc::clone(&self.0).try_acquire_many_owned(kibibytes(bytes)).ok()
     }
 
-    /// Waits for a share.
+    /// Waits for a permit for `bytes`.
     pub(crate) async fn acquire(&self, bytes: usize) -> Option<BytePermit> {
         Arc::clone(&self.0).acquire_many_owned(kibibytes(bytes)).await.ok()
     }
@@ -38,13 +40,13 @@ fn kibibytes(bytes: usize) -> u32 {
     bytes.div_ceil(1024) as u32
 }
 
-/// What the links of all clients share.
+/// The connection and memory limits shared by all client connections of an endpoint.
 #[derive(Clone, Debug)]
 pub(crate) struct ClientLimits {
     connections: Arc<Semaphore>,
-    /// For what waits to be sent.
+    /// The memory pool for frames that are queued for sending.
     pub(crate) send_memory: ByteSemaphore,
-    /// For large frames that arrive.
+    /// The memory pool for large frames that are being received.
     pub(crate) recv_memory: ByteSemaphore,
 }
 
@@ -58,7 +60,7 @@ impl ClientLimits {
         }
     }
 
-    /// A place for one more client, if there is one.
+    /// Acquires a permit for one more client connection. Returns `None` if the connection limit is reached.
     pub(crate) fn try_acquire_connection(&self) -> Option<BytePermit> {
         Arc::clone(&self.connections).try_acquire_owned().ok()
     }

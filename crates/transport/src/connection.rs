@@ -1,6 +1,8 @@
-//! A link: one connection with two lasting streams, others for large frames, and the detection of a silent peer.
+//! A QUIC connection with two long-lived streams, a separate stream for each large frame, and liveness
+//! detection.
 //!
-//! Background work has a stream of its own. QUIC sends what waits in the other one first, so requests do not wait behind it.
+//! Background traffic has its own stream. QUIC sends pending foreground data first, so requests do not queue
+//! behind background traffic.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -24,64 +26,67 @@ use crate::settings::{
     SEND_BUFFER_BYTES, SEND_BUFFER_FRAMES, SUSPECT_TIMEOUT, UNRESPONSIVE_TIMEOUT,
 };
 
-/// Who hears of a link.
+/// The channel that receives a connection's events.
 #[derive(Clone, Debug)]
 pub(crate) struct EventSink {
     pub(crate) events: mpsc::Sender<ConnectionEvent>,
     pub(crate) started_at: Instant,
-    /// Counts the link once for its thread, until it has ended.
+    /// A reference that counts the connection toward its runtime's load until the connection closes.
     pub(crate) _slot: Arc<dyn std::any::Any + Send + Sync>,
 }
 
-/// The first bytes of each stream, in both directions: a magic number, followed by the stream's.
+/// The magic bytes that start each long-lived stream in both directions. The stream's type byte follows them.
 const PREFACE: &[u8; 4] = b"GRM1";
 const FOREGROUND: u8 = 1;
 const BACKGROUND: u8 = 2;
 pub(crate) const CLOSED: VarInt = VarInt::from_u32(0);
-/// Why a client is disconnected.
-const SLOW_READER_REASON: &str = "the client does not read what it is sent";
+/// The close reason for a client that does not read its replies.
+const SLOW_READER_REASON: &str = "the client is not reading its replies";
 
-/// A large frame that waits to be sent, with its shares of the link's memory, and of that for all clients.
+/// A large frame queued for sending, with its permits from the connection's memory pool and the pool shared
+/// by all clients.
 type QueuedLargeFrame = (Frame, (BytePermit, Option<BytePermit>));
 
-/// Whether somebody waits for a frame.
+/// The send priority of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Priority {
     Foreground,
-    /// It is sent after what others wait for.
+    /// The frame is sent after all pending foreground frames.
     Background,
 }
 
-/// Identifies a link within this process.
+/// A connection identifier that is unique within this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionId(u64);
 
-/// An event on a link.
+/// An event on a connection, such as received frames or a change in the peer's liveness.
 #[derive(Debug)]
 pub enum ConnectionEvent {
-    /// A link is ready, in both directions.
+    /// A connection is ready in both directions.
     Established(Connection),
     /// Frames were received, in order.
     Frames {
         connection: Connection,
         /// The frames. Pings and pongs are not included.
         frames: Vec<Frame>,
-        /// When they were received.
+        /// The time at which the frames were received.
         received: Instant,
-        /// Their share of the link's receive buffer, which is released when the event is dropped.
+        /// The frames' permit from the connection's receive buffer, which is released when the event is
+        /// dropped.
         permit: RecvPermit,
     },
-    /// The other side has been silent for a while.
+    /// The peer has not acknowledged sent data for 600 ms.
     Suspect(Connection),
-    /// It is still silent, and nobody should wait for it. The link stays open for some seconds, and may recover.
+    /// The peer has not acknowledged sent data for one second, and callers should not wait for it. The
+    /// connection stays open for a few more seconds and may recover.
     Unresponsive(Connection),
-    /// The other side answers again.
+    /// A suspect or unresponsive peer is responding again.
     Recovered(Connection),
-    /// The link has closed. Frames that were sent on it may or may not have arrived.
+    /// The connection has closed. Frames that were sent on it may or may not have arrived.
     Closed { connection: Connection, reason: String, closed_locally: bool },
 }
 
-/// A share of a link's receive buffer. Dropping it releases the space.
+/// A permit for space in a connection's receive buffer. Dropping it releases the space.
 #[derive(Debug)]
 pub struct RecvPermit {
     _permit: BytePermit,
@@ -99,66 +104,69 @@ struct Inner {
     quic: quinn::Connection,
     protocol: Protocol,
     role: Role,
-    /// The role's id, which is a hash for a client.
+    /// The ID of the peer's role. For a client, this is a hash of its name.
     role_id: NodeId,
     foreground: SendBuffer,
     background: SendBuffer,
     large: mpsc::UnboundedSender<QueuedLargeFrame>,
-    /// For large frames that wait to be sent.
+    /// The memory pool for large frames that are queued for sending.
     large_send_memory: ByteSemaphore,
-    /// What the links of all clients share.
+    /// The limits shared by all client connections. `None` unless this is an inbound client connection.
     client_limits: Option<ClientLimits>,
-    /// For received frames that are not handled yet: those of the foreground, and others.
+    /// The memory pools for received frames that have not been handled yet: one for the foreground stream,
+    /// and one for all other streams.
     recv_memory: [ByteSemaphore; 2],
-    /// The size of the largest frame that the other side may send.
+    /// The maximum size of a frame that the peer may send.
     max_frame: usize,
     started_at: Instant,
-    /// Until when the other side has answered everything, in milliseconds since the link began.
+    /// The time up to which the peer has acknowledged all sent data, in milliseconds since the connection was
+    /// established.
     acked_until: AtomicU64,
-    /// When the last answered ping was sent, in milliseconds since the link began.
+    /// The send time of the last ping that the peer responded to, in milliseconds since the connection was
+    /// established.
     last_pong_ms: AtomicU64,
-    /// Whether to send a ping.
+    /// Whether to send a ping at the next liveness check.
     ping_requested: AtomicBool,
-    /// Whether anything was handed over for sending since the last tick.
+    /// Whether any frame was queued for sending since the last liveness check.
     is_used: AtomicBool,
-    /// Whether somebody waits for a reply.
+    /// Whether a call is waiting for a reply on this connection.
     is_awaiting_reply: AtomicBool,
-    /// The reason why we closed the link. QUIC only reports that we did.
+    /// The reason that this side closed the connection. QUIC reports only that it was closed locally.
     close_reason: OnceLock<String>,
 }
 
 impl Connection {
-    /// The link's id.
+    /// Returns the connection's process-local ID.
     #[must_use]
     pub fn id(&self) -> ConnectionId {
         self.inner.id
     }
 
-    /// The role of the other side, from its certificate.
+    /// Returns the peer's role, as stated in its certificate.
     #[must_use]
     pub fn role(&self) -> &Role {
         &self.inner.role
     }
 
-    /// [`Role::id`] of the other side.
+    /// Returns the [`Role::id`] of the peer.
     #[must_use]
     pub fn role_id(&self) -> NodeId {
         self.inner.role_id
     }
 
-    /// Whether this side dialled.
+    /// Returns `true` if this side initiated the connection.
     #[must_use]
     pub fn is_outbound(&self) -> bool {
         self.inner.quic.side().is_client()
     }
 
-    /// The protocol of the link.
+    /// Returns the protocol negotiated for the connection.
     #[must_use]
     pub fn protocol(&self) -> Protocol {
         self.inner.protocol
     }
 
-    /// The address of the other side. Two links to the same process have the same address.
+    /// Returns the peer's address. Two connections to the same process have the same address.
     #[must_use]
     pub fn remote_address(&self) -> SocketAddr {
         self.inner.quic.remote_address()
@@ -167,7 +175,8 @@ impl Connection {
     /// Queues a frame for sending.
     ///
     /// # Errors
-    /// [`SendError`]. Then no part of the frame is sent.
+    ///
+    /// Returns [`SendError`] if the frame cannot be queued. No part of the frame is sent in that case.
     pub fn send(&self, frame: Frame) -> Result<(), SendError> {
         self.inner.is_used.store(true, Ordering::Relaxed);
         if frame.body.len() <= LARGE_FRAME_THRESHOLD_BYTES {
@@ -176,10 +185,11 @@ impl Connection {
         self.send_on_own_stream(frame)
     }
 
-    /// Queues a frame whose body `encode` writes directly into the send buffer. Otherwise the same as [`Self::send`].
+    /// Queues a frame like [`Self::send`], but lets `encode` write the body directly into the send buffer.
     ///
     /// # Errors
-    /// [`SendError`]. Then no part of the frame is sent.
+    ///
+    /// Returns [`SendError`] if the frame cannot be queued. No part of the frame is sent in that case.
     pub fn send_with(
         &self,
         priority: Priority,
@@ -213,15 +223,17 @@ impl Connection {
         self.inner.large.send((frame, permits)).map_err(|_| SendError::Closed)
     }
 
-    /// How long the other side has not acknowledged what was sent to it.
+    /// Returns how long the peer has left sent data unacknowledged.
     #[must_use]
     pub fn unacked_for(&self) -> Duration {
         let acked_until = Duration::from_millis(self.inner.acked_until.load(Ordering::Relaxed));
         self.inner.started_at.elapsed().saturating_sub(acked_until)
     }
 
-    /// Whether the other side has answered a ping that was sent after `since`. This proves that it was alive then. Received
-    /// data does not, because it may have been sent earlier. Has the link send another ping.
+    /// Returns `true` if the peer has responded to a ping that was sent after `since`.
+    ///
+    /// This proves that the peer was alive after `since`. Received data does not prove that, because it may
+    /// have been sent earlier. Each call also requests another ping.
     #[must_use]
     pub fn has_responded_since(&self, since: Instant) -> bool {
         self.inner.ping_requested.store(true, Ordering::Relaxed);
@@ -230,12 +242,15 @@ impl Connection {
         self.inner.started_at + ping_sent_at > since
     }
 
-    /// Says whether a reply is awaited. The other side may acknowledge a request and then go, so it is asked at each tick.
+    /// Sets whether a call is waiting for a reply.
+    ///
+    /// The peer may acknowledge a request and then fail, so it is pinged at every liveness check while a
+    /// reply is pending.
     pub(crate) fn set_awaiting_reply(&self, is_awaiting_reply: bool) {
         self.inner.is_awaiting_reply.store(is_awaiting_reply, Ordering::Relaxed);
     }
 
-    /// Whether the connection is closed.
+    /// Returns `true` if the connection is closed.
     #[must_use]
     pub fn is_closed(&self) -> bool {
         self.inner.quic.close_reason().is_some()
@@ -259,7 +274,7 @@ impl Connection {
         }
         if code == PROTOCOL_VIOLATION {
             let (role, address) = (&self.inner.role, self.inner.quic.remote_address());
-            tracing::warn!(%address, ?role, reason, "closed a link because of a protocol violation");
+            tracing::warn!(%address, ?role, reason, "closed a connection because of a protocol violation");
         }
         let _ = self.inner.close_reason.set(reason.to_owned());
         self.inner.quic.close(code, reason.as_bytes());
@@ -269,12 +284,12 @@ impl Connection {
         self.inner.acked_until.store(self.elapsed_ms(), Ordering::Relaxed);
     }
 
-    /// Notes that the other side has answered the ping that was sent at this time.
+    /// Records that the peer responded to the ping that was sent at time `sent`.
     fn record_pong(&self, sent: u64) {
         self.inner.last_pong_ms.fetch_max(sent.min(self.elapsed_ms()), Ordering::Relaxed);
     }
 
-    /// Milliseconds since the link began.
+    /// Returns the milliseconds since the connection was established.
     fn elapsed_ms(&self) -> u64 {
         self.inner.started_at.elapsed().as_millis() as u64
     }
@@ -282,15 +297,17 @@ impl Connection {
 
 static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
-/// The side that dials opens the streams.
+/// The local side of a connection: the dialer opens the streams, and the acceptor accepts them.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Side {
     Dialer,
     Acceptor,
 }
 
-/// Opens the streams of a new connection and starts its tasks. Returns when the other side has answered on both streams,
-/// which proves that it has accepted our certificate.
+/// Opens the streams of a new connection and starts its tasks.
+///
+/// Returns when the peer has sent its preface on both streams, which proves that it accepted the local
+/// certificate.
 pub(crate) async fn establish(
     quic: quinn::Connection,
     side: Side,
@@ -303,7 +320,7 @@ pub(crate) async fn establish(
     let streams = match opened {
         Ok(Ok(streams)) => streams,
         Ok(Err(reason)) => {
-            // The other side's reason says more than that a stream was lost.
+            // The peer's close reason is more informative than the stream error.
             let closed = quic.close_reason().map(|reason| reason.to_string());
             return Err(ConnectError::Failed(closed.unwrap_or(reason)));
         }
@@ -336,7 +353,7 @@ pub(crate) async fn establish(
         close_reason: OnceLock::new(),
     };
     let connection = Connection { inner: Arc::new(inner) };
-    // Report the link before any of its frames.
+    // Report the connection before any of its frames.
     if sink.events.send(ConnectionEvent::Established(connection.clone())).await.is_err() {
         connection.close("going away");
     }
@@ -361,7 +378,7 @@ async fn open_streams(quic: &quinn::Connection, side: Side) -> Result<[Streams; 
         let mut response = [0; 5];
         receive.read_exact(&mut response).await.map_err(|error| error.to_string())?;
         if response != preface[..] {
-            return Err("the other side speaks another protocol".to_owned());
+            return Err("the peer uses a different protocol".to_owned());
         }
         streams[usize::from(stream == BACKGROUND)] = Some((send, receive));
     }
@@ -392,12 +409,13 @@ fn start_tasks(
 async fn write_stream(connection: Connection, mut stream: SendStream, buffer: fn(&Inner) -> &SendBuffer) {
     let mut spare = Vec::new();
     while let Some((bytes, _permit)) = buffer(&connection.inner).take(spare).await {
-        // A node that does not read is noticed by its silence. A client may answer pings, and read nothing else for ever.
+        // Liveness checks detect a node that stops reading. A client could respond to pings and never read
+        // anything else, so it needs a timeout.
         let timeout =
             if connection.inner.client_limits.is_some() { LARGE_FRAME_TIMEOUT } else { Duration::MAX };
         match tokio::time::timeout(timeout, stream.write_all(&bytes)).await {
             Ok(Ok(())) => {}
-            // The other side has stopped the stream or is gone. A link needs both streams.
+            // The peer has stopped the stream or disconnected. A connection needs both streams.
             Ok(Err(_)) => return connection.abort(CLOSED, "a stream ended"),
             Err(_) => return connection.abort(CLOSED, SLOW_READER_REASON),
         }
@@ -405,7 +423,7 @@ async fn write_stream(connection: Connection, mut stream: SendStream, buffer: fn
     }
 }
 
-/// How many chunks are read at once.
+/// The maximum number of chunks read from a stream in one call.
 const READ_BATCH_CHUNKS: usize = 32;
 
 async fn read_stream(
@@ -419,7 +437,7 @@ async fn read_stream(
     loop {
         let count = match stream.read_chunks(&mut chunks).await {
             Ok(Some(count)) => count,
-            // `watch` reports the end of the connection.
+            // `monitor_liveness` reports the closed connection.
             Err(ReadError::ConnectionLost(_)) => return,
             Ok(None) | Err(_) => return connection.abort(CLOSED, "a stream ended"),
         };
@@ -434,17 +452,18 @@ async fn read_stream(
         if frames.is_empty() {
             continue;
         }
-        // While this waits, nothing is read, so the sender has to wait too, and memory stays bounded.
+        // Nothing is read while this waits, which applies backpressure to the sender and keeps memory
+        // bounded.
         if deliver(&connection, frames, &semaphore, &events).await.is_err() {
             return;
         }
     }
 }
 
-/// The receiver of the events is gone.
+/// Error returned if the receiver of connection events was dropped.
 struct ReceiverClosed;
 
-/// Hands frames over once `room` has enough for them.
+/// Sends received frames to the event channel, after waiting for a permit for their size from `semaphore`.
 async fn deliver(
     connection: &Connection,
     frames: Vec<Frame>,
@@ -459,11 +478,12 @@ async fn deliver(
     events.send(event).await.map_err(|_| ReceiverClosed)
 }
 
-/// Handles pings and pongs. Returns whether the frame is for the link's owner.
+/// Handles pings and pongs. Returns `true` if the frame is of another kind and must be delivered to the
+/// application.
 fn handle_control_frame(connection: &Connection, frame: &Frame) -> bool {
     match frame.kind {
         Kind::Ping => {
-            // A full outbox contains other frames, which also show that we are alive.
+            // If the send buffer is full, its other frames also show that this side is alive.
             let _ = connection.inner.foreground.push(&Frame::control(Kind::Pong, frame.id));
             false
         }
@@ -477,7 +497,8 @@ fn handle_control_frame(connection: &Connection, frame: &Frame) -> bool {
 
 async fn send_large(connection: Connection, mut frames: mpsc::UnboundedReceiver<QueuedLargeFrame>) {
     loop {
-        // This task holds the link, which holds the channel's other end. So the channel never closes by itself.
+        // This task holds the connection, which holds the channel's sender, so the channel alone never ends
+        // this loop.
         let frame = tokio::select! {
             _ = connection.inner.quic.closed() => return,
             frame = frames.recv() => frame,
@@ -485,8 +506,8 @@ async fn send_large(connection: Connection, mut frames: mpsc::UnboundedReceiver<
         let Some((frame, _permits)) = frame else { return };
         let mut bytes = Vec::new();
         frame.encode(&mut bytes);
-        // If another node does not accept the frame in time, its stream is reset. The link stays open, and the requester has
-        // its own timeout. A client learns of it by the end of its link.
+        // If a node does not accept the frame in time, only the stream is reset. The connection stays open,
+        // and the requester has its own timeout. A client is disconnected instead.
         let sent = tokio::time::timeout(LARGE_FRAME_TIMEOUT, send_one(&connection, &bytes)).await;
         if !matches!(sent, Ok(Ok(()))) {
             if connection.is_closed() {
@@ -507,10 +528,12 @@ async fn send_one(connection: &Connection, bytes: &[u8]) -> Result<(), ()> {
     stream.finish().map_err(drop)
 }
 
-/// Receives large frames. Each has its own task, so that a slow one does not delay the others. If a frame does not arrive in
-/// time, only its stream is reset.
+/// Receives large frames, each in its own task so that a slow frame does not delay the others.
+///
+/// If a frame does not arrive in time, only its stream is reset.
 async fn receive_large(connection: Connection, events: mpsc::Sender<ConnectionEvent>) {
-    // QUIC's limit on streams is not enough, because a finished stream makes room for the next before its frame is handled.
+    // QUIC's stream limit is not enough, because a finished stream frees its slot before its frame is
+    // handled.
     let semaphore = Arc::new(Semaphore::new(MAX_CONCURRENT_LARGE_FRAMES));
     loop {
         let Ok(permit) = Arc::clone(&semaphore).acquire_owned().await else { return };
@@ -524,7 +547,7 @@ async fn receive_large(connection: Connection, events: mpsc::Sender<ConnectionEv
                 }
                 Ok(Err(LargeError::Violation(reason))) => connection.abort(PROTOCOL_VIOLATION, &reason),
                 Ok(Err(LargeError::Broken)) => {}
-                // Dropping the stream tells the other side to stop.
+                // Dropping the stream signals the peer to stop sending.
                 Err(_) => {
                     tracing::warn!(role = ?connection.inner.role, "timed out while receiving a large message");
                 }
@@ -533,7 +556,7 @@ async fn receive_large(connection: Connection, events: mpsc::Sender<ConnectionEv
     }
 }
 
-/// Why a large frame was not received.
+/// Error returned if a large frame could not be received.
 enum LargeError {
     /// The data violates the protocol.
     Violation(String),
@@ -554,7 +577,7 @@ async fn read_large(
         connection.record_ack();
         decoder.feed(&chunk.bytes, &mut frames).map_err(|error| violation(&error.to_string()))?;
         if frames.len() > 1 || (frames.len() == 1 && !decoder.is_empty()) {
-            return Err(violation("more than one frame on a stream of its own"));
+            return Err(violation("more than one frame on a large-frame stream"));
         }
         if let Some(client_limits) = &connection.inner.client_limits {
             let more = client_limits.recv_memory.try_acquire(chunk.bytes.len()).ok_or(LargeError::Broken)?;
@@ -566,14 +589,15 @@ async fn read_large(
     }
     match frames.pop() {
         Some(frame) if frames.is_empty() && decoder.is_empty() => Ok((frame, permit)),
-        _ => Err(violation("not one whole frame on a stream of its own")),
+        _ => Err(violation("a large-frame stream ended without exactly one complete frame")),
     }
 }
 
-/// Reports when the other side becomes silent, is lost, answers again, or disconnects.
+/// Reports when the peer becomes suspect or unresponsive, recovers, or disconnects.
 ///
-/// QUIC acknowledges all that is sent, from the thread that also does the other side's work. So there are no pings to sides that
-/// answer, or have nothing to answer. Between many idle nodes, they would cost more than everything else.
+/// The peer's QUIC stack acknowledges all data from the same thread that does the peer's other work, so
+/// acknowledgments show liveness. Responsive and idle peers are therefore not pinged. Between many idle
+/// nodes, pings would cost more than all other traffic.
 async fn monitor_liveness(connection: Connection, sink: EventSink) {
     let EventSink { events, started_at, .. } = &sink;
     let (mut counted, mut awaiting_ack, mut silence, mut idle_ticks) = ((0, 0), false, 0, 0);
@@ -592,7 +616,7 @@ async fn monitor_liveness(connection: Connection, sink: EventSink) {
                 let is_used = connection.inner.is_used.swap(false, Ordering::Relaxed) || is_awaiting_reply;
                 idle_ticks = if is_used || awaiting_ack || silence > 0 { 0 } else { idle_ticks + 1 };
                 if idle_ticks > IDLE_TICKS {
-                    // Most links of a large cluster are idle at most times.
+                    // Most connections in a large cluster are idle most of the time.
                     connection.record_ack();
                     continue;
                 }
@@ -600,19 +624,20 @@ async fn monitor_liveness(connection: Connection, sink: EventSink) {
                 let count = (stats.frame_rx.acks, stats.frame_tx.stream + stats.frame_tx.ping);
                 let (acks, sent) = std::mem::replace(&mut counted, count);
                 awaiting_ack = acks == count.0 && (awaiting_ack || sent != count.1);
-                // If this task was late, the silence may be our own fault.
+                // If this task ran late, the missing acknowledgments may be caused by a local stall.
                 if !awaiting_ack || is_late && silence == 0 {
                     connection.record_ack();
                 }
                 let unacked_for = connection.unacked_for();
                 let now = usize::from(unacked_for > SUSPECT_TIMEOUT) + usize::from(unacked_for > UNRESPONSIVE_TIMEOUT);
-                // A lost side that is silent for a shorter time has answered.
+                // An unresponsive peer does not go back to suspect; it changes state only when it recovers.
                 if now > silence || now == 0 && silence > 0 {
                     silence = now;
                     let event = [ConnectionEvent::Recovered, ConnectionEvent::Suspect, ConnectionEvent::Unresponsive][now];
                     let _ = events.send(event(connection.clone())).await;
                 }
-                // Whether a silent side is back must not depend on when QUIC tries again.
+                // Ping a silent peer, so that detecting its recovery does not depend on QUIC's retransmission
+                // timer.
                 if connection.inner.ping_requested.swap(false, Ordering::Relaxed) || is_awaiting_reply || silence > 0 {
                     let _ = connection.inner.foreground.push(&Frame::control(Kind::Ping, connection.elapsed_ms()));
                 }
@@ -632,8 +657,11 @@ async fn monitor_liveness(connection: Connection, sink: EventSink) {
 }
 
 impl Connection {
-    /// Keeps `place` until the connection closes, which it does when the client's certificate ends. Nodes that trust each other
-    /// stay connected: if nobody has renewed their certificates, that must not stop the cluster.
+    /// Holds `permit` until the connection closes, and closes the connection when the client's certificate
+    /// expires.
+    ///
+    /// Connections between nodes are not closed on expiry, so that a missed certificate renewal does not stop
+    /// the cluster.
     pub(crate) fn hold_permit(&self, permit: BytePermit, valid_for: Duration) {
         let connection = self.clone();
         tokio::spawn(async move {

@@ -1,4 +1,4 @@
-//! Dials, and hands each reply to the call that waits for it.
+//! Opens outbound client connections and routes each reply to the call that is waiting for it.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,23 +16,24 @@ use crate::settings::Protocol;
 
 type RpcClients = Arc<Mutex<BTreeMap<ConnectionId, RpcClient>>>;
 
-/// The sockets from which [`Client`](crate::Client)s dial. Dropping it closes their links.
+/// The shared sockets through which [`Client`](crate::Client)s connect. Dropping the connector closes their
+/// connections.
 #[derive(Debug)]
 pub struct Connector {
     credentials: Arc<Credentials>,
-    /// For IPv4 and IPv6, each bound when it is first needed.
+    /// The IPv4 and IPv6 endpoints, each bound on first use.
     endpoints: Mutex<[Option<Endpoint>; 2]>,
     rpc_clients: RpcClients,
 }
 
 impl Connector {
-    /// A dialler for clients that have these credentials.
+    /// Creates a connector whose clients authenticate with `credentials`.
     #[must_use]
     pub fn new(credentials: Arc<Credentials>) -> Arc<Self> {
         Arc::new(Self { credentials, endpoints: Mutex::default(), rpc_clients: RpcClients::default() })
     }
 
-    /// Connects to a node as a client. Any node of the cluster may answer, unless `node` is given.
+    /// Connects to a node as a client. If `node` is `None`, any node of the cluster is accepted.
     pub(crate) async fn connect(
         &self,
         address: SocketAddr,
@@ -45,7 +46,7 @@ impl Connector {
         Ok(rpc)
     }
 
-    /// The endpoint for addresses like `to`.
+    /// Returns the endpoint for the address family of `to`, binding it on first use.
     fn endpoint(&self, to: SocketAddr) -> Result<Endpoint, BindError> {
         let cached = &mut lock(&self.endpoints)[usize::from(to.is_ipv6())];
         if let Some(endpoint) = cached {
@@ -58,12 +59,12 @@ impl Connector {
         Ok(cached.insert(endpoint).clone())
     }
 
-    /// Whether calls can still be made with this caller.
+    /// Returns `true` if `rpc` can still be used for calls.
     pub(crate) fn is_open(&self, rpc: &RpcClient) -> bool {
         !rpc.connection().is_closed() && lock(&self.rpc_clients).contains_key(&rpc.connection().id())
     }
 
-    /// Closes all links. Returns when the other sides have been notified.
+    /// Closes all connections and waits until the peers have been notified.
     pub async fn close(&self) {
         let endpoints = lock(&self.endpoints).clone();
         for endpoint in endpoints.iter().flatten() {
@@ -93,14 +94,14 @@ async fn dispatch_replies(mut events: mpsc::Receiver<ConnectionEvent>, rpc_clien
                 }
             }
             ConnectionEvent::Closed { connection, reason, .. } => {
-                tracing::debug!(%reason, "a link was closed");
+                tracing::debug!(%reason, "connection closed");
                 let removed = lock(&rpc_clients).remove(&connection.id());
                 if let Some(rpc) = removed {
                     rpc.close();
                 }
             }
-            // Another node may answer.
-            ConnectionEvent::Unresponsive(connection) => connection.close("no answer"),
+            // Close the connection so that the caller can try another node.
+            ConnectionEvent::Unresponsive(connection) => connection.close("the peer is unresponsive"),
             ConnectionEvent::Established(_) | ConnectionEvent::Suspect(_) | ConnectionEvent::Recovered(_) => {
             }
         }

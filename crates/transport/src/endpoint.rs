@@ -1,4 +1,4 @@
-//! An endpoint: a socket that accepts and dials links.
+//! A QUIC endpoint: a UDP socket that accepts and initiates connections.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -28,7 +28,7 @@ use crate::settings::{
     bind_socket,
 };
 
-/// A bound socket with one identity.
+/// A bound UDP socket that accepts and initiates QUIC connections under one identity.
 #[derive(Clone, Debug)]
 pub struct Endpoint {
     endpoint: quinn::Endpoint,
@@ -37,25 +37,28 @@ pub struct Endpoint {
     listens: bool,
     max_client_frame: usize,
     runtimes: RuntimePool,
-    /// The key of this endpoint's connection ids.
+    /// The key from which this endpoint derives its QUIC connection IDs.
     cid_key: u64,
-    /// Limits the handshakes that are begun at the same time.
+    /// A semaphore that limits the number of concurrent outbound handshakes.
     handshake_permits: Arc<Semaphore>,
-    /// Where questions of machines without a certificate go.
+    /// The channel that receives join requests from machines without a certificate.
     join_requests: Arc<OnceLock<mpsc::Sender<JoinRequest>>>,
-    /// Limits how many of them are served at the same time.
+    /// A semaphore that limits the number of join requests served concurrently.
     join_permits: Arc<Semaphore>,
     joins_per_ip: Arc<PerIpLimiter>,
     client_limits: ClientLimits,
 }
 
 impl Endpoint {
-    /// Binds `address`. If `listen` is set, links are accepted too; it is the size of the largest frame that a client may
-    /// send. Events of the links go to `homes`. While such a queue is full, nothing is read from its links. Must be called in
-    /// a tokio runtime.
+    /// Binds an endpoint to `address`.
+    ///
+    /// If `listen` is set, the endpoint also accepts connections, and the value is the maximum frame size
+    /// that a client may send. Connection events go to the channels of `runtimes`. While a channel is full,
+    /// nothing is read from its connections. Must be called within a Tokio runtime.
     ///
     /// # Errors
-    /// [`BindError`] if the address is in use or the credentials are invalid.
+    ///
+    /// Returns [`BindError`] if the address is in use or the credentials are invalid.
     pub fn bind(
         address: SocketAddr,
         credentials: Arc<Credentials>,
@@ -68,10 +71,11 @@ impl Endpoint {
         Self::with_socket(address, socket, credentials, listen, runtimes, None)
     }
 
-    /// The same on a simulated network.
+    /// Binds an endpoint to `address` on a simulated network. Otherwise behaves like `bind`.
     ///
     /// # Errors
-    /// [`BindError`] if the credentials are invalid.
+    ///
+    /// Returns [`BindError`] if the credentials are invalid.
     #[cfg(feature = "sim")]
     pub fn in_memory(
         net: &crate::sim::SimNetwork,
@@ -131,15 +135,20 @@ impl Endpoint {
         Arc::clone(&self.credentials.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Replaces the credentials, for example after a renewal. The identity must be the same. Existing links continue
-    /// unchanged.
+    /// Replaces the endpoint's credentials, for example after a certificate renewal.
+    ///
+    /// The identity must stay the same. Existing connections are not affected.
     ///
     /// # Errors
-    /// [`CredentialError`] if the credentials are invalid, or have another cluster or role. Then nothing is changed.
+    ///
+    /// Returns [`CredentialError`] if the credentials are invalid or have a different cluster or role.
+    /// Nothing is changed in that case.
     pub fn set_credentials(&self, credentials: Arc<Credentials>) -> Result<(), CredentialError> {
         let current = self.credentials();
         if (credentials.cluster(), credentials.role()) != (current.cluster(), current.role()) {
-            return Err(CredentialError::Certificate("is for another cluster or role than the current one"));
+            return Err(CredentialError::Certificate(
+                "is for a different cluster or role than the current certificate",
+            ));
         }
         if self.listens {
             self.endpoint
@@ -149,11 +158,13 @@ impl Endpoint {
         Ok(())
     }
 
-    /// Lets machines without a certificate ask questions from now on, which go to `newcomers`. Only the first call has an
-    /// effect.
+    /// Starts accepting join requests from machines without a certificate, and sends them to `join_requests`.
+    ///
+    /// Only the first call has an effect.
     ///
     /// # Errors
-    /// [`CredentialError`] if the credentials are invalid, which `bind` has already checked.
+    ///
+    /// Returns [`CredentialError`] if the credentials are invalid, which `bind` has already checked.
     pub fn accept_joins(&self, join_requests: mpsc::Sender<JoinRequest>) -> Result<(), CredentialError> {
         let config = server_config(&self.credentials(), true)?;
         if self.join_requests.set(join_requests).is_ok() {
@@ -162,24 +173,29 @@ impl Endpoint {
         Ok(())
     }
 
-    /// Drops all datagrams to these addresses from now on, and to no others: to see what a cut in the network does.
+    /// Drops all outgoing datagrams to `addresses`, to simulate a network partition. Replaces the previous
+    /// list.
     pub fn block(&self, addresses: Vec<SocketAddr>) {
         self.fault_socket.block(addresses);
     }
 
-    /// The local address of the socket.
+    /// Returns the local address of the socket.
     ///
     /// # Errors
-    /// The error of the operating system.
+    ///
+    /// Returns the operating system's error if the address is unavailable.
     pub fn local_address(&self) -> io::Result<SocketAddr> {
         self.endpoint.local_addr()
     }
 
-    /// Connects to a node. If `node` is given, that node must answer, otherwise any node of the cluster. The link is also
-    /// reported as an event, before any of its frames.
+    /// Connects to the node at `address`.
+    ///
+    /// If `node` is given, the peer must have that ID; otherwise any node of the cluster is accepted. The
+    /// connection is also reported as an event, before any of its frames.
     ///
     /// # Errors
-    /// [`ConnectError`] if no node or the wrong one answers.
+    ///
+    /// Returns [`ConnectError`] if no node responds or the peer has an unexpected identity.
     pub async fn connect(
         &self,
         address: SocketAddr,
@@ -187,16 +203,16 @@ impl Endpoint {
         node: Option<NodeId>,
     ) -> Result<Connection, ConnectError> {
         let (runtime, sink) = self.runtimes.acquire();
-        // It ends if this does.
+        // The `JoinSet` aborts the task if this future is dropped.
         let mut task = JoinSet::new();
         let endpoint = self.clone();
         let connect = async move { endpoint.connect_on_current_thread(address, protocol, node, sink).await };
         task.spawn_on(connect, &runtime);
-        let ended = || ConnectError::Failed("the thread has ended".to_owned());
+        let ended = || ConnectError::Failed("the connection's runtime has shut down".to_owned());
         task.join_next().await.and_then(Result::ok).unwrap_or_else(|| Err(ended()))
     }
 
-    /// Connects on this thread, where the link will live.
+    /// Connects on the current thread, which will run the connection's tasks.
     async fn connect_on_current_thread(
         &self,
         address: SocketAddr,
@@ -213,7 +229,7 @@ impl Endpoint {
         let mut connecting =
             self.endpoint.connect_with(config, address, SERVER_NAME).map_err(|error| failed(&error))?;
         if tokio::time::timeout(HANDSHAKE_PERMIT_TIMEOUT, connecting.handshake_data()).await.is_err() {
-            // Perhaps nobody is there. That costs little, and must not keep the others waiting.
+            // The address may be dead. Waiting for it is cheap and must not block other handshakes.
             permit = None;
         }
         let connected = tokio::time::timeout(HANDSHAKE_TIMEOUT, connecting).await;
@@ -249,17 +265,17 @@ impl Endpoint {
             }
             _ => {
                 quic.close(PROTOCOL_VIOLATION, b"busy");
-                Err(ConnectError::Failed("too many machines want to join".to_owned()))
+                Err(ConnectError::Failed("too many concurrent join requests".to_owned()))
             }
         }
     }
 
-    /// Closes all links without waiting until the other sides have been notified.
+    /// Closes all connections without waiting until the peers have been notified.
     pub fn close_now(&self) {
         self.endpoint.close(quinn::VarInt::from_u32(0), b"going away");
     }
 
-    /// Closes all links. Returns when the other sides have been notified.
+    /// Closes all connections and waits until the peers have been notified.
     pub async fn close(&self) {
         self.endpoint.close(quinn::VarInt::from_u32(0), b"going away");
         self.endpoint.wait_idle().await;
@@ -287,21 +303,21 @@ async fn accept_loop(endpoint: Endpoint) {
     while let Some(incoming) = endpoint.endpoint.accept().await {
         let address = incoming.remote_address();
         if ids.validate(&incoming.orig_dst_cid()).is_ok() {
-            // A late packet of a handshake that this side has given up.
+            // A late packet from a handshake that this side has abandoned.
             incoming.ignore();
             continue;
         }
         if in_flight.load(Ordering::Relaxed) >= ADDRESS_VALIDATION_THRESHOLD
             && !incoming.remote_address_validated()
         {
-            // Under load, the other side must first prove that its address is not forged.
+            // Under load, require the peer to prove that its address is not spoofed.
             if let Err(error) = incoming.retry() {
                 error.into_incoming().refuse();
             }
             continue;
         }
         let Some(permit) = per_ip.try_acquire(address.ip(), MAX_HANDSHAKES_PER_IP) else {
-            tracing::warn!(%address, "refused a connection: too many handshakes with this address");
+            tracing::warn!(%address, "refused a connection: too many concurrent handshakes from this address");
             incoming.refuse();
             continue;
         };
@@ -349,7 +365,7 @@ async fn accept_connection(
     };
     let credentials = endpoint.credentials();
     if peer.cluster != credentials.cluster() || !allowed {
-        quic.close(PROTOCOL_VIOLATION, b"this certificate does not open this protocol");
+        quic.close(PROTOCOL_VIOLATION, b"this certificate is not valid for this protocol");
         let expected = format!("{:?} of {}", peer.protocol, credentials.cluster());
         return Err(ConnectError::WrongPeer { expected, found: peer.role.uri(&peer.cluster) });
     }
@@ -370,14 +386,15 @@ async fn accept_connection(
     Ok(())
 }
 
-/// Counts connections by address.
+/// A limiter for the number of concurrent connections per IP address.
 #[derive(Debug, Default)]
 struct PerIpLimiter {
     counts: Mutex<BTreeMap<IpAddr, usize>>,
 }
 
 impl PerIpLimiter {
-    /// Counts a connection from `address`, unless there are already `most`. Dropping the returned guard uncounts it.
+    /// Acquires a permit for a connection from `address`. Returns `None` if that address already has `max`
+    /// connections.
     fn try_acquire(self: &Arc<Self>, address: IpAddr, max: usize) -> Option<IpPermit> {
         let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
         let count = counts.entry(address).or_default();
@@ -389,7 +406,7 @@ impl PerIpLimiter {
     }
 }
 
-/// A counted connection.
+/// A permit for one connection from an IP address, which is released when dropped.
 struct IpPermit {
     limiter: Arc<PerIpLimiter>,
     address: IpAddr,

@@ -1,33 +1,34 @@
-//! Errors of endpoints and links.
+//! Error types of endpoints and connections.
 
 use std::io;
 use std::net::SocketAddr;
 
 use crate::identity::CredentialError;
 
-/// Why an endpoint could not be created.
+/// Error returned if an endpoint cannot be created.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BindError {
-    /// The address cannot be used.
+    /// The socket cannot be bound to the address.
     #[error("cannot listen on {address}: {error}")]
     Socket { address: SocketAddr, error: io::Error },
-    /// The credentials cannot be used.
+    /// The credentials are invalid.
     #[error(transparent)]
     Credentials(#[from] CredentialError),
 }
 
-/// Why a connection failed. No request was sent, unless the error is [`Self::NoJoinReply`].
+/// Error returned if a connection attempt failed. No request was sent, unless the error is
+/// [`Self::NoJoinReply`].
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConnectError {
     /// The connection timed out.
-    #[error("no answer in time: it is off, or the network lets no UDP datagrams of 1,228 bytes through")]
+    #[error("connection timed out: the peer is down, or the network drops UDP datagrams of 1,228 bytes")]
     TimedOut,
-    /// Another node or client answered.
-    #[error("the other side is {found}, not {expected}")]
+    /// The peer is not the expected node or does not have the expected role.
+    #[error("the peer is {found}, not {expected}")]
     WrongPeer { expected: String, found: String },
-    /// Any other error of the connection.
+    /// The connection failed for another reason.
     #[error("{0}")]
     Failed(String),
     /// The connection failed or timed out after a join request was sent. The request may have been executed.
@@ -35,7 +36,7 @@ pub enum ConnectError {
     NoJoinReply(String),
 }
 
-/// Why a frame was not sent. No part of it has left.
+/// Error returned if a frame cannot be queued. No part of the frame was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SendError {
     /// The send buffer is full.

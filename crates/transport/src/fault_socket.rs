@@ -1,4 +1,5 @@
-//! A socket that can be told to reach some addresses no more, to try out a cut between real processes without root rights.
+//! A UDP socket wrapper for fault injection, which simulates network partitions between real processes
+//! without root privileges.
 
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
@@ -9,7 +10,8 @@ use std::task::{Context, Poll};
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 
-/// Drops the datagrams to some addresses without a word, as a broken line does. All else is the inner socket's.
+/// A socket wrapper that silently drops datagrams to blocked addresses and otherwise delegates to the inner
+/// socket.
 #[derive(Debug)]
 pub(crate) struct FaultSocket {
     socket: Arc<dyn AsyncUdpSocket>,
@@ -28,7 +30,7 @@ impl FaultSocket {
 
 impl AsyncUdpSocket for FaultSocket {
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        // A socket for both families names IPv4 peers as IPv6 addresses.
+        // A dual-stack socket represents IPv4 peers as IPv4-mapped IPv6 addresses.
         let to = SocketAddr::new(transmit.destination.ip().to_canonical(), transmit.destination.port());
         if self.blocked.read().unwrap_or_else(PoisonError::into_inner).contains(&to) {
             return Ok(());

@@ -1,15 +1,15 @@
-//! The format of frames on a stream.
+//! The wire format of frames on a stream.
 //!
 //! ```text
 //! u32 length of the rest | u8 kind | u8 flags = 0 | u16 method | u64 id | u32 time to live, µs | body
 //! ```
 //!
-//! Numbers are little-endian. The length is checked before memory is allocated. The time to live is relative, so that clocks
-//! need not agree; 0 means no limit.
+//! Numbers are little-endian. The length is checked before memory is allocated. The time to live is relative,
+//! so clocks need not be synchronized; 0 means no limit.
 
 use bytes::{Buf, BufMut, Bytes};
 
-/// The largest length of a frame, in bytes.
+/// The maximum length of a frame, in bytes.
 pub const MAX_FRAME_BYTES: usize = 64 << 20;
 
 const HEADER_BYTES: usize = 1 + 1 + 2 + 8 + 4;
@@ -21,11 +21,11 @@ pub enum Kind {
     Request,
     /// The reply to a request.
     Reply,
-    /// Cancels a request.
+    /// A cancellation of an earlier request.
     Cancel,
-    /// Asks whether the other side is alive.
+    /// A liveness probe.
     Ping,
-    /// Answers a ping.
+    /// The response to a ping.
     Pong,
 }
 
@@ -43,20 +43,20 @@ impl Kind {
     }
 }
 
-/// One frame.
+/// A message on a connection, consisting of header fields and a body.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
     pub kind: Kind,
     /// The type of the message in the body.
     pub method: u16,
-    /// The number of the request. Its reply has the same number.
+    /// The request ID, which the reply echoes.
     pub id: u64,
-    /// How long the request is valid, in microseconds; 0 means no limit.
+    /// The request's time to live in microseconds, or 0 for no limit.
     pub ttl: u32,
     pub body: Bytes,
 }
 
-/// A frame without its body.
+/// The fields of a frame other than its body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FrameHeader {
     pub kind: Kind,
@@ -66,14 +66,15 @@ pub struct FrameHeader {
 }
 
 impl FrameHeader {
-    /// Adds a body.
+    /// Creates a frame from this header and `body`.
     #[must_use]
     pub const fn with_body(self, body: Bytes) -> Frame {
         let Self { kind, method, id, ttl } = self;
         Frame { kind, method, id, ttl, body }
     }
 
-    /// Appends the header to `out`, with room for the length. Returns where the body begins.
+    /// Appends the header to `out` with a placeholder for the length. Returns the offset at which the body
+    /// starts.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) -> usize {
         out.put_u32_le(0);
         out.put_u8(self.kind.code());
@@ -84,39 +85,39 @@ impl FrameHeader {
         out.len()
     }
 
-    /// Sets the length of the frame at `start`, after its body was written.
+    /// Writes the length of the frame at offset `start`, after its body has been appended.
     pub(crate) fn patch_length(&self, out: &mut [u8], start: usize) {
-        // Links refuse larger bodies, so the length fits.
+        // Connections reject larger bodies, so the length fits.
         let length = (out.len() - start - 4) as u32;
         out[start..start + 4].copy_from_slice(&length.to_le_bytes());
     }
 }
 
-/// The received bytes are not a valid frame. The connection is closed.
+/// Error returned if received bytes are not a valid frame. The connection is then closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The length is above the limit or smaller than a header.
-    #[error("a frame of {0} bytes")]
+    #[error("invalid frame length: {0} bytes")]
     Length(u32),
     /// The kind or the flags are unknown.
-    #[error("a frame of unknown kind {0} or flags {1}")]
+    #[error("frame has unknown kind {0} or flags {1}")]
     Kind(u8, u8),
 }
 
 impl Frame {
-    /// A frame without a body.
+    /// Creates a frame with an empty body, such as a ping or a cancellation.
     #[must_use]
     pub const fn control(kind: Kind, id: u64) -> Self {
         Self { kind, method: 0, id, ttl: 0, body: Bytes::new() }
     }
 
-    /// The size of the encoded frame in bytes.
+    /// Returns the size of the encoded frame in bytes.
     #[must_use]
     pub const fn size(&self) -> usize {
         4 + HEADER_BYTES + self.body.len()
     }
 
-    /// The frame without its body.
+    /// Returns the frame's header fields.
     #[must_use]
     pub const fn header(&self) -> FrameHeader {
         FrameHeader { kind: self.kind, method: self.method, id: self.id, ttl: self.ttl }
@@ -132,7 +133,7 @@ impl Frame {
     }
 }
 
-/// Reassembles frames from received chunks.
+/// A decoder that reassembles frames from received chunks.
 #[derive(Debug)]
 pub(crate) struct Decoder {
     buffer: Vec<u8>,
@@ -140,13 +141,14 @@ pub(crate) struct Decoder {
 }
 
 impl Decoder {
-    /// A decoder for frames of at most `max` bytes.
+    /// Creates a decoder for frames of at most `max_frame_bytes`.
     pub(crate) const fn new(max_frame_bytes: usize) -> Self {
         Self { buffer: Vec::new(), max_frame_bytes }
     }
 
-    /// Adds received bytes, and appends all frames that are now complete to `frames`. Each body is copied, so that a body
-    /// that is kept does not keep the whole buffer in memory.
+    /// Consumes received bytes and appends all completed frames to `frames`.
+    ///
+    /// Each body is copied, so that a retained body does not keep the whole buffer in memory.
     pub(crate) fn feed(&mut self, bytes: &[u8], frames: &mut Vec<Frame>) -> Result<(), FrameError> {
         self.buffer.extend_from_slice(bytes);
         let mut rest = &self.buffer[..];
@@ -158,7 +160,7 @@ impl Decoder {
         Ok(())
     }
 
-    /// Whether no incomplete frame is left.
+    /// Returns `true` if no partial frame is buffered.
     pub(crate) fn is_empty(&self) -> bool {
         self.buffer.is_empty()
     }
@@ -187,7 +189,7 @@ mod tests {
         Frame { kind: Kind::Request, method: 3, id: 4, ttl: 5, body: Bytes::from_static(body) }
     }
 
-    /// The format of frames on every connection.
+    /// Pins the wire format of frames.
     #[test]
     fn frame_format_matches_golden_bytes() {
         let mut bytes = Vec::new();

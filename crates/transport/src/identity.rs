@@ -1,4 +1,4 @@
-//! Certificates: our own identity, and that of the other side.
+//! TLS credentials, and the identities encoded in local and peer certificates.
 
 use std::sync::Arc;
 
@@ -18,20 +18,21 @@ use yasna::{ASN1Error, ASN1ErrorKind, ASN1Result, parse_der};
 use crate::pki::{CertificateAuthority, TrustAnchor, node_id_of};
 use crate::settings::Protocol;
 
-/// The TLS server name in every node's certificate. The URI tells nodes apart.
+/// The TLS server name in every node's certificate. Nodes are distinguished by the certificate's URI.
 pub(crate) const SERVER_NAME: &str = "node.gramme";
 
-/// The role that a certificate gives to its holder.
+/// The role and identity that a certificate grants: a node or a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// A node, by its id.
+    /// A node, identified by its ID.
     Node(NodeId),
-    /// A client, by its name.
+    /// A client, identified by its name.
     Client(String),
 }
 
 impl Role {
-    /// The id under which a cluster refuses this role for ever: the node's own, or one that is made from the client's name.
+    /// Returns the ID under which a cluster can permanently revoke this identity: the node ID, or a hash of
+    /// the client's name.
     #[must_use]
     pub fn id(&self) -> NodeId {
         match self {
@@ -58,22 +59,22 @@ impl Role {
     }
 }
 
-/// Why credentials are invalid.
+/// Error returned if credentials are invalid.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CredentialError {
     /// A file is not valid PEM, or has the wrong content.
-    #[error("the {what} is not usable PEM: {error}")]
+    #[error("the {what} is not valid PEM: {error}")]
     Pem { what: &'static str, error: rustls::pki_types::pem::Error },
     /// A certificate does not contain a valid identity.
     #[error("the certificate {0}")]
     Certificate(&'static str),
     /// TLS rejects the credentials, for example because key and certificate do not match.
-    #[error("TLS rejects the credentials: {0}")]
+    #[error("TLS rejected the credentials: {0}")]
     Tls(String),
 }
 
-/// Our certificate and key, and the authority that we trust.
+/// The local certificate and private key, and the trusted certificate authorities.
 #[derive(Debug)]
 pub struct Credentials {
     cluster: String,
@@ -81,24 +82,27 @@ pub struct Credentials {
     roots: Arc<RootCertStore>,
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
-    /// The TLS configuration for connecting to nodes, but for the protocol. It is expensive to create.
+    /// The cached TLS configuration for outbound connections, without the ALPN protocol. It is expensive to
+    /// create.
     client: rustls::ClientConfig,
     not_after: u64,
 }
 
 impl Credentials {
-    /// Reads credentials from PEM: the authority's certificate, our certificate and our key. While a cluster changes its
-    /// authority, there are the certificates of both, and both are trusted.
+    /// Parses credentials from the PEM-encoded CA certificate, local certificate and private key.
+    ///
+    /// During a CA rotation, `ca` contains both CA certificates, and both are trusted.
     ///
     /// # Errors
-    /// [`CredentialError`], which says what is invalid.
+    ///
+    /// Returns a [`CredentialError`] that identifies the invalid input.
     pub fn from_pem(ca: &[u8], certificate: &[u8], key: &[u8]) -> Result<Self, CredentialError> {
         let pem = |what| move |error| CredentialError::Pem { what, error };
         let mut roots = RootCertStore::empty();
-        // There must be one.
-        CertificateDer::from_pem_slice(ca).map_err(pem("authority's certificate"))?;
+        // At least one CA certificate is required.
+        CertificateDer::from_pem_slice(ca).map_err(pem("CA certificate"))?;
         for root in CertificateDer::pem_slice_iter(ca) {
-            let root = root.map_err(pem("authority's certificate"))?;
+            let root = root.map_err(pem("CA certificate"))?;
             roots.add(root).map_err(|error| CredentialError::Tls(error.to_string()))?;
         }
         let own = CertificateDer::from_pem_slice(certificate).map_err(pem("certificate"))?;
@@ -115,37 +119,41 @@ impl Credentials {
         Ok(Self { cluster, role, roots, chain: vec![own], key, client, not_after })
     }
 
-    /// Credentials for programs that all trust each other, to serve and to call with: whoever knows the secret is their authority.
-    /// It must be random, not a password. They do not expire. Each start has a new key, so callers need about a second to notice
-    /// that a server was killed and is back.
+    /// Creates server and client credentials from a secret that a group of mutually trusting processes
+    /// shares.
+    ///
+    /// The CA key is derived from the secret, so the secret must be random, not a password. The credentials
+    /// do not expire. Each call generates a new key, so clients need about a second to detect that a server
+    /// was killed and restarted.
     ///
     /// # Errors
-    /// [`CredentialError`] if there is no source of randomness.
+    ///
+    /// Returns [`CredentialError`] if there is no source of randomness.
     pub fn from_secret(secret: [u8; 32]) -> Result<Arc<Self>, CredentialError> {
         let issued = CertificateAuthority::issue_from_secret(&secret);
         let (ca, own) = issued.map_err(|error| CredentialError::Tls(error.to_string()))?;
         Self::from_pem(ca.as_bytes(), own.certificate.as_bytes(), own.key.as_bytes()).map(Arc::new)
     }
 
-    /// When the certificate expires, in seconds since 1970.
+    /// Returns the certificate's expiry time as Unix time in seconds.
     #[must_use]
     pub const fn not_after(&self) -> u64 {
         self.not_after
     }
 
-    /// The cluster in the certificate.
+    /// Returns the cluster name in the certificate.
     #[must_use]
     pub fn cluster(&self) -> &str {
         &self.cluster
     }
 
-    /// Our role in the cluster.
+    /// Returns the role in the certificate.
     #[must_use]
     pub const fn role(&self) -> &Role {
         &self.role
     }
 
-    /// Whether our certificate names this host, so that clients of TLS find it at this address.
+    /// Returns `true` if the certificate is valid for `host`, so that TLS clients accept it at that address.
     #[must_use]
     pub fn is_valid_for_host(&self, host: &str) -> bool {
         let own = self.chain.first().and_then(|own| EndEntityCert::try_from(own).ok());
@@ -153,30 +161,34 @@ impl Credentials {
         own.zip(host).is_some_and(|(own, host)| own.verify_is_valid_for_subject_name(&host).is_ok())
     }
 
-    /// Checks that an authority which we trust has issued our own certificate.
+    /// Checks that the local certificate was issued by a trusted CA.
     ///
     /// # Errors
-    /// [`CredentialError`] if none has, or the certificate has expired.
+    ///
+    /// Returns [`CredentialError`] if no trusted CA issued the certificate, or if it has expired.
     pub fn verify(&self) -> Result<(), CredentialError> {
         let verifier = self.verifier(false)?;
         let own = self.chain.first().ok_or(CredentialError::Certificate("is missing"))?;
         verifier.verify_client_cert(own, &[], UnixTime::now()).map(drop).map_err(tls)
     }
 
-    /// Verifies the certificates of peers. If they need none, verifies those that are there.
+    /// Builds the verifier for peer certificates. If `is_optional` is `true`, peers may also connect without
+    /// a certificate.
     fn verifier(&self, is_optional: bool) -> Result<Arc<dyn ClientCertVerifier>, CredentialError> {
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&self.roots), provider());
         let verifier = if is_optional { verifier.allow_unauthenticated() } else { verifier };
         verifier.build().map_err(|error| CredentialError::Tls(error.to_string()))
     }
 
-    /// A secret that stays the same across restarts, if the key does.
+    /// Returns the private key's bytes, for deriving secrets that are stable across restarts.
     pub(crate) fn secret(&self) -> &[u8] {
         self.key.secret_der()
     }
 
-    /// The TLS configuration for accepting connections. With `has_door`, peers without a certificate may use
-    /// [`Protocol::Join`], but no other protocol.
+    /// Builds the TLS configuration for accepting connections.
+    ///
+    /// If `accepts_joins` is `true`, peers without a certificate may use [`Protocol::Join`], but no other
+    /// protocol.
     pub(crate) fn server(&self, accepts_joins: bool) -> Result<QuicServerConfig, CredentialError> {
         let mut config = rustls::ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
@@ -185,7 +197,7 @@ impl Credentials {
             .with_single_cert(self.chain.clone(), self.key.clone_key())
             .map_err(tls)?;
         config.alpn_protocols = Protocol::accepted_alpns(accepts_joins);
-        // Sessions are never resumed, so that a removed node cannot come back with an old ticket.
+        // Sessions are never resumed, so that a removed node cannot reconnect with an old ticket.
         config.send_tls13_tickets = 0;
         config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
         QuicServerConfig::try_from(config).map_err(|error| CredentialError::Tls(error.to_string()))
@@ -199,14 +211,15 @@ impl Credentials {
 }
 
 impl TrustAnchor {
-    /// The TLS configuration for connecting to a node of this authority without a certificate.
+    /// Builds the TLS configuration for connecting without a client certificate to a node that this CA
+    /// certified.
     pub(crate) fn client(&self) -> Result<QuicClientConfig, CredentialError> {
         let synthetic =
             self.synthetic_certificate().map_err(|error| CredentialError::Tls(error.to_string()))?;
         let mut roots = RootCertStore::empty();
         roots.add(synthetic.der().clone()).map_err(tls)?;
         for root in &mut roots.roots {
-            // An Ed25519 key is at the end of its description.
+            // The raw Ed25519 key is at the end of the `SubjectPublicKeyInfo`.
             let mut key = root.subject_public_key_info.as_ref().to_vec();
             let at = key.len().saturating_sub(self.key.len());
             key.splice(at.., self.key);
@@ -228,48 +241,55 @@ fn tls(error: rustls::Error) -> CredentialError {
 }
 
 fn provider() -> Arc<CryptoProvider> {
-    // The client's order is decisive, and AES-128 is the cheapest cipher here.
+    // The client's preference order decides, and AES-128 is the fastest cipher here.
     let cipher_suites = vec![TLS13_AES_128_GCM_SHA256, TLS13_CHACHA20_POLY1305_SHA256];
     Arc::new(CryptoProvider { cipher_suites, ..ring_provider() })
 }
 
-#[allow(deprecated, reason = "newer versions of rustls say that ring has no post-quantum key exchange")]
+#[allow(
+    deprecated,
+    reason = "newer rustls versions deprecate ring because it has no post-quantum key exchange"
+)]
 pub(crate) fn ring_provider() -> CryptoProvider {
     rustls::crypto::ring::default_provider()
 }
 
-/// The identity in a certificate.
+/// The cluster, role and expiry time parsed from a certificate.
 struct CertIdentity {
     cluster: String,
     role: Role,
-    /// When the certificate expires, in seconds since 1970.
+    /// The certificate's expiry time as Unix time in seconds.
     not_after: u64,
 }
 
-/// Reads the identity from a certificate. There must be exactly one, and a node's id must be the hash of its key.
+/// Parses the identity in a certificate.
+///
+/// The certificate must contain exactly one identity, and a node's ID must be the hash of its public key.
 fn read_certificate(certificate: &CertificateDer<'_>) -> Result<CertIdentity, CredentialError> {
     let parsed =
         EndEntityCert::try_from(certificate).map_err(|_| CredentialError::Certificate("is not X.509"))?;
     let mut uris = parsed.valid_uri_names();
     let (Some(uri), None) = (uris.next(), uris.next()) else {
-        return Err(CredentialError::Certificate("must name exactly one role"));
+        return Err(CredentialError::Certificate("must contain exactly one role URI"));
     };
-    let (cluster, role) = Role::parse(uri).ok_or(CredentialError::Certificate("names no role"))?;
+    let (cluster, role) =
+        Role::parse(uri).ok_or(CredentialError::Certificate("contains no valid role URI"))?;
     if let Role::Node(id) = role
         && id != node_id_of(&parsed.subject_public_key_info())
     {
-        return Err(CredentialError::Certificate("names a node that has another key"));
+        return Err(CredentialError::Certificate("has a node ID that does not match its public key"));
     }
-    let not_after = expiry(certificate).map_err(|_| CredentialError::Certificate("has no validity"))?;
+    let not_after =
+        expiry(certificate).map_err(|_| CredentialError::Certificate("has no valid expiry time"))?;
     Ok(CertIdentity { cluster: cluster.to_owned(), role, not_after })
 }
 
-/// When a certificate expires, in seconds since 1970 (RFC 5280, section 4.1).
+/// Returns a certificate's expiry time as Unix time in seconds (RFC 5280, section 4.1).
 fn expiry(certificate: &[u8]) -> ASN1Result<u64> {
     let missing = || ASN1Error::new(ASN1ErrorKind::Eof);
     let signed = elements(certificate)?;
     let fields = elements(signed.first().ok_or_else(missing)?)?;
-    // Behind the version, the serial number, the signature's algorithm and the issuer.
+    // The validity follows the version, serial number, signature algorithm and issuer.
     let validity = elements(fields.get(4).ok_or_else(missing)?)?;
     let not_after = validity.get(1).ok_or_else(missing)?;
     let seconds = parse_der(not_after, |reader| match reader.lookahead_tag()? {
@@ -290,16 +310,16 @@ fn elements(sequence: &[u8]) -> ASN1Result<Vec<Vec<u8>>> {
     Ok(elements)
 }
 
-/// The other side of a connection, according to its certificate.
+/// The authenticated identity of a connection's peer, with the negotiated protocol.
 pub(crate) struct PeerIdentity {
     pub(crate) protocol: Protocol,
     pub(crate) cluster: String,
     pub(crate) role: Role,
-    /// When the certificate expires, in seconds since 1970.
+    /// The expiry time of the peer's certificate as Unix time in seconds.
     pub(crate) not_after: u64,
 }
 
-/// The protocol of a connection, or `None` if it is unknown.
+/// Returns the protocol negotiated through ALPN, or `None` if it is unknown.
 pub(crate) fn negotiated_protocol(connection: &quinn::Connection) -> Option<Protocol> {
     let handshake = connection.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
     let alpn = handshake.and_then(|handshake| handshake.protocol.clone());
@@ -308,7 +328,7 @@ pub(crate) fn negotiated_protocol(connection: &quinn::Connection) -> Option<Prot
 
 pub(crate) fn peer_identity(connection: &quinn::Connection) -> Result<PeerIdentity, CredentialError> {
     let protocol = negotiated_protocol(connection);
-    let protocol = protocol.ok_or(CredentialError::Certificate("came with an unknown protocol"))?;
+    let protocol = protocol.ok_or(CredentialError::Certificate("was presented with an unknown protocol"))?;
     let certificates = connection
         .peer_identity()
         .and_then(|identity| identity.downcast::<Vec<CertificateDer<'static>>>().ok());

@@ -1,20 +1,21 @@
-//! Lets a machine without a certificate ask for one.
+//! The join protocol, through which a machine without a certificate requests one.
 //!
-//! # The problem
+//! # Problem
 //!
-//! Every connection needs a certificate of the cluster's authority, which a joining machine does not have yet. The machine
-//! does not know the authority either, so an impostor at the given address could send it anything.
+//! Every connection requires a certificate from the cluster's CA, which a joining machine does not have yet.
+//! The machine does not have the CA certificate either, so it could not detect an impostor at the given
+//! address.
 //!
-//! # The idea
+//! # Design
 //!
-//! A separate protocol with one question and one answer. It is available only while the endpoint's owner answers it
-//! (`Endpoint::accept_joins`). The new machine has an [`TrustAnchor`]: the authority's public key and the cluster's name, short
-//! enough for a person to copy. With this key, TLS can check the certificate of the answering node. The question itself must
-//! show that the machine may join, for example by a secret. The endpoint's owner checks that.
+//! Joining uses a separate protocol with one request and one reply. It is available only after the
+//! application enables it (`Endpoint::accept_joins`). The joining machine has a [`TrustAnchor`], which
+//! consists of the CA's public key and the cluster name and is short enough to copy by hand. With this key,
+//! TLS can verify the responding node's certificate. The request itself must prove that the machine may join,
+//! for example with a secret. The application checks that proof.
 //!
-//! # What is not here
-//!
-//! Links: a new machine gets no streams or buffers, and only a few are served at the same time.
+//! A joining machine gets no `Connection` with long-lived streams or buffers, and only a few join requests
+//! are served concurrently.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -29,28 +30,28 @@ use crate::identity::{Role, SERVER_NAME, peer_identity};
 use crate::pki::TrustAnchor;
 use crate::settings::{self, HANDSHAKE_TIMEOUT, PROTOCOL_VIOLATION, bind_socket};
 
-/// The largest question, in bytes.
+/// The maximum size of a join request, in bytes.
 const MAX_REQUEST_BYTES: usize = 16 << 10;
-/// The largest answer, in bytes. It has room for a ring of 65,536 partitions.
+/// The maximum size of a join reply, in bytes. A ring of 65,536 partitions fits.
 const MAX_REPLY_BYTES: usize = 16 << 20;
-/// Timeouts for receiving the question, and for the answer.
+/// The timeout for receiving a join request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
-/// How many new machines are served at the same time, in total and per address. The limit per address prevents one machine
-/// from blocking the others.
+/// The maximum number of join requests served concurrently. `MAX_JOINS_PER_IP` prevents one machine from
+/// blocking the others.
 pub(crate) const MAX_CONCURRENT_JOINS: usize = 64;
 pub(crate) const MAX_JOINS_PER_IP: usize = 2;
 
-/// A question from a machine without a certificate.
+/// A request from a machine that has no certificate and wants to join the cluster.
 #[derive(Debug)]
 pub struct JoinRequest {
     pub address: SocketAddr,
     pub body: Bytes,
-    /// Takes the answer. If it is dropped, the connection closes without one.
+    /// The channel for the reply. If it is dropped, the connection closes without a reply.
     pub reply: oneshot::Sender<Bytes>,
 }
 
-/// Receives the question of a new machine, and sends the answer.
+/// Receives one join request, passes it to the application, and sends the reply.
 pub(crate) async fn serve_join(
     connection: Connection,
     join_requests: mpsc::Sender<JoinRequest>,
@@ -58,7 +59,7 @@ pub(crate) async fn serve_join(
     let result = tokio::time::timeout(REPLY_TIMEOUT, handle_request(&connection, join_requests)).await;
     let result = result.unwrap_or(Err(ConnectError::TimedOut));
     match &result {
-        // The new machine closes the connection when it has received the answer.
+        // The joining machine closes the connection after it has received the reply.
         Ok(()) => drop(tokio::time::timeout(REPLY_TIMEOUT, connection.closed()).await),
         Err(_) => connection.close(PROTOCOL_VIOLATION, b"no answer"),
     }
@@ -79,18 +80,22 @@ async fn handle_request(
     let request = JoinRequest { address: connection.remote_address(), body, reply };
     join_requests
         .try_send(request)
-        .map_err(|_| ConnectError::Failed("too many machines are waiting".to_owned()))?;
-    let reply =
-        reply_rx.await.map_err(|_| ConnectError::Failed("the question was not answered".to_owned()))?;
+        .map_err(|_| ConnectError::Failed("too many pending join requests".to_owned()))?;
+    let reply = reply_rx
+        .await
+        .map_err(|_| ConnectError::Failed("the join request was dropped without a reply".to_owned()))?;
     send.write_all(&reply).await.map_err(connect_error)?;
     send.finish().map_err(connect_error)
 }
 
-/// Asks a node a question without having a certificate. The node must have a certificate from the authority in `anchor`.
+/// Sends a join request to a node without a client certificate, and returns the reply.
+///
+/// The node must have a certificate from the CA that `trust_anchor` identifies.
 ///
 /// # Errors
-/// [`ConnectError`] if no node of this cluster answers. After [`ConnectError::NoJoinReply`], the request may have been
-/// executed anyway.
+///
+/// Returns [`ConnectError`] if no node of this cluster responds. After [`ConnectError::NoJoinReply`], the
+/// request may still have been executed.
 pub async fn send_join_request(
     address: SocketAddr,
     trust_anchor: &TrustAnchor,
@@ -113,10 +118,10 @@ pub async fn send_join_request(
     }
     let reply = tokio::time::timeout(2 * REPLY_TIMEOUT, exchange(&connection, body)).await;
     let reply = reply.unwrap_or(Err(ConnectError::TimedOut));
-    // If the other side closed the connection, its reason is more helpful than the error of the stream.
+    // If the peer closed the connection, its close reason is more informative than the stream error.
     let reply = reply.map_err(|error| connection.close_reason().map_or(error, connect_error));
     connection.close(quinn::VarInt::from_u32(0), b"thank you");
-    // Wait, so that the other side is told that the connection is closed.
+    // Wait until the peer has been notified of the close.
     drop(tokio::time::timeout(HANDSHAKE_TIMEOUT, endpoint.wait_idle()).await);
     reply.map_err(|error| ConnectError::NoJoinReply(error.to_string()))
 }

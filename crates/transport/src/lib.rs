@@ -41,7 +41,7 @@ pub use server::{Request, Server};
 pub use settings::Protocol;
 pub use tls::TlsServer;
 
-// Public signatures have types of these.
+// Re-exported because their types appear in public signatures.
 pub use bytes;
 pub use gramme_ring;
 pub use quinn;

@@ -1,4 +1,4 @@
-//! The cluster's own certificate authority.
+//! The cluster's built-in certificate authority (CA).
 
 use std::time::{Duration, SystemTime};
 
@@ -12,24 +12,24 @@ use rcgen::{
 
 use crate::identity::{Role, SERVER_NAME};
 
-/// How long the certificate of a node or a client is valid. Nodes renew theirs before they expire.
+/// The validity period of node and client certificates. Nodes renew their certificates before they expire.
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(365 * 86_400);
 
-/// A key or certificate could not be created.
+/// Error returned if a key or certificate cannot be created.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot create the certificate: {0}")]
 pub struct PkiError(#[from] rcgen::Error);
 
-/// Identifies an authority by its cluster's name and its public key. Short enough for a person to copy.
+/// The cluster name and public key that identify a CA, short enough to copy by hand.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TrustAnchor {
     pub cluster: String,
-    /// The authority's public key (Ed25519).
+    /// The CA's Ed25519 public key.
     pub key: [u8; 32],
 }
 
 impl TrustAnchor {
-    /// A certificate that differs from the authority's only in its key.
+    /// Creates a self-signed certificate that differs from the CA's certificate only in its key.
     pub(crate) fn synthetic_certificate(&self) -> Result<CertifiedIssuer<'static, KeyPair>, PkiError> {
         Ok(CertifiedIssuer::self_signed(parameters(&self.cluster), KeyPair::generate_for(&PKCS_ED25519)?)?)
     }
@@ -40,36 +40,38 @@ impl TrustAnchor {
 pub struct NodeKey(KeyPair);
 
 impl NodeKey {
-    /// Generates a key pair.
+    /// Generates an Ed25519 key pair.
     ///
     /// # Errors
-    /// [`PkiError`] if there is no source of randomness.
+    ///
+    /// Returns [`PkiError`] if there is no source of randomness.
     pub fn generate() -> Result<Self, PkiError> {
         Ok(Self(KeyPair::generate_for(&PKCS_ED25519)?))
     }
 
-    /// Reads a key pair from the text of [`NodeKey::to_pem`].
+    /// Parses a key pair from the output of [`NodeKey::to_pem`].
     ///
     /// # Errors
-    /// [`PkiError`] if the text is not an Ed25519 key.
+    ///
+    /// Returns [`PkiError`] if the text is not an Ed25519 key.
     pub fn from_pem(pem: &str) -> Result<Self, PkiError> {
         Ok(Self(KeyPair::from_pkcs8_pem_and_sign_algo(pem, &PKCS_ED25519)?))
     }
 
-    /// The private key as PEM.
+    /// Returns the private key as PEM.
     #[must_use]
     pub fn to_pem(&self) -> String {
         self.0.serialize_pem()
     }
 
-    /// The public key.
+    /// Returns the raw Ed25519 public key.
     #[must_use]
     pub fn public(&self) -> [u8; 32] {
         raw(&self.0)
     }
 }
 
-/// An Ed25519 public key has 32 bytes.
+/// Returns the raw 32-byte public key of an Ed25519 key pair.
 fn raw(key: &KeyPair) -> [u8; 32] {
     key.public_key_raw().first_chunk().copied().unwrap_or_default()
 }
@@ -87,7 +89,7 @@ impl PublicKeyData for PublicKey {
     }
 }
 
-/// The authority of a cluster, which issues the certificates of all nodes and clients.
+/// The certificate authority of a cluster, which issues the certificates of all nodes and clients.
 pub struct CertificateAuthority {
     cluster: String,
     issuer: Issuer<'static, KeyPair>,
@@ -95,27 +97,29 @@ pub struct CertificateAuthority {
     key: String,
 }
 
-/// A certificate with its key, as PEM.
+/// A PEM-encoded certificate and its private key.
 #[derive(Clone)]
 pub struct IssuedCertificate {
     pub certificate: String,
     pub key: String,
-    /// The node's id, or `None` for a client.
+    /// The node's ID, or `None` for a client certificate.
     pub node: Option<NodeId>,
 }
 
 impl CertificateAuthority {
-    /// Creates the authority of a new cluster.
+    /// Creates the CA of a new cluster.
     ///
     /// # Errors
-    /// [`PkiError`] if the cluster's name is not ASCII, or there is no source of randomness.
+    ///
+    /// Returns [`PkiError`] if the cluster name is not ASCII, or if there is no source of randomness.
     pub fn create(cluster: &str) -> Result<Self, PkiError> {
         Self::with_key(cluster, KeyPair::generate_for(&PKCS_ED25519)?)
     }
 
-    /// The certificate of the authority whose key follows from a secret, and one that it has issued to a new node for a century.
+    /// Derives a CA from `secret`, and returns the CA certificate and a new node certificate that is valid
+    /// for a century.
     pub(crate) fn issue_from_secret(secret: &[u8; 32]) -> Result<(String, IssuedCertificate), PkiError> {
-        // How PKCS #8 wraps the seed of an Ed25519 key (RFC 8410, section 7).
+        // The PKCS #8 prefix that wraps an Ed25519 seed (RFC 8410, section 7).
         const PKCS8_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
         let seed = blake3::derive_key("gramme-transport: the key of an authority, version 1", secret);
         let ca = Self::with_key("secret", KeyPair::try_from([PKCS8_PREFIX, &seed].concat())?)?;
@@ -133,10 +137,11 @@ impl CertificateAuthority {
         Self::load(cluster, certificate, key_pem)
     }
 
-    /// Loads an authority from [`CertificateAuthority::certificate`] and [`CertificateAuthority::key`].
+    /// Loads a CA from the output of [`CertificateAuthority::certificate`] and [`CertificateAuthority::key`].
     ///
     /// # Errors
-    /// [`PkiError`] if the key is invalid.
+    ///
+    /// Returns [`PkiError`] if the key is invalid.
     pub fn load(
         cluster: &str,
         certificate: impl Into<String>,
@@ -147,46 +152,52 @@ impl CertificateAuthority {
         Ok(Self { cluster: cluster.to_owned(), issuer, certificate, key })
     }
 
-    /// The certificate that nodes and clients trust, as PEM.
+    /// Returns the CA certificate that nodes and clients trust, as PEM.
     #[must_use]
     pub fn certificate(&self) -> &str {
         &self.certificate
     }
 
-    /// The private key, as PEM. Anybody who has it can join the cluster.
+    /// Returns the CA's private key as PEM. Anyone who has this key can join the cluster.
     #[must_use]
     pub fn key(&self) -> &str {
         &self.key
     }
 
-    /// Identifies this authority for machines without a certificate.
+    /// Returns the trust anchor with which machines without a certificate verify this CA.
     #[must_use]
     pub fn trust_anchor(&self) -> TrustAnchor {
         TrustAnchor { cluster: self.cluster.clone(), key: raw(self.issuer.key()) }
     }
 
-    /// Issues a certificate for a new node, with a new key.
+    /// Generates a key and issues a certificate for a new node.
     ///
     /// # Errors
-    /// [`PkiError`] if there is no source of randomness.
+    ///
+    /// Returns [`PkiError`] if there is no source of randomness.
     pub fn issue_node(&self, hosts: &[String]) -> Result<IssuedCertificate, PkiError> {
         self.renew_node(&NodeKey::generate()?.to_pem(), hosts)
     }
 
-    /// Issues another certificate for the same key, so that the node keeps its id. `hosts` are the names and IP addresses of the
-    /// machine, for clients that only know those.
+    /// Issues a new certificate for an existing node key, so that the node keeps its ID.
+    ///
+    /// `hosts` are the machine's host names and IP addresses, for clients that verify the certificate by
+    /// host.
     ///
     /// # Errors
-    /// [`PkiError`] if the text is not an Ed25519 key, or a host is not ASCII.
+    ///
+    /// Returns [`PkiError`] if `key` is not an Ed25519 key, or if a host is not ASCII.
     pub fn renew_node(&self, key: &str, hosts: &[String]) -> Result<IssuedCertificate, PkiError> {
         let (node, certificate) = self.sign_node_key(NodeKey::from_pem(key)?.public(), hosts)?;
         Ok(IssuedCertificate { certificate, key: key.to_owned(), node: Some(node) })
     }
 
-    /// Issues a node's certificate, as PEM, for this public key and these hosts.
+    /// Issues a node certificate for a public key and the given hosts. Returns the node ID and the
+    /// certificate as PEM.
     ///
     /// # Errors
-    /// [`PkiError`] if the cluster's name or a host is not ASCII.
+    ///
+    /// Returns [`PkiError`] if the cluster name or a host is not ASCII.
     pub fn sign_node_key(&self, key: [u8; 32], hosts: &[String]) -> Result<(NodeId, String), PkiError> {
         let key = PublicKey(key);
         let node = node_id_of(&key.subject_public_key_info());
@@ -200,26 +211,31 @@ impl CertificateAuthority {
         Ok((node, certificate))
     }
 
-    /// Issues a client's certificate for a year. It cannot be used as a node's, because it has no server name and is not valid for
-    /// servers.
+    /// Issues a client certificate that is valid for one year.
+    ///
+    /// The certificate cannot be used by a node, because it has no server name and is not valid for server
+    /// authentication.
     ///
     /// # Errors
-    /// [`PkiError`] if the name is not ASCII, or there is no source of randomness.
+    ///
+    /// Returns [`PkiError`] if the name is not ASCII, or if there is no source of randomness.
     pub fn issue_client(&self, name: &str) -> Result<IssuedCertificate, PkiError> {
         self.issue_client_for(name, CERTIFICATE_LIFETIME)
     }
 
-    /// Issues a client's certificate that is valid for this time from now on.
+    /// Issues a client certificate that expires after `lifetime`.
     ///
     /// # Errors
-    /// [`PkiError`] if the name is not ASCII, or there is no source of randomness.
+    ///
+    /// Returns [`PkiError`] if the name is not ASCII, or if there is no source of randomness.
     pub fn issue_client_for(&self, name: &str, lifetime: Duration) -> Result<IssuedCertificate, PkiError> {
         let key = KeyPair::generate_for(&PKCS_ED25519)?;
         let certificate = self.issue(&key, &Role::Client(name.to_owned()), Vec::new(), lifetime)?;
         Ok(IssuedCertificate { certificate, key: key.serialize_pem(), node: None })
     }
 
-    /// Signs a certificate.
+    /// Signs a certificate for `key` with the given role, subject alternative names and lifetime, and returns
+    /// it as PEM.
     fn issue(
         &self,
         key: &impl PublicKeyData,
@@ -234,7 +250,8 @@ impl CertificateAuthority {
         parameters.distinguished_name.push(DnType::OrganizationName, "gramme");
         parameters.is_ca = IsCa::ExplicitNoCa;
         parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        // After a change of the authority there are two of one name. Some clients would only try the first.
+        // During a CA rotation, two CAs have the same name. Without a key identifier, some clients would try
+        // only the first.
         parameters.use_authority_key_identifier_extension = true;
         parameters.extended_key_usages = match role {
             Role::Node(_) => vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth],
@@ -252,7 +269,8 @@ impl CertificateAuthority {
     }
 }
 
-/// A node's id: the first 64 bits of the hash of its public key, a DER `SubjectPublicKeyInfo`.
+/// Derives a node ID from a public key, given as a DER `SubjectPublicKeyInfo`. The ID is the first 64 bits of
+/// the key's hash.
 #[must_use]
 pub fn node_id_of(public_key: &[u8]) -> NodeId {
     let hash = blake3::hash(public_key);
@@ -269,13 +287,13 @@ fn parameters(cluster: &str) -> CertificateParams {
     parameters
 }
 
-/// An authority is valid for a century, because nothing renews it.
+/// Sets a validity period of one century, because CA certificates are not renewed.
 fn set_validity(parameters: &mut CertificateParams) {
     parameters.not_before = date_time_ymd(2024, 1, 1);
     parameters.not_after = date_time_ymd(2124, 1, 1);
 }
 
-/// The time in certificates.
+/// Returns the current Unix time, for certificate validity.
 pub(crate) fn unix_time() -> Duration {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
 }

@@ -1,4 +1,5 @@
-//! Calls to any number of servers, for programs whose servers come and go: a [`Client`] for each, made when it is first needed.
+//! A connection pool for calling a changing set of servers, with one [`Client`] per server created on first
+//! use.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -14,47 +15,53 @@ use crate::identity::Credentials;
 use crate::rpc::CallError;
 use crate::server::{METHOD_BUSY, METHOD_FAILED};
 
-/// A server that was not called for this long is forgotten when a new one is called.
+/// The idle time after which a server's client may be evicted. Eviction happens when a new server is called.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Why a request has no answer.
+/// Error returned if a request through a `Pool` did not succeed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum RequestError {
-    /// Nothing was sent, so another server can be asked.
-    #[error("the request was not sent, because there is no connection: {0}")]
+    /// The connection failed and nothing was sent, so it is safe to retry on another server.
+    #[error("cannot connect, so the request was not sent: {0}")]
     Connect(#[from] ConnectError),
-    /// Says whether the server may have got the request.
+    /// The call failed. The inner error indicates whether the server may have received the request.
     #[error(transparent)]
     Call(#[from] CallError),
-    /// The server has not begun the work, so another one can be asked.
-    #[error("the server has too many requests under way, and has refused this one")]
+    /// The server rejected the request without running the handler, so it is safe to retry on another server.
+    #[error("the server has too many requests in flight and rejected this request")]
     Busy,
-    /// The server's handler ran, and returned an error with this text. Or it panicked, or its answer was too large.
-    #[error("the server answered with an error: {0}")]
+    /// The server's handler returned an error with this text, panicked, or produced a response that was too
+    /// large.
+    #[error("the server returned an error: {0}")]
     Failed(String),
 }
 
-/// Calls [`Server`](crate::Server)s whose certificates are from the same authority. Cheap to clone; all clones share the
-/// connections. It lives in the runtime of its first call, and is of no use after that has ended.
+/// A connection pool for calling [`Server`](crate::Server)s whose certificates are from the same CA.
+///
+/// Cloning is cheap, and all clones share the connections. The pool is bound to the runtime of its first call
+/// and cannot be used after that runtime has shut down.
 #[derive(Clone, Debug)]
 pub struct Pool {
     connector: Arc<Connector>,
-    /// With the time of the last call.
+    /// The client for each server address, with the time of its last call.
     clients: Arc<Mutex<BTreeMap<String, (Client, Instant)>>>,
 }
 
 impl Pool {
-    /// A pool without connections yet.
+    /// Creates an empty pool whose connections authenticate with `credentials`.
     #[must_use]
     pub fn new(credentials: Arc<Credentials>) -> Self {
         Self { connector: Connector::new(credentials), clients: Arc::default() }
     }
 
-    /// Sends a request once, and waits for the answer. `server` is an address, or a name with a port, which is looked up again for
-    /// each new connection. Connecting counts towards `within`. Dropping the future cancels the request.
+    /// Sends a request to `server` without retrying, and waits for the response.
+    ///
+    /// `server` is a socket address or a `host:port` pair, which is resolved again for each new connection.
+    /// `timeout` includes the time to connect. Dropping the future cancels the request.
     ///
     /// # Errors
-    /// [`RequestError`], which says how far the request got.
+    ///
+    /// Returns a [`RequestError`] that indicates whether the request may have been executed.
     pub async fn call(
         &self,
         server: impl ToString,

@@ -1,4 +1,4 @@
-//! Calls over a link: sends a request and waits for its reply, with a timeout.
+//! Request-reply calls over a connection, with timeouts and cancellation.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,24 +11,24 @@ use crate::connection::Connection;
 use crate::error::SendError;
 use crate::frame::{Frame, Kind};
 
-/// The maximum number of concurrent calls on a link.
+/// The maximum number of concurrent calls on one connection.
 const MAX_CONCURRENT_CALLS: usize = 4_096;
 
-/// Why a call returned no reply.
+/// Error returned if a call received no reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     /// No part of the request was sent.
     #[error("the request was not sent: {0}")]
     NotSent(#[from] SendError),
-    /// The request was sent, but no reply arrived before the timeout or the end of the connection.
+    /// The request was sent, but no reply arrived before the timeout expired or the connection closed.
     #[error("the request was sent, but no reply arrived")]
     Unknown,
 }
 
-/// A reply: the number of its message type, and its body.
+/// A server's reply, as its message type number and its body.
 pub type ServerMessage = (u16, Bytes);
 
-/// The calling side of a link.
+/// An RPC client that sends requests on one connection and matches replies to them.
 #[derive(Clone, Debug)]
 pub struct RpcClient {
     connection: Connection,
@@ -44,14 +44,16 @@ struct PendingCalls {
 }
 
 impl RpcClient {
-    /// Creates a caller for `link`. The link's owner must pass it the received frames ([`RpcClient::handle_frames`]) and tell it when
-    /// the link closes ([`RpcClient::close`]).
+    /// Creates an RPC client for `connection`.
+    ///
+    /// The caller must pass it the connection's received frames ([`RpcClient::handle_frames`]) and notify it
+    /// when the connection closes ([`RpcClient::close`]).
     #[must_use]
     pub fn new(connection: Connection) -> Self {
         Self { connection, pending: Arc::default(), permits: Arc::new(Semaphore::new(MAX_CONCURRENT_CALLS)) }
     }
 
-    /// The link of this caller.
+    /// Returns the underlying connection.
     #[must_use]
     pub const fn connection(&self) -> &Connection {
         &self.connection
@@ -60,7 +62,8 @@ impl RpcClient {
     /// Sends a request and waits for the reply. Dropping the future cancels the request.
     ///
     /// # Errors
-    /// [`CallError`], which says whether the request may have been executed.
+    ///
+    /// Returns a [`CallError`] that indicates whether the request may have been executed.
     pub async fn call(
         &self,
         method: u16,
@@ -71,7 +74,7 @@ impl RpcClient {
         let (reply_tx, reply_rx) = oneshot::channel();
         let id = self.register(reply_tx)?;
         let guard = CallGuard { rpc: self, id, done: false, _permit: permit };
-        // 0 means no limit, as for calls of more than an hour.
+        // A timeout of more than about an hour does not fit, and is sent as 0 (no limit).
         let ttl = u32::try_from(timeout.as_micros().max(1)).unwrap_or(0);
         self.connection.send(Frame { kind: Kind::Request, method, id, ttl, body })?;
         guard.wait(reply_rx, timeout).await
@@ -89,7 +92,8 @@ impl RpcClient {
         Ok(id)
     }
 
-    /// Takes frames that were received on the link. Frames that are not replies to open calls are dropped.
+    /// Completes pending calls with frames received on the connection. Frames that are not replies to pending
+    /// calls are dropped.
     pub fn handle_frames(&self, frames: Vec<Frame>) {
         let mut pending = self.pending();
         for frame in frames {
@@ -103,7 +107,7 @@ impl RpcClient {
         self.connection.set_awaiting_reply(!pending.calls.is_empty());
     }
 
-    /// Ends all calls with an unknown outcome.
+    /// Fails all pending calls with `CallError::Unknown` and rejects new calls.
     pub fn close(&self) {
         let mut pending = self.pending();
         pending.closed = true;
@@ -115,7 +119,7 @@ impl RpcClient {
     }
 }
 
-/// Removes the call when it ends in any way.
+/// A guard that unregisters and cancels a pending call if the call ends without a reply.
 struct CallGuard<'a> {
     rpc: &'a RpcClient,
     id: u64,

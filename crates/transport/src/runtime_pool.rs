@@ -1,7 +1,7 @@
-//! The threads that links live on.
+//! Distributes connections across threads.
 //!
-//! All work for a link, such as its encryption, is done on one thread. A program with several threads spreads its links over them: a
-//! new one goes to the thread that has the fewest.
+//! All work for a connection, such as encryption, runs on one thread. In a multithreaded application, each
+//! new connection is assigned to the thread that has the fewest connections.
 
 use std::sync::Arc;
 
@@ -11,13 +11,15 @@ use tokio::time::Instant;
 
 use crate::connection::{ConnectionEvent, EventSink};
 
-/// Where an endpoint's links live, and who hears of them.
+/// The Tokio runtimes that run an endpoint's connections, each with a channel for connection events.
 ///
-/// Made of a single sender, all links live in the present tokio runtime, in which this must be called.
+/// A pool converted from a single sender runs all connections on the current runtime, so the conversion must
+/// happen within a runtime.
 #[derive(Clone, Debug)]
 pub struct RuntimePool {
     slots: Arc<[RuntimeSlot]>,
-    /// The beginning of all links' ticks. They come together, so a thread wakes up once for all.
+    /// The common start time of all connections' liveness timers. The timers are aligned so that a thread
+    /// wakes once for all of its connections.
     started_at: Instant,
 }
 
@@ -25,7 +27,7 @@ pub struct RuntimePool {
 struct RuntimeSlot {
     runtime: Handle,
     events: mpsc::Sender<ConnectionEvent>,
-    /// Each link here holds a reference.
+    /// A reference count of the connections on this runtime.
     connections: Arc<()>,
 }
 
@@ -35,7 +37,7 @@ impl From<mpsc::Sender<ConnectionEvent>> for RuntimePool {
     }
 }
 
-/// One thread each, with a current-thread runtime.
+/// Creates a pool from current-thread runtimes, one per thread.
 impl FromIterator<(Handle, mpsc::Sender<ConnectionEvent>)> for RuntimePool {
     fn from_iter<I: IntoIterator<Item = (Handle, mpsc::Sender<ConnectionEvent>)>>(runtimes: I) -> Self {
         let slot = |(runtime, events)| RuntimeSlot { runtime, events, connections: Arc::default() };
@@ -44,11 +46,11 @@ impl FromIterator<(Handle, mpsc::Sender<ConnectionEvent>)> for RuntimePool {
 }
 
 impl RuntimePool {
-    /// A place on the thread with the fewest links.
+    /// Assigns a new connection to the runtime that has the fewest connections.
     pub(crate) fn acquire(&self) -> (Handle, EventSink) {
         let least_loaded = self.slots.iter().min_by_key(|slot| Arc::strong_count(&slot.connections));
         let RuntimeSlot { runtime, events, connections } =
-            least_loaded.unwrap_or_else(|| unreachable!("links live somewhere"));
+            least_loaded.unwrap_or_else(|| unreachable!("the pool has at least one runtime"));
         let slot_ref = Arc::new(Arc::clone(connections));
         (runtime.clone(), EventSink { events: events.clone(), started_at: self.started_at, _slot: slot_ref })
     }

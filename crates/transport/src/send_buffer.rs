@@ -1,4 +1,4 @@
-//! The send buffer of a stream. Callers append frames, and one task writes everything that has gathered.
+//! The send buffer of a stream. Callers append frames, and one task writes all accumulated frames together.
 
 use std::mem;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -15,7 +15,7 @@ use crate::settings::LARGE_FRAME_THRESHOLD_BYTES;
 struct Buffer {
     bytes: Vec<u8>,
     frames: usize,
-    /// Its share of what all clients together may be sent.
+    /// The buffered frames' permit from the memory pool shared by all clients.
     permit: Option<BytePermit>,
     closed: bool,
 }
@@ -27,14 +27,15 @@ pub(crate) struct SendBuffer {
     filled: Notify,
     max_bytes: usize,
     max_frames: usize,
-    /// The room that it shares with others.
+    /// The memory pool shared with other send buffers, if any.
     shared: Option<ByteSemaphore>,
 }
 
-/// Replies of up to this many bytes fit into a buffer that is full for others, up to twice its size. So there is always room to
-/// say that a write was stored, or that a large reply does not fit.
+/// The maximum size of a reply that may exceed the send buffer's limits, up to twice those limits.
+///
+/// This leaves space to acknowledge a write, or to report that a large reply does not fit.
 const MAX_SMALL_REPLY_BYTES: usize = 1 << 10;
-/// How much memory an empty buffer may keep, in bytes.
+/// The maximum capacity that an empty send buffer retains, in bytes.
 const MAX_IDLE_CAPACITY_BYTES: usize = 1 << 20;
 
 impl SendBuffer {
@@ -52,8 +53,10 @@ impl SendBuffer {
         self.push_with(frame.header(), |out| out.extend_from_slice(&frame.body)).map(drop)
     }
 
-    /// Appends a frame whose body `encode` writes directly into the buffer. If the body is larger than `LARGE_FRAME_THRESHOLD_BYTES`, the frame is
-    /// removed from the buffer and returned, because it needs its own stream.
+    /// Appends a frame whose body `encode` writes directly into the buffer.
+    ///
+    /// If the body is larger than `LARGE_FRAME_THRESHOLD_BYTES`, the frame is removed from the buffer and
+    /// returned, because it needs its own stream.
     pub(crate) fn push_with(
         &self,
         header: FrameHeader,
@@ -70,7 +73,7 @@ impl SendBuffer {
         if length > LARGE_FRAME_THRESHOLD_BYTES {
             let body = Bytes::from(buffer.bytes.split_off(body_at));
             buffer.bytes.truncate(start);
-            // Do not keep the memory of one large message for as long as the link lives.
+            // Do not retain the memory of one large message for the lifetime of the connection.
             buffer.bytes.shrink_to(4 * LARGE_FRAME_THRESHOLD_BYTES);
             return Ok(Some(header.with_body(body)));
         }
@@ -100,8 +103,10 @@ impl SendBuffer {
         Ok(None)
     }
 
-    /// Waits for frames and takes them all, with their share of memory. The buffer continues with the memory of `spare`. Returns
-    /// `None` if it is closed.
+    /// Waits for frames and returns all buffered bytes with their memory permit, or `None` if the buffer is
+    /// closed.
+    ///
+    /// The buffer reuses the allocation of `spare`.
     pub(crate) async fn take(&self, mut spare: Vec<u8>) -> Option<(Vec<u8>, Option<BytePermit>)> {
         loop {
             {
@@ -140,14 +145,18 @@ mod tests {
         let semaphore = ByteSemaphore::new(100 << 10);
         let buffers = [(); 2].map(|()| SendBuffer::new(1 << 20, 100, Some(semaphore.clone())));
         let reply = |bytes: usize| Frame { body: vec![7; bytes].into(), ..Frame::control(Kind::Reply, 1) };
-        buffers[0].push(&reply(60 << 10)).expect("there is room for one");
+        buffers[0].push(&reply(60 << 10)).expect("one large reply fits");
         assert_eq!(buffers[1].push(&reply(60 << 10)), Err(SendError::Busy));
-        buffers[1].push(&reply(MAX_SMALL_REPLY_BYTES)).expect("small ones always fit");
+        buffers[1].push(&reply(MAX_SMALL_REPLY_BYTES)).expect("small replies always fit");
         let sent = buffers[0].take(Vec::new()).await.expect("a frame");
-        assert_eq!(buffers[1].push(&reply(60 << 10)), Err(SendError::Busy), "it is being written");
+        assert_eq!(
+            buffers[1].push(&reply(60 << 10)),
+            Err(SendError::Busy),
+            "the permit is held during the write"
+        );
         drop(sent);
-        buffers[1].push(&reply(60 << 10)).expect("there is room again");
+        buffers[1].push(&reply(60 << 10)).expect("the permit was released");
         buffers[1].close();
-        buffers[0].push(&reply(60 << 10)).expect("what was not sent takes no room");
+        buffers[0].push(&reply(60 << 10)).expect("closing releases the permit");
     }
 }

@@ -1,7 +1,8 @@
-//! A server, for programs that only want to ask and answer.
+//! A request-response server for applications that need only a handler function.
 //!
-//! A node needs to see links, frames and their order, so [`Endpoint`] reports them as events. Most programs have a function from
-//! a request to a reply. It is served here, on top of the same links.
+//! A Gramme node needs access to connections, frames and their order, so [`Endpoint`] reports them as events.
+//! Most applications only have a function from a request to a reply, which this module serves on top of the
+//! same connections.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -21,25 +22,25 @@ use crate::error::{BindError, SendError};
 use crate::frame::{Frame, Kind, MAX_FRAME_BYTES};
 use crate::identity::{CredentialError, Credentials, Role};
 
-/// The most requests under way at a server, and their most bytes.
+/// The maximum number of requests in flight at a server. `MAX_IN_FLIGHT_BYTES` limits their total size.
 const MAX_CONCURRENT_REQUESTS: usize = 4_096;
 const MAX_IN_FLIGHT_BYTES: usize = 256 << 20;
-/// How long a reply waits for room before it is tried again.
+/// The interval at which a reply is retried while the send buffer is full.
 const SEND_RETRY_INTERVAL: Duration = Duration::from_millis(2);
-/// The method of a reply that is the text of an error. That of an answer is 0.
+/// The method number of a reply whose body is an error message. Successful replies use 0.
 pub(crate) const METHOD_FAILED: u16 = 1;
-/// The method of a reply that refuses a request.
+/// The method number of a reply that rejects a request because the server is overloaded.
 pub(crate) const METHOD_BUSY: u16 = 2;
 
 /// A request that arrived at a [`Server`].
 #[derive(Debug)]
 pub struct Request {
-    /// Who asks, according to the certificate.
+    /// The sender's identity, from its certificate.
     pub from: Role,
     pub body: Bytes,
 }
 
-/// Answers requests.
+/// A QUIC server that passes each request to a handler function and sends back the response.
 #[derive(Debug)]
 pub struct Server {
     endpoint: Endpoint,
@@ -47,30 +48,39 @@ pub struct Server {
 }
 
 impl Server {
-    /// Binds a UDP port; port 0 takes a free one. The credentials must be those of a node. Must be called in a tokio runtime.
+    /// Binds a server to a UDP address. Port 0 selects a free port.
+    ///
+    /// The credentials must be those of a node. Must be called within a Tokio runtime.
     ///
     /// # Errors
-    /// [`BindError`] if the address is in use or the credentials are invalid.
+    ///
+    /// Returns [`BindError`] if the address is in use or the credentials are invalid.
     pub fn bind(address: SocketAddr, credentials: Arc<Credentials>) -> Result<Self, BindError> {
         if !matches!(credentials.role(), Role::Node(_)) {
-            return Err(CredentialError::Certificate("is a client's, and a server needs a node's").into());
+            return Err(CredentialError::Certificate(
+                "is a client certificate, but a server needs a node certificate",
+            )
+            .into());
         }
         let (sender, events) = mpsc::channel(256);
         let endpoint = Endpoint::bind(address, credentials, Some(MAX_FRAME_BYTES), sender)?;
         Ok(Self { endpoint, events })
     }
 
-    /// The address that clients connect to.
+    /// Returns the local address that the server listens on.
     ///
     /// # Errors
-    /// The error of the operating system.
+    ///
+    /// Returns the operating system's error if the address is unavailable.
     pub fn address(&self) -> io::Result<SocketAddr> {
         self.endpoint.local_address()
     }
 
-    /// Answers requests until the future is dropped, each in a task of its own. The task ends early then, or if its caller no
-    /// longer waits or is gone. While 4,096 or 256 MiB are under way, further ones are refused. The text of a handler's error goes
-    /// to the caller.
+    /// Serves requests with `handler`, each in its own task, until the future is dropped.
+    ///
+    /// A request's task is aborted if this future is dropped, or if the caller cancels, times out or
+    /// disconnects. While 4,096 requests or 256 MiB are in flight, further requests are rejected. The text of
+    /// a handler's error is sent to the caller.
     pub async fn serve<H, F, B>(mut self, handler: H)
     where
         H: Fn(Request) -> F + Send + Sync + 'static,
@@ -100,8 +110,8 @@ impl Server {
                 if frame.kind != Kind::Request {
                     continue;
                 }
-                // To wait for a place would also keep back the events that free one. A caller that does not read gets no
-                // refusal, as it would get no answer.
+                // Waiting for capacity would also block the events that release capacity. A caller that is
+                // not reading misses the rejection, as it would miss the response.
                 if in_flight.len() >= MAX_CONCURRENT_REQUESTS || in_flight_bytes + bytes > MAX_IN_FLIGHT_BYTES
                 {
                     let _ = connection.send(Frame {
@@ -121,12 +131,12 @@ impl Server {
                 let connection = connection.clone();
                 let task = tasks.spawn(async move {
                     let response = async {
-                        // In a task of its own, which may panic.
+                        // Run the handler in its own task to catch panics.
                         let done = JoinSet::from_iter([work]).join_next().await.and_then(Result::ok);
-                        let response = done.unwrap_or_else(|| Err("its handler has panicked".to_owned()));
+                        let response = done.unwrap_or_else(|| Err("the handler panicked".to_owned()));
                         reply(&connection, frame.id, response).await;
                     };
-                    // A reply that is too late is of no use to anybody.
+                    // The caller has no use for a reply after its timeout.
                     let _ = tokio::time::timeout(timeout, response).await;
                 });
                 in_flight.insert(id, InFlightRequest { task, bytes });
@@ -135,7 +145,7 @@ impl Server {
     }
 }
 
-/// A request under way, which ends when this is dropped.
+/// A request in flight, whose task is aborted when this value is dropped.
 struct InFlightRequest {
     task: AbortHandle,
     bytes: usize,
@@ -147,14 +157,14 @@ impl Drop for InFlightRequest {
     }
 }
 
-/// Sends a reply as soon as there is room in the link's buffer.
+/// Sends a reply as soon as the connection's send buffer has space for it.
 async fn reply(connection: &Connection, id: u64, mut response: Result<Bytes, String>) {
     loop {
         let (method, body) =
             response.clone().map_or_else(|reason| (METHOD_FAILED, reason.into()), |body| (0, body));
         match connection.send(Frame { kind: Kind::Reply, method, id, ttl: 0, body }) {
             Err(SendError::Busy) => tokio::time::sleep(SEND_RETRY_INTERVAL).await,
-            Err(SendError::TooLarge) => response = Err("its answer is too large".to_owned()),
+            Err(SendError::TooLarge) => response = Err("the response is too large".to_owned()),
             Ok(()) | Err(SendError::Closed) => return,
         }
     }
@@ -162,7 +172,7 @@ async fn reply(connection: &Connection, id: u64, mut response: Result<Bytes, Str
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // Also ends the task that accepts links, which keeps the port.
+        // This also stops the accept loop, which would keep the port bound.
         self.endpoint.close_now();
     }
 }

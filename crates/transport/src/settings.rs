@@ -1,4 +1,4 @@
-//! Limits and timeouts. They were chosen by measuring round trips on two busy cores over loopback.
+//! Transport limits and timeouts, chosen by measuring loopback round trips on two busy cores.
 
 use std::io;
 use std::net::SocketAddr;
@@ -13,14 +13,14 @@ use socket2::{Domain, Protocol as SocketProtocol, Socket, Type};
 /// The close code for peers that violate the protocol.
 pub(crate) const PROTOCOL_VIOLATION: VarInt = VarInt::from_u32(1);
 
-/// The protocol of a connection.
+/// The application protocol of a connection, negotiated through ALPN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
-    /// Between nodes.
+    /// The protocol between nodes.
     Node,
-    /// From a client to a node.
+    /// The protocol from a client to a node.
     Client,
-    /// From a machine without a certificate to a node.
+    /// The protocol from a joining machine without a certificate to a node.
     Join,
 }
 
@@ -35,7 +35,7 @@ impl Protocol {
         }
     }
 
-    /// The protocols that a node accepts. `has_door` adds [`Self::Join`].
+    /// Returns the ALPN identifiers that a node accepts. `accepts_joins` adds [`Self::Join`].
     pub(crate) fn accepted_alpns(accepts_joins: bool) -> Vec<Vec<u8>> {
         let served = Self::ALL.into_iter().filter(|protocol| accepts_joins || *protocol != Self::Join);
         served.map(|protocol| protocol.alpn().to_vec()).collect()
@@ -46,50 +46,58 @@ impl Protocol {
     }
 }
 
-/// Timeout for a handshake. One that is given up too early was for nothing, and is begun again.
+/// The timeout of a handshake. A timeout that is too short wastes work, because the handshake has to start
+/// over.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(6);
-/// How many handshakes an endpoint begins at the same time, and after which time one without any answer does not count.
+/// The maximum number of concurrent outbound handshakes per endpoint. A handshake without any response
+/// releases its permit after `HANDSHAKE_PERMIT_TIMEOUT`.
 pub(crate) const MAX_CONCURRENT_HANDSHAKES: usize = 4;
 pub(crate) const HANDSHAKE_PERMIT_TIMEOUT: Duration = Duration::from_millis(250);
-/// How often the links look whether the other sides have answered.
+/// The interval at which each connection checks whether its peer has acknowledged sent data.
 pub(crate) const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// A peer is suspected if it has not answered for this long, and lost some time later.
+/// The time without acknowledgments after which a peer is reported as suspect.
 pub(crate) const SUSPECT_TIMEOUT: Duration = Duration::from_millis(600);
 pub(crate) const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(1);
-/// After how many ticks without sending a link is idle. QUIC has sent again by then what was not acknowledged.
+/// The number of liveness checks without sending after which a connection is considered idle. By then, QUIC
+/// has retransmitted any unacknowledged data.
 pub(crate) const IDLE_TICKS: usize = 3;
-/// The largest body on a shared stream. Larger ones get their own stream.
+/// The maximum body size of a frame on a shared stream. Larger frames get their own stream.
 pub(crate) const LARGE_FRAME_THRESHOLD_BYTES: usize = 64 << 10;
-/// How many large frames per link are received or waiting to be handled at the same time.
+/// The maximum number of large frames per connection that are being received or waiting to be handled.
 pub(crate) const MAX_CONCURRENT_LARGE_FRAMES: usize = 4;
 /// Timeout for sending or receiving a large frame.
 pub(crate) const LARGE_FRAME_TIMEOUT: Duration = Duration::from_secs(30);
-/// The limits of an outbox, in bytes and frames.
+/// The capacity of a stream's send buffer, in bytes.
 pub(crate) const SEND_BUFFER_BYTES: usize = 8 << 20;
 pub(crate) const SEND_BUFFER_FRAMES: usize = 8_192;
-/// The limit of large frames that wait to be sent, in bytes.
+/// The maximum total size of the large frames queued for sending on one connection, in bytes.
 pub(crate) const MAX_QUEUED_LARGE_BYTES: usize = 64 << 20;
-/// The limit of received frames that are not handled yet, in bytes per link: room for one frame of the maximum size and some
-/// small ones.
+/// The limit on received but unhandled frames, in bytes per connection. It fits one frame of the maximum size
+/// and some small frames.
 pub(crate) const RECV_BUFFER_BYTES: usize = crate::frame::MAX_FRAME_BYTES + (4 << 20);
-/// What waits to be sent to all clients of a node together, and what arrives from them in large frames, in bytes.
+/// The memory limit for frames queued for sending to all clients of a node, in bytes.
+/// `CLIENT_RECV_MEMORY_BYTES` limits the large frames received from them.
 pub(crate) const CLIENT_SEND_MEMORY_BYTES: usize = 256 << 20;
 pub(crate) const CLIENT_RECV_MEMORY_BYTES: usize = 256 << 20;
-/// The maximum number of clients that are connected to a node.
+/// The maximum number of client connections per node.
 pub(crate) const MAX_CLIENTS: usize = 4_096;
-/// The maximum number of connections that wait to be accepted, and of concurrent handshakes with one address.
+/// The maximum number of incoming connections waiting to be accepted.
 pub(crate) const MAX_INCOMING: usize = 256;
 pub(crate) const MAX_HANDSHAKES_PER_IP: usize = 1_024;
-/// From this number of concurrent handshakes on, clients must first prove their address.
+/// The number of concurrent inbound handshakes at which peers must first validate their address.
 pub(crate) const ADDRESS_VALIDATION_THRESHOLD: usize = 64;
 pub(crate) const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 
-/// QUIC's idle timeout. A silent peer is suspected long before. On a busy machine a short timeout ends healthy links, and the new
-/// handshakes make it busier.
+/// QUIC's idle timeout. A silent peer is reported as suspect much earlier.
+///
+/// On an overloaded machine, a short timeout closes healthy connections, and the resulting handshakes add
+/// more load.
 const IDLE_TIMEOUT_MS: u32 = 5_000;
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
-/// The largest datagram that MTU discovery tries, and when it stops. It halves the range each time, and so needs five steps where all
-/// sizes pass. Where only those of Ethernet do, it ends with 1,452 bytes.
+/// The upper bound of MTU discovery, which stops at a precision of `MTU_STEP`.
+///
+/// Discovery is a binary search, so it needs five probes if all sizes pass. On standard Ethernet, it ends at
+/// 1,452 bytes.
 const MTU_BOUND: u16 = 5_246;
 const MTU_STEP: u16 = 200;
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
@@ -120,7 +128,10 @@ pub(crate) fn transport() -> Arc<TransportConfig> {
     Arc::new(transport)
 }
 
-/// Uses the same reset key and connection ids after a restart. Peers need both to notice a restart immediately.
+/// Builds an endpoint configuration whose stateless reset key and connection ID key are stable across
+/// restarts.
+///
+/// Peers need both to detect a restart immediately.
 pub(crate) fn endpoint(secret: &[u8]) -> EndpointConfig {
     let reset = blake3::derive_key("gramme 2026 quic stateless reset", secret);
     let ids = cid_key(secret);
@@ -128,12 +139,12 @@ pub(crate) fn endpoint(secret: &[u8]) -> EndpointConfig {
     config.cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(ids)));
     // Allows the peer's MTU discovery to reach the same size. The value is a valid payload size, so this cannot fail.
     if config.max_udp_payload_size(MTU_BOUND).is_err() {
-        tracing::warn!("cannot set the largest datagram size");
+        tracing::warn!("cannot set the maximum datagram size");
     }
     config
 }
 
-/// The key of the connection ids that an endpoint gives out.
+/// Derives the key from which an endpoint generates its QUIC connection IDs.
 pub(crate) fn cid_key(secret: &[u8]) -> u64 {
     let ids = blake3::derive_key("gramme 2026 quic connection ids", secret);
     ids.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))

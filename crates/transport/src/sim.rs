@@ -1,8 +1,9 @@
-//! A simulated network for tests. Sockets in the same process exchange datagrams. Each direction has its own loss, delay and
-//! interruptions, which are derived from one seed.
+//! A simulated network for tests, on which sockets in one process exchange datagrams.
 //!
-//! With tokio's paused clock, a test only takes the time of its computations. If the certificates are the same, every run
-//! sends datagrams of the same sizes at the same times. Only their content differs, because TLS draws new keys.
+//! Each direction has its own loss, delay and network partitions, and all randomness is derived from one
+//! seed. With Tokio's paused clock, a test takes only its CPU time. Given the same certificates, every run
+//! sends datagrams of the same sizes at the same times. Only their contents differ, because TLS generates new
+//! keys.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,19 +20,20 @@ use rand::rngs::ChaCha8Rng;
 use rand::{Rng, SeedableRng};
 use tokio::time::{Instant, Sleep, sleep_until};
 
-/// What happens to the datagrams in one direction. Use whole milliseconds for delays, because tokio's timers are not more
-/// precise.
+/// The loss, duplication, delay and MTU of one direction of a simulated network.
+///
+/// Use whole milliseconds for delays, because that is the resolution of Tokio's timers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Conditions {
-    /// How many of 10,000 datagrams are lost.
+    /// The number of datagrams lost per 10,000.
     pub loss: u64,
-    /// How many of 10,000 datagrams arrive twice.
+    /// The number of datagrams duplicated per 10,000.
     pub duplication: u64,
     /// The minimum delay.
     pub delay: Duration,
-    /// The maximum additional delay. With it, datagrams can overtake each other.
+    /// The maximum additional random delay, which can reorder datagrams.
     pub jitter: Duration,
-    /// Larger datagrams are dropped.
+    /// The maximum datagram size. Larger datagrams are dropped.
     pub mtu: usize,
 }
 
@@ -42,7 +44,7 @@ impl Default for Conditions {
     }
 }
 
-/// A sent datagram: time, sender, recipient and size.
+/// A record of one sent datagram: time, sender, recipient and size.
 pub type TraceEntry = (Duration, SocketAddr, SocketAddr, usize);
 
 /// A simulated network. Clones share the same state.
@@ -61,10 +63,10 @@ struct Inner {
     seed: u64,
     default_conditions: Conditions,
     started_at: Instant,
-    /// Weak, so that a socket disappears with its endpoint.
+    /// The bound sockets. The references are weak, so that a socket is dropped with its endpoint.
     sockets: BTreeMap<SocketAddr, Weak<SimSocket>>,
     paths: BTreeMap<(SocketAddr, SocketAddr), SimPath>,
-    /// The number of the next datagram. It keeps the order of datagrams that are due at the same time.
+    /// The sequence number of the next datagram, which orders datagrams that are due at the same time.
     next: u64,
     trace: Vec<TraceEntry>,
 }
@@ -76,7 +78,10 @@ struct SimPath {
 }
 
 impl Inner {
-    /// Each direction has its own random numbers, so its datagrams do not depend on the traffic in other directions.
+    /// Returns the state of one direction, creating it on first use.
+    ///
+    /// Each direction has its own random number generator, so its behavior does not depend on traffic in
+    /// other directions.
     fn path(&mut self, from: SocketAddr, to: SocketAddr) -> &mut SimPath {
         let (seed, conditions) = (self.seed, self.default_conditions);
         self.paths.entry((from, to)).or_insert_with(|| {
@@ -88,9 +93,10 @@ impl Inner {
 }
 
 impl SimPath {
-    /// The delay of each copy of a datagram, or nothing if it is lost.
+    /// Returns the delivery delays of a datagram: none if it is lost, and two if it is duplicated.
     fn delivery_delays(&mut self, bytes: usize) -> Vec<Duration> {
-        // Always draw the same number of random values, so that other conditions do not change the fate of later datagrams.
+        // Always draw the same number of random values, so that changing the conditions does not affect later
+        // datagrams.
         let [loss, duplication, first, second] = std::array::from_fn(|_| self.rng.next_u64());
         let Conditions { delay, jitter, mtu, .. } = self.conditions;
         if self.is_partitioned || bytes > mtu || loss % 10_000 < self.conditions.loss {
@@ -103,7 +109,7 @@ impl SimPath {
 }
 
 impl SimNetwork {
-    /// A network without sockets. Must be called in the runtime whose clock it should use.
+    /// Creates a network without sockets. Must be called within the runtime whose clock it should use.
     #[must_use]
     pub fn new(seed: u64, default_conditions: Conditions) -> Self {
         let (sockets, paths) = (BTreeMap::new(), BTreeMap::new());
@@ -141,18 +147,18 @@ impl SimNetwork {
         self.inner().path(from, to).conditions = conditions;
     }
 
-    /// Interrupts one direction, or restores it. Datagrams that were already sent still arrive.
+    /// Blocks or unblocks traffic in one direction. Datagrams that were already sent still arrive.
     pub fn partition_one_way(&self, from: SocketAddr, to: SocketAddr, is_partitioned: bool) {
         self.inner().path(from, to).is_partitioned = is_partitioned;
     }
 
-    /// Interrupts both directions, or restores them.
+    /// Creates or heals a network partition between two addresses, in both directions.
     pub fn partition(&self, a: SocketAddr, b: SocketAddr, is_partitioned: bool) {
         self.partition_one_way(a, b, is_partitioned);
         self.partition_one_way(b, a, is_partitioned);
     }
 
-    /// All datagrams that were ever sent.
+    /// Returns a record of every datagram sent so far.
     #[must_use]
     pub fn trace(&self) -> Vec<TraceEntry> {
         self.inner().trace.clone()
@@ -272,13 +278,13 @@ impl AsyncUdpSocket for SimSocket {
         Ok(self.address)
     }
 
-    /// If this were true, quinn would not try datagrams above 1,200 bytes.
+    /// Returns `false`, because quinn would otherwise not try datagrams above 1,200 bytes.
     fn may_fragment(&self) -> bool {
         false
     }
 }
 
-/// A simulated socket can always send.
+/// A poller that always reports a simulated socket as writable.
 #[derive(Debug)]
 struct AlwaysWritable;
 

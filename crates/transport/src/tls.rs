@@ -1,6 +1,6 @@
-//! TLS over TCP, for interfaces whose clients speak it, such as HTTP.
+//! TLS over TCP, for client interfaces such as HTTP.
 //!
-//! Clients need no certificate here: what they may do is up to the interface.
+//! Clients need no certificate here. Authorization is left to the interface.
 
 use std::io;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -14,32 +14,36 @@ use tokio_rustls::server::TlsStream;
 
 use crate::identity::{CredentialError, ring_provider};
 
-/// Accepts TLS connections. Its certificate can be replaced while it does.
+/// A TLS acceptor whose certificate can be replaced at runtime.
 #[derive(Debug)]
 pub struct TlsServer(RwLock<Arc<ServerConfig>>);
 
 impl TlsServer {
-    /// Begins with a chain of certificates and its key, as PEM.
+    /// Creates a TLS server from a PEM-encoded certificate chain and private key.
     ///
     /// # Errors
-    /// [`CredentialError`], which says what is invalid.
+    ///
+    /// Returns a [`CredentialError`] that identifies the invalid input.
     pub fn from_pem(chain: &[u8], key: &[u8]) -> Result<Self, CredentialError> {
         Ok(Self(RwLock::new(configure(chain, key)?)))
     }
 
-    /// Uses another certificate from now on. If it is invalid, the present one stays.
+    /// Replaces the certificate for new connections.
     ///
     /// # Errors
-    /// [`CredentialError`], which says what is invalid.
+    ///
+    /// Returns a [`CredentialError`] that identifies the invalid input. The current certificate then stays in
+    /// use.
     pub fn replace(&self, chain: &[u8], key: &[u8]) -> Result<(), CredentialError> {
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = configure(chain, key)?;
         Ok(())
     }
 
-    /// Greets a client.
+    /// Performs the server side of a TLS handshake on `stream`.
     ///
     /// # Errors
-    /// The client does not speak TLS, or does not trust the certificate.
+    ///
+    /// Returns an error if the client does not use TLS or does not trust the certificate.
     pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(&self, stream: S) -> io::Result<TlsStream<S>> {
         let config = Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner));
         TlsAcceptor::from(config).accept(stream).await

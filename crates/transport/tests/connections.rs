@@ -1,4 +1,4 @@
-//! Links over real sockets on the loopback interface.
+//! Tests of connections over real sockets on the loopback interface.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -73,7 +73,7 @@ fn side(ca: &CertificateAuthority, issued: &IssuedCertificate, listen: bool) -> 
 }
 
 fn create_ca() -> CertificateAuthority {
-    CertificateAuthority::create("test").expect("an authority")
+    CertificateAuthority::create("test").expect("a CA")
 }
 
 fn node(ca: &CertificateAuthority) -> Side {
@@ -93,7 +93,7 @@ fn request(id: u64, size: usize) -> Frame {
 async fn frames_of_any_size_arrive_in_both_directions() {
     let ca = create_ca();
     let (mut a, mut b) = (node(&ca), node(&ca));
-    let connection = a.endpoint.connect(b.address(), Protocol::Node, b.node).await.expect("a link");
+    let connection = a.endpoint.connect(b.address(), Protocol::Node, b.node).await.expect("a connection");
     let back = b.wait_established().await;
     assert_eq!(
         (connection.role(), back.role()),
@@ -130,8 +130,8 @@ async fn connection_requires_matching_ca_role_and_node_id() {
     let friend = node(&ours);
     let wrong = friend.endpoint.connect(address, Protocol::Node, Some(NodeId(1))).await;
     assert!(matches!(wrong, Err(ConnectError::WrongPeer { .. })), "{wrong:?}");
-    // Those with the right certificate succeed.
-    outsider.endpoint.connect(address, Protocol::Client, server.node).await.expect("a link");
+    // A client with a valid certificate and the client protocol succeeds.
+    outsider.endpoint.connect(address, Protocol::Client, server.node).await.expect("a connection");
     assert_eq!(server.wait_established().await.role(), &Role::Client("tester".into()));
 }
 
@@ -142,11 +142,11 @@ async fn client_cannot_impersonate_node() {
     let honest = client(&ca);
     assert!(honest.endpoint.connect(pretender.address(), Protocol::Client, None).await.is_err());
     let (mut a, b) = (node(&ca), node(&ca));
-    // The client may see the connection as open until the other side has checked its certificate.
+    // The client may see the connection as open until the peer has checked its certificate.
     if pretender.endpoint.connect(a.address(), Protocol::Node, a.node).await.is_ok() {
         pretender.wait_closed().await;
     }
-    b.endpoint.connect(a.address(), Protocol::Node, a.node).await.expect("a link");
+    b.endpoint.connect(a.address(), Protocol::Node, a.node).await.expect("a connection");
     let connection = a.wait_established().await;
     assert_eq!(
         (connection.role(), connection.protocol()),
@@ -159,7 +159,7 @@ async fn peer_shutdown_is_detected() {
     let ca = create_ca();
     let (a, b) = (node(&ca), node(&ca));
     let mut a = a;
-    a.endpoint.connect(b.address(), Protocol::Node, b.node).await.expect("a link");
+    a.endpoint.connect(b.address(), Protocol::Node, b.node).await.expect("a connection");
     b.endpoint.close().await;
     assert!(a.wait_closed().await.contains("going away"));
     assert!(matches!(
@@ -195,7 +195,7 @@ async fn call_returns_at_most_one_reply() {
     let ca = create_ca();
     let (server, client) = (node(&ca), client(&ca));
     let connection =
-        client.endpoint.connect(server.address(), Protocol::Client, server.node).await.expect("a link");
+        client.endpoint.connect(server.address(), Protocol::Client, server.node).await.expect("a connection");
     let server_endpoint = server.endpoint.clone();
     let rpc = RpcClient::new(connection);
     tokio::spawn(echo(server));
@@ -217,7 +217,7 @@ async fn call_returns_at_most_one_reply() {
 async fn send_fails_immediately_when_buffer_is_full() {
     let ca = create_ca();
     let (a, b) = (node(&ca), node(&ca));
-    let connection = a.endpoint.connect(b.address(), Protocol::Node, b.node).await.expect("a link");
+    let connection = a.endpoint.connect(b.address(), Protocol::Node, b.node).await.expect("a connection");
     // `b` does not read, so its queue of events is soon full.
     let mut sent = 0_usize;
     let full = loop {
@@ -225,7 +225,7 @@ async fn send_fails_immediately_when_buffer_is_full() {
             Ok(()) => sent += 60_000,
             Err(error) => break error,
         }
-        assert!(sent < 64 << 20, "{sent} bytes wait and it still takes more");
+        assert!(sent < 64 << 20, "{sent} bytes are queued and the buffer is still not full");
     };
     assert_eq!(full, SendError::Busy);
     assert_eq!(connection.send(request(1, MAX_FRAME_BYTES)), Err(SendError::TooLarge));
@@ -238,16 +238,16 @@ async fn renewed_credentials_apply_only_to_new_connections() {
     let mut server = side(&ca, &issued, true);
     let first = client(&ca);
     let existing =
-        first.endpoint.connect(server.address(), Protocol::Client, server.node).await.expect("a link");
+        first.endpoint.connect(server.address(), Protocol::Client, server.node).await.expect("a connection");
     server.wait_established().await;
     let credentials = |ca: &CertificateAuthority, issued: &IssuedCertificate| {
         let (certificate, key) = (issued.certificate.as_bytes(), issued.key.as_bytes());
         Arc::new(Credentials::from_pem(ca.certificate().as_bytes(), certificate, key).expect("credentials"))
     };
-    // Credentials of another node are refused, and nothing is changed.
+    // Credentials of another node are rejected, and nothing is changed.
     let foreign = ca.issue_node(&[]).expect("a node");
     assert!(server.endpoint.set_credentials(credentials(&ca, &foreign)).is_err());
-    // The same key with a new authority: peers that only trust the old one are refused, and refuse us.
+    // Renew the same key under a new CA. Handshakes with peers that trust only the old CA now fail.
     let next = self::create_ca();
     let renewed = next.renew_node(&issued.key, &[]).expect("a certificate");
     assert_eq!(renewed.node, issued.node);
@@ -255,19 +255,20 @@ async fn renewed_credentials_apply_only_to_new_connections() {
     let behind = client(&ca);
     assert!(behind.endpoint.connect(server.address(), Protocol::Client, server.node).await.is_err());
     let ahead = client(&next);
-    ahead.endpoint.connect(server.address(), Protocol::Client, server.node).await.expect("a link");
+    ahead.endpoint.connect(server.address(), Protocol::Client, server.node).await.expect("a connection");
     server.wait_established().await;
-    // Existing links continue.
-    existing.send(request(1, 10)).expect("a standing link");
+    // Existing connections are not affected.
+    existing.send(request(1, 10)).expect("an open connection");
     assert_eq!(server.frames().await.1, [request(1, 10)]);
 }
 
-/// The other side does not read. There is room to tell it that a large reply did not fit.
+/// If the peer stops reading, the full send buffer still accepts small replies, such as an error for a large
+/// reply that did not fit.
 #[tokio::test]
 async fn full_send_buffer_still_accepts_small_replies() {
     let ca = create_ca();
     let (mut node, client) = (node(&ca), client(&ca));
-    client.endpoint.connect(node.address(), Protocol::Client, None).await.expect("a link");
+    client.endpoint.connect(node.address(), Protocol::Client, None).await.expect("a connection");
     let connection = node.wait_established().await;
     let reply =
         |id, size| Frame { kind: Kind::Reply, method: 1, id, ttl: 0, body: Bytes::from(vec![7; size]) };

@@ -1,7 +1,7 @@
-//! Hostile or broken peers: each is rejected, memory stays bounded, and other clients are served as usual.
+//! Tests that hostile or broken peers are rejected, memory stays bounded, and other clients are still served.
 //!
-//! The tests use raw QUIC over loopback. Certificates of other clusters, and clients that use the nodes' protocol, are
-//! tested in `connections.rs`.
+//! The tests use raw QUIC over loopback. Certificates of other clusters, and clients that use the node
+//! protocol, are tested in `connections.rs`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,12 +18,12 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::sync::mpsc;
 
-/// The first bytes of a stream, before its number.
+/// The magic bytes that start a stream, before the stream's type byte.
 const PREFACE: &[u8] = b"GRM1";
-/// The limit for the growth of memory, in bytes. It is far below the amount of data that is sent.
+/// The allowed growth of resident memory, in bytes. It is far below the amount of data that the tests send.
 const MAX_MEMORY_GROWTH_BYTES: u64 = 64 << 20;
 
-/// An echoing node, and the reasons for which its links closed.
+/// An echo server under attack, with a channel of the close reasons of its connections.
 struct Victim {
     ca: CertificateAuthority,
     address: SocketAddr,
@@ -36,7 +36,7 @@ fn credentials(ca: &CertificateAuthority, issued: &IssuedCertificate) -> Arc<Cre
 }
 
 fn victim() -> Victim {
-    let ca = CertificateAuthority::create("test").expect("an authority");
+    let ca = CertificateAuthority::create("test").expect("a CA");
     let own = credentials(&ca, &ca.issue_node(&[]).expect("a node"));
     let (sender, mut events) = mpsc::channel(64);
     let endpoint =
@@ -62,12 +62,12 @@ fn victim() -> Victim {
 }
 
 impl Victim {
-    /// Checks that an honest client is served.
+    /// Asserts that a well-behaved client is served.
     async fn assert_serves_clients(&self) {
         let own = credentials(&self.ca, &self.ca.issue_client("honest").expect("a client"));
         let (sender, mut events) = mpsc::channel(64);
         let endpoint = Endpoint::bind(([127, 0, 0, 1], 0).into(), own, None, sender).expect("an endpoint");
-        let connection = endpoint.connect(self.address, Protocol::Client, None).await.expect("a link");
+        let connection = endpoint.connect(self.address, Protocol::Client, None).await.expect("a connection");
         let rpc = RpcClient::new(connection);
         let receiver = rpc.clone();
         tokio::spawn(async move {
@@ -82,13 +82,13 @@ impl Victim {
         endpoint.close().await;
     }
 
-    /// A raw QUIC connection with a valid certificate and these protocols.
+    /// Opens a raw QUIC connection with a valid certificate and the given ALPN protocols.
     async fn connect_raw(&self, protocols: &[&[u8]]) -> Result<quinn::Connection, String> {
         let (_endpoint, connecting) = self.start_handshake(self.address, protocols)?;
         connecting.await.map_err(|error| error.to_string())
     }
 
-    /// Begins a handshake with `address`.
+    /// Starts a raw QUIC handshake with `address`.
     fn start_handshake(
         &self,
         address: SocketAddr,
@@ -118,7 +118,7 @@ impl Victim {
 
 async fn wait_closed(connection: &quinn::Connection) -> String {
     let closed = tokio::time::timeout(Duration::from_secs(20), connection.closed()).await;
-    closed.expect("it is turned away").to_string()
+    closed.expect("the server closes the connection").to_string()
 }
 
 /// Opens both streams like a real client.
@@ -128,7 +128,7 @@ async fn open_streams(connection: &quinn::Connection) -> Vec<(quinn::SendStream,
         let (mut send, mut receive) = connection.open_bi().await.expect("a stream");
         send.write_all(&[PREFACE, &[stream]].concat()).await.expect("written");
         let mut response = [0; 5];
-        receive.read_exact(&mut response).await.expect("an answer");
+        receive.read_exact(&mut response).await.expect("a preface");
         streams.push((send, receive));
     }
     streams
@@ -149,7 +149,8 @@ async fn unknown_alpn_protocol_is_rejected() {
     victim.assert_serves_clients().await;
 }
 
-/// Clients that send nothing after the handshake, an incomplete preface, or another protocol.
+/// The server disconnects clients that send nothing after the handshake, an incomplete preface, or another
+/// protocol.
 #[tokio::test]
 async fn connection_without_valid_preface_is_closed() {
     let victim = victim();
@@ -184,7 +185,7 @@ async fn invalid_frame_closes_connection_with_reason() {
         let close_reason = victim.close_reasons.recv().await.expect("a reason");
         assert!(close_reason.contains(reason), "{reason} was expected: {close_reason}");
         victim.assert_serves_clients().await;
-        // The honest client's link closes too.
+        // The well-behaved client's connection closes too.
         victim.close_reasons.recv().await.expect("a reason");
     }
 }
@@ -195,13 +196,14 @@ async fn client_is_disconnected_when_certificate_expires() {
     let issued = victim.ca.issue_client_for("short", Duration::from_secs(5)).expect("a client");
     let (own, (sender, _events)) = (credentials(&victim.ca, &issued), mpsc::channel(64));
     let endpoint = Endpoint::bind(([127, 0, 0, 1], 0).into(), own, None, sender).expect("an endpoint");
-    let connection = endpoint.connect(victim.address, Protocol::Client, None).await.expect("a link");
-    let reason = victim.close_reasons.recv().await.expect("an end");
+    let connection = endpoint.connect(victim.address, Protocol::Client, None).await.expect("a connection");
+    let reason = victim.close_reasons.recv().await.expect("a close reason");
     assert!(reason.contains("expired"), "{reason}");
     connection.closed().await;
 }
 
-/// Clients that announce large frames but send only the beginning: no memory is reserved for the rest.
+/// No memory is reserved for the rest of a large frame whose sender announces its length but sends only the
+/// start.
 #[tokio::test]
 async fn announced_frame_length_allocates_no_memory() {
     let victim = victim();
@@ -218,10 +220,10 @@ async fn announced_frame_length_allocates_no_memory() {
     }
     victim.assert_serves_clients().await;
     let grown = resident_bytes().saturating_sub(before);
-    assert!(grown < MAX_MEMORY_GROWTH_BYTES, "{grown} bytes for 64 promises of 60 MiB");
+    assert!(grown < MAX_MEMORY_GROWTH_BYTES, "{grown} bytes for 64 announced frames of 60 MiB");
 }
 
-/// Random datagrams, and the first datagrams of handshakes that are never continued.
+/// Memory stays bounded under a flood of random datagrams and fake initial packets.
 #[tokio::test]
 async fn datagram_flood_uses_bounded_memory() {
     let victim = victim();
@@ -237,7 +239,7 @@ async fn datagram_flood_uses_bounded_memory() {
         for number in 0..200 {
             let mut datagram: Vec<u8> = (0..1_200).map(|_| random()).collect();
             if number % 2 == 0 {
-                // A long header with an initial packet of version 1, and ids of eight bytes.
+                // A long header of a version 1 initial packet, with eight-byte connection IDs.
                 datagram[..6].copy_from_slice(&[0xc3, 0, 0, 0, 1, 8]);
                 datagram[14] = 8;
                 datagram[23] = 0;
@@ -250,10 +252,10 @@ async fn datagram_flood_uses_bounded_memory() {
         tokio::task::yield_now().await;
     }
     let grown = resident_bytes().saturating_sub(before);
-    assert!(grown < MAX_MEMORY_GROWTH_BYTES, "{grown} bytes for 12 MB of nothing");
+    assert!(grown < MAX_MEMORY_GROWTH_BYTES, "{grown} bytes for 12 MB of junk datagrams");
 }
 
-/// The first datagrams of real handshakes that are never continued.
+/// Memory stays bounded under a flood of valid handshakes that are never continued.
 #[tokio::test]
 async fn handshake_flood_uses_bounded_memory() {
     const COUNT: usize = 600;
@@ -265,7 +267,7 @@ async fn handshake_flood_uses_bounded_memory() {
     let mut first = vec![0; 65_536];
     let mut datagrams = Vec::new();
     for _ in 0..COUNT {
-        let handshake = victim.start_handshake(own, &[b"gramme-client/1"]).expect("a beginning");
+        let handshake = victim.start_handshake(own, &[b"gramme-client/1"]).expect("a handshake");
         let length = sink.recv(&mut first).await.expect("a first datagram");
         datagrams.push(first[..length].to_vec());
         drop(handshake);
@@ -287,7 +289,7 @@ async fn handshake_flood_uses_bounded_memory() {
     assert!(grown < 12 << 20, "{grown} bytes for {COUNT} handshakes");
 }
 
-/// Clients that send many requests but read no replies: the waiting replies are bounded.
+/// Queued replies use bounded memory if clients send many requests and read no replies.
 #[tokio::test]
 async fn non_reading_client_uses_bounded_memory() {
     const BODY: usize = 32 << 10;
@@ -313,6 +315,6 @@ async fn non_reading_client_uses_bounded_memory() {
     }
     let grown = resident_bytes().saturating_sub(before);
 
-    assert!(grown < 2 * MAX_MEMORY_GROWTH_BYTES, "{grown} bytes for what nobody reads");
+    assert!(grown < 2 * MAX_MEMORY_GROWTH_BYTES, "{grown} bytes for unread replies");
     victim.assert_serves_clients().await;
 }

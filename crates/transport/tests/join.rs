@@ -1,4 +1,5 @@
-//! Machines without a certificate: what they can ask, whom they trust, and what they cannot do.
+//! Tests of the join protocol: requests, trust anchors, and the restrictions on machines without a
+//! certificate.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ fn node(ca: &CertificateAuthority) -> (Endpoint, SocketAddr) {
         issued.certificate.as_bytes(),
         issued.key.as_bytes(),
     );
-    // The events are not read, because there are no links.
+    // The events are not read, because these tests establish no regular connections.
     let (events, _) = mpsc::channel(1);
     let credentials = Arc::new(credentials.expect("credentials"));
     let endpoint = Endpoint::bind(([127, 0, 0, 1], 0).into(), credentials, Some(1 << 20), events);
@@ -29,15 +30,16 @@ fn node(ca: &CertificateAuthority) -> (Endpoint, SocketAddr) {
     (endpoint, address)
 }
 
-/// Answers each question with the question and an exclamation mark.
+/// Replies to each join request with its body and an exclamation mark, except for `hush`, which gets no
+/// reply.
 fn serve_joins(endpoint: &Endpoint) {
     let (sender, mut requests) = mpsc::channel(4);
-    endpoint.accept_joins(sender).expect("credentials that fit");
+    endpoint.accept_joins(sender).expect("valid credentials");
     tokio::spawn(async move {
         while let Some(request) = requests.recv().await {
             if request.body != "hush" {
                 let response = [&request.body[..], b"!"].concat();
-                request.reply.send(response.into()).expect("somebody waits");
+                request.reply.send(response.into()).expect("the requester is waiting");
             }
         }
     });
@@ -45,33 +47,37 @@ fn serve_joins(endpoint: &Endpoint) {
 
 #[tokio::test]
 async fn join_request_succeeds_only_with_matching_trust_anchor() {
-    let ca = CertificateAuthority::create("test").expect("an authority");
+    let ca = CertificateAuthority::create("test").expect("a CA");
     let (endpoint, address) = node(&ca);
     let trust_anchor = ca.trust_anchor();
     assert!(
         send_join_request(address, &trust_anchor, b"hello").await.is_err(),
-        "the endpoint does not answer yet"
+        "the endpoint does not accept joins yet"
     );
     serve_joins(&endpoint);
     assert_eq!(
-        send_join_request(address, &trust_anchor, b"hello").await.expect("an answer"),
+        send_join_request(address, &trust_anchor, b"hello").await.expect("a reply"),
         Bytes::from_static(b"hello!")
     );
-    let rejected = send_join_request(address, &trust_anchor, b"hush").await.expect_err("no answer");
+    let rejected = send_join_request(address, &trust_anchor, b"hush").await.expect_err("no reply");
     assert!(rejected.to_string().contains("no answer"), "{rejected}");
     assert!(matches!(rejected, ConnectError::NoJoinReply(_)), "{rejected:?}");
-    assert!(send_join_request(address, &trust_anchor, &[0; 20_000]).await.is_err(), "too long a question");
-    // Another authority with the same name, and this authority with another name.
-    let other = CertificateAuthority::create("test").expect("an authority").trust_anchor();
+    assert!(
+        send_join_request(address, &trust_anchor, &[0; 20_000]).await.is_err(),
+        "the request is too large"
+    );
+    // Try another CA with the same cluster name, then the same CA with another cluster name.
+    let other = CertificateAuthority::create("test").expect("a CA").trust_anchor();
     assert!(send_join_request(address, &other, b"hello").await.is_err());
     let renamed = TrustAnchor { cluster: "other".to_owned(), ..trust_anchor };
     assert!(send_join_request(address, &renamed, b"hello").await.is_err());
 }
 
-/// Even if the endpoint answers machines without a certificate, they cannot use any other protocol.
+/// Machines without a certificate cannot use the node or client protocol, even if the endpoint accepts join
+/// requests.
 #[tokio::test]
 async fn connection_without_certificate_is_rejected() {
-    let ca = CertificateAuthority::create("test").expect("an authority");
+    let ca = CertificateAuthority::create("test").expect("a CA");
     let (endpoint, address) = node(&ca);
     serve_joins(&endpoint);
     let mut roots = RootCertStore::empty();
@@ -86,7 +92,8 @@ async fn connection_without_certificate_is_rejected() {
         let config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).expect("QUIC")));
         let client = quinn::Endpoint::client(([127, 0, 0, 1], 0).into()).expect("an endpoint");
         let connecting = client.connect_with(config, address, "node.gramme").expect("a valid name");
-        let connection = connecting.await.expect("TLS alone does not refuse it any more");
+        let connection =
+            connecting.await.expect("TLS accepts clients without a certificate while joins are enabled");
         let end = connection.closed().await.to_string();
         assert!(end.contains("bad certificate"), "{protocol}: {end}");
     }
@@ -94,13 +101,13 @@ async fn connection_without_certificate_is_rejected() {
 
 #[test]
 fn signed_node_key_yields_certificate_with_matching_node_id() {
-    let ca = CertificateAuthority::create("test").expect("an authority");
+    let ca = CertificateAuthority::create("test").expect("a CA");
     let key = NodeKey::generate().expect("a key");
     let (node, certificate) = ca.sign_node_key(key.public(), &[]).expect("a certificate");
     let pem = key.to_pem();
     let credentials =
         Credentials::from_pem(ca.certificate().as_bytes(), certificate.as_bytes(), pem.as_bytes());
-    let credentials = credentials.expect("they fit together");
+    let credentials = credentials.expect("the certificate matches the key");
     assert_eq!(*credentials.role(), gramme_transport::Role::Node(node));
     let year = 365 * 86_400;
     let now =

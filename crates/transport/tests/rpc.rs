@@ -1,4 +1,4 @@
-//! A server and its clients over real sockets on the loopback interface.
+//! Tests of a server and its clients over real sockets on the loopback interface.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -25,12 +25,12 @@ fn client(ca: &CertificateAuthority, name: &str) -> Arc<Credentials> {
     credentials(ca, &ca.issue_client(name).expect("a client"))
 }
 
-/// Says who asks, and what. Never answers `silence`.
+/// Replies with the client's name and the request body. Never replies to the request `silence`.
 async fn echo_handler(request: Request) -> Result<Bytes, Box<dyn std::error::Error + Send + Sync>> {
     if request.body == "silence" {
         std::future::pending::<()>().await;
     }
-    let Role::Client(name) = request.from else { panic!("only clients ask") };
+    let Role::Client(name) = request.from else { panic!("only clients send requests") };
     Ok([name.as_bytes(), b": ", &request.body].concat().into())
 }
 
@@ -40,24 +40,24 @@ fn local(port: u16) -> SocketAddr {
 
 #[tokio::test]
 async fn calls_succeed_and_reconnect_after_server_restart() {
-    let ca = CertificateAuthority::create("test").expect("an authority");
+    let ca = CertificateAuthority::create("test").expect("a CA");
     let server = Server::bind(local(0), node(&ca)).expect("a free port");
     let address = server.address().expect("a bound socket");
     let serving = tokio::spawn(server.serve(echo_handler));
     let ann = Pool::new(client(&ca, "ann"));
-    assert_eq!(ann.call(address, "hello", TEST_TIMEOUT).await.expect("an answer"), "ann: hello");
+    assert_eq!(ann.call(address, "hello", TEST_TIMEOUT).await.expect("a response"), "ann: hello");
     let large = vec![b'x'; 1 << 20];
     assert_eq!(
-        ann.call(address, large.clone(), TEST_TIMEOUT).await.expect("an answer").len(),
+        ann.call(address, large.clone(), TEST_TIMEOUT).await.expect("a response").len(),
         large.len() + 5
     );
-    // One that is never answered does not hold up the others.
+    // A request that never gets a reply does not block other requests.
     let (silent, other) = tokio::join!(
         ann.call(address, "silence", Duration::from_millis(200)),
         ann.call(address, "and you?", TEST_TIMEOUT)
     );
     assert!(matches!(silent, Err(RequestError::Call(CallError::Unknown))), "{silent:?}");
-    assert_eq!(other.expect("an answer"), "ann: and you?");
+    assert_eq!(other.expect("a response"), "ann: and you?");
 
     serving.abort();
     drop(serving.await);
@@ -82,10 +82,10 @@ async fn calls_succeed_and_reconnect_after_server_restart() {
     assert_eq!(tokio::time::timeout(TEST_TIMEOUT, succeeded).await.expect("in time"), "ann: back?");
 }
 
-/// More than the send buffers hold.
+/// All replies arrive even if their total size exceeds the send buffers.
 #[tokio::test]
 async fn concurrent_large_replies_are_not_lost() {
-    let ca = CertificateAuthority::create("test").expect("an authority");
+    let ca = CertificateAuthority::create("test").expect("a CA");
     let server = Server::bind(local(0), node(&ca)).expect("a free port");
     let address = server.address().expect("a bound socket");
     tokio::spawn(server.serve(|_| async { Ok(vec![b'x'; 1 << 20]) }));
@@ -99,10 +99,10 @@ async fn concurrent_large_replies_are_not_lost() {
     }
 }
 
-/// Counts how many handlers run.
+/// The server aborts a request's handler when the call is canceled or the server stops.
 #[tokio::test]
 async fn handler_is_aborted_when_call_is_canceled() {
-    let ca = CertificateAuthority::create("test").expect("an authority");
+    let ca = CertificateAuthority::create("test").expect("a CA");
     let server = Server::bind(local(0), node(&ca)).expect("a free port");
     let address = server.address().expect("a bound socket");
     assert!(Server::bind(local(0), client(&ca, "ann")).is_err());
@@ -125,8 +125,8 @@ async fn handler_is_aborted_when_call_is_canceled() {
         };
         tokio::time::timeout(TEST_TIMEOUT, reached).await.expect("in time");
     };
-    // The server's closure has one, the test another.
-    // 4,096 of these are more than a link's receive buffer holds.
+    // The server's closure and the test each hold one reference to `running`. 4,096 requests of this size
+    // exceed a connection's receive buffer.
     let call = |ann: Pool| {
         tokio::spawn(async move { ann.call(address, &[0; 20_000][..], TEST_TIMEOUT * 100).await })
     };
@@ -136,7 +136,7 @@ async fn handler_is_aborted_when_call_is_canceled() {
     wait_for_count(3).await;
     other.abort();
     wait_for_count(2).await;
-    // A full server refuses, and still hears who gives up.
+    // A full server rejects new requests but still processes cancellations.
     let mut calls = Vec::new();
     while calls.len() < 4_096 {
         calls.extend((0..256).map(|_| call(ann.clone())));
@@ -176,10 +176,10 @@ async fn shared_secret_authenticates_and_errors_report_request_stage() {
     let call =
         async |body: String| pool.call(&address, body, TEST_TIMEOUT).await.map_err(|error| error.to_string());
     assert_eq!(call("2".into()).await, Ok(vec![0, 0].into()));
-    let failed = |reason| Err(format!("the server answered with an error: {reason}"));
-    assert_eq!(call(String::new()).await, failed("its handler has panicked"));
+    let failed = |reason| Err(format!("the server returned an error: {reason}"));
+    assert_eq!(call(String::new()).await, failed("the handler panicked"));
     assert_eq!(call("two".into()).await, failed("invalid digit found in string"));
-    assert_eq!(call((MAX_FRAME_BYTES + 1).to_string()).await, failed("its answer is too large"));
+    assert_eq!(call((MAX_FRAME_BYTES + 1).to_string()).await, failed("the response is too large"));
     let unauthenticated = Pool::new(from_secret(2)).call(&address, "2", TEST_TIMEOUT).await;
     assert!(
         matches!(unauthenticated, Err(RequestError::Connect(ConnectError::Failed(_)))),
@@ -197,7 +197,7 @@ async fn client_reconnects_in_background() {
     let client =
         Client::new(&Connector::new(secret), None, vec![server.address().expect("a socket").to_string()]);
     assert!(!client.is_disconnected());
-    client.rpc().await.expect("a link").connection().close("lost");
+    client.rpc().await.expect("a connection").connection().close("lost");
     assert!(client.is_disconnected());
     let found = async {
         while client.is_disconnected() {
@@ -209,16 +209,16 @@ async fn client_reconnects_in_background() {
 
 #[tokio::test]
 async fn client_uses_responding_address_and_closes_connection_on_drop() {
-    let ca = CertificateAuthority::create("test").expect("an authority");
+    let ca = CertificateAuthority::create("test").expect("a CA");
     let server = Server::bind(local(0), node(&ca)).expect("a free port");
     let silent = std::net::UdpSocket::bind(local(0)).expect("a free port");
     let addresses = [silent.local_addr(), server.address()].map(|bound| bound.expect("a socket").to_string());
     tokio::spawn(server.serve(echo_handler));
     let connector = Connector::new(client(&ca, "ann"));
     let ann = Client::new(&connector, None, addresses.into());
-    let connection = ann.rpc().await.expect("one answers").connection().clone();
+    let connection = ann.rpc().await.expect("one address responds").connection().clone();
     drop(ann);
     tokio::time::timeout(TEST_TIMEOUT, connection.closed())
         .await
-        .expect("closed, though the dialler is still there");
+        .expect("closed although the connector still exists");
 }

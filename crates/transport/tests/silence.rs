@@ -1,4 +1,4 @@
-//! How soon it is noticed that the other side has gone without a word, on a network with a clock of its own.
+//! Tests of how quickly a silently failed peer is detected, on a simulated network with a paused clock.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -35,19 +35,20 @@ async fn wait_for(events: &mut Events, predicate: fn(&ConnectionEvent) -> bool) 
     while !predicate(&events.recv().await.expect("an event")) {}
 }
 
-/// Its last request may have been acknowledged, or lost just after an earlier one was acknowledged.
+/// A peer that fails during a call is reported within two seconds, whether or not it acknowledged the last
+/// request.
 #[tokio::test(start_paused = true)]
 async fn peer_lost_during_call_is_detected_within_two_seconds() {
-    let ca = CertificateAuthority::create("test").expect("an authority");
+    let ca = CertificateAuthority::create("test").expect("a CA");
     let node = ca.issue_node(&[]).expect("a node");
     let client = ca.issue_client("c").expect("a client");
     let calls = [(1, 30), (1, 0), (1 << 20, 0)];
-    // At different times between two ticks.
+    // Fail at different offsets between two liveness checks.
     for (at, (size, delay_ms)) in (0..).zip(calls.into_iter().cycle().take(12)) {
         let net = SimNetwork::new(1, Conditions::default());
         let (_server, mut received) = side(&net, 1, &ca, &node);
         let (connector, mut events) = side(&net, 2, &ca, &client);
-        let connection = connector.connect(address(1), Protocol::Client, None).await.expect("a link");
+        let connection = connector.connect(address(1), Protocol::Client, None).await.expect("a connection");
         sleep(Duration::from_millis(3_000 + 17 * at)).await;
         connection.send(Frame::control(Kind::Request, 1)).expect("room");
         wait_for(&mut received, |event| matches!(event, ConnectionEvent::Frames { .. })).await;

@@ -9,37 +9,37 @@ use crate::message::{message_enum, messages};
 use crate::peer::KeyRange;
 
 messages! {
-    /// Asks for the ring.
+    /// A request for the cluster's ring layout and node addresses.
     pub struct GetRing {
-        /// The version of the layout that the client has. 0 for none.
+        /// The version of the client's current layout, or 0 if it has none.
         pub version: u64,
     }
 
-    /// Answers [`GetRing`].
+    /// The reply to [`GetRing`], with the information that a client needs to route requests.
     pub struct RingReply {
         pub cluster: String,
-        /// The key of the hash that places keys.
+        /// The key for the keyed hash that maps keys to partitions.
         pub placement_key: [u8; 32],
         /// Each node's addresses.
         pub addresses: Vec<(NodeId, Vec<String>)>,
         pub layout: Layout,
     }
 
-    /// Reads a key.
+    /// A client's request to read a key.
     pub struct Get {
         pub key: Key,
         pub options: GetOptions,
     }
 
-    /// What a get found.
+    /// The result of a successful read: the key's versions and causal context.
     pub struct GetResult {
-        /// The reader's context. Opaque, for a later put of this key.
+        /// The opaque causal context to pass to a later put of this key.
         pub context: Bytes,
-        /// The versions, as a stored object.
+        /// The key's versions, encoded as a stored object.
         pub object: Bytes,
     }
 
-    /// Answers [`Get`].
+    /// The reply to [`Get`].
     pub struct GetReply {
         /// The version of the node's layout.
         pub ring: u64,
@@ -47,64 +47,65 @@ messages! {
         pub outcome: Result<GetResult, GetError>,
     }
 
-    /// Reads keys of a group with their values, in order.
+    /// A request to read a range of keys and their values from a key group, in key order.
     pub struct RangeQuery {
-        /// What all keys begin with: at least the group's name and a `/`.
+        /// The common prefix of the keys, which must include at least the key group's name and a `/`.
         pub prefix: Key,
         pub key_range: KeyRange,
         pub options: GetOptions,
     }
 
-    /// What a page found.
+    /// One page of results of a range query.
     pub struct RangeResult {
-        /// Keys that have a value.
+        /// The keys that have a value, each with its versions and context.
         pub items: Vec<(Key, GetResult)>,
-        /// The key after which the next page begins. `None` after the last.
+        /// The key after which the next page starts, or `None` if this is the last page.
         pub next: Option<Key>,
     }
 
-    /// Answers [`RangeQuery`].
+    /// The reply to [`RangeQuery`].
     pub struct RangeQueryReply {
         /// The version of the node's layout.
         pub ring: u64,
         pub outcome: Result<RangeResult, GetError>,
     }
 
-    /// Writes or deletes a key.
+    /// A client's request to write or delete a key.
     pub struct Put {
-        /// The client's own random id.
+        /// The random ID that the client chose for itself.
         pub origin: u64,
-        /// The client's number for the put. A duplicate gets the first one's answer.
+        /// The client's request number for this put. A duplicate request receives the reply to the original.
         pub request: u64,
         pub key: Key,
-        /// The context from an earlier answer. Empty for none.
+        /// The causal context from an earlier reply, or empty if there is none.
         pub context: Bytes,
         pub change: WriteOp,
         pub expiry: Expiry,
         pub options: PutOptions,
     }
 
-    /// A put that was acknowledged.
+    /// The result of an acknowledged put.
     pub struct PutResult {
-        /// The writer's context: its reads and its own write. Opaque, for a later put of this key.
+        /// The opaque causal context to pass to a later put of this key. It covers the client's reads and
+        /// this write.
         pub context: Bytes,
-        /// The acknowledgements known by then.
+        /// The replica acknowledgments received by the time of the reply.
         pub receipt: Receipt,
-        /// With `return_body`, the versions as a stored object.
+        /// The key's versions, encoded as a stored object, if `return_body` was set.
         pub object: Option<Bytes>,
         pub replies: Replies,
     }
 
-    /// Answers [`Put`].
+    /// The reply to [`Put`].
     pub struct PutReply {
         /// The version of the node's layout.
         pub ring: u64,
         pub outcome: Result<PutResult, PutError>,
     }
 
-    /// Answers a message that the node does not know, because it runs an earlier version.
+    /// The reply to a message type that the node does not support because it runs an earlier version.
     pub struct Unsupported {
-        /// The number of the unknown message.
+        /// The method number of the unsupported message.
         pub method: u16,
     }
 }

@@ -1,10 +1,10 @@
-//! What the fuzzer `fuzz/targets/wire.rs` calls. Not part of the crate's API.
+//! Entry point for the fuzzer `fuzz/targets/wire.rs`. Not part of the crate's API.
 use bytes::Bytes;
 
 use crate::{ClientMessage, JoinMessage, PeerMessage};
 
-/// Decodes a message from its number, version and body. If that succeeds, encoding and decoding it must give the same
-/// message.
+/// Decodes the input as a method number, version and body, and checks that any decoded message survives a
+/// round trip.
 pub fn messages(input: &[u8]) {
     let Some((number, body)) = input.split_first() else { return };
     let body = Bytes::copy_from_slice(body);
@@ -27,7 +27,7 @@ pub fn messages(input: &[u8]) {
 mod tests {
     extern crate std;
 
-    /// Inputs that the fuzzers found interesting run as an ordinary test.
+    /// Replays the fuzzer's corpus as an ordinary test.
     #[test]
     fn fuzz_corpus_causes_no_panic() {
         let corpus = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/corpus/wire");

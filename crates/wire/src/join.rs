@@ -1,6 +1,6 @@
-//! Messages between a node and a process that has no certificate yet.
+//! Messages between a node and a joining process that has no certificate yet.
 //!
-//! They are sent without frames, so each begins with its number (u16, little-endian).
+//! These messages are sent without frames, so each starts with its method number (u16, little-endian).
 
 use bytes::{Buf, BufMut, Bytes};
 
@@ -9,53 +9,53 @@ use crate::client::RingReply;
 use crate::message::{message_enum, messages};
 
 messages! {
-    /// Asks to join the cluster.
+    /// A request to join the cluster.
     pub struct Join {
-        /// The secret in the token.
+        /// The secret from the join token.
         pub secret: [u8; 16],
-        /// The public key of the node that is to join (Ed25519).
+        /// The joining node's Ed25519 public key.
         pub key: [u8; 32],
-        /// Where it can be reached.
+        /// The addresses at which the joining node can be reached.
         pub addresses: Vec<String>,
     }
 
-    /// Answers [`Join`]: all that a node needs.
+    /// The reply to [`Join`], with the credentials and cluster state that the new node needs.
     pub struct JoinReply {
         /// The node's certificate, as PEM.
         pub certificate: String,
-        /// The authority's certificate, as PEM.
+        /// The CA certificate, as PEM.
         pub ca_cert: String,
-        /// The authority's private key, as PEM, for a node that may let others join. Otherwise empty.
+        /// The CA's private key as PEM, if the new node may admit other nodes. Otherwise empty.
         pub ca_key: String,
         pub ring: RingReply,
-        /// Id and value of the secret that seals contexts.
+        /// The ID and value of the secret that signs causal contexts.
         pub secret: (u8, [u8; 32]),
     }
 }
 
-/// Why a node may not join. Nothing was changed.
+/// Error returned if a join request is rejected. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JoinError {
-    /// The asked node has not made this token.
-    #[error("the node does not know this token; make another with `gramme token create`")]
+    /// The contacted node did not issue this join token.
+    #[error("the node did not issue this join token; create a new one with `gramme token create`")]
     UnknownToken,
-    /// The token has expired.
-    #[error("the token has expired; make another with `gramme token create`")]
+    /// The join token has expired.
+    #[error("the join token has expired; create a new one with `gramme token create`")]
     Expired,
-    /// Another node has joined with the token.
-    #[error("another node has joined with this token; make another with `gramme token create`")]
+    /// Another node has already used the join token.
+    #[error("another node has already used this join token; create a new one with `gramme token create`")]
     Used,
-    /// The addresses cannot be dialled.
-    #[error("the addresses cannot be dialled: {0}")]
+    /// The joining node's addresses are not usable for connections.
+    #[error("the node's addresses are not usable: {0}")]
     Addresses(String),
-    /// The node was removed from the cluster.
-    #[error("this node was removed from the cluster, and is refused for ever; let it join with another key")]
+    /// The joining node was previously removed from the cluster.
+    #[error("this node was permanently removed from the cluster; join again with a new key")]
     Removed,
-    /// The asked node cannot let anybody join.
-    #[error("the node cannot let anybody join: {0}")]
+    /// The contacted node cannot admit new nodes.
+    #[error("the node cannot admit new nodes: {0}")]
     Unavailable(String),
-    /// A reason that this version does not know.
-    #[error("the node refuses, for a reason that this version does not know")]
+    /// An error from a later version that this version does not recognize.
+    #[error("the node rejected the join with an error that this version does not recognize")]
     Other,
 }
 
@@ -72,7 +72,7 @@ gramme_base::enums! {
 }
 
 message_enum! {
-    /// Any message between a node and a process that wants to join.
+    /// Any message between a node and a joining process.
     pub enum JoinMessage {
         Join(Join) = 1,
         JoinReply(Box<JoinReply>) = 2,
@@ -81,7 +81,7 @@ message_enum! {
 }
 
 impl JoinMessage {
-    /// The whole message.
+    /// Encodes the message, prefixed with its method number.
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
         let mut out = Vec::new();
@@ -90,10 +90,11 @@ impl JoinMessage {
         out.into()
     }
 
-    /// Decodes bytes of [`JoinMessage::to_bytes`].
+    /// Decodes the output of [`JoinMessage::to_bytes`].
     ///
     /// # Errors
-    /// [`WireError`] if the bytes are not such a message.
+    ///
+    /// Returns [`WireError`] if the bytes are not a valid join message.
     pub fn from_bytes(mut bytes: Bytes) -> Result<Self, WireError> {
         let method = bytes.try_get_u16_le().map_err(gramme_base::DecodeError::from)?;
         Self::decode(method, bytes)

@@ -14,7 +14,7 @@ pub use join::JoinMessage;
 pub use message::{MIN_VERSION, VERSION, WireError};
 pub use peer::PeerMessage;
 
-// Public signatures have types of these.
+// Re-exported because their types appear in public signatures.
 pub use bytes;
 pub use gramme_base;
 pub use gramme_gossip;

@@ -1,28 +1,29 @@
-//! The numbers and versions of messages, and the handling of unknown ones.
+//! Message numbering, protocol versioning, and the handling of unknown messages.
 //!
-//! A body begins with its sender's version. A later version may add messages and trailing fields, and changes nothing else.
-//! So unknown trailing fields of a later version are skipped. A body of this version must end with its last field. An
-//! unknown number is answered with `Unsupported`. Two versions can thus serve one cluster without negotiating first.
+//! A body starts with its sender's protocol version. A later version may only add messages and trailing
+//! fields, so unknown trailing fields from a later version are skipped. A body of the current version must
+//! end with its last field. A request with an unknown method number receives an `Unsupported` reply. Two
+//! versions can thus run in one cluster without negotiation.
 
 use gramme_base::DecodeError;
 
-/// The version that this software writes.
+/// The protocol version that this build writes.
 pub const VERSION: u8 = 1;
-/// The oldest version whose messages this software understands.
+/// The oldest protocol version that this build can decode.
 pub const MIN_VERSION: u8 = 1;
 
-/// Why bytes are not a message.
+/// Error returned if bytes cannot be decoded as a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
-    /// The body is malformed, so its connection must not be trusted further.
+    /// The body is malformed, so the connection that delivered it must no longer be trusted.
     #[error(transparent)]
     Body(#[from] DecodeError),
-    /// There is no such message in this version.
-    #[error("there is no message number {0} in this version")]
+    /// The method number is unknown to this version.
+    #[error("unknown method number {0}")]
     Method(u16),
 }
 
-/// Defines messages: structs whose fields are encoded in order.
+/// Defines message structs whose fields are encoded in declaration order.
 macro_rules! messages {
     ($($(#[$meta:meta])* pub struct $name:ident { $($(#[$field_meta:meta])* pub $field:ident: $type:ty,)* })*) => {$(
         $(#[$meta])*
@@ -35,7 +36,7 @@ macro_rules! messages {
     )*};
 }
 
-/// Defines an enum of messages, each with its number.
+/// Defines an enum of messages, each with its method number.
 macro_rules! message_enum {
     ($(#[$meta:meta])* pub enum $name:ident { $($(#[$variant_meta:meta])* $variant:ident($type:ty) = $code:literal,)* }) => {
         $(#[$meta])*
@@ -45,28 +46,30 @@ macro_rules! message_enum {
         }
 
         impl $name {
-            /// The message's number in a frame.
+            /// Returns the method number that identifies this message type in a frame.
             #[must_use]
             pub const fn method(&self) -> u16 {
                 match self { $(Self::$variant(_) => $code,)* }
             }
 
-            /// The message's name, for logs and metrics.
+            /// Returns the name of the message type, for logs and metrics.
             #[must_use]
             pub const fn name(&self) -> &'static str {
                 match self { $(Self::$variant(_) => stringify!($variant),)* }
             }
 
-            /// Appends the body.
+            /// Appends the protocol version and the encoded message to `out`.
             pub fn encode(&self, out: &mut Vec<u8>) {
                 out.push($crate::VERSION);
                 match self { $(Self::$variant(message) => gramme_base::Codec::encode_to(message, out),)* }
             }
 
-            /// Reads a whole body.
+            /// Decodes a complete message body for the given method number.
             ///
             /// # Errors
-            /// [`WireError`](crate::WireError) if the number is unknown, or the bytes are not a message.
+            ///
+            /// Returns [`WireError`](crate::WireError) if the method number is unknown or the body is
+            /// malformed.
             pub fn decode(method: u16, mut body: bytes::Bytes) -> Result<Self, $crate::WireError> {
                 let version = <u8 as gramme_base::Codec>::decode_from(&mut body)?;
                 if version < $crate::MIN_VERSION {

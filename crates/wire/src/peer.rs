@@ -25,299 +25,324 @@ pub use header::{
 use crate::message::{message_enum, messages};
 
 messages! {
-    /// Asks a replica for its versions of a key.
+    /// A request for a replica's versions of a key.
     pub struct Read {
         pub header: RequestHeader,
         pub key: Key,
-        /// Size in bytes above which a value may be left out. 0 for never.
+        /// The size in bytes above which the replica may omit a value. 0 means that values are never omitted.
         pub omit_above_bytes: u32,
-        /// Additional questions of the reader. Usually none.
+        /// Optional additional queries. Usually `None`.
         pub extras: Option<Box<ReadExtras>>,
     }
 
-    /// A reader's questions beyond the object that a replica holds.
+    /// The optional parts of a replica read: dot checks, session checks and range queries.
     pub struct ReadExtras {
-        /// Dots whose fate the reader needs to know.
+        /// Dots that the replica should check for having been superseded.
         pub dots: Vec<Dot>,
-        /// The context of the client's session. The reply says which part of it the replica has seen.
+        /// The causal context of the client's session. The reply reports which part of it the replica has
+        /// seen.
         pub session: Context,
-        /// If set, the key is a prefix within a group, and the reader wants the rows that begin with it.
+        /// If set, the request's key is a prefix within a key group, and the replica returns the rows in this
+        /// range that start with the prefix.
         pub key_range: Option<KeyRange>,
     }
 
-    /// Keys of a group that follow each other.
+    /// The start, direction and limit of a range query within a key group.
     pub struct KeyRange {
-        /// Only keys that come after this one.
+        /// The key after which the range starts, in iteration order.
         pub after: Option<Key>,
-        /// Whether the greatest key comes first.
+        /// Whether keys are returned in descending order.
         pub is_reversed: bool,
-        /// The most keys.
+        /// The maximum number of keys to return.
         pub limit: u32,
     }
 
-    /// A replica's rows of a [`KeyRange`], tombstones included.
+    /// A replica's rows for a [`KeyRange`], including tombstones.
     #[derive(Default)]
     pub struct RangeRows {
-        /// Keys and stored objects. An object is empty if it is not durable yet, or very large. A fallback may have a key twice.
+        /// The keys and their stored objects.
+        ///
+        /// An object is empty if it is not durable yet or is very large. A fallback may return a key twice.
         pub rows: Vec<(Key, Bytes)>,
-        /// The key up to which these are all. `None` if there are no more.
+        /// The key up to which `rows` is complete, or `None` if there are no further rows.
         pub through: Option<Key>,
     }
 
-    /// Answers [`Read`].
+    /// The reply to [`Read`].
     pub struct ReadReply {
         pub header: ReplyHeader,
-        /// The replica's versions.
+        /// The replica's versions of the key.
         pub object: StoredObject,
-        /// The answer to `asked`.
+        /// The response to the request's `extras`.
         pub extras: Option<Box<ReadReplyExtras>>,
     }
 
-    /// A replica's answers beyond its object.
+    /// The optional parts of a replica's read reply, in addition to the object.
     #[derive(Default)]
     pub struct ReadReplyExtras {
-        /// The dots in question that it has seen, and does not hold live.
+        /// The requested dots that the replica has seen but no longer holds as live versions.
         pub superseded: Vec<Dot>,
-        /// The part of the session that it has merged or overwritten.
+        /// The part of the session context that the replica has merged or overwritten.
         pub seen: Context,
-        /// Versions that it sent without their values.
+        /// The versions whose values the replica omitted from the reply.
         pub omitted: Vec<Dot>,
         pub range_rows: RangeRows,
     }
 
-    /// A new version for a replica, with what it replaces.
+    /// A request that a replica store a new version of a key, with the context of the versions that it
+    /// supersedes.
     pub struct Write {
         pub header: RequestHeader,
         pub key: Key,
-        /// The seat that the recipient takes.
+        /// The replica position (set and index) that the recipient fills for this write.
         pub position: ReplicaPosition,
-        /// When to acknowledge.
+        /// The durability level that the write must reach before it is acknowledged.
         pub durability: Durability,
         /// The new version's dot.
         pub dot: Dot,
-        /// The state to merge, as a stored object: the version with what it replaces, and perhaps its siblings.
+        /// The state to merge, encoded as a stored object: the new version, the context that it supersedes,
+        /// and possibly its siblings.
         pub object: Bytes,
     }
 
-    /// A whole state that a replica lacks: read repair.
+    /// A read repair request, which sends a key's full state to a stale replica.
     pub struct Repair {
         pub header: RequestHeader,
         pub key: Key,
-        /// The seat that the recipient takes.
+        /// The replica position (set and index) that the recipient fills for this write.
         pub position: ReplicaPosition,
-        /// The state to merge, as a stored object.
+        /// The state to merge, encoded as a stored object.
         pub object: Bytes,
     }
 
-    /// Answers [`Write`] and [`Repair`].
+    /// The reply to [`Write`] and [`Repair`].
     pub struct WriteReply {
         pub header: ReplyHeader,
-        /// The seat that the write was for.
+        /// The replica position from the request.
         pub position: ReplicaPosition,
-        /// Versions in the message that the replica has seen and does not hold: they were replaced.
+        /// The versions in the request that the replica has already seen superseded.
         pub superseded: Vec<Dot>,
-        /// Their replacements, as a stored object. Empty if those were forgotten.
+        /// The versions that superseded them, encoded as a stored object. Empty if those were
+        /// garbage-collected.
         pub object: Bytes,
     }
 
-    /// A put as its coordinator needs it.
+    /// The key, mutation and options that a coordinator needs to execute a put.
     pub struct Put {
         pub key: Key,
         pub mutation: Mutation,
         pub options: PutOptions,
-        /// How the present value is read, if the mutation depends on it.
+        /// The options for reading the current value, if the mutation depends on it.
         pub read_options: GetOptions,
     }
 
-    /// Forwards a put to an owner, which coordinates it.
+    /// A request that forwards a put to an owner of the key, which then coordinates it.
     pub struct Forward {
         pub header: RequestHeader,
-        /// The origin of the put: a node, or a client's own random id. It identifies the put together with the next two
-        /// fields. A duplicate gets the first one's answer.
+        /// The ID of the node or client where the put originated.
+        ///
+        /// Together with `boot` and `request`, it identifies the put. A duplicate request receives the reply
+        /// to the original.
         pub origin: u64,
-        /// The node's start in which it began.
+        /// The run of the originating node in which the put started.
         pub boot: u64,
-        /// Its number in that start.
+        /// The put's request number within that run.
         pub request: u64,
         pub put: Put,
     }
 
-    /// A put that was acknowledged.
+    /// The result of a forwarded put that was acknowledged.
     #[derive(Default)]
     pub struct ForwardResult {
-        /// The writer's context with its own write. With `return_body`, the context of the returned object.
+        /// The writer's causal context, including this write. If `return_body` was set, the context of the
+        /// returned object.
         pub context: Context,
-        /// The acknowledgements known by then.
+        /// The replica acknowledgments received by the time of the reply.
         pub receipt: Receipt,
-        /// With `return_body`, the stored object.
+        /// The stored object, if `return_body` was set.
         pub object: Option<Bytes>,
-        /// The new version's dot. `None` if commands have left the key as it was.
+        /// The new version's dot, or `None` if the commands left the key unchanged.
         pub dot: Option<Dot>,
         pub replies: Replies,
     }
 
-    /// Answers [`Forward`].
+    /// The reply to [`Forward`].
     pub struct ForwardReply {
-        /// What the owner knows of the partition.
+        /// The owner's view of the partition.
         pub header: ReplyHeader,
         pub outcome: Result<ForwardResult, PutError>,
     }
 
-    /// A node's state, sent regularly, and at once on a new connection.
+    /// A node's status, sent to peers periodically and immediately on a new connection.
     pub struct Heartbeat {
-        /// The oldest version that the sender understands, and the one that it writes.
+        /// The oldest protocol version that the sender can decode, and the version that it writes.
         pub versions: (u8, u8),
-        /// The present start of the node: a time, later than that of any earlier start.
+        /// The timestamp that identifies the sender's current run. It is later than that of every earlier
+        /// run.
         pub boot: u64,
-        /// The `boot` that the process started with. Of two processes of one node, the older has the smaller one.
+        /// The `boot` value with which the sender's process started. If two processes share a node identity,
+        /// the older process has the smaller value.
         pub first_boot: u64,
-        /// Its clock: microseconds since 1970.
+        /// The sender's wall clock, as Unix time in microseconds.
         pub wall_clock_us: u64,
         pub layout: LayoutId,
-        /// A digest of the layout, which differs for two layouts of one rank.
+        /// A digest of the sender's layout, which distinguishes two layouts that have the same layout ID.
         pub layout_digest: u64,
-        /// A digest of its bucket properties.
+        /// A digest of the sender's bucket properties.
         pub properties: u64,
         pub keys: u64,
-        /// Bytes of its stored objects.
+        /// The total size of the sender's stored objects, in bytes.
         pub bytes: u64,
-        /// What its disk has room for.
+        /// The sender's disk pressure.
         pub disk_pressure: DiskPressure,
-        /// The starts of its directory, the present one last. Empty until that one is stored.
+        /// The timeline history of the sender's data directory, with the current timeline last. Empty until
+        /// the current timeline is persisted.
         pub timelines: Vec<Timeline>,
-        /// How far its directory has come.
+        /// The current log position of the sender's data directory.
         pub log_position: LogPosition,
-        /// Its record of the recipient.
+        /// The recipient's last log position that the sender has recorded, for rollback detection.
         pub recipient_position: Option<SignedPosition>,
-        /// The last start of the recipient that the sender knows. 0 for none. If that is the present one, this hello answers
-        /// the hellos of that start.
+        /// The recipient's latest `boot` value that the sender has received, or 0 if there is none.
+        ///
+        /// If it matches the recipient's current run, this heartbeat acknowledges the heartbeats of that run.
         pub acked_boot: u64,
-        /// How often this start has lost data.
+        /// The number of times that the sender has lost data in its current run.
         pub data_loss_count: u64,
-        /// The recipient's last `data_loss_count` that the sender knows. Only a hello with the present number is valid for the time
-        /// after the loss.
+        /// The recipient's latest `data_loss_count` that the sender has received.
+        ///
+        /// After a data loss, the recipient can rely only on heartbeats that carry the current count.
         pub acked_data_loss_count: u64,
-        /// Whether all of its partitions count: none is amnesiac or unproven.
+        /// Whether all of the sender's replicas are quorum-eligible, meaning that none is recovering or
+        /// unverified.
         pub is_quorum_eligible: bool,
-        /// The partitions that do not count. Empty if there are many.
+        /// The partitions whose replicas on the sender are not quorum-eligible. Empty if there are too many
+        /// to list.
         pub ineligible: Vec<PartitionId>,
-        /// Targets of its hints that may predate the recipient's present start.
+        /// The target nodes of the sender's hints that may predate the recipient's current run.
         pub hint_targets: Vec<NodeId>,
-        /// How far its hints have been delivered.
+        /// The sender's progress in delivering hints.
         pub handoff_watermark: HandoffWatermark,
-        /// When an operator last paused or resumed copying to new owners, and whether it is paused. The later order counts.
+        /// The time at which an operator last paused or resumed partition transfers, and whether they are
+        /// paused. The latest timestamp wins.
         pub transfer_pause: (u64, bool),
-        /// Whether it may have lost a vote with its data, and takes no part in the decision on the next layout.
+        /// Whether the sender may have lost its Paxos acceptor state with its data, and therefore abstains
+        /// from voting on the next layout.
         pub lost_acceptor_state: bool,
-        /// Whether it has not voted on the next layout yet.
+        /// Whether the sender has not yet voted on the next layout.
         pub has_not_voted: bool,
-        /// Whether the recipient had lost its votes already when the sender forced its layout.
+        /// Whether the recipient had already lost its acceptor state when the sender forced its layout
+        /// through unsafe recovery.
         pub waives_lost_votes: bool,
     }
 
-    /// How far a node has delivered its hints. Times are milliseconds since 1970.
+    /// The time up to which a node has delivered its hints. Times are Unix time in milliseconds.
     #[derive(Default)]
     pub struct HandoffWatermark {
-        /// All hints from before this time have been delivered, except for the nodes in `but`.
+        /// The time before which all hints have been delivered, except those for the nodes in `exceptions`.
         pub until_ms: u64,
         /// Nodes with undelivered hints, each with the time up to which its hints are delivered.
         pub exceptions: Vec<(NodeId, u64)>,
     }
 
-    /// One start of a directory: a random name, and the position in the log where the next one began. The last start has no
-    /// end yet.
+    /// One run of a data directory, identified by a random ID, with the log position at which the next run
+    /// started.
     pub struct Timeline {
         pub id: u64,
-        /// The last position that belongs to it. `u64::MAX` while it runs.
+        /// The last log position in this timeline, or `u64::MAX` for the current timeline.
         pub end: u64,
     }
 
-    /// A node's record of how far another one's directory had come.
+    /// A node's authenticated record of a peer's last known log position, used for rollback detection.
     pub struct SignedPosition {
-        /// The last point that the node has sent.
+        /// The last log position that the peer sent.
         pub log_position: LogPosition,
-        /// The start's number, which is a time. Tenures of later starts must begin later.
+        /// The timestamp of the peer's run. Actor epochs of later runs must start after it.
         pub boot: u64,
-        /// A keyed digest that tells a damaged standing from a valid one.
+        /// A MAC that distinguishes a corrupt record from a valid record.
         pub mac: u64,
     }
 
-    /// Records of bucket properties.
+    /// A message that replicates bucket property records to a peer.
     pub struct Properties {
-        /// The records, as they are stored.
+        /// The records in their storage encoding.
         pub records: Vec<Bytes>,
     }
 
-    /// Answers [`Properties`]: the versions of those records that the node now has on its disk.
+    /// The reply to [`Properties`], with the versions of those records that the node has now persisted.
     pub struct PropertiesReply {
         pub versions: Vec<PropertiesVersion>,
     }
 
-    /// A version of a bucket's or a type's properties.
+    /// The version of the properties of a bucket or bucket type.
     pub struct PropertiesVersion {
-        /// The bucket or type, encoded.
+        /// The encoded bucket or bucket type.
         pub scope: Bytes,
         pub version: u64,
-        /// A random number, drawn by the author. Of two records of one version the one with the greater number counts.
+        /// A random number chosen by the record's author. If two records have the same version, the greater
+        /// number wins.
         pub tiebreaker: u64,
     }
 
-    /// Asks an owner for a page of a partition's keys.
+    /// A request to an owner for one page of a partition's keys.
     pub struct ListKeys {
-        /// Also names the partition.
+        /// The request header, which also identifies the partition to list.
         pub header: RequestHeader,
-        /// Only keys of this bucket type.
+        /// The bucket type whose keys are listed.
         pub bucket_type: String,
-        /// Only keys of this bucket.
+        /// If set, restricts the listing to this bucket.
         pub bucket: Option<Bytes>,
-        /// Only keys from this hash on.
+        /// The smallest key hash to list.
         pub first: u64,
-        /// Only keys that are placed after this one.
+        /// If set, resumes the listing after this key, in hash order.
         pub after: Option<Key>,
     }
 
-    /// Answers [`ListKeys`].
+    /// The reply to [`ListKeys`].
     pub struct ListKeysReply {
         pub header: ReplyHeader,
-        /// Keys that have a value.
+        /// The keys in this page that have a value.
         pub keys: Vec<Key>,
-        /// The key after which the next page begins. `None` after the last page.
+        /// The key after which the next page starts, or `None` if this is the last page.
         pub next: Option<Key>,
     }
 
-    /// Tells a node that another process used its identity, perhaps from a copied directory, and was turned away.
+    /// A notification that another process used the recipient's node identity and was rejected. That process
+    /// may run on a copied data directory.
     pub struct DuplicateIdentity {
-        /// The `boot` of the other process, if it sent one.
+        /// The `boot` value of the other process, if it sent one.
         pub boot: Option<u64>,
     }
 
-    /// A hint, delivered by the fallback that has kept it.
+    /// A hinted handoff request, in which a fallback delivers a stored hint to the key's owner.
     pub struct Hint {
         pub header: RequestHeader,
         pub key: Key,
-        /// The state to merge, as a stored object.
+        /// The state to merge, encoded as a stored object.
         pub object: Bytes,
     }
 
-    /// Answers [`Hint`]. Done means that the object will survive a loss of power, whether or not the replica's copy counts.
+    /// The reply to [`Hint`].
+    ///
+    /// A `Done` status means that the object will survive a power loss, whether or not the replica is
+    /// quorum-eligible.
     pub struct HintReply {
         pub header: ReplyHeader,
     }
 
-    /// Gossip between members, about the cluster and each other. It is no request: an answer is another gossip message.
+    /// A membership gossip message. It has no reply; any response is another gossip message.
     pub struct Gossip {
         pub message: gramme_gossip::Message,
     }
 
-    /// Answers a request that the node does not know, because it runs an earlier version.
+    /// The reply to a request type that the node does not support because it runs an earlier version.
     pub struct Unsupported {
-        /// The number of the unknown request.
+        /// The method number of the unsupported request.
         pub method: u16,
     }
 }
 
 impl KeyRange {
-    /// The order in which keys come.
+    /// Compares two keys in the iteration order of this range.
     #[must_use]
     pub fn order(&self, one: &Key, other: &Key) -> std::cmp::Ordering {
         if self.is_reversed { other.cmp(one) } else { one.cmp(other) }
@@ -364,7 +389,7 @@ message_enum! {
 }
 
 impl PeerMessage {
-    /// The header, if this is a request to a replica.
+    /// Returns the request header if this message is a request to a replica.
     #[must_use]
     pub const fn request_header(&self) -> Option<&RequestHeader> {
         match self {
@@ -381,7 +406,7 @@ impl PeerMessage {
         }
     }
 
-    /// The header, if this is a replica's reply.
+    /// Returns the reply header if this message is a replica's reply.
     #[must_use]
     pub const fn reply_header(&self) -> Option<&ReplyHeader> {
         match self {
@@ -397,7 +422,7 @@ impl PeerMessage {
         }
     }
 
-    /// The message's priority. Background messages are sent over a connection of their own.
+    /// Returns the message's priority. Background messages are sent on a separate stream.
     #[must_use]
     pub const fn priority(&self) -> Priority {
         match self {
@@ -419,7 +444,7 @@ impl PeerMessage {
         }
     }
 
-    /// Whether it answers a request, so that it may be dropped with it.
+    /// Returns `true` if this message is a reply, which may be dropped together with its request.
     #[must_use]
     pub const fn is_reply(&self) -> bool {
         matches!(

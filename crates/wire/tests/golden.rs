@@ -1,4 +1,4 @@
-//! The exact bytes of every message. A difference here is a new version of the format.
+//! Golden tests of the exact encoding of every message. Any difference requires a new protocol version.
 
 use bytes::Bytes;
 use gramme_base::{Codec, DecodeError};
@@ -349,11 +349,13 @@ fn ballot() -> gramme_paxos::Ballot {
     gramme_paxos::Ballot { round: 5, node: NodeId(6) }
 }
 
-/// One of its owners is gone for good.
+/// Returns a layout in which one owner has been force-removed.
 fn layout_with_lost_owner() -> Layout {
     let layout = transferring_layout();
     let roster = layout.roster().without(&[layout.members()[0].id].into());
-    layout.apply(&LayoutDelta { roster: Some(roster), ..layout.empty_delta() }).expect("it may go")
+    layout
+        .apply(&LayoutDelta { roster: Some(roster), ..layout.empty_delta() })
+        .expect("the member can be removed")
 }
 
 fn layout_delta() -> LayoutDelta {
@@ -369,22 +371,23 @@ fn layout_delta() -> LayoutDelta {
     LayoutDelta { roster: Some(roster), changes, ..layout.empty_delta() }
 }
 
-/// One partition joins, one leaves, and the others stay.
+/// Returns a layout with one partition in the write-both-read-old stage, one in write-both-read-new, and the
+/// rest stable.
 fn transferring_layout() -> Layout {
     let layout = layout();
     let to = || PartitionChange::Start([1, 2, 4].map(NodeId).to_vec());
     let moving = LayoutDelta { changes: vec![(0, to()), (1, to())], ..layout.empty_delta() };
-    let moving = layout.apply(&moving).expect("it follows");
+    let moving = layout.apply(&moving).expect("a valid delta");
     moving
         .apply(&LayoutDelta { changes: vec![(1, PartitionChange::Advance)], ..moving.empty_delta() })
-        .expect("it follows")
+        .expect("a valid delta")
 }
 
 fn split_layout() -> Layout {
     let layout = layout();
     layout
         .apply(&LayoutDelta { changes: vec![(0, PartitionChange::Split)], ..layout.empty_delta() })
-        .expect("nothing moves")
+        .expect("no transfer is in progress")
 }
 
 fn layout() -> Layout {
@@ -528,7 +531,11 @@ fn message_encodings_match_golden() {
         let bytes = message.to_bytes();
         lines += &format!("join {} {} {}\n", message.method(), message.name(), hex(&bytes));
         for end in 0..bytes.len() {
-            assert!(JoinMessage::from_bytes(bytes.slice(..end)).is_err(), "{} cut at {end}", message.name());
+            assert!(
+                JoinMessage::from_bytes(bytes.slice(..end)).is_err(),
+                "{} truncated at {end}",
+                message.name()
+            );
         }
         assert_eq!(JoinMessage::from_bytes(bytes), Ok(message));
     }
@@ -545,7 +552,7 @@ fn truncated_or_extended_message_is_rejected() {
         for end in 0..full.len() {
             assert!(
                 PeerMessage::decode(message.method(), full.slice(..end)).is_err(),
-                "{} cut at {end}",
+                "{} truncated at {end}",
                 message.name()
             );
         }
@@ -564,7 +571,8 @@ fn old_version_and_unknown_method_return_specific_errors() {
     assert_eq!(ClientMessage::decode(999, vec![1].into()), Err(WireError::Method(999)));
 }
 
-/// An invented next version, with one more field, an unknown status and error, and a new message.
+/// Messages from a hypothetical next version decode despite an extra field, an unknown status or an unknown
+/// error.
 #[test]
 fn newer_version_decodes_known_fields() {
     for message in peer_messages() {
@@ -594,7 +602,7 @@ fn newer_version_decodes_known_fields() {
 }
 
 proptest! {
-    /// Any bytes are decoded or refused, and what is decoded can be decoded from its own bytes again.
+    /// Arbitrary bytes are either rejected or decode to a message that survives a round trip.
     #[test]
     fn arbitrary_bytes_are_rejected_or_round_trip(method in 0..33_u16, bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         let body = Bytes::from([&[1], &bytes[..]].concat());
@@ -610,7 +618,7 @@ proptest! {
         }
     }
 
-    /// One changed byte in a real message causes no panic and no large allocation.
+    /// Changing one byte of a valid message causes no panic and no large allocation.
     #[test]
     fn decode_does_not_panic_on_changed_byte(pick in 0..14_usize, at in 0..400_usize, byte in any::<u8>()) {
         let message = &peer_messages()[pick];

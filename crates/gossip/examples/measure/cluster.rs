@@ -1,4 +1,4 @@
-//! Members in a single thread, on a simulated network with loss, delay and interruptions.
+//! A single-threaded gossip cluster on a simulated network with message loss, delay and network partitions.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -15,18 +15,18 @@ enum Event {
     Deliver { from: NodeId, to: NodeId, message: Message },
 }
 
-/// A simulated cluster and its history.
+/// A simulated gossip cluster that records every member state change.
 pub(crate) struct Cluster {
     pub(crate) nodes: BTreeMap<NodeId, Gossip>,
-    /// The records that each node has stored.
+    /// The member records that each node has persisted.
     pub(crate) disks: BTreeMap<NodeId, BTreeMap<NodeId, MemberRecord>>,
-    /// Changes of opinion: the time, the node that changed its opinion, the node that it is about, and the new opinion.
+    /// All member state changes, as (time, observer, subject, new state).
     pub(crate) state_changes: Vec<(u64, NodeId, NodeId, MemberState)>,
     /// The percentage of messages that are lost.
     pub(crate) loss_percent: u32,
-    /// Interrupted directions.
+    /// The (sender, recipient) pairs whose messages are dropped.
     pub(crate) blocked_paths: BTreeSet<(NodeId, NodeId)>,
-    /// Nodes that are stopped until a certain time. Their messages wait.
+    /// The time until which each paused node is suspended. Messages to a paused node are delayed until then.
     pub(crate) paused_until: BTreeMap<NodeId, u64>,
     pub(crate) now: u64,
     queue: BinaryHeap<Reverse<(u64, u64)>>,
@@ -35,7 +35,7 @@ pub(crate) struct Cluster {
     rng: StdRng,
 }
 
-/// The ids of `nodes` nodes.
+/// Returns the node IDs `1..=nodes`.
 pub(crate) fn ids(nodes: u64) -> impl Iterator<Item = NodeId> {
     (1..=nodes).map(NodeId)
 }
@@ -47,7 +47,7 @@ fn initial_records(nodes: u64) -> Vec<MemberRecord> {
 }
 
 impl Cluster {
-    /// A cluster whose members already know each other.
+    /// Creates a cluster in which every member already has the records of all other members.
     pub(crate) fn new(nodes: u64, seed: u64) -> Self {
         let mut cluster = Self {
             nodes: BTreeMap::new(),
@@ -116,8 +116,10 @@ impl Cluster {
         }
     }
 
-    /// Runs until the time `until`, or until `is_done` returns true, which is checked every tenth of a second. Returns
-    /// whether it did.
+    /// Runs the simulation until `deadline` or until `is_done` returns `true`, and returns the last result of
+    /// `is_done`.
+    ///
+    /// `is_done` is checked every 100 ms of simulated time.
     pub(crate) fn run_until(&mut self, deadline: u64, is_done: impl Fn(&Self) -> bool) -> bool {
         let mut next_check = self.now;
         while self.now < deadline {
@@ -132,7 +134,7 @@ impl Cluster {
         is_done(self)
     }
 
-    /// Runs for this time.
+    /// Runs the simulation for `duration` microseconds.
     pub(crate) fn run_for(&mut self, duration: u64) {
         self.run_until(self.now + duration, |_| false);
     }
@@ -163,19 +165,19 @@ impl Cluster {
         }
     }
 
-    /// Whether all nodes have the same records.
+    /// Returns `true` if all nodes have the same member records.
     pub(crate) fn is_converged(&self) -> bool {
         let mut roots = self.nodes.values().map(Gossip::root_hash);
         let first = roots.next();
         roots.all(|root| Some(root) == first)
     }
 
-    /// Whether all other nodes have this opinion of a node.
+    /// Returns `true` if all other nodes consider `node` to be in `state`.
     pub(crate) fn all_see_state(&self, node: NodeId, state: MemberState) -> bool {
         self.nodes.iter().filter(|(id, _)| **id != node).all(|(_, gossip)| gossip.state(node) == state)
     }
 
-    /// The total number of bytes sent.
+    /// Returns the total number of bytes sent by all running nodes.
     pub(crate) fn bytes_sent(&self) -> u64 {
         self.nodes.values().map(|gossip| gossip.stats().bytes).sum()
     }

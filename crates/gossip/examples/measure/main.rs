@@ -1,5 +1,6 @@
-//! Measures the cost and speed of gossip with 10, 100 and 1,000 members. The simulation gives the same results each time.
-#![allow(clippy::print_stdout, reason = "it is a command")]
+//! Measures gossip bandwidth and convergence time with 10, 100 and 1,000 members. The simulation is
+//! deterministic.
+#![allow(clippy::print_stdout, reason = "command-line program")]
 
 mod cluster;
 
@@ -12,30 +13,27 @@ use gramme_ring::NodeId;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-/// How often each measurement is repeated.
+/// The number of times each measurement is repeated.
 const REPETITIONS: u64 = 5;
-/// How long false opinions are counted, in seconds.
+/// The duration over which the failure detector's false positives are counted, in seconds.
 const OBSERVATION_SECS: u64 = 300;
 
 fn main() {
     println!("| members | 10 | 100 | 1,000 |\n|---|---|---|---|");
-    print_row("seconds until a change is known to all, mean", |nodes| mean(&propagation_secs(nodes)));
-    print_row("the same, the slowest of five", |nodes| {
+    print_row("seconds to propagate a change to all members, mean", |nodes| mean(&propagation_secs(nodes)));
+    print_row("seconds to propagate a change to all members, slowest of five runs", |nodes| {
         propagation_secs(nodes).into_iter().fold(0.0, f64::max)
     });
-    print_row("seconds until all know that all have restarted", |nodes| measure_restart(nodes).0);
-    print_row("bytes per member and second meanwhile", |nodes| measure_restart(nodes).1);
-    print_row("bytes per member and second when nothing changes", idle_bytes_per_second);
-    print_row("seconds until one finds a dead member down", |nodes| measure_failure_detection(nodes).0);
-    print_row("seconds until all do", |nodes| measure_failure_detection(nodes).1);
-    print_row("a fifth of all messages lost: wrongly suspect, percent of all pairs", |nodes| {
+    print_row("seconds to converge after all members restart", |nodes| measure_restart(nodes).0);
+    print_row("bytes per member per second while converging", |nodes| measure_restart(nodes).1);
+    print_row("bytes per member per second when idle", idle_bytes_per_second);
+    print_row("seconds until the first member detects a failure", |nodes| measure_failure_detection(nodes).0);
+    print_row("seconds until all members detect a failure", |nodes| measure_failure_detection(nodes).1);
+    print_row("20% message loss: falsely suspect, percent of all pairs", |nodes| {
         measure_packet_loss(nodes).0
     });
-    print_row("the same: wrongly down, per member and hour", |nodes| measure_packet_loss(nodes).1);
-    print_row(
-        "members that stop for up to 2 s, a tenth of the time: wrongly down, per member and hour",
-        measure_pauses,
-    );
+    print_row("20% message loss: falsely down, per member per hour", |nodes| measure_packet_loss(nodes).1);
+    print_row("pauses of up to 2 s, 10% of the time: falsely down, per member per hour", measure_pauses);
 }
 
 fn print_row(label: &str, measure: impl Fn(u64) -> f64) {
@@ -62,7 +60,7 @@ fn warmed_up_cluster(nodes: u64, seed: u64) -> Cluster {
     cluster
 }
 
-/// How many seconds a change of a member's address takes to reach all members.
+/// Returns the seconds that an address change takes to reach all members, once per repetition.
 fn propagation_secs(nodes: u64) -> Vec<f64> {
     let once = |seed| {
         let mut cluster = warmed_up_cluster(nodes, seed);
@@ -74,7 +72,8 @@ fn propagation_secs(nodes: u64) -> Vec<f64> {
     (0..REPETITIONS).map(once).collect()
 }
 
-/// Measures how long it takes if all members publish something new at the same time.
+/// Measures convergence after all members publish a new address at the same time. Returns the duration in
+/// seconds and the bytes sent per member per second.
 fn measure_restart(nodes: u64) -> (f64, f64) {
     let mut cluster = warmed_up_cluster(nodes, 1);
     let (started_at, before) = (cluster.now, cluster.bytes_sent());
@@ -113,7 +112,7 @@ fn measure_packet_loss(nodes: u64) -> (f64, f64) {
     cluster.loss_percent = 20;
     let started_at = cluster.now;
     cluster.run_for(OBSERVATION_SECS * SECOND_US);
-    // Add up the time between changes of opinion.
+    // Sum the time that members were considered suspect or down.
     let mut suspected = 0;
     let mut since = BTreeMap::new();
     for &(at, observer, subject, state) in &cluster.state_changes {
@@ -128,7 +127,8 @@ fn measure_packet_loss(nodes: u64) -> (f64, f64) {
     (100.0 * suspected as f64 / all, false_down_rate(&cluster, nodes))
 }
 
-/// Members stop at random for up to two seconds, so that a tenth of them are stopped at any time.
+/// Measures the false-down rate when members pause at random for up to two seconds, with 10% paused at any
+/// time.
 fn measure_pauses(nodes: u64) -> f64 {
     let mut cluster = warmed_up_cluster(nodes, 1);
     let mut rng = StdRng::seed_from_u64(1);
@@ -144,7 +144,7 @@ fn measure_pauses(nodes: u64) -> f64 {
     false_down_rate(&cluster, nodes)
 }
 
-/// How often a live member is considered down, per member and hour.
+/// Returns the number of times a live member was marked down, per member per hour.
 fn false_down_rate(cluster: &Cluster, nodes: u64) -> f64 {
     let down_count = cluster.state_changes.iter().filter(|(.., state)| *state == MemberState::Down).count();
     down_count as f64 / nodes as f64 * 3_600.0 / OBSERVATION_SECS as f64

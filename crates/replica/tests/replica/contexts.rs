@@ -1,4 +1,4 @@
-//! What a put is answered with, and that it stays short.
+//! Tests for the causal context that a put returns, and for its size bound.
 
 use bytes::Bytes;
 use gramme_api::{BucketDurability, ClientPut, ClientRequest, PropertiesChange, PropertiesPatch, Response};
@@ -11,9 +11,12 @@ use gramme_wire::peer::{Durability, ReplicaStatus, Write};
 
 use crate::harness::*;
 
-/// A replica that hears of the raised entry drops our older version. If what replaced that version here did not
-/// go along, and only we had heard of it, the replica would show neither. What is staged goes along as well:
-/// should it be lost here, whoever has the raised entry has it too.
+/// A write that raises the coordinator's version vector entry also carries the versions that superseded the
+/// coordinator's older versions.
+///
+/// A replica that receives the raised entry drops the older version. If only the coordinator had the
+/// superseding version and did not send it, that replica would return neither. Staged versions are sent too:
+/// if the coordinator loses them, every replica that has the raised entry still has them.
 #[test]
 fn raised_entry_is_sent_with_superseding_versions() {
     for is_durable in [true, false] {
@@ -30,12 +33,14 @@ fn raised_entry_is_sent_with_superseding_versions() {
         let (_, _, blind) = harness.take_writes().pop().expect("a write");
         let sent = Object::decode(&blind.object).expect("an object");
         assert!(sent.context().vector().covers(first.dot));
-        assert!(sent.versions().is_live(second), "the entry names what {second} replaced");
+        assert!(sent.versions().is_live(second), "the entry covers the version that {second} superseded");
     }
 }
 
-/// The first answer shows the object and has its context. A copy is told without the object, so its context must
-/// not cover what that shows.
+/// The context returned for a duplicate put does not cover siblings that the client has not seen.
+///
+/// The first response includes the object and its full context. The response to the duplicate has no object,
+/// so its context must not cover the object's other siblings.
 #[test]
 fn duplicate_put_context_covers_no_unseen_sibling() {
     let mut harness = harness(3);
@@ -52,10 +57,10 @@ fn duplicate_put_context_covers_no_unseen_sibling() {
     harness.put(2, copied.clone());
     harness.commit_all();
     let (_, _, second) = harness.take_writes().pop().expect("a write");
-    let Response::Put(Ok(stored)) = harness.take_response() else { panic!("it is stored") };
+    let Response::Put(Ok(stored)) = harness.take_response() else { panic!("the put should succeed") };
     assert_eq!(stored.object.expect("the body").siblings().len(), 2);
     harness.put(3, copied);
-    let Response::Put(Ok(stored)) = harness.take_response() else { panic!("it is stored") };
+    let Response::Put(Ok(stored)) = harness.take_response() else { panic!("the put should succeed") };
     assert_eq!(stored.object, None);
     harness.put(4, ClientPut { context: Some(stored.context), ..put("third") });
     let (_, _, third) = harness.take_writes().pop().expect("a write");
@@ -63,8 +68,10 @@ fn duplicate_put_context_covers_no_unseen_sibling() {
     assert!(!third.versions().is_live(second.dot) && third.versions().is_live(first.dot));
 }
 
-/// Puts that go on from their own answers and never read, where `acknowledge` says what others do with each.
-/// The lengths of the answers' contexts.
+/// Runs a chain of puts without reads, each using the context returned by the previous put, and returns the
+/// context lengths.
+///
+/// `acknowledge` simulates how the other replicas respond to each write.
 fn chain_puts(
     harness: &mut Harness,
     times: u64,
@@ -77,12 +84,12 @@ fn chain_puts(
         harness.take_writes().into_iter().for_each(|write| acknowledge(harness, write));
         harness.commit_all();
         if harness.replies.is_empty() {
-            // It waits for owners that the quorum does not need, and not for ever.
+            // The put waits a bounded time for owners that the quorum does not need.
             harness.now += 200_000;
             harness.step(Input::Timer);
         }
         let Response::Put(Ok(stored)) = harness.take_response() else {
-            panic!("refused after {request_id} puts")
+            panic!("put rejected after {request_id} puts")
         };
         context = stored.context;
         context.len()
@@ -90,13 +97,13 @@ fn chain_puts(
     lengths.collect()
 }
 
-/// The longest context of such a chain, where all others acknowledge each put at once.
+/// Runs a chain of puts that all replicas acknowledge immediately, and returns the maximum context length.
 fn overwrite(harness: &mut Harness, times: u64, length: usize) -> usize {
     let synced = |harness: &mut Harness, (to, id, _)| harness.acknowledge(to, id, ReplicaStatus::DoneSynced);
     chain_puts(harness, times, &"v".repeat(length), synced).into_iter().max().expect("puts")
 }
 
-/// A context depends on who wrote concurrently, not on how often or how much.
+/// The size of a context depends on the number of concurrent writers, not on the number or size of writes.
 #[test]
 fn context_length_does_not_grow_with_overwrites() {
     for (times, length) in [(12_000, 10), (300, 66_000)] {
@@ -109,7 +116,8 @@ fn context_length_does_not_grow_with_overwrites() {
     }
 }
 
-/// A sibling beside it is large and stays: the entry is not raised at once, and the context is bounded still.
+/// A large sibling prevents the version vector entry from being raised immediately, but the context size is
+/// still bounded.
 #[test]
 fn context_stays_short_with_large_sibling() {
     let mut harness = harness(3);
@@ -122,7 +130,8 @@ fn context_stays_short_with_large_sibling() {
     assert!(found.context.len() < 2_048, "{} bytes", found.context.len());
 }
 
-/// Siblings go along with a put where they are small, so that its entry can be raised; large ones stay behind.
+/// A put carries small siblings, so that its version vector entry can be raised, but does not carry large
+/// siblings.
 #[test]
 fn put_sends_small_siblings_but_not_large_ones() {
     for (length, is_included) in [(10, true), (66_000, false)] {
@@ -136,8 +145,11 @@ fn put_sends_small_siblings_but_not_large_ones() {
     }
 }
 
-/// Where nobody syncs, a loss of power may bring back what was replaced, and it must still be named. So the put
-/// whose answer is to be short is synced, whatever its bucket asks.
+/// A context lists superseded dots until the overwrite is synced, because a power failure could restore the
+/// superseded versions.
+///
+/// To keep the context short, a put is therefore sometimes synced regardless of the bucket's durability
+/// setting.
 #[test]
 fn context_lists_superseded_dots_until_overwrite_is_synced() {
     for syncs in [true, false] {
@@ -148,7 +160,7 @@ fn context_lists_superseded_dots_until_overwrite_is_synced() {
         let request = ClientRequest::SetProperties { scope, change, timeout_ms: 1_000 };
         harness.step(Input::Client { request_id: ClientRequestId(77), request });
         harness.commit_all();
-        // Nobody confirms it here.
+        // No peer confirms the property change, so let it time out.
         harness.now += 1_000_000;
         harness.step(Input::Timer);
         harness.replies.clear();
@@ -172,7 +184,8 @@ fn context_lists_superseded_dots_until_overwrite_is_synced() {
     }
 }
 
-/// Whose version is the only one is answered with the context of all that it replaced, whoever has merged it.
+/// A put without siblings returns a compact context for all superseded versions, even if an owner has not
+/// merged the put.
 #[test]
 fn context_stays_short_while_owner_is_down() {
     let mut harness = harness(3);
@@ -185,7 +198,8 @@ fn context_stays_short_while_owner_is_down() {
     assert!(max_len < 400, "{max_len} bytes");
 }
 
-/// What one owner may still hold is named: without it the writer's next put would stand beside it there.
+/// A context lists the superseded versions that an owner may still hold. Otherwise the client's next put
+/// would become their sibling on that owner.
 #[test]
 fn context_lists_superseded_dots_while_owner_may_hold_them() {
     let mut harness = harness(3);

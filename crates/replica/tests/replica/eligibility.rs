@@ -1,4 +1,5 @@
-//! What counts for nothing: amnesiacs, unproven starts, clocks that are off, versions we cannot speak to.
+//! Tests for exclusion from quorums: recovering replicas, unverified restarts, clock skew and unsupported
+//! protocol versions.
 
 use bytes::Bytes;
 use gramme_api::{ClientPut, ClientRequest, LWW_TYPE, Response};
@@ -20,7 +21,7 @@ fn local_read_failures(harness: &mut Harness, request_id: u64) -> Vec<(NodeId, R
     harness.step(Input::PeerDown(B));
     harness.step(Input::PeerDown(C));
     let Response::Get(Err(GetError::Unavailable(not_met))) = harness.take_response() else {
-        panic!("it counted")
+        panic!("the local replica counted toward the quorum")
     };
     not_met.failed
 }
@@ -34,13 +35,13 @@ fn node_with_rolled_back_log_starts_recovery() {
     let reached = harness.signed_position(&heartbeat, 0);
     harness.receive_heartbeat(B, Some(reached.clone()), WALL_CLOCK_US);
     assert_eq!(harness.replica.stats().partitions_recovering, 0);
-    // A memory that is damaged accuses nobody.
+    // A corrupt signed position does not trigger recovery.
     harness.receive_heartbeat(B, Some(SignedPosition { boot: u64::MAX, ..reached }), WALL_CLOCK_US);
     assert_eq!(
         (harness.replica.stats().partitions_recovering, harness.replica.stats().peer_positions_rejected),
         (0, 1)
     );
-    // It goes on from an older state of itself, and does far more than it lost before anybody greets it.
+    // The node restarts from an older state, and writes far more than it lost before it receives a heartbeat.
     let mut old = harness.disk.clone();
     old.position = heartbeat.log_position.sequence - 1;
     let mut back = start_harness(3, old, LIMITS);
@@ -51,7 +52,7 @@ fn node_with_rolled_back_log_starts_recovery() {
     back.receive_heartbeat(B, Some(harness.signed_position(&heartbeat, 0)), WALL_CLOCK_US);
     assert_eq!(back.replica.stats().partitions_recovering, 8);
     back.commit_all();
-    // Its own copy counts no longer, for reads or for writes.
+    // The local replica is no longer quorum-eligible for reads or writes.
     let failed = local_read_failures(&mut back, 200);
     assert!(failed.contains(&(LOCAL_ID, ReplicaError::Recovering)), "{failed:?}");
     back.sent.clear();
@@ -59,8 +60,8 @@ fn node_with_rolled_back_log_starts_recovery() {
     back.commit_all();
     let is_recovering = |message: &PeerMessage| matches!(message, PeerMessage::WriteReply(reply) if reply.header.status == ReplicaStatus::Recovering);
     assert!(back.sent.iter().any(|(_, _, message)| is_recovering(message)), "{:?}", back.sent);
-    assert!(back.objects.contains_key(&key()), "it takes what it is sent all the same");
-    // And that is so after the next start, which is found out by nobody once more.
+    assert!(back.objects.contains_key(&key()), "a recovering replica still stores writes");
+    // The node is still recovering after the next restart, and the rollback is not detected a second time.
     let heartbeat = back.sent_heartbeat(B);
     let mut next = start_harness(3, back.disk.clone(), LIMITS);
     next.receive_heartbeat(B, Some(back.signed_position(&heartbeat, 0)), WALL_CLOCK_US);
@@ -69,7 +70,7 @@ fn node_with_rolled_back_log_starts_recovery() {
     assert!(!next.pending.iter().flatten().any(is_record), "{:?}", next.pending);
 }
 
-/// What counted before the news does not count after it.
+/// A local acknowledgement stops counting toward the quorum once the node detects that it has lost data.
 #[test]
 fn local_acknowledgement_is_excluded_after_data_loss() {
     let mut harness = harness(3);
@@ -82,9 +83,9 @@ fn local_acknowledgement_is_excluded_after_data_loss() {
     harness.commit_all();
     harness.receive_heartbeat(B, Some(beyond), WALL_CLOCK_US);
     harness.acknowledge(B, id, ReplicaStatus::DoneSynced);
-    assert!(harness.replies.is_empty(), "two were needed: {:?}", harness.replies);
+    assert!(harness.replies.is_empty(), "two acknowledgements are required: {:?}", harness.replies);
     harness.acknowledge(C, id, ReplicaStatus::DoneSynced);
-    let Response::Put(Ok(stored)) = harness.take_response() else { panic!("two others") };
+    let Response::Put(Ok(stored)) = harness.take_response() else { panic!("two peers acknowledged the put") };
     assert_eq!(stored.receipt.acks, 2);
 }
 
@@ -93,18 +94,18 @@ fn restart_is_unverified_until_peers_confirm_it() {
     let mut harness = start_harness(3, StoredState::default(), LIMITS);
     let failed = local_read_failures(&mut harness, 1);
     assert!(failed.contains(&(LOCAL_ID, ReplicaError::Unverified)), "{failed:?}");
-    // One of two is enough after a while, since the other may be down.
+    // After a timeout, one of two peers is enough, because the second may be down.
     harness.receive_heartbeat(B, None, WALL_CLOCK_US);
     assert_eq!(harness.replica.stats().partitions_unverified, 8);
     harness.now = 2_000_000;
     harness.step(Input::Timer);
     assert_eq!(harness.replica.stats().partitions_unverified, 0);
-    // None is not.
+    // At least one peer is required.
     let mut alone = start_harness(3, StoredState::default(), LIMITS);
     alone.now = 3_000_000;
     alone.step(Input::Timer);
     assert_eq!(alone.replica.stats().partitions_unverified, 8);
-    // A hello that answers an earlier start says nothing of this one.
+    // A heartbeat that acknowledges an earlier run does not verify the current run.
     let heartbeat = Heartbeat { acked_boot: 1, ..default_heartbeat() };
     alone.step(Input::Message {
         from: B,
@@ -133,7 +134,7 @@ fn far_future_timestamp_is_rejected_and_does_not_shift_clock() {
     harness.step(Input::Message { from: B, id: RequestId(1), message: PeerMessage::Write(write) });
     let is_rejected = |message: &PeerMessage| matches!(message, PeerMessage::WriteReply(reply) if reply.header.status == ReplicaStatus::Rejected);
     assert!(harness.sent.iter().any(|(_, _, message)| is_rejected(message)));
-    // It may come by repair all the same: our own stamps stay with our clock.
+    // The version can still arrive by read repair. Local timestamps keep following the local clock.
     harness.repair(object);
     harness.put(1, client_put("x"));
     let (_, _, write) = harness.take_writes().pop().expect("a write");
@@ -159,12 +160,13 @@ fn node_with_fast_clock_forwards_last_write_wins_puts() {
     let lww = Key::new(LWW_TYPE, "b", "k").expect("valid parts");
     let put = || ClientPut { key: lww.clone(), ..client_put("x") };
     harness.put(1, put());
-    assert_eq!(harness.take_writes().len(), 2, "while it is right it does");
+    assert_eq!(harness.take_writes().len(), 2, "the node coordinates while its clock is correct");
     harness.skew = 3_600_000_000;
     harness.put(2, put());
     let sent = std::mem::take(&mut harness.sent);
     assert!(matches!(sent.as_slice(), [(_, _, PeerMessage::Forward(_))]), "{sent:?}");
-    // Where siblings are kept its writes are taken, with a stamp that the others believe.
+    // In a bucket that keeps siblings, the node coordinates the put and uses a timestamp that its peers
+    // accept.
     harness.put(3, client_put("x"));
     let (_, _, write) = harness.take_writes().pop().expect("a write");
     let timestamp = Object::decode(&write.object).expect("an object").newest_timestamp();
@@ -194,7 +196,7 @@ fn peer_with_unsupported_version_gets_no_requests() {
     harness.put(1, ClientPut { key: foreign, ..client_put("x") });
     let forwarded = harness.sent.iter().find(|(_, _, message)| message.name() == "Forward");
     assert!(forwarded.is_some_and(|(to, ..)| *to != owner), "{forwarded:?}");
-    // A request that an older version does not know is a plain failure.
+    // A request that an older version does not support fails like any other request.
     harness.get(2);
     let (id, to) = harness
         .sent

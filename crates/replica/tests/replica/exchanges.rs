@@ -1,4 +1,5 @@
-//! Comparing with other replicas: what is looked at, what is left alone, and what a peer may ask.
+//! Tests for anti-entropy exchanges: scheduling, the ranges that are compared, and validation of peer
+//! requests.
 
 use bytes::Bytes;
 use gramme_object::{Content, Key, Object, Sibling, Timestamp};
@@ -17,7 +18,7 @@ use crate::health::{run_exchanges, status};
 use crate::peers::*;
 
 const MINUTE: u64 = 60_000_000;
-/// A sum that no leaf here has.
+/// A digest that matches no local Merkle leaf.
 const DIFFERENT_DIGEST: RangeDigest = RangeDigest { count: 9, sum: 1 };
 
 fn large(actor: u64, bytes: usize) -> (Dot, Bytes) {
@@ -33,23 +34,23 @@ fn large(actor: u64, bytes: usize) -> (Dot, Bytes) {
     (dot, Object::from_write(&Context::new(), dot, sibling).encode().into())
 }
 
-/// A peer whose leaves always differ.
+/// A fake peer whose Merkle leaves always differ from the local ones.
 #[derive(Default)]
 struct FakePeer {
-    /// What it has.
+    /// The objects that the peer returns for every range.
     objects: Vec<(Key, Bytes)>,
-    /// Whether it says that it lacks what it is told of.
+    /// Whether the peer reports every key in a request as missing.
     reports_missing: bool,
     /// The keys whose leaves differ.
     keys: Vec<Key>,
-    /// What it cannot read.
+    /// A key that the peer fails to read, with a disk error.
     unreadable: Option<Key>,
 }
 
 #[derive(Debug, Default)]
 struct ExchangeLog {
     ranges: usize,
-    /// The keys that were sent to mend.
+    /// The keys for which a repair was sent.
     repaired: Vec<Key>,
 }
 
@@ -61,7 +62,7 @@ impl Harness {
         self.commit_all();
     }
 
-    /// What a peer says to a message.
+    /// Returns the fake peer's reply to `message`, if any.
     fn peer_reply(&self, peer: &FakePeer, message: &PeerMessage) -> Option<PeerMessage> {
         let partition = self.partition();
         Some(match message {
@@ -107,7 +108,7 @@ impl Harness {
         })
     }
 
-    /// Lets time pass in which the peer answers at once.
+    /// Advances time by `micros` while the fake peer replies immediately.
     fn exchange_for(&mut self, peer: &FakePeer, micros: u64) -> ExchangeLog {
         let (end, mut seen) = (self.now + micros, ExchangeLog::default());
         self.step(Input::PeerUp(B));
@@ -134,7 +135,7 @@ impl Harness {
 const SECOND: u64 = 1_000_000;
 
 impl Harness {
-    /// Lets time pass until an exchange with B begins. Returns the pause before it, in seconds, and its number.
+    /// Advances time until an exchange with B starts. Returns the delay in seconds and the request ID.
     fn wait_for_exchange(&mut self) -> (u64, RequestId) {
         let before = self.now;
         loop {
@@ -156,7 +157,8 @@ impl Harness {
     }
 }
 
-/// Partitions that move may wait for the exchange after a failed one, so a failure must not prolong the longest pause.
+/// A failed exchange resets the backoff instead of extending it, because partition transfers may be waiting
+/// for the next exchange.
 #[test]
 fn exchange_backoff_doubles_while_in_sync_and_resets_after_failure() {
     let mut harness = harness(3);
@@ -180,7 +182,7 @@ fn exchange_times_out_and_ignores_late_replies() {
     let mut harness = harness(3);
     harness.step(Input::PeerUp(B));
     let (_, id) = harness.wait_for_exchange();
-    // Ten seconds of silence, and the pause after a failure.
+    // A 10-second timeout, plus the backoff after a failure.
     assert_eq!(harness.wait_for_exchange().0, 12);
     let partition = harness.partition();
     harness.reply_exchange(id, vec![(partition, DIFFERENT_DIGEST)]);
@@ -214,7 +216,7 @@ fn exchange_compares_all_leaves_with_bounded_concurrency() {
     assert_eq!((compared, harness.replica.stats().anti_entropy_leaves_compared), (20, 20));
 }
 
-/// What cannot be mended is looked at again, and more and more seldom.
+/// A repair that the replica rejects is retried with increasing backoff.
 #[test]
 fn repair_backs_off_if_replica_rejects_it() {
     let mut harness = harness(3);
@@ -265,7 +267,7 @@ fn corrupt_row_does_not_block_repair_of_others() {
     );
 }
 
-/// Its peer cannot read a page of its disk, and says so each time.
+/// A disk page that the peer repeatedly fails to read does not block the repair of other leaves.
 #[test]
 fn unreadable_leaf_does_not_block_repair_of_others() {
     let mut harness = harness(3);
@@ -323,7 +325,7 @@ fn empty_replica_is_not_reported_as_equal() {
 fn missed_write_triggers_early_exchange() {
     let mut harness = harness(3);
     harness.connect();
-    // All is equal for long, and pauses are long.
+    // The replicas stay in sync long enough for the backoff to reach its maximum.
     while harness.now < 5 * MINUTE {
         for (from, id, message) in std::mem::take(&mut harness.sent) {
             if message.name() == "Roots" {
@@ -361,7 +363,7 @@ fn missed_write_triggers_early_exchange() {
     assert!(targets.contains(&B), "{targets:?}");
 }
 
-/// Whatever a peer asks, it gets nothing that it should not have, and nobody is held up.
+/// A request for an invalid hash range returns no objects and does not block later requests.
 #[test]
 fn invalid_hash_range_is_rejected() {
     let mut harness = harness(3);

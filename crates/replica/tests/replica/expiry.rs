@@ -1,4 +1,4 @@
-//! Values that expire: what readers see, when the bytes go, and that no two replicas differ because of that.
+//! Tests for expiring values: visibility to readers, purging, and convergence of replicas.
 
 use gramme_api::{ClientPut, ClientRequest, GetResult, LWW_TYPE, Response};
 use gramme_object::{Content, Expiry, Key, MutationError, Object, Sibling, Timestamp, WriteOp, write_id};
@@ -28,7 +28,7 @@ fn version(timestamp: u64, expires_at_ms: Option<u64>) -> Sibling {
     }
 }
 
-/// Lets time pass; all owners find everything the same, and have seen this.
+/// Advances time by `micros` while all owners report that they are in sync and have seen `dot`.
 fn advance_in_sync(harness: &mut Harness, micros: u64, dot: Dot) {
     harness.drive(micros, |_, _, message| match message {
         PeerMessage::Roots(roots) => Some(same_roots_reply(roots, &seen_up_to(dot.actor, dot.counter))),
@@ -54,7 +54,7 @@ fn stored(harness: &Harness) -> Option<Object> {
 fn read(harness: &mut Harness) -> Result<Object, GetError> {
     harness.replies.clear();
     harness.get(2);
-    let Response::Get(found) = harness.take_response() else { panic!("a get is answered") };
+    let Response::Get(found) = harness.take_response() else { panic!("expected a get response") };
     found.map(|found| found.object)
 }
 
@@ -64,12 +64,12 @@ fn expired_value_reads_as_deleted_and_is_purged_later() {
     harness.connect();
     let dot = put_acknowledged(&mut harness, put_with_ttl(40));
     assert!(read(&mut harness).expect("a value").has_value());
-    // It leaves nothing behind, also while an owner is away.
+    // The value is purged without a tombstone, even while an owner is down.
     harness.step(Input::PeerDown(C));
     harness.drive(39 * SECOND, |_, _, _| None);
     assert!(read(&mut harness).expect("a value").has_value());
     harness.drive(2 * SECOND, |_, _, _| None);
-    // It reads as a delete, with the context that the next write needs.
+    // An expired value reads as deleted, with the context that the next write needs.
     let found = read(&mut harness).expect("a tombstone");
     assert!(!found.has_value() && found.versions().is_live(dot) && found.context().covers(dot));
     harness.drive(60 * SECOND, |_, _, _| None);
@@ -86,8 +86,8 @@ fn value_is_purged_once_all_owner_clocks_pass_expiry() {
     // B's clock is four minutes behind.
     harness.lag = 240 * SECOND;
     advance_in_sync(&mut harness, 200 * SECOND, dot);
-    assert!(!read(&mut harness).expect("an answer").has_value());
-    assert!(stored(&harness).is_some_and(|object| object.has_value()), "B still shows it");
+    assert!(!read(&mut harness).expect("a response").has_value());
+    assert!(stored(&harness).is_some_and(|object| object.has_value()), "the value has not expired on B yet");
     advance_in_sync(&mut harness, 150 * SECOND, dot);
     assert_eq!(stored(&harness), None);
 }
@@ -99,7 +99,7 @@ fn fast_clock_neither_hides_nor_purges_value() {
     let dot = put_acknowledged(&mut harness, put_with_ttl(600));
     harness.skew = 3_600_000_000;
     advance_in_sync(&mut harness, 120 * SECOND, dot);
-    assert!(read(&mut harness).expect("an answer").has_value(), "most clocks are not there yet");
+    assert!(read(&mut harness).expect("a response").has_value(), "the value has not expired on most clocks");
     assert!(stored(&harness).is_some_and(|object| object.has_value()));
 }
 
@@ -126,7 +126,7 @@ fn stale_replica_does_not_resurrect_purged_value() {
     assert_eq!(stored(&harness), None);
     harness.state_from(C, RequestId(501), &key(), &object);
     assert_eq!(stored(&harness), None);
-    // Nor does one that knows more beside it, of which the rest is new.
+    // If a stale replica also has a new sibling, only the new sibling is stored.
     let (mut more, new) = (object.clone(), Dot::new(Actor(3), 1));
     more.merge(&Object::from_write(&Context::new(), new, version(1, None)));
     harness.state_from(C, RequestId(502), &key(), &more);
@@ -134,8 +134,11 @@ fn stale_replica_does_not_resurrect_purged_value() {
     assert!(merged.versions().is_live(new) && merged.versions().len() == 1, "{merged:?}");
 }
 
-/// Each touch of a session replaces one that ends earlier. A value without an expiry may come back with C, so that it was
-/// replaced must be remembered, and not only in a seen-set: that is lost with a damaged row.
+/// An expired value leaves a tombstone only if the value that it superseded expires later or never.
+///
+/// Each touch of a session supersedes a value that expires earlier, so no tombstone is needed. A longer-lived
+/// value may return when C reconnects, so the overwrite must be recorded. The seen-set is not enough, because
+/// it is lost if a row is corrupt.
 #[test]
 fn tombstone_stays_only_if_superseded_value_expires_later() {
     for (first, has_tombstone) in
@@ -154,7 +157,7 @@ fn tombstone_stays_only_if_superseded_value_expires_later() {
     }
 }
 
-/// B has purged a session, and answers that it has seen it.
+/// No context-only row remains if B has purged an expired value and reports only that it has seen the value.
 #[test]
 fn purged_row_of_another_owner_leaves_no_context() {
     let mut harness = harness(3);
@@ -174,7 +177,7 @@ fn get_fails_if_only_two_known_clocks_disagree_on_expiry() {
     put_acknowledged(&mut first, put_with_ttl(600));
     let mut harness = start_harness(3, first.disk.clone(), LIMITS);
     harness.objects = first.objects.clone();
-    // The only other one that has spoken since the start is an hour ahead.
+    // The only peer that has sent a heartbeat since the restart is an hour ahead.
     harness.receive_heartbeat(B, None, WALL_CLOCK_US + 3_600_000_000);
     harness.now = 3 * SECOND;
     harness.step(gramme_step::Input::Timer);
@@ -200,12 +203,12 @@ fn put_with_past_expiry_is_rejected() {
     // A delete does not expire.
     put_acknowledged(&mut harness, ClientPut { expiry: Expiry::After(5_000), ..client_delete(key()) });
     assert!(stored(&harness).is_some_and(|object| object.siblings()[0].1.expires_at_ms.is_none()));
-    // The end of time is not too late.
+    // The maximum expiry time is accepted.
     put_acknowledged(&mut harness, ClientPut { expiry: Expiry::After(u64::MAX), ..client_put("v") });
 }
 
-/// Of two concurrent writes the later one is shown. When that is a delete, or has expired, and is forgotten, the earlier
-/// one must not come back.
+/// The loser of two concurrent last-write-wins writes does not reappear after a deleted or expired winner is
+/// garbage-collected.
 #[test]
 fn last_write_wins_loser_does_not_reappear_after_gc() {
     for winner in [Sibling { content: None, ..version(2, None) }, version(2, Some(WALL_CLOCK_MS + 5_000))] {
@@ -222,7 +225,7 @@ fn last_write_wins_loser_does_not_reappear_after_gc() {
     }
 }
 
-/// A key of a last-write-wins bucket in the partition of the usual one.
+/// Returns a key in a last-write-wins bucket that is in the same partition as the default test key.
 fn lww_key(harness: &Harness) -> Key {
     let mut keys = (0..).map(|n| Key::new(LWW_TYPE, "b", format!("x{n}")).expect("valid"));
     let is_in_partition = |key: &Key| {
@@ -231,7 +234,8 @@ fn lww_key(harness: &Harness) -> Key {
     keys.find(is_in_partition).expect("a key")
 }
 
-/// Clocks differ always, if only by what a hello takes.
+/// A small clock offset does not delay purging. Clocks always appear to differ by at least the heartbeat
+/// latency.
 #[test]
 fn small_clock_lag_does_not_delay_purge() {
     for lag in [50_000, 1_500_000, 4_000_000] {
@@ -250,14 +254,15 @@ fn expired_leaf_is_scanned_once() {
     harness.connect();
     put_acknowledged(&mut harness, put_with_ttl(20));
     harness.drive(5 * SECOND, |_, _, _| None);
-    // The first pass is over.
+    // The first scrub pass has finished.
     harness.range_scans = 0;
 
     harness.drive(60 * SECOND, |_, _, _| None);
     assert_eq!((stored(&harness), harness.range_scans), (None, 1));
 }
 
-/// One leaf a second would take hours.
+/// Expired values in many Merkle leaves are purged in one pass. Scanning one leaf per second would take
+/// hours.
 #[test]
 fn values_expiring_in_many_leaves_are_purged_together() {
     let mut harness = harness_with_daily_scrub();
@@ -325,7 +330,7 @@ fn listing_includes_keys_with_uncertain_expiry() {
     let mut harness = harness(3);
     harness.connect();
     put_acknowledged(&mut harness, put_with_ttl(600));
-    // Of the others it has heard one, which is an hour ahead.
+    // The only peer that has sent a heartbeat is an hour ahead.
     let mut alone = start_harness(3, harness.disk.clone(), LIMITS);
     alone.objects = harness.objects.clone();
     alone.receive_heartbeat(B, None, WALL_CLOCK_US + 3_600_000_000);
@@ -349,7 +354,7 @@ fn extreme_peer_clock_does_not_break_puts() {
     put_acknowledged(&mut harness, put_with_ttl(60));
 }
 
-/// A touch of what this node's own copy shows.
+/// Returns a request that touches the value in the local replica.
 fn touch(key: &Key) -> ClientPut {
     ClientPut { change: WriteOp::Touch, expiry: Expiry::After(60_000), ..client_delete(key.clone()) }
 }
@@ -397,7 +402,8 @@ fn touch_rewrites_current_value_or_is_rejected() {
     }
 }
 
-/// Two sites are cut from each other. At one the key is written anew, or deleted; at the other the old value is only touched, and later.
+/// During a network partition, a write or delete on one side wins over a later touch of the old value on the
+/// opposite side.
 #[test]
 fn touch_never_beats_concurrent_write() {
     for content in [Some(Content::from_body(b"new")), None] {
@@ -419,13 +425,14 @@ fn touch_never_beats_concurrent_write() {
         harness.commit_all();
         harness.replies.clear();
         harness.step(Input::Client { request_id: ClientRequestId(3), request: get_request(key.clone()) });
-        let Response::Get(Ok(found)) = harness.take_response() else { panic!("an answer") };
+        let Response::Get(Ok(found)) = harness.take_response() else { panic!("a response") };
         let visible = found.object.siblings().iter().map(|(_, sibling)| sibling.content.clone());
         assert_eq!(visible.collect::<Vec<_>>(), [content]);
     }
 }
 
-/// While a partition moves, readers ask its old owners, and a new one may coordinate a touch of what it does not have yet.
+/// During a partition transfer, a new owner can coordinate a touch of a value that it does not have yet,
+/// because reads go to the old owners.
 #[test]
 fn new_owner_touches_value_stored_only_on_old_owners() {
     let mut harness = harness(4);
@@ -452,12 +459,15 @@ fn new_owner_touches_value_stored_only_on_old_owners() {
         assert_eq!(
             sent.newest_timestamp(),
             Timestamp::from_millis(WALL_CLOCK_MS),
-            "it keeps the time of its value"
+            "a touch keeps the timestamp of the value"
         );
     }
 }
 
-/// Two hours ago it was deleted, half an hour ago written by somebody who did not know; then this clock goes back an hour.
+/// The last write survives if the clock is set back past its timestamp.
+///
+/// The key was deleted two hours ago and written concurrently half an hour ago. Then the local clock is set
+/// back by an hour.
 #[test]
 fn clock_set_back_does_not_drop_last_writer() {
     let mut harness = harness(3);
@@ -478,7 +488,8 @@ fn clock_set_back_does_not_drop_last_writer() {
     assert!(object.is_some_and(|object| object.versions().is_live(wrote)), "an acknowledged value is lost");
 }
 
-/// One owner believes a stamp that another does not yet: neither forgets what the other keeps.
+/// Two owners keep the same versions even if clock skew puts a timestamp too far in the future for only one
+/// of them.
 #[test]
 fn owners_with_skewed_clocks_drop_same_losers() {
     let dots = [1, 2, 3].map(|counter| Dot::new(Actor(2), counter));
@@ -496,10 +507,13 @@ fn owners_with_skewed_clocks_drop_same_losers() {
         let object = harness.objects.get(&key).map(|stored| Object::decode(stored).expect("an object"));
         object.map(|object| object.versions().dots().collect::<Vec<_>>()).unwrap_or_default()
     });
-    assert_eq!(kept[0], kept[1], "each owner refuses, and ends, what the other keeps");
+    assert_eq!(kept[0], kept[1], "each owner rejects and drops a version that its peer keeps");
 }
 
-/// It could deliver the touch after a concurrent delete is forgotten, and a user who has logged out would be logged in again.
+/// A fallback forwards a touch instead of coordinating it.
+///
+/// Otherwise the fallback could deliver the touch after a concurrent delete has been garbage-collected, which
+/// would restore the session of a user who has logged out.
 #[test]
 fn fallback_does_not_coordinate_touch() {
     let (mut harness, key, _) = without_owners();
@@ -509,5 +523,9 @@ fn fallback_does_not_coordinate_touch() {
     harness.put(1, touch);
     harness.commit_all();
     let sent: Vec<_> = harness.sent.iter().map(|(.., message)| message.name()).collect();
-    assert_eq!((&sent[..], harness.hints.len()), (&["Forward"][..], 0), "only an owner may take it");
+    assert_eq!(
+        (&sent[..], harness.hints.len()),
+        (&["Forward"][..], 0),
+        "only an owner may coordinate a touch"
+    );
 }

@@ -1,4 +1,4 @@
-//! What backups are made of: all that a partition's owners hold.
+//! Tests for partition export, which backups use to read the data of all owners.
 
 use bytes::Bytes;
 use gramme_api::{ClientRequest, ExportPage, LeafDigests, Response};
@@ -19,9 +19,9 @@ impl Harness {
         self.export_with(partition, false);
     }
 
-    /// One owner is enough if `is_partial`.
+    /// Requests an export page. If `is_partial` is set, one owner is enough.
     fn export_with(&mut self, partition: PartitionId, is_partial: bool) {
-        // The last one has had its time.
+        // Let the previous request time out.
         self.now += SECOND;
         self.sent.clear();
         let request = ClientRequest::ExportRange {
@@ -43,7 +43,7 @@ impl Harness {
         self.step(Input::Message { from, id, message: PeerMessage::CompareRangeReply(reply) });
     }
 
-    /// What it says of its own leaves.
+    /// Returns the Merkle leaves that the local node reports for `partition`.
     fn leaves_of(&mut self, partition: PartitionId) -> Vec<(u32, RangeDigest)> {
         let request = PeerMessage::Leaves(Leaves { partitions: vec![partition] });
         let earlier = std::mem::take(&mut self.sent);
@@ -56,12 +56,12 @@ impl Harness {
     }
 
     fn take_export_page(&mut self) -> ExportPage {
-        let Response::ExportRange(Ok(page)) = self.take_response() else { panic!("no excerpt") };
+        let Response::ExportRange(Ok(page)) = self.take_response() else { panic!("no export page") };
         page
     }
 }
 
-/// One key on all three nodes, which are connected.
+/// Returns a harness with three connected nodes and one stored key, with the key's partition and row.
 fn stored() -> (Harness, PartitionId, (Key, Bytes)) {
     let mut harness = harness(3);
     harness.connect();
@@ -79,7 +79,7 @@ fn export_returns_rows_if_all_owners_agree() {
     let (mut harness, partition, row) = stored();
     harness.export(partition);
     harness.reply_rows(B, vec![row.clone()], u64::MAX);
-    assert!(harness.replies.is_empty(), "one more may have something");
+    assert!(harness.replies.is_empty(), "the last owner may have more rows");
     harness.reply_rows(C, vec![row.clone()], u64::MAX);
     let page = harness.take_export_page();
     assert_eq!(
@@ -89,7 +89,8 @@ fn export_returns_rows_if_all_owners_agree() {
     assert!(page.divergent.is_empty() && page.missing.is_empty());
 }
 
-/// Copies of different moments merged would show what was replaced in between.
+/// If owners differ, an export returns only the key. Merging states read at different times could return
+/// versions that were superseded in between.
 #[test]
 fn export_returns_only_key_if_owners_differ() {
     let (mut harness, partition, row) = stored();
@@ -98,7 +99,7 @@ fn export_returns_only_key_if_owners_differ() {
     harness.reply_rows(C, Vec::new(), u64::MAX);
     let page = harness.take_export_page();
     assert_eq!((page.rows.len(), &page.divergent[0].1), (0, &row.0));
-    // Whoever has come less far says how far the answer goes.
+    // The page ends at the lowest position that any owner reached.
     harness.export(partition);
     let before = page.divergent[0].0 - 1;
     harness.reply_rows(B, Vec::new(), before);
@@ -117,8 +118,8 @@ fn export_needs_quorum_unless_partial_and_lists_missing_owners() {
     assert_eq!((page.rows.len(), page.missing), (1, vec![C]));
     harness.export(partition);
     harness.step(Input::PeerDown(B));
-    // The put that was under way has ended too.
-    let (_, response) = harness.replies.pop().expect("an answer");
+    // The put that was in flight has also completed.
+    let (_, response) = harness.replies.pop().expect("a response");
     harness.replies.clear();
     assert!(matches!(response, Response::ExportRange(Err(GetError::Unavailable(_)))), "{response:?}");
     harness.export_with(partition, true);
@@ -133,7 +134,7 @@ fn export_needs_quorum_unless_partial_and_lists_missing_owners() {
         timeout_ms: 1_000,
     };
     harness.step(Input::Client { request_id: ClientRequestId(51), request });
-    assert!(matches!(harness.take_response(), Response::ExportRange(Err(_))), "no such places");
+    assert!(matches!(harness.take_response(), Response::ExportRange(Err(_))), "the hash range is invalid");
 }
 
 #[test]
@@ -145,7 +146,7 @@ fn leaf_sum_is_returned_only_if_all_owners_agree() {
         let request = ClientRequest::Leaves { partition, is_partial: false, timeout_ms: 1_000 };
         harness.step(Input::Client { request_id: ClientRequestId(50), request });
         let own = harness.leaves_of(partition);
-        // It was only late.
+        // A suspect owner may only be slow, so it is still queried.
         harness.step(Input::PeerSuspect(B));
         for node in [B, C] {
             let mut leaves = own.clone();

@@ -1,4 +1,4 @@
-//! The pace of handoff: few hints at once, within a budget, and no hint holds up the others.
+//! Tests for hinted handoff: the concurrency limit, the rate limit, and isolation of failing hints.
 
 use gramme_admission::ThrottleConfig;
 use gramme_object::Key;
@@ -12,7 +12,7 @@ use crate::hints::version;
 use crate::peers::SECOND;
 
 impl Harness {
-    /// Keeps a hint for one node under each of this many keys.
+    /// Stores hints under `count` keys, all for the same owner, and returns that owner.
     fn store_hints_for_one_owner(&mut self, count: usize, value: &str) -> NodeId {
         let all = (0..).map(|number| Key::new("default", "b", format!("{number}")).expect("valid parts"));
         let owner = self.owners_of(&self.foreign_key())[0];
@@ -46,7 +46,7 @@ fn handoff_bounds_hints_in_flight() {
     harness.step(Input::PeerUp(owner));
     let mut in_flight = harness.take_sent_hints();
     assert_eq!(in_flight.len(), 32);
-    // It answers late. The other hints follow all the same.
+    // The remaining hints are delivered even though the owner is slow and suspect.
     harness.step(Input::PeerSuspect(owner));
     while let Some((_, id, _)) = in_flight.pop() {
         harness.reply_to_hint(owner, id, ReplicaStatus::DoneSynced);
@@ -57,7 +57,8 @@ fn handoff_bounds_hints_in_flight() {
     assert_eq!((harness.hints.len(), harness.replica.stats().hints_delivered), (0, 150));
 }
 
-/// Hints for a node that was removed go to the new owners of their keys, one of which may be down.
+/// Hints that fail do not block the rest. For example, hints for a removed node go to the new owners of their
+/// keys, and one of those owners may be down.
 #[test]
 fn failing_hints_do_not_block_other_hints() {
     let mut harness = start_harness(8, StoredState::default(), Limits { hint_bytes: 1 << 20, ..LIMITS });
@@ -125,9 +126,9 @@ fn handoff_respects_background_rate() {
         let allowed = 1_000 + (harness.now - started_at) / 1_000 + 500;
         assert!(bytes <= allowed, "{bytes} of {allowed} bytes");
         harness.advance(SECOND / 10);
-        // It answers no pings, and would soon count as down.
+        // The owner does not respond to pings and would soon be marked down.
         harness.step(Input::PeerUp(owner));
         assert!(harness.now < started_at + 60 * SECOND, "{} hints are left", harness.hints.len());
     }
-    assert!(harness.now - started_at > 5 * SECOND, "8,000 bytes, and 1,000 a second");
+    assert!(harness.now - started_at > 5 * SECOND, "8,000 bytes at 1,000 bytes per second");
 }

@@ -1,4 +1,4 @@
-//! The replica and its surroundings: its clock, its disk, and what it has sent.
+//! A test harness that runs one replica with a fake clock and disk, and records its messages.
 
 use bytes::Bytes;
 use gramme_admission::ThrottleConfig;
@@ -27,25 +27,25 @@ pub(crate) const B: NodeId = NodeId(2);
 pub(crate) const C: NodeId = NodeId(3);
 pub(crate) const WALL_CLOCK_US: u64 = 1_700_000_000_000_000;
 
-/// A replica with a disk that is an object per key, written when the test says so.
+/// A replica under test, with an in-memory disk that commits only when the test requests it.
 pub(crate) struct Harness {
     pub(crate) replica: Replica,
     pub(crate) nodes: u64,
     pub(crate) now: u64,
-    /// By how much the wall clock is off, in microseconds.
+    /// The offset of the local wall clock, in microseconds.
     pub(crate) skew: i64,
-    /// By how much node B's clock is behind, in microseconds.
+    /// The lag of node B's clock, in microseconds.
     pub(crate) lag: u64,
-    /// How often rows between two places were read.
+    /// The number of hash range scans so far.
     pub(crate) range_scans: u32,
     pub(crate) objects: std::collections::BTreeMap<Key, Bytes>,
-    /// Removed rows, which the engine has not dropped yet: a page may consist of them alone.
+    /// Deleted rows that the storage engine has not dropped yet. A scan page may contain only such rows.
     pub(crate) removed: std::collections::BTreeSet<Key>,
-    /// What it keeps for others.
+    /// The hints stored for other nodes.
     pub(crate) hints: std::collections::BTreeMap<HashedKey, Bytes>,
-    /// What else is durable.
+    /// The durable state other than objects and hints.
     pub(crate) disk: StoredState,
-    /// Batches of earlier starts.
+    /// The number of batches committed by earlier runs.
     pub(crate) base: u64,
     pub(crate) pending: Vec<Vec<BatchOp>>,
     pub(crate) committed: u64,
@@ -53,11 +53,11 @@ pub(crate) struct Harness {
     pub(crate) replies: Vec<(ClientRequestId, Response)>,
     pub(crate) syncs: Vec<bool>,
     pub(crate) timer: u64,
-    /// Partitions that lack rows, as it says.
+    /// The partitions that the replica has reported as corrupt.
     pub(crate) corrupt_partitions: Vec<PartitionId>,
-    /// Rows whose reading does not end.
+    /// Keys whose loads block until `complete_loads` is called.
     pub(crate) blocked_keys: Vec<Key>,
-    /// Their loads.
+    /// The pending loads of `blocked_keys`.
     pub(crate) blocked_loads: Vec<(u64, HashedKey)>,
 }
 
@@ -72,14 +72,16 @@ pub(crate) const LIMITS: Limits = Limits {
     large_value_bytes: 8_192,
 };
 
-/// As many nodes as `nodes`; with more than three, this one does not own every key.
+/// Returns a verified node in a cluster of `nodes` nodes. With more than three nodes, the node does not own
+/// every key.
 pub(crate) fn harness(nodes: u64) -> Harness {
     let mut harness = start_harness(nodes, StoredState::default(), LIMITS);
     harness.verify_startup();
     harness
 }
 
-/// One of eight nodes, a key whose three owners are away, and the four others, which are there.
+/// Returns a node in an eight-node cluster, a key whose three owners are down, and the four remaining nodes,
+/// which are connected.
 pub(crate) fn without_owners() -> (Harness, Key, Vec<NodeId>) {
     let mut harness = harness(8);
     let key = harness.foreign_key();
@@ -89,7 +91,7 @@ pub(crate) fn without_owners() -> (Harness, Key, Vec<NodeId>) {
     (harness, key, others)
 }
 
-/// The same, that goes through all its rows once a day, and keeps none in memory.
+/// Returns a node in a three-node cluster that scrubs once a day and has no object cache.
 pub(crate) fn harness_with_daily_scrub() -> Harness {
     let limits = Limits { cache_bytes: 0, ..LIMITS };
     let config = Config { scrub_interval_us: 86_400_000_000, ..config(3, limits) };
@@ -98,7 +100,7 @@ pub(crate) fn harness_with_daily_scrub() -> Harness {
     harness
 }
 
-/// One of so many nodes, whose background work stays within these limits.
+/// Returns a node in a cluster of `nodes` nodes whose background work is throttled by `background`.
 pub(crate) fn harness_with_throttle(nodes: u64, background: ThrottleConfig) -> Harness {
     let config = Config { background, scrub_interval_us: 86_400_000_000, ..config(nodes, LIMITS) };
     let mut harness = start_with_config(config, StoredState::default());
@@ -106,7 +108,7 @@ pub(crate) fn harness_with_throttle(nodes: u64, background: ThrottleConfig) -> H
     harness
 }
 
-/// One of so many nodes, whose store takes the place of a lost one.
+/// Returns a node in a cluster of `nodes` nodes whose empty store replaces a lost disk.
 pub(crate) fn with_lost_disk(nodes: u64) -> Harness {
     start_with_config(Config { is_lost: true, ..config(nodes, LIMITS) }, StoredState::default())
 }
@@ -131,12 +133,12 @@ fn config(nodes: u64, limits: Limits) -> Config {
     }
 }
 
-/// A start on what is given, which has heard nobody yet.
+/// Starts a node from `recovered`, without any heartbeats from peers.
 pub(crate) fn start_harness(nodes: u64, recovered: StoredState, limits: Limits) -> Harness {
     start_with_config(config(nodes, limits), recovered)
 }
 
-/// A start on what is given, with this layout in its ring file.
+/// Starts a node from `recovered`, with `layout` in its ring file.
 pub(crate) fn start_with_layout(layout: Layout, recovered: StoredState) -> Harness {
     start_with_config(Config { layout, ..config(3, LIMITS) }, recovered)
 }
@@ -146,7 +148,8 @@ fn start_with_config(config: Config, recovered: StoredState) -> Harness {
     let mut effects = Vec::new();
     let now = Now { monotonic: Instant(0), wall_clock_us: WALL_CLOCK_US };
     let seed = [9 + recovered.position as u8; 32];
-    let replica = Replica::start(config, recovered.clone(), seed, now, &mut effects).expect("a start");
+    let replica =
+        Replica::start(config, recovered.clone(), seed, now, &mut effects).expect("the replica should start");
     let mut harness = Harness {
         replica,
         nodes,
@@ -183,7 +186,8 @@ pub(crate) use gramme_ring::change::LayoutId;
 pub(crate) const PARTITIONER: Partitioner = Partitioner::new([5; 32]);
 
 impl Harness {
-    /// Every other node answers this start's hello, and remembers nothing of it.
+    /// Verifies the current run with a heartbeat from every peer. The heartbeats carry no log position for
+    /// this node.
     pub(crate) fn verify_startup(&mut self) {
         for node in 2..=self.nodes {
             self.receive_heartbeat(NodeId(node), None, WALL_CLOCK_US + self.now);
@@ -193,7 +197,7 @@ impl Harness {
         self.syncs.clear();
     }
 
-    /// A hello that answers this start's.
+    /// Delivers a heartbeat that acknowledges the current run.
     pub(crate) fn receive_heartbeat(
         &mut self,
         from: NodeId,
@@ -235,7 +239,7 @@ impl Harness {
         status.expect("a status")
     }
 
-    /// The newest thing that this node says of itself to `node`.
+    /// Returns the latest heartbeat that this node sends to `node`.
     pub(crate) fn sent_heartbeat(&mut self, node: NodeId) -> Heartbeat {
         self.step(Input::PeerUp(node));
         let sent = std::mem::take(&mut self.sent);
@@ -243,10 +247,11 @@ impl Harness {
             PeerMessage::Heartbeat(heartbeat) if to == node => Some(*heartbeat),
             _ => None,
         });
-        heartbeat.expect("a hello")
+        heartbeat.expect("a heartbeat")
     }
 
-    /// What another node remembers that was told this.
+    /// Returns the signed position that a peer stores after receiving `heartbeat`, advanced by `more`
+    /// batches.
     pub(crate) fn signed_position(&self, heartbeat: &Heartbeat, more: u64) -> SignedPosition {
         let (timeline, sequence, boot) =
             (heartbeat.log_position.timeline, heartbeat.log_position.sequence + more, heartbeat.boot);
@@ -272,7 +277,7 @@ impl Harness {
     pub(crate) fn apply_effects(&mut self, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
-                // It has tests of its own.
+                // Gossip has its own tests.
                 Effect::Send { message: PeerMessage::Gossip(_), .. }
                 | Effect::Addresses { .. }
                 | Effect::Users(_) => {}
@@ -294,17 +299,17 @@ impl Harness {
                     self.pending.push(changes);
                     self.syncs.push(sync);
                 }
-                Effect::ForwardToShard { .. } => panic!("there is one lane"),
+                Effect::ForwardToShard { .. } => panic!("there is only one shard"),
                 Effect::SetTimer(at) => self.timer = at.0,
                 Effect::Corruption(partition) => self.corrupt_partitions.push(partition),
                 Effect::Fatal(why) => panic!("{why}"),
-                Effect::Removed { .. } => panic!("nobody removes it"),
-                Effect::SplitBrain => panic!("a foreign layout came"),
+                Effect::Removed { .. } => panic!("the node was unexpectedly removed"),
+                Effect::SplitBrain => panic!("unexpected split brain"),
             }
         }
     }
 
-    /// The disk has read the rows that it was stuck with.
+    /// Completes all blocked loads.
     pub(crate) fn complete_loads(&mut self) {
         for (load, hashed_key) in std::mem::take(&mut self.blocked_loads) {
             let result = Ok(self.stored(&hashed_key).cloned());
@@ -312,7 +317,7 @@ impl Harness {
         }
     }
 
-    /// A row, as the disk has it.
+    /// Returns the row stored on disk for `hashed_key`.
     fn stored(&self, hashed_key: &HashedKey) -> Option<&Bytes> {
         match hashed_key.namespace {
             Namespace::Data => self.objects.get(&hashed_key.key),
@@ -320,12 +325,12 @@ impl Harness {
         }
     }
 
-    /// Rows in their order, as the disk has them.
+    /// Returns one page of rows from the disk, in key order.
     fn page(&self, rows: ScanRange, after: Option<&HashedKey>, limit: usize) -> ScanPage {
         let (partition, hashes) = match rows {
             ScanRange::Range { partition, first, last } => (partition, first..=last),
             ScanRange::Hints(target, _) => return self.hint_page(target, after),
-            ScanRange::Group { .. } => panic!("pages of groups are tested in the simulator"),
+            ScanRange::Group { .. } => panic!("range queries of key groups are tested in the simulator"),
         };
         let existing = self.objects.iter().map(|(key, stored)| (key, Some(stored.clone())));
         let rows = existing.chain(self.removed.iter().map(|key| (key, None))).map(|(key, stored)| {
@@ -348,7 +353,7 @@ impl Harness {
         }
     }
 
-    /// All that is kept for a node, at once.
+    /// Returns all hints for `target` as a single page.
     fn hint_page(&self, target: NodeId, after: Option<&HashedKey>) -> ScanPage {
         let rows =
             self.hints.iter().filter(|(hashed_key, _)| hashed_key.namespace == Namespace::Hints(target));
@@ -359,16 +364,16 @@ impl Harness {
         }
     }
 
-    /// A partition that this node owns.
+    /// Returns a partition that this node owns.
     pub(crate) fn owned_partition(&self) -> PartitionId {
         let layout = self.replica.layout();
         let all = (0..1 << layout.depth()).map(|prefix| PartitionId { prefix, depth: layout.depth() });
         all.into_iter()
             .find(|&id| layout.read_owners(id).any(|owner| owner == LOCAL_ID))
-            .expect("one of ours")
+            .expect("an owned partition")
     }
 
-    /// Lets everything that was handed to the disk become durable.
+    /// Makes all pending batches durable.
     pub(crate) fn commit_all(&mut self) {
         for change in std::mem::take(&mut self.pending).into_iter().inspect(|_| self.committed += 1).flatten()
         {
@@ -412,19 +417,19 @@ impl Harness {
         });
     }
 
-    /// Under which number it has sent its last message of this name.
+    /// Returns the request ID of the last sent message of the type `name`.
     pub(crate) fn last_id(&self, name: &str) -> RequestId {
         let of_name = self.sent.iter().rev().find(|(.., message)| message.name() == name);
-        of_name.map(|(_, id, _)| *id).expect("a message of this name")
+        of_name.map(|(_, id, _)| *id).expect("a sent message of this type")
     }
 
-    /// Connects it to all others.
+    /// Connects the node to all peers.
     pub(crate) fn connect(&mut self) {
         (2..=self.nodes).for_each(|node| self.step(Input::PeerUp(NodeId(node))));
         self.sent.clear();
     }
 
-    /// Only written, not synced.
+    /// Reports all pending batches as written but not synced.
     pub(crate) fn write_all(&mut self) {
         let written = self.committed + self.pending.len() as u64;
         self.step(Input::Committed {
@@ -446,7 +451,7 @@ impl Harness {
         self.step(Input::Client { request_id: ClientRequestId(request_id), request });
     }
 
-    /// Another coordinator's write arrives.
+    /// Delivers a tombstone write from a remote coordinator.
     pub(crate) fn write_from(&mut self, from: NodeId, dot: Dot, read: Context) {
         self.write_at(Durability::Synced, from, dot, read);
     }
@@ -457,7 +462,7 @@ impl Harness {
         self.step(Input::Message { from, id: RequestId(77), message: PeerMessage::Write(write) });
     }
 
-    /// A read repair arrives, which nobody waits for.
+    /// Delivers a read repair, which no client is waiting for.
     pub(crate) fn repair_from(&mut self, from: NodeId, dot: Dot) {
         let header = self.header();
         let (position, object) = (ReplicaPosition::default(), tombstone(dot, &Context::new()));
@@ -469,12 +474,13 @@ impl Harness {
         self.replica.layout().partition_of(PARTITIONER.hash(key.partition_key()))
     }
 
-    /// The layout that follows ours when a partition begins to move to these owners.
+    /// Returns the next layout, in which `partition` starts a transfer to the owners `to`.
     pub(crate) fn layout_with_move(&self, partition: PartitionId, to: Vec<NodeId>) -> Layout {
         self.layout_after(vec![(partition.prefix, PartitionChange::Start(to))])
     }
 
-    /// The same when it moves to its own owners in another order.
+    /// Returns the next layout, in which `partition` starts a transfer to its current owners in rotated
+    /// order.
     pub(crate) fn layout_with_rotated_owners(&self, partition: PartitionId) -> Layout {
         let mut to: Vec<NodeId> = self.replica.layout().read_owners(partition).collect();
         to.rotate_left(1);
@@ -483,7 +489,7 @@ impl Harness {
 
     pub(crate) fn layout_after(&self, changes: Vec<(u32, PartitionChange)>) -> Layout {
         let layout = self.replica.layout();
-        layout.apply(&LayoutDelta { changes, ..layout.empty_delta() }).expect("it follows")
+        layout.apply(&LayoutDelta { changes, ..layout.empty_delta() }).expect("the delta should apply")
     }
 
     pub(crate) fn receive_layout(&mut self, from: NodeId, layout: Layout) {
@@ -491,7 +497,7 @@ impl Harness {
         self.step(Input::Message { from, id: RequestId(0), message });
     }
 
-    /// The header of another coordinator's request.
+    /// Returns the request header that a remote coordinator would send.
     pub(crate) fn header(&self) -> RequestHeader {
         RequestHeader {
             epoch: LayoutId::new(1, 1),
@@ -504,7 +510,7 @@ impl Harness {
         self.partition_of(&key())
     }
 
-    /// The writes that were sent since the last time, with whom and under which number.
+    /// Drains the sent messages and returns the writes, each with its recipient and request ID.
     pub(crate) fn take_writes(&mut self) -> Vec<(NodeId, RequestId, Write)> {
         let sent = std::mem::take(&mut self.sent);
         let writes = sent.into_iter().filter_map(|(to, id, message)| match message {
@@ -529,17 +535,17 @@ impl Harness {
         layout.read_owners(layout.partition_of(PARTITIONER.hash(key.partition_key()))).collect()
     }
 
-    /// A key that this node does not own.
+    /// Returns a key that this node does not own.
     pub(crate) fn foreign_key(&self) -> Key {
         let mut keys =
             (0..).map(|number| Key::new("default", "b", format!("{number}")).expect("valid parts"));
-        keys.find(|key| !self.owners_of(key).contains(&LOCAL_ID)).expect("a key of others")
+        keys.find(|key| !self.owners_of(key).contains(&LOCAL_ID)).expect("a key that this node does not own")
     }
 
-    /// The only answer that was given since the last time.
+    /// Removes and returns the pending client response, asserting that there is exactly one.
     pub(crate) fn take_response(&mut self) -> Response {
         assert_eq!(self.replies.len(), 1, "{:?}", self.replies);
-        self.replies.pop().expect("an answer").1
+        self.replies.pop().expect("a response").1
     }
 }
 
@@ -565,7 +571,7 @@ pub(crate) fn header(status: ReplicaStatus) -> ReplyHeader {
     }
 }
 
-/// What a reader asks that wants to know what became of versions.
+/// Returns the read extras that query the status of the versions `dots`.
 pub(crate) fn dot_query(dots: Vec<Dot>) -> Option<Box<ReadExtras>> {
     Some(Box::new(ReadExtras { key_range: None, dots, session: Context::new() }))
 }
@@ -574,7 +580,7 @@ pub(crate) fn key() -> Key {
     Key::new("default", "b", "k").expect("valid parts")
 }
 
-/// A read that one answer is enough for.
+/// Returns a get request with a read quorum of one.
 pub(crate) fn get_request(key: Key) -> ClientRequest {
     get_request_with_r(key, Quorum::One)
 }
@@ -589,13 +595,13 @@ pub(crate) fn client_put(value: &str) -> ClientPut {
     ClientPut { options: options(), ..ClientPut::new(key(), content) }
 }
 
-/// A delete of what this node's own copy shows.
+/// Returns a request that deletes the versions in the local replica.
 pub(crate) fn client_delete(key: Key) -> ClientPut {
     let read_options = GetOptions { r: Quorum::One, timeout_ms: 1_000, ..GetOptions::default() };
     ClientPut { read_options, options: options(), ..ClientPut::new(key, None) }
 }
 
-/// What each put asks for that says no more.
+/// Returns the default put options for tests.
 pub(crate) fn options() -> PutOptions {
     PutOptions { timeout_ms: 1_000, ..PutOptions::default() }
 }
@@ -630,7 +636,7 @@ pub(crate) fn default_heartbeat() -> Heartbeat {
 }
 
 impl Harness {
-    /// A read repair brings a state, which becomes durable.
+    /// Delivers `object` by read repair and makes it durable.
     pub(crate) fn repair(&mut self, object: Bytes) {
         let repair =
             Repair { header: self.header(), key: key(), position: ReplicaPosition::default(), object };
@@ -638,7 +644,7 @@ impl Harness {
         self.commit_all();
     }
 
-    /// Another coordinator's write of a value arrives.
+    /// Delivers a value write from a remote coordinator.
     pub(crate) fn value_from(&mut self, from: NodeId, dot: Dot) {
         let object = crate::peers::value(dot).encode().into();
         let (header, position) = (self.header(), ReplicaPosition::default());
@@ -650,7 +656,7 @@ impl Harness {
         Scope { bucket_type: "default".to_owned(), bucket: Some(Bytes::copy_from_slice(bucket.as_bytes())) }
     }
 
-    /// A client changes a bucket's property.
+    /// Sends a client request that sets a bucket's `max_siblings` property.
     pub(crate) fn set_max_siblings(&mut self, request_id: u64, bucket: &str, max_siblings: u32) {
         let patch = PropertiesPatch { max_siblings: Some(max_siblings), ..PropertiesPatch::default() };
         let (scope, change) = (Self::scope(bucket), PropertiesChange::Set(patch));
@@ -668,7 +674,7 @@ impl Harness {
         properties.max_siblings
     }
 
-    /// The records that were sent to `node`, and forgotten.
+    /// Drains the sent messages and returns the bucket property records addressed to `node`.
     pub(crate) fn take_records_to(&mut self, node: NodeId) -> Vec<(RequestId, PeerMessage)> {
         let sent = std::mem::take(&mut self.sent);
         let records =

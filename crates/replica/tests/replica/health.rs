@@ -1,4 +1,4 @@
-//! "All is well" means that any one node may be taken away now, with its disk.
+//! Tests for cluster health. A cluster is healthy only if any one node can be lost together with its disk.
 
 use gramme_api::{ClientRequest, ClusterStatus, Response};
 use gramme_gossip::MemberState;
@@ -28,7 +28,8 @@ const fn progress() -> Progress {
     }
 }
 
-/// What the status says after all members were asked. C always answers that it is well.
+/// Polls all members and returns the cluster status. B reports `of_b`, and C always reports that it is
+/// healthy.
 pub(crate) fn status(harness: &mut Harness, of_b: Option<Progress>) -> ClusterStatus {
     harness.step(Input::Client { request_id: ClientRequestId(5), request: ClientRequest::Transfers });
     for (to, id, message) in std::mem::take(&mut harness.sent) {
@@ -50,7 +51,7 @@ pub(crate) fn status(harness: &mut Harness, of_b: Option<Progress>) -> ClusterSt
     }
 }
 
-/// Time passes, in which the others have the same data.
+/// Advances time while all peers report in anti-entropy exchanges that they are in sync.
 pub(crate) fn run_exchanges(harness: &mut Harness) {
     harness.drive(2 * SECOND, |harness, _, message| match message {
         PeerMessage::Roots(_) => Some(PeerMessage::RootsReply(RootsReply {
@@ -69,7 +70,7 @@ fn cluster_is_healthy_only_if_any_node_can_be_lost() {
     let mut harness = harness(3);
     harness.connect();
     let early = status(&mut harness, Some(progress()));
-    assert!(!early.is_healthy() && early.nodes[0].needs_anti_entropy, "nothing was compared yet");
+    assert!(!early.is_healthy() && early.nodes[0].needs_anti_entropy, "no exchange has run yet");
     run_exchanges(&mut harness);
     assert!(status(&mut harness, Some(progress())).is_healthy());
 
@@ -83,7 +84,7 @@ fn cluster_is_healthy_only_if_any_node_can_be_lost() {
     };
     assert!(!status(&mut harness, Some(Progress { health: behind, ..progress() })).is_healthy());
 
-    // A frozen node passes for alive for a while.
+    // A frozen node is still considered alive for a while.
     harness.now += 2 * SECOND;
     let unresponsive = status(&mut harness, None);
     assert!(
@@ -92,7 +93,7 @@ fn cluster_is_healthy_only_if_any_node_can_be_lost() {
             && !unresponsive.is_healthy()
     );
 
-    // What it has said on an earlier connection does not count.
+    // A report from an earlier connection is ignored.
     harness.now += SECOND / 2;
     harness.step(Input::Timer);
     assert!(status(&mut harness, Some(progress())).nodes[1].has_reported);
@@ -102,7 +103,8 @@ fn cluster_is_healthy_only_if_any_node_can_be_lost() {
     assert!(!status(&mut harness, None).nodes[1].has_reported);
 }
 
-/// A node that is lost takes hints with it. The owners that they were for do not know what they lack.
+/// Data loss on a member triggers anti-entropy, because its hints are lost and the owners cannot detect the
+/// missing writes.
 #[test]
 fn member_data_loss_triggers_anti_entropy() {
     let mut harness = harness(3);
@@ -121,13 +123,14 @@ fn member_data_loss_triggers_anti_entropy() {
     assert!(!status(&mut harness, Some(progress())).nodes[0].needs_anti_entropy);
 }
 
-/// It was acknowledged by one replica, and may have no other copy.
+/// A put that only one replica has acknowledged makes the cluster unhealthy, because no other replica may
+/// have the write.
 #[test]
 fn cluster_is_unhealthy_while_acknowledged_put_awaits_owners() {
     let mut harness = harness(3);
     harness.connect();
     run_exchanges(&mut harness);
-    // What was said before the put says nothing of it.
+    // A report from before the put does not cover the put.
     assert!(status(&mut harness, Some(progress())).is_healthy());
     let mut put = client_put("x");
     put.options.w = Quorum::One;
@@ -143,7 +146,8 @@ fn cluster_is_unhealthy_while_acknowledged_put_awaits_owners() {
     assert!(status(&mut harness, Some(progress())).is_healthy());
 }
 
-/// The client may get its answer before the report arrives.
+/// An in-flight put makes the cluster unhealthy, because the put may be acknowledged before the report
+/// arrives.
 #[test]
 fn cluster_is_unhealthy_while_put_is_in_flight() {
     let mut harness = harness(3);
@@ -153,7 +157,8 @@ fn cluster_is_unhealthy_while_put_is_in_flight() {
     assert!(!status(&mut harness, Some(progress())).is_healthy());
 }
 
-/// The node that kept the hint drops it, so this one may have the only copy.
+/// Receiving a hint triggers anti-entropy. The sender deletes the hint, so this node may be the only replica
+/// that has the write.
 #[test]
 fn received_hint_triggers_anti_entropy() {
     let mut harness = harness(3);
@@ -166,7 +171,8 @@ fn received_hint_triggers_anti_entropy() {
     assert!(status(&mut harness, Some(progress())).nodes[0].needs_anti_entropy);
 }
 
-/// A client that comes while the members are asked would otherwise get reports that are older than its question.
+/// A status request that arrives during a poll of the members waits for the next poll, so that no report
+/// predates the request.
 #[test]
 fn status_request_during_poll_gets_new_round() {
     let mut harness = harness(3);
@@ -190,7 +196,8 @@ fn status_request_during_poll_gets_new_round() {
     }
 }
 
-/// A cut may last for less time than it takes to notice it.
+/// An unacknowledged write triggers anti-entropy, because a network partition may end before the failure
+/// detector notices it.
 #[test]
 fn unacknowledged_write_triggers_anti_entropy() {
     let mut harness = harness(3);

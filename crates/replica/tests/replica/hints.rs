@@ -1,4 +1,4 @@
-//! What a node keeps for others while they cannot be reached, and how that goes to them.
+//! Tests for storing hints for unreachable owners and delivering them later.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use gramme_wire::peer::{Durability, Heartbeat, Hint, HintReply, Read, ReplicaSta
 use crate::harness::*;
 use crate::peers::*;
 
-/// A version of a key, by another coordinator.
+/// Returns the dot and encoded object of a version written by a remote coordinator.
 pub(crate) fn version(counter: u64, value: &str) -> (Dot, Bytes) {
     let dot = Dot::new(Actor(9), counter);
     let content = Some(Content::from_body(value.as_bytes()));
@@ -36,7 +36,7 @@ impl Harness {
         RequestHeader { partition, ..self.header() }
     }
 
-    /// A write arrives for which this node is to stand in for the owner of a slot.
+    /// Delivers a write for which this node acts as fallback for the owner at `replica_index`.
     pub(crate) fn receive_fallback_write(
         &mut self,
         key: &Key,
@@ -58,7 +58,7 @@ impl Harness {
         sent.into_iter().filter_map(|(.., message)| status(message)).collect()
     }
 
-    /// What it hands on, since the last time.
+    /// Drains the sent messages and returns the hints among them.
     pub(crate) fn take_sent_hints(&mut self) -> Vec<(NodeId, RequestId, Bytes)> {
         let sent = std::mem::take(&mut self.sent);
         let hints = sent.into_iter().filter_map(|(to, id, message)| match message {
@@ -80,7 +80,7 @@ impl Harness {
         status
     }
 
-    /// What its next hello to a node says.
+    /// Returns the hint targets in the next heartbeat to `node`.
     fn reported_hint_targets(&mut self, node: NodeId) -> Vec<NodeId> {
         let earlier = std::mem::take(&mut self.sent);
         let deadline = self.now + SECOND;
@@ -94,7 +94,7 @@ impl Harness {
                 _ => None,
             },
         );
-        heartbeats.last().expect("a hello")
+        heartbeats.last().expect("a heartbeat")
     }
 
     fn hint_backlog(&mut self, node: NodeId) -> (u64, u64) {
@@ -127,7 +127,7 @@ fn fallback_stores_hint_separately_and_serves_reads_from_it() {
     let key = harness.foreign_key();
     let owner = harness.owners_of(&key)[1];
     harness.receive_fallback_write(&key, 1, version(1, "x"));
-    assert_eq!(harness.statuses(), [], "it is not durable yet");
+    assert_eq!(harness.statuses(), [], "the hint is not durable yet");
     harness.commit_all();
     assert_eq!(harness.statuses(), [ReplicaStatus::DoneSynced]);
     assert_eq!(
@@ -137,12 +137,12 @@ fn fallback_stores_hint_separately_and_serves_reads_from_it() {
     assert!(harness.objects.is_empty());
     let bytes = version(1, "x").1.len() as u64;
     assert_eq!(harness.hint_backlog(owner), (1, bytes));
-    assert_eq!(harness.replica.stats().keys, 0, "it is no key of this node's");
-    // Another slot's copy is another row, and a reader sees both.
+    assert_eq!(harness.replica.stats().keys, 0, "a hint does not count as a key of this node");
+    // A hint for a different replica index is a separate row, and a read returns both.
     harness.receive_fallback_write(&key, 2, version(2, "y"));
     harness.commit_all();
     assert_eq!((harness.hints.len(), harness.read_as_peer(&key).siblings().len()), (2, 2));
-    // A slot that nobody has is nobody's.
+    // A replica index that does not exist is rejected.
     harness.sent.clear();
     harness.receive_fallback_write(&key, 3, version(3, "z"));
     assert_eq!(harness.statuses(), [ReplicaStatus::NotOwner]);
@@ -179,9 +179,9 @@ fn hint_is_deleted_only_after_owner_syncs_it() {
     harness.commit_all();
     harness.sent.clear();
     harness.step(Input::PeerUp(owner));
-    let [(to, id, object)] = &harness.take_sent_hints()[..] else { panic!("one copy") };
+    let [(to, id, object)] = &harness.take_sent_hints()[..] else { panic!("exactly one hint") };
     assert_eq!((*to, object), (owner, &version(1, "x").1));
-    // It answers nothing of the kind, then that it is only written, then that it has it.
+    // The hint is kept after errors and after a buffered write, and deleted once the owner has synced it.
     let mut id = *id;
     for status in [ReplicaStatus::Overloaded, ReplicaStatus::Recovering, ReplicaStatus::DoneBuffered] {
         harness.reply_to_hint(owner, id, status);
@@ -206,19 +206,20 @@ fn hint_changed_during_handoff_is_sent_again() {
     harness.commit_all();
     harness.sent.clear();
     harness.step(Input::PeerUp(owner));
-    let (_, id, _) = harness.take_sent_hints().pop().expect("a copy");
+    let (_, id, _) = harness.take_sent_hints().pop().expect("a hint");
     harness.receive_fallback_write(&key, 0, version(2, "y"));
     harness.reply_to_hint(owner, id, ReplicaStatus::DoneSynced);
     harness.commit_all();
     assert_eq!(harness.hint_backlog(owner).0, 1);
     harness.sent.clear();
     harness.step(Input::PeerUp(owner));
-    let (_, _, object) = harness.take_sent_hints().pop().expect("a copy");
+    let (_, _, object) = harness.take_sent_hints().pop().expect("a hint");
     assert_eq!(Object::decode(&object).expect("an object").siblings().len(), 2);
 }
 
-/// A key is written all the time, so that something is always kept. A node that lost data waits only for what was kept when its loss
-/// was heard of.
+/// A recovering node waits only for the hints that were stored before its data loss was detected.
+///
+/// The key is written continuously, so some hint is always pending.
 #[test]
 fn recovery_waits_only_for_hints_older_than_data_loss() {
     let mut harness = harness(8);
@@ -236,7 +237,7 @@ fn recovery_waits_only_for_hints_older_than_data_loss() {
         id: RequestId(1),
         message: PeerMessage::Heartbeat(Box::new(heartbeat.clone())),
     });
-    // By now it knows that its disk was lost: all that it acknowledges from here on is of a later start.
+    // The node has now detected its disk loss. All its later acknowledgements belong to a later run.
     let heartbeat = Heartbeat { boot: 100, data_loss_count: 1, ..heartbeat };
     harness.step(Input::Message {
         from: recovering_node,
@@ -246,13 +247,14 @@ fn recovery_waits_only_for_hints_older_than_data_loss() {
     assert_eq!(harness.reported_hint_targets(recovering_node), [owner]);
     harness.sent.clear();
     harness.step(Input::PeerUp(owner));
-    let (_, id, _) = harness.take_sent_hints().pop().expect("a copy");
+    let (_, id, _) = harness.take_sent_hints().pop().expect("a hint");
     harness.receive_fallback_write(&key, 0, version(2, "y"));
-    assert_eq!(harness.reported_hint_targets(recovering_node), [owner], "it may not have arrived");
+    assert_eq!(harness.reported_hint_targets(recovering_node), [owner], "the hint may not have arrived");
     harness.reply_to_hint(owner, id, ReplicaStatus::DoneSynced);
     harness.commit_all();
     assert_eq!(harness.hint_backlog(owner).0, 1);
-    // What is acknowledged here by now says since when the other has been running: nothing older of it counts beside that.
+    // Acknowledgements now include the start time of the recovering node's run, so its older acknowledgements
+    // cannot count toward the same quorum.
     let replies = harness.sent.iter().filter_map(|(.., message)| match message {
         PeerMessage::WriteReply(reply) => Some(&reply.header.known_epochs),
         _ => None,
@@ -264,7 +266,7 @@ fn recovery_waits_only_for_hints_older_than_data_loss() {
         harness.sent
     );
     assert_eq!(harness.reported_hint_targets(recovering_node), []);
-    // Now rows of it were damaged: the same again.
+    // A second data loss, this time from corrupt rows, is handled like the first.
     let lost = |boot, data_loss_count| {
         PeerMessage::Heartbeat(Box::new(Heartbeat { boot, data_loss_count, ..heartbeat.clone() }))
     };
@@ -273,19 +275,19 @@ fn recovery_waits_only_for_hints_older_than_data_loss() {
     harness.step(Input::PeerDown(owner));
     harness.sent.clear();
     harness.step(Input::PeerUp(owner));
-    let (_, id, _) = harness.take_sent_hints().pop().expect("a copy");
+    let (_, id, _) = harness.take_sent_hints().pop().expect("a hint");
     harness.receive_fallback_write(&key, 0, version(3, "z"));
     harness.reply_to_hint(owner, id, ReplicaStatus::DoneSynced);
     harness.commit_all();
     assert_eq!(harness.reported_hint_targets(recovering_node), []);
     harness.step(Input::Message { from: recovering_node, id: RequestId(2), message: lost(100, 1) });
-    assert_eq!(harness.reported_hint_targets(recovering_node), [], "it was overtaken");
+    assert_eq!(harness.reported_hint_targets(recovering_node), [], "an outdated heartbeat is ignored");
 }
 
-/// A target that is amnesiac counts for nothing, and has what it was given all the same.
+/// An owner that is not quorum-eligible still acknowledges a hint once the hint is synced.
 #[test]
 fn unverified_owner_acknowledges_hint_once_synced() {
-    // Nobody has spoken to this start yet, so it is unproven.
+    // No peer has sent a heartbeat in this run, so the node is unverified.
     let mut harness = start_harness(3, StoredState::default(), LIMITS);
     let hint = Hint { header: harness.header(), key: key(), object: version(1, "x").1 };
     harness.step(Input::Message { from: B, id: RequestId(5), message: PeerMessage::Hint(hint) });
@@ -305,21 +307,23 @@ fn hint_for_unowned_partition_is_rejected() {
     assert_eq!(harness.statuses(), [ReplicaStatus::NotOwner]);
 }
 
-/// It may have said already that it has nothing more to hand on, and is removed for that.
+/// A leaving member rejects new hints, because it may already have reported that its handoff is complete and
+/// be removed as a result.
 #[test]
 fn leaving_member_accepts_no_new_hints() {
     let mut harness = harness(8);
     let key = harness.foreign_key();
     let layout = gramme_ring::Layout::clone(&harness.replica.layout());
     let roster = Roster { leaving: vec![LOCAL_ID], ..layout.roster().clone() };
-    let leaving =
-        layout.apply(&LayoutDelta { roster: Some(roster), ..layout.empty_delta() }).expect("it follows");
+    let leaving = layout
+        .apply(&LayoutDelta { roster: Some(roster), ..layout.empty_delta() })
+        .expect("the delta should apply");
     harness.receive_layout(B, leaving);
     harness.commit_all();
     harness.sent.clear();
     harness.receive_fallback_write(&key, 0, version(1, "x"));
     assert_eq!(harness.statuses(), [ReplicaStatus::HintsFull]);
-    // Nor what it would coordinate itself.
+    // The member does not coordinate puts as a fallback either.
     let put = ClientPut { key, options: PutOptions { w: Quorum::One, ..options() }, ..client_put("y") };
     harness.put(1, put);
     harness.commit_all();
@@ -339,7 +343,7 @@ fn hints_are_bounded_for_each_owner() {
     let key = harness.foreign_key();
     harness.receive_fallback_write(&key, 0, version(1, "x"));
     harness.receive_fallback_write(&key, 0, version(2, "y"));
-    // For another there is room of its own.
+    // Each owner has a separate limit.
     harness.receive_fallback_write(&key, 1, version(2, "y"));
     harness.commit_all();
     assert_eq!(
@@ -375,16 +379,17 @@ fn startup_counts_hints_and_reports_lost_ones() {
         (harness.hint_backlog(owner), 0)
     );
     harness.hints.clear();
-    // One copy of several is gone, as with a lost disk: that keeps nobody from serving.
+    // A lost hint is only one of several replicas, like a lost disk, so the node keeps serving requests.
     let mut reopened = start_harness(8, recovered(&harness), LIMITS);
     assert_eq!((reopened.hint_backlog(owner).0, reopened.replica.stats().hints_lost), (0, 1));
-    // The next start does not count, and believes the record.
+    // The next startup uses the stored totals instead of counting hints.
     reopened.commit_all();
     let mut later = start_harness(8, StoredState { hints: None, ..reopened.disk.clone() }, LIMITS);
     assert_eq!((later.hint_backlog(owner).0, later.replica.stats().hints_lost), (0, 0));
 }
 
-/// A start that is not proven might be an old copy of the directory: what it acknowledges counts for nothing.
+/// An unverified fallback stores a hint, but its acknowledgement does not count, because its data directory
+/// may have been rolled back.
 #[test]
 fn unverified_fallback_stores_hint_but_reports_unverified() {
     let mut harness = start_harness(8, StoredState::default(), LIMITS);
@@ -392,7 +397,7 @@ fn unverified_fallback_stores_hint_but_reports_unverified() {
     harness.receive_fallback_write(&key, 0, version(1, "x"));
     harness.commit_all();
     assert_eq!(harness.statuses(), [ReplicaStatus::Unverified]);
-    assert_eq!(harness.hints.len(), 1, "it keeps it all the same");
+    assert_eq!(harness.hints.len(), 1, "the hint is still stored");
 }
 
 #[test]
@@ -403,17 +408,17 @@ fn fallback_coordinates_put_if_no_owner_is_reachable() {
     harness.put(1, ClientPut { key: key.clone(), ..client_put("x") });
     let writes = harness.take_writes();
     let writes_to = |to: NodeId| writes.iter().filter(|(node, ..)| *node == to).count();
-    // The first slot is this node's to fill, the others those of two more.
+    // This node is the fallback for replica index 0, and two more nodes cover indexes 1 and 2.
     let fallbacks: Vec<_> = writes.iter().filter(|(to, ..)| others.contains(to)).collect();
     assert_eq!(fallbacks.iter().map(|(.., write)| write.position.index).collect::<Vec<_>>(), [1, 2]);
-    assert!(owners.iter().all(|owner| writes_to(*owner) == 1), "owners are asked too");
+    assert!(owners.iter().all(|owner| writes_to(*owner) == 1), "the write is also sent to the owners");
     harness.commit_all();
     let (to, id) = (fallbacks[0].0, fallbacks[0].1);
     harness.acknowledge(to, id, ReplicaStatus::DoneSynced);
-    let Response::Put(Ok(stored)) = harness.take_response() else { panic!("no answer") };
+    let Response::Put(Ok(stored)) = harness.take_response() else { panic!("the put should succeed") };
     assert_eq!((stored.receipt.acks, stored.receipt.primaries, stored.receipt.fallbacks), (2, 0, 2));
     assert_eq!(harness.hint_backlog(owners[0]).0, 1);
-    // Only owners: there is none.
+    // A strict put needs an owner, and none is reachable.
     harness.put(
         2,
         ClientPut {
@@ -423,10 +428,11 @@ fn fallback_coordinates_put_if_no_owner_is_reachable() {
         },
     );
     let forwards = harness.sent.iter().filter(|(.., message)| message.name() == "Forward").count();
-    assert_eq!(forwards, 1, "it is handed to an owner, and to nobody else");
+    assert_eq!(forwards, 1, "the put is forwarded only to an owner");
 }
 
-/// Versions that were handed on live where this node does not see them: its next write must not cover them.
+/// A fallback uses a new actor after delivering a hint, so that its next write does not cover the delivered
+/// versions, which it no longer has.
 #[test]
 fn fallback_uses_new_actor_after_hint_delivery() {
     let mut harness = harness(8);
@@ -447,10 +453,10 @@ fn fallback_uses_new_actor_after_hint_delivery() {
         let (.., write) = harness.take_writes().pop().expect("a write");
         dots.push(write.dot);
         if request_id == 2 {
-            let hashed_key = harness.hints.keys().next().expect("a copy").clone();
+            let hashed_key = harness.hints.keys().next().expect("a hint").clone();
             assert_eq!(hashed_key.namespace, Namespace::Hints(owner));
             harness.step(Input::PeerUp(owner));
-            let (_, id, _) = harness.take_sent_hints().pop().expect("a copy");
+            let (_, id, _) = harness.take_sent_hints().pop().expect("a hint");
             harness.reply_to_hint(owner, id, ReplicaStatus::DoneSynced);
             harness.step(Input::PeerDown(owner));
             harness.commit_all();
@@ -458,7 +464,7 @@ fn fallback_uses_new_actor_after_hint_delivery() {
     }
     assert_eq!(dots[0].actor, dots[1].actor);
     assert_ne!(dots[1].actor, dots[2].actor);
-    let stored = harness.hints.values().next().expect("the third");
+    let stored = harness.hints.values().next().expect("a hint for the third put");
     let object = Object::decode(stored).expect("an object");
     assert!(dots[..2].iter().all(|dot| !object.context().covers(*dot)), "{object:?}");
 }
@@ -472,14 +478,14 @@ fn write_is_sent_to_suspect_owner_and_fallback() {
     let before = harness.take_writes();
     assert_eq!(before.len(), 2);
     harness.step(Input::PeerSuspect(others[0]));
-    let [(to, id, write)] = &harness.take_writes()[..] else { panic!("one more") };
+    let [(to, id, write)] = &harness.take_writes()[..] else { panic!("exactly one more write") };
     assert!(!others.contains(to));
     assert_eq!(harness.owners_of(&key())[usize::from(write.position.index)], others[0]);
     harness.commit_all();
     harness.acknowledge(*to, *id, ReplicaStatus::DoneSynced);
-    let Response::Put(Ok(stored)) = harness.take_response() else { panic!("no answer") };
+    let Response::Put(Ok(stored)) = harness.take_response() else { panic!("the put should succeed") };
     assert_eq!((stored.receipt.primaries, stored.receipt.fallbacks), (1, 1));
-    // The next put need not wait to find out.
+    // The next put uses a fallback immediately.
     harness.put(2, client_put("y"));
     assert_eq!(harness.take_writes().len(), 3);
 }
@@ -496,7 +502,7 @@ fn strict_put_uses_no_fallbacks() {
     }
     assert!(harness.take_writes().is_empty());
     let Response::Put(Err(PutError::Unavailable(not_met))) = harness.take_response() else {
-        panic!("no answer")
+        panic!("the put should fail as unavailable")
     };
     assert!(not_met.failed.iter().all(|(_, failure)| *failure == ReplicaError::Down));
 }
@@ -510,7 +516,7 @@ fn hint_rejected_as_stale_is_resent_at_new_epoch() {
     harness.commit_all();
     harness.sent.clear();
     harness.step(Input::PeerUp(owner));
-    let (_, id, _) = harness.take_sent_hints().pop().expect("a copy");
+    let (_, id, _) = harness.take_sent_hints().pop().expect("a hint");
     let header =
         gramme_wire::peer::ReplyHeader { epoch: LayoutId::new(1, 2), ..header(ReplicaStatus::StaleEpoch) };
     harness.step(Input::Message { from: owner, id, message: PeerMessage::HintReply(HintReply { header }) });
@@ -544,7 +550,8 @@ fn handoff_resumes_immediately_after_reconnect() {
     assert_eq!(harness.take_sent_hints().len(), 1);
 }
 
-/// Where disks are full everywhere, asking everybody would not help.
+/// The number of fallback attempts is bounded, because trying every node would not help if all disks are
+/// full.
 #[test]
 fn write_limits_fallback_attempts_to_twice_owner_count() {
     let mut harness = harness(16);
@@ -563,10 +570,11 @@ fn write_limits_fallback_attempts_to_twice_owner_count() {
             harness.acknowledge(to, id, ReplicaStatus::HintsFull);
         }
     }
-    assert_eq!(sent, 6, "twice as many as there are owners");
+    assert_eq!(sent, 6, "twice the number of owners");
 }
 
-/// A machine that was put back while it ran has its memory put back too: what it would name next is named already.
+/// A fallback that is restored from a VM snapshot uses a new actor. Its memory was rolled back too, so its
+/// next dot may already be in use.
 #[test]
 fn fallback_restored_from_snapshot_uses_new_actor() {
     let (mut harness, key, others) = without_owners();
@@ -583,7 +591,7 @@ fn fallback_restored_from_snapshot_uses_new_actor() {
     let beyond = harness.signed_position(&heartbeat, 100);
     harness.receive_heartbeat(others[0], Some(beyond), WALL_CLOCK_US);
     harness.commit_all();
-    // While it may lack what it has named it names nothing at all.
+    // The node assigns no dots while it may be missing some of its own writes.
     harness.replies.clear();
     harness.put(2, put.clone());
     assert!(matches!(harness.take_response(), Response::Put(Err(PutError::NoCoordinator(_)))));
@@ -594,7 +602,7 @@ fn fallback_restored_from_snapshot_uses_new_actor() {
     assert_ne!(before.actor, after.actor);
 }
 
-/// Those who stood in once would be in every reply for ever.
+/// An acknowledgement omits the actor epochs of fallbacks, which would otherwise accumulate in every reply.
 #[test]
 fn acknowledgement_lists_actor_epochs_of_owners_only() {
     let mut harness = harness(8);
@@ -627,14 +635,14 @@ fn acknowledgement_lists_actor_epochs_of_owners_only() {
     assert!(!known.is_empty() && known.iter().all(|node| owners.contains(node)), "{known:?} {owners:?}");
 }
 
-/// This node keeps a copy for an owner, and then gets its place.
+/// Returns a node that stores a hint for an owner and has since replaced that owner.
 fn with_hint_for_former_owner() -> (Harness, Key, HashedKey, Vec<NodeId>) {
     let mut harness = harness(8);
     let key = harness.foreign_key();
     let owners = harness.owners_of(&key);
     harness.receive_fallback_write(&key, 0, version(1, "x"));
     harness.commit_all();
-    let hashed_key = harness.hints.keys().next().expect("a copy is kept").clone();
+    let hashed_key = harness.hints.keys().next().expect("a stored hint").clone();
     assert_eq!(hashed_key.namespace, Namespace::Hints(owners[0]));
     let others = vec![owners[1], owners[2]];
     let to = vec![LOCAL_ID, owners[1], owners[2]];
@@ -658,7 +666,7 @@ fn hint_for_former_owner_is_delivered_to_all_new_owners() {
     assert!(harness.objects.contains_key(&key), "this node is an owner, too");
     harness.reply_to_hint(sent_hints[0].0, sent_hints[0].1, ReplicaStatus::DoneSynced);
     harness.commit_all();
-    assert!(harness.hints.contains_key(&hashed_key), "one of them has not answered");
+    assert!(harness.hints.contains_key(&hashed_key), "one owner has not responded");
     harness.reply_to_hint(sent_hints[1].0, sent_hints[1].1, ReplicaStatus::DoneSynced);
     harness.commit_all();
     assert!(!harness.hints.contains_key(&hashed_key));

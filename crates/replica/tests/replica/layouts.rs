@@ -1,4 +1,4 @@
-//! Other owners come into force while requests, listings and exchanges are under way.
+//! Tests for layout changes that happen while requests, listings and exchanges are in flight.
 
 use gramme_api::{
     BucketDurability, ClientPut, ClientRequest, Namespace, PropertiesChange, PropertiesPatch, Response,
@@ -18,8 +18,10 @@ use gramme_wire::peer::{
 use crate::harness::*;
 use crate::peers::{SECOND, put_row, value};
 
-/// A fallback coordinates two puts of one key, none of which has read the other; between them the partition's first slot has
-/// another owner. Its second state must not cover its first version, which is in no state that it goes with.
+/// A fallback does not lose its first write if the partition's first owner changes between two concurrent
+/// puts of a key.
+///
+/// The second write does not carry the first version, so its context must not cover that version.
 #[test]
 fn fallback_keeps_own_version_when_first_owner_changes() {
     let (mut harness, key, others) = without_owners();
@@ -48,7 +50,8 @@ fn fallback_keeps_own_version_when_first_owner_changes() {
     assert!(!is_lost, "{:?} of {} hints covers the acknowledged {first:?}", write.dot, harness.hints.len());
 }
 
-/// A put that a fallback coordinates; while its key is read the fallback becomes an owner.
+/// A put that a fallback coordinates is stored as data, not as a hint, if the fallback becomes an owner while
+/// it loads the key.
 #[test]
 fn fallback_put_is_stored_as_data_if_node_becomes_owner() {
     let (mut harness, key, others) = without_owners();
@@ -66,7 +69,7 @@ fn fallback_put_is_stored_as_data_if_node_becomes_owner() {
     harness.complete_loads();
     harness.commit_all();
     for (to, id, _) in harness.take_writes() {
-        // One old owner and one who stands in for another.
+        // One old owner and one fallback acknowledge the write.
         if to == owners[1] || others.contains(&to) {
             let header = ReplyHeader { epoch: LayoutId::new(1, 2), ..header(ReplicaStatus::DoneSynced) };
             let reply = WriteReply {
@@ -84,12 +87,13 @@ fn fallback_put_is_stored_as_data_if_node_becomes_owner() {
     let namespaces: Vec<Namespace> = harness.hints.keys().map(|hashed_key| hashed_key.namespace).collect();
     assert!(
         harness.objects.contains_key(&key),
-        "acknowledged with {:?}, this owner among them, and it has it in {namespaces:?} alone",
+        "acknowledged with {:?}, counting this owner, but stored only in {namespaces:?}",
         stored.receipt
     );
 }
 
-/// The same, and this node is a former owner that gets the partition back, with a version of its own in it.
+/// A former owner that regains a partition while it coordinates a put as a fallback keeps its own earlier
+/// version.
 #[test]
 fn returning_owner_keeps_own_version_in_fallback_put() {
     let mut harness = harness(8);
@@ -100,7 +104,7 @@ fn returning_owner_keeps_own_version_in_fallback_put() {
     let first = harness.take_writes().pop().expect("a write").2.dot;
     harness.commit_all();
     assert!(matches!(harness.take_response(), Response::Put(Ok(_))), "acknowledged");
-    // It hands the partition over to another.
+    // Transfer the partition to another node.
     let partition = harness.partition();
     let to: Vec<_> = owners.iter().map(|&owner| if owner == LOCAL_ID { others[0] } else { owner }).collect();
     for step in [PartitionChange::Start(to.clone()), PartitionChange::Advance, PartitionChange::Advance] {
@@ -108,13 +112,13 @@ fn returning_owner_keeps_own_version_in_fallback_put() {
         harness.receive_layout(others[1], next);
         harness.commit_all();
     }
-    // The owners are gone, and it stands in.
+    // The owners are down, so this node acts as fallback.
     to.iter().for_each(|owner| harness.step(Input::PeerDown(*owner)));
     harness.blocked_keys = vec![key()];
     harness.sent.clear();
     harness.put(2, ClientPut { options: PutOptions { w: Quorum::One, ..options() }, ..client_put("y") });
     assert_eq!(harness.blocked_loads.len(), 1);
-    // It is to have it back.
+    // Start transferring the partition back.
     let back = harness.layout_with_move(partition, owners.clone());
     harness.blocked_keys.clear();
     harness.sent.clear();
@@ -128,8 +132,8 @@ fn returning_owner_keeps_own_version_in_fallback_put() {
     assert!(!is_lost, "{:?} covers the acknowledged {first:?}", write.dot);
 }
 
-/// What was admitted before the fence and is merged after it is acknowledged under the later epoch: a copy may have been
-/// made meanwhile.
+/// A write that is admitted before the fence but merged after it is acknowledged at the new partition epoch,
+/// because a new owner may have synced in between.
 #[test]
 fn write_merged_after_fence_is_acknowledged_at_new_epoch() {
     let mut harness = harness(4);
@@ -144,7 +148,7 @@ fn write_merged_after_fence_is_acknowledged_at_new_epoch() {
     let to: Vec<_> = owners.iter().map(|&owner| if owner == from { new } else { owner }).collect();
     let joining = harness.layout_with_move(harness.partition(), to);
     harness.receive_layout(new, joining);
-    // Fenced: from here on a new owner copies what is here, which is nothing.
+    // The partition is fenced. A new owner may now sync the current data, which is empty.
     harness.commit_all();
     assert!(!harness.objects.contains_key(&key()));
     harness.blocked_keys.clear();
@@ -158,7 +162,7 @@ fn write_merged_after_fence_is_acknowledged_at_new_epoch() {
     assert_eq!(epoch, Some(LayoutId::new(1, 2)));
 }
 
-/// Its coordinator, which does not know of the later epoch, must not count it.
+/// A coordinator does not count an acknowledgement from a later partition epoch than its own.
 #[test]
 fn acknowledgement_of_later_epoch_does_not_count() {
     let mut harness = harness(3);
@@ -176,7 +180,8 @@ fn acknowledgement_of_later_epoch_does_not_count() {
     assert!(harness.replies.is_empty(), "{:?}", harness.replies);
 }
 
-/// Two of three owners have taken over what a former owner has, and it drops it. The third does not ask for it for ever.
+/// An owner stops requesting a full sync from a former owner that has dropped the partition after the other
+/// two owners drained it.
 #[test]
 fn full_sync_stops_after_former_owner_drops_data() {
     let mut harness = harness(4);
@@ -191,7 +196,7 @@ fn full_sync_stops_after_former_owner_drops_data() {
     let message = PeerMessage::Drain(gramme_wire::peer::Drain { header });
     harness.step(Input::Message { from: former, id: RequestId(9), message });
     let (mut request_times, mut failed) = (Vec::new(), 0);
-    // It shows nothing of it any more.
+    // The former owner no longer reports the partition.
     harness.drive(600_000_000, |harness, to, message| match message {
         PeerMessage::Roots(roots) if to == former => {
             if roots.seen_set_partitions.contains(&partition) {
@@ -213,13 +218,14 @@ fn full_sync_stops_after_former_owner_drops_data() {
     });
     assert!(
         request_times.last().is_none_or(|at| *at < 60_000_000),
-        "asked {} times, last at {:?}",
+        "requested {} times, last at {:?}",
         request_times.len(),
         request_times.last()
     );
 }
 
-/// A pull goes on while its partition is taken back, dropped, and begun anew: what it brought at first is gone.
+/// A full sync is aborted if its transfer is canceled and restarted, because the rows that it had fetched
+/// were dropped.
 #[test]
 fn full_sync_aborts_when_partition_is_dropped() {
     use crate::peers::*;
@@ -313,16 +319,16 @@ fn full_sync_aborts_when_partition_is_dropped() {
         }
         run(&mut harness, 1_000_000);
     }
-    // It is to own it, and takes the first leaf.
+    // The node becomes a new owner and fetches the first leaf.
     apply_change(&mut harness, PartitionChange::Start(vec![LOCAL_ID, NodeId(2), NodeId(3)]));
     (2..=4).for_each(|node| harness.receive_heartbeat(NodeId(node), None, WALL_CLOCK_US + harness.now));
     let stuck = run(&mut harness, 3_000_000);
-    let stuck = stuck.expect("the second leaf is on its way");
-    assert!(harness.objects.contains_key(&key()), "the first leaf is here");
-    // That is taken back, and dropped, and begun again.
+    let stuck = stuck.expect("the second leaf is in flight");
+    assert!(harness.objects.contains_key(&key()), "the first leaf is stored");
+    // Cancel the transfer, let the node drop the data, and restart the transfer.
     apply_change(&mut harness, PartitionChange::Cancel);
     run(&mut harness, 1_000_000);
-    assert!(!harness.objects.contains_key(&key()), "it is dropped");
+    assert!(!harness.objects.contains_key(&key()), "the first leaf is dropped");
     apply_change(&mut harness, PartitionChange::Start(vec![LOCAL_ID, NodeId(2), NodeId(3)]));
     let (from, id, through) = stuck;
     let reply = PeerMessage::CompareRangeReply(CompareRangeReply {
@@ -335,7 +341,7 @@ fn full_sync_aborts_when_partition_is_dropped() {
     });
     harness.step(Input::Message { from, id, message: reply });
     harness.commit_all();
-    // What was in the first leaf comes again.
+    // The row of the first leaf arrives again.
     harness.sent.clear();
     let request = RequestHeader { epoch: harness.replica.layout().epoch(partition), ..harness.header() };
     let repair = Repair {
@@ -355,11 +361,12 @@ fn full_sync_aborts_when_partition_is_dropped() {
     assert_eq!(
         status,
         Some(ReplicaStatus::DoneSynced),
-        "it is refused as replaced; live versions here: {live:?}"
+        "the row was rejected as superseded; local live versions: {live:?}"
     );
 }
 
-/// The others remember when this start began, and not the tenures that it began with layouts since.
+/// Actor epochs keep increasing after a disk loss, although peers store only the start time of a run and not
+/// the actor epochs that later layouts began.
 #[test]
 fn actor_epochs_increase_across_disk_loss() {
     let mut before = harness(8);
@@ -385,7 +392,7 @@ fn actor_epochs_increase_across_disk_loss() {
             PeerMessage::ReadReply(reply) => Some(reply.header.actor_epoch.started_at_us),
             _ => None,
         });
-        epoch_start.expect("an answer")
+        epoch_start.expect("a reply")
     };
     let (old, heartbeat) = (epoch_start(&mut before), before.sent_heartbeat(B));
     let mut after = start_harness(8, StoredState::default(), LIMITS);
@@ -395,7 +402,8 @@ fn actor_epochs_increase_across_disk_loss() {
     assert!(epoch_start(&mut after) > old);
 }
 
-/// A tombstone's row may have no versions left. After a start nobody would have dropped it.
+/// A restarted former owner still hands off tombstone rows that have no versions. Otherwise those rows would
+/// never be dropped.
 #[test]
 fn restarted_former_owner_still_transfers_empty_rows() {
     let mut before = harness(4);
@@ -408,7 +416,8 @@ fn restarted_former_owner_still_transfers_empty_rows() {
     assert_eq!(has_pending_handoff(&mut reopened), Some(true));
 }
 
-/// A crash would bring the earlier layout back, and with it requests of earlier epochs.
+/// A node reports a layout only once the layout is durable. A crash would otherwise restore the earlier
+/// layout and admit requests of earlier epochs.
 #[test]
 fn layout_is_reported_only_after_it_is_durable() {
     let mut harness = harness(4);
@@ -420,7 +429,7 @@ fn layout_is_reported_only_after_it_is_durable() {
             id: RequestId(77),
             message: PeerMessage::GetProgress(request),
         });
-        // The answer waits for what it speaks of, and not for what came since.
+        // The reply waits for the state that it reports, not for later commits.
         harness.commit_all();
         harness.sent.iter().find_map(|(.., message)| match message {
             PeerMessage::Progress(progress) => Some(progress.layout),
@@ -435,7 +444,8 @@ fn layout_is_reported_only_after_it_is_durable() {
     assert_eq!(reported_layout(&mut harness), Some(after));
 }
 
-/// An engine goes through removed rows until it drops them, so a page may be empty and not the last.
+/// A drained former owner drops all rows, even though deleted rows in the storage engine can make a scan page
+/// empty before the end.
 #[test]
 fn former_owner_drops_all_rows_once_drained() {
     let mut harness = harness(4);
@@ -456,7 +466,8 @@ fn former_owner_drops_all_rows_once_drained() {
     assert_eq!(harness.replica.stats().object_bytes, 0);
 }
 
-/// Earlier versions left rows behind that nothing counts. If the partition came back, they would pass for its data.
+/// Startup drops leftover rows of partitions that the node does not own. If such a partition returned, the
+/// rows would be treated as its data.
 #[test]
 fn startup_drops_leftover_rows_of_unowned_partitions() {
     let mut before = harness(4);
@@ -464,14 +475,14 @@ fn startup_drops_leftover_rows_of_unowned_partitions() {
     transfer_away(&mut before, partition);
     let mut after = start_harness(4, before.disk.clone(), LIMITS);
     after.objects.insert(key(), value(Dot::new(Actor(2), 1)).encode().into());
-    assert_eq!(has_pending_handoff(&mut after), Some(true), "it looks first");
+    assert_eq!(has_pending_handoff(&mut after), Some(true), "the node scans for leftover rows first");
     after.drive(SECOND, |_, _, _| None);
     assert!(after.objects.is_empty());
     let mut reopened = start_harness(4, after.disk.clone(), LIMITS);
-    assert_eq!(has_pending_handoff(&mut reopened), Some(false), "once is enough");
+    assert_eq!(has_pending_handoff(&mut reopened), Some(false), "the scan runs only once");
 }
 
-/// The partition's owners are all others from now on.
+/// Completes a transfer of `partition` to the other three nodes.
 fn transfer_away(harness: &mut Harness, partition: PartitionId) {
     for next in [
         PartitionChange::Start((2..=4).map(NodeId).collect()),
@@ -484,7 +495,7 @@ fn transfer_away(harness: &mut Harness, partition: PartitionId) {
     }
 }
 
-/// Whether it says that it has data that is not its own.
+/// Returns whether the node reports that it holds data for partitions that it does not own.
 fn has_pending_handoff(harness: &mut Harness) -> Option<bool> {
     harness.sent.clear();
     let request = GetProgress { layout: harness.replica.layout().id(), awaits_puts: false };
@@ -496,7 +507,8 @@ fn has_pending_handoff(harness: &mut Harness) -> Option<bool> {
     })
 }
 
-/// It is to own a partition again whose last rows it was just dropping, and ends before that is on the disk.
+/// A node that regains a partition while dropping its last rows, and crashes before that is durable, can
+/// serve the partition after a restart.
 #[test]
 fn partition_regained_while_dropping_is_usable_after_restart() {
     let mut harness = harness(4);
@@ -530,7 +542,8 @@ fn partition_regained_while_dropping_is_usable_after_restart() {
     assert!(status.is_some_and(|status| status != ReplicaStatus::Overloaded), "{status:?}");
 }
 
-/// Lets time pass in which B, an old owner, has `leaves` that differ, and answers for their rows as `range` says.
+/// Advances time by `micros` while B, an old owner, reports `leaves` differing leaves and replies to range
+/// requests with the status from `range`.
 fn transfer_from_b(
     harness: &mut Harness,
     micros: u64,
@@ -568,7 +581,8 @@ fn transfer_from_b(
     });
 }
 
-/// What one old owner alone acknowledged may be in the leaves that it has not sent yet.
+/// A transfer waits for an old owner with a read error, because its unsent leaves may hold writes that only
+/// that owner acknowledged.
 #[test]
 fn transfer_waits_for_old_owner_with_read_error() {
     let mut harness = harness(3);
@@ -585,7 +599,7 @@ fn transfer_waits_for_old_owner_with_read_error() {
         harness.commit_all();
     }
     let mut statuses = vec![ReplicaStatus::DiskError];
-    // After longer silence, it would count as gone.
+    // Keep this short, or B would be marked down.
     transfer_from_b(&mut harness, SECOND, 2, || statuses.pop());
     assert!(statuses.is_empty());
     harness.sent.clear();
@@ -622,7 +636,8 @@ fn transfer_retries_sole_source_after_read_error() {
     assert!(request_count > 1);
 }
 
-/// N goes from three to one, and may go back: then readers ask two of the three.
+/// While N changes from three to one, a quorum of owners is still two, because the change may be canceled and
+/// reads would then use two of three.
 #[test]
 fn owner_quorum_is_counted_over_larger_n_while_n_changes() {
     let mut harness = harness(4);
@@ -631,7 +646,7 @@ fn owner_quorum_is_counted_over_larger_n_while_n_changes() {
     harness.step(Input::PeerUp(other));
     let changes = vec![(partition.prefix, PartitionChange::Start(vec![LOCAL_ID]))];
     let step = LayoutDelta { replicas: 1, changes, ..layout.empty_delta() };
-    harness.receive_layout(B, layout.apply(&step).expect("it follows"));
+    harness.receive_layout(B, layout.apply(&step).expect("the delta should apply"));
     harness.commit_all();
     harness.sent.clear();
     harness
@@ -644,7 +659,8 @@ fn owner_quorum_is_counted_over_larger_n_while_n_changes() {
     assert!(harness.replies.is_empty(), "one owner of three is not a quorum: {:?}", harness.replies);
 }
 
-/// One synced copy is wanted, and of each set while a partition moves. The coordinator is in one of them alone.
+/// During a transfer, `OneOfN` durability needs one synced replica in each owner set, and the coordinator
+/// belongs to only one set.
 #[test]
 fn owner_set_without_coordinator_needs_own_synced_replica() {
     let mut harness = harness(4);
@@ -666,14 +682,16 @@ fn owner_set_without_coordinator_needs_own_synced_replica() {
     }
 }
 
-/// However late it is: whoever adopted it would hand over what it has, and drop it.
+/// A layout that omits a known member is rejected even if its ID is higher. A node that adopted the layout
+/// would transfer its data and drop it.
 #[test]
 fn layout_omitting_known_member_is_rejected() {
     let harness = harness(3);
     let before = gramme_ring::Layout::clone(&harness.replica.layout());
-    // Somebody has made five plans at a founder that was started with an empty disk.
+    // An operator committed five plans on an initial member that was started with an empty disk.
     let alone = gramme_ring::Layout::clone(&crate::harness::harness(1).replica.layout());
-    let alone = (0..5).fold(alone, |alone, _| alone.apply(&alone.empty_delta()).expect("it follows"));
+    let alone =
+        (0..5).fold(alone, |alone, _| alone.apply(&alone.empty_delta()).expect("the delta should apply"));
     let (mut effects, now) =
         (Vec::new(), Now { monotonic: Instant(harness.now), wall_clock_us: WALL_CLOCK_US });
     let message = PeerMessage::NewLayout(Box::new(NewLayout { layout: alone }));

@@ -1,4 +1,4 @@
-//! Stalled and full disks, and who waits for them.
+//! Tests for backpressure: stalled disks, full disks and memory limits.
 
 use bytes::Bytes;
 use gramme_api::{ClientPut, Response};
@@ -18,11 +18,11 @@ fn read_waits_until_staged_write_is_synced() {
     harness.get(2);
     assert!(harness.replies.is_empty(), "{:?}", harness.replies);
     harness.write_all();
-    assert!(harness.replies.is_empty(), "written is not synced: {:?}", harness.replies);
+    assert!(harness.replies.is_empty(), "the batch is written but not synced: {:?}", harness.replies);
     harness.commit_all();
     let Response::Get(Ok(found)) = harness.take_response() else { panic!("no value") };
     assert!(found.object.has_value());
-    // The same for another coordinator's read.
+    // A read from a remote coordinator also waits.
     harness.put(3, client_put("more"));
     let header = harness.header();
     let read = Read { header, key: key(), omit_above_bytes: 0, extras: None };
@@ -37,7 +37,7 @@ fn read_waits_until_staged_write_is_synced() {
     );
 }
 
-/// The deadline of a put and the moment of forgetting duplicates may be one.
+/// An unfinished put fails even if its deadline coincides with the expiry of its deduplication entry.
 #[test]
 fn unfinished_put_fails_at_deadline() {
     let mut harness = harness(3);
@@ -45,7 +45,7 @@ fn unfinished_put_fails_at_deadline() {
     harness.now = 5_000_000;
     harness.step(Input::Timer);
     let Response::Put(Err(PutError::Unavailable(not_met))) = harness.take_response() else {
-        panic!("not refused")
+        panic!("the put was not rejected")
     };
     assert_eq!(not_met.required, 2);
 }
@@ -76,15 +76,15 @@ fn writes_beyond_batch_limit_are_rejected_as_busy() {
     harness.put(1, client_put("x"));
     assert!(
         matches!(harness.sent.last(), Some((_, _, PeerMessage::Forward(_)))),
-        "another owner may take it"
+        "the put is forwarded to another owner"
     );
     harness.commit_all();
     harness.sent.clear();
     harness.write_from(B, Dot::new(Actor(2), 30_000), Context::new());
-    assert_eq!(harness.pending.len(), 1, "it goes on when the disk does");
+    assert_eq!(harness.pending.len(), 1, "writes resume once the disk catches up");
 }
 
-/// What nobody waits for leaves half of the room to those who wait.
+/// Background writes use at most half of the staging limit, which leaves the rest for client writes.
 #[test]
 fn background_writes_are_capped_at_half_of_staging_limit() {
     for limits in [Limits { staged_batches: 50, ..LIMITS }, Limits { staged_bytes: 20_000, ..LIMITS }] {
@@ -102,7 +102,7 @@ fn background_writes_are_capped_at_half_of_staging_limit() {
     }
 }
 
-/// When a full disk has stopped values, deletes go on: nobody could make room otherwise.
+/// Deletes are accepted when low disk space blocks other writes, so that users can free space.
 #[test]
 fn deletes_are_accepted_while_disk_is_nearly_full() {
     let mut harness = harness(3);
@@ -134,8 +134,8 @@ fn write_is_acknowledged_without_waiting_for_later_batches() {
     }
 }
 
-/// The same version may come again and ask for more than the first time: nothing is left to store, and what is
-/// stored is not durable enough yet.
+/// A repeated write that requests higher durability is acknowledged only after a sync, even though it stores
+/// nothing new.
 #[test]
 fn repeated_write_is_acknowledged_at_requested_durability() {
     let mut harness = harness(3);
@@ -157,13 +157,13 @@ fn repeated_write_is_acknowledged_at_requested_durability() {
     assert_eq!(acknowledged(&mut harness), [(B, ReplicaStatus::DoneBuffered)]);
     harness.commit_all();
     assert_eq!(acknowledged(&mut harness), [(C, ReplicaStatus::DoneSynced)]);
-    // All is durable: nothing more goes to the disk.
+    // Everything is durable, so no further batch is written.
     harness.write_from(C, dot, Context::new());
     assert_eq!(acknowledged(&mut harness), [(C, ReplicaStatus::DoneSynced)]);
     assert!(harness.pending.is_empty());
 }
 
-/// A few large values fill it as many small ones do.
+/// A few large values reach the staging limit, just as many small values do.
 #[test]
 fn staged_writes_are_bounded_in_bytes() {
     let mut harness = start_harness(3, StoredState::default(), Limits { staged_bytes: 1 << 20, ..LIMITS });
@@ -176,7 +176,7 @@ fn staged_writes_are_bounded_in_bytes() {
     assert!((5..20).contains(&staged), "{staged} batches of 100,000 bytes and more");
 }
 
-/// A key that is written again and again takes its place in memory once, and does not drive out the others.
+/// A key that is overwritten repeatedly has one cache entry and does not evict other keys.
 #[test]
 fn overwriting_one_key_does_not_evict_others_from_cache() {
     let mut harness = start_harness(3, StoredState::default(), Limits { cache_bytes: 1 << 20, ..LIMITS });
@@ -197,7 +197,7 @@ fn overwriting_one_key_does_not_evict_others_from_cache() {
         let Response::Put(Ok(stored)) = harness.take_response() else { panic!("not stored") };
         context = stored.context;
     }
-    // Only what is in memory can answer.
+    // Clear the disk, so that only the cache can serve the read.
     harness.objects.clear();
     harness.replies.clear();
     harness.get(200);
@@ -205,7 +205,7 @@ fn overwriting_one_key_does_not_evict_others_from_cache() {
     assert!(found.object.has_value());
 }
 
-/// What status and metrics tell, and what a start counts again from the partitions' totals.
+/// The key and byte counts used by status and metrics match the stored objects.
 #[test]
 fn stats_count_keys_and_object_bytes() {
     let mut harness = harness(3);
@@ -218,7 +218,8 @@ fn stats_count_keys_and_object_bytes() {
     assert_eq!((harness.replica.stats().keys, harness.replica.stats().object_bytes), (10, bytes as u64));
 }
 
-/// Which of the dots that a reader asks about were here and are not live, though nothing of the key is left.
+/// A read reply lists the queried dots that the replica has seen and that are no longer live, even if the
+/// key's row is gone.
 #[test]
 fn read_reply_lists_superseded_dots() {
     let mut harness = start_harness(3, StoredState::default(), Limits { cache_bytes: 0, ..LIMITS });
@@ -236,7 +237,7 @@ fn read_reply_lists_superseded_dots() {
         harness.step(Input::Message { from: B, id: RequestId(9), message: PeerMessage::Read(read) });
         match harness.sent.pop() {
             Some((B, RequestId(9), PeerMessage::ReadReply(reply))) => {
-                reply.extras.expect("what was asked").superseded
+                reply.extras.expect("the requested extras").superseded
             }
             other => panic!("{other:?}"),
         }
@@ -253,14 +254,15 @@ fn read_reply_lists_superseded_dots() {
     assert_eq!(superseded(&mut harness), [superseded_dot, live]);
 }
 
-/// While values are read from slow replicas or wait for a slow disk, their bytes are counted, and further requests refused.
+/// Values that wait for slow replicas or a slow disk count toward a byte limit, and requests beyond the limit
+/// are rejected.
 #[test]
 fn in_flight_requests_are_bounded_in_bytes() {
     let mut harness = start_harness(3, StoredState::default(), Limits { in_flight_bytes: 1 << 20, ..LIMITS });
     harness.verify_startup();
     let value = "v".repeat(300_000);
     for request_id in 0..6 {
-        // Their keys are not in memory, and the disk does not answer.
+        // The keys are not cached, and the disk does not respond.
         let key = Key::new("default", "b", request_id.to_string()).expect("valid parts");
         harness.put(request_id, ClientPut { key, put_id: Some((9, request_id)), ..client_put(&value) });
     }
@@ -275,10 +277,11 @@ fn in_flight_requests_are_bounded_in_bytes() {
     harness.step(Input::Timer);
     harness.replies.clear();
     harness.put(7, client_put(&value));
-    assert!(!harness.replies.iter().any(|(_, response)| busy(response)), "the others have ended");
+    assert!(!harness.replies.iter().any(|(_, response)| busy(response)), "the earlier puts have timed out");
 }
 
-/// Small writes to a key with large siblings stage all of these, each. Those that waited for its row are refused then.
+/// Each small write to a key with large siblings stages all the siblings, so writes that waited for the row
+/// are rejected at the staging limit.
 #[test]
 fn writes_to_key_with_large_siblings_are_bounded_in_bytes() {
     let mut harness =
@@ -304,7 +307,7 @@ fn writes_to_key_with_large_siblings_are_bounded_in_bytes() {
     });
     assert!(harness.replies.is_empty(), "{:?}", harness.replies);
     harness.complete_loads();
-    assert_eq!(harness.pending.len(), 3, "until twice as much is staged as may be");
+    assert_eq!(harness.pending.len(), 3, "writes are accepted up to twice the staging limit");
     let is_busy =
         |(_, response): &(_, Response)| matches!(response, Response::Put(Err(PutError::Overloaded)));
     assert!(harness.replies.len() == 7 && harness.replies.iter().all(is_busy), "{:?}", harness.replies);

@@ -1,4 +1,4 @@
-//! Listings of keys: pages, owners that cannot answer, and what is left out.
+//! Tests for key listing: pagination, failover between owners, and filtering.
 
 use bytes::Bytes;
 use gramme_api::{ClientPut, ClientRequest, Cursor, KeysPage, Response};
@@ -23,7 +23,7 @@ impl Harness {
         self.step(Input::Client { request_id: ClientRequestId(50), request });
     }
 
-    /// All pages of a listing that this node answers alone, a request for each.
+    /// Returns all pages of a listing that this node can serve locally, with one request per page.
     fn list_all(&mut self, bucket: Option<&str>) -> Vec<KeysPage> {
         let mut pages: Vec<KeysPage> = Vec::new();
         loop {
@@ -37,7 +37,7 @@ impl Harness {
         }
     }
 
-    /// The pages that other nodes are asked for since the last time.
+    /// Drains the sent messages and returns the listing requests among them.
     fn take_list_requests(&mut self) -> Vec<(NodeId, RequestId, ListKeys)> {
         let sent = std::mem::take(&mut self.sent);
         let requests = sent.into_iter().filter_map(|(to, id, message)| match message {
@@ -61,10 +61,13 @@ impl Harness {
 
     fn key_in(&self, partition: PartitionId) -> Key {
         let partition_of = |key: &Key| self.replica.layout().partition_of(PARTITIONER.hash(key.as_bytes()));
-        keys_of("b", 1_000).into_iter().find(|key| partition_of(key) == partition).expect("a key of it")
+        keys_of("b", 1_000)
+            .into_iter()
+            .find(|key| partition_of(key) == partition)
+            .expect("a key in the partition")
     }
 
-    /// Goes on until a partition that another node must be asked for.
+    /// Starts a listing and returns its first request to a remote owner.
     fn first_list_request(&mut self) -> (NodeId, RequestId, ListKeys) {
         self.list(Some("b"), None);
         let mut requests = self.take_list_requests();
@@ -73,7 +76,7 @@ impl Harness {
     }
 }
 
-/// Every other node is there, and this one owns not everything.
+/// Returns a connected node in a five-node cluster, which owns only some partitions.
 fn five_node_harness() -> Harness {
     let mut harness = harness(5);
     (2..=5).for_each(|node| harness.step(Input::PeerUp(NodeId(node))));
@@ -112,7 +115,7 @@ fn listing_returns_only_keys_of_requested_bucket_or_type() {
     let mut all = names(&harness.list_all(None));
     assert_eq!(all.len(), 47);
     all.dedup();
-    assert_eq!(all.len(), 47, "each once");
+    assert_eq!(all.len(), 47, "each key is listed once");
     let request = ClientRequest::ListKeys(ClientListKeys {
         bucket_type: "none".to_owned(),
         bucket: None,
@@ -136,7 +139,7 @@ fn deleted_key_is_not_listed() {
     assert_eq!(names(&harness.list_all(Some("b"))), Vec::<String>::new());
 }
 
-/// A last-write-wins key keeps values beside a delete; nobody is shown them.
+/// A last-write-wins key whose winner is a delete is not listed, although its row still has older values.
 #[test]
 fn last_write_wins_delete_hides_older_values_from_listing() {
     let mut harness = harness(3);
@@ -158,7 +161,7 @@ fn last_write_wins_delete_hides_older_values_from_listing() {
     assert_eq!(page.keys, Vec::new());
 }
 
-/// More rows than one answer takes: it ends, and goes on where it ended, though few of them are wanted.
+/// A listing that scans more rows than one page allows continues on the next page, even if few rows match.
 #[test]
 fn long_listing_is_split_into_pages() {
     let mut harness = harness(3);
@@ -168,13 +171,13 @@ fn long_listing_is_split_into_pages() {
         harness.objects.insert(key.clone(), harness.objects[&few[0]].clone());
     }
     let pages = harness.list_all(Some("b"));
-    assert!(pages.len() > 1, "nine thousand rows are more than one answer looks at");
+    assert!(pages.len() > 1, "9,000 rows exceed the scan limit of one page");
     assert_eq!(names(&pages).len(), 3);
     let pages = harness.list_all(Some("c"));
-    assert!(pages.iter().all(|page| page.keys.len() < 2_000), "an answer is bounded");
+    assert!(pages.iter().all(|page| page.keys.len() < 2_000), "the page size is bounded");
     let mut names = names(&pages);
     names.dedup();
-    assert_eq!(names.len(), 9_000, "each once");
+    assert_eq!(names.len(), 9_000, "each key is listed once");
 }
 
 #[test]
@@ -189,15 +192,15 @@ fn listing_tries_next_owner_after_failure() {
         let mut harness = five_node_harness();
         let (first, id, keys) = harness.first_list_request();
         fails(&mut harness, first, id);
-        let (second, next, retry) = harness.take_list_requests().pop().expect("another owner is asked");
+        let (second, next, retry) = harness.take_list_requests().pop().expect("a request to another owner");
         assert_ne!(first, second);
-        assert_ne!(id, next, "a late answer of the first must not pass for the second's");
+        assert_ne!(id, next, "a late reply from the first owner must not match the second request");
         assert_eq!((keys.header.partition, keys.after), (retry.header.partition, retry.after));
         assert!(harness.replies.is_empty());
     }
 }
 
-/// Another owner goes on where the first one stood, and skips nothing.
+/// After a failure, the next owner continues from the last returned key and skips nothing.
 #[test]
 fn next_owner_continues_listing_from_last_key() {
     let mut harness = five_node_harness();
@@ -207,7 +210,7 @@ fn next_owner_continues_listing_from_last_key() {
     let (same, id, next) = harness.take_list_requests().pop().expect("the next page");
     assert_eq!((same, next.after.as_ref()), (first, Some(&found)));
     harness.reply_keys(first, id, ReplicaStatus::DiskError, Vec::new(), None);
-    let (second, _, retry) = harness.take_list_requests().pop().expect("another owner is asked");
+    let (second, _, retry) = harness.take_list_requests().pop().expect("a request to another owner");
     assert_ne!(second, first);
     assert_eq!((retry.header.partition, retry.after), (keys.header.partition, Some(found)));
 }
@@ -218,11 +221,11 @@ fn listing_fails_when_all_owners_failed() {
     let (mut owner, mut id, _) = harness.first_list_request();
     for _ in 0..2 {
         harness.reply_keys(owner, id, ReplicaStatus::DiskError, Vec::new(), None);
-        (owner, id, _) = harness.take_list_requests().pop().expect("another owner is asked");
+        (owner, id, _) = harness.take_list_requests().pop().expect("a request to another owner");
     }
     harness.reply_keys(owner, id, ReplicaStatus::DiskError, Vec::new(), None);
     let Response::ListKeys(Err(GetError::Unavailable(not_met))) = harness.take_response() else {
-        panic!("an answer")
+        panic!("the listing should fail as unavailable")
     };
     assert_eq!(not_met.failed.len(), 3, "{not_met:?}");
 }
@@ -236,7 +239,7 @@ fn duplicate_page_is_ignored() {
         harness.reply_keys(owner, id, ReplicaStatus::DoneSynced, vec![found.clone()], Some(found.clone()));
     }
     let requests = harness.take_list_requests();
-    let [(_, second, next)] = &requests[..] else { panic!("one page is asked for: {requests:?}") };
+    let [(_, second, next)] = &requests[..] else { panic!("expected one page request: {requests:?}") };
     assert_eq!(next.after.as_ref(), Some(&found));
     assert_ne!(*second, id);
 }
@@ -248,7 +251,7 @@ fn listing_timeout_names_unresponsive_owner() {
     harness.now += 1_000_000;
     harness.step(Input::Timer);
     let Response::ListKeys(Err(GetError::Unavailable(not_met))) = harness.take_response() else {
-        panic!("an answer")
+        panic!("the listing should fail as unavailable")
     };
     assert_eq!(not_met.failed, [(owner, ReplicaError::Timeout)]);
 }
@@ -270,7 +273,7 @@ fn node_lists_only_owned_partitions() {
     ours.header.partition = harness.owned_partition();
     harness.step(Input::Message { from: B, id: RequestId(7), message: PeerMessage::ListKeys(ours.clone()) });
     assert_eq!(reply(&mut harness).header.status, ReplicaStatus::DoneSynced);
-    // A cursor from elsewhere is none of this partition's.
+    // A cursor from a different partition is rejected.
     ours.after = Some(foreign);
     harness.step(Input::Message { from: B, id: RequestId(7), message: PeerMessage::ListKeys(ours) });
     assert_eq!(reply(&mut harness).header.status, ReplicaStatus::NotOwner);

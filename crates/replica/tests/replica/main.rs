@@ -1,4 +1,4 @@
-//! One replica, its inputs handed over one by one, its commits held back until the test lets them through.
+//! Integration tests that drive a single replica one input at a time and control when its commits complete.
 
 mod contexts;
 mod eligibility;

@@ -1,4 +1,4 @@
-//! Others that answer as a test says, while time passes.
+//! Test helpers that simulate peers with scripted replies while time advances.
 
 use gramme_api::digest_of;
 use gramme_object::{Content, Key, Object, Sibling, Timestamp};
@@ -35,7 +35,8 @@ pub(crate) fn seen_up_to(actor: Actor, last: u64) -> SeenSet {
     seen
 }
 
-/// A start on the rows of another bench, without those that were found damaged; its memory keeps none.
+/// Restarts a node from the disk of `before`, without an object cache. The rows of `corrupt_keys` are dropped
+/// as corrupt.
 pub(crate) fn restarted(before: &Harness, corrupt_keys: &[&Key]) -> Harness {
     let (mut disk, mut objects) = (before.disk.clone(), before.objects.clone());
     for key in corrupt_keys {
@@ -52,7 +53,8 @@ pub(crate) fn restarted(before: &Harness, corrupt_keys: &[&Key]) -> Harness {
     harness
 }
 
-/// A key that speaks of five dots of an actor of whom only the last, which is returned, was ever seen.
+/// Returns a node with a gap in its seen-set: a key's context covers five dots of an actor, but the node has
+/// seen only the last. Also returns that dot.
 pub(crate) fn with_gap() -> (Harness, Dot) {
     let mut harness = harness(3);
     harness.connect();
@@ -65,7 +67,7 @@ pub(crate) fn with_gap() -> (Harness, Dot) {
 }
 
 impl Harness {
-    /// Another key of the same partition, in another leaf.
+    /// Returns a key in the same partition as the default test key, but in a different Merkle leaf.
     pub(crate) fn key_in_other_leaf(&self) -> Key {
         let partition = self.partition();
         let mut keys = (0..).map(|n| Key::new("default", "b", format!("x{n}")).expect("valid"));
@@ -76,13 +78,14 @@ impl Harness {
         .expect("a key")
     }
 
-    /// Hears that it has written more than it knows of: it has lost data.
+    /// Makes the node detect data loss, and asserts that all partitions are recovering.
     pub(crate) fn lose_data(&mut self) {
         self.lose_owned_data();
         assert_eq!(self.replica.stats().partitions_recovering, 8);
     }
 
-    /// The same where it owns only some of them.
+    /// Makes the node detect data loss by sending it a log position beyond its own. Also works if the node
+    /// owns only some partitions.
     pub(crate) fn lose_owned_data(&mut self) {
         let heartbeat = self.sent_heartbeat(B);
         let beyond = self.signed_position(&heartbeat, 100);
@@ -108,7 +111,7 @@ impl Harness {
         })
     }
 
-    /// Lets time pass while the others answer as `answer` says.
+    /// Advances time by `micros` while peers reply with the messages that `respond` returns.
     pub(crate) fn drive(
         &mut self,
         micros: u64,
@@ -155,5 +158,5 @@ pub(crate) fn same_roots_reply(roots: &Roots, dots: &SeenSet) -> PeerMessage {
 }
 
 pub(crate) fn put_row(harness: &mut Harness, key: &Key, object: &Object, id: RequestId) {
-    harness.state_from(B, id, key, object).expect("an answer");
+    harness.state_from(B, id, key, object).expect("a reply");
 }

@@ -1,4 +1,4 @@
-//! What may be planned, and what not.
+//! Tests for validating, committing and distributing cluster plans.
 
 use gramme_api::{ClientRequest, PlanChange, PlanCommand, PlanError, PlanView, Response};
 use gramme_ring::change::{LayoutDelta, PartitionChange};
@@ -19,7 +19,8 @@ fn stage(harness: &mut Harness, change: PlanChange) -> Result<PlanView, PlanErro
     }
 }
 
-/// A slip of the pen must not become a member that has a vote and never answers.
+/// Only a node that has joined can be added, so that a typo cannot create a voting member that never
+/// responds.
 #[test]
 fn only_joined_node_can_be_added() {
     let mut harness = harness(3);
@@ -33,7 +34,8 @@ fn only_joined_node_can_be_added() {
     assert_eq!(stage(&mut harness, add).map(|view| view.changes.len()), Ok(1));
 }
 
-/// A mistyped id must not end a living node for ever.
+/// Only a member that is down can be force-removed, so that a mistyped ID cannot permanently remove a live
+/// node.
 #[test]
 fn force_remove_requires_member_to_be_down() {
     let mut harness = harness(4);
@@ -44,20 +46,21 @@ fn force_remove_requires_member_to_be_down() {
     );
     assert_eq!(stage(&mut harness, PlanChange::ForceRemove(NodeId(9))), Err(PlanError::NotMember(NodeId(9))));
     harness.wait_until_down_except(&[B, C]);
-    let view = stage(&mut harness, PlanChange::ForceRemove(down_node)).expect("it is missed");
+    let view = stage(&mut harness, PlanChange::ForceRemove(down_node)).expect("the node is down");
     assert!(view.nodes.len() == 3 && view.moved_replicas > 0 && view.lost == 0, "{view:?}");
-    // With a second one, only two are left: so many copies of each key can be kept.
+    // Removing a second node leaves two nodes, so each key can have only two replicas.
     harness.wait_until_down_except(&[B]);
-    let view = stage(&mut harness, PlanChange::ForceRemove(C)).expect("it is missed, too");
+    let view = stage(&mut harness, PlanChange::ForceRemove(C)).expect("the second node is down");
     assert_eq!((view.replicas, view.nodes.len()), ((3, 2), 2));
     assert!(view.quorum_lost > 0 && view.lost == 0, "{view:?}");
 }
 
-/// One node of three, cut off from the others. The operator is told that nothing was changed, and that must stay true.
+/// A commit that fails on an isolated node is not retried later, because the error has promised the operator
+/// that nothing was changed.
 #[test]
 fn commit_without_majority_is_withdrawn() {
     let mut harness = harness(3);
-    stage(&mut harness, PlanChange::Weight(B, 2)).expect("it can be planned");
+    stage(&mut harness, PlanChange::Weight(B, 2)).expect("the plan is valid");
     let plan =
         |command| Input::Client { request_id: ClientRequestId(2), request: ClientRequest::Plan(command) };
     harness.step(plan(PlanCommand::Commit));
@@ -73,17 +76,21 @@ fn commit_without_majority_is_withdrawn() {
         harness.now = harness.now.max(harness.timer);
         harness.step(Input::Timer);
     }
-    assert!(harness.sent.iter().all(|(.., message)| message.name() != "Paxos"), "it goes on behind his back");
+    assert!(
+        harness.sent.iter().all(|(.., message)| message.name() != "Paxos"),
+        "the proposal continued after the commit failed"
+    );
     harness.step(plan(PlanCommand::Discard));
     assert!(matches!(harness.take_response(), Response::Plan(Ok(_))));
 }
 
-/// It has forgotten which ballots it used: under one of them two layouts could be decided.
+/// A node that has lost its Paxos state proposes no layout. It could reuse a ballot and cause two layouts to
+/// be decided.
 #[test]
 fn node_without_vote_proposes_no_layout() {
     let mut harness = with_lost_disk(3);
     harness.verify_startup();
-    stage(&mut harness, PlanChange::Weight(B, 2)).expect("it may be looked at");
+    stage(&mut harness, PlanChange::Weight(B, 2)).expect("staging needs no vote");
     harness.sent.clear();
     harness.step(Input::Client {
         request_id: ClientRequestId(2),
@@ -94,12 +101,12 @@ fn node_without_vote_proposes_no_layout() {
     assert!(harness.sent.iter().all(|(.., message)| message.name() != "Paxos"));
 }
 
-/// It proposes, and then hears that its disk was rolled back. The proposal must end with the vote: its timer would be due again
-/// and again.
+/// A proposal is aborted if the proposer detects a rollback and loses its vote. Otherwise the proposal's
+/// timer would fire continuously.
 #[test]
 fn proposal_aborts_when_proposer_loses_vote() {
     let mut harness = harness(3);
-    stage(&mut harness, PlanChange::Weight(B, 2)).expect("it can be planned");
+    stage(&mut harness, PlanChange::Weight(B, 2)).expect("the plan is valid");
     harness.step(Input::Client {
         request_id: ClientRequestId(2),
         request: ClientRequest::Plan(PlanCommand::Commit),
@@ -118,14 +125,14 @@ fn proposal_aborts_when_proposer_loses_vote() {
     assert!(harness.now > started_at + 10_000_000, "{} us", harness.now - started_at);
 }
 
-/// The first one may be unable to reach somebody.
+/// Members take turns polling transfer progress, because the first member may be unable to reach some node.
 #[test]
 fn progress_polling_rotates_among_members() {
     let mut harness = harness(3);
     let layout = harness.layout_with_rotated_owners(harness.partition());
     harness.receive_layout(B, layout);
     harness.commit_all();
-    // Four times a second, two seconds a turn.
+    // Four polls per second, and two seconds per turn.
     let turns = (0..32).map(|_| {
         for node in [B, C] {
             harness.step(Input::PeerUp(node));
@@ -138,11 +145,12 @@ fn progress_polling_rotates_among_members() {
     });
     let turns: Vec<bool> = turns.collect();
     let count = |range: std::ops::Range<usize>| turns[range].iter().filter(|did_poll| **did_poll).count();
-    // A member that seems to be away for a moment is left out.
+    // The bounds are loose because a member that briefly appears down is skipped.
     assert!(count(0..7) > 5 && count(8..23) < 3 && count(24..31) > 5, "{turns:?}");
 }
 
-/// A layout may have a megabyte, and several are decided in a second.
+/// A slightly stale node receives layout deltas, because a full layout can be a megabyte and several are
+/// decided per second.
 #[test]
 fn slightly_stale_node_receives_deltas_not_full_layout() {
     let mut harness = harness(3);
@@ -150,9 +158,9 @@ fn slightly_stale_node_receives_deltas_not_full_layout() {
     let changes = vec![(0, PartitionChange::Start(vec![C, B, NodeId(1)]))];
     let step = LayoutDelta { changes, ..harness.replica.layout().empty_delta() };
     let mut other = crate::harness::harness(3);
-    other.receive_layout(B, other.replica.layout().apply(&step).expect("it follows"));
+    other.receive_layout(B, other.replica.layout().apply(&step).expect("the delta should apply"));
     let new = LayoutDeltas { deltas: vec![step.clone()], digest: other.sent_heartbeat(B).layout_digest };
-    // The layout before may have been another one, of a second cluster that began as a copy of this one.
+    // The base layout may differ if the deltas come from a second cluster that started as a copy of this one.
     let foreign = PeerMessage::LayoutDeltas(LayoutDeltas { digest: 1, ..new.clone() });
     let (mut effects, now) =
         (Vec::new(), Now { monotonic: Instant(harness.now), wall_clock_us: WALL_CLOCK_US });
@@ -176,7 +184,7 @@ fn slightly_stale_node_receives_deltas_not_full_layout() {
             id: RequestId(2),
             message: PeerMessage::GetLayout(GetLayout { known }),
         });
-        harness.sent.pop().expect("an answer").2
+        harness.sent.pop().expect("a reply").2
     };
     assert_eq!(reply_to(LayoutId::new(1, 1)), PeerMessage::LayoutDeltas(new));
     assert_eq!(reply_to(LayoutId::default()).name(), "NewLayout");

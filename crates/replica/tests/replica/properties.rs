@@ -1,4 +1,4 @@
-//! Bucket properties, stored and told.
+//! Tests for storing and replicating bucket properties.
 
 use gramme_api::{
     ClientPut, ClientRequest, PropertiesChange, PropertiesError, PropertiesPatch, Response, Scope,
@@ -25,13 +25,14 @@ fn properties_are_sent_to_peer_with_different_digest() {
     });
     let sent = harness.sent.iter().find(|(_, _, message)| matches!(message, PeerMessage::Properties(_)));
     assert!(
-        // The bucket's, and the one that says that there are no users.
+        // One record for the bucket and one for the empty user list.
         matches!(sent, Some((B, _, PeerMessage::Properties(properties))) if properties.records.len() == 2)
     );
 }
 
-/// The other node acknowledges a change the moment its disk has it. One that this node makes meanwhile, of the
-/// same bucket or of another, must not take it back.
+/// A peer's property change is not undone by a concurrent local change to the same bucket or a different one.
+///
+/// The peer's change is acknowledged as soon as it is on disk.
 #[test]
 fn property_change_survives_concurrent_change() {
     for (theirs, ours) in [("b", "c"), ("b", "b")] {
@@ -45,7 +46,7 @@ fn property_change_survives_concurrent_change() {
         harness.commit_all();
         let is_acknowledged =
             harness.sent.iter().any(|(to, _, message)| *to == C && message.name() == "PropertiesReply");
-        assert!(is_acknowledged, "it is acknowledged, or overtaken by what was built on it");
+        assert!(is_acknowledged, "the change is acknowledged, even if a later change supersedes it");
         assert_eq!(harness.max_siblings(ours), 8);
         if theirs != ours {
             assert_eq!(harness.max_siblings(theirs), 7, "another bucket's change");
@@ -53,7 +54,7 @@ fn property_change_survives_concurrent_change() {
     }
 }
 
-/// Whoever changes ever other buckets, and does not wait, is stopped before the node's memory is.
+/// The number of concurrent property changes is bounded, so that a client cannot exhaust the node's memory.
 #[test]
 fn concurrent_property_changes_are_bounded() {
     let mut harness = harness(3);
@@ -62,11 +63,12 @@ fn concurrent_property_changes_are_bounded() {
         matches!(response, Response::SetProperties(Err(PropertiesError::Busy)))
     };
     let rejected = harness.replies.iter().filter(|reply| busy(reply)).count();
-    assert!((900..1_000).contains(&rejected), "{rejected} of a thousand at once were refused");
+    assert!((900..1_000).contains(&rejected), "{rejected} of 1,000 concurrent changes were rejected");
     assert!(harness.pending.len() < 100, "{} batches", harness.pending.len());
 }
 
-/// Every node keeps the properties of all buckets in memory.
+/// The number of buckets with custom properties is bounded, because every node keeps all properties in
+/// memory.
 #[test]
 fn buckets_with_custom_properties_are_bounded() {
     const MAX_BUCKETS: usize = 65_536;
@@ -85,7 +87,7 @@ fn buckets_with_custom_properties_are_bounded() {
         harness.take_response(),
         Response::SetProperties(Err(PropertiesError::TooMany { limit: MAX_BUCKETS }))
     ));
-    // The way out that the error names is open: a type's properties.
+    // The workaround in the error message works: set the properties on the bucket type.
     let scope = Scope { bucket_type: "default".to_owned(), bucket: None };
     let patch = PropertiesPatch { max_siblings: Some(9), ..PropertiesPatch::default() };
     let change = PropertiesChange::Set(patch);
@@ -93,7 +95,7 @@ fn buckets_with_custom_properties_are_bounded() {
     harness.step(Input::Client { request_id: ClientRequestId(3), request });
     harness.commit_all();
     assert_eq!(harness.max_siblings("one more"), 9);
-    // One that is there may be changed.
+    // A bucket that already has properties can still be changed.
     harness.set_max_siblings(2, "b5", 8);
     harness.commit_all();
     assert_eq!(harness.max_siblings("b5"), 8);
@@ -110,7 +112,7 @@ fn read_only_bucket_accepts_only_restored_backups() {
         let request = ClientRequest::SetProperties { scope, change, timeout_ms: 1_000 };
         harness.step(Input::Client { request_id: ClientRequestId(1), request });
         harness.commit_all();
-        // The others never acknowledge the change, so it ends at its timeout.
+        // No peer acknowledges the change, so let it time out.
         harness.now += 1_000_000;
         harness.step(Input::Timer);
         harness.replies.clear();
@@ -124,11 +126,11 @@ fn read_only_bucket_accepts_only_restored_backups() {
         harness.replies.clear();
     }
     harness.get(3);
-    assert!(matches!(harness.take_response(), Response::Get(Ok(_))), "reads go on");
+    assert!(matches!(harness.take_response(), Response::Get(Ok(_))), "reads still work");
     harness.replies.clear();
     harness.put(4, ClientPut { is_restore: true, ..client_put("v") });
     assert!(!harness.take_writes().is_empty(), "a backup can be restored");
     set(&mut harness, false);
     harness.put(5, client_put("w"));
-    assert!(!harness.take_writes().is_empty(), "it can be written again");
+    assert!(!harness.take_writes().is_empty(), "the bucket is writable again");
 }

@@ -1,4 +1,4 @@
-//! Who coordinates a put, when it is answered, and duplicates.
+//! Tests for put coordination: forwarding, write quorums and deduplication.
 
 use bytes::Bytes;
 use gramme_api::{ClientPut, Response};
@@ -29,15 +29,17 @@ fn duplicate_put_is_not_forwarded_twice() {
     harness.put(1, put.clone());
     harness.step(Input::PeerSuspect(forwarded(&harness)[0].0));
     harness.put(2, put);
-    let [(owner, id)] = forwarded(&harness)[..] else { panic!("two owners: {:?}", harness.sent) };
+    let [(owner, id)] = forwarded(&harness)[..] else {
+        panic!("forwarded to two owners: {:?}", harness.sent)
+    };
     let outcome = Err(PutError::Overloaded);
     let reply = ForwardReply { header: header(ReplicaStatus::Rejected), outcome };
     harness.sent.clear();
     harness.step(Input::Message { from: owner, id, message: PeerMessage::ForwardReply(Box::new(reply)) });
-    assert_eq!(forwarded(&harness).len(), 1, "the next owner gets it, once");
+    assert_eq!(forwarded(&harness).len(), 1, "the put is forwarded once to the next owner");
 }
 
-/// Whoever counts an acknowledgement has to know of which tenure it is.
+/// An acknowledgement includes the replica's actor epoch, which the coordinator needs in order to count it.
 #[test]
 fn acknowledgement_includes_actor_epoch() {
     let mut harness = harness(3);
@@ -63,16 +65,17 @@ fn put_succeeds_at_w_durable_acknowledgements() {
     assert_eq!(writes.iter().map(|(to, ..)| *to).collect::<Vec<_>>().len(), 2);
     harness.acknowledge(writes[0].0, writes[0].1, ReplicaStatus::DoneSynced);
     harness.acknowledge(writes[0].0, writes[0].1, ReplicaStatus::DoneSynced);
-    assert!(harness.replies.is_empty(), "one replica counts once");
+    assert!(harness.replies.is_empty(), "duplicate acknowledgements count once");
     harness.commit_all();
     let Response::Put(Ok(stored)) = harness.take_response() else { panic!("not stored") };
     assert_eq!((stored.receipt.acks, stored.receipt.synced), (2, 2));
-    // A late acknowledgement ends the request, and answers nobody.
+    // A late acknowledgement completes the request without a second response.
     harness.acknowledge(writes[1].0, writes[1].1, ReplicaStatus::DoneSynced);
     assert_eq!((harness.replies.len(), harness.replica.requests_in_flight()), (0, 0));
 }
 
-/// Two others are a quorum: the own disk is waited for only by who wants to see what is stored.
+/// If two peers form the quorum, a put waits for the local disk only if the client requested the stored
+/// object.
 #[test]
 fn put_waits_for_own_disk_only_if_body_is_requested() {
     for return_body in [false, true] {
@@ -95,7 +98,7 @@ fn duplicate_put_gets_first_response() {
     harness.put(1, named());
     harness.put(2, named());
     let writes = harness.take_writes();
-    assert_eq!(writes.len(), 2, "one write to each of two others");
+    assert_eq!(writes.len(), 2, "one write to each of the two peers");
     harness.commit_all();
     harness.acknowledge(writes[0].0, writes[0].1, ReplicaStatus::DoneSynced);
     assert_eq!(harness.replies.len(), 2);
@@ -131,7 +134,8 @@ fn put_is_forwarded_to_owners_sequentially() {
     };
     let first = forwarded(&mut harness);
     assert_eq!(first.len(), 1);
-    // Not a byte left: the next. It says that it has not begun: the next. Then the connection breaks.
+    // The first forward is never sent and the second is rejected before it starts, so each moves on to the
+    // next owner. Then the connection to the third owner fails.
     harness.step(Input::Undelivered { to: first[0].0, id: first[0].1, busy: false });
     let second = forwarded(&mut harness);
     let busy = ForwardReply { header: header(ReplicaStatus::Overloaded), outcome: Err(PutError::Overloaded) };
@@ -146,12 +150,13 @@ fn put_is_forwarded_to_owners_sequentially() {
     harness.step(Input::PeerDown(third[0].0));
     assert_eq!(forwarded(&mut harness), []);
     let Response::Put(Err(PutError::OutcomeUnknown(node))) = harness.take_response() else {
-        panic!("not unknown")
+        panic!("the outcome should be unknown")
     };
     assert_eq!(node, third[0].0);
 }
 
-/// A replica that knows a later epoch refuses; with the layout of that the same dot goes out again, and is counted anew.
+/// A put that is rejected for a stale epoch is resent with the same dot once the new layout arrives, and its
+/// quorum count restarts.
 #[test]
 fn put_is_resent_with_same_dot_at_later_epoch() {
     let mut harness = harness(3);
@@ -172,7 +177,7 @@ fn put_is_resent_with_same_dot_at_later_epoch() {
         id: first[0].1,
         message: reply(later(ReplicaStatus::StaleEpoch)),
     });
-    assert!(harness.take_writes().is_empty(), "the number alone does not say who owns what");
+    assert!(harness.take_writes().is_empty(), "the epoch alone does not identify the owners");
     let partition = harness.partition();
     let rotated = harness.layout_with_rotated_owners(partition);
     harness.receive_layout(B, rotated);
@@ -183,7 +188,7 @@ fn put_is_resent_with_same_dot_at_later_epoch() {
             .iter()
             .all(|(_, _, write)| write.dot == first[0].2.dot && write.header.epoch == LayoutId::new(1, 2))
     );
-    // What was acknowledged at the old epoch does not count at the new one.
+    // An acknowledgement of the request from the old epoch does not count at the new epoch.
     harness.step(Input::Message {
         from: C,
         id: first[0].1,
@@ -197,7 +202,7 @@ fn put_is_resent_with_same_dot_at_later_epoch() {
         message: reply(later(ReplicaStatus::DoneSynced)),
     });
     assert!(matches!(harness.take_response(), Response::Put(Ok(stored)) if stored.receipt.acks == 2));
-    // The later epoch is durable: the next start knows it.
+    // The later epoch is durable and survives a restart.
     let mut next = start_harness(3, harness.disk.clone(), LIMITS);
     let read = Read {
         header: RequestHeader { epoch: LayoutId::new(1, 1), ..next.header() },
@@ -210,7 +215,7 @@ fn put_is_resent_with_same_dot_at_later_epoch() {
     assert!(next.sent.iter().any(|(_, _, message)| stale(message)), "{:?}", next.sent);
 }
 
-/// A put that another node hands on is coordinated here, once, and every copy of it is answered with the outcome.
+/// An owner coordinates a forwarded put once and returns the same result for every duplicate.
 #[test]
 fn owner_coordinates_forwarded_put_once() {
     let mut harness = harness(3);
@@ -232,7 +237,7 @@ fn owner_coordinates_forwarded_put_once() {
             }
             _ => None,
         });
-        reply.map(|outcome| outcome.expect("it is done"))
+        reply.map(|outcome| outcome.expect("the put should succeed"))
     };
     send_forward(&mut harness, RequestId(5));
     send_forward(&mut harness, RequestId(6));
@@ -240,7 +245,7 @@ fn owner_coordinates_forwarded_put_once() {
     assert_eq!(writes.len(), 2, "one write to each other owner");
     harness.commit_all();
     harness.acknowledge(writes[0].0, writes[0].1, ReplicaStatus::DoneSynced);
-    let done = result_of(&harness, RequestId(5)).expect("an answer");
+    let done = result_of(&harness, RequestId(5)).expect("a reply");
     assert_eq!((done.dot, done.receipt.acks), (Some(writes[0].2.dot), 2));
     assert!(done.context.covers(writes[0].2.dot));
     send_forward(&mut harness, RequestId(7));
@@ -251,7 +256,8 @@ fn owner_coordinates_forwarded_put_once() {
     assert!(harness.take_writes().is_empty());
 }
 
-/// Of two last-write-wins puts the later one has the greater stamp, though the clock was set back between them.
+/// The later of two last-write-wins puts has the greater timestamp, even if the clock was set back between
+/// them.
 #[test]
 fn timestamps_stay_monotonic_when_clock_goes_back() {
     let mut harness = harness(3);
@@ -266,7 +272,7 @@ fn timestamps_stay_monotonic_when_clock_goes_back() {
     harness.skew = -2_000_000;
     let second = timestamp(&mut harness, 2);
     assert!(second > first && second.millis() == first.millis());
-    // Another node's clock is ahead: what is written after its version is later than that.
+    // A peer's clock is ahead. A put that follows the peer's version still gets a later timestamp.
     let key = Key::new("lww", "b", "k").expect("valid parts");
     let ahead = Timestamp::from_millis(WALL_CLOCK_US / 1_000 + 1_500);
     let sibling = Sibling {

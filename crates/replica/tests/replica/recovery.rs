@@ -1,4 +1,5 @@
-//! When a node that lost data counts again: not before nothing can be missing.
+//! Tests for replica recovery. A node that lost data becomes quorum-eligible again only when no write can be
+//! missing.
 
 use gramme_api::{ClientRequest, PropertiesError, Response};
 use gramme_object::Object;
@@ -16,7 +17,7 @@ use gramme_wire::peer::{
 use crate::harness::*;
 use crate::peers::*;
 
-/// A node that has lost data, is connected to both others, and has heard from them that they keep nothing for it.
+/// Returns a node that has detected data loss and is connected to both peers.
 pub(crate) fn recovering_harness() -> Harness {
     let mut harness = harness(3);
     harness.connect();
@@ -45,7 +46,7 @@ impl Harness {
         });
     }
 
-    /// Lets time pass, and says which nodes it has asked for their roots meanwhile, under which numbers.
+    /// Advances time by `micros` and returns the recipient and ID of each `Roots` request sent in that time.
     fn collect_roots_requests(&mut self, micros: u64) -> Vec<(NodeId, RequestId)> {
         let deadline = self.now + micros;
         self.sent.clear();
@@ -90,10 +91,10 @@ fn recovery_ends_after_exchange_with_every_other_owner() {
     let requests = harness.collect_roots_requests(3 * SECOND);
     assert_eq!(requests.iter().map(|(node, _)| *node).collect::<Vec<_>>(), [B, C]);
     harness.reply_roots(requests[0], Vec::new());
-    assert_eq!(harness.recovering_partitions(), 8, "one of two");
+    assert_eq!(harness.recovering_partitions(), 8, "only one of two exchanges has finished");
     harness.reply_roots(requests[1], Vec::new());
     assert_eq!(harness.recovering_partitions(), 0);
-    // And so it is after the next start.
+    // The end of recovery survives a restart.
     harness.commit_all();
     assert_eq!(start_harness(3, harness.disk.clone(), LIMITS).recovering_partitions(), 0);
 }
@@ -102,12 +103,12 @@ fn recovery_ends_after_exchange_with_every_other_owner() {
 fn recovery_ends_only_after_hints_are_delivered() {
     let mut harness = recovering_harness();
     harness.receive_hint_targets(B, &[]);
-    // Not for this node even: what the other owner lacks this one may lack as well.
+    // The hints are for B, but this node may be missing the same writes as B.
     harness.receive_hint_targets(C, &[B]);
     for requests in harness.collect_roots_requests(3 * SECOND) {
         harness.reply_roots(requests, Vec::new());
     }
-    // What was compared before that was drained proves nothing.
+    // Exchanges from before the hints were delivered do not end recovery.
     harness.now += 1;
     harness.receive_hint_targets(C, &[]);
     assert_eq!(harness.recovering_partitions(), 8);
@@ -137,7 +138,8 @@ fn exchange_with_ineligible_owner_does_not_end_recovery() {
     assert_eq!(harness.recovering_partitions(), 1);
 }
 
-/// A partition that differs is whole when its leaves are, and these are when all that came was taken.
+/// A partition that differs is recovered only when all rows received for its differing leaves are accepted
+/// and durable.
 #[test]
 fn recovery_ends_only_after_missing_rows_are_durable() {
     for is_accepted in [true, false] {
@@ -147,7 +149,7 @@ fn recovery_ends_only_after_missing_rows_are_durable() {
         harness.reply_roots(requests[1], Vec::new());
         let (partition, sum) = (harness.partition(), RangeDigest { count: 1, sum: 5 });
         harness.reply_roots(requests[0], vec![(partition, sum)]);
-        assert_eq!(harness.recovering_partitions(), 1, "the others are the same");
+        assert_eq!(harness.recovering_partitions(), 1, "the remaining partitions are in sync");
         let number = gramme_merkle::leaf_of(PARTITIONER.hash(key().as_bytes()).0 << partition.depth, 6);
         let id = harness.last_id("Leaves");
         let leaves = vec![PartitionLeaves { partition, disk_id: 0, leaves: vec![(number, sum)] }];
@@ -159,7 +161,7 @@ fn recovery_ends_only_after_missing_rows_are_durable() {
         let is_range = |message: &PeerMessage| matches!(message, PeerMessage::CompareRange(_));
         assert!(
             !harness.sent.iter().any(|(.., message)| is_range(message)),
-            "rows are read with all that was staged"
+            "rows are read only after all staged writes are committed"
         );
         harness.commit_all();
         let id = harness.last_id("CompareRange");
@@ -174,7 +176,7 @@ fn recovery_ends_only_after_missing_rows_are_durable() {
             is_corrupt: false,
         };
         harness.step(Input::Message { from: B, id, message: PeerMessage::CompareRangeReply(reply) });
-        assert_eq!(harness.recovering_partitions(), 1, "nothing of it is durable yet");
+        assert_eq!(harness.recovering_partitions(), 1, "the row is not durable yet");
         harness.commit_all();
         assert_eq!(harness.recovering_partitions(), u64::from(!is_accepted));
         assert_eq!(harness.objects.contains_key(&key()), is_accepted);
@@ -190,7 +192,7 @@ fn second_data_loss_restarts_recovery() {
     let heartbeat = harness.sent_heartbeat(C);
     let beyond = harness.signed_position(&heartbeat, 100);
     harness.receive_heartbeat(C, Some(beyond), WALL_CLOCK_US);
-    // The answer to a question from before the loss, and others that have not spoken since.
+    // This reply is to a request from before the loss, and the peers have sent no heartbeat since.
     harness.reply_roots(requests[1], Vec::new());
     assert_eq!(harness.recovering_partitions(), 8);
 }
@@ -198,7 +200,7 @@ fn second_data_loss_restarts_recovery() {
 #[test]
 fn accept_loss_ends_recovery() {
     let mut harness = recovering_harness();
-    // B has said that it keeps nothing for anybody, and all was compared with it.
+    // B reports that it has no hints.
     harness.receive_hint_targets(B, &[]);
     let losses = |harness: &mut Harness, request| {
         harness.replies.clear();
@@ -222,7 +224,7 @@ fn accept_loss_ends_recovery() {
 }
 
 impl Harness {
-    /// A partition moves to these owners, and everybody is done with it.
+    /// Runs a transfer of `partition` to the owners `to` through all stages.
     fn complete_transfer(&mut self, partition: PartitionId, to: &[NodeId]) {
         for next in [PartitionChange::Start(to.to_vec()), PartitionChange::Advance, PartitionChange::Advance]
         {
@@ -233,7 +235,8 @@ impl Harness {
     }
 }
 
-/// N grows while the only owner of a partition lacks something. Its new owners have nothing that could prove the contrary.
+/// If N grows while the sole owner of a partition is recovering, the new owners cannot end the recovery,
+/// because they have none of the data.
 #[test]
 fn new_owners_cannot_end_recovery_of_sole_owner() {
     let mut harness = harness(3);
@@ -249,8 +252,9 @@ fn new_owners_cannot_end_recovery_of_sole_owner() {
     assert_eq!(harness.recovering_partitions(), 8);
 }
 
-/// It lost its disk long ago, has healed, and has started again. Another member is away for good, and its partitions come here:
-/// nobody may wait for that one's word.
+/// A partition that a node gains after it has recovered and restarted does not enter recovery.
+///
+/// The partition may come from a permanently lost member, so the node must not wait for that member.
 #[test]
 fn partition_gained_after_recovery_is_not_recovering() {
     let mut harness = harness(4);
@@ -263,14 +267,18 @@ fn partition_gained_after_recovery_is_not_recovering() {
     harness.commit_all();
     let mut reopened = start_harness(4, harness.disk.clone(), LIMITS);
     let layout = gramme_ring::Layout::clone(&reopened.replica.layout());
-    let foreign = layout.partitions().find(|id| !layout.is_any_owner(*id, LOCAL_ID)).expect("one of four");
+    let foreign = layout
+        .partitions()
+        .find(|id| !layout.is_any_owner(*id, LOCAL_ID))
+        .expect("a partition that this node does not own");
     let moved = reopened.layout_with_move(foreign, vec![LOCAL_ID, B, C]);
     reopened.receive_layout(B, moved);
     reopened.commit_all();
     assert_eq!(reopened.recovering_partitions(), 0);
 }
 
-/// A damaged partition begins again with an empty seen-set, and the rows that are left have live versions.
+/// After an accepted data loss, the surviving rows of a corrupt partition keep their live versions, although
+/// the seen-set was reset.
 #[test]
 fn surviving_rows_are_writable_after_accepted_loss() {
     let mut before = harness(3);
@@ -286,7 +294,9 @@ fn surviving_rows_are_writable_after_accepted_loss() {
     assert_eq!(stored.versions().len(), 2);
 }
 
-/// As its founder wrote it a ring names nobody else. With an empty disk the founder would be a cluster of its own.
+/// An initial member with a lost disk rejects requests until it receives a layout.
+///
+/// Its ring file from bootstrap lists no other node, so it would otherwise form a separate cluster.
 #[test]
 fn initial_member_with_lost_disk_rejects_requests_until_layout_arrives() {
     let mut harness = with_lost_disk(1);
@@ -301,13 +311,13 @@ fn initial_member_with_lost_disk_rejects_requests_until_layout_arrives() {
     // The cluster has grown since.
     let mut grown = gramme_ring::Layout::clone(&crate::harness::harness(3).replica.layout());
     for _ in 0..3 {
-        grown = grown.apply(&grown.empty_delta()).expect("it follows");
+        grown = grown.apply(&grown.empty_delta()).expect("the delta should apply");
     }
     harness.receive_layout(B, grown.clone());
     harness.commit_all();
     assert_eq!(*harness.replica.layout(), grown);
-    assert!(harness.recovering_partitions() > 0, "it has nothing yet of what it is to have");
-    // Started again without a word about its disk, it still knows.
+    assert!(harness.recovering_partitions() > 0, "the node has none of its data yet");
+    // Recovery continues after a restart without the lost-disk flag.
     let reopened = start_harness(3, harness.disk.clone(), LIMITS);
     assert_eq!(
         (reopened.recovering_partitions(), &*reopened.replica.layout()),

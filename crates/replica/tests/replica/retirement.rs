@@ -1,4 +1,4 @@
-//! Dead tenures are closed once, by those who may, and nothing is taken over that is not true.
+//! Tests for actor retirement and for the conditions under which a peer's seen-set may be merged.
 
 use std::collections::BTreeSet;
 
@@ -18,21 +18,22 @@ use crate::harness::*;
 use crate::peers::*;
 use crate::recovery::recovering_harness;
 
-/// B says what it has seen, then loses a damaged row (another life), then says which leaves it has.
+/// A peer's seen-set is not merged if the peer's disk ID changes between its roots reply and its leaves
+/// reply, as after losing a corrupt row.
 #[test]
 fn seen_set_with_earlier_disk_id_is_not_merged() {
     let mut harness = harness(3);
     harness.connect();
-    // Something to forget, so that the partition is pulled.
+    // Create a tombstone, so that tombstone GC requests a full sync of the partition.
     let t = Dot::new(Actor(2), 1);
     harness.write_from(B, t, Context::new());
     harness.commit_all();
     let (partition, other) = (harness.partition(), harness.key_in_other_leaf());
-    // B and C hold this one; W = 2 was reached by them.
+    // B and C have this version, and together reached W = 2.
     let d = Dot::new(Actor(9), 1);
     harness.sent.clear();
     harness.drive(20 * SECOND, |harness, to, message| match message {
-        // C is there, and says nothing of what it has seen.
+        // C responds, but without a seen-set.
         PeerMessage::Roots(_) if to != B => {
             let (roots, ineligible, seen) = (Vec::new(), Vec::new(), Vec::new());
             Some(PeerMessage::RootsReply(RootsReply {
@@ -48,7 +49,7 @@ fn seen_set_with_earlier_disk_id_is_not_merged() {
             let mut dots = SeenSet::new();
             dots.insert(t);
             dots.insert(d);
-            // With the first life: B has both rows.
+            // Under the first disk ID, B has both rows.
             let seen = seen_set_partitions
                 .iter()
                 .map(|&partition| PartitionSeenSet { partition, disk_id: 1, dots: dots.clone() })
@@ -62,7 +63,7 @@ fn seen_set_with_earlier_disk_id_is_not_merged() {
                 fenced: LayoutId::new(1, 1),
             }))
         }
-        // The second life: the row of `other` was damaged, and is gone.
+        // Under the second disk ID, B has lost the corrupt row of `other`.
         PeerMessage::Leaves(Leaves { partitions }) => {
             assert_eq!(*partitions, [partition]);
             let leaves = vec![gramme_wire::peer::PartitionLeaves {
@@ -75,15 +76,15 @@ fn seen_set_with_earlier_disk_id_is_not_merged() {
         _ => None,
     });
     println!(
-        "pulls {} late {}",
+        "full syncs: {}, raced: {}",
         harness.replica.stats().anti_entropy_full_syncs,
         harness.replica.stats().anti_entropy_full_syncs_raced
     );
-    // C has it, and brings it.
-    let reply = harness.state_from(C, RequestId(500), &other, &value(d)).expect("an answer");
+    // C sends the version.
+    let reply = harness.state_from(C, RequestId(500), &other, &value(d)).expect("a reply");
     assert!(
         reply.superseded.is_empty() && harness.objects.contains_key(&other),
-        "C is told to drop an acknowledged value that this node never had: {:?} {:?}",
+        "C was instructed to drop an acknowledged value that this node never had: {:?} {:?}",
         reply.header.status,
         reply.superseded
     );
@@ -99,7 +100,7 @@ fn retire_reply(message: &PeerMessage) -> Option<PeerMessage> {
     }))
 }
 
-/// The first pull of a closing round came before this node lost rows, the second after.
+/// Actor retirement restarts if the node loses rows between the first and the second full sync of a round.
 #[test]
 fn data_loss_restarts_actor_retirement() {
     let (before, dead) = with_gap();
@@ -107,12 +108,12 @@ fn data_loss_restarts_actor_retirement() {
     let other = before.key_in_other_leaf();
     let mut harness = restarted(&before, &[]);
     harness.connect();
-    // B has the two dots, C only the one.
+    // B has both dots, and C has only one.
     let mut of_c = SeenSet::new();
     of_c.insert(dead);
     let mut of_b = of_c.clone();
     of_b.insert(x);
-    // Until a round begins, all are the same.
+    // All replicas are in sync until a retirement round starts.
     let mut is_requested = false;
     while !is_requested {
         assert!(harness.now < 60 * SECOND);
@@ -125,7 +126,7 @@ fn data_loss_restarts_actor_retirement() {
             _ => None,
         });
     }
-    // A late write of the dead tenure reaches B, and comes here from it, before anybody has closed it.
+    // A late write of the dead actor reaches this node through B before the actor is retired.
     harness.state_from(B, RequestId(400), &other, &value(x));
     assert!(harness.objects.contains_key(&other));
     let (mut final_seen, mut b_full_syncs) = (false, 0);
@@ -144,26 +145,26 @@ fn data_loss_restarts_actor_retirement() {
     });
     assert!(final_seen && b_full_syncs > 0, "{final_seen} {b_full_syncs}");
     assert_eq!(harness.replica.stats().actors_retired, 0);
-    // The row that B also has is damaged here. B is cut off from here on.
+    // The local replica of the row that B also has becomes corrupt. B is isolated from now on.
     let mut harness = restarted(&harness, &[&other]);
     assert_eq!(harness.replica.stats().partitions_recovering, 1);
     harness.drive(70 * SECOND, |_, to, message| match message {
-        // C has never had it, and so they are the same.
+        // C never had the row, so C and this node are in sync.
         PeerMessage::Roots(roots) if to == C => Some(same_roots_reply(roots, &of_c)),
         _ => None,
     });
     let retired = harness.replica.stats().actors_retired;
-    // B brings its copy: the value was acknowledged.
-    let reply = harness.state_from(B, RequestId(500), &other, &value(x)).expect("an answer");
+    // B sends its replica of the acknowledged value.
+    let reply = harness.state_from(B, RequestId(500), &other, &value(x)).expect("a reply");
     assert!(
         reply.superseded.is_empty() && harness.objects.contains_key(&other),
-        "B is told to drop what it alone holds: {:?} {:?}; tenures closed {retired}",
+        "B was instructed to drop the only replica: {:?} {:?}; actors retired: {retired}",
         reply.header.status,
         reply.superseded
     );
 }
 
-/// What C does not say, or says, keeps the tenure from being closed; B says all that is wanted.
+/// An actor is not retired while one member (C) objects or does not respond, even though B agrees.
 #[test]
 fn actor_retirement_waits_for_every_member() {
     let silent = |_: &RetireActors| None;
@@ -173,10 +174,10 @@ fn actor_retirement_waits_for_every_member() {
     let half = |close: &RetireActors| (!close.commit).then(|| (Vec::new(), false));
     type Responder = dyn Fn(&RetireActors) -> Option<(Vec<Actor>, bool)>;
     let cases: [(&str, &Responder); 4] = [
-        ("it does not say whether it writes under it", &silent),
-        ("it writes under it", &alive),
-        ("it does not say that it has recorded it", &half),
-        ("it keeps something for the owners", &keeps),
+        ("C does not report whether the actor is active", &silent),
+        ("the actor is active on C", &alive),
+        ("C does not confirm the commit", &half),
+        ("C has a pending handoff", &keeps),
     ];
     for (case, of_c) in cases {
         let (mut harness, dead) = with_gap();
@@ -202,7 +203,8 @@ fn actor_retirement_waits_for_every_member() {
     }
 }
 
-/// All of it counts as seen, what never came too.
+/// A write of a retired actor is not acknowledged. All of the actor's dots count as seen, including dots that
+/// never arrived.
 #[test]
 fn write_of_retired_actor_is_not_acknowledged() {
     let (mut harness, dead) = with_gap();
@@ -214,7 +216,7 @@ fn write_of_retired_actor_is_not_acknowledged() {
         _ => None,
     });
     assert!(harness.replica.stats().actors_retired > 0);
-    println!("tenures closed: {}", harness.replica.stats().actors_retired);
+    println!("actors retired: {}", harness.replica.stats().actors_retired);
     harness.sent.clear();
     harness.write_from(B, Dot::new(dead.actor, 9), Context::new());
     harness.commit_all();
@@ -222,10 +224,10 @@ fn write_of_retired_actor_is_not_acknowledged() {
         PeerMessage::WriteReply(reply) => Some(reply.header.status),
         _ => None,
     });
-    assert_eq!(status, Some(ReplicaStatus::ActorRetired), "it is nowhere");
+    assert_eq!(status, Some(ReplicaStatus::ActorRetired), "the write is not stored on any replica");
 }
 
-/// However long the others take to finish it.
+/// An actor is retired only once, however long the peers take to finish retiring it.
 #[test]
 fn actor_is_retired_once() {
     let (mut harness, dead) = with_gap();
@@ -240,10 +242,10 @@ fn actor_is_retired_once() {
         PeerMessage::Roots(roots) => Some(same_roots_reply(roots, &theirs)),
         _ => None,
     });
-    assert_eq!(harness.replica.stats().actors_retired, 1, "{requests} questions");
+    assert_eq!(harness.replica.stats().actors_retired, 1, "{requests} requests");
 }
 
-/// It was contradicted in its run, and counts again.
+/// A node that detects a rollback while running does not reuse dots after it becomes quorum-eligible again.
 #[test]
 fn node_restored_from_snapshot_never_reuses_dots() {
     let mut harness = harness(3);
@@ -256,29 +258,29 @@ fn node_restored_from_snapshot_never_reuses_dots() {
     harness.commit_all();
     let dot = writes[0].2.dot;
     harness.lose_data();
-    // The others have seen 50 of its dots: 49 of them it has forgotten.
+    // The peers have seen 50 of the node's dots, and the node has lost 49 of them.
     let theirs = seen_up_to(dot.actor, 50);
     harness.drive(30 * SECOND, |_, _, message| match message {
         PeerMessage::Roots(roots) => Some(same_roots_reply(roots, &theirs)),
         _ => None,
     });
-    assert_eq!(harness.replica.stats().partitions_recovering, 0, "amnesia has ended");
+    assert_eq!(harness.replica.stats().partitions_recovering, 0, "recovery has finished");
     harness.replies.clear();
     harness.sent.clear();
     harness.put(2, client_put("another"));
     let writes = harness.take_writes();
     let again = writes[0].2.dot;
-    // What real owners say: they have seen it, and do not hold it.
+    // Reply as real owners would: they have seen the dot and no longer store it.
     writes.iter().for_each(|(to, id, _)| harness.acknowledge(*to, *id, ReplicaStatus::Superseded));
     harness.commit_all();
     let is_ok = matches!(harness.take_response(), Response::Put(Ok(_)));
     assert!(
         !theirs.contains(again),
-        "{again:?} is a dot that the others know for another; acknowledged: {is_ok}"
+        "{again:?} already identifies a different write on the peers; acknowledged: {is_ok}"
     );
 }
 
-/// Seen-sets that fit into no answer together are asked for one after the other.
+/// Seen-sets that do not fit into one reply are requested in rotation.
 #[test]
 fn full_sync_rotates_through_all_partitions() {
     let mut harness = recovering_harness();
@@ -287,7 +289,8 @@ fn full_sync_rotates_through_all_partitions() {
     harness.drive(120 * SECOND, |_, to, message| match message {
         PeerMessage::Roots(roots) => {
             rounds += 1;
-            // As `seen_set_partitions` does: as many as fit, from the front. None of them can be proven yet.
+            // Like a real peer, return as many seen-sets as fit, from the front. No partition can finish
+            // recovery yet.
             let batch: Vec<_> = roots.seen_set_partitions.iter().copied().take(4).collect();
             if to == B {
                 reported.extend(batch.iter().copied());
@@ -307,7 +310,7 @@ fn full_sync_rotates_through_all_partitions() {
         _ => None,
     });
     assert!(rounds > 10, "{rounds}");
-    assert_eq!(reported.len(), 8, "some are never asked for first");
+    assert_eq!(reported.len(), 8, "some partitions are never requested first");
 }
 
 #[test]
@@ -347,10 +350,11 @@ fn retire_request_for_unknown_partition_stores_nothing() {
         }
     }
     let rows = harness.disk.meta.keys().filter(|name| name.starts_with(b"closed/")).count();
-    assert_eq!(rows, 0, "rows are kept for ever of partitions that do not exist: {statuses:?} {before}");
+    assert_eq!(rows, 0, "rows were stored permanently for nonexistent partitions: {statuses:?} {before}");
 }
 
-/// It is a fallback's, or a tenure that this node has not heard of.
+/// An actor that is still active, such as a fallback's actor or an unknown actor epoch, does not block the
+/// retirement of dead actors.
 #[test]
 fn live_actor_does_not_block_retirement_of_dead_actors() {
     let mut harness = harness(3);
@@ -384,7 +388,8 @@ fn live_actor_does_not_block_retirement_of_dead_actors() {
     assert!(harness.replica.stats().actors_retired > 0, "{rounds} rounds in ten minutes");
 }
 
-/// An owner that missed a write of somebody who still writes, and has nothing to forget itself, would never ask for it.
+/// A gap in an active actor's dots triggers drain requests, because an owner that missed a write and has no
+/// tombstones would never request a full sync.
 #[test]
 fn gap_in_live_actor_triggers_drain_requests_to_owners() {
     let (mut harness, live) = with_gap();
@@ -443,7 +448,7 @@ fn tombstone_gc_reaches_every_partition_despite_many_deletes() {
             let key = keys.next().expect("a key");
             delete(&mut harness, key, lowest, 2 + second * 300 + n);
         }
-        // Only now and then is something sent of those; it is no matter here.
+        // Discard the occasional messages about these keys, which are irrelevant here.
         harness.sent.retain(|(_, _, message)| matches!(message, PeerMessage::Roots(_)));
         harness.drive(SECOND, |_, _, message| match message {
             PeerMessage::Roots(roots) => Some(same_roots_reply(roots, &theirs)),
@@ -452,11 +457,16 @@ fn tombstone_gc_reaches_every_partition_despite_many_deletes() {
     }
     let (reclaimed, waiting) =
         (harness.replica.stats().gc_keys_collected, harness.replica.stats().gc_keys_pending);
-    assert!(!harness.objects.contains_key(&one), "after two minutes; {reclaimed} reclaimed, {waiting} wait");
+    assert!(
+        !harness.objects.contains_key(&one),
+        "not collected after two minutes; {reclaimed} collected, {waiting} pending"
+    );
 }
 
-/// Another's seen-set is taken over when all that it had is here; not if something of it came late from elsewhere, which
-/// may be live here and was replaced there.
+/// A peer's seen-set is merged once all its data is stored locally, unless a version that it covers arrived
+/// late from a different peer.
+///
+/// That version may be live locally but superseded on the first peer.
 #[test]
 fn seen_set_is_not_merged_if_version_arrived_from_other_peer() {
     for is_late in [false, true] {
@@ -489,6 +499,6 @@ fn seen_set_is_not_merged_if_version_arrived_from_other_peer() {
         harness.commit_all();
         let stored = harness.objects.get(&key()).expect("a row");
         let is_accepted = Object::decode(stored).expect("an object").versions().is_live(other);
-        assert_eq!(is_accepted, is_late, "what it has seen it refuses");
+        assert_eq!(is_accepted, is_late, "a dot in the merged seen-set is rejected");
     }
 }

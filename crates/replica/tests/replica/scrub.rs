@@ -1,4 +1,4 @@
-//! Damaged rows are found, dropped, and come back from others.
+//! Tests for scrubbing: corrupt rows are detected, dropped and restored from other replicas.
 
 use bytes::Bytes;
 use gramme_object::{Key, Object};
@@ -22,18 +22,18 @@ fn partition_with_corrupt_row_starts_recovery() {
     reopened.drive(2 * SECOND, |_, _, _| None);
     let stats = reopened.replica.stats();
     assert_eq!((stats.partitions_corrupt, stats.keys), (1, 0));
-    assert_eq!(stats.partitions_recovering, 1, "the others are whole");
+    assert_eq!(stats.partitions_recovering, 1, "the remaining partitions are intact");
     assert!(!reopened.objects.contains_key(&key()));
-    // What it had seen it takes again.
+    // The node accepts a dot that it had seen before the loss.
     reopened.write_from(B, dot, Context::new());
     reopened.commit_all();
     assert_eq!(reopened.objects.get(&key()), harness.objects.get(&key()));
     assert_eq!(reopened.replica.stats().keys, 1);
-    // A start finds a tree that fits.
+    // The stored Merkle tree matches the rows, ready for the next startup.
     assert_eq!(reopened.disk.partitions[&reopened.partition()].total.count, 1);
 }
 
-/// No store can tell: the row is simply gone.
+/// The scrub detects a row that disappeared without any storage error.
 #[test]
 fn scrub_detects_missing_row_without_false_alarms() {
     let mut before = harness(3);
@@ -53,7 +53,7 @@ fn scrub_detects_missing_row_without_false_alarms() {
     assert_eq!(harness.corrupt_partitions.first(), Some(&harness.partition()));
 }
 
-/// Its bytes were not known when it went: the next pass counts them.
+/// The next scrub pass corrects the byte count, because the size of a lost row is unknown when it is dropped.
 #[test]
 fn object_bytes_are_corrected_after_lost_row() {
     let mut before = harness(3);
@@ -66,7 +66,7 @@ fn object_bytes_are_corrected_after_lost_row() {
     assert_eq!((live, stored), (0, 0));
 }
 
-/// A damaged row in a leaf that is written all the time is found again; the rest is gone through meanwhile.
+/// The scrub keeps making progress if a leaf with a corrupt row is written continuously.
 #[test]
 fn busy_leaf_does_not_stop_scrub() {
     let mut before = harness(3);
@@ -74,7 +74,7 @@ fn busy_leaf_does_not_stop_scrub() {
     put_row(&mut before, &key(), &value(Dot::new(Actor(2), 1)), RequestId(1));
     put_row(&mut before, &other, &value(Dot::new(Actor(3), 1)), RequestId(2));
     let partition = before.partition();
-    // A key of the damaged one's leaf that is written all the time.
+    // Find a key in the corrupt row's leaf, to be written continuously.
     let mut keys = (0..).map(|n| Key::new("default", "b", format!("y{n}")).expect("valid"));
     let busy = keys
         .find(|busy| {
@@ -88,7 +88,7 @@ fn busy_leaf_does_not_stop_scrub() {
     let deadline = harness.now + 600 * SECOND;
     while harness.now < deadline {
         harness.now = harness.timer.clamp(harness.now + 1, harness.now + SECOND);
-        // Under load something is always staged when the leaf's rows are asked for.
+        // Under load, some write is always staged when the leaf's rows are scanned.
         counter += 1;
         let write = |harness: &mut Harness, counter| {
             let dot = Dot::new(Actor(5), counter);
@@ -140,10 +140,11 @@ fn row_without_versions_is_not_corrupt() {
         PeerMessage::CompareRangeReply(reply) => Some(reply.clone()),
         _ => None,
     });
-    assert!(!reply.expect("an answer").is_corrupt);
+    assert!(!reply.expect("a reply").is_corrupt);
 }
 
-/// In different partitions: each has two of three copies that count.
+/// A node stays ready if two peers are ineligible in different partitions, because each partition still has
+/// two of three eligible replicas.
 #[test]
 fn node_stays_ready_while_every_partition_has_quorum() {
     let mut harness = harness(3);
@@ -152,7 +153,7 @@ fn node_stays_ready_while_every_partition_has_quorum() {
         harness.receive_heartbeat(node, None, WALL_CLOCK_US + harness.now);
     }
     assert!(harness.replica.is_ready());
-    // `counts` is false as soon as one of a node's partitions does not.
+    // `is_quorum_eligible` is false if any of a node's partitions is ineligible.
     for node in [B, C] {
         let (properties, acked_boot) = (harness.properties_digest(), harness.replica.boot());
         let ineligible = vec![PartitionId { prefix: node.0 as u32, depth: 3 }];
@@ -172,7 +173,7 @@ fn node_stays_ready_while_every_partition_has_quorum() {
     assert!(harness.replica.is_ready(), "no node of the cluster is ready");
 }
 
-/// They are of another disk life.
+/// The disk ID changes after a row is lost, so that later leaves cannot be combined with an earlier seen-set.
 #[test]
 fn disk_id_changes_after_lost_row() {
     let mut before = harness(3);

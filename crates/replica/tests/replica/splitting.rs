@@ -1,4 +1,4 @@
-//! Partitions are split while requests are under way.
+//! Tests for partition splits that happen while requests are in flight.
 
 use gramme_api::{ClientPut, ClientRequest, PlanChange, PlanCommand, PlanError, Response};
 use gramme_object::{Key, Object};
@@ -19,7 +19,7 @@ fn split(harness: &Harness) -> Layout {
     harness.layout_after(vec![(0, PartitionChange::Split)])
 }
 
-/// The leaves that it has of the key's partition.
+/// Returns the node's Merkle leaves for the partition of the default test key.
 fn leaves(harness: &mut Harness) -> Vec<(u32, RangeDigest)> {
     let partitions = vec![harness.partition()];
     harness.sent.clear();
@@ -28,14 +28,14 @@ fn leaves(harness: &mut Harness) -> Vec<(u32, RangeDigest)> {
         id: RequestId(5),
         message: PeerMessage::Leaves(Leaves { partitions }),
     });
-    let reply = harness.sent.pop().expect("an answer").2;
+    let reply = harness.sent.pop().expect("a reply").2;
     let PeerMessage::LeavesReply(reply) = reply else { panic!("{reply:?}") };
     let [PartitionLeaves { leaves, .. }] = &reply.leaves[..] else { panic!("{reply:?}") };
     leaves.clone()
 }
 
-/// A put is on its way to the others. It reaches the same owners under the half's name, with the same dot; what is stored is found
-/// there after a start.
+/// A put that is in flight during a split is resent to the same owners with the same dot and the new
+/// partition ID. The row is found there after a restart.
 #[test]
 fn put_continues_in_correct_half_after_split() {
     let mut harness = harness(3);
@@ -68,10 +68,11 @@ fn put_continues_in_correct_half_after_split() {
     let mut again = start_harness(3, harness.disk, LIMITS);
     again.objects = objects;
     assert_eq!((again.replica.layout().splits(), again.replica.stats().keys), (1, 1));
-    assert_eq!(leaves(&mut again), before, "the leaf has its name from the whole partition");
+    assert_eq!(leaves(&mut again), before, "leaves are numbered relative to the parent partition");
 }
 
-/// Whoever has not heard of the split is told, and whoever has heard earlier is asked.
+/// A request from after an unknown split triggers a layout fetch, and a request from before a known split is
+/// rejected as stale.
 #[test]
 fn request_for_unknown_split_triggers_layout_fetch() {
     let mut harness = harness(3);
@@ -90,7 +91,7 @@ fn request_for_unknown_split_triggers_layout_fetch() {
         let sent = std::mem::take(&mut harness.sent);
         sent.into_iter().map(|(_, _, message)| message.name()).collect::<Vec<_>>()
     };
-    assert_eq!(names(&mut harness), ["GetLayout"], "it waits");
+    assert_eq!(names(&mut harness), ["GetLayout"], "the write waits for the layout");
     harness.receive_layout(C, next);
     harness.commit_all();
     harness.sent.clear();
@@ -102,8 +103,9 @@ fn request_for_unknown_split_triggers_layout_fetch() {
     assert_eq!(reply, Some(ReplicaStatus::StaleEpoch));
 }
 
-/// An owner that hears late is answered with the tenure of one half, and must not take it for the other's: it would count no
-/// acknowledgement there any more.
+/// An actor epoch reported for one half of a split partition does not apply to the sibling half.
+///
+/// Otherwise an owner that receives the split late would stop counting acknowledgements in that half.
 #[test]
 fn actor_epoch_of_one_half_does_not_apply_to_other_half() {
     let mut harness = harness(3);
@@ -156,7 +158,7 @@ fn actor_epoch_of_one_half_does_not_apply_to_other_half() {
     assert!(matches!(response, Some(Response::Put(Ok(_)))), "{response:?}");
 }
 
-/// A listing that an owner refuses, since it knows of the split already, goes on with the halves.
+/// A listing that an owner rejects because of a split continues in the two halves.
 #[test]
 fn listing_continues_in_halves_after_split() {
     let mut harness = harness(8);
@@ -170,7 +172,7 @@ fn listing_continues_in_halves_after_split() {
                 PeerMessage::ListKeys(keys) => Some((to, id, keys.header.partition)),
                 _ => None,
             });
-        keys.expect("a question for keys")
+        keys.expect("a listing request")
     };
     let (from, id, parent) = take_list_request(&mut harness);
     let header = ReplyHeader { epoch: LayoutId::new(1, 2), ..header(ReplicaStatus::StaleEpoch) };
@@ -182,8 +184,8 @@ fn listing_continues_in_halves_after_split() {
     assert_eq!(take_list_request(&mut harness).2, parent.split()[0]);
 }
 
-/// Members that had not heard of a split went on without others. Whoever had heard cannot go back: whether it was given up by name or
-/// not, it ends.
+/// A node that adopted a split is removed if an unsafe recovery discards the split, whether or not the node
+/// was named as lost. A split cannot be undone.
 #[test]
 fn node_is_removed_after_adopting_discarded_split() {
     for lost in [LOCAL_ID, C] {
@@ -203,7 +205,8 @@ fn node_is_removed_after_adopting_discarded_split() {
     }
 }
 
-/// What was staged when all were there can be forgotten when one is not: another plan is to replace it.
+/// A split that was staged while all members were up can be discarded while one is down, so that a different
+/// plan can replace it.
 #[test]
 fn staged_split_can_be_discarded_while_member_is_down() {
     let mut harness = harness(3);
@@ -215,7 +218,11 @@ fn staged_split_can_be_discarded_while_member_is_down() {
         result.map(|view| view.partition_count)
     };
     let staged = || PlanCommand::Stage(vec![PlanChange::Split]);
-    assert_eq!(plan(&mut harness, staged()), Err(PlanError::NodeUnreachable(B)), "it has not said anything");
+    assert_eq!(
+        plan(&mut harness, staged()),
+        Err(PlanError::NodeUnreachable(B)),
+        "B has not sent a heartbeat"
+    );
     for node in [B, C] {
         harness.step(Input::Message {
             from: node,
@@ -230,7 +237,7 @@ fn staged_split_can_be_discarded_while_member_is_down() {
     assert_eq!(plan(&mut harness, PlanCommand::Show), Err(PlanError::Empty));
 }
 
-/// Its ring file knows of the split, as it is not in the store.
+/// A node starts recovering if its ring file contains a split that its store does not.
 #[test]
 fn store_older_than_split_starts_recovering() {
     let mut before = harness(3);
@@ -243,7 +250,7 @@ fn store_older_than_split_starts_recovering() {
     let stats = harness.replica.stats();
     assert_eq!((stats.keys, stats.partitions_recovering), (1, 16));
     assert_eq!(leaves(&mut harness).len(), 1);
-    // The next start finds the halves.
+    // The split partitions are found after a restart.
     let again = start_harness(3, harness.disk.clone(), LIMITS);
     assert_eq!((again.replica.stats().keys, again.replica.stats().partitions_recovering), (1, 16));
 }

@@ -1,4 +1,4 @@
-//! Witnesses that remember a start from before a loss.
+//! Tests for peers that report a timeline from before a data loss that has already been handled.
 
 use gramme_api::ClientRequest;
 use gramme_ring::NodeId;
@@ -10,7 +10,7 @@ use crate::peers::*;
 
 const DAY: u64 = 86_400 * SECOND;
 
-/// What a witness remembers of a start that this directory does not know.
+/// Returns the signed position that a peer would hold for a timeline unknown to this data directory.
 fn position_of_timeline(harness: &Harness, timeline: u64, boot: u64) -> SignedPosition {
     harness.signed_position(
         &Heartbeat { log_position: LogPosition { timeline, sequence: 5 }, boot, ..default_heartbeat() },
@@ -30,7 +30,8 @@ fn trigger_data_loss(harness: &mut Harness, boot: u64) {
     assert!(recovering_partitions(harness) > 0);
 }
 
-/// Ends amnesia the short way, which leaves the same records as a proof. Then a hello timer stores what was heard.
+/// Ends recovery by accepting the data loss, which stores the same records as a full recovery. Then runs the
+/// heartbeat timer, which persists the peer state.
 fn finish_recovery(harness: &mut Harness) {
     harness.step(Input::Client { request_id: ClientRequestId(90), request: ClientRequest::AcceptDataLoss });
     harness.now += 2 * SECOND;
@@ -39,7 +40,7 @@ fn finish_recovery(harness: &mut Harness) {
     assert_eq!(recovering_partitions(harness), 0);
 }
 
-/// A node returns a start of ten days ago.
+/// Delivers a heartbeat in which C reports this node's timeline from ten days ago.
 fn heartbeat_from_old_snapshot(harness: &mut Harness) {
     let (old, wall) =
         (position_of_timeline(harness, 1, WALL_CLOCK_US - 10 * DAY), WALL_CLOCK_US + harness.now);
@@ -57,7 +58,10 @@ fn stale_timeline_is_not_data_loss_after_restart() {
     assert_eq!(recovering_partitions(&reopened), 0);
 }
 
-/// The conceded start had a clock that was a year ahead. Node 4 joined later, and only met an old copy of this node.
+/// A timeline that only a newer member reports still counts as data loss, even if it appears older than the
+/// loss already handled.
+///
+/// The clock of the lost run was a year ahead. Node 4 joined later and has met only an old copy of this node.
 #[test]
 fn timeline_known_only_to_newer_member_is_not_stale() {
     let mut before = start_harness(4, StoredState::default(), LIMITS);
@@ -67,14 +71,14 @@ fn timeline_known_only_to_newer_member_is_not_stale() {
     let mut back = start_harness(4, before.disk.clone(), LIMITS);
     let after_recovery = position_of_timeline(&back, 3, WALL_CLOCK_US + DAY);
     back.receive_heartbeat(NodeId(4), Some(after_recovery), WALL_CLOCK_US);
-    assert!(recovering_partitions(&back) > 0, "it lacks what that start acknowledged");
+    assert!(recovering_partitions(&back) > 0, "the node is missing writes that the lost run acknowledged");
 }
 
 #[test]
 fn lost_timeline_is_persisted_with_data_loss() {
     let mut before = harness(3);
     trigger_data_loss(&mut before, WALL_CLOCK_US - DAY);
-    // It ends before its next hello timer.
+    // The node stops before its next heartbeat timer.
     let mut reopened = start_harness(3, before.disk.clone(), LIMITS);
     reopened.verify_startup();
     finish_recovery(&mut reopened);

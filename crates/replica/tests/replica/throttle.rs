@@ -1,4 +1,4 @@
-//! Work that nobody waits for gives way, and what cannot be done soon is refused at the door.
+//! Tests for throttling background work and for rejecting requests early when the disk stalls.
 
 use gramme_admission::ThrottleConfig;
 use gramme_api::{ClientPut, Response};
@@ -15,7 +15,7 @@ use gramme_wire::peer::{
 use crate::harness::*;
 use crate::peers::{SECOND, leaf_of, value};
 
-/// So many puts of this node's own, each of which the disk has after this long.
+/// Runs `count` local puts, each with a disk latency of `micros`.
 fn puts(harness: &mut Harness, count: u64, micros: u64) {
     for number in 0..count {
         let key = Key::new("default", "b", format!("k{number}")).expect("valid");
@@ -27,7 +27,7 @@ fn puts(harness: &mut Harness, count: u64, micros: u64) {
     harness.replies.clear();
 }
 
-/// A second or more is over.
+/// Advances time past one throttle period and returns the background rate limit.
 fn rate_after_period(harness: &mut Harness) -> u64 {
     harness.now += 2 * SECOND;
     harness.step(Input::Timer);
@@ -39,7 +39,7 @@ fn rate_after_period(harness: &mut Harness) -> u64 {
 fn background_rate_follows_foreground_latency() {
     let mut harness = harness(3);
     let ThrottleConfig { max_rate, min_rate: min, target_p99 } = ThrottleConfig::DEFAULT;
-    assert_eq!(rate_after_period(&mut harness), max_rate, "nobody waits for anything");
+    assert_eq!(rate_after_period(&mut harness), max_rate, "there is no foreground load");
     puts(&mut harness, 50, target_p99 / 4);
     assert_eq!(rate_after_period(&mut harness), max_rate);
     let mut rate = max_rate;
@@ -53,23 +53,24 @@ fn background_rate_follows_foreground_latency() {
             && harness.replica.stats().background_throttled_seconds > 0
     );
     puts(&mut harness, 50, target_p99 * 2);
-    assert_eq!(rate_after_period(&mut harness), min, "never to nothing");
+    assert_eq!(rate_after_period(&mut harness), min, "the rate never drops below the minimum");
     puts(&mut harness, 50, target_p99 / 4);
     assert!(rate_after_period(&mut harness) > min);
 }
 
-/// What would wait for it is another owner's, or comes back; a duplicate of what waits is told nothing.
+/// While the local disk stalls, new puts are forwarded or rejected as overloaded. A duplicate of a pending
+/// put keeps waiting.
 #[test]
 fn puts_are_forwarded_while_own_disk_stalls() {
     let mut harness = harness(3);
     harness.connect();
     let named = |number| ClientPut { put_id: Some((9, number)), ..client_put("v") };
-    // The disk takes it, and says nothing.
+    // The disk accepts the batch but does not complete it.
     harness.put(1, named(1));
     harness.now += SECOND / 2;
     harness.sent.clear();
     harness.put(2, ClientPut { key: harness.key_in_other_leaf(), ..named(2) });
-    assert_eq!(harness.take_writes().len(), 2, "for half a second it may");
+    assert_eq!(harness.take_writes().len(), 2, "a stall of half a second is tolerated");
     harness.now += SECOND / 2;
     harness.put(3, named(1));
     harness.put(4, named(3));
@@ -79,27 +80,28 @@ fn puts_are_forwarded_while_own_disk_stalls() {
             .sent
             .drain(..)
             .find_map(|(to, id, message)| (message.name() == "Forward").then_some((to, id)))
-            .expect("another owner is asked");
+            .expect("a forward to another owner");
         let header = header(ReplicaStatus::Rejected);
         let reply = ForwardReply { header, outcome: Err(PutError::Overloaded) };
         harness.step(Input::Message { from: to, id, message: PeerMessage::ForwardReply(Box::new(reply)) });
     }
     assert!(matches!(harness.take_response(), Response::Put(Err(PutError::Overloaded))));
-    // A read needs nothing of it.
+    // A read does not depend on the stalled disk.
     harness.sent.clear();
     harness.get(5);
     assert!(harness.replies.is_empty() && harness.sent.iter().any(|(.., message)| message.name() == "Read"));
     harness.commit_all();
     harness.sent.clear();
     harness.put(6, named(4));
-    assert_eq!(harness.take_writes().len(), 2, "the disk is back");
+    assert_eq!(harness.take_writes().len(), 2, "the disk has recovered");
 }
 
 fn named(name: &str) -> Key {
     Key::new("default", "b", name).expect("valid")
 }
 
-/// The disk retries a sector, for ever.
+/// One row whose read never completes, as when a disk keeps retrying a sector, does not block puts of other
+/// keys.
 #[test]
 fn one_slow_row_does_not_stop_other_puts() {
     let mut harness = harness(3);
@@ -116,7 +118,8 @@ fn one_slow_row_does_not_stop_other_puts() {
     }
 }
 
-/// An idle node on a disk that seeks for 25 ms, which is handed copies.
+/// Slow background reads do not lower the background rate. The node is idle, has a 25 ms seek time, and
+/// receives hints.
 #[test]
 fn background_reads_do_not_lower_background_rate() {
     let mut harness = harness(3);
@@ -142,7 +145,7 @@ fn background_reads_do_not_lower_background_rate() {
     assert_eq!(
         rate_after_period(&mut harness),
         ThrottleConfig::DEFAULT.max_rate,
-        "nobody waits for anything"
+        "there is no foreground load"
     );
 }
 
@@ -167,7 +170,7 @@ fn put_of_foreign_key_is_forwarded_while_own_disk_stalls() {
     );
 }
 
-/// A leaf of many rows, one of which has expired.
+/// Purging one expired row from a leaf with many rows stays within the background rate limit.
 #[test]
 fn purge_respects_background_rate_within_leaf() {
     let mut harness =
@@ -195,7 +198,7 @@ fn purge_respects_background_rate_within_leaf() {
     let total = harness.replica.stats().scrub_rows;
     assert!(
         max <= 128 && total <= 4 * 128,
-        "{max} rows in one second, {total} in all, at 1,000 bytes a second"
+        "{max} rows in one second and {total} in total, at 1,000 bytes per second"
     );
 }
 
@@ -208,7 +211,7 @@ fn big(counter: u64) -> Object {
     Object::from_write(&Context::new(), dot, sibling)
 }
 
-/// Reads of keys that are not there, each of which the disk has after this long.
+/// Runs gets of missing keys, each with a disk latency of 40 ms.
 fn slow_gets(harness: &mut Harness, rounds: u64) {
     for _ in 0..rounds {
         for number in 0..50 {
@@ -228,7 +231,7 @@ fn slow_gets(harness: &mut Harness, rounds: u64) {
     }
 }
 
-/// A debt made at a low rate is paid at the rate of now.
+/// Token bucket debt from a period with a low rate is repaid at the current rate.
 #[test]
 fn exchange_resumes_soon_after_rate_is_raised() {
     const MIN_BYTES_PER_SECOND: u64 = 100;
@@ -301,6 +304,6 @@ fn exchange_resumes_soon_after_rate_is_raised() {
     }
     assert!(
         fast <= 2,
-        "at full rate it still waited for {fast} s; {requests_before} ranges before, {requests} after"
+        "the exchange waited {fast} s at the full rate; {requests_before} ranges before, {requests} after"
     );
 }

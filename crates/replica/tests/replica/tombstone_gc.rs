@@ -1,4 +1,4 @@
-//! Deletes that leave nothing, and that nothing undoes.
+//! Tests for tombstone GC: deleted keys leave no rows and are never resurrected.
 
 use bytes::Bytes;
 use gramme_api::{ClientPut, Response};
@@ -16,13 +16,14 @@ use gramme_wire::peer::{
 use crate::harness::*;
 use crate::peers::*;
 
-/// The dot, and all before it.
+/// Returns a seen-set with `dot` and all earlier dots of its actor.
 fn seen(dot: Dot) -> SeenSet {
     seen_up_to(dot.actor, dot.counter)
 }
 
 impl Harness {
-    /// Lets time pass in which both others find everything the same, and say that they have seen this.
+    /// Advances time by `micros` while the peers in `theirs` report that they are in sync, with the given
+    /// seen-sets.
     fn compare_for(&mut self, micros: u64, theirs: &[(NodeId, SeenSet)]) {
         self.drive(micros, |_, to, message| {
             let PeerMessage::Roots(roots) = message else { return None };
@@ -43,7 +44,7 @@ impl Harness {
         Object::decode(&stored).expect("an object").versions().dots().collect()
     }
 
-    /// Writes through this node, acknowledged by both others; says what was sent and the new context.
+    /// Coordinates a put that both peers acknowledge. Returns the write that was sent and the new context.
     fn put_through(&mut self, put: ClientPut) -> (Write, Bytes) {
         self.replies.clear();
         self.sent.clear();
@@ -51,12 +52,13 @@ impl Harness {
         let mut writes = self.take_writes();
         writes.iter().for_each(|(to, id, _)| self.acknowledge(*to, *id, ReplicaStatus::DoneSynced));
         self.commit_all();
-        let Response::Put(Ok(stored)) = self.take_response() else { panic!("it is stored") };
+        let Response::Put(Ok(stored)) = self.take_response() else { panic!("the put should succeed") };
         (writes.pop().expect("a write").2, stored.context)
     }
 }
 
-/// A key that was written and deleted through this node, with the two writes and the context before the delete.
+/// A key that was written and deleted through this node, with both writes and the context from before the
+/// delete.
 struct DeletedKey {
     bench: Harness,
     value: Write,
@@ -80,14 +82,18 @@ fn tombstone_is_collected_only_after_every_owner_has_seen_it() {
         let mut theirs = vec![(B, seen(tombstone.dot)), (C, seen(value.dot))];
         theirs.truncate(if is_unresponsive { 1 } else { 2 });
         harness.compare_for(60 * SECOND, &theirs);
-        assert_eq!(harness.live(), [tombstone.dot], "one owner has not seen it, or does not say so");
+        assert_eq!(
+            harness.live(),
+            [tombstone.dot],
+            "one owner has not seen the tombstone or has not reported it"
+        );
     }
     let DeletedKey { bench: mut harness, value, tombstone, .. } = deleted_key();
     let both = seen(tombstone.dot);
     harness.compare_for(60 * SECOND, &[(B, both.clone()), (C, both)]);
     assert!(!harness.has_row());
     assert_eq!((harness.replica.stats().keys, harness.replica.stats().object_bytes), (0, 0));
-    // A start finds nothing either, and refuses it all the same.
+    // After a restart the row is still gone, and the old value is still rejected.
     let mut reopened = start_harness(3, harness.disk.clone(), LIMITS);
     reopened.verify_startup();
     reopened.step(Input::Message { from: B, id: RequestId(7), message: PeerMessage::Write(value) });
@@ -95,13 +101,13 @@ fn tombstone_is_collected_only_after_every_owner_has_seen_it() {
     assert!(reopened.live().is_empty());
 }
 
-/// What owners have said that they have seen holds while other partitions move.
+/// The seen-sets that owners reported stay valid for tombstone GC while other partitions are transferred.
 #[test]
 fn tombstone_is_collected_while_other_partitions_move() {
     let DeletedKey { bench: mut harness, tombstone, .. } = deleted_key();
     let both = seen(tombstone.dot);
     harness.compare_for(2 * SECOND, &[(B, both.clone()), (C, both)]);
-    assert!(harness.has_row(), "it rests");
+    assert!(harness.has_row(), "the tombstone is not due for collection yet");
     let mut all = harness.replica.layout().partitions();
     let other = all.find(|partition| *partition != harness.partition()).expect("another");
     let moving = harness.layout_with_rotated_owners(other);
@@ -111,8 +117,9 @@ fn tombstone_is_collected_while_other_partitions_move() {
     assert!(!harness.has_row());
 }
 
-/// A put, a hint, a repair, an exchange and a client's context from before are held past the reclaim, and the key is
-/// written anew: none of them brings the old value back, and none takes the new one.
+/// Messages that are delayed past tombstone GC neither resurrect the deleted value nor remove a newer one.
+///
+/// Covers a write, a hint, a repair, an exchange and a stale client context.
 #[test]
 fn late_messages_do_not_undo_delete_after_gc() {
     let DeletedKey { bench: mut harness, value, tombstone, context } = deleted_key();
@@ -128,7 +135,7 @@ fn late_messages_do_not_undo_delete_after_gc() {
     for (id, message) in [
         (10, PeerMessage::Write(value.clone())),
         (11, PeerMessage::Hint(hint)),
-        // An exchange brings what its other side lacks as a repair.
+        // An exchange sends missing rows as repairs.
         (12, PeerMessage::Repair(repair)),
         (13, PeerMessage::Write(tombstone.clone())),
     ] {
@@ -136,25 +143,26 @@ fn late_messages_do_not_undo_delete_after_gc() {
         harness.commit_all();
         assert_eq!(harness.live(), [rewrite.dot], "after message {id}");
     }
-    // Whoever brought it is told that it was replaced.
+    // The reply reports that the version was superseded.
     let repair_reply = harness.sent.iter().find_map(|(_, id, message)| match message {
         PeerMessage::WriteReply(reply) if *id == RequestId(12) => Some(reply.clone()),
         _ => None,
     });
-    let repair_reply = repair_reply.expect("an answer");
+    let repair_reply = repair_reply.expect("a reply");
     assert_eq!(
         (repair_reply.header.status, repair_reply.superseded),
         (ReplicaStatus::Superseded, vec![value.dot])
     );
-    // By what, too: it may be nowhere else yet.
+    // The reply includes the superseding version, which no other replica may have yet.
     let instead = Object::decode(&repair_reply.object).expect("an object");
     assert_eq!(instead.versions().dots().collect::<Vec<_>>(), [rewrite.dot]);
-    // The client had read the old value: its write stands beside the new one, and ends nothing.
+    // The client had read only the old value, so its write becomes a sibling of the new value.
     let (late, _) = harness.put_through(ClientPut { context: Some(context), ..client_put("late") });
     assert_eq!(harness.live(), [rewrite.dot, late.dot]);
 }
 
-/// What replaced a version may be forgotten where the version is not yet: it ends there too.
+/// A version is dropped if another owner reports it as superseded, even if the superseding version has been
+/// garbage-collected there.
 #[test]
 fn version_superseded_at_other_owner_is_dropped() {
     let harness = harness_with_superseded_version(&Object::new());
@@ -162,8 +170,11 @@ fn version_superseded_at_other_owner_is_dropped() {
     assert_eq!((harness.replica.stats().keys, harness.replica.stats().superseded_versions_dropped), (0, 1));
 }
 
-/// What replaced a version may be at one owner alone, and not acknowledged: without it a reader would find neither, and it
-/// could be lost with one disk. Forgotten context, as here, says nothing of the version that it replaced.
+/// A superseded version is dropped only after its successor is stored locally.
+///
+/// The successor may be unacknowledged and on only one owner. Without it, a read would return neither
+/// version, and one disk failure could lose it. In this test the successor's context has been pruned and no
+/// longer covers the old version.
 #[test]
 fn superseded_version_is_dropped_only_after_successor_is_stored() {
     let newer = Dot::new(Actor(2), 1);
@@ -180,7 +191,7 @@ fn superseded_version_is_dropped_only_after_successor_is_stored() {
     assert_eq!(harness.live(), [newer]);
 }
 
-/// A node that has a value of its own, and is told in an exchange that it was replaced, by this.
+/// Returns a node that wrote a value and was then notified in an exchange that `by` superseded the value.
 fn harness_with_superseded_version(by: &Object) -> Harness {
     let object = if by.is_empty() { Bytes::new() } else { Bytes::from(by.encode()) };
     let mut harness = harness(3);
@@ -231,8 +242,8 @@ fn harness_with_superseded_version(by: &Object) -> Harness {
     harness
 }
 
-/// What became of a version is said as of the state that is shown: one that came while that waited for its batch is not
-/// taken for replaced.
+/// A version that arrives while a read waits for its batch is not reported as superseded, because the report
+/// must match the returned state.
 #[test]
 fn version_arriving_during_read_is_not_reported_superseded() {
     let mut harness = harness(3);
@@ -247,13 +258,14 @@ fn version_arriving_during_read_is_not_reported_superseded() {
         PeerMessage::ReadReply(reply) => Some(reply.clone()),
         _ => None,
     });
-    let reply = reply.expect("an answer");
+    let reply = reply.expect("a reply");
     let visible = reply.object.clone().object().expect("an object");
-    let superseded = reply.extras.as_ref().expect("what was asked").superseded.clone();
+    let superseded = reply.extras.as_ref().expect("the requested extras").superseded.clone();
     assert!(superseded.is_empty() || visible.versions().is_live(second), "{reply:?}");
 }
 
-/// A context speaks of dots that nobody has: those of a tenure that is over, once everybody has said so.
+/// If a context covers dots that no replica has, their actor is retired once all members confirm that it is
+/// inactive.
 #[test]
 fn dead_actor_with_missing_dots_is_retired() {
     let (mut harness, dead) = with_gap();
@@ -268,9 +280,9 @@ fn dead_actor_with_missing_dots_is_retired() {
             PeerMessage::Roots(roots) => Some(same_roots_reply(roots, &theirs)),
             PeerMessage::RetireActors(RetireActors { actors, commit, .. }) => {
                 assert_eq!(*actors, [dead.actor]);
-                assert!(harness.has_row() || commits >= 6, "something of it may be on its way");
+                assert!(harness.has_row() || commits >= 6, "a write of the actor may still be in flight");
                 (prepares, commits) = (prepares + u32::from(!commit), commits + u32::from(*commit));
-                // One of them still keeps something at first.
+                // At first, C still has a pending handoff.
                 let (active, has_pending_handoff) = (Vec::new(), *commit && to == C && commits < 6);
                 Some(PeerMessage::RetireActorsReply(RetireActorsReply {
                     header: header(ReplicaStatus::DoneSynced),
@@ -280,7 +292,7 @@ fn dead_actor_with_missing_dots_is_retired() {
             }
             _ => None,
         });
-        assert!(harness.has_row() || commits >= 6, "something of it may be on its way");
+        assert!(harness.has_row() || commits >= 6, "a write of the actor may still be in flight");
         done = harness.replica.stats().actors_retired > 0;
         if !harness.has_row() {
             break;
@@ -305,9 +317,13 @@ fn writes_of_retired_actor_are_rejected() {
             PeerMessage::RetireActorsReply(reply) => Some((reply.header.status, reply.active.clone())),
             _ => None,
         });
-        reply.expect("an answer")
+        reply.expect("a reply")
     };
-    assert_eq!(close(&mut harness, ours, true), (ReplicaStatus::DoneSynced, vec![ours]), "it is alive");
+    assert_eq!(
+        close(&mut harness, ours, true),
+        (ReplicaStatus::DoneSynced, vec![ours]),
+        "the actor is active"
+    );
     assert_eq!(close(&mut harness, Actor(77), false), (ReplicaStatus::DoneSynced, Vec::new()));
     let status = |harness: &mut Harness, counter| {
         harness.sent.clear();
@@ -317,13 +333,13 @@ fn writes_of_retired_actor_are_rejected() {
             PeerMessage::WriteReply(reply) => Some(reply.header.status),
             _ => None,
         });
-        reply.expect("an answer")
+        reply.expect("a reply")
     };
-    assert_eq!(status(&mut harness, 1), ReplicaStatus::DoneSynced, "it was only asked about");
+    assert_eq!(status(&mut harness, 1), ReplicaStatus::DoneSynced, "the retirement is not committed yet");
     assert_eq!(close(&mut harness, Actor(77), true), (ReplicaStatus::DoneSynced, Vec::new()));
     assert_eq!(status(&mut harness, 2), ReplicaStatus::ActorRetired);
-    assert_eq!(status(&mut harness, 1), ReplicaStatus::DoneSynced, "this one it had before");
-    // And so it is after the next start, for a partition that is another's too.
+    assert_eq!(status(&mut harness, 1), ReplicaStatus::DoneSynced, "this dot was seen before the retirement");
+    // The retirement survives a restart.
     let mut reopened = start_harness(3, harness.disk.clone(), LIMITS);
     reopened.verify_startup();
     assert_eq!(status(&mut reopened, 3), ReplicaStatus::ActorRetired);

@@ -1,4 +1,4 @@
-//! Who may be given up for good, and when.
+//! Tests for the preconditions and effects of unsafe recovery.
 
 use gramme_api::{ClientRequest, PlanChange, PlanCommand, PlanError, PlanView, Response};
 use gramme_gossip::MemberState;
@@ -19,12 +19,12 @@ impl Harness {
         self.step(Input::Client { request_id: ClientRequestId(1), request });
         match self.replies.pop() {
             Some((_, Response::Plan(result))) => result,
-            // It is done, and the others are asked to decide what comes next.
+            // The recovery was applied, and the remaining members decide the next layout.
             other => panic!("{other:?}"),
         }
     }
 
-    /// B speaks of itself.
+    /// Delivers a heartbeat from B.
     fn heartbeat_from_b(&mut self, heartbeat: Heartbeat) {
         self.heartbeat_from(B, heartbeat);
     }
@@ -40,7 +40,7 @@ impl Harness {
         });
     }
 
-    /// Lets time pass until the three are missed; B answers all the while.
+    /// Advances time until the three lost members are marked down, while B keeps responding.
     fn wait_until_only_b_is_up(&mut self) {
         self.wait_until_down_except(&[B]);
     }
@@ -54,7 +54,7 @@ impl Harness {
             down.count() == status.nodes.len() - 1 - alive.len()
         };
         while !is_down(self) {
-            assert!(self.now < 100 * SECOND, "they are never missed");
+            assert!(self.now < 100 * SECOND, "the nodes were never marked down");
             self.now = self.timer.max(self.now + 1);
             self.step(Input::Timer);
             for node in alive {
@@ -65,7 +65,8 @@ impl Harness {
     }
 }
 
-/// A node that has just begun has heard of nobody: the others may all be well.
+/// Unsafe recovery is rejected until the lost members are marked down. A node that has just started cannot
+/// know whether they are healthy.
 #[test]
 fn unsafe_recovery_requires_lost_members_confirmed_down() {
     let mut harness = harness(5);
@@ -81,21 +82,22 @@ fn unsafe_recovery_requires_survivors_up_with_equal_layout() {
     assert_eq!(harness.unsafe_recover(&[]), Err(PlanError::SurvivorUnavailable(LOST[0])));
     assert_eq!(harness.unsafe_recover(&LOST[1..]), Err(PlanError::SurvivorUnavailable(LOST[0])));
     harness.heartbeat_from_b(Heartbeat { layout: LayoutId::new(1, 2), ..default_heartbeat() });
-    assert_eq!(harness.unsafe_recover(&LOST), Err(PlanError::SurvivorUnavailable(B)), "it knows a later one");
+    assert_eq!(harness.unsafe_recover(&LOST), Err(PlanError::SurvivorUnavailable(B)), "B has a later layout");
     assert_eq!(harness.replica.layout().id(), LayoutId::new(1, 1));
-    // After a power cut it does not count before it has heard from other owners, and these are gone.
+    // After a power failure, B stays ineligible until other owners verify it, and those owners are lost.
     harness.heartbeat_from_b(Heartbeat { is_quorum_eligible: false, ..default_heartbeat() });
-    let view = harness.unsafe_recover(&LOST).expect("the two can go on");
+    let view = harness.unsafe_recover(&LOST).expect("the two survivors can recover");
     assert_eq!((harness.replica.layout().id(), view.nodes.len()), (LayoutId::new(2, 2), 2));
 }
 
-/// It may not know that it was removed, and must not change anything here.
+/// A removed node receives only the current layout in reply. It may be unaware of its removal and must not
+/// change any state.
 #[test]
 fn removed_node_receives_only_layout() {
     let mut harness = harness(5);
     harness.wait_until_only_b_is_up();
     harness.heartbeat_from_b(default_heartbeat());
-    harness.unsafe_recover(&LOST).expect("the two can go on");
+    harness.unsafe_recover(&LOST).expect("the two survivors can recover");
     harness.commit_all();
     let (from, id) = (LOST[0], RequestId(7));
     let header = RequestHeader { epoch: harness.replica.layout().id(), ..harness.header() };
@@ -108,7 +110,10 @@ fn removed_node_receives_only_layout() {
     assert!(harness.sent.len() == 1 && harness.sent.iter().all(is_layout_message), "{:?}", harness.sent);
 }
 
-/// The disks of two of three were replaced while all were well. Together they may have decided what the third has not heard.
+/// Members that lost their Paxos state count as lost for unsafe recovery.
+///
+/// Two of three disks were replaced in a healthy cluster. Those two members may have decided a layout that
+/// the third has not received.
 #[test]
 fn lost_votes_count_as_lost_members() {
     let mut harness = harness(3);
@@ -123,7 +128,7 @@ fn lost_votes_count_as_lost_members() {
         (harness.replica.layout().id(), harness.replica.layout().members().len()),
         (LayoutId::new(2, 2), 3)
     );
-    // They vote again, but not with another loss.
+    // The members may vote again, but the waiver does not cover a later loss.
     harness.heartbeat_from(B, default_heartbeat());
     assert!(harness.sent_heartbeat(B).waives_lost_votes);
     harness.heartbeat_from(
@@ -133,7 +138,8 @@ fn lost_votes_count_as_lost_members() {
     assert!(!harness.sent_heartbeat(B).waives_lost_votes);
 }
 
-/// It cannot know which votes it has lost, as long as a member is silent that may have asked for one.
+/// A node that lost its Paxos state resumes voting only when all members report that they have never voted. A
+/// silent member may have requested a vote.
 #[test]
 fn node_resumes_voting_if_no_member_has_voted() {
     let mut harness = with_lost_disk(3);
@@ -156,12 +162,12 @@ fn node_resumes_voting_if_no_member_has_voted() {
         }
         !harness.sent_heartbeat(B).lost_acceptor_state
     };
-    assert!(!votes(&mut harness, &[B], true), "C may have asked");
-    assert!(!votes(&mut harness, &[B, C], false), "they have voted");
+    assert!(!votes(&mut harness, &[B], true), "C may have requested a vote");
+    assert!(!votes(&mut harness, &[B, C], false), "B and C have voted");
     assert!(votes(&mut harness, &[B, C], true));
 }
 
-/// All members have lost their disks, and one has forced a layout since.
+/// If all members have lost their disks, an unsafe recovery on one member lets this node vote again.
 #[test]
 fn unsafe_recovery_restores_previously_lost_votes() {
     let mut harness = with_lost_disk(3);
@@ -183,7 +189,8 @@ fn unsafe_recovery_restores_previously_lost_votes() {
     }
 }
 
-/// Two nodes were put back from snapshots, and decided another layout of the same version.
+/// Two different layouts with the same ID block further changes. This happens if two nodes are restored from
+/// snapshots and decide a version again.
 #[test]
 fn conflicting_layouts_with_same_id_block_further_changes() {
     let mut harness = harness(3);

@@ -1,4 +1,4 @@
-//! Large values travel once.
+//! Tests that a read transfers a large value only once.
 
 use bytes::Bytes;
 use gramme_api::{ClientPut, Response};
@@ -18,7 +18,7 @@ fn large() -> ClientPut {
     ClientPut { change: WriteOp::Put(Content::from_body(&[7; LARGE_VALUE_BYTES])), ..client_put("") }
 }
 
-/// Whom the last get has asked, and whether for values of any size.
+/// Returns the recipient of each sent read, and whether the read requests values of any size.
 fn sent_reads(harness: &Harness) -> Vec<(NodeId, bool)> {
     let read = |(to, _, message): &(NodeId, RequestId, PeerMessage)| match message {
         PeerMessage::Read(read) => Some((*to, read.omit_above_bytes == 0)),
@@ -42,7 +42,8 @@ fn large_value_is_requested_from_one_owner() {
     assert_eq!(full, [true, false, false]);
 }
 
-/// A node that stands in for an owner holds nothing to speak of.
+/// A fallback requests the full value from a reachable owner, because the fallback itself is unlikely to have
+/// it.
 #[test]
 fn fallback_requests_large_value_from_reachable_owner() {
     let mut harness = harness(4);
@@ -54,7 +55,7 @@ fn fallback_requests_large_value_from_reachable_owner() {
     harness.step(Input::Client { request_id: ClientRequestId(2), request: get_request(foreign) });
     let full: Vec<_> = sent_reads(&harness).into_iter().filter(|(_, full)| *full).collect();
     assert_eq!(full.len(), 1, "{full:?}");
-    assert!(full[0].0 != owners[2], "it does not answer");
+    assert!(full[0].0 != owners[2], "a suspect owner is not chosen");
 }
 
 #[test]
@@ -83,16 +84,17 @@ fn only_values_over_size_limit_are_omitted() {
     assert_eq!(harness.replica.stats().values_omitted, 1);
 }
 
-/// The others have what this node lacks, and leave out its value: it is asked for, once, and shown, and stored here.
+/// If the local replica lacks a value that all peers omitted, the value is fetched once, returned and stored
+/// locally.
 #[test]
 fn value_omitted_by_all_owners_is_fetched() {
     let visible = get_omitted_value(2);
     assert!(visible.has_value());
-    // It is not shown to a reader who needed none of them, and is repaired all the same.
+    // A read that needed no peer does not return the value, but read repair still stores it.
     assert!(get_omitted_value(1).is_empty());
 }
 
-/// What a reader at this R is shown.
+/// Runs a get with read quorum `r` in which both peers omit the value, and returns the resulting object.
 fn get_omitted_value(r: u8) -> Object {
     let mut harness = harness(3);
     harness.connect();
@@ -126,8 +128,9 @@ fn get_omitted_value(r: u8) -> Object {
             message: reply(&without_values, Some(extras.clone())),
         });
     }
-    // What became of it here is asked of this node itself. Then its value, of one of the others.
-    let (holder, query_id) = harness.sent.last().map(|(to, id, _)| (*to, *id)).expect("a question");
+    // The coordinator first queries its own replica for the version's status, then fetches the value from one
+    // peer.
+    let (holder, query_id) = harness.sent.last().map(|(to, id, _)| (*to, *id)).expect("a follow-up read");
     assert_ne!(query_id, first);
     harness.step(Input::Message { from: holder, id: query_id, message: reply(&complete, None) });
     let Response::Get(Ok(found)) = harness.take_response() else { panic!("no value") };

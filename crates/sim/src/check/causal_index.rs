@@ -1,4 +1,5 @@
-//! What all checkers need from a history: which write replaced which, and what data was destroyed.
+//! An index over a history that all checkers share: which writes superseded which, and which replicas were
+//! lost.
 
 use std::collections::BTreeSet;
 
@@ -6,19 +7,19 @@ use crate::history::{BucketKind, DataLoss, History, ReadRecord, WriteId, WriteOu
 
 pub(super) struct CausalIndex<'a> {
     pub(super) history: &'a History,
-    /// For each write, the writes whose writers had read it, sorted.
+    /// For each write, the sorted writes whose clients had read it.
     successors: Vec<Vec<WriteId>>,
-    /// For each write, the acknowledged writes that replaced it, directly or through others: the earliest for each number of
-    /// copies.
+    /// For each write, the acknowledged writes that superseded it, directly or transitively. Only the
+    /// earliest is kept for each acknowledgement count.
     overwrites: Vec<Vec<Overwrite>>,
 }
 
-/// An acknowledged write that replaced another.
+/// An acknowledged write that superseded an earlier write.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Overwrite {
     pub(super) by: WriteId,
     pub(super) at: u64,
-    /// The number of owners that acknowledged it.
+    /// The number of owners that acknowledged the superseding write.
     pub(super) acks: u8,
 }
 
@@ -35,8 +36,9 @@ impl<'a> CausalIndex<'a> {
         index
     }
 
-    /// Walks from each acknowledged write to those that it replaced, the earliest first, so that each write is reached once
-    /// for each number of copies.
+    /// Fills `overwrites` by walking from each acknowledged write to the writes that it superseded.
+    ///
+    /// The earliest write goes first, so each write is visited once per acknowledgement count.
     fn index_overwrites(&mut self) {
         let mut acked: Vec<Overwrite> = (1..)
             .zip(&self.history.writes)
@@ -64,7 +66,7 @@ impl<'a> CausalIndex<'a> {
         &self.history.writes[id as usize - 1]
     }
 
-    /// The write of a shown value, if there is one.
+    /// Returns the write that produced the value `id`, or `None` if no client wrote it.
     pub(super) fn find_write(&self, id: WriteId) -> Option<&'a WriteRecord> {
         self.history.write(id)
     }
@@ -73,14 +75,16 @@ impl<'a> CausalIndex<'a> {
         self.history.keys[key].kind
     }
 
-    /// The acknowledged writes that replaced a write.
+    /// Returns the acknowledged writes that superseded the write `id`.
     pub(super) fn overwrites(&self, id: WriteId) -> &[Overwrite] {
         &self.overwrites[id as usize - 1]
     }
 
-    /// Whether `id` is among `shown`, or was replaced, directly or through others, by a write that is. Deletes and expired
-    /// values leave nothing to see, so a replacement also counts if it is a delete that may have happened by `until`, or may
-    /// have expired by then.
+    /// Returns `true` if `id` is in `visible` or was superseded, directly or transitively, by a write in
+    /// `visible`.
+    ///
+    /// Deletes and expired values are never visible, so a superseding write also counts if it is a delete
+    /// that may have happened by `end`, or if it may have expired by then.
     pub(super) fn is_visible_or_superseded(&self, visible: &[WriteId], id: WriteId, end: u64) -> bool {
         let mut visited = BTreeSet::new();
         let mut ahead = vec![id];
@@ -108,7 +112,7 @@ impl<'a> CausalIndex<'a> {
         self.write(id).expires.is_some_and(|expires| expires <= end.saturating_add(self.history.skew))
     }
 
-    /// Whether `newer`'s writer had read `older`, directly or through others.
+    /// Returns `true` if the client that wrote `newer` had read `older`, directly or transitively.
     pub(super) fn is_ancestor(&self, older: WriteId, newer: WriteId) -> bool {
         let mut visited = BTreeSet::new();
         let mut below = vec![newer];
@@ -117,7 +121,7 @@ impl<'a> CausalIndex<'a> {
                 if read == older {
                     return true;
                 }
-                // A write has a greater number than those that its writer had read.
+                // A write has a greater ID than the writes that its client had read.
                 if read > older && visited.insert(read) {
                     below.push(read);
                 }
@@ -126,14 +130,16 @@ impl<'a> CausalIndex<'a> {
         false
     }
 
-    /// The number of `id`'s acknowledged copies that may have been destroyed by `until`: copies on destroyed disks, and
-    /// unsynced ones on nodes that lost their power.
+    /// Returns how many acknowledged replicas of `id` may have been destroyed by `end`.
+    ///
+    /// This counts replicas on destroyed disks and unsynced replicas on nodes that lost power.
     pub(super) fn destroyed(&self, id: WriteId, end: u64) -> u8 {
         self.missing(id, end, |_| true)
     }
 
-    /// The number of destroyed copies that were still missing when a read began. A node that counts again has all data that
-    /// others still had.
+    /// Returns how many destroyed replicas of `id` were still missing when `read` started.
+    ///
+    /// A node that is quorum-eligible again has all the data that survived on other replicas.
     fn missing_at(&self, id: WriteId, read: &ReadRecord) -> u8 {
         let destroyed = self.destroyed(id, read.responded);
         if destroyed >= self.write(id).outcome.primaries() {
@@ -164,8 +170,10 @@ impl<'a> CausalIndex<'a> {
         all_lost.max(synced_lost) as u8
     }
 
-    /// Whether two processes are, or were, the same owner of a read's key. One of them may have forgotten what a version
-    /// replaced, while the other still has the replaced one. Other owners correct that later, if there are any.
+    /// Returns `true` if an owner of the read's key runs, or ran, as two processes.
+    ///
+    /// One process may have discarded the context of a version while the second still has the superseded
+    /// version. Other owners, if there are any, repair this later.
     pub(super) fn has_cloned_owner(&self, read: &ReadRecord) -> bool {
         let owners = &self.history.keys[read.key].owners;
         self.history.data_losses.iter().filter(|loss| is_clone(loss)).any(|loss| {
@@ -174,7 +182,7 @@ impl<'a> CausalIndex<'a> {
         })
     }
 
-    /// Whether a copy of `id` may have been lost by `until`, with a disk or in a power failure.
+    /// Returns `true` if a replica of `id` may have been lost by `end`, through a disk loss or power failure.
     pub(super) fn may_be_lost(&self, id: WriteId, end: u64) -> bool {
         let write = self.write(id);
         let is_since = |loss: &&DataLoss| may_affect(loss, write) && loss.since <= end;
@@ -182,8 +190,9 @@ impl<'a> CausalIndex<'a> {
         loss.any(|loss| loss.key.is_none_or(|key| key == write.key))
     }
 
-    /// Whether a disk that may have had `id` was destroyed after the write was sent: an owner's disk, or any if fallbacks
-    /// may have kept the write.
+    /// Returns `true` if a disk that may have held `id` was destroyed after the write was sent.
+    ///
+    /// Only owners' disks count, unless fallbacks may have stored the write.
     pub(super) fn may_be_on_lost_disk(&self, id: WriteId) -> bool {
         let write = self.write(id);
         let owners = &self.history.keys[write.key].owners;
@@ -195,16 +204,20 @@ impl<'a> CausalIndex<'a> {
         })
     }
 
-    /// Whether every quorum of readers must meet a replica with `id`, even if the owners have changed since: more than half
-    /// of the owners at that time acknowledged the write and still have it.
+    /// Returns `true` if every majority read must reach a replica that has `id`, even if the owners have
+    /// changed since.
+    ///
+    /// This requires that more than half of the owners at the time acknowledged the write and still have it.
     pub(super) fn must_overlap_any_quorum(&self, id: WriteId, acks: u8, view: &ReadRecord) -> bool {
         let write = self.write(id);
         let (_, replicas) = self.history.replicas_between(write.sent, write.acked().unwrap_or(view.sent));
         2 * acks.saturating_sub(self.missing_at(id, view)) > replicas
     }
 
-    /// Whether a read must meet a replica that still has `id`. While owners change, only majorities are sure to meet: a smaller
-    /// write may only be at an old owner that is away, and a smaller read may ask only one that has not heard of the change.
+    /// Returns `true` if `read` must reach a replica that still has `id`.
+    ///
+    /// During a transfer, only majorities are guaranteed to overlap. A smaller write may be only on an old
+    /// owner that is down, and a smaller read may reach only an owner that has not received the new layout.
     pub(super) fn must_overlap(&self, id: WriteId, acks: u8, read: &ReadRecord) -> bool {
         let write = self.write(id);
         let (_, replicas) = self.history.replicas_between(write.sent, read.responded);
@@ -217,22 +230,26 @@ impl<'a> CausalIndex<'a> {
     }
 }
 
-/// After two processes of one node have met, the time in which the remaining one may not know that it lacks writes.
+/// How long the surviving process of a cloned node may be unaware of missing writes after the two processes
+/// meet, in microseconds.
 const CLONE_DETECTION_DELAY_US: u64 = 60_000_000;
 
-/// Whether the damage is by a copied directory that was started.
+/// Returns `true` if the data loss was caused by starting a copy of a node's data directory.
 pub(super) const fn is_clone(loss: &DataLoss) -> bool {
     loss.since < loss.at
 }
 
-/// Whether the damage may have destroyed a write. Both processes have the writes that were acknowledged before the directory
-/// was copied.
+/// Returns `true` if `loss` may have destroyed a replica of `write`.
+///
+/// Both processes of a cloned node have the writes that were acknowledged before the directory was copied.
 fn may_affect(loss: &DataLoss, write: &WriteRecord) -> bool {
     let is_old = matches!(write.outcome, WriteOutcome::Acked { at, .. } if at < loss.since);
     loss.at >= write.sent && !(is_clone(loss) && is_old)
 }
 
-/// Whether the damage was repaired before a read. If the copy took no writes, the node never learns of it.
+/// Returns `true` if `loss` was repaired before `read` started.
+///
+/// If a clone accepted no writes, the original node never detects it, so a fixed delay applies.
 fn is_repaired(loss: &DataLoss, read: &ReadRecord) -> bool {
     let late = is_clone(loss).then_some(loss.at + CLONE_DETECTION_DELAY_US);
     loss.repaired_at.or(late).is_some_and(|repaired_at| repaired_at <= read.sent)

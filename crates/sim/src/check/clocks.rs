@@ -1,7 +1,8 @@
-//! In a last-write-wins bucket, no much older write hides an acknowledged one.
+//! Checks that in a last-write-wins bucket, a much older write never hides an acknowledged write.
 //!
-//! Clocks decide which write is last. They may be wrong by some seconds, so either of two close writes may win. But if a
-//! node's clock is far ahead, its writes must not win over all later ones until the other clocks have caught up.
+//! Wall clocks determine which write is last. They may be off by a few seconds, so either of two close writes
+//! may win. But the writes of a node whose clock is far ahead must not beat all later writes until the other
+//! clocks catch up.
 
 use super::causal_index::CausalIndex;
 use super::violation::{Invariant, Violation, name, violation};
@@ -12,11 +13,12 @@ const UNCERTAINTY_WINDOW_US: u64 = 14_000_000;
 
 pub(super) fn check(index: &CausalIndex<'_>, violations: &mut Vec<Violation>) {
     let history = index.history;
-    // If data was destroyed, the later write may be lost without a bug.
+    // After a data loss, the later write may legitimately be gone.
     if !history.data_losses.is_empty() {
         return;
     }
-    // A write that waited in a paused node was stamped when the node woke. At the end all nodes have woken.
+    // A write that waited in a paused node gets its timestamp when the node resumes. All nodes have resumed
+    // by the end.
     let is_done = |old: &WriteRecord, later: &WriteRecord| {
         old.acked().is_some()
             || history.permanent_fault_since.is_none_or(|since| {
@@ -36,14 +38,15 @@ pub(super) fn check(index: &CausalIndex<'_>, violations: &mut Vec<Violation>) {
             if let Some((hidden, write)) = (1..).zip(&history.writes).find(|(_, write)| is_later(write)) {
                 let after = write.sent - old.sent;
                 let description =
-                    format!("{} hides {}, which began {after} µs after it", name(id), name(hidden));
+                    format!("{} hides {}, which started {after} µs later", name(id), name(hidden));
                 violations.push(violation(Invariant::Clocks, read.key, read.sent, description));
             }
         }
     }
 }
 
-/// Whether a read began after a write was acknowledged, and must meet an owner that has it.
+/// Returns `true` if `read` started after `write` was acknowledged and must reach an owner that has the
+/// write.
 fn must_overlap(read: &ReadRecord, write: &WriteRecord, history: &History) -> bool {
     let (_, replicas) = history.replicas_between(write.sent, read.responded);
     let overlaps = read.r + write.outcome.primaries() > replicas;

@@ -1,8 +1,8 @@
-//! A put with a context replaces what its writer had read, and the replaced values do not come back.
+//! Checks causality: a put supersedes the values in its context, and superseded values never reappear.
 //!
-//! So a later read must not show a value that an acknowledged write replaced, directly or through others, if the read must
-//! meet a replica with that write. (If a context covered too much, values would be lost, and other checkers would find
-//! that.)
+//! A later read must not return a value that an acknowledged write superseded, directly or transitively, if
+//! the read must reach a replica that has that write. A context that covers too much loses values, which
+//! other checkers detect.
 
 use super::causal_index::CausalIndex;
 use super::violation::{Invariant, Violation, name, violation};
@@ -15,7 +15,7 @@ pub(super) fn check(index: &CausalIndex<'_>, violations: &mut Vec<Violation>) {
             });
             if let Some(overwrite) = by {
                 let description = format!(
-                    "{} was shown to a read that began {} µs after {} had replaced it",
+                    "{} was returned by a read that started {} µs after {} had superseded it",
                     name(id),
                     read.sent - overwrite.at,
                     name(overwrite.by)

@@ -1,4 +1,5 @@
-//! Each dot names one write, and each write has one dot. A write with two dots was applied twice.
+//! Checks that each dot identifies one write and each write has one dot. A write with two dots was applied
+//! twice.
 
 use super::causal_index::CausalIndex;
 use super::violation::{Invariant, Violation, name, violation};
@@ -6,7 +7,8 @@ use super::violation::{Invariant, Violation, name, violation};
 pub(super) fn check(index: &CausalIndex<'_>, violations: &mut Vec<Violation>) {
     for ((partition, dot), writes) in &index.history.dots {
         if writes.len() > 1 {
-            let description = format!("dot {dot} of partition {partition} names the write-ids {writes:x?}");
+            let description =
+                format!("dot {dot} of partition {partition} identifies several write IDs: {writes:x?}");
             violations.push(Violation { invariant: Invariant::DotUniqueness, at: None, description });
         }
     }

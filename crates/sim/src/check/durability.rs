@@ -1,7 +1,8 @@
-//! An acknowledged write survives, or was replaced by a write whose writer had read it.
+//! Checks durability: an acknowledged write survives unless a write whose client had read it superseded it.
 //!
-//! This is judged by the last reads, from all replicas. A write may be gone if as many copies were destroyed as were
-//! acknowledged. Last-write-wins buckets are not judged here, since a concurrent write may win.
+//! The check uses the final reads, which query all replicas. A write may be lost if as many replicas were
+//! destroyed as acknowledged it. Last-write-wins buckets are not checked here, because a concurrent write may
+//! win.
 
 use super::causal_index::CausalIndex;
 use super::violation::{Invariant, Violation, name, violation};
@@ -20,7 +21,7 @@ pub(super) fn check(index: &CausalIndex<'_>, violations: &mut Vec<Violation>) {
             continue;
         }
         if !index.is_visible_or_superseded(&last.values, id, last.responded) {
-            let description = format!("{} was acknowledged by {acks} and is gone", name(id));
+            let description = format!("{} was acknowledged by {acks} replicas and is lost", name(id));
             violations.push(violation(Invariant::Durability, write.key, write.sent, description));
         }
     }

@@ -1,10 +1,10 @@
-//! If the replicas of a read and of a write's acknowledgements must overlap (r + w > N), the read shows every write that was
-//! acknowledged before it began, or what replaced it.
+//! Checks freshness: if read and write quorums must overlap (r + w > N), a read returns every previously
+//! acknowledged write or a write that superseded it.
 //!
-//! The promise is for `fsync` buckets. It also holds for the others, except for copies that a power failure may have
-//! destroyed. Reads that need not overlap are measured, but not judged.
+//! The invariant applies to `fsync` buckets. It also holds for other buckets, except for replicas that a
+//! power failure may have destroyed. Reads that need not overlap are measured but not checked.
 //!
-//! While owners change, the same is checked for all possible reads (`cluster/views.rs`).
+//! During transfers, the invariant is also checked for all possible reads (`cluster/views.rs`).
 
 use super::causal_index::CausalIndex;
 use super::staleness::Staleness;
@@ -25,11 +25,12 @@ pub(super) fn check(index: &CausalIndex<'_>, violations: &mut Vec<Violation>) ->
     staleness
 }
 
-/// An acknowledged write: the time, the write, and the number of owners that acknowledged it.
+/// An acknowledged write: the acknowledgement time, the write ID, and the number of owners that acknowledged
+/// it.
 type AckedWrite = (u64, WriteId, u8);
 
-/// The reads of a key in order of time. Each comes with the writes that were acknowledged before it, without those that
-/// others of them replaced.
+/// Returns the reads of `key` in time order, each with the writes that were acknowledged before it and not
+/// superseded by another such write.
 fn acked_before<'a>(
     index: &'a CausalIndex<'_>,
     key: usize,
@@ -71,7 +72,7 @@ fn check_view(
             && !index.is_visible_or_superseded(&view.values, id, view.responded)
         {
             let description = format!(
-                "{} was acknowledged by {acks} owners, and {} µs later {} of them could answer a reader with {:?}",
+                "{} was acknowledged by {acks} owners, but {} µs later a read from {} owners could return {:?}",
                 name(id),
                 view.sent - at,
                 view.r,
@@ -97,7 +98,7 @@ fn check_read(
         missed.push(read.sent - at);
         if index.must_overlap(id, acks, read) {
             let description = format!(
-                "a read at r={} that began {} µs after {} was acknowledged by {acks} showed {:?}",
+                "a read with r={} that started {} µs after {} was acknowledged by {acks} owners returned {:?}",
                 read.r,
                 read.sent - at,
                 name(id),

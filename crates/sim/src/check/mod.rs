@@ -1,8 +1,9 @@
-//! The checkers, which are pure functions of a history, and do not depend on the system's own clocks.
+//! Invariant checkers, which are pure functions of a history and do not rely on the system's own vector
+//! clocks or timestamps.
 //!
-//! Each has its own file. They share `CausalIndex`, which knows which write replaced which, and what data was destroyed when. A
-//! lost write is excused only if the numbers of acknowledged and destroyed copies explain it, and never by a list of
-//! exceptions.
+//! Each checker has its own file. They share a `CausalIndex`, which records which write superseded which, and
+//! when data was destroyed. A lost write is tolerated only if the numbers of acknowledged and destroyed
+//! replicas explain it, never because of a list of exceptions.
 
 mod causal_index;
 mod clocks;
@@ -26,7 +27,7 @@ use causal_index::CausalIndex;
 pub use staleness::Staleness;
 pub use violation::{Invariant, Violation};
 
-/// Returns all broken promises of a run, and how stale its reads were.
+/// Runs all checkers on `history`. Returns the invariant violations and the read staleness statistics.
 #[must_use]
 pub fn check(history: &History) -> (Vec<Violation>, Staleness) {
     let index = CausalIndex::new(history);

@@ -1,4 +1,5 @@
-//! Reports the broken promises that the simulator itself noticed, and that no client can see.
+//! Reports the invariant violations that the simulator detected during the run and that clients cannot
+//! observe.
 
 use super::causal_index::CausalIndex;
 use super::violation::{Invariant, Violation};

@@ -1,5 +1,7 @@
-//! A read in a session shows everything that the session had read and written, or what replaced it. Versions that may have
-//! been lost with a disk or a power failure are excused.
+//! Checks session guarantees: a read returns every version that its session has read or written, or a version
+//! that superseded it.
+//!
+//! Versions that may have been lost in a disk loss or power failure are exempt.
 
 use super::causal_index::CausalIndex;
 use super::violation::{Invariant, Violation, name, violation};
@@ -13,7 +15,8 @@ pub(super) fn check(index: &CausalIndex<'_>, violations: &mut Vec<Violation>) {
         for &id in &read.session {
             let is_visible = index.is_visible_or_superseded(&read.values, id, read.responded);
             if !index.write(id).is_delete && !is_visible && !index.may_be_lost(id, read.responded) {
-                let description = format!("a read whose session knows {} showed {:?}", name(id), read.values);
+                let description =
+                    format!("a read whose session had seen {} returned {:?}", name(id), read.values);
                 violations.push(violation(Invariant::Sessions, read.key, read.sent, description));
             }
         }

@@ -1,8 +1,8 @@
-//! Siblings are always concurrent.
+//! Checks that siblings are always concurrent.
 //!
-//! If two values are shown together, neither writer had read the other's value, directly or through others. This holds for
-//! reads at any r, since a replica with the newer value knows what that replaced. In last-write-wins buckets there is at
-//! most one value.
+//! If a read returns two values, neither writer had read the other value, directly or transitively. This
+//! holds for any r, because a replica with the newer value also has the context that covers the older one.
+//! Last-write-wins buckets return at most one value.
 
 use super::causal_index::CausalIndex;
 use super::violation::{Invariant, Violation, name, violation};
@@ -15,8 +15,8 @@ pub(super) fn check(index: &CausalIndex<'_>, violations: &mut Vec<Violation>) {
             violations.push(violation(Invariant::Siblings, read.key, read.sent, description));
         }
         if read.by_fallbacks {
-            // A fallback may have an old hint for one owner and a new one for another. If the owners have forgotten that one
-            // replaced the other, it cannot know that.
+            // A fallback may have an old hint for one owner and a new hint for another. If the owners have
+            // pruned the context that links the two, the fallback cannot order them.
             continue;
         }
         if index.has_cloned_owner(read) {
@@ -27,8 +27,11 @@ pub(super) fn check(index: &CausalIndex<'_>, violations: &mut Vec<Violation>) {
         for &older in &known {
             for &newer in known.iter().filter(|newer| **newer > older) {
                 if index.is_ancestor(older, newer) {
-                    let description =
-                        format!("{} was shown beside {}, whose writer had read it", name(older), name(newer));
+                    let description = format!(
+                        "{} was returned as a sibling of {}, whose writer had read it",
+                        name(older),
+                        name(newer)
+                    );
                     violations.push(violation(Invariant::Siblings, read.key, read.sent, description));
                 }
             }

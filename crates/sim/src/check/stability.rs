@@ -1,8 +1,10 @@
-//! A write with unknown outcome may appear or not, but does not disappear again.
+//! Checks stability: a write with an unknown outcome may or may not appear, but never disappears once a read
+//! has returned it.
 //!
-//! No read shows a value that a crash could take back. So in an `fsync` bucket, a shown value is there at the end, or was
-//! replaced by a write whose writer had read it, unless a disk was destroyed that may have had the only copy. (Reads in
-//! between may miss the replica that has it.) Once everything is healed, all reads that ask every replica show the same.
+//! No read returns a value that a crash could undo. In an `fsync` bucket, a returned value must therefore
+//! exist at the end of the run or be superseded by a write whose client had read it, unless a destroyed disk
+//! may have held the only replica. Reads in between may miss the replica that has the value. After all faults
+//! are healed, all reads that query every replica return the same values.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +18,7 @@ pub(super) fn check(index: &CausalIndex<'_>, violations: &mut Vec<Violation>) {
         let Some(first) = reads.next() else { continue };
         if let Some(other) = reads.find(|read| read.values != first.values) {
             let description = format!(
-                "the key showed {:?} and then {:?}, with no write between",
+                "reads returned {:?} and then {:?}, with no write in between",
                 first.values, other.values
             );
             violations.push(violation(Invariant::Stability, key, first.responded, description));
@@ -36,7 +38,7 @@ fn check_returned_values(index: &CausalIndex<'_>, last: &ReadRecord, violations:
                 && !index.is_visible_or_superseded(&last.values, id, last.responded)
                 && !index.may_be_on_lost_disk(id)
             {
-                let description = format!("{} was shown, and is gone", name(id));
+                let description = format!("{} was returned by a read and is now lost", name(id));
                 violations.push(violation(Invariant::Stability, last.key, read.responded, description));
             }
         }

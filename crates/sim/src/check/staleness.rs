@@ -1,8 +1,8 @@
-//! How stale reads were. This is printed, but never judged.
+//! Read staleness statistics, which are reported but never fail a run.
 
 use std::fmt;
 
-/// Counts reads that missed acknowledged writes.
+/// Statistics on reads that missed acknowledged writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Staleness {
     reads: u64,
@@ -12,7 +12,8 @@ pub struct Staleness {
 }
 
 impl Staleness {
-    /// Adds a read, with the ages of the acknowledged writes that it missed.
+    /// Records one read. `missed` holds the age of each acknowledged write that the read missed, in
+    /// microseconds.
     pub(super) fn record(&mut self, missed: &[u64]) {
         self.reads += 1;
         self.stale += u64::from(!missed.is_empty());
@@ -34,8 +35,8 @@ impl fmt::Display for Staleness {
         let Self { reads, stale, max_versions, oldest_micros } = self;
         write!(
             f,
-            "{stale} of {reads} reads missed an acknowledged write, at most {max_versions} of them, \
-             acknowledged up to {} ms before",
+            "{stale} of {reads} reads missed an acknowledged write (at most {max_versions} per read, \
+             up to {} ms old)",
             oldest_micros / 1_000
         )
     }

@@ -1,4 +1,4 @@
-//! For each checker, a history that it accepts, and the most similar one that it rejects.
+//! Tests each checker with a history that it accepts and the most similar history that it rejects.
 
 use super::*;
 use crate::history::WriteId;
@@ -26,7 +26,7 @@ fn read(values: &[WriteId], sent: u64) -> ReadRecord {
     ReadRecord { r: 2, values: values.to_vec(), sent, responded: sent + 1, ..ReadRecord::default() }
 }
 
-/// A history of one key on nodes 0 to 2. The last reads begin at 1,000.
+/// Builds a history of one key owned by nodes 0 to 2. The final reads start at time 1,000.
 fn history(writes: &[WriteRecord], reads: &[ReadRecord], last: &[WriteId]) -> History {
     let last = ReadRecord { r: 3, ..read(last, 1_000) };
     History {
@@ -63,20 +63,21 @@ fn lost_write_is_excused_only_if_all_replicas_were_destroyed() {
     let mut run = history(&[write(&[], 1, Some(2))], &[], &[]);
     let destroyed = |node, at, synced| DataLoss { node, since: at, at, key: None, synced, repaired_at: None };
     run.data_losses = vec![destroyed(0, 5, true)];
-    assert_eq!(violated(&run), [Invariant::Durability], "one of two copies");
+    assert_eq!(violated(&run), [Invariant::Durability], "only one of two replicas was destroyed");
     run.data_losses = vec![destroyed(0, 5, false), destroyed(1, 5, false), destroyed(2, 5, false)];
-    assert_eq!(violated(&run), [Invariant::Durability], "it was synced, whoever lost its power");
+    assert_eq!(violated(&run), [Invariant::Durability], "a synced write survives any power failure");
     run.data_losses = vec![destroyed(0, 5, true), destroyed(1, 0, true)];
-    assert_eq!(violated(&run), [Invariant::Durability], "the second before it was written");
+    assert_eq!(violated(&run), [Invariant::Durability], "the second disk was lost before the write");
     run.data_losses = vec![destroyed(0, 5, true), destroyed(1, 5, true)];
     assert_eq!(violated(&run), []);
     run.keys[0].kind = BucketKind::Buffered;
     run.writes[0].outcome = WriteOutcome::Acked { at: 2, acks: 2, fallbacks: 0, synced: 0 };
     run.data_losses = vec![destroyed(0, 5, false), destroyed(1, 5, false)];
-    assert_eq!(violated(&run), [], "neither copy was synced");
+    assert_eq!(violated(&run), [], "neither replica was synced");
 }
 
-/// Writes acknowledged before a directory was copied are in both, and the node soon counts as repaired.
+/// A cloned node does not excuse losing writes from before the copy, which both processes have, and counts as
+/// repaired after a fixed delay.
 #[test]
 fn cloned_node_excuses_only_writes_during_clone() {
     const LATE_US: u64 = 200_000_000;
@@ -85,20 +86,20 @@ fn cloned_node_excuses_only_writes_during_clone() {
     let copied = DataLoss { node: 0, since: 50, at: 60, key: None, synced: true, repaired_at: None };
     let mut run = history(&[written(1, 2)], &[], &[]);
     run.data_losses = vec![copied];
-    assert_eq!(violated(&run), [Invariant::Durability], "both had it");
+    assert_eq!(violated(&run), [Invariant::Durability], "both processes had the write");
     run.writes = vec![written(1, 55)];
-    assert_eq!(violated(&run), [], "it may have come to the one that went");
+    assert_eq!(violated(&run), [], "the write may have gone to the discarded process");
     run.writes = vec![written(61, 62)];
-    assert_eq!(violated(&run), [Invariant::Durability], "there was one again");
+    assert_eq!(violated(&run), [Invariant::Durability], "the clone had already stopped");
     run.writes = vec![WriteRecord {
         outcome: WriteOutcome::Acked { at: 52, acks: 2, fallbacks: 0, synced: 2 },
         ..written(51, 52)
     }];
     run.final_reads = vec![ReadRecord { r: 3, ..read(&[1], LATE_US) }];
     run.reads = vec![ReadRecord { r: 2, ..read(&[], 58) }];
-    assert_eq!(violated(&run), [], "the other process may be asked");
+    assert_eq!(violated(&run), [], "the read may reach the second process");
     run.reads = vec![ReadRecord { r: 2, ..read(&[], LATE_US) }];
-    assert_eq!(violated(&run), [Invariant::Freshness], "long after");
+    assert_eq!(violated(&run), [Invariant::Freshness], "the clone stopped long before the read");
 }
 
 #[test]
@@ -107,13 +108,21 @@ fn overlapping_read_quorum_must_return_write() {
     assert_eq!(violated(&history(&one, &[read(&[], 2), read(&[1], 3)], &[1])), []);
     assert_eq!(violated(&history(&one, &[read(&[], 3)], &[1])), [Invariant::Freshness]);
     let alone = ReadRecord { r: 1, ..read(&[], 3) };
-    assert_eq!(violated(&history(&one, &[alone], &[1])), [], "one of three need not have it");
+    assert_eq!(
+        violated(&history(&one, &[alone], &[1])),
+        [],
+        "a read from one of three replicas may miss the write"
+    );
 }
 
 #[test]
 fn superseded_value_must_not_reappear() {
     let two = [write(&[], 1, Some(2)), write(&[1], 3, Some(4)), write(&[], 5, None)];
-    assert_eq!(violated(&history(&two, &[read(&[1], 4)], &[2])), [], "it began before the acknowledgement");
+    assert_eq!(
+        violated(&history(&two, &[read(&[1], 4)], &[2])),
+        [],
+        "the read started before the acknowledgement"
+    );
     assert_eq!(
         violated(&history(&two, &[read(&[1], 5)], &[2])),
         [Invariant::Freshness, Invariant::Causality]
@@ -162,7 +171,7 @@ fn returned_value_must_not_disappear() {
     let mut run = history(&one, &[read(&[1], 4)], &[]);
     assert_eq!(violated(&run), [Invariant::Stability]);
     run.data_losses = vec![DataLoss { node: 1, since: 5, at: 5, key: None, synced: true, repaired_at: None }];
-    assert_eq!(violated(&run), [], "the only copy may have been there");
+    assert_eq!(violated(&run), [], "the lost disk may have held the only replica");
     let mut twice = history(&one, &[], &[1]);
     twice.final_reads.push(ReadRecord { r: 3, ..read(&[], 2_000) });
     assert_eq!(violated(&twice), [Invariant::Stability]);
@@ -185,8 +194,7 @@ fn staleness_is_measured() {
     let alone = ReadRecord { r: 1, ..read(&[], 5_000) };
     let (violations, staleness) = check(&history(&two, &[alone, read(&[1, 2], 6_000)], &[1, 2]));
     assert_eq!(violations, []);
-    let expected =
-        "1 of 2 reads missed an acknowledged write, at most 2 of them, acknowledged up to 4 ms before";
+    let expected = "1 of 2 reads missed an acknowledged write (at most 2 per read, up to 4 ms old)";
     assert_eq!(staleness.to_string(), expected);
 }
 
@@ -202,12 +210,12 @@ fn acknowledged_property_change_must_persist() {
     let acked = change(7, 10, Some((20, true)));
     assert_eq!(violated(&with(std::slice::from_ref(&acked), 7)), []);
     assert_eq!(violated(&with(std::slice::from_ref(&acked), 100)), [Invariant::Properties]);
-    // Only a change that had not ended when the other began may replace it.
+    // Only a change that was still in flight when the acknowledged change started may overwrite it.
     assert_eq!(violated(&with(&[change(6, 5, Some((15, false))), acked.clone()], 6)), []);
     assert_eq!(violated(&with(&[change(6, 5, None), acked.clone()], 6)), []);
     let mut history = with(&[change(6, 5, Some((9, false))), acked], 6);
     assert_eq!(violated(&history), [Invariant::Properties]);
-    // With two processes of one node, one made the first change, and the other acknowledged the second.
+    // With a cloned node, one process made the first change and the second process acknowledged the next.
     history.data_losses =
         vec![DataLoss { node: 0, since: 4, at: 30, key: None, synced: true, repaired_at: None }];
     assert_eq!(violated(&history), []);
@@ -229,9 +237,9 @@ fn old_write_must_not_hide_later_write_in_lww_bucket() {
     let mut hidden = lww(&[long_ago, much_later], &[1]);
     assert_eq!(violated(&hidden), [Invariant::Clocks]);
     hidden.permanent_fault_since = Some(10_000_000);
-    assert_eq!(violated(&hidden), [], "it may have waited in a node that froze for long");
+    assert_eq!(violated(&hidden), [], "the write may have waited in a node that was frozen for a long time");
     hidden.permanent_fault_since = Some(5_000_000);
-    assert_eq!(violated(&hidden), [Invariant::Clocks], "all had woken long before");
+    assert_eq!(violated(&hidden), [Invariant::Clocks], "all nodes had resumed long before");
 }
 
 #[test]
@@ -245,11 +253,15 @@ fn expired_value_must_be_hidden_and_is_not_counted_as_lost() {
     assert_eq!(
         violated(&run(100, &[read(&[1], 116)], &[])),
         [Invariant::Expiry],
-        "it lived from 20 on at the latest"
+        "the TTL started at time 20 at the latest"
     );
-    assert_eq!(violated(&run(100, &[read(&[], 93)], &[])), [Invariant::Freshness], "too soon");
+    assert_eq!(
+        violated(&run(100, &[read(&[], 93)], &[])),
+        [Invariant::Freshness],
+        "the value disappeared before its expiry"
+    );
     assert_eq!(violated(&run(2_000, &[], &[])), [Invariant::Durability]);
-    // If the replacement has expired, nothing is left to see either.
+    // If the superseding value has expired, neither value is visible.
     let mut replaced = run(100, &[], &[]);
     replaced.writes.insert(0, write(&[], 1, Some(2)));
     replaced.writes[1].read = vec![1];

@@ -1,54 +1,55 @@
-//! The promises, and how a broken one is told.
+//! The invariants that the simulator checks, and their violations.
 
 use std::fmt;
 
 use crate::history::WriteId;
 
-/// The kinds of promises. Each has its own exit code.
+/// An invariant that the simulator checks. Each has its own exit code, and each variant describes a
+/// violation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Invariant {
-    /// An acknowledged write is gone, and was not replaced by a write whose writer had read it.
+    /// An acknowledged write is lost and was not superseded by a write whose client had read it.
     Durability,
-    /// A read that began after an acknowledgement showed neither that write nor its replacement.
+    /// A read that started after an acknowledgement returned neither that write nor a superseding write.
     Freshness,
-    /// A replaced value was shown.
+    /// A read returned a superseded value.
     Causality,
-    /// A value was shown that nobody wrote, or whose writer was told that it was not stored.
+    /// A read returned a value that was never written or whose write was rejected.
     Integrity,
-    /// Two values were shown as siblings, though one had replaced the other.
+    /// A read returned two values as siblings although one superseded the other.
     Siblings,
-    /// One dot named two writes, or one write had two dots.
+    /// One dot identified two writes, or one write had two dots.
     DotUniqueness,
     /// A value disappeared or changed without a write.
     Stability,
-    /// Replicas differ after everything was healed and read.
+    /// Replicas still differ after all faults were healed and all keys were read.
     Convergence,
-    /// Something grows without limit, or never ends.
+    /// A resource grows without limit, or a request never completes.
     Bounds,
-    /// Work is not done, though no fault prevents it.
+    /// The cluster makes no progress although no fault prevents it.
     Liveness,
-    /// A node did something forbidden.
+    /// A node violated the protocol.
     Protocol,
     /// The code panicked.
     Panic,
-    /// An acknowledged change of properties was lost.
+    /// An acknowledged change to bucket properties was lost.
     Properties,
     /// In a last-write-wins bucket, a write hides a much later one.
     Clocks,
-    /// A read showed less than its session had read or written.
+    /// A read missed a version that its session had read or written.
     Sessions,
-    /// An expired value was shown.
+    /// A read returned an expired value.
     Expiry,
 }
 
 impl Invariant {
-    /// The exit code of a run that breaks this promise.
+    /// Returns the exit code of a run that violates this invariant.
     #[must_use]
     pub const fn exit_code(self) -> u8 {
         10 + self as u8
     }
 
-    /// The checker's name.
+    /// Returns the invariant's name, as printed in reports.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -72,13 +73,13 @@ impl Invariant {
     }
 }
 
-/// A broken promise.
+/// A violation of an invariant, found in one run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     pub invariant: Invariant,
-    /// The key, if the violation is about one, and the time.
+    /// The key index and the simulated time, if the violation concerns a single key.
     pub at: Option<(usize, u64)>,
-    /// What happened.
+    /// A human-readable description of the violation.
     pub description: String,
 }
 

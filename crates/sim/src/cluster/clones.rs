@@ -1,8 +1,9 @@
-//! The fault `cloned`: a copied directory is started, so that two processes are one node.
+//! The `cloned` fault: a copy of a data directory is started, so that two processes have the same node
+//! identity.
 //!
-//! Some of the other nodes are connected to the original and some to the copy, as on two sides of a network cut. When the
-//! two meet, one is turned away, and the writes that only this one has are lost. No node listens to both. In the product the
-//! driver ensures that, and has its own tests.
+//! Some nodes connect to the original and some to the clone, as on two sides of a network partition. When the
+//! two processes meet, one is rejected, and the writes that only it has are lost. No node accepts messages
+//! from both. In production the driver enforces this, and has its own tests.
 
 use gramme_ring::NodeId;
 use rand::RngExt;
@@ -14,23 +15,23 @@ use crate::fault::Fault;
 use crate::history::DataLoss;
 
 impl Cluster {
-    /// The number of nodes. A copy has the next index.
+    /// Returns the number of nodes, which is also the process index of the clone.
     pub(super) const fn members(&self) -> usize {
         self.settings.nodes
     }
 
-    /// The node id of a process.
+    /// Returns the node ID of a process.
     pub(super) const fn id(&self, process: usize) -> NodeId {
         if process == self.settings.nodes { id_of(self.victim) } else { id_of(process) }
     }
 
-    /// All nodes other than a process's own.
+    /// Returns all nodes except the node that `process` runs as.
     pub(super) fn others(&self, process: usize) -> impl Iterator<Item = usize> + use<> {
         let node = node_of(self.id(process));
         (0..self.members()).filter(move |other| *other != node)
     }
 
-    /// The other process of the same node.
+    /// Returns the second process with the same node identity, if there is one.
     const fn other_process(&self, process: usize) -> Option<usize> {
         if process == self.settings.nodes {
             Some(self.victim)
@@ -41,7 +42,7 @@ impl Cluster {
         }
     }
 
-    /// The process to which `from` is connected under this id.
+    /// Returns the process that `from` is connected to under the node ID `to`.
     pub(super) fn process_of(&self, from: usize, to: NodeId) -> usize {
         let first = node_of(to);
         let other_process =
@@ -49,23 +50,25 @@ impl Cluster {
         other_process.unwrap_or(first)
     }
 
-    /// Whether a node ignores a process, because it is connected to the other process of that node.
+    /// Returns `true` if `node` ignores the process `from` because it is connected to that node's second
+    /// process.
     pub(super) fn ignores(&self, node: usize, from: usize) -> bool {
         self.other_process(from).is_some_and(|other_process| self.network.is_connected(node, other_process))
     }
 
-    /// Both processes of a node. A new connection to one of them ends the connections to either.
+    /// Returns all processes with the same node identity. A new connection to one closes existing connections
+    /// to both.
     pub(super) fn processes(&self, process: usize) -> impl Iterator<Item = usize> + use<> {
         std::iter::once(process).chain(self.other_process(process))
     }
 
-    /// The process that gets a client's request to a node.
+    /// Chooses the process that receives a client's request to `node`.
     pub(super) fn pick_process(&mut self, node: usize) -> usize {
         let has_clone = node == self.victim && self.cloned_node.is_some();
         if has_clone && self.random.clients.random_range(0..2) == 0 { self.members() } else { node }
     }
 
-    /// Copies the victim's directory, starts the copy, and connects some of the other nodes to it.
+    /// Copies the victim's data directory, starts the clone, and connects some nodes to it.
     pub(super) fn clone_directory(&mut self, duration: u64) {
         let (node, clone) = (self.victim, self.members());
         let others: Vec<usize> = self.others(node).collect();
@@ -94,13 +97,13 @@ impl Cluster {
         self.network.block(b, a);
     }
 
-    /// Original and copy meet, and one of them ends.
+    /// Ends the `cloned` fault: the original and the clone meet, and one of them stops.
     pub(super) fn end_clone(&mut self) {
         let Some(ClonedNode { since, clone_peers }) = self.cloned_node.take() else { return };
         let (node, clone) = (self.victim, self.members());
         self.stop(clone);
         let disk = std::mem::take(&mut self.nodes[clone].disk);
-        // An administrator may keep either of them.
+        // An operator may keep either process.
         if self.random.nemesis.random_range(0..2) == 0 {
             self.nodes[node].disk = disk.copied();
             self.stop(node);
@@ -115,7 +118,7 @@ impl Cluster {
             let after = self.random.nemesis.random_range(1_000..1_000_000);
             self.schedule(after, Event::Connect { between: (node, other) });
         }
-        // Each process lacked the writes that the other one took in this time.
+        // Each process is missing the writes that the second process accepted in this period.
         self.history.data_losses.push(DataLoss {
             node,
             since,

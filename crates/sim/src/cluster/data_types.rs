@@ -1,4 +1,5 @@
-//! Clients that change counters, hashes and sets at all nodes, two at the same moment, while faults strike.
+//! The CRDT workload: clients update counters, hashes and sets through random nodes, two at a time, while
+//! faults are injected.
 
 use gramme_api::{ClientGet, ClientPut, ClientRequest, Response};
 use gramme_object::{Key, REDIS_TYPE, WriteOp};
@@ -19,7 +20,7 @@ fn key_of(workload: Workload) -> Key {
 }
 
 impl Cluster {
-    /// Sends commands with one of 48 client operations.
+    /// Sends up to two concurrent CRDT commands, on average once per 48 client operations.
     pub(super) fn maybe_send_crdt_commands(&mut self) {
         if self.random.crdts.random_range(0..48) > 0 {
             return;
@@ -31,7 +32,7 @@ impl Cluster {
                 (self.live_nodes(), self.new_request_id(), &mut self.random.crdts);
             let Some(&node) = live_nodes.choose(rng) else { return };
             let change = WriteOp::Commands(self.crdt_models[at].next(self.now, request_id, rng));
-            // At 1, both sides of a cut write.
+            // With a quorum of one, both sides of a network partition accept writes.
             let quorum = if rng.random() { Quorum::Count(1) } else { Quorum::Majority };
             let options = PutOptions { w: quorum, timeout_ms: TIMEOUT_MS, ..PutOptions::default() };
             let read_options = GetOptions { r: quorum, ..GetOptions::default() };
@@ -52,7 +53,8 @@ impl Cluster {
         Some(self.send_request(node, ClientRequest::Get(ClientGet::new(key_of(workload), options))))
     }
 
-    /// Whether a write with these acknowledgements survives the run's faults, which destroy the data of one node at most.
+    /// Returns `true` if a write with this receipt must survive the run's faults, which destroy the data of
+    /// at most one node.
     pub(super) fn survives_faults(&self, receipt: Receipt) -> bool {
         let loses = self.settings.faults.iter().any(Fault::is_destructive) || self.has(Fault::NodeLost);
         !loses || receipt.primaries > 1 && self.settings.replicas > 2
@@ -66,7 +68,7 @@ impl Cluster {
                     match stored.replies.first() {
                         Some(Ok(reply)) => entry.outcome = OpOutcome::Done(self.now, reply.clone()),
                         other => self.record_violation(RuntimeViolation::Protocol(format!(
-                            "{entry:?} is answered with {other:?}"
+                            "unexpected reply to {entry:?}: {other:?}"
                         ))),
                     }
                 }
@@ -84,13 +86,13 @@ impl Cluster {
                 .any(|model| model.workload == Workload::Timed && model.may_live(sent, self.history.skew))
         {
             self.record_violation(RuntimeViolation::Protocol(format!(
-                "a set is shown at {sent}, after its deadline: {found:?}"
+                "a read at {sent} returned a set after its expiry: {found:?}"
             )));
         }
         self.crdt_models = models;
     }
 
-    /// Demands that no command is lost or counted twice.
+    /// Checks that no CRDT command was lost or applied twice.
     pub(super) fn assert_crdt_values(&mut self) {
         self.record_outcomes();
         for model @ CrdtModel { workload, .. } in &std::mem::take(&mut self.crdt_models) {
@@ -100,7 +102,7 @@ impl Cluster {
                 request_id.and_then(|request_id| self.responses.remove(&request_id))
             else {
                 return self.record_violation(RuntimeViolation::NoProgress(format!(
-                    "{workload:?} cannot be read, though all is healed"
+                    "cannot read {workload:?} although all faults are healed"
                 )));
             };
             let value =
@@ -108,7 +110,7 @@ impl Cluster {
             if let Some(number) = model.first_mismatch(value.as_ref(), self.history.skew) {
                 let entry = model.entries.get(number);
                 self.record_violation(RuntimeViolation::Protocol(format!(
-                    "command {number}, {entry:?}, is wrong in {value:?} of {model:?}"
+                    "command {number} ({entry:?}) does not match the final value {value:?} of {model:?}"
                 )));
             }
         }

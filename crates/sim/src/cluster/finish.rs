@@ -1,5 +1,5 @@
-//! The beginning and the end of a run: founding the cluster, progress with one node broken for ever, the last reads, and the
-//! comparison of replicas.
+//! The first and last phases of a run: cluster bootstrap, the liveness check with one permanently faulty
+//! node, the final reads, and the comparison of replicas.
 
 use gramme_api::{
     BucketDurability, ClientGet, ClientRequest, LEAF_BITS, PlanChange, PlanCommand, PropertiesPatch, Response,
@@ -25,20 +25,21 @@ use crate::settings::partitioner;
 
 /// The time in which every client must complete its work while all nodes but one are healthy, in microseconds.
 const PROGRESS_TIMEOUT_US: u64 = 60_000_000;
-/// The time after which no request may be under way any more.
+/// The time after which all requests must have completed, in microseconds.
 const DRAIN_TIMEOUT_US: u64 = 20_000_000;
-/// The time in which all replicas must become equal after everything was healed: two of the longest pauses between
-/// exchanges, since one exchange may be lost.
+/// The time in which all replicas must converge after all faults are healed, in microseconds.
+///
+/// This covers two maximum anti-entropy intervals, because one exchange may be lost.
 pub(super) const CONVERGENCE_TIMEOUT_US: u64 = 150_000_000;
-/// The weight of an aborted plan.
+/// The distinctive node weight used in a plan that must never take effect.
 const ABORTED_PLAN_WEIGHT: u32 = 7_777;
-/// The time in which an operator gets rid of a dead node.
+/// The time in which force-removing a lost node must succeed, in microseconds.
 const FORCE_REMOVE_TIMEOUT_US: u64 = 60_000_000;
-/// The number of last reads of each key, after a read that repairs.
+/// The number of recorded final reads of each key. One more read runs first, to trigger read repair.
 const FINAL_READ_PASSES: usize = 2;
 
 impl Cluster {
-    /// Starts all nodes, and sets the properties of the buckets, before faults begin.
+    /// Starts all nodes and sets the bucket properties, before faults are injected.
     pub(crate) fn bootstrap(&mut self) {
         (0..self.members()).for_each(|node| self.start(node));
         self.run_until(self.now + 500_000);
@@ -59,15 +60,17 @@ impl Cluster {
         }
     }
 
-    /// Heals all nodes but the victim, which keeps a fault for ever, and demands that every client can read and write.
+    /// Checks liveness: heals all nodes except the victim, which keeps a permanent fault, and requires that
+    /// every client can read and write.
     pub(super) fn assert_progress(&mut self) {
         self.end_faults((self.settings.replicas > 2).then_some(self.victim));
         self.history.permanent_fault_since = Some(self.now);
         if self.has(Fault::ClockJump) && self.nodes[self.victim].frozen.is_some() {
-            // A paused node would stamp its writes when it wakes, and the order of last writers could not be judged.
+            // A paused node would timestamp its writes when it resumes, so the last-write-wins order could
+            // not be checked.
             self.wake(self.victim);
         }
-        // With one or two replicas a quorum needs all of them, so nothing stays broken.
+        // With one or two replicas a quorum needs all of them, so no fault is permanent.
         if self.settings.replicas > 2 {
             self.inject_permanent_fault();
         }
@@ -91,8 +94,10 @@ impl Cluster {
             if self.queue.next_time().is_none_or(|at| at > deadline) {
                 let idle = self.clients.iter().filter(|client| !client.required_ops.is_empty());
                 let idle: Vec<_> = idle.map(|client| (&client.required_ops, &client.last_error)).collect();
-                let description =
-                    format!("all nodes but {} are well, but clients get nothing done: {idle:?}", self.victim);
+                let description = format!(
+                    "all nodes except {} are healthy, but clients make no progress: {idle:?}",
+                    self.victim
+                );
                 return self.record_violation(RuntimeViolation::NoProgress(description));
             }
             if !self.has_sole_owners() {
@@ -104,7 +109,8 @@ impl Cluster {
         }
     }
 
-    /// Accepts losses as an operator does, if partitions have only one owner, so that no other node can prove anything.
+    /// Accepts data loss on recovering nodes, as an operator would, if partitions have a single owner and so
+    /// cannot recover from a peer.
     fn accept_losses(&mut self) {
         if !self.has_sole_owners() {
             return;
@@ -117,8 +123,8 @@ impl Cluster {
         }
     }
 
-    /// Writes last-write-wins keys without reading them first, since a write that has read another replaces it whatever the
-    /// clocks say.
+    /// Queues blind writes to all last-write-wins keys. A write with a context would supersede earlier values
+    /// regardless of timestamps.
     fn queue_lww_writes(&mut self) {
         for key in (0..self.keys.len()).filter(|&key| self.history.keys[key].kind == BucketKind::Lww) {
             let client = key % self.clients.len();
@@ -126,7 +132,7 @@ impl Cluster {
         }
     }
 
-    /// Stops new faults, and heals all present ones, except on node `but`.
+    /// Stops injecting faults and heals all current faults, except on the node `except`.
     fn end_faults(&mut self, except: Option<usize>) {
         self.ops_left = 0;
         self.end_clone();
@@ -158,7 +164,7 @@ impl Cluster {
         }
     }
 
-    /// Breaks the victim for ever by one of the run's faults.
+    /// Injects one of the run's enabled faults into the victim permanently.
     fn inject_permanent_fault(&mut self) {
         let permanent_faults = [
             Fault::Crash,
@@ -209,10 +215,11 @@ impl Cluster {
         }
     }
 
-    /// Heals everything that can be healed, and waits until requests under way have ended.
+    /// Heals all faults that can be healed, waits for requests in flight to complete, and checks convergence.
     pub(super) fn heal_all(&mut self) {
         self.clients.iter_mut().for_each(|client| client.required_ops.clear());
-        // One loss at a time: whatever was at two owners may rightly be gone with both.
+        // Allow only one data loss per run, because a write stored on two owners is legitimately lost with
+        // both.
         let is_lossless = !self.settings.faults.iter().any(Fault::is_destructive);
         let loses_node = self.has(Fault::NodeLost)
             && is_lossless
@@ -239,8 +246,8 @@ impl Cluster {
         self.assert_group_complete();
     }
 
-    /// An operator commits a plan at a node that is cut off, and is told that nothing was changed, or makes sure of that. Then the
-    /// node is back, and it must stay true.
+    /// Checks that a plan that is committed on an isolated node and then discarded does not take effect after
+    /// the node reconnects.
     fn abort_isolated_plan(&mut self) {
         let live_nodes = self.live_nodes();
         let Some(&node) = live_nodes.choose(&mut self.random.ring) else { return };
@@ -256,11 +263,11 @@ impl Cluster {
         let has_aborted_weight =
             |layout: &Layout| layout.members().iter().any(|member| member.weight == ABORTED_PLAN_WEIGHT);
         if is_aborted && self.layouts.values().any(has_aborted_weight) {
-            self.record_violation(RuntimeViolation::Protocol("an aborted plan was carried out".to_owned()));
+            self.record_violation(RuntimeViolation::Protocol("an aborted plan took effect".to_owned()));
         }
     }
 
-    /// What an operator does about a machine that never comes back. Sometimes he tries to remove it in the usual way first.
+    /// Force-removes a permanently lost node, as an operator would. Sometimes tries a regular removal first.
     fn force_remove(&mut self, lost_node: usize) {
         let (id, deadline) = (id_of(lost_node), self.now + FORCE_REMOVE_TIMEOUT_US);
         let mut change = PlanChange::ForceRemove(id);
@@ -269,8 +276,7 @@ impl Cluster {
         }
         while !self.layout.is_removed(id) {
             if self.now > deadline {
-                let description =
-                    format!("the operator cannot go on without node {lost_node}: {:?}", self.layout.roster());
+                let description = format!("cannot force-remove node {lost_node}: {:?}", self.layout.roster());
                 return self.record_violation(RuntimeViolation::NoProgress(description));
             }
             let live_nodes = self.live_nodes();
@@ -284,16 +290,16 @@ impl Cluster {
         }
     }
 
-    /// Demands that hints are delivered and replicas become equal, without any reads.
+    /// Checks that hints are delivered and replicas converge without any reads.
     fn assert_converged(&mut self) {
-        // After a machine is gone, others take its place first.
+        // After a node is lost, its partitions must first move to other nodes.
         let deadline =
             self.now + CONVERGENCE_TIMEOUT_US * (1 + u64::from(self.counts.get(Fault::NodeLost) > 0));
         self.refresh_layout();
         while self.find_unconverged().is_some() && self.now < deadline {
             self.run_until(self.now + 1_000_000);
             self.refresh_layout();
-            // Damage may be found late.
+            // Corruption may be detected late.
             self.accept_losses();
         }
         if let Some(violation) = self.find_unconverged() {
@@ -303,18 +309,18 @@ impl Cluster {
 
     fn find_unconverged(&self) -> Option<RuntimeViolation> {
         let hints = |(node, target, hints)| {
-            RuntimeViolation::NoProgress(format!("node {node} still keeps {hints} hints for node {target}"))
+            RuntimeViolation::NoProgress(format!("node {node} still has {hints} hints for node {target}"))
         };
         let unequal = || {
             Some(RuntimeViolation::Diverged(format!(
-                "without any read: {}",
+                "no convergence without reads: {}",
                 self.find_divergent_key().or_else(|| self.find_divergent_group())?
             )))
         };
         let recovering = || {
             let node = (0..self.members()).find(|node| self.is_recovering(*node))?;
             Some(RuntimeViolation::NoProgress(format!(
-                "node {node} has its lost data back, but does not count"
+                "node {node} has its lost data back but is still recovering"
             )))
         };
         let expiring = || self.find_unpurged();
@@ -326,7 +332,8 @@ impl Cluster {
             .or_else(|| self.find_uncollected())
     }
 
-    /// Finds an owner that still has a value with an expiry, though all of them have expired by the end of a run.
+    /// Finds an owner that still stores a value with an expiry. All such values have expired by the end of a
+    /// run.
     fn find_unpurged(&self) -> Option<RuntimeViolation> {
         (0..self.members()).find_map(|node| {
             let mut objects = self.nodes[node].disk.objects().iter();
@@ -335,14 +342,18 @@ impl Cluster {
             };
             let (key, _) = objects.find(|(key, stored)| is_expiring(key, stored))?;
             let number = self.keys.iter().position(|known| known.key == *key);
-            Some(RuntimeViolation::Unbounded(format!("node {node} keeps an expired value of key {number:?}")))
+            Some(RuntimeViolation::Unbounded(format!(
+                "node {node} has not purged an expired value of key {number:?}"
+            )))
         })
     }
 
-    /// Finds an owner that still has a tombstone, an empty record, or a context longer than its versions and owners require,
-    /// though every owner has had the time to see the versions that they cover.
+    /// Finds an owner that still stores a tombstone, an empty row, or a context longer than its versions and
+    /// owners require.
+    ///
+    /// By now every owner has had time to see the versions that these cover.
     fn find_uncollected(&self) -> Option<RuntimeViolation> {
-        // Partitions may have more owners than N, after N was lowered for a node that is gone.
+        // Partitions may have more than N owners if N was lowered after a node was lost.
         let owners =
             self.layout.partitions().map(|id| self.layout.all_owners(id).count()).max().unwrap_or_default();
         (0..self.members()).find_map(|node| {
@@ -352,9 +363,9 @@ impl Cluster {
                 let is_long = object.context().len() > versions.len() + owners;
                 let has_tombstone = versions.values().any(gramme_object::Sibling::is_tombstone);
                 let number = self.keys.iter().position(|known| known.key == *key);
-                let description = format!("node {node} has not cleaned up key {number:?}: {object:?}");
+                let description = format!("node {node} has not garbage-collected key {number:?}: {object:?}");
                 let is_left = match key.is_crdt() {
-                    // Concurrent tables stay until the next write.
+                    // Concurrent CRDT states remain until the next write.
                     true => object.fully_expires_at().is_some() || is_long && versions.len() == 1,
                     false => versions.is_empty() || has_tombstone || is_long,
                 };
@@ -363,7 +374,7 @@ impl Cluster {
         })
     }
 
-    /// Finds a key of which two owners hold different versions.
+    /// Finds a key for which two owners store different versions.
     fn find_divergent_key(&self) -> Option<String> {
         let dots = |node: usize, key: &gramme_object::Key| {
             let stored = self.nodes[node].disk.objects().get(key).cloned().unwrap_or_default();
@@ -382,7 +393,7 @@ impl Cluster {
         })
     }
 
-    /// Finds a node that still keeps hints for another, and their number.
+    /// Finds a node with undelivered hints. Returns the node, the target and the number of hints.
     fn find_undelivered_hints(&self) -> Option<(usize, usize, usize)> {
         let nodes = 0..self.members();
         let pairs = nodes.clone().flat_map(|target| nodes.clone().map(move |node| (node, target)));
@@ -395,12 +406,12 @@ impl Cluster {
 
     /// Reads every key from all its replicas, several times and through different nodes.
     pub(super) fn read_all(&mut self) {
-        // The first pass repairs. All later passes must show the same.
+        // The first pass triggers read repair. All later passes must return the same values.
         for pass in 0..=FINAL_READ_PASSES {
             for number in 0..self.keys.len() {
                 let live_nodes = self.live_nodes();
                 let node = live_nodes[(number + pass) % live_nodes.len()];
-                // After a node was forgotten, partitions may have more owners than N until the next plan.
+                // After a force-remove, partitions may have more than N owners until the next plan.
                 let all = (self.healthy_owners(number).len() as u8).min(self.layout.replication_factor());
                 let key = self.keys[number].key.clone();
                 let r = Quorum::Count(all);
@@ -413,7 +424,7 @@ impl Cluster {
                 }
             }
         }
-        // Long after the last deadline, no request may be under way.
+        // Long after the last deadline, no request may still be in flight.
         self.run_until(self.now + DRAIN_TIMEOUT_US);
         self.assert_data_loss_detected();
         self.compare_replicas();
@@ -426,7 +437,7 @@ impl Cluster {
         }
     }
 
-    /// The owners of a key that count: neither amnesiac, nor with a damaged copy of it.
+    /// Returns the owners of a key that are not recovering and whose replica of the key is not corrupt.
     fn healthy_owners(&self, number: usize) -> Vec<usize> {
         let is_healthy = |node: &usize| {
             let this = &self.nodes[*node];
@@ -459,7 +470,7 @@ impl Cluster {
             }
             other => {
                 let description =
-                    format!("key {key} cannot be read at r={r}, though all is healed: {other:?}");
+                    format!("cannot read key {key} with r={r} although all faults are healed: {other:?}");
                 self.record_violation(RuntimeViolation::NoProgress(description));
             }
         }
@@ -490,13 +501,13 @@ impl Cluster {
         }
     }
 
-    /// Compares each node's hash trees with its objects.
+    /// Checks that each node's Merkle trees match its objects.
     fn compare_trees(&mut self) {
         for node in 0..self.members() {
             let mut built = std::collections::BTreeMap::<_, Leaf>::new();
             for (key, stored) in self.nodes[node].disk.objects() {
                 let hash = partitioner().hash(key.partition_key());
-                // Leaves are named by the partitions of the founding.
+                // Leaves are numbered relative to the partitions of the initial layout.
                 let partition = self.initial_partition(hash);
                 // Keys without versions are not in the tree.
                 let object = Object::decode(stored).ok().filter(|object| !object.versions().is_empty());
@@ -510,14 +521,15 @@ impl Cluster {
             let leaves = leaves.filter(|(_, sum)| sum.count > 0);
             if !leaves.eq(built) {
                 self.record_violation(RuntimeViolation::Diverged(format!(
-                    "node {node}: its hash tree does not match its objects"
+                    "node {node}: the Merkle tree does not match the stored objects"
                 )));
             }
         }
     }
 
-    /// Checks that all nodes have the same bucket properties and the same knowledge of the members, and see all of them
-    /// alive. Also records the final properties, so that a checker can find lost changes.
+    /// Checks that all nodes agree on bucket properties and membership, and see every member as alive.
+    ///
+    /// Also records the final properties, so that a checker can detect lost changes.
     fn compare_metadata(&mut self) {
         let (mut properties, mut members) = (Vec::new(), Vec::new());
         let live_nodes = self.live_nodes();
@@ -529,7 +541,7 @@ impl Cluster {
                 let missed = status.nodes.iter().find(|node| node.state != MemberState::Alive);
                 if let Some(missed) = missed {
                     self.record_violation(RuntimeViolation::NoProgress(format!(
-                        "node {node} does not see {missed:?}"
+                        "node {node} does not see this member as alive: {missed:?}"
                     )));
                 }
             }
@@ -549,11 +561,11 @@ impl Cluster {
         }
     }
 
-    /// Checks that a node whose disk was lost has noticed it, and was amnesiac for a while.
+    /// Checks that a node whose disk was lost has detected the loss and entered recovery.
     fn assert_data_loss_detected(&mut self) {
         let victim = &self.nodes[self.victim];
         if self.members() > 1 && victim.has_lost_keys && !victim.was_recovering {
-            let description = format!("node {} lost its disk, but never stopped counting", self.victim);
+            let description = format!("node {} lost its disk but never entered recovery", self.victim);
             self.record_violation(RuntimeViolation::Protocol(description));
         }
     }
@@ -562,7 +574,7 @@ impl Cluster {
         let left = self.nodes[node].replica.as_ref().map_or(0, Replica::requests_in_flight);
         if left > 0 {
             self.record_violation(RuntimeViolation::Unbounded(format!(
-                "node {node}: {left} requests never end"
+                "node {node}: {left} requests never completed"
             )));
         }
     }

@@ -1,7 +1,8 @@
-//! Clients that write, delete and page one group while faults strike.
+//! The key group workload: clients write, delete and page through one key group while faults are injected.
 //!
-//! A page covers the keys from where the last one ended to where it says that the next begins. Of these it must show, in order and
-//! with its value, each that exists, and none that does not. So over all pages a key that exists throughout comes exactly once.
+//! A page covers the keys from the end of the previous page to its own cursor. It must return every existing
+//! key in that range, in order and with its value, and no other key. A key that exists throughout a query is
+//! therefore returned exactly once.
 
 use gramme_api::{ClientPut, ClientRequest, RangeResult, Response};
 use gramme_object::{Content, GROUPED_TYPE, Key};
@@ -22,7 +23,8 @@ fn key_of(name: impl std::fmt::Display) -> Key {
 }
 
 impl Cluster {
-    /// Writes and pages with some client operations. Large groups take long, so they are rare.
+    /// Occasionally writes to the key group or requests a page of it. Large key groups are slow to simulate,
+    /// so they are rare.
     pub(super) fn maybe_access_group(&mut self) {
         let rng = &mut self.random.groups;
         if self.group.size == 0 {
@@ -82,7 +84,8 @@ impl Cluster {
         }
     }
 
-    /// Judges the last page, and asks for the next. Returns `None` if that is the first of another reader.
+    /// Checks the last page of the range query and requests the next. Returns `None` if the next page starts
+    /// a new query.
     fn advance_range_query(&mut self, is_healed: bool) -> Option<()> {
         if self
             .group
@@ -126,7 +129,7 @@ impl Cluster {
         is_healed: bool,
     ) -> Option<String> {
         let RangeQuery { prefix, key_range, options } = query;
-        // A page ends early after twenty rounds, and this disk may return one row in each.
+        // A page ends early after 20 rounds, and the simulated disk may return only one row per round.
         let is_early = |next: &Key| {
             let is_after =
                 |key: &Key| key_range.after.as_ref().is_none_or(|after| key_range.order(after, key).is_lt());
@@ -138,7 +141,7 @@ impl Cluster {
         {
             return Some(format!("the page has {} keys", page.items.len()));
         }
-        // Strict quorums meet, unless data is lost.
+        // Strict quorums overlap unless data is lost.
         let overlaps =
             options.sloppy == Some(false) && !self.settings.faults.iter().any(Fault::is_destructive);
         let is_known = |change: &WriteState| matches!(change, WriteState::Done { at, is_strict, .. } if is_healed || overlaps && *is_strict && at <= sent);
@@ -163,7 +166,7 @@ impl Cluster {
         items.next().map(|(key, _)| format!("{key} is out of order"))
     }
 
-    /// Pages through the whole group.
+    /// Checks that a range query over the whole key group completes and returns the expected keys.
     pub(super) fn assert_group_complete(&mut self) {
         if self.group.size == 0 {
             return;
@@ -177,13 +180,13 @@ impl Cluster {
         });
         if !is_complete {
             self.record_violation(RuntimeViolation::NoProgress(format!(
-                "{:?} does not end",
+                "{:?} did not complete",
                 self.group.reader
             )));
         }
     }
 
-    /// Finds owners of the group that have different keys.
+    /// Finds two owners of the key group that store different keys.
     pub(super) fn find_divergent_group(&self) -> Option<String> {
         let partition =
             self.layout.partition_of(crate::settings::partitioner().hash(key_of("").partition_key()));
@@ -192,6 +195,6 @@ impl Cluster {
         };
         let owners: Vec<_> = self.layout.read_owners(partition).collect();
         let pair = owners.windows(2).find(|pair| keys(pair[0]).ne(keys(pair[1])))?;
-        Some(format!("{pair:?} have different keys of the group"))
+        Some(format!("owners {pair:?} store different keys of the key group"))
     }
 }

@@ -1,4 +1,4 @@
-//! The operations of a [`Scenario`](crate::Scenario) on a cluster.
+//! The cluster operations that a [`Scenario`](crate::Scenario) uses to control a simulation manually.
 
 use gramme_api::{Response, Stats};
 use gramme_replica::Replica;
@@ -35,7 +35,7 @@ impl Cluster {
         count
     }
 
-    /// Sets the error of a node's wall clock, in microseconds.
+    /// Sets the offset of a node's wall clock, in microseconds.
     pub(crate) fn set_clock(&mut self, node: usize, offset: i64) {
         self.nodes[node].clock_offset = offset;
     }
@@ -59,7 +59,7 @@ impl Cluster {
         self.stop(node);
     }
 
-    /// The owners of the first partition, and the other nodes.
+    /// Returns the owners of the first partition and the remaining nodes.
     pub(crate) fn owners_and_others(&mut self) -> (Vec<usize>, Vec<usize>) {
         self.refresh_layout();
         let owners: Vec<usize> =

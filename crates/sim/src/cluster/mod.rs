@@ -1,8 +1,9 @@
-//! The simulated cluster: nodes, network and clients around one queue of events.
+//! The simulated cluster: nodes, network and clients driven by one event queue.
 //!
-//! First, faults strike at random while clients work (safety). Then all nodes but one are healed, that one keeps a fault for
-//! ever, and every client must complete its work in a limited time (liveness). At the end everything that can be healed is
-//! healed, every key is read from all its replicas, and replicas are compared.
+//! A run has three phases. First, faults are injected at random while clients work (safety). Then all nodes
+//! but one are healed, that node keeps a permanent fault, and every client must complete its work within a
+//! time limit (liveness). Finally all faults that can be healed are healed, every key is read from all its
+//! replicas, and the replicas are compared.
 
 mod clones;
 mod data_types;
@@ -41,21 +42,21 @@ use crate::random::{Rng, fork};
 use crate::recovery_stats::RecoveryStats;
 use crate::settings::{MAX_SHARDS, Settings, partitioner};
 
-/// More events than this at one moment mean that a node never waits.
+/// The maximum number of events at one simulated instant. Exceeding it indicates a busy loop in a node.
 const MAX_EVENTS_PER_INSTANT: u64 = 1_000_000;
 
-/// The result of a run.
+/// The result of a simulation run, before its history is checked.
 #[derive(Clone, Debug)]
 pub struct Outcome {
     pub history: History,
     pub counts: FaultCounts,
     /// A hash of every event of the run, as 64 hexadecimal digits.
     pub trace: String,
-    /// Operations that were answered with success.
+    /// The number of client operations that succeeded.
     pub succeeded: u64,
-    /// Requests that were sent to another node, because the first was slow or unable.
+    /// The number of requests that were retried on another node because the first was slow or failed.
     pub retries: u64,
-    /// Batches that were lost with the power.
+    /// The number of unsynced batches lost in power failures.
     pub batches_lost: u64,
 
     pub recovery: RecoveryStats,
@@ -64,38 +65,38 @@ pub struct Outcome {
 struct Node {
     replica: Option<Replica>,
     disk: Disk,
-    /// The number of the present process. Events of earlier ones are dropped.
+    /// The ID of the node's current process. Events for earlier processes are dropped.
     run_id: u64,
-    /// When each lane wants to be woken.
+    /// The next timer deadline of each shard.
     timers: [Option<u64>; MAX_SHARDS],
-    /// While the process is paused, its waiting inputs, with their lanes.
+    /// The queued inputs and their shards, if the process is paused.
     frozen: Option<VecDeque<(usize, Input)>>,
-    /// When the process last woke from a pause.
+    /// The time at which the process last resumed from a pause.
     resumed_at: u64,
-    /// The error of its wall clock, in microseconds.
+    /// The offset of the node's wall clock, in microseconds.
     clock_offset: i64,
-    /// Whether it was ever amnesiac.
+    /// Whether the node has ever been recovering.
     was_recovering: bool,
-    /// Whether it had owned keys when its disk was lost.
+    /// Whether the node owned any keys when its disk was lost.
     has_lost_keys: bool,
     is_recovering: bool,
-    /// Whether it works alone for a while after the next start, before it connects.
+    /// Whether the node runs for a while after its next start before it connects to peers.
     starts_alone: bool,
-    /// Whether a commit of this process has failed, so that it must end.
+    /// Whether a disk operation of the current process has failed, so that the process must exit.
     has_failed: bool,
-    /// Whether it is started with `--lost-disk`.
+    /// Whether the node starts with `--lost-disk`.
     is_new_disk: bool,
-    /// Whether it was removed from the cluster.
+    /// Whether the node was removed from the cluster.
     is_removed: bool,
-    /// Whether its process has just learnt of that.
+    /// Whether the process has just been notified of its removal and must exit.
     saw_removal: bool,
-    /// The last known rank of its layout.
+    /// The last observed ID of the node's layout.
     layout_id: LayoutId,
-    /// Why its process asked to be ended, if it has.
+    /// The fatal error that the process reported, if any.
     fatal: Option<&'static str>,
 }
 
-/// The random generators, one for each purpose.
+/// The simulation's random number generators, one per purpose.
 struct Rngs {
     disk: Rng,
     nemesis: Rng,
@@ -103,9 +104,9 @@ struct Rngs {
     starts: Rng,
     listings: Rng,
     ring: Rng,
-    /// For changes of N.
+    /// The generator for changes of the replication factor N.
     counts: Rng,
-    /// For splits.
+    /// The generator for partition splits.
     splits: Rng,
     sessions: Rng,
     shards: Rng,
@@ -118,11 +119,11 @@ pub(crate) struct Cluster {
     random: Rngs,
     now: u64,
     queue: Queue,
-    /// The first layout, which every start gets. The node's own records have the later ones.
+    /// The initial layout, passed to every node at startup. Later layouts come from the node's own store.
     initial_layout: Layout,
-    /// The node that takes itself for the whole cluster (`split_brain.rs`).
+    /// The node that has formed a separate cluster, if any (see `split_brain.rs`).
     split_brain_node: Option<usize>,
-    /// The latest layout that the simulator has looked at.
+    /// The latest layout that the simulator has observed.
     layout: Layout,
     /// All layouts that any node has adopted.
     layouts: BTreeMap<LayoutId, Layout>,
@@ -131,12 +132,12 @@ pub(crate) struct Cluster {
     cloned_node: Option<ClonedNode>,
     network: Network,
     clients: Vec<Client>,
-    /// The requests that nodes have not answered yet.
+    /// The client requests that nodes have not responded to yet.
     pending_requests: BTreeMap<ClientRequestId, PendingRequest>,
     next_request_id: u64,
-    /// The node that gets the faults which destroy data or last for ever.
+    /// The node that receives the destructive and permanent faults.
     victim: usize,
-    /// The number of operations that clients will still begin.
+    /// The number of client operations that remain to be started.
     ops_left: u64,
     history: History,
     counts: FaultCounts,
@@ -145,32 +146,33 @@ pub(crate) struct Cluster {
     batches_lost: u64,
     recovery: RecoveryStats,
     trace: blake3::Hasher,
-    /// Inputs that wait for the end of the present step, with their nodes and lanes.
+    /// Inputs queued until the current step ends, each with its node and shard.
     inputs: VecDeque<(usize, usize, Input)>,
     is_stepping: bool,
-    /// The number of starts. Each start writes with new actors.
+    /// The total number of node starts. Each run of a node writes with new actors.
     starts: u64,
-    /// How many events have happened since time last went on.
+    /// The number of events since simulated time last advanced.
     events_this_instant: u64,
-    /// Reads that must fail because they need an amnesiac node, with that node and the number of its amnesiac partitions.
+    /// Reads that must fail because they need a recovering node, each with that node and its number of
+    /// recovering partitions.
     probes: BTreeMap<ClientRequestId, (usize, u64)>,
-    /// Changes of properties under way: their index in the history.
+    /// The bucket property changes in flight, each with its index in the history.
     changes: BTreeMap<ClientRequestId, usize>,
-    /// Listings under way, by the ticket of the requested page.
+    /// The listings in flight, by the request ID of the pending page.
     listings: BTreeMap<ClientRequestId, Listing>,
-    /// Answers to requests of the simulator itself.
+    /// The responses to requests that the simulator itself sent.
     responses: BTreeMap<ClientRequestId, Response>,
     sessions: Sessions,
     group: Group,
     crdt_models: Vec<CrdtModel>,
-    /// The last read of a key with a deadline, and when it was sent.
+    /// The send time and request ID of the last read of the expiring CRDT key.
     timed_read: Option<(u64, ClientRequestId)>,
     /// Messages held back by a test.
     held: Vec<Packet>,
     holds: Vec<HoldRule>,
 }
 
-/// Selects messages to hold back.
+/// A rule that selects peer messages to hold back, by type, sender and recipient.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct HoldRule {
     pub(crate) name: &'static str,
@@ -178,11 +180,11 @@ pub(crate) struct HoldRule {
     pub(crate) to: usize,
 }
 
-/// The largest difference between two clocks that nodes still trust, and the resolution of a clock, in microseconds.
+/// The maximum difference between two clocks that nodes still trust, in microseconds.
 const MAX_CLOCK_SKEW_US: u64 = 12_000_000;
 const CLOCK_RESOLUTION_US: u64 = 1_000;
 
-/// Runs a whole simulation, from the founding of the cluster to the comparison of its replicas.
+/// Runs a complete simulation, from cluster bootstrap to the final comparison of replicas.
 #[must_use]
 pub fn run(settings: Settings) -> Outcome {
     let mut cluster = Cluster::new(settings);
@@ -199,7 +201,7 @@ impl Cluster {
         let Settings { seed, nodes, replicas, depth, .. } = settings;
         // With ring changes, some nodes have joined and own nothing yet.
         let initial_members = match settings.faults.has(Fault::RingChange) {
-            // A node that lost its disk cannot vote, so the others must be a majority.
+            // A node that lost its disk cannot vote, so the remaining members must form a majority.
             true => rand::RngExt::random_range(
                 &mut fork(seed, "founders"),
                 usize::from(replicas).max(3.min(nodes))..=nodes,
@@ -210,7 +212,7 @@ impl Cluster {
         let request = PlanRequest { members: &members, replicas, depth, previous: None };
         let layout = match plan(&request) {
             Ok(planned) => planned.layout,
-            Err(error) => unreachable!("at least N nodes: {error}"),
+            Err(error) => unreachable!("there are at least N nodes: {error}"),
         };
         let mut random = Rngs {
             disk: fork(seed, "disk"),
@@ -242,7 +244,7 @@ impl Cluster {
             layout,
             layouts: BTreeMap::new(),
             keys,
-            // One more place, for the copy of a node.
+            // One extra entry for the clone of a node.
             nodes: (0..=nodes).map(|_| Node::new()).collect(),
             cloned_node: None,
             network: Network::new(nodes + 1, settings.faults, fork(seed, "network")),
@@ -300,13 +302,13 @@ impl Cluster {
         self.now = self.now.max(deadline);
     }
 
-    /// Handles the next event. Returns whether there was one.
+    /// Handles the next event. Returns `false` if the queue is empty.
     pub(crate) fn step(&mut self) -> bool {
         let Some((at, event)) = self.queue.pop() else { return false };
         self.events_this_instant = if at == self.now { self.events_this_instant + 1 } else { 0 };
         assert!(
             self.events_this_instant < MAX_EVENTS_PER_INSTANT,
-            "time stands still: something is always due again at once"
+            "simulated time is not advancing: events keep being scheduled for the current instant"
         );
         self.now = at;
         self.trace.update(&at.to_le_bytes());
@@ -349,13 +351,13 @@ impl Cluster {
     }
 
     fn record_violation(&mut self, violation: RuntimeViolation) {
-        // One is enough to fail the run. More than a few do not help.
+        // One violation fails the run, so keep only the first few.
         if self.history.violations.len() < 20 {
             self.history.violations.push(violation);
         }
     }
 
-    /// The number of client requests that a node accepts at the same time.
+    /// Returns the maximum number of concurrent client requests per node.
     const fn max_requests(&self) -> usize {
         if self.settings.faults.has(Fault::Overload) { 6 } else { 1_000 }
     }
@@ -389,7 +391,7 @@ impl Node {
     }
 }
 
-/// Keys of all kinds, most of them in `fsync` buckets.
+/// Generates the workload keys in buckets of all kinds, mostly in the `fsync` bucket.
 fn name_keys(count: usize, layout: &Layout, rng: &mut Rng) -> (Vec<NamedKey>, Vec<KeyRecord>) {
     let name = |number| {
         let kind = match rand::RngExt::random_range(rng, 0..10) {

@@ -1,4 +1,4 @@
-//! The nemesis: causes faults at random, and heals them some time later.
+//! The nemesis, which injects faults at random and heals them later.
 
 use std::collections::VecDeque;
 
@@ -13,11 +13,11 @@ use crate::event::{Event, Heal};
 use crate::fault::Fault;
 use crate::history::{BucketKind, ChangeRecord, DataLoss, KeyRecord};
 
-/// How long nodes take to notice a cut, in microseconds.
+/// The time that nodes take to detect a network partition, in microseconds.
 const DETECTION_DELAY_US: std::ops::Range<u64> = 200_000..3_000_000;
 
 impl Cluster {
-    /// Lets faults strike and clients work, until all operations have begun.
+    /// Runs the workload while injecting faults, until all client operations have started.
     pub(super) fn inject_faults(&mut self) {
         self.ops_left = self.settings.operations;
         for client in 0..self.clients.len() {
@@ -30,7 +30,8 @@ impl Cluster {
         while self.ops_left > 0 && self.step() {}
     }
 
-    /// Schedules the next strike of a fault, if it is one that strikes from time to time.
+    /// Schedules the next injection of `fault`. Does nothing for faults that are not injected at discrete
+    /// times.
     pub(super) fn schedule_fault(&mut self, fault: Fault) {
         let range = match fault {
             Fault::Crash | Fault::ClockJump | Fault::Disconnect => 50_000..1_500_000,
@@ -43,12 +44,13 @@ impl Cluster {
             Fault::LongOutage => 200_000..5_000_000,
             Fault::BitFlip | Fault::PropertyChange | Fault::Overload => 100_000..2_000_000,
             Fault::RingChange => 300_000..6_000_000,
-            // Once in a run.
+            // Injected once per run.
             Fault::DiskLost | Fault::RolledBack | Fault::Cloned => 100_000..1_500_000,
             _ => return,
         };
         let after = self.random.nemesis.random_range(range);
-        // Faults that strike only once, or must strike often to have an effect, are equally frequent in all runs.
+        // Faults that occur only once, or only have an effect if they occur often, have the same frequency in
+        // all runs.
         let is_frequent = fault.is_destructive() || fault == Fault::RingChange;
         let interval_factor = if is_frequent { 1 } else { self.settings.fault_interval_factor };
         self.schedule(after * interval_factor, Event::InjectFault(fault));
@@ -163,7 +165,8 @@ impl Cluster {
         self.start_later(node, 1_500_000);
     }
 
-    /// One side drops the connection, as after a premature timeout. The other side notices when the next connection is made.
+    /// Drops a connection on one side only, as after a premature timeout. The peer notices when the next
+    /// connection is made.
     fn disconnect(&mut self, from: usize) {
         let to = (from + self.random.nemesis.random_range(1..self.members())) % self.members();
         if self.network.set_connected(from, to, false) {
@@ -193,7 +196,7 @@ impl Cluster {
         self.block_directions(directions, duration);
     }
 
-    /// Cuts nodes off one after the other, and reconnects them in another order.
+    /// Isolates several nodes and reconnects them in a different order.
     fn swizzle(&mut self) {
         self.counts.record(Fault::Swizzle);
         let mut nodes: Vec<usize> = (0..self.members()).collect();
@@ -256,7 +259,7 @@ impl Cluster {
     fn roll_back(&mut self, node: usize) {
         self.counts.record(Fault::RolledBack);
         self.nodes[node].disk.roll_back();
-        // In half of all cases the node commits new batches before any other connects to it.
+        // In half of the cases, the node commits new batches before any peer connects.
         self.nodes[node].starts_alone = self.random.nemesis.random_range(0..2) == 0;
         self.replace_data(node);
     }
@@ -267,7 +270,7 @@ impl Cluster {
         self.start_later(node, 500_000);
     }
 
-    /// A machine ends and never comes back.
+    /// Stops a node permanently and destroys its disk.
     pub(super) fn lose_permanently(&mut self, node: usize) {
         self.counts.record(Fault::NodeLost);
         self.lose_data(node);
@@ -287,9 +290,10 @@ impl Cluster {
         });
     }
 
-    /// Changes a node's clock, usually by a little, and sometimes by so much that the others do not trust it. Only one clock
-    /// per run gets large errors, and none if there is no majority: with two wrong clocks, the other nodes could not know
-    /// which time is right.
+    /// Changes a node's clock, usually slightly, but sometimes so much that its peers stop trusting it.
+    ///
+    /// Only the victim gets large offsets, and only if the remaining nodes form a majority. With two wrong
+    /// clocks, the nodes could not determine the correct time.
     fn jump_clock(&mut self, node: usize, duration: u64) {
         self.counts.record(Fault::ClockJump);
         let is_alone = node == self.victim && self.members() > 2;
@@ -302,7 +306,8 @@ impl Cluster {
         self.schedule(duration, Event::Heal(Heal::Clock(node)));
     }
 
-    /// Changes the properties of some buckets, through one or more nodes at the same time. Acknowledged changes must stay.
+    /// Changes the properties of some buckets concurrently, through one or more nodes. Acknowledged changes
+    /// must persist.
     fn change_properties(&mut self, node: usize) {
         self.counts.record(Fault::PropertyChange);
         for _ in 0..self.random.nemesis.random_range(1..4) {

@@ -1,4 +1,4 @@
-//! Starts and stops nodes, hands inputs to their replicas, and carries out the effects.
+//! Starts and stops simulated nodes, passes inputs to their replicas, and executes the resulting effects.
 
 use gramme_admission::ThrottleConfig;
 use gramme_api::SigningKeys;
@@ -17,7 +17,7 @@ use crate::history::{DataLoss, RuntimeViolation};
 use crate::network::{Delivery, Packet};
 use crate::settings::{START_TIME_US, Settings, partitioner};
 
-/// The longest time until a lane takes up what another one passes to it, in microseconds.
+/// The usual maximum delay of an input forwarded between shards, in microseconds.
 const MAX_CROSS_SHARD_DELAY_US: u64 = 300;
 /// The time between two scrubs, in microseconds.
 const SCRUB_INTERVAL_US: u64 = 20_000_000;
@@ -30,7 +30,7 @@ impl Cluster {
 
     /// Starts a node with the data on its disk, if it is not running.
     pub(crate) fn start(&mut self, node: usize) {
-        // Removed nodes are only started by mistake, and not at the end of a run.
+        // A removed node may be started by accident, but not at the end of a run.
         let is_removed = self.nodes[node].is_removed && self.ops_left == 0;
         let is_absent = node == self.members() && self.cloned_node.is_none() || is_removed;
         if self.nodes[node].replica.is_some() || is_absent {
@@ -68,7 +68,7 @@ impl Cluster {
             Ok(replica) => this.replica = Some(replica),
             Err(error) => {
                 return self.record_violation(RuntimeViolation::Protocol(format!(
-                    "node {node} does not start: {error}"
+                    "node {node} failed to start: {error}"
                 )));
             }
         }
@@ -80,7 +80,7 @@ impl Cluster {
         }
     }
 
-    /// The limits of a node's memory and hints.
+    /// Returns the memory and hint limits for a node.
     const fn limits(&self) -> Limits {
         let Settings {
             staged: staged_batches,
@@ -92,7 +92,7 @@ impl Cluster {
         Limits { staged_batches, cache_bytes, hint_bytes, large_value_bytes, ..Limits::DEFAULT }
     }
 
-    /// Adds up a node's counters before its process ends.
+    /// Adds a node's counters to the run's totals before its process exits.
     pub(super) fn accumulate_stats(&mut self, node: usize) {
         if let Some(stats) = self.nodes[node].replica.as_ref().map(Replica::stats) {
             self.recovery.keys_collected += stats.gc_keys_collected;
@@ -107,13 +107,13 @@ impl Cluster {
         }
     }
 
-    /// Ends a process with what it has not written yet.
+    /// Kills a node's process, discarding the batches that it has not written yet.
     pub(crate) fn kill(&mut self, node: usize) {
         self.nodes[node].disk.crash();
         self.stop(node);
     }
 
-    /// Ends a process without touching its disk.
+    /// Stops a node's process without changing its disk.
     pub(super) fn stop(&mut self, node: usize) {
         self.accumulate_stats(node);
         let this = &mut self.nodes[node];
@@ -124,13 +124,13 @@ impl Cluster {
         self.pending_requests.retain(|_, pending| !pending.is_at(node));
         for other in (0..self.members()).filter(|other| *other != node) {
             self.network.set_connected(node, other, false);
-            // The others notice it later, or when the node is back.
+            // Peers detect this after a delay, or when the node restarts.
             let after = self.random.nemesis.random_range(1_000..3_000_000);
             self.schedule(after, Event::DetectDisconnect { between: (node, other) });
         }
     }
 
-    /// Two nodes notice that they cannot hear each other.
+    /// Notifies two nodes that their connection is down, unless it works again.
     pub(super) fn detect_disconnect(&mut self, a: usize, b: usize) {
         let alive = |node: usize| self.nodes[node].replica.is_some() && self.nodes[node].frozen.is_none();
         if alive(a) && alive(b) && self.network.is_open(a, b) {
@@ -143,7 +143,7 @@ impl Cluster {
         }
     }
 
-    /// Two nodes connect, or try again later.
+    /// Connects two nodes, or retries later if the network between them is blocked.
     pub(super) fn connect(&mut self, a: usize, b: usize) {
         if self.nodes[a].replica.is_none() || self.nodes[b].replica.is_none() {
             // The node connects when it starts.
@@ -153,7 +153,7 @@ impl Cluster {
             return self.schedule(100_000, Event::Connect { between: (a, b) });
         }
         for (from, to) in [(a, b), (b, a)] {
-            // A new connection ends the old one.
+            // A new connection closes the old one.
             for process in self.processes(to) {
                 if self.network.set_connected(from, process, false) {
                     self.input(from, Input::PeerDown(self.id(to)));
@@ -186,8 +186,9 @@ impl Cluster {
                 }
                 self.input(to, Input::Message { from: self.id(from), id, message });
             }
-            Err(error) => self
-                .record_violation(RuntimeViolation::Protocol(format!("a message does not decode: {error}"))),
+            Err(error) => self.record_violation(RuntimeViolation::Protocol(format!(
+                "cannot decode a peer message: {error}"
+            ))),
         }
     }
 
@@ -198,7 +199,7 @@ impl Cluster {
         }
     }
 
-    /// Hands an input to a node. Messages come in at any lane.
+    /// Passes an input to a node. Peer messages arrive at a random shard.
     pub(super) fn input(&mut self, node: usize, input: Input) {
         let shard_count = self.nodes[node].replica.as_ref().map_or(1, Replica::shards);
         let shard = match (&input, &self.nodes[node].replica) {
@@ -209,7 +210,7 @@ impl Cluster {
         self.input_at(node, shard, input);
     }
 
-    /// Hands an input to a lane, and then all inputs that result from it immediately, in order.
+    /// Passes an input to a shard, then processes all immediately resulting inputs in order.
     pub(super) fn input_at(&mut self, node: usize, shard: usize, mut input: Input) {
         if planted!(RetrySync) && matches!(input, Input::CommitFailed) {
             return;
@@ -240,8 +241,10 @@ impl Cluster {
         self.stop_exiting_nodes();
     }
 
-    /// Checks that a node never stages more batches than allowed, whatever its disk does. Apart from that it may stage a few
-    /// records of its own, one of each partition, and as many keys of the group as it reclaims at once.
+    /// Checks that a node never stages more batches than its limit, regardless of disk faults.
+    ///
+    /// Beyond the limit, a node may stage a few metadata records, one record per partition, and one tombstone
+    /// GC batch of the key group's keys.
     fn check_bounds(&mut self, node: usize) {
         const MAX_METADATA_BATCHES: u64 = 200;
         let Some(stats) = self.nodes[node].replica.as_ref().map(Replica::stats) else { return };
@@ -264,7 +267,7 @@ impl Cluster {
         self.nodes[node].was_recovering |= is_recovering;
         let Some(replica) = &self.nodes[node].replica else { return };
         let (staged, partitions) = (stats.commitlog_pending_batches, replica.layout().partitions().len());
-        // Each lane may use twice its part of the bound.
+        // Each shard may use twice its share of the limit.
         if staged
             > 2 * self.settings.staged as u64
                 + MAX_METADATA_BATCHES
@@ -285,7 +288,7 @@ impl Cluster {
         self.nodes[node].replica.as_ref().map_or(0, |replica| replica.stats().partitions_recovering)
     }
 
-    /// Ends the processes that have reported a fatal error or were removed.
+    /// Stops the processes that have reported a fatal error or were removed.
     fn stop_exiting_nodes(&mut self) {
         for node in 0..self.nodes.len() {
             if self.nodes[node].is_removed
@@ -298,7 +301,7 @@ impl Cluster {
             if let Some(reason) = self.nodes[node].fatal.take() {
                 if !self.nodes[node].has_failed {
                     self.record_violation(RuntimeViolation::Protocol(format!(
-                        "node {node} ended without reason: {reason}"
+                        "node {node} exited without a disk fault: {reason}"
                     )));
                 }
                 self.kill(node);
@@ -352,9 +355,9 @@ impl Cluster {
                     self.nodes[node].timers[shard] = Some(at);
                     self.queue.push(at, Event::Timer { node, run_id, shard });
                 }
-                // Another thread takes it up some time later.
+                // Another worker thread handles the input after a delay.
                 Effect::ForwardToShard { shard, input } => {
-                    // Now and then a lane's thread gets no processor for long.
+                    // Occasionally a worker thread is descheduled for a long time.
                     let rng = &mut self.random.shards;
                     let stall = if rng.random_range(0..200) == 0 { 100 } else { 1 };
                     let after = rng.random_range(0..stall * MAX_CROSS_SHARD_DELAY_US);
@@ -368,12 +371,12 @@ impl Cluster {
                 Effect::SplitBrain if self.split_brain_node.is_some() => {}
                 Effect::SplitBrain => {
                     self.record_violation(RuntimeViolation::Protocol(
-                        "two layouts have met that do not follow each other".to_owned(),
+                        "unexpected split brain: two layouts have diverged".to_owned(),
                     ));
                 }
                 Effect::Corruption(partition) => {
                     self.record_violation(RuntimeViolation::Protocol(format!(
-                        "node {node} lacks nothing in {partition}, but says so"
+                        "node {node} reported corruption in {partition}, which is intact"
                     )));
                 }
                 Effect::Fatal(reason) => self.nodes[node].fatal = Some(reason),
@@ -381,7 +384,10 @@ impl Cluster {
         }
     }
 
-    /// A passing error is of no consequence. A damaged row ends the process, and the next start mends the disk.
+    /// Handles the result of a disk read.
+    ///
+    /// A transient error is only counted. A corrupt row makes the process exit, and the next startup repairs
+    /// the disk.
     fn on_disk_read(&mut self, node: usize, has_failed: bool) {
         let this = &mut self.nodes[node];
         if !has_failed {
@@ -389,7 +395,7 @@ impl Cluster {
             self.counts.record(Fault::ReadError);
         } else if !planted!(CorruptionAsTransient) {
             this.disk.mark_corrupt();
-            (this.fatal, this.has_failed) = (Some("a row is damaged"), true);
+            (this.fatal, this.has_failed) = (Some("a row is corrupt"), true);
         }
     }
 
@@ -426,7 +432,7 @@ impl Cluster {
         self.sync_next(node, run_id);
     }
 
-    /// Begins a sync if one is needed and none is under way.
+    /// Starts a sync if one is needed and none is in progress.
     fn sync_next(&mut self, node: usize, run_id: u64) {
         if !self.is_alive(node, run_id) {
             return;
@@ -435,7 +441,7 @@ impl Cluster {
         if disk.is_busy_syncing() || !disk.needs_sync() {
             return;
         }
-        // Batches that nobody waits for are synced within a second, or with the next urgent sync.
+        // Batches that no request waits for are synced within a second, or with the next urgent sync.
         let is_urgent = disk.begin_sync();
         let range = if is_urgent { 200..3_000 } else { 300_000..1_000_000 };
         let after = self.random.disk.random_range(range) + disk.delay_us * 4;
@@ -528,12 +534,12 @@ impl Cluster {
     }
 }
 
-/// The address of a node.
+/// Returns the fake network address of a node.
 pub(super) fn address_of(node: usize) -> String {
     format!("10.0.0.{node}:1")
 }
 
-/// A duplicate that the receiver cannot recognise.
+/// Changes a forwarded put's request ID, so that the receiver cannot detect it as a duplicate.
 fn with_new_request_id(mut message: PeerMessage) -> PeerMessage {
     if let PeerMessage::Forward(forward) = &mut message {
         forward.request ^= 1 << 40;

@@ -1,8 +1,12 @@
-//! An operator who does what the status says: he restarts all nodes, or gives them new disks, one after the other, each time
-//! when all is well. Then he restores some of them from snapshots that he has made before.
+//! A simulated operator that performs a rolling restart or disk replacement, guided only by the cluster
+//! status.
 //!
-//! He begins as soon as the last fault is healed, while hints and repairs are still on their way. What he destroys is in no
-//! record of damage, so it excuses nothing: every acknowledged write must be there at the end.
+//! The operator restarts each node or replaces its disk, one at a time, whenever the status is healthy. It
+//! then restores some nodes from snapshots taken earlier.
+//!
+//! The operator starts as soon as the last fault is healed, while hints and repairs are still in flight. The
+//! data that it destroys is not recorded as a data loss, so every acknowledged write must still exist at the
+//! end.
 
 use std::collections::BTreeMap;
 
@@ -16,14 +20,15 @@ use crate::event::Event;
 use crate::fault::Fault;
 use crate::history::RuntimeViolation;
 
-/// How long a status waits for the answers of all members, in microseconds.
+/// The time that a status request waits for reports from all members, in microseconds.
 const STATUS_TIMEOUT_US: u64 = 600_000;
-/// The time in which all must be well after one node was taken away.
+/// The time in which the cluster must become healthy after a node is restarted, in microseconds.
 const HEALTHY_TIMEOUT_US: u64 = 300_000_000;
-/// The time after which the status advises to accept a loss, if several nodes do not count.
+/// The time after which the operator accepts a data loss if several nodes are not quorum-eligible, in
+/// microseconds.
 const ACCEPT_LOSS_DELAY_US: u64 = 60_000_000;
 
-/// What a node has when it comes back.
+/// The disk that a node restarts with.
 #[derive(Clone, Copy)]
 enum RestartDisk {
     Same,
@@ -32,10 +37,12 @@ enum RestartDisk {
 }
 
 impl Cluster {
-    /// Takes each node away and brings it back, most of them with an empty disk. Then one gets another disk, and up to two are restored:
-    /// their snapshots remember starts that no other directory knows any more.
+    /// Restarts each node in turn, usually with an empty disk, then replaces one more disk and restores up to
+    /// two nodes from snapshots.
+    ///
+    /// The snapshots refer to timelines that no other data directory has any more.
     pub(super) fn replace_disks(&mut self) {
-        // With one copy of each key, the status never says that all is well.
+        // With a single replica of each key, the status is never healthy.
         if !self.has(Fault::DiskReplacement)
             || self.layout.replication_factor() < 2
             || self.live_nodes().len() < 2
@@ -54,7 +61,7 @@ impl Cluster {
             .copied()
             .zip([RestartDisk::Empty, RestartDisk::Snapshot, RestartDisk::Snapshot].map(Some));
         for (node, restart_disk) in first.chain(then) {
-            // Whoever is removed meanwhile needs no disk.
+            // Skip nodes that have been removed since.
             if self.nodes[node].is_removed || self.nodes[node].replica.is_none() {
                 continue;
             }
@@ -66,14 +73,15 @@ impl Cluster {
             let now = self.peer_data_losses(node);
             if now.iter().any(|(other, now)| losses.get(other).is_some_and(|then| now > then)) {
                 self.record_violation(RuntimeViolation::Protocol(format!(
-                    "node {node} came back, and another one believes in a loss"
+                    "a peer falsely detected data loss after node {node} restarted"
                 )));
             }
         }
         self.clients.iter_mut().for_each(|client| client.required_ops.clear());
     }
 
-    /// Ends a node for a moment. Without `back`, it mostly gets an empty disk.
+    /// Kills a node and restarts it shortly after. If `restart_disk` is `None`, the node usually gets an
+    /// empty disk.
     fn restart_with_disk(&mut self, node: usize, restart_disk: Option<RestartDisk>) {
         self.counts.record(Fault::DiskReplacement);
         self.kill(node);
@@ -94,8 +102,10 @@ impl Cluster {
         self.nodes[node].is_new_disk = false;
     }
 
-    /// How often the present process of each other member has found that it has lost data. One that is still mending damage
-    /// believes any witness, and is left out.
+    /// Returns the number of data losses that the current process of each peer has detected.
+    ///
+    /// Peers that are still recovering from corruption are excluded, because they accept any report of a
+    /// loss.
     fn peer_data_losses(&self, node: usize) -> BTreeMap<(usize, u64), u64> {
         let losses = |other: usize| {
             let stats = self.nodes[other].replica.as_ref()?.stats();
@@ -106,7 +116,7 @@ impl Cluster {
         members.filter(|other| *other != node).filter_map(losses).collect()
     }
 
-    /// Asks for the status every second until all is well. Returns whether that comes true.
+    /// Polls the status every second until the cluster is healthy. Returns `false` on timeout.
     fn wait_until_healthy(&mut self) -> bool {
         let (deadline, accept_loss_at) = (self.now + HEALTHY_TIMEOUT_US, self.now + ACCEPT_LOSS_DELAY_US);
         let mut last = None;
@@ -135,13 +145,15 @@ impl Cluster {
         }
         let nodes = last.map(|status| status.nodes);
         self.record_violation(RuntimeViolation::NoProgress(format!(
-            "no fault is left, and the status never says that all is well: {nodes:?}"
+            "the cluster never became healthy although all faults are healed: {nodes:?}"
         )));
         false
     }
 
-    /// Forces the layout as it is, if too many votes were lost with the disks for a majority. Gives more owners to partitions that
-    /// have one.
+    /// Takes the actions that the cluster status recommends.
+    ///
+    /// Runs an unsafe recovery of the current layout if too many votes were lost with the disks to form a
+    /// majority. Otherwise adds owners to partitions that have only one.
     fn follow_status_advice(&mut self, node: usize, status: &ClusterStatus) {
         let votes = status.nodes.iter().filter(|node| !node.lost_acceptor_state).count();
         let commands = if votes <= status.nodes.len() / 2 {
@@ -155,8 +167,10 @@ impl Cluster {
         commands.into_iter().for_each(|command| self.send_and_ignore(node, ClientRequest::Plan(command)));
     }
 
-    /// If several nodes do not count, they have lost data and wait for each other: a disk was replaced while another one had
-    /// damage that nobody knew of. Lets the one with the most keys count again.
+    /// Accepts the data loss on the node with the most keys if several nodes are not quorum-eligible.
+    ///
+    /// Such nodes have all lost data and wait for each other. This happens if a disk is replaced while a
+    /// second disk has undetected corruption.
     fn accept_loss(&mut self, status: &ClusterStatus) {
         let ineligible = || status.nodes.iter().filter(|node| !node.is_quorum_eligible);
         let largest = ineligible().max_by_key(|node| node.keys).filter(|_| ineligible().count() > 1);
@@ -165,7 +179,7 @@ impl Cluster {
         }
     }
 
-    /// Each client writes something while a node is away.
+    /// Queues one write for each client, to run while a node is down.
     fn queue_writes(&mut self) {
         for client in 0..self.clients.len() {
             let key = self.random.clients.random_range(0..self.keys.len());

@@ -1,4 +1,5 @@
-//! What is under way: requests, listings, and a copied node.
+//! Bookkeeping for work in progress: client requests, listings, sessions, key group operations and a cloned
+//! node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,17 +9,17 @@ use gramme_object::Key;
 use gramme_step::ClientRequestId;
 use gramme_wire::client::RangeQuery;
 
-/// The recipient of an answer.
+/// The recipient of a response.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Requester {
     Client(usize),
-    /// The simulator itself, which keeps the answer.
+    /// The simulator itself, which stores the response.
     Driver,
-    /// Nobody: the request is a duplicate, or one of a crowd.
+    /// No recipient: the response is discarded, as for a duplicate request or a flood of requests.
     None,
 }
 
-/// A request that a node has not answered yet.
+/// A client request that a node has not responded to yet.
 #[derive(Clone, Debug)]
 pub(super) struct PendingRequest {
     pub(super) requester: Requester,
@@ -27,55 +28,55 @@ pub(super) struct PendingRequest {
     pub(super) request: ClientRequest,
 }
 
-/// A listing under way.
+/// A key listing in progress.
 #[derive(Clone, Debug)]
 pub(super) struct Listing {
     pub(super) node: usize,
-    /// A bucket, or a whole type.
+    /// The bucket or bucket type to list.
     pub(super) scope: Scope,
     pub(super) keys: BTreeSet<Key>,
-    /// Whether it is a last listing, after everything was healed, and must be complete.
+    /// Whether this is a final listing, which runs after all faults are healed and must be complete.
     pub(super) is_last: bool,
 }
 
-/// A copy that is running.
+/// A running process that was started from a copy of a node's data directory.
 #[derive(Debug)]
 pub(super) struct ClonedNode {
     pub(super) since: u64,
-    /// The nodes that are connected to the copy instead of the original.
+    /// The nodes that are connected to the clone instead of the original.
     pub(super) clone_peers: Vec<usize>,
 }
 
-/// The bucket of all sessions.
+/// The bucket used by the login session workload.
 pub(super) const SESSIONS_BUCKET: &str = "sessions";
 
-/// The people who log in and out (`sessions.rs`).
+/// The state of the login session workload (see `sessions.rs`).
 #[derive(Debug, Default)]
 pub(super) struct Sessions {
     pub(super) count: u64,
-    /// The session of somebody who logs in or out, with the request that is under way.
+    /// The session in progress: its key, the request in flight, and whether that request is the logout.
     pub(super) current: Option<(Key, ClientRequestId, bool)>,
     pub(super) logged_out: Vec<Key>,
 }
 
-/// The keys of one group (`groups.rs`). Each is put once, and perhaps deleted once.
+/// The state of the key group workload (see `groups.rs`). Each key is put once and deleted at most once.
 #[derive(Debug, Default)]
 pub(super) struct Group {
-    /// How many there are to be.
+    /// The target number of keys in the key group.
     pub(super) size: u64,
     pub(super) keys: BTreeMap<Key, [WriteState; 2]>,
-    /// Writes under way: the key, and 0 for its put or 1 for its delete.
+    /// The writes in flight, each with its key and either 0 for the put or 1 for the delete.
     pub(super) writes: BTreeMap<ClientRequestId, (Key, usize)>,
     pub(super) reader: Option<Reader>,
 }
 
-/// The put or the delete of a key of the group.
+/// The state of the put or the delete of one key in the key group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) enum WriteState {
     #[default]
     None,
     Maybe,
-    /// It was acknowledged by this time, with this context.
+    /// The write was acknowledged by the time `at` and returned `context`.
     Done {
         at: u64,
         is_strict: bool,
@@ -83,7 +84,7 @@ pub(super) enum WriteState {
     },
 }
 
-/// Somebody who pages through the group.
+/// A range query that is paging through the key group.
 #[derive(Debug)]
 pub(super) struct Reader {
     pub(super) request_id: ClientRequestId,

@@ -1,4 +1,4 @@
-//! Changes of members and owners, and checks of the layouts that the nodes agree on.
+//! Random membership and ownership changes, and checks that nodes agree on layouts.
 
 use gramme_api::{ClientRequest, PlanChange, PlanCommand};
 use gramme_replica::Replica;
@@ -13,16 +13,16 @@ use crate::fault::Fault;
 use crate::history::{ReplicaCountRecord, RuntimeViolation};
 use crate::settings::partitioner;
 
-/// The weights of members.
+/// The member weights that random plans choose from.
 const WEIGHTS: [u32; 5] = [0, 0, 50, 100, 300];
 
 impl Cluster {
-    /// An administrator stages and commits changes at one node, or sometimes cancels a change under way.
+    /// Stages and commits random layout changes on `node`, or sometimes cancels a change in progress.
     pub(super) fn change_ring(&mut self, node: usize) {
         self.counts.record(Fault::RingChange);
         let removed = (0..self.members()).find(|node| self.nodes[*node].is_removed);
         if let Some(removed) = removed.filter(|_| self.random.ring.random_range(0..6) == 0) {
-            // Somebody restarts a removed node by mistake.
+            // Restart a removed node, as an operator might by accident.
             return self.start(removed);
         }
         if self.random.ring.random_range(0..8) == 0 {
@@ -32,7 +32,7 @@ impl Cluster {
         let Some(replica) = &self.nodes[node].replica else { return };
         let layout = replica.layout().clone();
         if self.has(Fault::PartialPartition) && self.random.counts.random_range(0..2) == 0 {
-            // A new owner that can only reach some old owners must not take their data as complete.
+            // A new owner that can reach only some old owners must not treat their data as complete.
             let duration = self.random.counts.random_range(2_000_000..20_000_000);
             self.partition_random_pairs(duration);
         }
@@ -41,8 +41,8 @@ impl Cluster {
             changes.extend(self.random_change(&layout));
         }
         if self.random.counts.random_range(0..4) == 0 {
-            // At least three if N began with three or more. With fewer, one node that is broken for ever would stop all
-            // writes.
+            // Keep N at three or more if it started there. With fewer replicas, one permanently faulty node
+            // would block all writes.
             let min = self.settings.replicas.min(3);
             changes.push(PlanChange::Replicas(self.random.counts.random_range(min..=5)));
         }
@@ -54,7 +54,7 @@ impl Cluster {
         self.send_and_ignore(node, ClientRequest::Plan(PlanCommand::Commit));
     }
 
-    /// Lets the nodes join that own nothing yet.
+    /// Registers every node that is not yet a member as joined, so that plans can add it.
     pub(super) fn admit_all(&mut self) {
         let outside = (0..self.members()).filter(|node| !self.layout.is_member(id_of(*node)));
         for node in outside.collect::<Vec<_>>() {
@@ -80,7 +80,7 @@ impl Cluster {
         })
     }
 
-    /// Looks up the latest layout of any node.
+    /// Updates `self.layout` to the latest layout on any running node.
     pub(super) fn refresh_layout(&mut self) {
         let layouts = self.nodes.iter().filter_map(|node| Some(node.replica.as_ref()?.layout()));
         let latest = layouts.max_by_key(|layout| layout.id());
@@ -90,7 +90,7 @@ impl Cluster {
         self.layout = Layout::clone(&latest);
     }
 
-    /// Now and then, gives a client the layout of one node.
+    /// Occasionally updates a client's router with the layout of a random node.
     pub(super) fn maybe_update_client_layout(&mut self, client: usize) {
         if !self.has(Fault::RingChange) || self.random.ring.random_range(0..50) != 0 {
             return;
@@ -103,34 +103,34 @@ impl Cluster {
         }
     }
 
-    /// The nodes that were not removed.
+    /// Returns the nodes that have not been removed.
     pub(super) fn live_nodes(&self) -> Vec<usize> {
         (0..self.members()).filter(|node| !self.nodes[*node].is_removed).collect()
     }
 
-    /// The partition of a key when the cluster was founded.
+    /// Returns the partition of `hash` in the initial layout.
     pub(super) fn initial_partition(&self, hash: KeyHash) -> PartitionId {
         PartitionId::from_hash(hash, self.settings.depth)
     }
 
-    /// The nodes that own a key now.
+    /// Returns the current owners of a key.
     pub(super) fn owners(&self, key: usize) -> Vec<usize> {
         self.layout.read_owners(self.layout.partition_of(self.keys[key].hash)).map(node_of).collect()
     }
 
-    /// Finds a partition that still moves, a node without the latest layout, or data of a partition that its node no longer
-    /// owns.
+    /// Finds an unfinished transfer, a node without the latest layout, or data of a partition that its node
+    /// no longer owns.
     pub(super) fn find_incomplete_transfer(&self) -> Option<RuntimeViolation> {
         let moving = self.layout.transferring().count();
         if moving > 0 {
             return Some(RuntimeViolation::NoProgress(format!(
-                "{moving} partitions still move: {:?}",
+                "{moving} partitions are still being transferred: {:?}",
                 self.layout.transferring().next()
             )));
         }
         if self.layout.is_under_replicated() {
             return Some(RuntimeViolation::NoProgress(
-                "nobody takes the places of nodes that are gone for good".to_owned(),
+                "the layout is still under-replicated after nodes were permanently lost".to_owned(),
             ));
         }
         let behind = |node: &usize| {
@@ -152,19 +152,19 @@ impl Cluster {
         (0..self.members()).find_map(foreign)
     }
 
-    /// Checks that no node sends hellos to a node that it knows to be removed.
+    /// Checks that a node sends no heartbeats to a node that its layout marks as removed.
     pub(super) fn check_receiver(&mut self, node: usize, to: NodeId, message: &PeerMessage) {
         let is_removed = |replica: &Replica| replica.layout().is_removed(to);
         if matches!(message, PeerMessage::Heartbeat(_))
             && self.nodes[node].replica.as_ref().is_some_and(is_removed)
         {
             self.record_violation(RuntimeViolation::Protocol(format!(
-                "node {node} sends a hello to {to}, which was removed"
+                "node {node} sent a heartbeat to the removed node {to}"
             )));
         }
     }
 
-    /// Checks that all nodes have the same layout for each rank.
+    /// Checks that all nodes have the same layout for each layout ID.
     pub(super) fn check_layout(&mut self, node: usize) {
         if self.split_brain_node == Some(node) {
             return;
@@ -178,10 +178,11 @@ impl Cluster {
         let known = match self.layouts.get(&layout_id) {
             Some(known) => *known == *layout,
             None => {
-                // A split moves nothing.
+                // A split transfers no data.
                 let before = self.layouts.last_key_value().map_or(0, |(_, before)| before.splits());
                 let is_split = layout.splits() > before;
-                // Record all owners that a key ever had, since damage to any of them may affect it.
+                // Record all owners that a key ever had, because a data loss on any of them may affect the
+                // key.
                 for (named, record) in self.keys.iter().zip(&mut self.history.keys) {
                     let partition = layout.partition_of(named.hash);
                     if layout.epoch(partition) == layout.id() && !is_split {
@@ -197,7 +198,7 @@ impl Cluster {
         };
         if !known {
             self.record_violation(RuntimeViolation::Diverged(format!(
-                "node {node} has a different layout {layout_id:?} than others"
+                "node {node} disagrees with other nodes on layout {layout_id:?}"
             )));
         }
         if self.nodes[..self.members()].iter().all(|node| node.is_removed || node.layout_id == layout_id) {
@@ -208,11 +209,12 @@ impl Cluster {
         self.record_possible_reads();
     }
 
-    /// Records N if it has changed at any node. Nodes that are not running still have theirs on disk.
+    /// Records the replication factor N if it has changed on any node. Stopped nodes count too, because their
+    /// layout is on disk.
     fn record_replica_count(&mut self) {
         let live_nodes = self.nodes.iter().filter(|node| !node.is_removed);
         let layouts = live_nodes.filter_map(|node| self.layouts.get(&node.layout_id));
-        // While a partition moves, old and new owners are counted separately.
+        // During a transfer, old and new owners are counted separately.
         let counts = layouts.flat_map(|layout| {
             let sets = layout
                 .partitions()
@@ -226,7 +228,7 @@ impl Cluster {
         }
     }
 
-    /// Whether a partition has a single owner, so that no other node can prove what it has lost.
+    /// Returns `true` if some partition has a single owner, which cannot recover lost data from a peer.
     pub(super) fn has_sole_owners(&mut self) -> bool {
         if self.settings.replicas > 1 {
             return false;

@@ -1,7 +1,8 @@
-//! People who log out while another request renews their session. Whoever has logged out must stay logged out.
+//! The login session workload, which checks that a logout is not undone by a concurrent session renewal.
 //!
-//! Now and then somebody logs in. As soon as that is acknowledged, one node is asked to touch the session, and another one to
-//! delete it. If the delete is acknowledged, the session must be gone at the end, whatever became of the touch.
+//! Occasionally a user logs in. As soon as the login is acknowledged, one node receives a touch of the
+//! session and a second node receives a delete. If the delete is acknowledged, the session must be gone at
+//! the end, regardless of the touch's outcome.
 
 use gramme_api::{ClientGet, ClientPut, ClientRequest, Response};
 use gramme_object::{Content, Expiry, Key, WriteOp};
@@ -15,11 +16,11 @@ use super::pending::SESSIONS_BUCKET;
 use crate::clients::TIMEOUT_MS;
 use crate::history::RuntimeViolation;
 
-/// How many there are in a run. More would only take longer.
+/// The maximum number of login sessions per run. More would only make runs slower.
 const MAX_SESSIONS: u64 = 12;
 
 impl Cluster {
-    /// Goes on with a session, or begins one.
+    /// Advances the current login session, or occasionally starts a new session.
     pub(super) fn log_in_or_out(&mut self) {
         let mut nodes = self.live_nodes();
         nodes.shuffle(&mut self.random.sessions);
@@ -45,7 +46,7 @@ impl Cluster {
                 self.sessions.current = Some((key, request_id, true));
             }
             Some(_) => {}
-            // If the node has ended, there will be no answer.
+            // If the node has exited, no response will arrive.
             None if self.pending_requests.contains_key(&request_id) => {
                 self.sessions.current = Some((key, request_id, is_logout));
             }
@@ -54,21 +55,21 @@ impl Cluster {
     }
 
     fn change_session(&mut self, node: usize, key: &Key, change: WriteOp) -> ClientRequestId {
-        // Strict quorums: what is acknowledged is known to whoever reads or writes later.
+        // Use strict quorums, so that later reads and writes observe every acknowledged write.
         let (quorum, sloppy) = (Quorum::Majority, Some(false));
         let read_options = GetOptions { r: quorum, pr: quorum, sloppy, ..GetOptions::default() };
         let options =
             PutOptions { w: quorum, pw: quorum, sloppy, timeout_ms: TIMEOUT_MS, ..PutOptions::default() };
-        // All that expires must be gone by the end of a run.
+        // No expiry, because the final check requires all expiring values to be purged.
         let expiry = Expiry::Never;
         let put = ClientPut { change, expiry, read_options, options, ..ClientPut::new(key.clone(), None) };
         self.send_request(node, ClientRequest::Put(Box::new(put)))
     }
 
-    /// Demands that nobody is logged in who has logged out.
+    /// Checks that every session with an acknowledged logout is still deleted.
     pub(super) fn assert_logged_out(&mut self) {
         if self.settings.faults.iter().any(crate::fault::Fault::is_destructive) {
-            // A second loss may rightly take an acknowledged delete.
+            // A second data loss may legitimately destroy an acknowledged delete.
             return;
         }
         for key in std::mem::take(&mut self.sessions.logged_out) {
@@ -80,7 +81,7 @@ impl Cluster {
             match self.responses.remove(&request_id) {
                 Some(Response::Get(Ok(found))) if !found.object.has_value() => {}
                 other => {
-                    let description = format!("{key} was deleted, and shows {other:?}");
+                    let description = format!("{key} was deleted, but a read returned {other:?}");
                     self.record_violation(RuntimeViolation::Protocol(description));
                 }
             }

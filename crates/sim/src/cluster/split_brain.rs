@@ -1,8 +1,9 @@
-//! Two histories of one cluster. A founder was the whole cluster once, and its old ring file and old copies of its directory
-//! still say so.
+//! Split-brain scenarios, in which an initial member restarts as a single-node cluster.
 //!
-//! With a new disk and only its old ring file, it must not serve. With an old copy of its directory it cannot know better. But
-//! whatever it decides alone, the others must not follow when they meet.
+//! An initial member was once the whole cluster, and its old ring file and old copies of its data directory
+//! still describe that layout. With a new disk and only the old ring file, the node must not serve requests.
+//! With an old copy of its data directory, it cannot detect the problem. But when it reconnects, the
+//! remaining nodes must not adopt any layout that it decided alone.
 
 use gramme_api::{ClientPut, ClientRequest, Response};
 use gramme_quorum::{GetOptions, PutOptions, Quorum};
@@ -15,13 +16,15 @@ use crate::disk::Disk;
 use crate::event::Event;
 use crate::history::RuntimeViolation;
 
-/// How many more versions the lone founder has decided than the others.
+/// The number of layout versions by which the isolated initial member is ahead of the cluster.
 const VERSIONS_AHEAD: u64 = 5;
 
 impl Cluster {
-    /// Starts a node as the founder that it was: first with a new disk, and then with an old copy of its directory.
+    /// Restarts a node as a single-node cluster, first with a new disk and then with an old copy of its data
+    /// directory.
     pub(super) fn inject_split_brain(&mut self) {
-        // The copy of a directory is a second loss. If another owner lacks something as well, only an operator can end that.
+        // Wait for recovery first. The old directory is a second data loss, and only an operator can resolve
+        // losses on two owners.
         let deadline = self.now + CONVERGENCE_TIMEOUT_US;
         while (0..self.members()).any(|node| self.is_recovering(node)) && self.now < deadline {
             self.run_until(self.now + 1_000_000);
@@ -45,7 +48,7 @@ impl Cluster {
         self.start(node);
         if self.accepts_write(node) {
             self.record_violation(RuntimeViolation::Protocol(format!(
-                "node {node} serves by an old ring file"
+                "node {node} accepted a write using an outdated ring file"
             )));
         }
         self.kill(node);
@@ -56,7 +59,7 @@ impl Cluster {
         self.run_until(self.now + 5_000_000);
 
         self.kill(node);
-        // Its last messages are still on their way.
+        // Wait for the node's last messages, which are still in flight.
         self.run_until(self.now + 5_000_000);
         self.split_brain_node = None;
         (self.nodes[node].disk, self.initial_layout) = (disk, initial_layout);
@@ -74,7 +77,7 @@ impl Cluster {
         matches!(self.responses.remove(&request_id), Some(Response::Put(Ok(_))))
     }
 
-    /// Cuts a node off from all others.
+    /// Isolates a node from all other nodes.
     pub(crate) fn isolate(&mut self, node: usize) {
         for other in self.live_nodes().into_iter().filter(|other| *other != node) {
             self.network.block(node, other);

@@ -1,4 +1,4 @@
-//! The requests of clients and their answers, with the faults between clients and nodes.
+//! Client requests and responses, including the faults between clients and nodes.
 
 use gramme_api::{ClientGet, ClientRequest, LWW_TYPE, Response};
 use gramme_base::planted;
@@ -16,7 +16,8 @@ use crate::event::Event;
 use crate::fault::Fault;
 use crate::history::RuntimeViolation;
 
-/// How much later than its timeout a request may be answered, in microseconds. Simulated timers are exact.
+/// The time by which a response may exceed its request's timeout, in microseconds. Simulated timers are
+/// exact.
 const TIMEOUT_SLACK_US: u64 = 1_000;
 
 impl PendingRequest {
@@ -26,7 +27,7 @@ impl PendingRequest {
 }
 
 impl Cluster {
-    /// A client begins its next operation, if there is one.
+    /// Starts a client's next operation, if any remain.
     pub(super) fn client(&mut self, client: usize) {
         if let Some(&(number, op_kind)) = self.clients[client].required_ops.front() {
             self.start_op(client, number, op_kind);
@@ -60,7 +61,7 @@ impl Cluster {
         self.advance_op(client, op_id);
     }
 
-    /// Carries out the next steps of a client's operation.
+    /// Executes the routing actions of a client's operation until it has to wait or completes.
     pub(super) fn advance_op(&mut self, client: usize, operation: ClientRequestId) {
         loop {
             match self.clients[client].next(operation, self.now) {
@@ -129,30 +130,31 @@ impl Cluster {
         ClientRequestId(self.next_request_id)
     }
 
-    /// Sends a change of properties that is in the history.
+    /// Sends a bucket property change, where `change` is its index in the history.
     pub(super) fn send_property_change(&mut self, node: usize, request: ClientRequest, change: usize) {
         let request_id = self.new_request_id();
         self.changes.insert(request_id, change);
         self.submit(Requester::None, node, request_id, request);
     }
 
-    /// Sends a request and ignores its answer.
+    /// Sends a request and discards its response.
     pub(super) fn send_and_ignore(&mut self, node: usize, request: ClientRequest) {
         let request_id = self.new_request_id();
         self.submit(Requester::None, node, request_id, request);
     }
 
-    /// Sends a request of the simulator itself, and keeps its answer.
+    /// Sends a request on behalf of the simulator and stores its response.
     pub(crate) fn send_request(&mut self, node: usize, request: ClientRequest) -> ClientRequestId {
         let request_id = self.new_request_id();
         self.submit(Requester::Driver, node, request_id, request);
         request_id
     }
 
-    /// Sends a read that needs all owners of a key, one of which has just lost its data, so it must fail.
+    /// Sends a read that needs all owners of a key. The read must fail, because the owner `node` has just
+    /// lost its data.
     pub(super) fn probe(&mut self, node: usize) {
         if self.has(Fault::RingChange) || self.has(Fault::DiskReplacement) {
-            // The owners change, and only the nodes know the present ones.
+            // Owners change in these runs, and only the nodes track the current owners.
             return;
         }
         let owned =
@@ -160,7 +162,7 @@ impl Cluster {
         let recovering =
             self.nodes[node].replica.as_ref().map(|replica| replica.stats().partitions_recovering);
         if recovering != Some(owned.count() as u64) {
-            // Only some partitions are affected, as by a damaged row.
+            // Only some partitions are affected, for example by a corrupt row.
             return;
         }
         let Some(number) = self.history.keys.iter().position(|key| key.owners.contains(&node)) else {
@@ -174,7 +176,7 @@ impl Cluster {
         self.submit(Requester::None, (node + 1) % self.members(), request_id, request);
     }
 
-    /// A request reaches its node.
+    /// Delivers a client request to its node.
     pub(super) fn request(
         &mut self,
         client: Option<usize>,
@@ -199,7 +201,7 @@ impl Cluster {
         }
     }
 
-    /// Sends a node more requests than it accepts at the same time, and checks that it keeps its limit.
+    /// Sends a node more concurrent requests than it accepts, and checks that it enforces its limit.
     pub(super) fn flood(&mut self, node: usize) {
         self.counts.record(Fault::Overload);
         for _ in 0..3 * self.max_requests() {
@@ -222,17 +224,18 @@ impl Cluster {
         else {
             return;
         };
-        // Each lane may use twice its part of the limit.
+        // Each shard may use twice its share of the limit.
         let max = self.max_requests() * replica.shards().min(2);
         let in_flight = replica.requests_in_flight();
         if open > max || in_flight > 4 * max {
-            let description =
-                format!("node {node} may hold {max} requests: {open} open, {in_flight} under way");
+            let description = format!(
+                "node {node} exceeded its limit of {max} requests: {open} open, {in_flight} in flight"
+            );
             self.record_violation(RuntimeViolation::Unbounded(description));
         }
     }
 
-    /// A node answers.
+    /// Checks a node's response and sends it to the requester.
     pub(super) fn reply(&mut self, request_id: ClientRequestId, mut response: Response) {
         if let Response::Put(Err(error @ PutError::Unavailable(_))) = &mut response
             && planted!(DenyChange)
@@ -240,15 +243,16 @@ impl Cluster {
             *error = PutError::Disk;
         }
         let Some(pending) = self.pending_requests.remove(&request_id) else {
-            return self
-                .record_violation(RuntimeViolation::Protocol(format!("{request_id:?} was answered twice")));
+            return self.record_violation(RuntimeViolation::Protocol(format!(
+                "{request_id:?} received two responses"
+            )));
         };
         self.check_response(&pending, &response);
         if let Some((node, partitions)) = self.probes.remove(&request_id)
             && matches!(response, Response::Get(Ok(_)))
             && self.recovering_partitions(node) == partitions
         {
-            let description = format!("node {node} lost data, but still counts");
+            let description = format!("node {node} lost data but still counted toward a quorum");
             self.record_violation(RuntimeViolation::Protocol(description));
         }
         if let Response::Put(Ok(stored)) = &response {
@@ -273,7 +277,8 @@ impl Cluster {
         }
     }
 
-    /// Checks what holds in spite of all faults: an answer fits its request, and comes in time, unless the node was paused.
+    /// Checks the invariants that hold under all faults: a response matches its request, and arrives in time
+    /// unless the node was paused.
     fn check_response(&mut self, pending: &PendingRequest, response: &Response) {
         // A repeated put gets the receipt of the first one.
         let first = match &pending.request {
@@ -289,12 +294,13 @@ impl Cluster {
         let (elapsed, timeout) =
             (self.now - pending.at, u64::from(clients::timeout_of(&pending.request)) * 1_000);
         if elapsed > timeout + TIMEOUT_SLACK_US && self.nodes[pending.node].resumed_at < pending.at {
-            let description = format!("{:?} took {elapsed} µs, and had {timeout}", pending.request);
+            let description =
+                format!("{:?} took {elapsed} µs, exceeding its timeout of {timeout} µs", pending.request);
             self.record_violation(RuntimeViolation::Unbounded(description));
         }
     }
 
-    /// An answer reaches its client.
+    /// Delivers a response to its client.
     pub(super) fn on_response(&mut self, client: usize, request_id: ClientRequestId, response: &Response) {
         self.maybe_update_client_layout(client);
         if let Some(operation) = self.clients[client].on_response(self.now, request_id, response) {
@@ -302,37 +308,37 @@ impl Cluster {
         }
     }
 
-    /// Checks the length of a context, which may only depend on the number of concurrent writers, and of starts that have
-    /// written.
+    /// Checks that the size of a context depends only on the number of concurrent writers and of node runs
+    /// that have written.
     fn check_context(&mut self, request: &ClientRequest, response: &Response) {
         let (key, length, siblings) = match (request, response) {
             (ClientRequest::Get(get), Response::Get(Ok(found))) => {
                 (&get.key, found.context.len(), found.object.siblings().len())
             }
-            // A put's context may also cover siblings that its writer had read, and that the answer does not show.
+            // A put's context may also cover siblings that the client had read and that the response does not
+            // include.
             (ClientRequest::Put(put), Response::Put(Ok(stored))) => {
                 (&put.key, stored.context.len(), limits::DEFAULT_MAX_SIBLINGS as usize)
             }
             _ => return,
         };
         if key.bucket_type() == LWW_TYPE {
-            // The read does not show all siblings.
+            // A last-write-wins read does not return all siblings.
             return;
         }
-        // There is an entry for each start that ever wrote, and a dot for each sibling. Beside large siblings, each
-        // coordinator may leave some more dots before it hears of those of the others.
+        // A context has one entry per node run that ever wrote, and one dot per sibling. With large siblings,
+        // each coordinator may add a few more dots before it receives the writes of other coordinators.
         const EXTRA_DOTS_PER_REPLICA: u64 = 64;
         let (_, replicas) = self.history.replicas_between(0, self.now);
         let extra_dots = EXTRA_DOTS_PER_REPLICA * u64::from(replicas.max(3));
         let (entries, max) = (length as u64 / 16, self.starts + siblings as u64 + extra_dots);
         if entries > max {
-            let description =
-                format!("a context has {length} bytes, though only {} starts wrote", self.starts);
+            let description = format!("a context has {length} bytes after only {} node starts", self.starts);
             self.record_violation(RuntimeViolation::Unbounded(description));
         }
     }
 
-    /// A client gives up an operation.
+    /// Abandons a client's operation after its deadline.
     pub(super) fn on_client_timeout(&mut self, client: usize, operation: ClientRequestId) {
         self.maybe_update_client_layout(client);
         if self.clients[client].abandon(operation, self.now) {
@@ -345,11 +351,11 @@ impl Cluster {
         self.schedule(after, Event::Client(client));
     }
 
-    /// Checks that running nodes have answered all requests.
+    /// Checks that running nodes have responded to all requests.
     pub(super) fn assert_all_responded(&mut self) {
         if !self.pending_requests.is_empty() {
             let description =
-                format!("requests of clients were never responded: {:?}", self.pending_requests);
+                format!("client requests never received a response: {:?}", self.pending_requests);
             self.record_violation(RuntimeViolation::Unbounded(description));
         }
     }

@@ -1,8 +1,9 @@
-//! Computes the answers of all possible reads from the disks, whenever a node adopts another layout.
+//! Computes the results of all possible quorum reads from the disks, whenever a node adopts a new layout.
 //!
-//! If a change of owners advances too early, only some quorums of some coordinators miss a write, and only for a moment.
-//! Random reads rarely meet that. So for each layout that any node still uses, this module computes the answer of every
-//! quorum of owners that would reply. The model of one partition makes the same check (`ring/tests/change/`).
+//! If a transfer advances too early, only some quorums of some coordinators miss a write, and only briefly.
+//! Random reads rarely hit that window. This module therefore takes each layout that any node still uses and
+//! computes the result of every quorum of owners that would respond. The single-partition model in
+//! `ring/tests/change/` performs the same check.
 
 use gramme_object::Object;
 use gramme_ring::Layout;
@@ -10,11 +11,12 @@ use gramme_ring::Layout;
 use super::{Cluster, clients, node_of};
 use crate::history::{BucketKind, ReadRecord, WriteId};
 
-/// Partitions that have not changed in this number of layouts are left out.
+/// The number of layout versions after a partition's last change during which its possible reads are
+/// computed.
 const RECENT_LAYOUTS: u64 = 3;
 
 impl Cluster {
-    /// Records the answers of quorums that lack values of other owners.
+    /// Records the results of all quorum reads that would miss a value stored on another owner.
     pub(super) fn record_possible_reads(&mut self) {
         let live_nodes = self.nodes.iter().filter(|node| !node.is_removed);
         let layout_ids: std::collections::BTreeSet<_> = live_nodes.map(|node| node.layout_id).collect();
@@ -31,7 +33,7 @@ impl Cluster {
         if epoch.version + RECENT_LAYOUTS <= layout.version() {
             return Vec::new();
         }
-        // Nodes that know a later epoch refuse the read, and a node whose disk may be damaged may not count.
+        // Nodes with a later epoch reject the read, and a node that may have lost data may be ineligible.
         let would_respond = |node: &usize| {
             let known = self.layouts.get(&self.nodes[*node].layout_id);
             let is_sound =
@@ -41,7 +43,7 @@ impl Cluster {
                     .is_some_and(|known| known.depth() <= partition.depth && known.epoch(partition) <= epoch)
         };
         let owners = layout.read_owners(partition);
-        // Those that are gone for good included.
+        // The count includes permanently lost owners.
         let count = layout.assignment(partition).map_or(0, |entry| entry.read_set().len());
         let beyond = count.saturating_sub(layout.replication_factor().into());
         let r = ((count - beyond) / 2 + 1 + beyond).min(owners.clone().count());

@@ -1,8 +1,8 @@
-//! fjall 3 as a storage engine.
+//! The fjall 3 storage engine.
 //!
-//! A checkpoint is a sorted run already, so it becomes a table of fjall's tree as a whole, without going through fjall's own
-//! journal and memory first. That takes a fraction of the processor time of single writes. fjall checks its blocks by their
-//! checksums, and compacts its tables itself.
+//! A checkpoint is already a sorted run, so it is ingested directly as a table of fjall's LSM tree, bypassing
+//! fjall's journal and memtable. This takes a fraction of the CPU time of individual writes. fjall verifies
+//! block checksums and compacts its tables itself.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -16,20 +16,22 @@ use super::BACKGROUND_NICE;
 use super::{Engine, EngineError, EngineOp, is_corruption};
 
 const CACHE_BYTES: u64 = 64 << 20;
-/// How many runs may wait to be merged.
+/// The number of level-0 runs awaiting compaction above which a write waits.
 const MAX_PENDING_RUNS: usize = 20;
-/// How long a checkpoint waits for that.
+/// The maximum time that a checkpoint waits for fjall to compact pending runs.
 const MERGE_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
-/// The same on a disk that has little room: fjall merges from this number on.
+/// The number of level-0 runs above which a checkpoint waits when disk space is low. fjall starts compacting
+/// at this number.
 const MAX_PENDING_RUNS_LOW_DISK: usize = 4;
-/// How many runs there may be at all. With 256 of them, fjall does not open its files any more.
+/// The hard limit on level-0 runs. fjall cannot open a database that has 256 runs.
 const MAX_RUNS: usize = 200;
-/// The most that a merge below the first two levels writes: fifteen tables of each.
+/// The maximum number of bytes written by a compaction below the first two levels: fifteen tables from each
+/// level.
 const MAX_DEEP_MERGE_BYTES: u64 = 2 << 30;
 
 pub(crate) struct FjallEngine {
     rows: Keyspace,
-    /// Dropped last, which waits for fjall's threads.
+    /// The database handle. It is dropped last, which waits for fjall's threads.
     db: Database,
 }
 
@@ -42,13 +44,13 @@ impl fmt::Debug for FjallEngine {
 impl FjallEngine {
     pub(crate) fn open(directory: &Path) -> Result<Self, EngineError> {
         let open = || {
-            // On Linux, this only affects the current thread, and those that it starts. So fjall merges its tables with the
-            // priority of the checkpointer, and threads on which clients wait come first.
+            // On Linux, this affects only the current thread and the threads that it starts. fjall therefore
+            // compacts at the checkpointer's priority, and threads that serve clients take precedence.
             let _ = rustix::process::setpriority_process(None, BACKGROUND_NICE);
             create_private_dir(directory)?;
             let db = Database::builder(directory).cache_size(CACHE_BYTES).worker_threads(1).open()?;
             let rows = db.keyspace("rows", KeyspaceCreateOptions::default)?;
-            // fjall does not, and a loss of power would take the trees.
+            // fjall does not sync this directory, so a power loss could remove the trees.
             sync_directory(&directory.join("keyspaces"))?;
             Ok(Self { rows, db })
         };
@@ -56,8 +58,9 @@ impl FjallEngine {
         opened.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
-    /// Waits while fjall has many runs to merge. They would make reads slow and fill the disk, and nothing else holds new ones
-    /// back.
+    /// Waits while more than `runs` level-0 runs await compaction, for at most `MERGE_WAIT_TIMEOUT`.
+    ///
+    /// Pending runs slow down reads and fill the disk, and fjall applies no backpressure to ingestion.
     fn wait_for_merging(&self, runs: usize) {
         let deadline = Instant::now() + MERGE_WAIT_TIMEOUT;
         while self.rows.l0_table_count() > runs && Instant::now() < deadline {
@@ -65,16 +68,20 @@ impl FjallEngine {
         }
     }
 
-    /// fjall's thread ends at the first merge that fails, for whatever reason, and all that can be asked is whether it has. So
-    /// this merges again, which fails for the same reason.
+    /// Returns an error if fjall's compaction thread has failed.
+    ///
+    /// The thread exits at the first failed compaction, and fjall does not report the cause. This function
+    /// therefore reruns the compaction to reproduce the error.
     fn check_merging(&self) -> fjall::Result<()> {
         let Err(poisoned) = self.db.persist(PersistMode::Buffer) else { return Ok(()) };
         self.rows.tree.compact(self.rows.config.compaction_strategy.clone(), 0)?;
         Err(poisoned)
     }
 
-    /// The disk space that the next merge may need, which writes rows anew before it deletes the old ones: all rows of the first
-    /// two levels, or some of deeper ones.
+    /// Returns the disk space that the next compaction may need, in bytes.
+    ///
+    /// A compaction rewrites rows before it deletes the old tables: either all rows of the first two levels,
+    /// or some rows of deeper levels.
     fn merge_bytes(&self) -> u64 {
         let version = self.rows.tree.current_version();
         let levels: Vec<u64> =
@@ -83,8 +90,9 @@ impl FjallEngine {
         first.iter().sum::<u64>().max(deeper.iter().sum::<u64>().min(MAX_DEEP_MERGE_BYTES))
     }
 
-    /// Deletes the tables that merges have replaced. fjall does that after the next merge, and the disk would have to hold them
-    /// until then. Readers keep those that they use.
+    /// Deletes the tables that compactions have replaced, unless a reader still uses them.
+    ///
+    /// fjall would otherwise keep them on disk until after the next compaction.
     fn delete_obsolete_tables(&self) -> fjall::Result<()> {
         Ok(self.rows.tree.get_version_history_lock().maintenance(self.rows.path(), u64::MAX)?)
     }
@@ -104,7 +112,7 @@ impl Engine for FjallEngine {
     }
 
     fn apply(&self, mut ops: Vec<EngineOp>) -> Result<(), EngineError> {
-        // The sort is stable, so the last of several changes of a key counts.
+        // The sort is stable, so the last operation on a key wins.
         ops.sort_by(|a, b| a.key().cmp(b.key()));
         catch_panic("write", || {
             self.wait_for_merging(MAX_PENDING_RUNS);
@@ -157,7 +165,8 @@ impl Engine for FjallEngine {
         Ok(())
     }
 
-    /// A finished run is durable. This fails if fjall's own thread has failed, which would otherwise go unnoticed.
+    /// Checks that fjall's compaction thread has not failed, which would otherwise go unnoticed. Ingested
+    /// runs are already durable.
     fn sync(&self) -> Result<(), EngineError> {
         catch_panic("sync", || self.check_merging())
     }
@@ -189,8 +198,9 @@ impl Engine for FjallEngine {
 fn catch_panic<T>(action: &'static str, call: impl FnOnce() -> fjall::Result<T>) -> Result<T, EngineError> {
     let is_corruption = |error: &fjall::Error| match error {
         fjall::Error::Io(error) | fjall::Error::Storage(LsmError::Io(error)) => is_corruption(error),
-        // Another process uses it, or another version has written it. Or one of its threads has failed for any reason, also a full
-        // disk; if that was damage, reading the keys meets it again.
+        // Not corruption: another process holds the lock, another version wrote the files, or a fjall thread
+        // failed, for example on a full disk. If corruption caused the failure, the key scan encounters it
+        // again.
         fjall::Error::Locked
         | fjall::Error::Poisoned
         | fjall::Error::InvalidVersion(_)

@@ -1,10 +1,12 @@
-//! Checks the files of a fjall database before fjall opens them.
+//! Validates the files of a fjall database before fjall opens them.
 //!
-//! fjall deletes what it takes for the remains of an interrupted creation. Without the 25 bytes of `current` it deletes a tree
-//! with all of its rows. It does not check the list of its tables, and deletes those that are missing there. Without a journal it
-//! numbers its writes from the beginning, so that old rows outrank new ones. None of that is an error for it.
+//! fjall deletes files that look like leftovers of an interrupted creation. If the 25-byte file `current` is
+//! missing, it deletes the tree with all of its rows. It does not verify its table list, and deletes tables
+//! that are not listed. Without a journal, it restarts its sequence numbers, so old rows supersede new rows.
+//! fjall reports none of these cases as an error.
 //!
-//! So a database that has ever held a checkpoint is opened only if its trees are whole. Files without data are made again.
+//! A database that has ever held a checkpoint is therefore opened only if its trees are intact. Missing files
+//! that hold no data are recreated.
 
 use std::fs::{self, File};
 use std::io;
@@ -18,7 +20,7 @@ use super::{EngineError, is_corruption};
 /// The content of fjall's file `version`.
 const VERSION: &[u8] = b"FJL\x03";
 
-/// Fails if fjall would lose rows by opening this database.
+/// Returns an error if fjall would lose rows by opening this database.
 pub(super) fn check(database: &Path) -> Result<(), EngineError> {
     let to_engine_error = |error: io::Error| EngineError {
         engine: "fjall",
@@ -27,9 +29,9 @@ pub(super) fn check(database: &Path) -> Result<(), EngineError> {
         is_corruption: is_corruption(&error),
     };
     let trees = entries(&database.join("keyspaces")).map_err(to_engine_error)?;
-    // One has the names of the others.
+    // Tree 0 stores the names of the other trees.
     if trees.len() < 2 || !trees.iter().any(|tree| tree.ends_with("0")) {
-        return Err(EngineError::corruption("fjall", "open", "one of its trees is missing"));
+        return Err(EngineError::corruption("fjall", "open", "a tree is missing"));
     }
     for tree in trees {
         check_tables(&tree).map_err(to_engine_error)?;
@@ -37,8 +39,9 @@ pub(super) fn check(database: &Path) -> Result<(), EngineError> {
     recreate_missing_files(database).map_err(to_engine_error)
 }
 
-/// Checks the list of a tree's tables, which `current` names with its checksum. fjall itself refuses to open if a table of the
-/// list is missing.
+/// Verifies a tree's table list against the checksum in the file `current`.
+///
+/// fjall itself refuses to open if a listed table is missing.
 fn check_tables(tree: &Path) -> io::Result<()> {
     let corrupt =
         |reason: &str| io::Error::new(io::ErrorKind::InvalidData, format!("{}: {reason}", tree.display()));
@@ -49,10 +52,10 @@ fn check_tables(tree: &Path) -> io::Result<()> {
         return Err(corrupt("`current` is too short"));
     };
     let list = fs::read(tree.join(format!("v{number}")))?;
-    if xxh3_128(&list) == checksum { Ok(()) } else { Err(corrupt("the list of its tables is damaged")) }
+    if xxh3_128(&list) == checksum { Ok(()) } else { Err(corrupt("the table list is corrupt")) }
 }
 
-/// Makes the files again that hold nothing by themselves, if they are missing.
+/// Recreates fjall's lock, journal and version files if they are missing. They hold no data.
 fn recreate_missing_files(database: &Path) -> io::Result<()> {
     let is_journal = |file: &PathBuf| file.extension().is_some_and(|extension| extension == "jnl");
     let has_journal = entries(database)?.iter().any(is_journal);
@@ -60,7 +63,7 @@ fn recreate_missing_files(database: &Path) -> io::Result<()> {
     for (name, content, is_needed) in missing {
         let path = database.join(name);
         if is_needed && !path.exists() {
-            tracing::warn!(path = %path.display(), "the file was missing, and is made again");
+            tracing::warn!(path = %path.display(), "recreating a missing fjall file");
             let mut file: File = private_options().create(true).open(&path)?;
             io::Write::write_all(&mut file, content)?;
             file.sync_all()?;

@@ -1,4 +1,4 @@
-//! The storage engines to choose from.
+//! The available storage engines.
 
 use std::path::Path;
 use std::str::FromStr;
@@ -11,21 +11,21 @@ use super::memory::MemoryEngine;
 use super::sled::SledEngine;
 use super::{Engine, EngineError};
 
-/// A storage engine.
+/// The kind of storage engine that a store uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum EngineKind {
     /// sled 0.34.
     #[cfg(feature = "sled")]
     Sled,
-    /// fjall 3: the default.
+    /// fjall 3, the default engine.
     #[cfg(feature = "fjall")]
     Fjall,
-    /// A map in memory, without files: the log contains all data. For tests, and for little data.
+    /// An in-memory map without files. The log retains all data. Intended for tests and small data sets.
     Memory,
 }
 
 impl EngineKind {
-    /// All engines, the default first. One test suite runs against each.
+    /// All engine kinds in this build, with the default first. The same test suite runs against each.
     pub const ALL: &[Self] = &[
         #[cfg(feature = "fjall")]
         Self::Fjall,
@@ -34,7 +34,7 @@ impl EngineKind {
         Self::Memory,
     ];
 
-    /// The engine's name in the configuration.
+    /// Returns the engine's name as used in the configuration.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -60,8 +60,8 @@ impl EngineKind {
         Self::ALL.iter().copied().find(|kind| kind.code() == code)
     }
 
-    /// Fails if the files in `directory` have held rows that the engine would lose by opening them.
-    #[cfg_attr(not(feature = "fjall"), expect(unused_variables, reason = "the others refuse by themselves"))]
+    /// Returns an error if the engine would lose rows by opening the files in `directory`.
+    #[cfg_attr(not(feature = "fjall"), expect(unused_variables, reason = "only fjall needs this check"))]
     pub(crate) fn check_files(self, directory: &Path) -> Result<(), EngineError> {
         match self {
             #[cfg(feature = "fjall")]

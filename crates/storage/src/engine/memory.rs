@@ -1,4 +1,4 @@
-//! An engine in memory.
+//! The in-memory storage engine.
 
 use std::collections::BTreeMap;
 use std::sync::{PoisonError, RwLock};
@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::{Engine, EngineError, EngineOp};
 
-/// An ordered map behind a lock. It does not outlive the process.
+/// A non-persistent engine that keeps its rows in an ordered map behind a lock.
 #[derive(Debug, Default)]
 pub(crate) struct MemoryEngine {
     rows: RwLock<BTreeMap<Vec<u8>, Bytes>>,

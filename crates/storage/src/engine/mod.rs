@@ -1,4 +1,5 @@
-//! The interface to storage engines: ordered key-value stores that need not be durable until `sync`.
+//! The interface to storage engines, which are ordered key-value stores that need not be durable until
+//! `sync`.
 
 #[cfg(feature = "fjall")]
 mod fjall;
@@ -17,10 +18,10 @@ pub(crate) use gramme_log::raw::is_corruption;
 
 pub use kind::EngineKind;
 
-/// The nice value of threads on which no client waits.
+/// The nice value of background threads, which clients do not wait for.
 pub(crate) const BACKGROUND_NICE: i32 = 10;
 
-/// A change of a row.
+/// A write operation on one row of an engine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EngineOp {
     /// Sets the value of a key.
@@ -30,7 +31,7 @@ pub enum EngineOp {
 }
 
 impl EngineOp {
-    /// The key that it changes.
+    /// Returns the key that this operation changes.
     #[must_use]
     pub fn key(&self) -> &[u8] {
         match self {
@@ -39,7 +40,8 @@ impl EngineOp {
     }
 }
 
-/// An engine failed or panicked. Its content is unknown until it has been reopened and verified.
+/// Error returned if an engine failed or panicked. Its contents are unknown until it has been reopened and
+/// verified.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("the {engine} engine failed to {action}: {message}")]
 pub struct EngineError {
@@ -47,8 +49,8 @@ pub struct EngineError {
     /// The failed operation.
     pub action: &'static str,
     pub message: String,
-    /// Whether its files are damaged, as far as can be told. Otherwise the operating system refused something, such as space
-    /// or an open file.
+    /// Whether the error indicates corrupt files. Otherwise the operating system denied a resource, such as
+    /// disk space or a file descriptor.
     pub is_corruption: bool,
 }
 
@@ -58,36 +60,43 @@ impl EngineError {
     }
 }
 
-/// An ordered map from bytes to bytes.
+/// A storage engine: an ordered map from byte keys to byte values.
 ///
-/// Until `sync` has returned, a crash may undo any of the applied changes. The log still contains them. Keys have at most
-/// 2,100 bytes, values slightly more than 64 KiB.
+/// Until `sync` has returned, a crash may undo any applied change. The log still contains those changes. Keys
+/// are at most 2,100 bytes long, and values are at most slightly more than 64 KiB.
 pub trait Engine: Send + Sync + fmt::Debug {
-    /// The engine's name in the configuration.
+    /// Returns the engine's name as used in the configuration.
     fn name(&self) -> &'static str;
 
-    /// The value of a key.
+    /// Returns the value of a key.
     ///
     /// # Errors
-    /// [`EngineError`], which must not be mistaken for an absent key.
+    ///
+    /// Returns [`EngineError`] if the read fails. The caller must not treat this as an absent key.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
-    /// Whether the engine checks all that it reads by checksums, and notices missing files when it is opened. If not, the
-    /// store reads all rows at every start. Such an engine also takes a whole checkpoint at once.
+    /// Returns `true` if the engine verifies checksums on every read and detects missing files when it is
+    /// opened.
+    ///
+    /// Such an engine also receives each checkpoint as a single write. For other engines, the store reads all
+    /// rows at every open.
     fn verifies_checksums(&self) -> bool {
         false
     }
 
-    /// Applies changes in order. Readers may see some of them before the others.
+    /// Applies operations in order. The write is not atomic for readers.
     ///
     /// # Errors
-    /// [`EngineError`]. Some of the changes may have been applied.
+    ///
+    /// Returns [`EngineError`] if the write fails. Some of the operations may have been applied.
     fn apply(&self, ops: Vec<EngineOp>) -> Result<(), EngineError>;
 
-    /// Visits the rows from `from` to `to`, which is excluded, in the order of their keys, until `visit` returns false.
+    /// Visits the rows from `from` (inclusive) to `to` (exclusive) in key order, until `visit` returns
+    /// `false`.
     ///
     /// # Errors
-    /// [`EngineError`]. The rows that were visited before are valid.
+    ///
+    /// Returns [`EngineError`] if a read fails. The rows that were already visited are valid.
     fn range(
         &self,
         from: &[u8],
@@ -95,10 +104,11 @@ pub trait Engine: Send + Sync + fmt::Debug {
         visit: &mut dyn FnMut(&[u8], Bytes) -> bool,
     ) -> Result<(), EngineError>;
 
-    /// [`Self::range`] from the last row to the first. `from` is before `to`.
+    /// Visits the same rows as [`Self::range`] in descending key order. `from` must be less than `to`.
     ///
     /// # Errors
-    /// As there.
+    ///
+    /// Returns [`EngineError`] if a read fails. The rows that were already visited are valid.
     fn range_rev(
         &self,
         from: &[u8],
@@ -109,32 +119,44 @@ pub trait Engine: Send + Sync + fmt::Debug {
     /// Makes all applied changes durable.
     ///
     /// # Errors
-    /// [`EngineError`]. Then none of the changes may be considered durable.
+    ///
+    /// Returns [`EngineError`] if the sync fails. None of the changes may then be considered durable.
     fn sync(&self) -> Result<(), EngineError>;
 
-    /// Looks whether the engine's own threads still work, and frees what they no longer need. Returns the disk space that their
-    /// next work may need. The store calls this before each checkpoint, and every minute.
+    /// Checks the engine's background threads, deletes obsolete files, and returns the disk space that the
+    /// next compaction may need.
+    ///
+    /// The store calls this before each checkpoint and once a minute.
     ///
     /// # Errors
-    /// [`EngineError`], if a thread has failed.
+    ///
+    /// Returns [`EngineError`] if a background thread has failed.
     fn maintain(&self) -> Result<u64, EngineError> {
         Ok(0)
     }
 
-    /// Drops replaced rows from the disk now, if the engine usually does that later. Needs room for a copy of all rows.
+    /// Removes overwritten rows from disk immediately, if the engine normally defers that.
+    ///
+    /// Requires enough free disk space for a copy of all rows.
     ///
     /// # Errors
-    /// [`EngineError`]. No row is lost.
+    ///
+    /// Returns [`EngineError`] if the operation fails. No rows are lost.
     fn shrink(&self) -> Result<(), EngineError> {
         Ok(())
     }
 
-    /// Whether rows survive the end of the process. If not, the log keeps everything, and is replayed completely.
+    /// Returns `true` if rows survive a process exit. Otherwise the log is never truncated and is replayed in
+    /// full.
     fn is_persistent(&self) -> bool;
 }
 
-/// Calls an engine. A panic is an error like any other: damaged files can make engines panic.
-#[cfg_attr(not(any(feature = "fjall", feature = "sled")), expect(dead_code, reason = "memory cannot fail"))]
+/// Runs an engine operation and converts errors and panics to `EngineError`. Corrupt files can make engines
+/// panic.
+#[cfg_attr(
+    not(any(feature = "fjall", feature = "sled")),
+    expect(dead_code, reason = "the memory engine cannot fail")
+)]
 fn catch_panic<T, E: fmt::Display>(
     engine: &'static str,
     action: &'static str,
@@ -144,7 +166,7 @@ fn catch_panic<T, E: fmt::Display>(
     let (message, is_corruption) = match catch_unwind(AssertUnwindSafe(call)) {
         Ok(Ok(value)) => return Ok(value),
         Ok(Err(error)) => (error.to_string(), is_corruption(&error)),
-        Err(_) => ("it panicked".to_owned(), true),
+        Err(_) => ("the engine panicked".to_owned(), true),
     };
     Err(EngineError { engine, action, message, is_corruption })
 }
@@ -161,20 +183,21 @@ pub(crate) fn scan_prefix(
     })
 }
 
-/// The disk space of all files below a directory, in bytes.
+/// Returns the disk space used by all files under a directory, in bytes.
 pub(crate) fn disk_bytes(directory: &std::path::Path) -> std::io::Result<u64> {
     use std::os::unix::fs::MetadataExt;
     let mut bytes = 0;
     for entry in std::fs::read_dir(directory)? {
         let entry = entry?;
-        // The engine may rename and delete files at the same time.
+        // The engine may rename and delete files concurrently.
         let Ok(metadata) = entry.metadata() else { continue };
         bytes += if metadata.is_dir() { disk_bytes(&entry.path())? } else { metadata.blocks() * 512 };
     }
     Ok(bytes)
 }
 
-/// The first key after all keys with this prefix, or `Full` if there is none.
+/// Returns the smallest key that is greater than all keys with this prefix, or `None` if there is no such
+/// key.
 pub(crate) fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     let last = prefix.iter().rposition(|byte| *byte < u8::MAX)?;
     let mut end = prefix[..=last].to_vec();

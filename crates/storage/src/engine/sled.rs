@@ -1,9 +1,12 @@
-//! sled 0.34.7 as a storage engine.
+//! The sled 0.34.7 storage engine.
 //!
-//! Tests have shown that it needs some help. `flush` only starts the write-back, so [`Engine::sync`] syncs every file in the
-//! directory itself. Damaged files can make sled panic, so we catch panics in every call. After damage, it may return fewer
-//! rows without an error, so the store verifies its content at every open. And after it is dropped, its threads still write
-//! and hold its lock, so dropping this engine waits for them.
+//! Tests have shown that sled needs four workarounds:
+//!
+//! - `flush` only starts the write-back, so [`Engine::sync`] syncs every file in the directory itself.
+//! - Corrupt files can make sled panic, so every call catches panics.
+//! - After corruption, sled may omit rows without an error, so the store verifies the contents at every open.
+//! - After sled is dropped, its threads still write and hold its lock, so dropping this engine waits for
+//!   them.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -15,21 +18,23 @@ use bytes::Bytes;
 use super::{Engine, EngineError, EngineOp, is_corruption};
 
 const CACHE_BYTES: u64 = 128 << 20;
-/// sled writes pages larger than a quarter of this to separate files. It does not sync these files, and deletes replaced
-/// ones before the next sync. Our largest page has 26 rows of one chunk each.
+/// The size of sled's log segments, chosen so that no page exceeds a quarter of a segment.
+///
+/// sled writes larger pages to separate files, which it does not sync and deletes before the next sync when
+/// they are replaced. The store's largest page has 26 rows of one chunk each.
 const SEGMENT_BYTES: usize = 2 << 20;
-/// How long a drop waits for sled's threads. Only a hanging disk takes this long.
+/// The maximum time that dropping the engine waits for sled's threads. Only a hung disk takes this long.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(crate) struct SledEngine {
     db: sled::Db,
     directory: PathBuf,
-    /// Dropped after `db`, to wait for sled's remaining threads.
+    /// A guard that waits for sled's remaining threads. It must be dropped after `db`.
     _lock: LockFile,
 }
 
-/// sled locks this file until its last thread has finished.
+/// A guard that, when dropped, waits until sled's last thread has released the lock on this file.
 #[derive(Debug)]
 struct LockFile(PathBuf);
 
@@ -118,11 +123,12 @@ impl Engine for SledEngine {
     }
 }
 
-/// How often a directory is read again because a file was renamed.
+/// The maximum number of attempts to sync a directory while sled is renaming files in it.
 const MAX_SYNC_PASSES: usize = 16;
 
-/// Syncs every file and directory below `directory`. sled may rename its snapshots at the same time, so if a file has
-/// disappeared, the directory is read again.
+/// Syncs every file and directory under `directory`.
+///
+/// sled may rename its snapshots concurrently, so the directory is read again if a file has disappeared.
 fn sync_tree(directory: &Path) -> io::Result<()> {
     for _ in 1..MAX_SYNC_PASSES {
         match sync_pass(directory) {
@@ -147,7 +153,7 @@ fn sync_pass(directory: &Path) -> io::Result<()> {
 
 fn catch_panic<T>(action: &'static str, call: impl FnOnce() -> sled::Result<T>) -> Result<T, EngineError> {
     let is_corruption = |error: &sled::Error| match error {
-        // The lock is taken.
+        // Another process holds the lock.
         sled::Error::Io(error) if error.kind() == io::ErrorKind::Other => false,
         sled::Error::Io(error) => is_corruption(error),
         _ => true,
@@ -161,7 +167,7 @@ mod tests {
 
     use super::*;
 
-    /// With more threads than processors, sled's threads are often interrupted at a bad moment.
+    /// A dropped engine can be reopened immediately, even if CPU contention often preempts sled's threads.
     #[test]
     fn dropped_engine_reopens_immediately() {
         let directory = tempfile::tempdir().expect("a directory");
@@ -179,7 +185,7 @@ mod tests {
                 SledEngine::open(directory.path())?.apply(rows.collect())
             });
             done.store(true, Ordering::Relaxed);
-            reopened.expect("nobody else has it");
+            reopened.expect("the lock is released");
         });
     }
 }

@@ -1,5 +1,5 @@
-//! A store for tests, with a model of its expected content.
-#![allow(dead_code, unreachable_pub, missing_docs, reason = "each test binary uses a part of it")]
+//! A test fixture that pairs a store with a model of its expected contents.
+#![allow(dead_code, unreachable_pub, missing_docs, reason = "each test binary uses only part of this module")]
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
@@ -25,19 +25,19 @@ pub fn name(hash: u64, key: &Bytes) -> RowKey {
     RowKey { namespace: Namespace::Data, hash, key: key.clone() }
 }
 
-/// The partition and the leaf of a hash.
+/// Returns the partition and leaf index for a hash.
 pub fn leaf_at(hash: u64) -> (PartitionId, u32) {
     (PartitionId::from_hash(KeyHash(hash), DEPTH), leaf_of(hash << DEPTH, LEAF_BITS))
 }
 
-/// The hash and key of an object.
+/// Returns the hash and encoded key for an object name.
 pub fn object(name: &str) -> (u64, Bytes) {
     let hash = blake3::hash(name.as_bytes());
     let first = hash.as_bytes().first_chunk().expect("32 bytes");
     (u64::from_be_bytes(*first), Bytes::copy_from_slice(name.as_bytes()))
 }
 
-/// Where the frames of a log segment end. Zeros follow them.
+/// Returns the offset at which a log segment's frames end and its zero padding starts.
 pub fn frames_end(segment: &[u8]) -> usize {
     let mut end = 44;
     while segment.get(end..end + 4) == Some(b"GRFM") {
@@ -47,7 +47,7 @@ pub fn frames_end(segment: &[u8]) -> usize {
     end
 }
 
-/// Bytes that differ for each object and generation.
+/// Returns a test value that differs for each object and generation.
 pub fn value(hash: u64, size: usize, generation: u64) -> Bytes {
     let mut bytes = generation.to_le_bytes().to_vec();
     bytes.extend((0..size).map(|at| (hash >> (at % 57)) as u8 ^ at as u8));
@@ -65,7 +65,7 @@ struct Progress {
     failed: Option<(u64, u64, CommitError)>,
 }
 
-/// Waits for the committer's reports.
+/// A helper that records commit events and lets tests wait for a batch to commit.
 #[derive(Clone, Default)]
 pub struct CommitWatcher {
     progress: Arc<(Mutex<Progress>, Condvar)>,
@@ -219,7 +219,7 @@ impl TestStore {
         BatchOp::PutObject { name: name(hash, key), digest: digest(key, &value), value }
     }
 
-    /// The leaf of `hash` with an additional object, which is not stored.
+    /// Returns an operation that adds an object to the Merkle leaf of `hash` without storing the object.
     pub fn leaf_with(&self, hash: u64, key: &Bytes) -> BatchOp {
         let (partition, number) = leaf_at(hash);
         let mut leaf = self.leaves.get(&(partition, number)).copied().unwrap_or_default();
@@ -280,7 +280,7 @@ impl TestStore {
     pub fn check(&self) {
         for (key, (hash, value)) in &self.expected {
             let stored = self.store().get(&name(*hash, key)).expect("a readable store");
-            assert!(stored.as_ref() == Some(value), "{key:?} is not what was written");
+            assert!(stored.as_ref() == Some(value), "{key:?} differs from the written value");
         }
         let (hash, key) = object("never written");
         assert_eq!(self.store().get(&name(hash, &key)).expect("a readable store"), None);
@@ -307,7 +307,7 @@ pub fn copy_dir(from: &Path, to: &Path) {
     }
 }
 
-/// All files below a directory.
+/// Returns all files under a directory, recursively and sorted.
 pub fn files_below(directory: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for entry in std::fs::read_dir(directory).expect("a directory") {

@@ -1,4 +1,4 @@
-//! Messages about layouts, and about partitions that change their owners.
+//! Messages for layout changes and partition transfers.
 
 use gramme_ring::{
     Layout, PartitionId,
@@ -9,82 +9,85 @@ use super::header::{ReplyHeader, RequestHeader};
 use crate::message::messages;
 
 messages! {
-    /// Asks for the recipient's layout, if that is later than the sender's.
+    /// A request for the recipient's layout, if that layout is newer than the sender's.
     pub struct GetLayout {
-        /// The rank of the sender's layout.
+        /// The ID of the sender's layout.
         pub known: LayoutId,
     }
 
-    /// The sender's layout. Never answered.
+    /// A one-way message that carries the sender's full layout.
     pub struct NewLayout {
         pub layout: Layout,
     }
 
-    /// The latest steps to the sender's layout, for a node that has missed only these. Never answered.
+    /// A one-way message with the latest layout deltas, for a node that has missed only these deltas.
     pub struct LayoutDeltas {
-        /// In order.
+        /// The deltas, oldest first.
         pub deltas: Vec<LayoutDelta>,
-        /// The digest of the resulting layout, since the steps would also fit another layout of the same rank.
+        /// The digest of the resulting layout. It is needed because the deltas would also apply to a
+        /// different layout with the same ID.
         pub digest: u64,
     }
 
-    /// A message of the vote on the next layout.
+    /// A Paxos message for agreeing on the next layout.
     pub struct PaxosMessage {
-        /// The rank of the layout that is to be decided.
+        /// The ID of the layout that is being decided.
         pub layout_id: LayoutId,
         pub message: gramme_paxos::Message,
     }
 
-    /// Asks for a node's progress with the partitions that move.
+    /// A request for a node's progress with partition transfers.
     pub struct GetProgress {
         pub layout: LayoutId,
-        /// Whether the answer waits for the puts under way, which the node may have the only copy of.
+        /// Whether the reply waits for in-flight puts, which may be stored only on the recipient.
         pub awaits_puts: bool,
     }
 
-    /// Answers [`GetProgress`].
+    /// The reply to [`GetProgress`].
     pub struct Progress {
-        /// The layout that the node has durably adopted. It refuses requests of earlier ones.
+        /// The layout that the node has durably adopted. The node rejects requests from earlier layouts.
         pub layout: LayoutId,
-        /// Partitions that it is to own, with all data durable there.
+        /// The incoming partitions whose data the node has completely and durably received.
         pub complete: Vec<PartitionId>,
-        /// Partitions whose copies there do not count.
+        /// The partitions whose replicas on the node are not quorum-eligible.
         pub ineligible: Vec<PartitionId>,
-        /// Whether it still has hints, or data as a former owner.
+        /// Whether the node still holds hints, or data as a former owner.
         pub has_pending_handoff: bool,
         pub health: Health,
     }
 
-    /// Decides whether another member may be taken away now.
+    /// A node's health report, used to decide whether another member can safely be stopped.
     #[derive(Default)]
     pub struct Health {
-        /// Whether the sender must still compare its data with a member, since one was away or has lost data.
+        /// Whether the sender still has to run anti-entropy with a member, because one of them was
+        /// unreachable or lost data.
         pub needs_anti_entropy: bool,
-        /// Whether it is connected to a node of another history of the cluster.
+        /// Whether the sender is connected to a node with a diverged cluster history (split brain).
         pub sees_split_brain: bool,
-        /// Whether its clients get no answers.
+        /// Whether the sender is failing to respond to its clients.
         pub is_unresponsive: bool,
-        /// How full its disk is, in percent.
+        /// The sender's disk usage, in percent.
         pub disk_used_percent: u8,
-        /// Some of its groups that are too large.
+        /// A sample of the sender's key groups that are too large.
         pub large_groups: Vec<GroupSize>,
     }
 
-    /// The size of a group.
+    /// The key count and byte size of a key group.
     pub struct GroupSize {
-        /// One of its keys.
+        /// One key of the key group, which identifies the group.
         pub key: gramme_object::Key,
         pub keys: u64,
         pub bytes: u64,
     }
 
-    /// Asks an owner to take over the sender's data and seen-set of a partition. Either the sender no longer owns it, or the
-    /// owner has missed something.
+    /// A request that an owner copy the sender's data and seen-set for a partition.
+    ///
+    /// It is sent if the sender no longer owns the partition, or if the owner has missed writes.
     pub struct Drain {
         pub header: RequestHeader,
     }
 
-    /// Answers [`Drain`], once all of that is durable there.
+    /// The reply to [`Drain`], sent after the data and the seen-set are durable on the owner.
     pub struct DrainReply {
         pub header: ReplyHeader,
     }

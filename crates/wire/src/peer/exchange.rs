@@ -1,4 +1,4 @@
-//! Messages for comparing replicas, and for closing dead tenures.
+//! Messages for anti-entropy exchanges and for retiring unused actors.
 
 use bytes::Bytes;
 use gramme_object::Key;
@@ -9,99 +9,105 @@ use super::header::{RangeDigest, ReplyHeader, RequestHeader};
 use crate::message::messages;
 
 messages! {
-    /// Asks whether the data that sender and recipient share is the same.
+    /// An anti-entropy request that compares the Merkle roots of the partitions that the sender and the
+    /// recipient both own.
     pub struct Roots {
-        /// A digest of the sums of all partitions that both own in a part of the ring.
+        /// A digest of the Merkle roots of all partitions in `shard_range` that both nodes own.
         pub digest: u128,
-        /// Partitions whose seen-sets the sender wants.
+        /// The partitions whose seen-sets the sender requests.
         pub seen_set_partitions: Vec<PartitionId>,
-        /// The part, named like a partition.
+        /// The part of the ring to compare, given as a hash prefix like a partition ID.
         pub shard_range: PartitionId,
     }
 
-    /// Answers [`Roots`].
+    /// The reply to [`Roots`].
     pub struct RootsReply {
         pub is_same: bool,
-        /// If not, the sums of the shared partitions that are not empty.
+        /// The Merkle roots of the non-empty shared partitions, if `is_same` is `false`.
         pub roots: Vec<(PartitionId, RangeDigest)>,
-        /// The shared partitions, in the whole ring, whose copies at the replying node do not count.
+        /// The shared partitions, across the whole ring, whose replicas on the replying node are not
+        /// quorum-eligible.
         pub ineligible: Vec<PartitionId>,
-        /// The requested seen-sets, as of the comparison. All of them are synced.
+        /// The requested seen-sets as of the comparison. All of them are synced to disk.
         pub seen: Vec<PartitionSeenSet>,
-        /// The layout that the replica has durably adopted. It refuses writes of earlier ones.
+        /// The layout that the replica has durably adopted. The replica rejects writes from earlier layouts.
         pub fenced: LayoutId,
     }
 
-    /// A replica's seen-set of a partition.
+    /// A replica's seen-set for one partition.
     pub struct PartitionSeenSet {
         pub partition: PartitionId,
-        /// The replica's disk life there.
+        /// The replica's disk ID for this partition.
         pub disk_id: u64,
         pub dots: SeenSet,
     }
 
-    /// Asks for the leaves of partitions.
+    /// An anti-entropy request for the Merkle leaves of the given partitions.
     pub struct Leaves {
         pub partitions: Vec<PartitionId>,
     }
 
-    /// Answers [`Leaves`].
+    /// The reply to [`Leaves`].
     pub struct LeavesReply {
         pub leaves: Vec<PartitionLeaves>,
     }
 
-    /// The leaves of a partition.
+    /// The Merkle leaves of one partition on a replica.
     pub struct PartitionLeaves {
         pub partition: PartitionId,
-        /// The replica's disk life there.
+        /// The replica's disk ID for this partition.
         pub disk_id: u64,
-        /// The leaves that are not empty, by number.
+        /// The non-empty leaves, by index.
         pub leaves: Vec<(u32, RangeDigest)>,
     }
 
-    /// Asks to compare the keys of a partition between two hashes with those of the sender.
+    /// An anti-entropy request that compares the sender's keys in a hash range of a partition with the
+    /// recipient's keys.
     pub struct CompareRange {
         pub header: RequestHeader,
-        /// The first hash.
+        /// The first hash of the range.
         pub first: u64,
-        /// The last hash, included.
+        /// The last hash of the range, inclusive.
         pub last: u64,
-        /// Of the first hash, only the keys after this one.
+        /// If set, keys with the hash `first` are compared only after this key.
         pub after: Option<Key>,
-        /// Of the last hash, only the keys up to this one.
+        /// If set, keys with the hash `last` are compared only up to this key.
         pub last_key: Option<Key>,
         /// The sender's keys, with the digests of their clocks.
         pub keys: Vec<(Key, u128)>,
     }
 
-    /// Answers [`CompareRange`].
+    /// The reply to [`CompareRange`].
     pub struct CompareRangeReply {
         pub header: ReplyHeader,
-        /// Objects that the sender of the request lacks, or has in another state.
+        /// The objects that the requester lacks or has in a different state.
         pub objects: Vec<(Key, Bytes)>,
-        /// Keys of which the replica lacks versions.
+        /// The keys for which the replica lacks versions.
         pub missing_keys: Vec<Key>,
-        /// The last hash up to which all was compared.
+        /// The hash up to which the comparison is complete.
         pub through: u64,
-        /// The last key of that hash that was compared. `None` for all.
+        /// The last compared key with the hash `through`, or `None` if all keys with that hash were compared.
         pub last_key: Option<Key>,
-        /// Whether the replica could not read some of these rows, or its copy does not count.
+        /// Whether the replica could not read some of these rows or is not quorum-eligible.
         pub is_corrupt: bool,
     }
 
-    /// Asks a member whether it writes as any of these actors, or asks it to close them.
+    /// A request that checks whether a member still writes as any of the given actors, or that retires those
+    /// actors.
     pub struct RetireActors {
         pub header: RequestHeader,
         pub actors: Vec<Actor>,
-        /// Whether to close them, since no member writes as them any more.
+        /// Whether to retire the actors because no member writes as them anymore. If `false`, the request is
+        /// only a query.
         pub commit: bool,
     }
 
-    /// Answers [`RetireActors`].
+    /// The reply to [`RetireActors`].
     pub struct RetireActorsReply {
-        /// Done means that the actors are closed durably, or that they were only asked about.
+        /// The reply header. A `Done` status means that the actors are durably retired, or that the request
+        /// was only a query.
         pub header: ReplyHeader,
-        /// The actors under which the replica writes.
+        /// The actors that the replica still writes as.
         pub active: Vec<Actor>,
         /// Whether the replica still has hints for the partition's owners, or data as a former owner.
         pub has_pending_handoff: bool,

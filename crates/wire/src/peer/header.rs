@@ -1,4 +1,4 @@
-//! The headers of requests to replicas and of their replies, and the outcomes.
+//! The headers and status codes of replica requests and replies.
 
 use gramme_quorum::ActorEpoch;
 use gramme_ring::{NodeId, PartitionId, change::LayoutId};
@@ -8,38 +8,40 @@ use crate::message::messages;
 messages! {
     /// The header of every request about a partition.
     pub struct RequestHeader {
-        /// The partition's epoch as the sender knows it.
+        /// The partition epoch according to the sender.
         pub epoch: LayoutId,
         pub partition: PartitionId,
-        /// The present point of the sender's directory. The recipient records it, see [`SignedPosition`](crate::peer::SignedPosition).
+        /// The current log position of the sender's data directory, which the recipient records. See
+        /// [`SignedPosition`](crate::peer::SignedPosition).
         pub log_position: LogPosition,
     }
 
     /// The header of every reply about a partition.
     pub struct ReplyHeader {
         pub status: ReplicaStatus,
-        /// The partition's epoch as the replica knows it.
+        /// The partition epoch according to the replica.
         pub epoch: LayoutId,
-        /// The replica's tenure on the partition.
+        /// The replica's actor epoch for the partition.
         pub actor_epoch: ActorEpoch,
-        /// The replica's disk life: a random number that changes when data was lost or rolled back.
+        /// The replica's disk ID, a random number that changes when data is lost or rolled back.
         pub disk_id: u64,
-        /// In the reply to a write: the other members' tenures, as far as the replica knows them.
+        /// The other members' actor epochs that are known to the replica. Set only in the reply to a write.
         pub known_epochs: Vec<(NodeId, ActorEpoch)>,
-        /// The present point of the replica's directory. The recipient records it, see [`SignedPosition`](crate::peer::SignedPosition).
+        /// The current log position of the replica's data directory, which the recipient records. See
+        /// [`SignedPosition`](crate::peer::SignedPosition).
         pub log_position: LogPosition,
     }
 
-    /// A point in a directory's history.
+    /// A position in a data directory's commit log, given as a timeline ID and a sequence number.
     pub struct LogPosition {
-        /// The name of the directory's start. 0 until that is stored.
+        /// The ID of the data directory's timeline, or 0 until the timeline is persisted.
         pub timeline: u64,
-        /// The synced end of its log.
+        /// The sequence number up to which the log is synced.
         pub sequence: u64,
     }
 }
 
-/// The number of keys, and the sum of their clocks' digests modulo 2^128.
+/// A Merkle summary of a key range: the number of keys, and the sum of their clock digests modulo 2^128.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RangeDigest {
     pub count: u64,
@@ -48,69 +50,69 @@ pub struct RangeDigest {
 
 gramme_base::structs! { RangeDigest { count: u64, sum: u128 } }
 
-/// How a request to a replica went.
+/// The outcome of a request to a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplicaStatus {
-    /// Done, and it will survive a loss of power.
+    /// The request succeeded, and its effect will survive a power loss.
     DoneSynced,
-    /// Done, and it will survive the end of the process.
+    /// The request succeeded, and its effect will survive a process crash.
     DoneBuffered,
-    /// Nothing to do: the replica has seen the version and what replaced it.
+    /// Nothing was written, because the replica has already seen this version superseded.
     Superseded,
-    /// Refused: the tenure of the version's writer is closed.
+    /// The write was rejected because the version's actor is retired.
     ActorRetired,
-    /// The replica has too much to do. Nothing was done.
+    /// The replica is overloaded. Nothing was changed.
     Overloaded,
-    /// The replica may lack acknowledged writes.
+    /// The replica is recovering and may lack acknowledged writes.
     Recovering,
-    /// The replica takes no writes: its disk is nearly full.
+    /// The replica rejects writes because its disk is nearly full.
     DiskFull,
-    /// The sender's epoch is outdated.
+    /// The sender's partition epoch is stale.
     StaleEpoch,
     /// The replica does not own the partition.
     NotOwner,
     /// The replica's disk failed.
     DiskError,
-    /// The version's stamp is too far ahead of the replica's clock.
+    /// The version's timestamp is too far ahead of the replica's clock.
     Rejected,
-    /// Other members have not yet confirmed that the replica's data is not outdated.
+    /// Other members have not yet confirmed that the replica's data was not rolled back.
     Unverified,
-    /// The key's versions together are too large to be stored or sent.
+    /// The combined size of the key's versions is too large to store or send.
     TooLarge,
-    /// The fallback's limit of hints for the owner is reached.
+    /// The fallback has reached its limit of hints for the owner.
     HintsFull,
-    /// A failure that this version does not know.
+    /// A failure from a later version that this version does not recognize.
     Failed,
 }
 
-/// When a replica acknowledges a write.
+/// The durability level at which a replica acknowledges a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
-    /// When it will survive a loss of power.
+    /// Acknowledge when the write will survive a power loss.
     Synced,
-    /// When it will survive the end of the process.
+    /// Acknowledge when the write will survive a process crash.
     Buffered,
 }
 
-/// Whether a client waits for a request.
+/// The priority of a request, which depends on whether a client is waiting for it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Priority {
-    /// A client does.
+    /// A client is waiting for the request.
     #[default]
     Foreground,
-    /// No client does: repair, handoff, transfer.
+    /// No client is waiting for the request, as with read repair, hinted handoff and partition transfers.
     Background,
 }
 
-/// What a node's disk has room for.
+/// The level of disk pressure on a node, which determines the writes that it accepts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DiskPressure {
-    /// Everything.
+    /// All writes are accepted.
     #[default]
     Normal,
-    /// Only writes that free space: deletes, and repairs without a value.
+    /// Only writes that free disk space are accepted: deletes, and repairs without a value.
     Low,
-    /// Nothing.
+    /// No writes are accepted.
     Full,
 }
 
