@@ -16,6 +16,6 @@ elif price := cache.get(key):
     print(int(price), "from the cache")
 else:
     (price,) = database.execute("select price from prices where article = ?", (article,)).fetchone()
-    # The deadline ends an old price that a slow reader writes after the delete.
+    # The TTL limits how long a stale price remains if a slow reader caches it after the delete.
     cache.set(key, price, ex=300)
     print(price, "from the database")

@@ -1,4 +1,4 @@
-"""A cart, and the orders that come of it. Usage: cart.py REDIS_URL HTTP_URL USER add ARTICLE | order | orders"""
+"""A shopping cart and its order history. Usage: cart.py REDIS_URL HTTP_URL USER add ARTICLE | order | orders"""
 import json, sys
 from datetime import datetime, timezone
 from uuid import uuid4
@@ -11,7 +11,7 @@ store, cart = Redis.from_url(redis_url, decode_responses=True), f"cart:{user}"
 orders = f"{http_url}/types/grouped/buckets/orders/keys"
 
 if command == "add":
-    # One write for both commands, so no cart is ever without its deadline.
+    # Both commands are stored atomically, so the cart always has an expiry.
     store.pipeline().sadd(cart, f"{article[0]} {uuid4()}").expire(cart, 30 * 86400).execute()
     print(sorted(line.split()[0] for line in store.smembers(cart)))
 elif command == "order":

@@ -1,4 +1,4 @@
-"""Log-in sessions in Django's Redis cache. Usage: django_sessions.py PORT REDIS_URL"""
+"""Login sessions in Django's Redis cache. Usage: django_sessions.py PORT REDIS_URL"""
 import sys
 
 from django.conf import settings
@@ -12,7 +12,7 @@ settings.configure(
     MIDDLEWARE=["django.contrib.sessions.middleware.SessionMiddleware"],
     ROOT_URLCONF=__name__,
     ALLOWED_HOSTS=["localhost"],
-    SECRET_KEY="take a random one",
+    SECRET_KEY="replace with a random secret",
 )
 
 
@@ -21,7 +21,7 @@ def who(request):
 
 
 def log_in(request, user):
-    # Or whoever has the old cookie is logged in, too.
+    # Change the session ID to prevent session fixation.
     request.session.cycle_key()
     request.session["user"] = user
     return who(request)

@@ -1,4 +1,4 @@
-// Log-in sessions with connect-redis. Usage: node express_sessions.js PORT REDIS_URL
+// Login sessions with connect-redis. Usage: node express_sessions.js PORT REDIS_URL
 const express = require("express");
 const session = require("express-session");
 const { RedisStore } = require("connect-redis");
@@ -7,13 +7,13 @@ const { createClient } = require("redis");
 const client = createClient({ url: process.argv[3] }).on("error", console.error);
 const store = new RedisStore({ client });
 const app = express();
-// With `resave: false`, a request only renews the deadline, and that never undoes a log-out.
-app.use(session({ store, resave: false, saveUninitialized: false, secret: "take a random one" }));
+// With `resave: false`, a request only extends the expiry, which cannot undo a logout.
+app.use(session({ store, resave: false, saveUninitialized: false, secret: "replace with a random secret" }));
 
 const who = (request, response) => response.type("text").send(`${request.session?.user ?? "nobody"}\n`);
 app.get("/", who);
 app.post("/login/:user", (request, response, next) => {
-  // Or whoever has the old cookie is logged in, too.
+  // Change the session ID to prevent session fixation.
   request.session.regenerate((error) => {
     if (error) return next(error);
     request.session.user = request.params.user;

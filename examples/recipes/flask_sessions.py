@@ -1,4 +1,4 @@
-"""Log-in sessions with Flask-Session. Usage: flask_sessions.py PORT REDIS_URL"""
+"""Login sessions with Flask-Session. Usage: flask_sessions.py PORT REDIS_URL"""
 import sys
 
 from flask import Flask, session
@@ -8,7 +8,7 @@ from redis import Redis
 app = Flask(__name__)
 app.config["SESSION_TYPE"] = "redis"
 app.config["SESSION_REDIS"] = Redis.from_url(sys.argv[2])
-# Otherwise every request writes the whole session anew, and would undo a log-out at the other site.
+# Save the session only when it changes. Rewriting it on every request could undo a logout at another site.
 app.config["SESSION_REFRESH_EACH_REQUEST"] = False
 Session(app)
 
@@ -21,7 +21,7 @@ def who():
 @app.post("/login/<user>")
 def log_in(user):
     session["user"] = user
-    # Or whoever has the old cookie is logged in, too.
+    # Change the session ID to prevent session fixation.
     app.session_interface.regenerate(session)
     return who()
 

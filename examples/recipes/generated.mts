@@ -1,4 +1,4 @@
-// Usage: generated.mts URL. With the types that `openapi-typescript URL/openapi.yaml -o gramme.d.ts` makes.
+// Usage: generated.mts URL. Needs the types from `openapi-typescript URL/openapi.yaml -o gramme.d.ts`.
 import createClient from "openapi-fetch";
 import type { components, paths } from "./gramme.js";
 
@@ -7,7 +7,7 @@ const client = createClient<paths>({ baseUrl: process.argv[2], headers, bodySeri
 const [KEY, GROUP] = ["/buckets/{bucket}/keys/{key}", "/types/grouped/buckets/{bucket}/keys"] as const;
 const params = { path: { bucket: "carts", key: "bob" } };
 
-// Two writes that have not read each other are siblings. A write with their context replaces both.
+// Two writes without a context become siblings. A write with the context of a read replaces both.
 for (const body of ["pen", "ink"]) await client.PUT(KEY, { params, body });
 const read = (await client.GET(KEY, { params })).error as unknown as components["schemas"]["Siblings"];
 const merged = read.siblings.map((sibling) => sibling.value).sort().join();

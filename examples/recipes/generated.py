@@ -1,4 +1,4 @@
-"""Usage: generated.py URL. With the client that `openapi-python-client generate --url URL/openapi.yaml --meta none` makes."""
+"""Usage: generated.py URL. Needs the client from `openapi-python-client generate --url URL/openapi.yaml --meta none`."""
 import sys
 
 from gramme_client import Client
@@ -7,7 +7,7 @@ from gramme_client.types import File
 
 client = Client(sys.argv[1], headers={"Accept": "application/json"})
 
-# Two writes that have not read each other are siblings. A write with their context replaces both.
+# Two writes without a context become siblings. A write with the context of a read replaces both.
 for thing in [b"pen", b"ink"]:
     put_value.sync("carts", "ann", client=client, body=File(thing))
 read = get_value.sync("carts", "ann", client=client)

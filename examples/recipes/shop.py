@@ -1,4 +1,4 @@
-"""A shop that goes on selling in two offices while the line between them is cut. Usage: shop.py PORT REDIS_URL"""
+"""A web shop that stays available at two sites during a network partition. Usage: shop.py PORT REDIS_URL"""
 import sys
 from datetime import datetime, timezone
 from uuid import uuid4
@@ -8,7 +8,7 @@ from flask_session import Session
 from redis import Redis
 
 app, store = Flask(__name__), Redis.from_url(sys.argv[2], decode_responses=True)
-# Sessions are bytes, so they have a client of their own. To write them at each request would undo a log-out at the other office.
+# Sessions are binary, so they need a separate client. Rewriting them on every request could undo a logout at the other site.
 app.config.update(SESSION_TYPE="redis", SESSION_REDIS=Redis.from_url(sys.argv[2]), SESSION_REFRESH_EACH_REQUEST=False)
 Session(app)
 
@@ -18,12 +18,12 @@ def mine(kind):
 @app.post("/login/<user>")  # Check a password here.
 def log_in(user):
     session["user"] = user
-    app.session_interface.regenerate(session)  # Or whoever has the old cookie is logged in, too.
+    app.session_interface.regenerate(session)  # Change the session ID to prevent session fixation.
     return {"user": user}
 
 @app.post("/logout")
 def log_out():
-    store.delete(f"session:{request.cookies.get('session')}")  # Also one that this office has not heard of.
+    store.delete(f"session:{request.cookies.get('session')}")  # Even if it has not replicated to this site yet.
     session.clear()
     return "", 204
 
@@ -33,7 +33,7 @@ def view(article):
 
 @app.post("/cart/<article>")
 def add(article):
-    store.hset(mine("cart"), uuid4().hex, article)  # Each addition has an id of its own.
+    store.hset(mine("cart"), uuid4().hex, article)  # Each addition has a unique ID.
     return cart()
 
 @app.get("/cart")
@@ -43,7 +43,7 @@ def cart():
 @app.post("/orders")
 def order():
     now, additions = f"{datetime.now(timezone.utc):%FT%T.%fZ}", store.hgetall(mine("cart")) or abort(409)
-    # By their ids, so what both offices order is there once. First this write: if the next one fails, nothing is lost.
+    # Keying by ID deduplicates items ordered at both sites. Write the order first, so that a failure loses no items.
     store.hset(mine("orders"), mapping={id: f"{now} {article}" for id, article in additions.items()})
     store.hdel(mine("cart"), *additions)
     return orders()

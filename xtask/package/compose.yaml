@@ -1,10 +1,10 @@
-# Three nodes on one machine. docs/containers.md says how to begin.
+# Three nodes on one machine. See docs/containers.md to bootstrap the cluster.
 name: gramme
 
 x-node: &node
   image: gramme:VERSION
   restart: unless-stopped
-  # It hands on signals also while a node starts.
+  # An init process forwards signals, so that a node can be stopped during startup.
   init: true
   read_only: true
   cap_drop: [ALL]

@@ -128,7 +128,9 @@ pub(crate) fn markdown<const N: usize>(header: [&str; N]) -> Table {
 pub(crate) fn require_program(program: &str, package: &str) -> anyhow::Result<()> {
     let is_present = || succeeds(program, &["--version"]);
     let install = || succeeds("apt-get", &["update"]) && succeeds("apt-get", &["install", "--yes", package]);
-    ensure!(is_present() || (install() && is_present()), "this test needs {program}; install {package} and run it again");
+    ensure!(
+        is_present() || (install() && is_present()),
+        "this test needs {program}; install {package} and run it again"
+    );
     Ok(())
 }
-

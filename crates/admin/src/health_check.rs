@@ -54,7 +54,7 @@ impl fmt::Display for Severity {
 /// Defines `CheckCode` from a list of codes and their severities.
 macro_rules! check_codes {
     ($($code:ident => $severity:ident,)*) => {
-        /// The stable identifier of a health check. `docs/monitoring.md` describes each code.
+        /// The stable identifier of a health check. `docs/troubleshooting.md` describes each code.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
         #[serde(rename_all = "kebab-case")]
         pub enum CheckCode {
@@ -124,11 +124,11 @@ mod tests {
 
     #[test]
     fn every_code_is_documented() {
-        let monitoring = include_str!("../../../docs/monitoring.md");
+        let page = include_str!("../../../docs/troubleshooting.md");
         let openapi = include_str!("../../http/src/openapi.yaml");
         for code in CheckCode::ALL {
             let row = format!("| `{code}` | {} |", code.severity());
-            assert!(monitoring.contains(&row), "docs/monitoring.md needs a row that starts with {row}");
+            assert!(page.contains(&row), "docs/troubleshooting.md needs a row that starts with {row}");
             assert!(openapi.contains(&format!("- {code}\n")), "openapi.yaml does not list {code}");
         }
     }

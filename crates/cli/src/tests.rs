@@ -1,5 +1,6 @@
 //! Generates the command sections of `docs/cli-reference.md` from the argument parser, and checks that the file is current.
 
+use clap::builder::StyledStr;
 use clap::{Arg, Command, CommandFactory};
 
 use crate::cli::Cli;
@@ -15,7 +16,7 @@ fn render_command(command: &mut Command, page: &mut String) {
     let level = "#".repeat(name.split(' ').count());
     let usage = command.render_usage().to_string().replace("Usage: ", "").replace("\n       ", "\n");
     let about = command.get_long_about().or(command.get_about()).expect("every command has a help text");
-    let about = wrap(&format!("{}.", about.to_string().trim_end_matches('.')));
+    let about = wrap(&as_sentences(about).join("\n\n"));
     page.push_str(&format!("\n{level} `{name}`\n\n{about}\n\n```text\n{usage}\n```\n"));
     let is_own =
         |arg: &&Arg| !arg.is_hide_set() && !SHARED_OPTIONS.contains(&arg.get_long().unwrap_or_default());
@@ -37,8 +38,8 @@ fn render_subcommands(command: &mut Command, page: &mut String) {
 
 fn render_argument(command: &str, arg: &Arg) -> String {
     let help = arg.get_long_help().or(arg.get_help());
-    let help = help.unwrap_or_else(|| panic!("`{command} {arg}` has no help text")).to_string();
-    let mut text = format!("{}.", help.trim_end_matches('.').replace("\n\n", " "));
+    let help = help.unwrap_or_else(|| panic!("`{command} {arg}` has no help text"));
+    let mut text = as_sentences(help).join(" ");
     if arg.get_action().takes_values() {
         let values: Vec<_> =
             arg.get_possible_values().iter().map(|value| format!("`{}`", value.get_name())).collect();
@@ -50,6 +51,11 @@ fn render_argument(command: &str, arg: &Arg) -> String {
         }
     }
     format!("| `{}` | {} |\n", arg.to_string().replace('|', "\\|"), text.replace('|', "\\|"))
+}
+
+/// Splits a help text into paragraphs that end with a period, which clap removes from summaries.
+fn as_sentences(help: &StyledStr) -> Vec<String> {
+    help.to_string().split("\n\n").map(|paragraph| format!("{}.", paragraph.trim_end_matches('.'))).collect()
 }
 
 /// Breaks lines at spaces, so that they pass the documentation lint.

@@ -300,11 +300,7 @@ mod tests {
             PROPERTIES.encode(record).iter().map(|byte| format!("{byte:02x}")).collect()
         };
         let golden = include_str!("../tests/golden/properties-1.hex").trim();
-        assert_eq!(
-            hex(&record),
-            golden,
-            "the encoding of a record without newer properties must not change"
-        );
+        assert_eq!(hex(&record), golden, "the encoding of a record without newer properties must not change");
         assert_eq!(PROPERTIES.decode(PROPERTIES.encode(&record)).as_ref(), Ok(&record));
         // A newer property only lengthens the records that set it.
         let patch = PropertiesPatch { read_only: Some(false), ..*record.patch().expect("properties") };

@@ -74,7 +74,7 @@ pub fn node_id(config: &Config) -> anyhow::Result<NodeId> {
 /// Loads the cluster's CA. Fails if this node does not have the CA key.
 pub fn load_ca(config: &Config) -> anyhow::Result<CertificateAuthority> {
     let key = read_file(&config.ca_key_file).context(
-        "this node does not have the CA key; use a node that has it (see docs/production-guide.md), or \
+        "this node does not have the CA key; use a node that has it (see docs/security.md), or \
              if the key is lost, create a new CA with `gramme certificate rotate-ca`",
     )?;
     Ok(CertificateAuthority::load(read(config)?.cluster(), read_file(&config.ca_file)?, key)?)

@@ -554,7 +554,7 @@ components:
         severity: { enum: [error, warning, info], description: The cluster is unhealthy if any check is an error }
         message: { type: string, description: A description for operators that can change between releases }
         code:
-          description: A stable identifier, described in docs/monitoring.md. Later releases can add codes
+          description: A stable identifier, described in docs/troubleshooting.md. Later releases can add codes
           enum:
             - identity-conflict
             - split-brain

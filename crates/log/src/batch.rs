@@ -70,14 +70,9 @@ mod tests {
     #[test]
     fn batch_format_matches_golden_file() {
         let batches = [Batch::changes(["one", ""]), Batch::snapshot(vec![b"all".to_vec()])];
-        for (batch, golden) in
-            batches.into_iter().zip(include_str!("../tests/golden/batch-1.hex").lines())
-        {
+        for (batch, golden) in batches.into_iter().zip(include_str!("../tests/golden/batch-1.hex").lines()) {
             let bytes = batch.expect("small").0;
-            assert_eq!(
-                bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>(),
-                golden
-            );
+            assert_eq!(bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>(), golden);
             assert!(Batch::decode(bytes.slice(..bytes.len() - 1)).is_none());
             assert!(Batch::decode(bytes).is_some());
         }

@@ -17,8 +17,7 @@ const KNOWN_MISSES: [Bug; 7] = [
     Bug::CarryAcks,
 ];
 
-/// Runs the planted bugs whose description contains `only`, and prints the results as the table in
-/// `docs/testing.md`.
+/// Runs the planted bugs whose description contains `only`, and prints the results as a Markdown table.
 ///
 /// Fails if a bug that is not a known miss goes undetected for `seeds` seeds. Known misses run only if `only`
 /// selects them.

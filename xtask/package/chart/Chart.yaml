@@ -1,8 +1,8 @@
 apiVersion: v2
 name: gramme
-description: A leaderless, always-writable, replicated key-value store
+description: A distributed, leaderless key-value store
 type: application
-# The first with a pause before a container ends.
+# The preStop sleep action requires Kubernetes 1.30.
 kubeVersion: ">=1.30.0-0"
 version: VERSION
 appVersion: "VERSION"

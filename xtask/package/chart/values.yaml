@@ -1,13 +1,13 @@
 image: gramme:VERSION
-# More nodes own nothing until a plan gives them partitions. Before you lower this, let the last ones leave
-# (`gramme plan remove`).
+# The number of nodes. A new node needs a join token and `gramme plan add`. Before you lower this value, remove
+# the last nodes with `gramme plan remove`. See docs/containers.md.
 nodes: 3
 storage:
   size: 10Gi
-  # The cluster's default class, if empty.
+  # The storage class. If empty, the default class is used.
   class: ""
 resources:
   requests: { cpu: 500m, memory: 1Gi }
   limits: { memory: 2Gi }
-# Settings of the nodes, by the names of their environment variables (docs/configuration.md).
+# Node settings as environment variables, such as GRAMME_LOG_LEVEL. See docs/configuration.md.
 settings: {}

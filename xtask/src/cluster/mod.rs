@@ -25,6 +25,7 @@ mod overwrites;
 mod packages;
 pub(crate) mod ports;
 pub(crate) mod processes;
+mod production_guide;
 pub(crate) mod programs;
 mod protocol;
 pub(crate) mod proxy;
@@ -91,6 +92,7 @@ type Test = fn(&Programs) -> anyhow::Result<()>;
 const TESTS: &[(&str, Test)] = &[
     ("interface", interface::run),
     ("readme", operations::readme),
+    ("quick-start", operations::quick_start),
     ("riak", riak::run),
     ("redis-replies", redis::replies::run),
     ("redis-limits", redis::limits::run),
@@ -111,11 +113,12 @@ const TESTS: &[(&str, Test)] = &[
     ("lifecycle", lifecycle::run),
     ("address-change", address_change::run),
     ("ring", ring::run),
-    ("bootstrap", operations::bootstrap),
+    ("production-guide", production_guide::run),
     ("access", operations::access),
     ("containers", containers::run),
     ("packages", packages::run),
     ("backup", backup::run),
+    ("backup-docs", operations::backup),
     ("unsafe-recovery", unsafe_recovery::run),
     ("disaster-recovery", disaster_recovery::run),
     ("split-brain", split_brain::run),

@@ -20,6 +20,10 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     run_page(programs, "docs/add-and-remove-nodes.md")
 }
 
+pub(crate) fn backup(programs: &Programs) -> anyhow::Result<()> {
+    run_page(programs, "docs/backup-and-restore.md")
+}
+
 pub(crate) fn losses(programs: &Programs) -> anyhow::Result<()> {
     run_page(programs, "docs/disaster-recovery.md")
 }
@@ -34,6 +38,10 @@ pub(crate) fn data_types(programs: &Programs) -> anyhow::Result<()> {
 
 pub(crate) fn groups(programs: &Programs) -> anyhow::Result<()> {
     run_page(programs, "docs/key-groups.md")
+}
+
+pub(crate) fn quick_start(programs: &Programs) -> anyhow::Result<()> {
+    run_page(programs, "docs/quick-start.md")
 }
 
 /// Runs the README's quick start, with the prebuilt binary in place of `cargo run`.
@@ -84,8 +92,9 @@ pub(super) fn run_page_text(
         .run_steps(&commands)
 }
 
-pub(crate) fn bootstrap(programs: &Programs) -> anyhow::Result<()> {
-    run_bootstrap_page(programs, "docs/production-guide.md")
+/// Runs the console blocks of `text` unchanged in `work_dir`.
+pub(super) fn run_text_in(programs: &Programs, work_dir: &Path, text: &str) -> anyhow::Result<()> {
+    DocTestRunner::new(programs, work_dir).run_steps(&steps(text))
 }
 
 pub(crate) fn access(programs: &Programs) -> anyhow::Result<()> {

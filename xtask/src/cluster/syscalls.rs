@@ -51,7 +51,6 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     check(&text, &node.join("data"), &address)
 }
 
-
 fn child_of(parent: u32) -> anyhow::Result<u32> {
     let children = std::fs::read_to_string(format!("/proc/{parent}/task/{parent}/children"))?;
     children.split_whitespace().next().and_then(|pid| pid.parse().ok()).context("the traced process")

@@ -19,21 +19,19 @@ const REPETITIONS: u64 = 5;
 const OBSERVATION_SECS: u64 = 300;
 
 fn main() {
-    println!("| members | 10 | 100 | 1,000 |\n|---|---|---|---|");
-    print_row("seconds to propagate a change to all members, mean", |nodes| mean(&propagation_secs(nodes)));
-    print_row("seconds to propagate a change to all members, slowest of five runs", |nodes| {
+    println!("| Members | 10 | 100 | 1,000 |\n|---|---|---|---|");
+    print_row("Change reaches all members, mean (s)", |nodes| mean(&propagation_secs(nodes)));
+    print_row("Change reaches all members, slowest of five (s)", |nodes| {
         propagation_secs(nodes).into_iter().fold(0.0, f64::max)
     });
-    print_row("seconds to converge after all members restart", |nodes| measure_restart(nodes).0);
-    print_row("bytes per member per second while converging", |nodes| measure_restart(nodes).1);
-    print_row("bytes per member per second when idle", idle_bytes_per_second);
-    print_row("seconds until the first member detects a failure", |nodes| measure_failure_detection(nodes).0);
-    print_row("seconds until all members detect a failure", |nodes| measure_failure_detection(nodes).1);
-    print_row("20% message loss: falsely suspect, percent of all pairs", |nodes| {
-        measure_packet_loss(nodes).0
-    });
-    print_row("20% message loss: falsely down, per member per hour", |nodes| measure_packet_loss(nodes).1);
-    print_row("pauses of up to 2 s, 10% of the time: falsely down, per member per hour", measure_pauses);
+    print_row("Convergence after all members restart (s)", |nodes| measure_restart(nodes).0);
+    print_row("Traffic per member during that convergence (bytes/s)", |nodes| measure_restart(nodes).1);
+    print_row("Idle traffic per member (bytes/s)", idle_bytes_per_second);
+    print_row("Failure detected by one member (s)", |nodes| measure_failure_detection(nodes).0);
+    print_row("Failure detected by all members (s)", |nodes| measure_failure_detection(nodes).1);
+    print_row("20% message loss: false `suspect` (% of pairs)", |nodes| measure_packet_loss(nodes).0);
+    print_row("20% message loss: false `down` per member-hour", |nodes| measure_packet_loss(nodes).1);
+    print_row("Pauses: false `down` per member-hour", measure_pauses);
 }
 
 fn print_row(label: &str, measure: impl Fn(u64) -> f64) {

@@ -6,7 +6,7 @@ metadata:
 spec:
   serviceName: {{ .Release.Name }}-nodes
   replicas: {{ .Values.nodes }}
-  # The first node is ready only once others are there.
+  # Start all pods together, because a node may need the others to become ready.
   podManagementPolicy: Parallel
   selector:
     matchLabels: { app.kubernetes.io/name: gramme, app.kubernetes.io/instance: {{ .Release.Name }} }
@@ -15,16 +15,16 @@ spec:
       labels: { app.kubernetes.io/name: gramme, app.kubernetes.io/instance: {{ .Release.Name }} }
     spec:
       terminationGracePeriodSeconds: 120
-      # Signals arrive also while a node starts.
+      # Keep the node from running as PID 1, so that it receives signals during startup.
       shareProcessNamespace: true
-      # Kubernetes would set variables that look like settings.
+      # Service link variables could be mistaken for GRAMME_* settings.
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
         runAsUser: 65532
         runAsGroup: 65532
         fsGroup: 65532
-        # Otherwise the group could read the keys after a restart, and the node would refuse them.
+        # The default policy makes the keys group-readable on restart, and the node then rejects them.
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: { type: RuntimeDefault }
       affinity:
@@ -54,7 +54,7 @@ spec:
           ports:
             - { name: http, containerPort: 8098 }
             - { name: quic, containerPort: 7098, protocol: UDP }
-          # Until all clients have heard that it goes.
+          # Keep serving until the pod has been removed from the Service endpoints.
           lifecycle: { preStop: { sleep: { seconds: 5 } } }
           readinessProbe:
             httpGet: { path: /readyz, port: http, scheme: HTTPS }

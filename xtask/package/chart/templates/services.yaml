@@ -1,4 +1,4 @@
-# For clients.
+# The Service for clients.
 apiVersion: v1
 kind: Service
 metadata:
@@ -7,7 +7,7 @@ spec:
   selector: { app.kubernetes.io/name: gramme, app.kubernetes.io/instance: {{ .Release.Name }} }
   ports: [{ name: http, port: 8098, targetPort: http }]
 ---
-# For the nodes, which must find each other before they are ready.
+# The headless Service for traffic between nodes, which must resolve each other before they are ready.
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,0 +1,100 @@
+//! Runs the commands of `docs/production-guide.md` on one machine.
+//!
+//! The guide is written for three servers and a workstation, and each prompt names the machine that runs the
+//! command. This module translates the guide into a page for the runner in [`super::operations`]. Each server
+//! gets its own directories and free loopback ports, and the workstation uses the working directory. Package
+//! installation, firewall rules and the Prometheus configuration are not in console blocks and do not run.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context, ensure};
+
+use super::operations::run_text_in;
+use super::ports::free_port;
+use super::programs::Programs;
+use crate::run::{root, text};
+
+/// The QUIC, HTTP and Redis ports in the guide.
+const GUIDE_PORTS: [u16; 3] = [7098, 8098, 6379];
+const START_SERVICE: &str = "sudo systemctl enable --now gramme";
+
+pub(super) fn run(programs: &Programs) -> anyhow::Result<()> {
+    super::redis::require_redis_cli()?;
+    let guide = fs::read_to_string(root().join("docs/production-guide.md"))?;
+    let config = code_blocks(&guide, "```toml\n").next().context("the guide has no configuration file")?;
+    let work_dir = tempfile::tempdir()?;
+    let mut servers = Vec::new();
+    for name in ["n1", "n2", "n3"] {
+        servers.push(Server::create(name, work_dir.path(), config)?);
+    }
+    let mut page = vec!["```console".to_owned()];
+    for line in code_blocks(&guide, "```console\n").flat_map(str::lines) {
+        page.extend(translate_line(line, &servers)?);
+    }
+    run_text_in(programs, work_dir.path(), &page.join("\n"))
+}
+
+/// Returns the contents of the code blocks that start with `opening_fence`.
+fn code_blocks<'a>(page: &'a str, opening_fence: &'a str) -> impl Iterator<Item = &'a str> {
+    page.split(opening_fence).skip(1).filter_map(|rest| rest.split("```").next())
+}
+
+/// Translates a command into one local command for each machine that runs it. Expected output is unchanged.
+fn translate_line(line: &str, servers: &[Server]) -> anyhow::Result<Vec<String>> {
+    let Some((prompt, command)) = line.split_once("$ ") else { return Ok(vec![line.to_owned()]) };
+    let command = servers.iter().fold(command.to_owned(), |command, server| server.localize(&command));
+    if prompt == "admin" {
+        return Ok(vec![format!("$ {}", command.replace("scp ", "cp "))]);
+    }
+    let commands: Vec<String> = servers
+        .iter()
+        .filter(|server| prompt == "nodes" || prompt == server.name)
+        .map(|server| server.local_command(&command))
+        .collect();
+    ensure!(!commands.is_empty(), "unknown prompt in the guide: {line}");
+    Ok(commands)
+}
+
+/// A local substitute for one server of the guide.
+struct Server {
+    name: &'static str,
+    home_dir: String,
+    /// The replacement for `/var/lib/gramme`.
+    state_dir: String,
+    /// The replacements for [`GUIDE_PORTS`].
+    ports: [u16; 3],
+}
+
+impl Server {
+    /// Creates the server's directories, and its configuration file from `config`, which is written for n1.
+    fn create(name: &'static str, work_dir: &Path, config: &str) -> anyhow::Result<Self> {
+        let home_dir = format!("{}/{name}", text(work_dir)?);
+        let state_dir = format!("{home_dir}/state");
+        fs::create_dir_all(&state_dir)?;
+        let server = Self { name, home_dir, state_dir, ports: [free_port()?, free_port()?, free_port()?] };
+        let config = config.replace("n1", name).replace("0.0.0.0", &format!("{name}.example.com"));
+        fs::write(format!("{}/gramme.toml", server.state_dir), server.localize(&config))?;
+        Ok(server)
+    }
+
+    /// Replaces the server's addresses with loopback addresses, and its `scp` paths with local paths.
+    fn localize(&self, original: &str) -> String {
+        let host = format!("{}.example.com:", self.name);
+        let mut localized = original.to_owned();
+        for (guide_port, port) in GUIDE_PORTS.into_iter().zip(self.ports) {
+            localized = localized.replace(&format!("{host}{guide_port}"), &format!("127.0.0.1:{port}"));
+        }
+        localized.replace(&host, &format!("{}/", self.home_dir))
+    }
+
+    /// Returns a prompt line that runs `command` in this server's directories, without `sudo` or systemd.
+    fn local_command(&self, command: &str) -> String {
+        let Self { home_dir, state_dir, .. } = self;
+        if command == START_SERVICE {
+            return format!("$ gramme node --config {state_dir}/gramme.toml 2> {home_dir}/log &");
+        }
+        let command = command.replace("sudo -u gramme ", "").replace("/var/lib/gramme", state_dir);
+        format!("$ cd {home_dir} && {command}")
+    }
+}
