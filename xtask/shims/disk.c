@@ -1,11 +1,11 @@
-/* A disk that fails when it is told to. Loaded before the C library (LD_PRELOAD) into a node; while the file
- * named by GRAMME_SHIM exists, what it says goes wrong:
+/* An LD_PRELOAD library that injects disk faults into a node. While the file named by GRAMME_SHIM exists, its
+ * contents select the fault:
  *
  *   sync    fsync and fdatasync fail with EIO
  *   write   writes to files fail with EIO
- *   full    writes to files fail with ENOSPC, those of the log on standard error too
+ *   full    writes to files fail with ENOSPC, including log output on standard error
  *
- * Only regular files are meant: sockets and pipes work as ever. */
+ * Only regular files are affected, not sockets or pipes. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
@@ -49,7 +49,7 @@ static int is_file(int fd)
 	return fstat(fd, &status) == 0 && S_ISREG(status.st_mode);
 }
 
-/* The node writes its log through a copy of standard error. */
+/* The node writes its log through a duplicate of the standard error descriptor. */
 static int is_log(int fd)
 {
 	struct stat status, log;
@@ -58,7 +58,7 @@ static int is_log(int fd)
 	       status.st_dev == log.st_dev && status.st_ino == log.st_ino;
 }
 
-/* The error that a write to fd is to have; 0 for none. */
+/* Returns the errno to inject for a write to fd, or 0 for none. */
 static int write_error(int fd)
 {
 	const char *now;

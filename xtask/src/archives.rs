@@ -1,4 +1,5 @@
-//! Packs the crates, and uses the archives as a stranger would: the first example of each page must compile outside the workspace.
+//! Packages the crates and checks that the first example in each README compiles outside the workspace,
+//! against the `.crate` archives.
 
 use std::fs;
 
@@ -21,12 +22,12 @@ pub(crate) fn run() -> anyhow::Result<()> {
         for license in ["LICENSE-MIT", "LICENSE-APACHE"] {
             ensure!(
                 fs::read(unpacked.join(license)).ok() == Some(fs::read(root().join(license))?),
-                "{name} lacks {license}"
+                "the archive of {name} does not contain {license}"
             );
         }
-        ensure!(!unpacked.join("tests/corpus").exists(), "{name} is packed with its corpus");
-        let page =
-            fs::read_to_string(unpacked.join("README.md")).with_context(|| format!("{name} has no page"))?;
+        ensure!(!unpacked.join("tests/corpus").exists(), "the archive of {name} contains its fuzz corpus");
+        let page = fs::read_to_string(unpacked.join("README.md"))
+            .with_context(|| format!("{name} has no README.md"))?;
         patches += &format!("{name} = {{ path = \"{name}-{version}\" }}\n");
         if let Some(example) = first_example(&page) {
             fs::write(outside.join(format!("src/bin/{name}.rs")), example)?;
@@ -35,7 +36,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
     }
     let manifest = outside.join("Cargo.toml");
     let head = "[package]\nname = \"stranger\"\nedition = \"2024\"\n[dependencies]\n";
-    // As in the workspace, so that macros are not compiled again.
+    // Use the workspace's build profile so that proc macros are not recompiled.
     let profile = "[profile.dev.build-override]\noverflow-checks = false\n";
     let others = "tokio = { version = \"1\", features = [\"rt-multi-thread\"] }\ntempfile = \"3\"\n\
                   redis = { version = \"1\", default-features = false }\n";
@@ -52,7 +53,8 @@ pub(crate) fn run() -> anyhow::Result<()> {
     ])
 }
 
-/// As a program, the way rustdoc makes one.
+/// Returns the first Rust example in a README as a complete program, wrapped in `main` if needed, as rustdoc
+/// does.
 fn first_example(page: &str) -> Option<String> {
     let lines = page.lines().skip_while(|line| !line.starts_with("```rust")).skip(1);
     let lines = lines.take_while(|line| *line != "```").map(|line| line.strip_prefix("# ").unwrap_or(line));

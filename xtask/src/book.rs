@@ -1,4 +1,4 @@
-//! Makes a book of the documentation, with a search.
+//! Builds the documentation in `docs/` as a searchable mdBook.
 
 use std::fs;
 
@@ -12,22 +12,22 @@ const SETTINGS: &str =
 /// Writes the book to `target/book`, if mdbook is installed.
 pub(crate) fn make() -> anyhow::Result<()> {
     if !succeeds("mdbook", &["--version"]) {
-        println!("`cargo install mdbook` would make a searchable book of docs/, too");
+        println!("skipping the book of docs/ because mdbook is not installed; run `cargo install mdbook`");
         return Ok(());
     }
     let (source, book) = (root().join("target/book-source"), root().join("target/book"));
-    // The remains of the last time.
+    // Remove the output of the previous run.
     let _ = fs::remove_dir_all(&source);
     fs::create_dir_all(&source)?;
     for file in fs::read_dir(root().join("docs"))? {
         let file = file?.path();
-        let to = source.join(file.file_name().context("a name")?);
+        let to = source.join(file.file_name().context("the path has no file name")?);
         match file.extension().is_some_and(|kind| kind == "md") {
             true => fs::write(to, in_book(&fs::read_to_string(&file)?))?,
             false => fs::copy(&file, to).map(drop)?,
         }
     }
-    // The front page, as if it were in `docs/`.
+    // Use the README as the introduction, with its links rewritten relative to `docs/`.
     let readme = fs::read_to_string(root().join("README.md"))?.replace("](", "](../");
     let readme = readme.replace("](../http", "](http").replace("](../docs/", "](");
     fs::write(source.join("introduction.md"), in_book(&readme))?;

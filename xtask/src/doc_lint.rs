@@ -1,4 +1,4 @@
-//! Checks the documentation: each crate has its own page, links have targets, and lines are not too long.
+//! Lints the documentation: crate READMEs, doc comments on public items, link targets and line lengths.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -9,11 +9,11 @@ use anyhow::{bail, ensure};
 use crate::layers::STABLE;
 use crate::run::{output, root};
 
-/// The list of all pages.
+/// The table of contents in `docs/`, which must list every page.
 const SUMMARY: &str = "SUMMARY.md";
 /// The maximum length of a line of prose. Tables, code and lines with links may be longer.
 const MAX_WIDTH: usize = 128;
-/// The first line of every crate's `lib.rs`, which includes the crate's page.
+/// The required first line of every crate root, which includes the crate's README in its documentation.
 const INCLUDES: &str = "#![doc = include_str!(\"../README.md\")]";
 
 pub(crate) fn run() -> anyhow::Result<()> {
@@ -27,11 +27,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
     for path in files("crates/*/src/*.rs")? {
         check_documented(&path, &mut errors)?;
     }
-    if errors.is_empty() {
-        Ok(())
-    } else {
-        bail!("the documentation has these mistakes:\n  {}", errors.join("\n  "))
-    }
+    if errors.is_empty() { Ok(()) } else { bail!("the documentation has errors:\n  {}", errors.join("\n  ")) }
 }
 
 fn check_crate(directory: &Path, errors: &mut Vec<String>) -> anyhow::Result<()> {
@@ -50,15 +46,18 @@ fn check_crate(directory: &Path, errors: &mut Vec<String>) -> anyhow::Result<()>
     Ok(())
 }
 
-/// Public items need documentation. Fields and variants do not, and rustc's own lint cannot tell them apart.
+/// Checks that every public item in a file has a doc comment.
+///
+/// Fields and variants are exempt. The `missing_docs` lint is not used because it cannot exempt them.
 fn check_documented(path: &Path, errors: &mut Vec<String>) -> anyhow::Result<()> {
     let text = fs::read_to_string(root().join(path))?;
     let mut is_documented = false;
     for (number, line) in (1..).zip(text.lines().map(str::trim_start)) {
         if is_public_item(line) && !is_documented {
-            errors.push(format!("{}:{number}: a public item without documentation", path.display()));
+            errors.push(format!("{}:{number}: public item has no doc comment", path.display()));
         }
-        // A macro gets the documentation as an attribute. Others may stand between an item and its documentation.
+        // Inside a macro, the doc comment is passed as an attribute. Other attributes may appear between an
+        // item and its doc comment.
         let is_given = line.starts_with("///") || line.starts_with("$(#[");
         is_documented = is_given || (is_documented && line.starts_with("#["));
     }
@@ -81,11 +80,11 @@ fn check_page(path: &Path, errors: &mut Vec<String>) -> anyhow::Result<()> {
     if let Some(page) = path.strip_prefix("docs").ok().and_then(Path::to_str).filter(|page| *page != SUMMARY)
         && !fs::read_to_string(root().join("docs").join(SUMMARY))?.contains(&format!("({page})"))
     {
-        errors.push(format!("{}: it is not in docs/{SUMMARY}", path.display()));
+        errors.push(format!("{}: not listed in docs/{SUMMARY}", path.display()));
     }
     for (number, line) in prose(&text) {
         if line.chars().count() > MAX_WIDTH && !line.starts_with('|') && !line.contains("](") {
-            errors.push(format!("{}:{number}: longer than {MAX_WIDTH}", path.display()));
+            errors.push(format!("{}:{number}: line is longer than {MAX_WIDTH} characters", path.display()));
         }
         for link in links(line).filter(|link| !link.contains("://")) {
             if let Err(error) = follow(path, &text, link) {
@@ -96,7 +95,7 @@ fn check_page(path: &Path, errors: &mut Vec<String>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Lines outside code blocks, with their numbers.
+/// Returns the lines of a Markdown text that are outside code blocks, with their line numbers.
 fn prose(text: &str) -> impl Iterator<Item = (usize, &str)> {
     let mut is_code = false;
     (1..).zip(text.lines()).filter(move |(_, line)| {
@@ -106,24 +105,24 @@ fn prose(text: &str) -> impl Iterator<Item = (usize, &str)> {
     })
 }
 
-/// The targets of the links in a line.
+/// Returns the targets of the Markdown links in a line.
 fn links(line: &str) -> impl Iterator<Item = &str> {
     line.split("](").skip(1).filter_map(|rest| rest.split_once(')')).map(|(link, _)| link)
 }
 
-/// Checks that the file of a relative link exists, and its heading.
+/// Checks that a relative link points to an existing file and, if it has an anchor, to an existing heading.
 fn follow(from: &Path, text: &str, link: &str) -> anyhow::Result<()> {
     let (file, heading) = link.split_once('#').map_or((link, None), |(file, heading)| (file, Some(heading)));
     let target = root().join(from).parent().unwrap_or(Path::new("")).join(file);
-    ensure!(file.is_empty() || target.exists(), "there is no such file");
+    ensure!(file.is_empty() || target.exists(), "file not found");
     if let Some(heading) = heading {
         let other = if file.is_empty() { text.to_owned() } else { fs::read_to_string(target)? };
-        ensure!(anchors(&other).contains(heading), "there is no such heading");
+        ensure!(anchors(&other).contains(heading), "heading not found");
     }
     Ok(())
 }
 
-/// The names of headings in links.
+/// Returns the link anchors of all headings in a Markdown text.
 fn anchors(text: &str) -> BTreeSet<String> {
     let headings = prose(text).map(|(_, line)| line).filter(|line| line.starts_with('#'));
     let headings = headings.map(|line| line.trim_start_matches('#').trim());

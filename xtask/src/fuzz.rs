@@ -1,4 +1,5 @@
-//! Fuzzes every decoder: libFuzzer with the flags of `cargo fuzz`, on the installed toolchain.
+//! `cargo xtask fuzz`: fuzzes every decoder with libFuzzer, using the flags of `cargo fuzz` on the installed
+//! toolchain.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -8,7 +9,7 @@ use clap::Args as ClapArgs;
 
 use crate::run::{cargo_command, output, root};
 
-/// Each fuzz target, and the crate that has its corpus.
+/// The fuzz targets, each with the crate that contains its corpus.
 const TARGETS: [(&str, &str); 9] = [
     ("resp", "resp"),
     ("vclock", "vclock"),
@@ -21,8 +22,9 @@ const TARGETS: [(&str, &str); 9] = [
     ("config", "config"),
 ];
 
-/// Coverage for libFuzzer. `max-loads-per-memcmp=0` keeps short comparisons visible; without it, libFuzzer never finds a
-/// magic number.
+/// The compiler flags that enable coverage instrumentation for libFuzzer.
+///
+/// `max-loads-per-memcmp=0` keeps short comparisons visible. Without it, libFuzzer never finds magic numbers.
 const FLAGS: &str = "-Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 \
     -Cllvm-args=-sanitizer-coverage-inline-8bit-counters -Cllvm-args=-sanitizer-coverage-pc-table \
     -Cllvm-args=-sanitizer-coverage-trace-compares -Cllvm-args=-sanitizer-coverage-stack-depth \
@@ -31,7 +33,7 @@ const FLAGS: &str = "-Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-leve
 
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Args {
-    /// Seconds that each target runs
+    /// Duration of each target's run, in seconds
     #[arg(long, default_value_t = 30)]
     seconds: u64,
     /// Run only this target
@@ -44,7 +46,10 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let version = output("rustc", &["-vV"])?;
-    let host = version.lines().find_map(|line| line.strip_prefix("host: ")).context("the host's name")?;
+    let host = version
+        .lines()
+        .find_map(|line| line.strip_prefix("host: "))
+        .context("rustc -vV printed no host triple")?;
     let target = root().join("target/fuzz");
     build(host, &target)?;
     let crashes = root().join("target/crashes");
@@ -61,7 +66,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         if args.keep {
             let mut merge = Command::new(&program);
             merge.args(["-merge=1", "-max_len=512"]).args([&saved_corpus, &new_corpus]).stderr(Stdio::null());
-            ensure!(merge.status()?.success(), "{name}: the corpora cannot be merged");
+            ensure!(merge.status()?.success(), "{name}: cannot merge the corpora");
         }
     }
     Ok(())
@@ -73,7 +78,7 @@ fn build(host: &str, target: &Path) -> anyhow::Result<()> {
     command.arg("--target-dir").arg(target).current_dir(root());
     let flags: Vec<_> = FLAGS.split_whitespace().collect();
     command.env("RUSTFLAGS", flags.join(" ")).env_remove("CARGO_ENCODED_RUSTFLAGS");
-    ensure!(command.status().context("cannot start cargo")?.success(), "the fuzz targets do not build");
+    ensure!(command.status().context("cannot start cargo")?.success(), "cannot build the fuzz targets");
     Ok(())
 }
 

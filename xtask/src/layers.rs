@@ -80,9 +80,9 @@ pub(crate) fn run() -> anyhow::Result<()> {
         }
     }
     if dependencies_of("xtask/Cargo.toml")?.iter().any(|name| name.starts_with("gramme-")) {
-        errors.push("xtask must not link a product crate".to_owned());
+        errors.push("xtask must not depend on a product crate".to_owned());
     }
-    ensure!(errors.is_empty(), "the rules for crates are violated:\n  {}", errors.join("\n  "));
+    ensure!(errors.is_empty(), "crate rule violations:\n  {}", errors.join("\n  "));
     Ok(())
 }
 
@@ -111,13 +111,14 @@ fn check_dependencies(name: &str, errors: &mut Vec<String>) -> anyhow::Result<()
     Ok(())
 }
 
-/// Checks that exactly the internal crates say so in their README, and that they are pinned to one version.
+/// Checks that a crate's README has the internal notice if and only if the crate is internal, and that
+/// internal crates are pinned to an exact version.
 fn check_internal(name: &str, errors: &mut Vec<String>) -> anyhow::Result<()> {
     let is_internal = !STABLE.contains(&name) && name != "node";
     let readme = fs::read_to_string(root().join(format!("crates/{name}/README.md")))?;
     if readme.contains(INTERNAL_NOTICE) != is_internal {
         errors.push(format!(
-            "crates/{name}/README.md must say \"{INTERNAL_NOTICE}\" if and only if that is true"
+            "crates/{name}/README.md must contain \"{INTERNAL_NOTICE}\" if and only if the crate is internal"
         ));
     }
     let workspace = fs::read_to_string(root().join("Cargo.toml"))?;

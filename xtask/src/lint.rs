@@ -1,4 +1,5 @@
-//! Formatting, clippy, crate layers, documentation, and rules of the architecture.
+//! `cargo xtask lint` and `cargo xtask fix`: checks of formatting, clippy lints, crate layers, documentation
+//! and source rules.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,28 +9,28 @@ use anyhow::{bail, ensure};
 use crate::run::{cargo, output, root};
 use crate::{doc_lint, layers, names, no_std};
 
-/// The most lines of a source file; a longer one has more than one concern.
+/// The maximum number of lines in a source file. A longer file usually has more than one concern.
 const MAX_LINES: usize = 1_000;
-/// Text that code must not contain, in two parts, so that this file does not contain it either.
+/// Strings that source files must not contain. Each is split in two so that this file passes the check.
 const FORBIDDEN: [(&str, &str); 4] =
     [("TO", "DO"), ("FIX", "ME"), ("#[ig", "nore"), ("#[allow(unsafe", "_code")];
 
 type Check = fn() -> anyhow::Result<()>;
 
-/// What is checked, the quickest first. The last three compile the workspace.
+/// The lint checks and their names, fastest first. The last three compile the workspace.
 const CHECKS: [(&str, Check); 9] = [
-    ("formatting (`cargo xtask fix` repairs it)", || cargo(&["fmt", "--all", "--check"])),
-    ("rules of the sources", check_sources),
+    ("formatting (run `cargo xtask fix` to fix it)", || cargo(&["fmt", "--all", "--check"])),
+    ("source rules", check_sources),
     ("layers, sizes and stability of crates", layers::run),
     ("names of types in public signatures", names::run),
     ("documentation", doc_lint::run),
     ("lock files", check_locks),
     ("clippy", || cargo(&["clippy", "--workspace", "--all-targets", "--locked", "--", "-D", "warnings"])),
     ("clippy with planted bugs", check_planted),
-    ("base, vclock, ring and merkle need no std", no_std::run),
+    ("no_std support of base, vclock, ring and merkle", no_std::run),
 ];
 
-/// Runs all checks, and reports each that fails.
+/// Runs all lint checks and reports every failure.
 pub(crate) fn run() -> anyhow::Result<()> {
     let mut failed = Vec::new();
     for (name, check) in CHECKS {
@@ -42,7 +43,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
     if failed.is_empty() { Ok(()) } else { bail!("these checks failed:\n  {}", failed.join("\n  ")) }
 }
 
-/// Repairs what can be repaired without thinking.
+/// Applies clippy's automatic fixes, updates the fuzz workspace's lock file, and formats the code.
 pub(crate) fn fix() -> anyhow::Result<()> {
     let fix =
         ["clippy", "--fix", "--workspace", "--all-targets", "--locked", "--allow-dirty", "--allow-staged"];
@@ -51,20 +52,21 @@ pub(crate) fn fix() -> anyhow::Result<()> {
     cargo(&["fmt", "--all"])
 }
 
-/// Planted bugs must compile, too. The flag goes to clippy only, so that dependencies are not rebuilt.
+/// Runs clippy on the simulator with planted bugs enabled. The `cfg` flag is passed only to clippy, so
+/// dependencies are not rebuilt.
 fn check_planted() -> anyhow::Result<()> {
     let clippy = ["clippy", "--package", "gramme-sim", "--all-targets", "--locked", "--"];
     cargo(&[&clippy[..], &["-D", "warnings", "--cfg", "gramme_planted"]].concat())
 }
 
-/// A separate workspace, whose lock file no other command checks.
+/// The manifest of the separate fuzz workspace, whose lock file no other command checks.
 const FUZZ_MANIFEST: &str = "fuzz/Cargo.toml";
 
 fn check_locks() -> anyhow::Result<()> {
     read_workspace(&["--locked"])
 }
 
-/// Makes cargo resolve the dependencies of the separate workspace. Without `--locked`, this updates its lock file.
+/// Resolves the dependencies of the fuzz workspace. Without `--locked`, this updates its lock file.
 fn read_workspace(more: &[&str]) -> anyhow::Result<()> {
     let metadata = ["metadata", "--format-version", "1", "--manifest-path", FUZZ_MANIFEST];
     output("cargo", &[&metadata[..], more].concat()).map(drop)
@@ -88,7 +90,7 @@ fn check_sources() -> anyhow::Result<()> {
             errors.push(format!("{}: does not forbid unsafe code", path.display()));
         }
         if is_root(&path) && !text.starts_with("//!") && !text.starts_with("#![doc") {
-            errors.push(format!("{}: has no documentation at its top", path.display()));
+            errors.push(format!("{}: has no crate-level documentation", path.display()));
         }
     }
     // The project has no public address yet. These placeholders are split so that this file does not match.
@@ -99,8 +101,8 @@ fn check_sources() -> anyhow::Result<()> {
             );
         }
     }
-    ensure!(root().join("Cargo.lock").is_file(), "Cargo.lock is not there");
-    if errors.is_empty() { Ok(()) } else { bail!("the sources do not hold:\n  {}", errors.join("\n  ")) }
+    ensure!(root().join("Cargo.lock").is_file(), "Cargo.lock is missing");
+    if errors.is_empty() { Ok(()) } else { bail!("source rule violations:\n  {}", errors.join("\n  ")) }
 }
 
 fn is_root(path: &Path) -> bool {

@@ -1,6 +1,8 @@
-//! `cargo xtask`: builds, lints, tests and measures. It runs the programs of the workspace, but links none of its crates.
+//! `cargo xtask`: the task runner for builds, lints, tests and benchmarks.
+//!
+//! It runs the workspace's binaries, but does not depend on any of its crates.
 #![forbid(unsafe_code)]
-#![allow(clippy::print_stdout, reason = "it is a command")]
+#![allow(clippy::print_stdout, reason = "command-line tool")]
 
 mod archives;
 mod bench;
@@ -32,22 +34,22 @@ struct Cli {
 enum Command {
     /// Run the tests of all crates or of one (with cargo-nextest if it is installed)
     Test(test::Args),
-    /// Check formatting, clippy, crate layers, documentation, and rules of the architecture; reports all mistakes
+    /// Check formatting, clippy lints, crate layers, documentation and source rules, and report all failures
     Lint,
     /// Format the code, and apply clippy's suggestions
     Fix,
     /// Check the layers, sizes and stability markers of the crates
     Layers,
-    /// Test real processes: store files, kill nodes, cause every error
+    /// Run end-to-end tests against real node processes, with fault injection
     Cluster(cluster::Args),
     Sim(sim::Args),
-    /// Measure a three-node cluster, and print the tables of docs/benchmarks.md
+    /// Benchmark a three-node cluster and print the tables for docs/benchmarks.md
     Bench(bench::Args),
     /// Fuzz every decoder (needs a C++ compiler)
     Fuzz(fuzz::Args),
-    /// Look at the console in Chromium while things go wrong (needs Chromium and Node.js)
+    /// Test the web console in Chromium and take screenshots (needs Chromium and Node.js)
     Browser,
-    /// Draw the pictures of the documentation anew: what two sites do that are cut off, and the paper's figure 8
+    /// Regenerate the figures and the Dynamo paper results in docs/
     Figures,
     /// Build the documentation of all crates, and a book of docs/ (needs mdbook)
     Doc,
@@ -55,7 +57,7 @@ enum Command {
     Reference,
     /// Pack the crates, and compile the first example of each from its archive
     Archives,
-    /// Make a package for Debian and Ubuntu, an image with a compose file, and a chart for Kubernetes
+    /// Build a Debian package, a container image with a Compose file, and a Helm chart
     Package,
 }
 

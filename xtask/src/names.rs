@@ -1,7 +1,8 @@
-//! A user of a stable crate must be able to name every type in its public signatures.
+//! Checks that users of a stable crate can name every type in its public signatures.
 //!
-//! The lint `unnameable_types` sees to a crate's own types. For those of others, a crate re-exports each dependency that its
-//! signatures mention. Because of the lint `unreachable_pub`, whatever says `pub` is public.
+//! The `unnameable_types` lint covers a crate's own types. For foreign types, the crate must re-export each
+//! dependency that its signatures mention. The `unreachable_pub` lint guarantees that every item marked `pub`
+//! is part of the public API.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -46,7 +47,7 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
     text.split(|letter: char| !letter.is_alphanumeric() && letter != '_').filter(|word| !word.is_empty())
 }
 
-/// The public signatures, fields, enums and traits of a formatted file.
+/// Returns the text of all public signatures, fields, enums and traits in a rustfmt-formatted file.
 fn public_text(text: &str) -> String {
     let mut lines = text.lines().map(str::trim).filter(|line| !line.starts_with(['/', '#']));
     let mut public = String::new();

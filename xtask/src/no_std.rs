@@ -1,5 +1,7 @@
-//! Proves that crates need no `std`: builds a library that depends on them, without `std` and with its own panic handler. If
-//! a crate pulls in `std`, there is a second panic handler, and the build fails.
+//! Checks that the `no_std` crates do not depend on `std`.
+//!
+//! It builds a `no_std` library that depends on them and defines its own panic handler. If a crate pulls in
+//! `std`, the duplicate panic handler fails the build.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! Starting other programs.
+//! Helpers for running cargo and other subprocesses.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -7,26 +7,29 @@ use std::sync::{Mutex, PoisonError};
 use anyhow::{Context, ensure};
 use comfy_table::{Table, presets};
 
-/// Among the other packages, xtask and its libraries would get other features than they have now, and be compiled again.
+/// The cargo arguments that select every workspace package except xtask.
+///
+/// Building xtask together with the other packages would change the features of its dependencies and
+/// recompile them.
 pub(crate) const ALL_BUT_XTASK: [&str; 3] = ["--workspace", "--exclude", "xtask"];
 
-/// The root of the workspace.
+/// Returns the root directory of the workspace.
 pub(crate) fn root() -> PathBuf {
     let manifest = Path::new(env!("CARGO_MANIFEST_DIR"));
     manifest.parent().unwrap_or(manifest).to_owned()
 }
 
-/// Where cargo builds.
+/// Returns cargo's target directory.
 pub(crate) fn target() -> PathBuf {
     std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root().join("target"), PathBuf::from)
 }
 
-/// A path as an argument.
+/// Converts a path to a string for use as a command-line argument. Fails if the path is not UTF-8.
 pub(crate) fn text(path: &Path) -> anyhow::Result<&str> {
-    path.to_str().context("a path in UTF-8")
+    path.to_str().context("the path is not valid UTF-8")
 }
 
-/// A process that ends with this value.
+/// A child process that is killed on drop.
 pub(crate) struct ChildGuard(pub(crate) Child);
 
 impl Drop for ChildGuard {
@@ -36,8 +39,11 @@ impl Drop for ChildGuard {
     }
 }
 
-/// Cargo in the root, without the variables that describe this program's own package. The build script of `ring` watches those,
-/// so every task would compile it again, and all crates above it.
+/// Returns a cargo command that runs in the workspace root, without the environment variables that describe
+/// the xtask package.
+///
+/// The build script of the `ring` dependency watches those variables. If they were inherited, every task
+/// would recompile it and all its dependents.
 pub(crate) fn cargo_command() -> Command {
     let mut command = Command::new(std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned()));
     let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
@@ -48,7 +54,7 @@ pub(crate) fn cargo_command() -> Command {
     command
 }
 
-/// Runs cargo in the root, and fails if it does.
+/// Runs cargo in the workspace root. Fails if cargo exits with an error.
 pub(crate) fn cargo(args: &[&str]) -> anyhow::Result<()> {
     cargo_with(args, &[])
 }
@@ -63,7 +69,7 @@ pub(crate) fn cargo_with(args: &[&str], environment: &[(&str, &str)]) -> anyhow:
     Ok(())
 }
 
-/// Whether a program can be started and succeeds. Its output is not shown.
+/// Returns `true` if a program starts and exits successfully. Its output is discarded.
 pub(crate) fn succeeds(program: &str, args: &[&str]) -> bool {
     let mut command = Command::new(program);
     command.args(args).current_dir(root()).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
@@ -83,7 +89,7 @@ pub(crate) fn output(program: &str, args: &[&str]) -> anyhow::Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// The builds that this process has made.
+/// The cargo build commands that this process has already run.
 static BUILT: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 /// Builds a binary and returns its path. An optimized build uses the `dist` profile, as the packages do.
@@ -91,18 +97,18 @@ pub(crate) fn build(package: &str, selector: &[&str], is_optimized: bool) -> any
     build_as(package, selector, if is_optimized { "dist" } else { "dev" })
 }
 
-/// Builds a binary with a profile of `Cargo.toml`.
+/// Builds a binary with the given cargo profile and returns its path.
 pub(crate) fn build_as(package: &str, selector: &[&str], profile: &str) -> anyhow::Result<PathBuf> {
     let mut args = vec!["build", "--locked"];
     if profile != "dev" {
         args.extend(["--profile", profile, "--package", package]);
         args.extend(selector);
     } else {
-        // Build everything, as the tests do. A single package has other features, so its dependencies would be compiled
-        // again.
+        // Build the whole workspace, as the tests do. Building a single package would enable different
+        // features and recompile its dependencies.
         args.extend(ALL_BUT_XTASK.into_iter().chain(["--bins", "--examples"]));
     }
-    // The programs of a test often come from one build.
+    // One build often produces several of the binaries that a test needs.
     let mut built = BUILT.lock().unwrap_or_else(PoisonError::into_inner);
     let command = args.join(" ");
     if !built.contains(&command) {
@@ -117,7 +123,7 @@ pub(crate) fn build_as(package: &str, selector: &[&str], profile: &str) -> anyho
     })
 }
 
-/// An empty Markdown table.
+/// Returns an empty Markdown table with the given header.
 pub(crate) fn markdown<const N: usize>(header: [&str; N]) -> Table {
     let mut table = Table::new();
     table.load_preset(presets::ASCII_MARKDOWN).set_header(header);

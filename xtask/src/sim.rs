@@ -1,4 +1,4 @@
-//! Starts the simulator, on request with planted bugs.
+//! `cargo xtask sim`: builds and runs the simulator, optionally with planted bugs.
 
 use std::process::Command;
 
@@ -6,19 +6,22 @@ use anyhow::Context;
 
 use crate::run;
 
-/// The simulator's own arguments, so that `--help` and mistakes need no build.
+/// The simulator's argument definitions, included here so that `--help` and usage errors do not require
+/// building it.
 #[path = "../../crates/sim/src/args.rs"]
-#[allow(dead_code, reason = "the simulator reads them")]
+#[allow(dead_code, reason = "the fields are read by the simulator")]
 mod args;
 
 pub(crate) use args::Args;
 
-/// The target directory of builds with planted bugs. In the usual directory, their flags would cause full rebuilds.
+/// The target directory for builds with planted bugs. In the default directory, their flags would cause full
+/// rebuilds.
 const PLANTED_TARGET_DIR: &str = "target/planted";
-/// From so many seeds on, a build that is optimised pays for itself.
+/// The minimum number of seeds for which an optimized build saves more time than it takes to compile.
 const MIN_SEEDS_FOR_SOAK_PROFILE: u64 = 300;
 
-/// Runs `gramme-sim` with the arguments of this process, and ends with its exit code, which names the broken promise.
+/// Runs `gramme-sim` with this process's arguments, and exits with its exit code, which identifies the
+/// violated invariant.
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let mut command = if args.planted {
         let mut command = run::cargo_command();
@@ -27,7 +30,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         command.env("CARGO_TARGET_DIR", run::root().join(PLANTED_TARGET_DIR));
         command
     } else {
-        // With assertions and checks for overflow. The seeds look for what breaks them, too.
+        // Both profiles enable debug assertions and overflow checks, so the simulation tests those too.
         let profile = if args.seeds >= MIN_SEEDS_FOR_SOAK_PROFILE { "soak" } else { "dev" };
         Command::new(run::build_as("gramme-sim", &["--bin", "gramme-sim"], profile)?)
     };

@@ -1,4 +1,4 @@
-//! Runs tests: those of all crates, or only what somebody is working on.
+//! `cargo xtask test`: runs the tests of all crates, or of a selected crate or test.
 
 use crate::run::{ALL_BUT_XTASK, cargo, root, succeeds};
 
@@ -7,9 +7,9 @@ pub(crate) struct Args {
     /// Build and test only this crate, for example `replica`
     #[arg(short, long, value_name = "CRATE")]
     package: Option<String>,
-    /// Run only tests with this in their name
+    /// Run only tests whose name contains one of these strings
     names: Vec<String>,
-    /// Leave out tests with this in their name
+    /// Skip tests whose name contains NAME
     #[arg(long, value_name = "NAME", conflicts_with = "rest")]
     skip: Option<String>,
     /// Arguments for the test runner
@@ -26,9 +26,9 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let skipped = args.skip.as_deref().map_or_else(Vec::new, |name| vec!["--", "--skip", name]);
     if package.is_none() {
         println!(
-            "Builds all crates with their tests, and runs them: about 9 minutes on two cores the first time."
+            "Building and running the tests of all crates. The first run takes about 9 minutes on two cores."
         );
-        println!("`cargo xtask test -p ring` does so for one crate.");
+        println!("To test one crate, run for example `cargo xtask test -p ring`.");
     }
     let has_nextest = succeeds("cargo", &["nextest", "--version"]);
     let runner: &[_] = if has_nextest { &["nextest", "run"] } else { &["test", "--all-targets"] };
@@ -37,7 +37,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     if package.is_none() {
         run(&["--package", "xtask", "--no-tests=pass"][..if has_nextest { 3 } else { 2 }])?;
     }
-    // The runners above do not run the examples in the documentation, which no name selects.
+    // The runners above skip doctests. Run them separately, unless tests were selected by name.
     let has_library = package.is_none_or(|name| root().join(format!("crates/{name}/src/lib.rs")).is_file());
     if named.is_empty() && has_library {
         cargo(&[&["test", "--doc", "--locked"], &scope[..]].concat())

@@ -1,8 +1,8 @@
-//! Measures how a full repair, and too much load, affect clients.
+//! Measures how node recovery and overload affect clients.
 //!
-//! The first part fills a cluster, empties one node's disk, and loads the cluster while that node gets its data back. It
-//! measures latencies and the cost of the repair. The second part sends three times the load that the cluster can handle,
-//! and then 0.7 of it, to see how soon all requests are answered again.
+//! The recovery benchmark fills a cluster, wipes one node's disk, and applies load while that node recovers
+//! its data. It reports client latency and the cost of recovery. The overload benchmark offers three times
+//! the cluster's capacity and then 0.7 times, to measure how soon the cluster completes all requests again.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -17,10 +17,10 @@ use crate::cluster::programs::text;
 use crate::run::{markdown, succeeds};
 
 const NODES: usize = 3;
-/// The load during the repair, well below the cluster's capacity.
+/// The concurrency of the load during recovery. This load is well below the cluster's capacity.
 const REPAIR_LOAD_IN_FLIGHT: &str = "64";
 const REPAIR_LOAD_RATE: &str = "1500";
-/// Requests that may be under way at the same time during the overload.
+/// The maximum number of requests in flight during the overload benchmark.
 const OVERLOAD_IN_FLIGHT: &str = "2048";
 
 pub(super) fn run(gramme: &Path, keys: u64) -> anyhow::Result<()> {
@@ -29,13 +29,13 @@ pub(super) fn run(gramme: &Path, keys: u64) -> anyhow::Result<()> {
 }
 
 fn repair(gramme: &Path, keys: u64) -> anyhow::Result<()> {
-    eprintln!("repair");
+    eprintln!("recovery");
     let mut dev = DevCluster::bootstrap(gramme, NODES)?;
     dev.wait_until_ready()?;
     // Keep a copy of the node's store while it is empty.
     let (data, empty_store) = (dev.node_dir(2).join("data"), dev.node_dir(2).join("kept"));
     dev.stop(2, rustix::process::Signal::TERM)?;
-    ensure!(succeeds("cp", &["-r", "-p", &text(&data), &text(&empty_store)]), "a copy");
+    ensure!(succeeds("cp", &["-r", "-p", &text(&data), &text(&empty_store)]), "cannot copy the empty store");
     dev.restart(2)?;
     dev.wait_until_ready()?;
     let keys = keys.to_string();
@@ -56,19 +56,21 @@ fn repair(gramme: &Path, keys: u64) -> anyhow::Result<()> {
     std::fs::remove_dir_all(&data)?;
     std::fs::rename(&empty_store, &data)?;
     dev.restart(2)?;
-    wait_for("the loss is noticed", || recovering_partitions(&dev).is_some_and(|partitions| partitions > 0))?;
+    wait_for("the node detects its data loss", || {
+        recovering_partitions(&dev).is_some_and(|partitions| partitions > 0)
+    })?;
     let (before, started_at) = (metric_totals(&dev)?, Instant::now());
     let mut during = Vec::new();
     while recovering_partitions(&dev) != Some(0) {
-        ensure!(started_at.elapsed() < Duration::from_secs(300), "the node never counts again");
+        ensure!(started_at.elapsed() < Duration::from_secs(300), "the node did not finish recovery");
         during.push(bench(gramme, &dev, &load)?);
     }
     let (after, elapsed) = (metric_totals(&dev)?, started_at.elapsed());
     let after_all = bench(gramme, &dev, &load)?;
-    let puts = compare("puts at 1,500/s", &healthy, "beside a full repair", &during, &after_all);
+    let puts = compare("puts at 1,500/s", &healthy, "during recovery", &during, &after_all);
     println!(
-        "\nrepair: {:.0} s; {} keys mended, {:.1} MiB compared and sent; {:.1} s of processor time over all \
-         nodes, about {:.1} s of it for the puts; background work was slowed down in {} seconds",
+        "\nrecovery: {:.0} s; {} keys repaired, {:.1} MiB compared and sent; {:.1} s of CPU time \
+         across all nodes, about {:.1} s of it for the puts; background work was throttled for {} s",
         elapsed.as_secs_f64(),
         after.repaired - before.repaired,
         (after.bytes - before.bytes) / MetricTotals::MIB,
@@ -76,7 +78,7 @@ fn repair(gramme: &Path, keys: u64) -> anyhow::Result<()> {
         puts,
         after.throttled - before.throttled,
     );
-    println!("what held a node's thread up for more than 5 ms of its own time: {}", stalls(&dev)?);
+    println!("steps that blocked a worker thread for more than 5 ms of CPU time: {}", stalls(&dev)?);
     Ok(())
 }
 
@@ -86,9 +88,10 @@ fn overload(gramme: &Path) -> anyhow::Result<()> {
     dev.wait_until_ready()?;
     let insert = ["--workload", "insert"];
     let closed = bench(gramme, &dev, &[&insert[..], &["--concurrency", "64", "--duration", "5s"]].concat())?;
-    let capacity = closed["operations_per_second"].as_f64().context("a rate")?;
+    let capacity =
+        closed["operations_per_second"].as_f64().context("the result has no operations_per_second")?;
     let mut table =
-        markdown(["offered", "seconds", "answered/s", "refused or failed", "not sent", "p50 ms", "p99 ms"]);
+        markdown(["offered", "seconds", "completed/s", "rejected or failed", "not sent", "p50 ms", "p99 ms"]);
     let mut measure = |name: &str, factor: f64, seconds: &str| {
         let rate = (capacity * factor).round().to_string();
         let args =
@@ -106,18 +109,19 @@ fn overload(gramme: &Path) -> anyhow::Result<()> {
         ]);
         anyhow::Ok((result, hints(&dev)?))
     };
-    let (_, hints_during) = measure("3 times the capacity", 3.0, "30")?;
-    let (recovered, hints_after) = measure("0.7 of it", 0.7, "12")?;
+    let (_, hints_during) = measure("3 × capacity", 3.0, "30")?;
+    let (recovered, hints_after) = measure("0.7 × capacity", 0.7, "12")?;
     println!("\n{}", table.trim_fmt());
     let by_second: Vec<u64> =
         recovered["by_second"].as_array().into_iter().flatten().filter_map(Value::as_u64).collect();
     println!(
-        "\nanswered in each second at 0.7: {by_second:?}; hinted copies kept: {hints_during}, then {hints_after}"
+        "\ncompleted in each second at 0.7 × capacity: {by_second:?}; hints stored: {hints_during} \
+         after the overload, {hints_after} at the end"
     );
     Ok(())
 }
 
-/// Runs `gramme bench` and returns its JSON.
+/// Runs `gramme bench` and returns its JSON output.
 pub(super) fn bench(gramme: &Path, dev: &DevCluster, args: &[&str]) -> anyhow::Result<Value> {
     let output = Command::new(gramme)
         .args(["bench", "--json", "--cluster"])
@@ -129,8 +133,9 @@ pub(super) fn bench(gramme: &Path, dev: &DevCluster, args: &[&str]) -> anyhow::R
     Ok(serde_json::from_slice(&output.stdout)?)
 }
 
-/// Prints the latencies before, during and after something. Returns about how many seconds of processor time the puts took
-/// during it.
+/// Prints a table of put latencies before, during and after an event such as a recovery.
+///
+/// Returns the estimated CPU time, in seconds, that the puts used during the event.
 pub(super) fn compare(title: &str, before: &Value, name: &str, during: &[Value], after: &Value) -> f64 {
     let mut table = markdown([title, "succeeded", "failed", "p50 ms", "p99 ms"]);
     row(&mut table, "before", before);
@@ -154,7 +159,7 @@ fn recovering_partitions(dev: &DevCluster) -> Option<u64> {
     dev.http(2).get("/admin/status").ok()?.json().ok()?["partitions_recovering"].as_u64()
 }
 
-/// Sums over all nodes.
+/// CPU and anti-entropy metrics, summed over all nodes.
 #[derive(Default)]
 pub(super) struct MetricTotals {
     pub(super) cpu: f64,
@@ -188,7 +193,7 @@ fn stalls(dev: &DevCluster) -> anyhow::Result<String> {
         let own = lines.filter(|line| !line.contains("waiting in "));
         stalls.extend(own.map(|line| line.replace(['}', '"'], "")));
     }
-    Ok(if stalls.is_empty() { "nothing".to_owned() } else { stalls.join(", ") })
+    Ok(if stalls.is_empty() { "none".to_owned() } else { stalls.join(", ") })
 }
 
 fn hints(dev: &DevCluster) -> anyhow::Result<u64> {

@@ -1,4 +1,4 @@
-//! What the measurements share: `gramme bench`, and the examples that measure one crate.
+//! Helpers shared by the benchmarks, for running `gramme bench` and the per-crate benchmark examples.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,28 +12,28 @@ use serde_json::Value;
 use crate::cluster::dev::DevCluster;
 use crate::run::build;
 
-/// Selects rows of the table.
+/// Command-line options that select which rows of the throughput table to measure, and for how long.
 #[derive(Debug, Args)]
 pub(super) struct RowSelection {
-    /// Seconds to measure each row
+    /// Duration of each row's measurement, in seconds
     #[arg(long, default_value_t = 3)]
     pub(super) seconds: u64,
-    /// Measure only rows with these words in their name, such as "http put"
+    /// Measure only rows whose name contains these words, such as "http put"
     #[arg(long)]
     pub(super) only: Option<String>,
 }
 
 pub(super) fn example(package: &str, name: &str) -> anyhow::Result<()> {
     let program = build(package, &["--example", name], true)?;
-    ensure!(Command::new(&program).status()?.success(), "{} has failed", program.display());
+    ensure!(Command::new(&program).status()?.success(), "{} failed", program.display());
     Ok(())
 }
 
-/// The measurements of `gramme bench`.
+/// The JSON result of one `gramme bench` run.
 pub(crate) struct BenchResult(Value);
 
 impl BenchResult {
-    /// Runs `gramme bench` against a cluster; every operation must succeed.
+    /// Runs `gramme bench` against a cluster. Fails if any operation fails.
     pub(crate) fn run(gramme: &Path, dev: &DevCluster, args: &[&str]) -> anyhow::Result<Self> {
         Self::from_child(Self::spawn(gramme, dev, args)?)
     }
@@ -49,7 +49,7 @@ impl BenchResult {
             .context("cannot start gramme bench")
     }
 
-    /// Waits for a load that has begun.
+    /// Waits for a running `gramme bench` process and parses its result. Fails if any operation failed.
     pub(super) fn from_child(load: Child) -> anyhow::Result<Self> {
         let output = load.wait_with_output()?;
         ensure!(output.status.success(), "gramme bench failed: {}", String::from_utf8_lossy(&output.stderr));
@@ -63,23 +63,24 @@ impl BenchResult {
     }
 
     pub(crate) fn metric(&self, name: &str) -> anyhow::Result<f64> {
-        self.0[name].as_f64().with_context(|| format!("gramme bench does not say {name}"))
+        self.0[name].as_f64().with_context(|| format!("the output of gramme bench has no {name}"))
     }
 
-    /// Processor time of all nodes per operation, in microseconds.
+    /// Returns the CPU time per operation, summed over all nodes, in microseconds.
     pub(super) fn cpu(&self) -> anyhow::Result<f64> {
         self.metric("server_cpu_us_per_operation")
     }
 }
 
-/// The processor time of each thread of these processes, in nanoseconds, by process and thread.
+/// Returns the CPU time of every thread of `processes` in nanoseconds, keyed by process ID and the thread's
+/// `/proc` path.
 pub(super) fn thread_cpu_times(processes: &[u32]) -> anyhow::Result<BTreeMap<(u32, String), u64>> {
     let mut all = BTreeMap::new();
     for &process in processes {
         for thread in fs::read_dir(format!("/proc/{process}/task"))? {
             let path = thread?.path();
             let times = fs::read_to_string(path.join("schedstat"))?;
-            let used = times.split_whitespace().next().context("the time on a processor")?.parse()?;
+            let used = times.split_whitespace().next().context("schedstat has no CPU time")?.parse()?;
             all.insert((process, path.display().to_string()), used);
         }
     }

@@ -1,7 +1,10 @@
-//! Compares two builds. The speed of a shared machine changes from second to second, so their loads take turns many times a second.
+//! Compares the performance of two `gramme` builds.
 //!
-//! This build's `gramme bench` loads both, since another version's may do different work under the same name. A build from before
-//! a change of the native protocol must be loaded by its own.
+//! The speed of a shared machine varies from second to second, so the benchmark alternates between the two
+//! loads several times per second.
+//!
+//! The current build's `gramme bench` generates both loads, because another version might do different work
+//! for the same options. A build with an older native protocol needs its own load generator (`--own-load`).
 
 use std::path::Path;
 use std::process::Child;
@@ -16,9 +19,9 @@ use crate::run::markdown;
 
 /// How long one load runs while the other is paused.
 const TIME_SLICE: Duration = Duration::from_millis(100);
-/// When a node has done what its start leaves to do.
+/// The time that a node needs to finish its background work after startup.
 const WARMUP: Duration = Duration::from_secs(5);
-/// What is compared, and its name in `gramme bench`.
+/// The compared metrics, as pairs of table label and field name in the output of `gramme bench`.
 const METRICS: [(&str, &str); 2] = [("CPU µs/op", "server_cpu_us_per_operation"), ("p50 µs", "p50_us")];
 
 pub(super) fn run(
@@ -28,11 +31,11 @@ pub(super) fn run(
     rounds: usize,
     selection: &RowSelection,
 ) -> anyhow::Result<()> {
-    ensure!(rounds > 0, "--rounds: at least one");
+    ensure!(rounds > 0, "--rounds must be at least 1");
     let rows = selection.rows()?;
-    // Both clusters run all the time: an idle one takes almost nothing from the other.
+    // Both clusters run throughout, because an idle cluster has almost no effect on the measured cluster.
     let clusters = [DevCluster::bootstrap(ours, 3)?, DevCluster::bootstrap(theirs, 3)?];
-    let mut table = markdown(["row", "figure", "this build", "the other", "ratio", "least", "greatest"]);
+    let mut table = markdown(["row", "metric", "this build", "other build", "ratio", "min", "max"]);
     let mut add = |row: &str, metric: &str, pairs: Vec<[f64; 2]>| {
         let column = |part: fn([f64; 2]) -> f64| pairs.iter().copied().map(part);
         let ratios = column(|[ours, theirs]| ours / theirs);
@@ -46,7 +49,7 @@ pub(super) fn run(
     let megabytes =
         |cluster: usize, node| anyhow::Ok(rss_bytes(clusters[cluster].node_pid(node))? as f64 / 1e6);
     let memory = (0..3).map(|node| Ok([megabytes(0, node)?, megabytes(1, node)?]));
-    add("an idle node", "MB of memory", memory.collect::<anyhow::Result<_>>()?);
+    add("idle node", "MB of memory", memory.collect::<anyhow::Result<_>>()?);
     for row in rows {
         let mut runs = Vec::new();
         for _ in 0..rounds {

@@ -1,4 +1,5 @@
-//! Compares the storage engines: one node that is filled with new keys at full speed, read, and started again.
+//! Compares the storage engines on one node: inserts new keys at full speed, restarts the node, and reads the
+//! keys.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -13,7 +14,7 @@ use crate::cluster::dev::{DevCluster, wait_for};
 use crate::run::markdown;
 
 const ENGINES: [&str; 2] = ["sled", "fjall"];
-/// How many keys are read. They are everywhere in the store.
+/// The maximum number of keys to read. These keys are spread across the whole store.
 const KEYS_TO_READ: u64 = 1_000_000;
 
 pub(super) fn run(gramme: &Path, keys: u64, only: Option<&str>) -> anyhow::Result<()> {
@@ -47,7 +48,7 @@ fn measure(gramme: &Path, engine: &str, keys: u64) -> anyhow::Result<Vec<String>
         BenchResult::run(gramme, dev, &[&all[..], &[&keys.to_string()]].concat())
     };
     let puts = load(&dev, "insert", keys)?;
-    // The first and the last second are not whole.
+    // Skip the first and last seconds, which are incomplete.
     let seconds = puts.by_second()?;
     let slowest =
         seconds.get(1..seconds.len().saturating_sub(1)).and_then(|whole| whole.iter().min()).copied();
@@ -59,7 +60,7 @@ fn measure(gramme: &Path, engine: &str, keys: u64) -> anyhow::Result<Vec<String>
     let http = dev.http(0);
     wait_for("the node is ready", || http.get("/readyz").is_ok_and(|response| response.status == 200))?;
     let (start, start_cpu) = (started_at.elapsed().as_millis(), cpu_time_ms(&http)?);
-    // The first scrub would be counted with the gets.
+    // Wait for the first scrub, so that its CPU time is not attributed to the gets.
     while http.stat("scrubs_total")? == 0 {
         std::thread::sleep(Duration::from_secs(1));
     }
@@ -83,16 +84,20 @@ fn measure(gramme: &Path, engine: &str, keys: u64) -> anyhow::Result<Vec<String>
     ])
 }
 
-/// The most memory that a process has used since it started, in kilobytes.
+/// Returns the peak resident memory of a process since it started, in kilobytes.
 fn peak_memory_kb(pid: u32) -> anyhow::Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
-    Ok(peak.and_then(|peak| peak.split_whitespace().next()).context("the system does not tell")?.parse()?)
+    Ok(peak
+        .and_then(|peak| peak.split_whitespace().next())
+        .context("the process status has no VmHWM")?
+        .parse()?)
 }
 
 impl BenchResult {
     fn by_second(&self) -> anyhow::Result<Vec<u64>> {
-        let seconds = self.value()["by_second"].as_array().context("gramme bench does not say by_second")?;
+        let seconds =
+            self.value()["by_second"].as_array().context("the output of gramme bench has no by_second")?;
         Ok(seconds.iter().filter_map(Value::as_u64).collect())
     }
 }

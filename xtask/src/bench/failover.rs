@@ -1,7 +1,8 @@
-//! Measures what clients of two nodes notice when the third is killed or paused.
+//! Measures put latency and errors on two nodes when the third node is killed or paused.
 //!
-//! A closed loop of puts at W = 2 over HTTP. The requests that begin more than a second after the fault matter most: by then
-//! nobody should wait for the third node. Requests that were in flight to it have an unknown outcome.
+//! The clients send puts over HTTP in a closed loop with W = 2. Requests that start more than a second after
+//! the fault matter most, because by then no request should wait for the third node. Requests that were in
+//! flight to that node have an unknown outcome.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,12 +17,13 @@ use crate::cluster::http::HttpClient;
 use crate::run::markdown;
 
 const CLIENTS: usize = 8;
-/// The time before the fault, the time until clients should notice nothing any more, and the time measured after that.
+/// The durations of the three phases: before the fault, until the fault should no longer affect clients, and
+/// after that.
 const HEALTHY_DURATION: Duration = Duration::from_secs(5);
 const DETECTION_DURATION: Duration = Duration::from_secs(1);
 const DEGRADED_DURATION: Duration = Duration::from_secs(9);
 
-/// One put.
+/// The timing and outcome of one put.
 struct Put {
     started_at: Duration,
     elapsed: Duration,
@@ -30,8 +32,8 @@ struct Put {
 
 pub(super) fn run(gramme: &Path) -> anyhow::Result<()> {
     let mut table =
-        markdown(["third node", "begun", "puts", "failed", "p50 ms", "p99 ms", "p99 / healthy p99"]);
-    for (name, signal) in [("killed", Signal::KILL), ("stands still", Signal::STOP)] {
+        markdown(["third node", "started", "puts", "failed", "p50 ms", "p99 ms", "p99 / healthy p99"]);
+    for (name, signal) in [("killed", Signal::KILL), ("paused", Signal::STOP)] {
         measure(gramme, name, signal, &mut table)?;
     }
     println!("{}", table.trim_fmt());
@@ -59,7 +61,7 @@ fn measure(gramme: &Path, name: &str, signal: Signal, table: &mut Table) -> anyh
         if sent.is_ok() {
             std::thread::sleep(DETECTION_DURATION + DEGRADED_DURATION);
         }
-        // Stop the clients even after an error, since they only end when told to.
+        // Stop the clients even after an error. Otherwise their threads never exit.
         is_done.store(true, Ordering::Relaxed);
         sent?;
         let mut all = Vec::new();
@@ -76,7 +78,7 @@ fn measure(gramme: &Path, name: &str, signal: Signal, table: &mut Table) -> anyh
     }
     let phases = [
         ("before", Duration::ZERO, HEALTHY_DURATION),
-        ("in the second after", HEALTHY_DURATION, HEALTHY_DURATION + DETECTION_DURATION),
+        ("first second", HEALTHY_DURATION, HEALTHY_DURATION + DETECTION_DURATION),
         ("later", HEALTHY_DURATION + DETECTION_DURATION, Duration::MAX),
     ];
     let mut healthy = None;
@@ -112,8 +114,8 @@ fn put_until(node: &HttpClient, client: usize, since: Instant, is_done: &AtomicB
     puts
 }
 
-/// A percentile in milliseconds.
+/// Returns a quantile of the latencies in milliseconds. The puts must be sorted by latency.
 fn quantile(sorted: &[&Put], quantile: f64) -> anyhow::Result<f64> {
     let at = (sorted.len().saturating_sub(1) as f64 * quantile) as usize;
-    Ok(sorted.get(at).context("no put was begun")?.elapsed.as_secs_f64() * 1_000.0)
+    Ok(sorted.get(at).context("no put started in this phase")?.elapsed.as_secs_f64() * 1_000.0)
 }

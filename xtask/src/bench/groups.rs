@@ -1,4 +1,5 @@
-//! What a page of a group costs beside a get and a listing, and what a busy group costs anti-entropy.
+//! Measures the cost of a range query on a key group, compared with a get and a key listing, and the
+//! anti-entropy traffic of a frequently written key group.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -13,13 +14,12 @@ use crate::run::markdown;
 
 const KEYS: u32 = 10_000;
 const PATH: &str = "/types/grouped/buckets/orders/keys";
-/// Writes a second.
 const WRITES_PER_SECOND: u32 = 200;
-/// One writer alone would fall behind on a busy machine.
+/// The number of writer threads. A single writer would fall behind on a busy machine.
 const WRITERS: u32 = 8;
 
 pub(super) fn run(gramme: &Path, seconds: u64) -> anyhow::Result<()> {
-    // Without a /, each key is a group of its own.
+    // A key without a `/` forms its own key group.
     let [group, singles] = ["/", "-"].map(|separator| {
         let dev = DevCluster::bootstrap(gramme, 3)?;
         import(gramme, &dev, (0..KEYS).map(|number| format!("ann{separator}{number:04}"))).map(|()| dev)
@@ -27,10 +27,10 @@ pub(super) fn run(gramme: &Path, seconds: u64) -> anyhow::Result<()> {
     let (group, singles) = (group?, singles?);
     let rows: [(&str, &DevCluster, u32, Query); 3] = [
         ("one get", &group, 500, |number| format!("/ann%2F{number:04}")),
-        ("a page of 50, newest first", &group, 500, |number| {
+        ("range query of 50 keys, newest first", &group, 500, |number| {
             format!("?prefix=ann/&reverse=true&limit=50&after=ann/{number:04}")
         }),
-        ("100 single keys by their prefix, without values", &singles, 2, |number| {
+        ("listing of 100 ungrouped keys by prefix, without values", &singles, 2, |number| {
             format!("?keys=true&prefix=ann-{:02}", number / 100)
         }),
     ];
@@ -40,7 +40,7 @@ pub(super) fn run(gramme: &Path, seconds: u64) -> anyhow::Result<()> {
             used.push(measure(dev, *count, *query, latencies)?);
         }
     }
-    let mut table = markdown(["of 10,000 keys, over HTTP", "all nodes, µs", "median latency, µs"]);
+    let mut table = markdown(["10,000 keys, over HTTP", "CPU µs, all nodes", "median latency, µs"]);
     for ((name, ..), (used, latencies)) in rows.iter().zip(samples) {
         table.add_row([
             (*name).to_owned(),
@@ -53,18 +53,19 @@ pub(super) fn run(gramme: &Path, seconds: u64) -> anyhow::Result<()> {
     let (group, singles) = std::thread::scope(|scope| {
         let group = scope.spawn(|| anti_entropy_bytes(&group, "%2F", seconds));
         let singles = anti_entropy_bytes(&singles, "-", seconds);
-        anyhow::Ok((group.join().ok().context("a writer has panicked")??, singles?))
+        anyhow::Ok((group.join().ok().context("a writer panicked")??, singles?))
     })?;
     let rate = f64::from(WRITES_PER_SECOND) * seconds as f64 / started_at.elapsed().as_secs_f64();
     println!(
-        "at {rate:.0} writes a second for {seconds} s, anti-entropy read and sent {group} bytes for a group, {singles} for single keys"
+        "at {rate:.0} writes/s for {seconds} s, anti-entropy read and sent {group} bytes for a key \
+         group and {singles} bytes for ungrouped keys"
     );
     Ok(())
 }
 
 type Query = fn(u32) -> String;
 
-/// Sends requests one after the other. Returns the nodes' processor time for each, in microseconds.
+/// Sends `count` sequential requests and returns the nodes' total CPU time per request, in microseconds.
 fn measure(dev: &DevCluster, count: u32, query: Query, latencies: &mut Vec<f64>) -> anyhow::Result<f64> {
     let (http, nodes) = (dev.http(0), [0, 1, 2].map(|at| dev.node_pid(at)));
     let before: u64 = thread_cpu_times(&nodes)?.values().sum();
@@ -78,7 +79,8 @@ fn measure(dev: &DevCluster, count: u32, query: Query, latencies: &mut Vec<f64>)
         / f64::from(count))
 }
 
-/// Overwrites keys through all nodes, and returns the bytes of anti-entropy meanwhile.
+/// Overwrites keys through all nodes for `seconds`, and returns the bytes that anti-entropy compared and
+/// transferred during that time.
 fn anti_entropy_bytes(dev: &DevCluster, separator: &str, seconds: u64) -> anyhow::Result<u64> {
     let nodes = [0, 1, 2].map(|at| dev.http(at));
     let bytes = || -> anyhow::Result<u64> {
@@ -96,7 +98,7 @@ fn anti_entropy_bytes(dev: &DevCluster, separator: &str, seconds: u64) -> anyhow
             );
             let number = rand::random_range(0..KEYS / WRITERS) * WRITERS + writer;
             let path = format!("{PATH}/ann{separator}{number:04}");
-            // With a condition, a write replaces what is there.
+            // A conditional write replaces the current value instead of creating a sibling.
             nodes[count as usize % nodes.len()]
                 .put(&path, &[("if-match", "*")], &[b'x'; 100])?
                 .assert_status(204)?;
@@ -105,7 +107,7 @@ fn anti_entropy_bytes(dev: &DevCluster, separator: &str, seconds: u64) -> anyhow
     };
     std::thread::scope(|scope| {
         let writers: Vec<_> = (0..WRITERS).map(|writer| scope.spawn(move || write(writer))).collect();
-        writers.into_iter().try_for_each(|writer| writer.join().ok().context("a writer has panicked")?)
+        writers.into_iter().try_for_each(|writer| writer.join().ok().context("a writer panicked")?)
     })?;
     Ok(bytes()? - before)
 }

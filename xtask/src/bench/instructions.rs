@@ -1,8 +1,9 @@
-//! Counts the allocations and instructions of a put and a get, and compares them with `docs/benchmarks.md`.
+//! Counts the allocations and instructions of a put and a get, and compares them with the baseline in
+//! `docs/benchmarks.md`.
 //!
-//! Times on a shared machine vary, so they never show a cost that grows by one per cent a week. Allocations and instructions
-//! of the state machines and the wire format are the same in every run, so an increase is always caused by a change of the
-//! code.
+//! Timings on a shared machine are too noisy to reveal a cost that grows by one percent per week. The
+//! allocation and instruction counts of the state machines and the wire format are deterministic, so any
+//! increase comes from a code change.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -12,12 +13,13 @@ use anyhow::{Context, ensure};
 
 use crate::run::{build, markdown, output, root, succeeds};
 
-/// The file with the recorded counts.
+/// The file that contains the baseline counts.
 const BASELINE_FILE: &str = "docs/benchmarks.md";
-/// Operations by which the two runs differ whose instructions are compared.
+/// The number of operations in the measured run. A run with zero operations is subtracted to exclude setup
+/// costs.
 const ITERATIONS: u64 = 1_000;
 
-/// Counts by their names in the table.
+/// Allocation and instruction counts, keyed by their row name in the baseline table.
 type Counts = BTreeMap<String, u64>;
 
 pub(super) fn run(is_test_build: bool) -> anyhow::Result<()> {
@@ -26,7 +28,7 @@ pub(super) fn run(is_test_build: bool) -> anyhow::Result<()> {
     if succeeds("valgrind", &["--version"]) {
         counted.extend(instructions(&path, if is_test_build { " in a test build" } else { "" })?);
     } else {
-        println!("valgrind is not installed: instructions are not counted");
+        println!("valgrind is not installed; skipping the instruction counts");
     }
     let text = std::fs::read_to_string(root().join(BASELINE_FILE)).context(BASELINE_FILE)?;
     compare(&counted, &parse_baseline(&text))
@@ -40,19 +42,23 @@ fn compare(counted: &Counts, baseline: &Counts) -> anyhow::Result<()> {
             .get(name)
             .with_context(|| format!("{BASELINE_FILE} has no row \"| {name} | COUNT |\""))?;
         if count * 10 > baseline * 11 {
-            above.push(format!("{name}: {count} instead of {baseline}"));
+            above.push(format!("{name}: {count}, baseline {baseline}"));
         }
         table.add_row([name.clone(), count.to_string()]);
     }
     println!("{}", table.trim_fmt());
-    ensure!(above.is_empty(), "more than a tenth above {BASELINE_FILE}:\n  {}", above.join("\n  "));
+    ensure!(
+        above.is_empty(),
+        "counts exceed the baseline in {BASELINE_FILE} by more than 10%:\n  {}",
+        above.join("\n  ")
+    );
     Ok(())
 }
 
 fn allocations(path: &Path) -> anyhow::Result<Counts> {
     let printed = output(&path.to_string_lossy(), &[])?;
     let parse_line = |line: &str| {
-        let (operation, count) = line.split_once(' ').context("a line without a count")?;
+        let (operation, count) = line.split_once(' ').context("an output line has no count")?;
         Ok((format!("{operation}, allocations"), count.parse()?))
     };
     printed.lines().map(parse_line).collect()
@@ -67,7 +73,8 @@ fn instructions(path: &Path, build: &str) -> anyhow::Result<Counts> {
     Ok(counts)
 }
 
-/// The instructions of a whole run of the program.
+/// Runs `operation` the given number of times under valgrind, and returns the instruction count of the whole
+/// process.
 fn executed(path: &Path, operation: &str, times: u64) -> anyhow::Result<u64> {
     let mut command = Command::new("valgrind");
     command.args(["--tool=callgrind", "--callgrind-out-file=/dev/null"]).arg(path);
@@ -79,7 +86,7 @@ fn executed(path: &Path, operation: &str, times: u64) -> anyhow::Result<u64> {
     Ok(count.trim().parse()?)
 }
 
-/// The rows of a table that have a name and a count.
+/// Parses all Markdown table rows in `text` that consist of a name and a count.
 fn parse_baseline(text: &str) -> Counts {
     let row = |line: &str| {
         let (name, count) = line.strip_prefix("| ")?.strip_suffix(" |")?.split_once(" | ")?;
@@ -98,6 +105,6 @@ mod tests {
         let counted = |count| Counts::from([("put, allocations".to_owned(), count)]);
         assert!(compare(&counted(110), &baseline).is_ok());
         assert!(compare(&counted(111), &baseline).is_err());
-        assert!(compare(&counted(1), &Counts::new()).is_err(), "a count that is not recorded");
+        assert!(compare(&counted(1), &Counts::new()).is_err(), "a count without a baseline must fail");
     }
 }

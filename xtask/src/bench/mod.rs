@@ -1,4 +1,4 @@
-//! Benchmarks: the tables of `docs/benchmarks.md`.
+//! `cargo xtask bench`: the benchmarks that produce the tables in `docs/benchmarks.md`.
 
 mod admission;
 pub(crate) mod common;
@@ -34,17 +34,19 @@ pub(crate) struct Args {
 enum BenchCommand {
     /// Count the allocations and instructions of a put and a get, and compare them with docs/benchmarks.md
     Path {
-        /// Count in the build of the tests instead of the `dist` profile; the recorded counts need the variables of .ci/run
+        /// Use the test build instead of the `dist` profile (the baseline requires the environment variables
+        /// of .ci/run)
         #[arg(long)]
         test_build: bool,
     },
     /// Measure the cost and speed of gossip in simulations of 10, 100 and 1,000 members
     Gossip,
-    /// Measure what an exchange between two replicas reads and sends, and the cost of the hash tree
+    /// Measure the reads and traffic of an anti-entropy exchange between two replicas, and the cost of the
+    /// Merkle tree
     Antientropy,
-    /// Measure how a full repair, and three times the load that the cluster can handle, affect clients
+    /// Measure how node recovery and a threefold overload affect clients
     Admission {
-        /// Number of keys to repair
+        /// Number of keys to recover
         #[arg(long, default_value_t = 50_000)]
         keys: u64,
     },
@@ -54,41 +56,42 @@ enum BenchCommand {
         #[arg(long, default_value_t = 50_000)]
         keys: u64,
     },
-    /// Measure when many nodes on this machine have found each other, and what they cost while nothing happens
+    /// Measure the startup time and idle CPU usage of large clusters on this machine
     Nodes {
-        /// How many nodes, one cluster after the other
+        /// Cluster sizes to measure, in sequence
         #[arg(default_values_t = [10, 40, 100])]
         nodes: Vec<usize>,
     },
-    /// Measure how the worker threads of a node share its work
+    /// Measure how evenly a node's work is spread over its worker threads
     Workers {
-        /// How many worker threads, one cluster after the other
+        /// Worker thread counts to measure, in sequence
         #[arg(default_values_t = [1, 2, 4])]
         worker_threads: Vec<u8>,
-        /// How many nodes each cluster has
+        /// Number of nodes in each cluster
         #[arg(long, default_value_t = 3)]
         nodes: usize,
-        /// Number of runs for each
+        /// Number of runs for each thread count
         #[arg(long, default_value_t = 3)]
         rounds: usize,
     },
-    /// Measure the Redis interface beside the native client, and Redis and Valkey if they are installed (needs redis-benchmark)
+    /// Compare the Redis interface with the native client, and with Redis and Valkey if installed (needs
+    /// redis-benchmark)
     Redis,
-    /// Measure a page of a group beside a get and a listing, and what a busy group costs anti-entropy
+    /// Measure range queries on a key group, and the anti-entropy traffic of a frequently written key group
     Groups {
-        /// How long the group is written
+        /// Duration of the write phase, in seconds
         #[arg(long, default_value_t = 600)]
         seconds: u64,
     },
-    /// Measure what clients notice when one of three nodes is killed or paused
+    /// Measure client latency and errors when one of three nodes is killed or paused
     Failover,
-    /// Measure what depends on the amount of data: new keys, cold reads, starting a node
+    /// Measure inserts, cold reads and node startup with a large data set
     Store {
         /// Number of keys
         #[arg(long, default_value_t = 300_000)]
         keys: u64,
     },
-    /// Compare the storage engines: new keys at full speed, reads, memory, disk, starts
+    /// Compare the storage engines by insert rate, read cost, memory, disk usage and startup time
     Engines {
         /// Number of keys
         #[arg(long, default_value_t = 1_000_000)]
@@ -97,11 +100,11 @@ enum BenchCommand {
         #[arg(long)]
         only: Option<String>,
     },
-    /// Alternate between this build and another, and print the ratios
+    /// Compare this build with another build by alternating between them, and print the ratios
     Against {
-        /// The other build's `gramme` program
+        /// Path to the other build's `gramme` binary
         program: PathBuf,
-        /// Load the other build with its own `gramme bench`, if it does not understand this one's
+        /// Use the other build's own `gramme bench`, for builds with an incompatible native protocol
         #[arg(long)]
         own_load: bool,
         /// Number of runs for each build

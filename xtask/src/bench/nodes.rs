@@ -1,5 +1,7 @@
-//! Measures how many nodes two processors can carry: when all have found each other, also after all were killed at once, and
-//! what they cost while nothing happens.
+//! Measures how many nodes can run on two cores.
+//!
+//! For each cluster size, it reports the time until the cluster is ready, the idle CPU usage, and the time
+//! until the cluster is ready again after all nodes are killed.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -11,7 +13,7 @@ use super::store::cpu_time_ms;
 use crate::cluster::dev::{DevCluster, send};
 use crate::run::markdown;
 
-/// How long the nodes are left alone.
+/// The duration of the settling period and of the idle measurement.
 const IDLE_DURATION: Duration = Duration::from_secs(10);
 
 pub(super) fn run(gramme: &Path, counts: &[usize]) -> anyhow::Result<()> {
@@ -27,7 +29,7 @@ pub(super) fn run(gramme: &Path, counts: &[usize]) -> anyhow::Result<()> {
         for (at, key) in keys.clone().enumerate() {
             dev.http(at).put(&key, &[], b"here")?.assert_status(204)?;
         }
-        // What a start leaves to do is over then.
+        // Wait for the background work after startup to finish.
         std::thread::sleep(IDLE_DURATION);
         let cpu = || (0..count).map(|at| cpu_time_ms(&dev.http(at))).sum::<anyhow::Result<u64>>();
         let (before, since) = (cpu()?, Instant::now());
@@ -41,7 +43,7 @@ pub(super) fn run(gramme: &Path, counts: &[usize]) -> anyhow::Result<()> {
         let restart_time = started_at.elapsed();
         for (at, key) in keys.enumerate() {
             let found = dev.http(count - 1 - at).get(&key)?;
-            ensure!(found.status == 200, "the key of node {at} is lost: {found:?}");
+            ensure!(found.status == 200, "the key written through node {at} was lost: {found:?}");
         }
         let seconds = |time: Duration| format!("{:.1} s", time.as_secs_f64());
         table.add_row([count.to_string(), seconds(ready), format!("{idle:.0}"), seconds(restart_time)]);

@@ -1,5 +1,5 @@
-//! Measures the cost of adding a node: bytes, processor time, and the effect on clients. Then measures a large ring in a
-//! simulation.
+//! Measures the cost of adding a node (bytes transferred, CPU time and client latency), and then the cost of
+//! planning a large simulated ring.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -23,11 +23,14 @@ pub(super) fn run(gramme: &Path, keys: u64) -> anyhow::Result<()> {
     let (started_at, mut during_puts) = (Instant::now(), Vec::new());
     let mut adding = Command::new(gramme)
         .args(["dev", "add", "--dir"])
-        .arg(dev.cluster_json().parent().context("a directory")?)
+        .arg(dev.cluster_json().parent().context("cluster.json has no parent directory")?)
         .stdout(Stdio::null())
         .spawn()?;
     while adding.try_wait()?.is_none() {
-        ensure!(started_at.elapsed() < Duration::from_secs(600), "the node does not get its share");
+        ensure!(
+            started_at.elapsed() < Duration::from_secs(600),
+            "the transfer to the new node did not finish"
+        );
         during_puts.push(bench(gramme, &dev, &LOAD)?);
     }
     ensure!(adding.wait()?.success(), "gramme dev add failed");
@@ -35,13 +38,13 @@ pub(super) fn run(gramme: &Path, keys: u64) -> anyhow::Result<()> {
     dev.refresh()?;
     let after = metric_totals(&dev)?;
     let after_puts = bench(gramme, &dev, &LOAD)?;
-    let during = "while a fourth node gets its share";
+    let during = "during the transfer to a fourth node";
     let puts = compare("puts at 1,000/s", &before_puts, during, &during_puts, &after_puts);
     let share = dev.http(3).metric("gramme_object_bytes")?;
     let (moved, cpu) = (after.bytes - before.bytes, after.cpu - before.cpu);
     println!(
-        "\n{:.0} s; {:.1} MiB compared and sent; the new node has {:.1} MiB now, with what was put meanwhile; {cpu:.1} s of \
-         processor time over all nodes, about {:.1} s of it for the puts\n",
+        "\n{:.0} s; {:.1} MiB compared and sent; the new node stores {:.1} MiB, including concurrent \
+         puts; {cpu:.1} s of CPU time across all nodes, about {:.1} s of it for the puts\n",
         elapsed.as_secs_f64(),
         moved / MetricTotals::MIB,
         share / MetricTotals::MIB,

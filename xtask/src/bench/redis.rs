@@ -1,5 +1,5 @@
-//! The processor time of an operation through the Redis interface, beside that of the native client. Redis and Valkey are
-//! measured too, where they are installed.
+//! Measures the CPU time per operation of the Redis interface and the native client, and of Redis and Valkey
+//! if they are installed.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -19,7 +19,7 @@ const TESTS: [&str; 3] = ["set", "get", "incr"];
 pub(super) fn run(gramme: &Path, rounds: usize) -> anyhow::Result<()> {
     ensure!(
         succeeds("redis-benchmark", &["--version"]),
-        "this needs redis-benchmark, of the package redis-tools"
+        "this benchmark needs redis-benchmark; install the redis-tools package"
     );
     let dev = DevCluster::bootstrap(gramme, 3)?;
     let (nodes, address) =
@@ -58,7 +58,7 @@ pub(super) fn run(gramme: &Path, rounds: usize) -> anyhow::Result<()> {
             samples[at].push(measure(TESTS[at])?);
         }
     }
-    let mut table = markdown(["µs of all server processes", "SET", "GET", "INCR"]);
+    let mut table = markdown(["CPU µs/op, all server processes", "SET", "GET", "INCR"]);
     for ((name, _), samples) in rows.iter().zip(samples) {
         table.add_row(
             [(*name).to_owned()].into_iter().chain(samples.map(|all| format!("{:.1}", median(all)))),
@@ -70,7 +70,7 @@ pub(super) fn run(gramme: &Path, rounds: usize) -> anyhow::Result<()> {
 
 type Row<'a> = Box<dyn Fn(&str) -> anyhow::Result<f64> + 'a>;
 
-/// Microseconds of these processes for each of the operations of a load.
+/// Runs `load` and returns the CPU time that `processes` used per operation, in microseconds.
 fn cost(processes: &[u32], load: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<f64> {
     let before: u64 = thread_cpu_times(processes)?.values().sum();
     load()?;
@@ -99,14 +99,14 @@ fn benchmark(processes: &[u32], address: &str, test: &str, keys: &str) -> anyhow
     cost(processes, || output("redis-benchmark", &args).map(drop))
 }
 
-/// A primary with its replicas.
+/// A running Redis or Valkey primary and its replicas.
 struct Servers {
     all: Vec<(ChildGuard, tempfile::TempDir)>,
     address: String,
 }
 
 impl Servers {
-    /// `None` if the program is not installed.
+    /// Starts a primary and its replicas. Returns `None` if `program` is not installed.
     fn start(program: &str, replicas: usize, sync: &str) -> anyhow::Result<Option<Self>> {
         if !succeeds(program, &["--version"]) {
             return Ok(None);
@@ -143,7 +143,8 @@ impl Servers {
         self.all.iter().map(|(server, _)| server.0.id()).collect()
     }
 
-    /// Each write waits until the primary and one replica have synced it.
+    /// Returns the CPU time per operation in microseconds, when each write waits for an fsync on the primary
+    /// and one replica.
     fn measure_durable(&self, test: &str) -> anyhow::Result<f64> {
         let client = || -> anyhow::Result<()> {
             let mut connection = Client::open(&*self.address)?.get_connection()?;
@@ -161,9 +162,9 @@ impl Servers {
         cost(&self.processes(), || {
             std::thread::scope(|scope| {
                 let clients: Vec<_> = (0..64).map(|_| scope.spawn(client)).collect();
-                clients.into_iter().try_for_each(|client| {
-                    client.join().map_err(|_| anyhow::anyhow!("a client has panicked"))?
-                })
+                clients
+                    .into_iter()
+                    .try_for_each(|client| client.join().map_err(|_| anyhow::anyhow!("a client panicked"))?)
             })
         })
     }

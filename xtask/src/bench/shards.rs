@@ -1,5 +1,7 @@
-//! Measures how lanes share a node's work: what the busiest thread needs for an operation. On a machine with enough processors, it
-//! limits what a node can do.
+//! Measures how evenly a node's work is spread over its worker threads.
+//!
+//! The main result is the busiest thread's CPU time per operation, which limits a node's throughput on a
+//! machine with enough cores.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +11,7 @@ use super::common::{BenchResult, median, thread_cpu_times};
 use crate::cluster::dev::DevCluster;
 use crate::run::markdown;
 
-/// As many requests under way that every thread always has some.
+/// The number of requests in flight, high enough to keep every worker thread busy.
 const IN_FLIGHT: &str = "600";
 
 pub(super) fn run(
@@ -19,8 +21,8 @@ pub(super) fn run(
     rounds: usize,
 ) -> anyhow::Result<()> {
     let mut results: BTreeMap<(&str, u8), Vec<[f64; 2]>> = BTreeMap::new();
-    // A link lives on one thread, so there must be a client for each lane.
-    let clients = shard_counts.iter().max().context("a number of lanes")?.to_string();
+    // Each connection is served by one thread, so use one client per worker thread.
+    let clients = shard_counts.iter().max().context("no worker thread counts were given")?.to_string();
     for _ in 0..rounds {
         for &count in shard_counts {
             let directory = tempfile::tempdir()?;
@@ -77,7 +79,9 @@ pub(super) fn run(
     let median =
         |samples: &[[f64; 2]], column: usize| median(samples.iter().map(|both| both[column]).collect());
     for ((workload, count), samples) in &results {
-        let first = results.get(&(workload, shard_counts[0])).context("the first row")?;
+        let first = results
+            .get(&(workload, shard_counts[0]))
+            .context("the result for the first thread count is missing")?;
         let [busiest, all] =
             [0, 1].map(|column| (median(samples, column), median(samples, column) / median(first, column)));
         table.add_row([

@@ -1,8 +1,11 @@
-//! Measures what depends on the amount of stored data: new keys, reads from disk, and starting a node.
+//! Measures inserts, reads from disk and node startup with a large data set.
 //!
-//! There are three nodes with all keys on each. Writing a new key should cost little more than overwriting one, although the
-//! store must first know that it is new. A read from disk should not delay requests that do not need the disk, such as
-//! pings. A start should read only what it needs to check the store, and not every value.
+//! The cluster has three nodes, and each stores all keys. The benchmark checks three expectations:
+//!
+//! - Inserting a key costs little more than overwriting one, although the store must first determine that the
+//!   key is new.
+//! - Reads from disk do not delay requests that need no disk access, such as pings.
+//! - Startup reads only the data needed to verify the store, not every value.
 
 use std::fs::File;
 use std::path::Path;
@@ -20,7 +23,6 @@ use crate::cluster::http::HttpClient;
 use crate::run::markdown;
 
 const IN_FLIGHT: &str = "16";
-/// The time between two pings.
 const PING_INTERVAL: Duration = Duration::from_millis(5);
 
 pub(super) fn run(gramme: &Path, keys: u64) -> anyhow::Result<()> {
@@ -45,7 +47,7 @@ pub(super) fn run(gramme: &Path, keys: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Measurements of a load, and of pings meanwhile.
+/// The results of one load run, and the latencies of the pings sent during it.
 struct LoadResult {
     metrics: [f64; 3],
     pings: [u128; 2],
@@ -65,7 +67,7 @@ fn run_load(gramme: &Path, dev: &DevCluster, args: &[&str]) -> anyhow::Result<Lo
     let metric = |name| result.metric(name);
     Ok(LoadResult {
         metrics: [metric("operations_per_second")?, metric("p99_us")?, result.cpu()?],
-        pings: pings.map_err(|_| anyhow::anyhow!("the thread that pings panicked"))??,
+        pings: pings.map_err(|_| anyhow::anyhow!("the ping thread panicked"))??,
     })
 }
 
@@ -77,7 +79,7 @@ impl LoadResult {
     }
 }
 
-/// Measures pings without a load.
+/// Measures ping latency on an idle cluster and returns it as a table row.
 fn idle(dev: &DevCluster) -> anyhow::Result<Vec<String>> {
     let end = Instant::now() + Duration::from_secs(2);
     let [p50, p99] = ping_until(&dev.http(0), || Instant::now() > end)?;
@@ -85,7 +87,7 @@ fn idle(dev: &DevCluster) -> anyhow::Result<Vec<String>> {
     Ok(vec!["none".to_owned(), nothing(), nothing(), nothing(), p50.to_string(), p99.to_string()])
 }
 
-/// Sends pings, and returns the median and the 99th percentile in microseconds.
+/// Sends pings until `is_done` returns `true`, and returns the median and p99 latency in microseconds.
 fn ping_until(http: &HttpClient, is_done: impl Fn() -> bool) -> anyhow::Result<[u128; 2]> {
     let mut latencies = Vec::new();
     while !is_done() {
@@ -99,18 +101,18 @@ fn ping_until(http: &HttpClient, is_done: impl Fn() -> bool) -> anyhow::Result<[
     Ok([latencies[latencies.len() / 2], latencies[latencies.len() * 99 / 100]])
 }
 
-/// Stops each node, drops its files from the page cache, and starts it again.
+/// Restarts all nodes with their files evicted from the page cache, and returns a table of startup costs.
 fn start_cold(dev: &mut DevCluster) -> anyhow::Result<Table> {
     for at in 0..dev.nodes() {
         dev.stop(at, Signal::TERM)?;
     }
-    let mut table = markdown(["node", "MiB on disk", "MiB read", "ms until it answers", "CPU ms"]);
+    let mut table = markdown(["node", "MiB on disk", "MiB read", "startup ms", "CPU ms"]);
     for at in 0..dev.nodes() {
         let bytes = drop_page_cache(&dev.node_dir(at))?;
         let started_at = Instant::now();
         dev.restart(at)?;
         let http = dev.http(at);
-        wait_for("the node answers", || http.get("/ping").is_ok())?;
+        wait_for("the node responds", || http.get("/ping").is_ok())?;
         let elapsed = started_at.elapsed().as_millis();
         let (read, cpu) = (disk_read_bytes(dev.node_pid(at))?, cpu_time_ms(&http)?);
         let cells = [(at as u64 + 1), bytes >> 20, read >> 20, elapsed as u64, cpu];
@@ -120,7 +122,7 @@ fn start_cold(dev: &mut DevCluster) -> anyhow::Result<Table> {
     Ok(table)
 }
 
-/// Drops a directory's files from the page cache, and returns their size in bytes.
+/// Evicts a directory's files from the page cache, and returns their total size in bytes.
 pub(super) fn drop_page_cache(directory: &Path) -> anyhow::Result<u64> {
     let mut bytes = 0;
     for entry in std::fs::read_dir(directory)? {
@@ -129,7 +131,7 @@ pub(super) fn drop_page_cache(directory: &Path) -> anyhow::Result<u64> {
             bytes += drop_page_cache(&entry.path())?;
         } else {
             let file = File::open(entry.path())?;
-            // Pages that are not yet on the device cannot be dropped.
+            // Dirty pages cannot be evicted.
             file.sync_all()?;
             rustix::fs::fadvise(&file, 0, None, Advice::DontNeed)?;
             bytes += file.metadata()?.len();
@@ -138,14 +140,14 @@ pub(super) fn drop_page_cache(directory: &Path) -> anyhow::Result<u64> {
     Ok(bytes)
 }
 
-/// Bytes that a process has read from the device.
+/// Returns the number of bytes that a process has read from storage devices.
 fn disk_read_bytes(pid: u32) -> anyhow::Result<u64> {
     let io = std::fs::read_to_string(format!("/proc/{pid}/io"))?;
     let bytes = io.lines().find_map(|line| line.strip_prefix("read_bytes: "));
-    Ok(bytes.context("the system does not say what a process read")?.parse()?)
+    Ok(bytes.context("the process I/O statistics have no read_bytes")?.parse()?)
 }
 
-/// Processor time that a node has taken so far, in milliseconds.
+/// Returns the CPU time that a node has used since it started, in milliseconds.
 pub(super) fn cpu_time_ms(http: &HttpClient) -> anyhow::Result<u64> {
     Ok((http.metric("process_cpu_seconds_total")? * 1_000.0) as u64)
 }

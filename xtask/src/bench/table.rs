@@ -1,4 +1,5 @@
-//! The first table of `docs/benchmarks.md`: runs `gramme bench` against a new three-node cluster.
+//! Produces the throughput and latency table in `docs/benchmarks.md` by running `gramme bench` against a new
+//! three-node cluster.
 
 use std::path::Path;
 use std::process::Child;
@@ -9,7 +10,7 @@ use super::common::{BenchResult, RowSelection};
 use crate::cluster::dev::DevCluster;
 use crate::run::markdown;
 
-/// The parameters of one row, in the order of the table's columns.
+/// The benchmark parameters for one row of the throughput table, in column order.
 pub(super) struct Row {
     interface: &'static str,
     workload: &'static str,
@@ -47,12 +48,16 @@ pub(super) fn run(gramme: &Path, selection: &RowSelection) -> anyhow::Result<()>
 }
 
 impl RowSelection {
-    /// The selected rows.
+    /// Returns the rows that match `--only`, or all rows without that option. Fails if no row matches.
     pub(super) fn rows(&self) -> anyhow::Result<Vec<Row>> {
         let mut rows = all();
         let has = |row: &Row, words: &str| format!(" {} ", row.name()).contains(&format!(" {words} "));
         rows.retain(|row| self.only.as_ref().is_none_or(|only| has(row, only)));
-        ensure!(!rows.is_empty(), "--only: there is no such row; one is \"{}\"", all()[0].name());
+        ensure!(
+            !rows.is_empty(),
+            "--only matches no row; an example of a row name is \"{}\"",
+            all()[0].name()
+        );
         Ok(rows)
     }
 }

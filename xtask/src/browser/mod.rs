@@ -1,6 +1,8 @@
-//! `cargo xtask browser`: looks at the console in Chromium while things go wrong.
+//! `cargo xtask browser`: tests the web console in Chromium while the cluster is healthy, transferring data
+//! and failing.
 //!
-//! Needs Chromium, Node.js with npm, and the npm registry, so it is no part of the other tests.
+//! It needs Chromium, Node.js with npm, and access to the npm registry, so it does not run with the other
+//! tests.
 
 use std::fs;
 use std::process::Command;
@@ -12,10 +14,11 @@ use crate::cluster::http::JSON;
 use crate::cluster::processes::ProxiedCluster;
 use crate::run::{ChildGuard, build, output, root, text};
 
-/// What drives the browser, and what judges pages.
+/// The npm packages for browser automation and accessibility checks.
 const NPM_PACKAGES: [&str; 2] = ["playwright-core@1.66.1", "axe-core@4.14.1"];
 const BROWSERS: [&str; 4] = ["chromium", "chromium-browser", "google-chrome", "google-chrome-stable"];
-/// Runs a node on a disk of its own, on which soon only 30 MB are free.
+/// A shell script that runs a node on its own tmpfs, and fills that file system after two seconds until only
+/// 30 MB are free.
 const FULL_DISK_SCRIPT: &str = "mkdir -p \"$0/small\" && mount -t tmpfs -o size=256m none \"$0/small\" && \
     cp -a \"$0/data/.\" \"$0/small\" || exit; \
     (sleep 2; free=$(df --output=avail --block-size=1 \"$0/small\" | tail -1); \
@@ -24,7 +27,8 @@ const FULL_DISK_SCRIPT: &str = "mkdir -p \"$0/small\" && mount -t tmpfs -o size=
 
 pub(crate) fn run() -> anyhow::Result<()> {
     let browser = BROWSERS.iter().find_map(|name| output("which", &[name]).ok());
-    let browser = browser.context("Chromium is needed: install it, for example the package chromium")?;
+    let browser =
+        browser.context("Chromium was not found; install it, for example from the chromium package")?;
     let here = root().join("target/browser");
     fs::create_dir_all(&here)?;
     fs::write(here.join("look.mjs"), include_str!("look.mjs"))?;
@@ -45,14 +49,14 @@ pub(crate) fn run() -> anyhow::Result<()> {
         println!("{name}: {}-*.png", picture.display());
         Ok(())
     };
-    check_page("well", "/?key=fruit/apple", "All is well", &[])?;
+    check_page("healthy", "/?key=fruit/apple", "✓ Healthy", &[])?;
 
-    // Nothing is copied for now, so the partitions stay on their way.
+    // Pause transfers so that the console shows partitions in transfer.
     first.send("POST", "/admin/transfers", JSON, br#"{"paused": true}"#)?.assert_status(200)?;
     let node = first.get("/admin/status")?.json()?["nodes"][1]["id"].clone();
     let change = json!({ "changes": [{ "set_weight": { "node": node, "weight": 50 } }] }).to_string();
     first.send("POST", "/admin/plan", JSON, change.as_bytes())?.assert_status(200)?;
-    check_page("moving", "/", "move to other nodes", &["Commit"])?;
+    check_page("transferring", "/", "are being transferred to other nodes", &["Commit"])?;
     first.send("POST", "/admin/transfers", JSON, br#"{"paused": false}"#)?.assert_status(200)?;
 
     nodes.kill(1)?;
@@ -63,7 +67,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
             .arg(&gramme)
             .spawn()?,
     );
-    check_page("full-disk", "/", "nearly full", &[])?;
+    check_page("full-disk", "/", "low on disk space", &[])?;
     nodes.kill(2)?;
-    check_page("dead-node", "/", "no answer from", &[])
+    check_page("dead-node", "/", "cannot reach", &[])
 }

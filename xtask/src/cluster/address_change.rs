@@ -1,4 +1,4 @@
-//! Nodes change their addresses. The others learn the new ones, and remember them after their own restarts.
+//! Tests that nodes learn their peers' new addresses and keep them across restarts.
 
 use anyhow::{Context, ensure};
 use rustix::process::Signal;
@@ -9,7 +9,8 @@ use super::programs::Programs;
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
-    // Move one node after the other, until no address in the ring file is right. Then do it again.
+    // Move the nodes one at a time until every address in the ring file is stale, and then move the first
+    // node again.
     for at in [0, 1, 2, 0] {
         dev.stop(at, Signal::TERM)?;
         change_port(&dev, at)?;
@@ -28,13 +29,15 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     dev.http(1).get("/buckets/b/keys/k?r=3")?.assert_status(300).map(drop)
 }
 
-/// Gives a node a port that no other node knows.
+/// Changes a node's QUIC address in its configuration file to a port that its peers do not know.
 fn change_port(dev: &DevCluster, at: usize) -> anyhow::Result<()> {
     let path = dev.node_dir(at).join("gramme.toml");
     let text = std::fs::read_to_string(&path)?;
-    let line =
-        text.lines().find(|line| line.starts_with("quic_addr = ")).context("a line with its address")?;
+    let line = text
+        .lines()
+        .find(|line| line.starts_with("quic_addr = "))
+        .context("the configuration has no quic_addr")?;
     let address = format!("127.0.0.1:{}", free_port()?);
-    ensure!(!line.contains(&address), "another address than before");
+    ensure!(!line.contains(&address), "the new address equals the old one");
     Ok(std::fs::write(&path, text.replace(line, &format!("quic_addr = \"{address}\"")))?)
 }

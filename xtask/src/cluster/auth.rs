@@ -1,5 +1,7 @@
-//! Whoever has no secret, a wrong one, or one that was taken back or has ended, gets nowhere over HTTP; and whoever has another
-//! cluster's certificate, or one that has ended, gets nowhere over QUIC.
+//! Tests that nodes reject invalid credentials.
+//!
+//! Over HTTP, these are missing, wrong, revoked and expired secrets. Over QUIC, they are expired certificates
+//! and certificates from another cluster.
 
 use std::time::Duration;
 
@@ -12,7 +14,7 @@ use super::programs::{Programs, text};
 use super::unsafe_recovery::{is_served, write_cluster_json};
 use crate::run::output;
 
-/// What somebody may want who has no business here.
+/// The methods and paths of HTTP requests that must be rejected without valid credentials.
 const PROTECTED_REQUESTS: [(&str, &str); 12] = [
     ("GET", "/"),
     ("GET", "/buckets/fruit/keys/apple"),
@@ -30,7 +32,7 @@ const PROTECTED_REQUESTS: [(&str, &str); 12] = [
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     let dev = DevCluster::bootstrap(&programs.gramme, 1)?;
-    // As long as there are no users, the load generator can read figures over HTTP.
+    // Test QUIC first, because the load generator can read metrics over HTTP only while there are no users.
     over_quic(programs, &dev)?;
     over_http(programs, &dev)
 }
@@ -48,21 +50,21 @@ fn over_http(programs: &Programs, dev: &DevCluster) -> anyhow::Result<()> {
     let replaced = user(&["add", "bob", "--role", "admin"])?;
     user(&["rotate-secret", "bob"])?;
     let expired = user(&["add", "joe", "--role", "admin", "--ttl", "1s"])?;
-    wait_for("the secret has ended", || {
+    wait_for("the secret expires", || {
         node.send("GET", "/admin/status", &[("authorization", &bearer(&expired))], b"")
             .is_ok_and(|response| response.status == 401)
     })?;
     for wrong in ["", "guess", &revoked, &replaced, &expired] {
-        assert_unauthorized(&node, wrong).with_context(|| format!("the secret '{wrong}'"))?;
+        assert_unauthorized(&node, wrong).with_context(|| format!("with the secret '{wrong}'"))?;
     }
     let other = user(&["add", "web", "--role", "write", "--bucket", "session*"])?;
-    // He may see the state of the cluster, but neither other buckets nor the users.
+    // This user can read the cluster status, but not other buckets, backups or the user list.
     for (method, path) in PROTECTED_REQUESTS
         .into_iter()
-        .filter(|(_, path)| path.contains("fruit") || path.contains("rows") || path.contains("users"))
+        .filter(|(_, path)| path.contains("fruit") || path.contains("backup") || path.contains("users"))
     {
         let response = node.send(method, path, &secret(&bearer(&other)), b"x")?;
-        response.assert_status(403).with_context(|| format!("{method} {path} for another's bucket"))?;
+        response.assert_status(403).with_context(|| format!("{method} {path} as a user without access"))?;
     }
     node.send("GET", "/buckets/fruit/keys/apple", &secret(&bearer(&admin)), b"")?
         .assert_status(200)?
@@ -79,7 +81,7 @@ fn secret(authorization: &str) -> [(&str, &str); 2] {
 }
 
 fn assert_unauthorized(node: &HttpClient, wrong: &str) -> anyhow::Result<()> {
-    // One request after the other would take long: each refusal waits.
+    // Send the requests concurrently, because the node delays each rejection.
     std::thread::scope(|scope| {
         let requests: Vec<_> = PROTECTED_REQUESTS
             .iter()
@@ -104,22 +106,26 @@ fn over_quic(programs: &Programs, dev: &DevCluster) -> anyhow::Result<()> {
     let foreign = other.node_dir(0);
     ensure!(
         is_served(programs, &write_cluster_json(dev, &json!({}))?)?,
-        "the cluster's own client is served"
+        "the cluster's own client was rejected"
     );
     let certificate = ["certificate", "issue-client", "joe", "--ttl", "1s", "--dir"];
     let (short, config) = (dev.state.path().join("short"), text(&dev.node_dir(0).join("gramme.toml")));
     output(&text(&programs.gramme), &[&certificate[..], &[&text(&short), "--config", &config]].concat())?;
-    // Until the certificate has ended.
+    // Wait for the certificate to expire.
     std::thread::sleep(Duration::from_secs(2));
     for (who, with) in [
         ("a node of another cluster", credentials(&foreign, "node.pem", "node.key")),
         (
             "a client of another cluster",
-            credentials(foreign.parent().context("a directory")?, "client.pem", "client.key"),
+            credentials(
+                foreign.parent().context("the node directory has no parent")?,
+                "client.pem",
+                "client.key",
+            ),
         ),
-        ("a client whose certificate has ended", credentials(&short, "client.pem", "client.key")),
+        ("a client with an expired certificate", credentials(&short, "client.pem", "client.key")),
     ] {
-        ensure!(!is_served(programs, &write_cluster_json(dev, &with)?)?, "{who} is served");
+        ensure!(!is_served(programs, &write_cluster_json(dev, &with)?)?, "{who} was accepted");
     }
     Ok(())
 }

@@ -1,5 +1,7 @@
-//! Backs up a cluster under load with a dead node, and restores everything into a cluster of another size. The next backup
-//! copies only what has changed.
+//! Tests backup and restore.
+//!
+//! It backs up a cluster under load and then with a node down, and restores the data into a cluster of a
+//! different size. The second backup must copy only the changed partitions.
 
 use std::path::Path;
 use std::process::Command;
@@ -12,7 +14,7 @@ use super::http::HttpClient;
 use super::programs::{Programs, text};
 
 const KEYS: usize = 600;
-/// A day.
+/// The TTL of the expiring test value: one day.
 const TTL_SECONDS: &str = "86400";
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
@@ -27,12 +29,12 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     let node = dev.http(0);
     node.put("/buckets/late/keys/one", &[], b"written later")?.assert_status(204)?;
     node.send("DELETE", "/buckets/all/keys/7", &[], &[])?.assert_status(204)?;
-    // Whoever reads the exit code learns that somebody was missing.
+    // The exit code reports that a node did not respond.
     let printed = run_incomplete_backup(programs, &dev, &["backup", &backup])?;
     let changed = printed.split("; ").nth(1).and_then(|rest| rest.split(' ').next()?.parse::<usize>().ok());
     ensure!(
         changed.is_some_and(|changed| changed < written + 3),
-        "it copied what had not changed: {printed}"
+        "the backup copied unchanged partitions: {printed}"
     );
     dev.kill(1)?;
     let rest = directory.path().join("rest");
@@ -43,7 +45,8 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     corrupt_backup_is_detected(programs, &dev, directory.path())
 }
 
-/// Writes values of all kinds.
+/// Writes plain values, siblings, an expiring value, a tombstone and bucket properties. Returns the paths and
+/// contents of the plain values.
 fn fill(dev: &DevCluster) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
     let mut written = Vec::new();
     for key in 0..KEYS {
@@ -65,7 +68,7 @@ fn fill(dev: &DevCluster) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
     Ok(written)
 }
 
-/// Runs a command while other keys are written. Returns the number of those keys.
+/// Runs `work` while another thread writes keys, and returns the number of keys written.
 fn while_writing(dev: &DevCluster, work: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<usize> {
     let (is_done, written) = (AtomicBool::new(false), AtomicUsize::new(0));
     std::thread::scope(|scope| {
@@ -88,20 +91,20 @@ fn concurrent_key_path(key: usize) -> String {
     format!("/buckets/meanwhile/keys/{key}")
 }
 
-/// Deletes what was written during the backup, and waits until its tombstones are gone, so that digests are the old ones
-/// again.
+/// Deletes the keys written during the backup, and waits for tombstone GC to restore the previous partition
+/// digests.
 fn delete_concurrent_keys(dev: &DevCluster, written: usize) -> anyhow::Result<()> {
     let node = dev.http(0);
     let keys = || -> anyhow::Result<u64> {
         let status = node.get("/admin/status")?.json()?;
         let of_this = status["nodes"].as_array().into_iter().flatten().find(|node| node["is_self"] == true);
-        of_this.and_then(|node| node["keys"].as_u64()).context("a number of keys")
+        of_this.and_then(|node| node["keys"].as_u64()).context("the status has no key count")
     };
     for key in 0..written {
         node.send("DELETE", &concurrent_key_path(key), &[], &[])?.assert_status(204)?;
     }
-    // The tombstone of `deleted` goes too.
-    wait_for("nothing is left of what was deleted", || keys().is_ok_and(|keys| keys == KEYS as u64 + 3))
+    // The tombstone of the key `deleted` is collected too.
+    wait_for("all tombstones are collected", || keys().is_ok_and(|keys| keys == KEYS as u64 + 3))
 }
 
 fn run_command(programs: &Programs, dev: &DevCluster, args: &[&str]) -> anyhow::Result<String> {
@@ -116,7 +119,7 @@ fn run_incomplete_backup(programs: &Programs, dev: &DevCluster, args: &[&str]) -
         Command::new(&programs.gramme).args(args).env("XDG_STATE_HOME", dev.state.path()).output()?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(
-        output.status.code() == Some(5) && stderr.contains("did not answer"),
+        output.status.code() == Some(5) && stderr.contains("did not respond"),
         "gramme {args:?}: {output:?}"
     );
     Ok(String::from_utf8(output.stdout)?)
@@ -133,9 +136,9 @@ fn restore_and_check(
     run_command(programs, &dev, &["restore", backup])?;
     check(&node, before)?;
     for key in 0..deleted {
-        node.get(&concurrent_key_path(key))?.assert_status(404).context("what was deleted has come back")?;
+        node.get(&concurrent_key_path(key))?.assert_status(404).context("a deleted key was restored")?;
     }
-    // A second restore finds everything there, as after an interrupted one.
+    // A second restore skips all values, as it would when resuming an interrupted restore.
     let printed = run_command(programs, &dev, &["restore", backup])?;
     ensure!(printed.starts_with("0 values written"), "{printed}");
     check(&node, before)
@@ -156,20 +159,20 @@ fn check(node: &HttpClient, before: &[(String, Vec<u8>)]) -> anyhow::Result<()> 
     ensure!(expires.header("x-gramme-expires").is_some(), "{expires:?}");
     let properties = node.get("/buckets/some/props")?.json()?;
     ensure!(properties["props"]["max_siblings"] == 7, "{properties}");
-    ensure!(properties["props"]["read_only"] == true, "restored although it refuses writes: {properties}");
+    ensure!(properties["props"]["read_only"] == true, "read_only was not restored: {properties}");
     Ok(())
 }
 
-/// A changed byte in a backup is detected.
+/// Checks that `gramme restore --dry-run` detects a flipped bit in a backup file.
 fn corrupt_backup_is_detected(programs: &Programs, dev: &DevCluster, directory: &Path) -> anyhow::Result<()> {
-    let file = std::fs::read_dir(directory.join("rows"))?.next().context("a file")??.path();
+    let file = std::fs::read_dir(directory.join("rows"))?.next().context("the backup has no files")??.path();
     let mut bytes = std::fs::read(&file)?;
-    *bytes.last_mut().context("a byte")? ^= 1;
+    *bytes.last_mut().context("the backup file is empty")? ^= 1;
     std::fs::write(&file, bytes)?;
     let mut command = Command::new(&programs.gramme);
     command.args(["restore", "--dry-run", &text(directory)]).env("XDG_STATE_HOME", dev.state.path());
     let output = command.output()?;
     let printed = String::from_utf8_lossy(&output.stderr);
-    ensure!(!output.status.success() && printed.contains("damaged"), "{output:?}");
+    ensure!(!output.status.success() && printed.contains("is corrupt"), "{output:?}");
     Ok(())
 }

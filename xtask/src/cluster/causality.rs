@@ -1,4 +1,5 @@
-//! Concurrent writers, and what a context may and may not replace.
+//! Tests that concurrent writes create siblings, and that a write supersedes only the versions that its
+//! context covers.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +17,7 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     cart(programs, &dev)
 }
 
-/// The values under a key.
+/// Returns all sibling values of the key at `path`.
 fn values(http: &HttpClient, path: &str) -> anyhow::Result<BTreeSet<String>> {
     let response = http.get(path)?;
     if response.status == 200 {
@@ -46,12 +47,12 @@ fn concurrent_writers_make_siblings(dev: &DevCluster) -> anyhow::Result<()> {
     }
     let expected: BTreeSet<_> = (0..12).map(|number| format!("writer-{number}")).collect();
     for at in 0..dev.nodes() {
-        ensure!(values(&dev.http(at), path)? == expected, "through node {at}");
+        ensure!(values(&dev.http(at), path)? == expected, "unexpected values through node {at}");
     }
     let context = dev.http(0).get(path)?.context()?.to_owned();
     dev.http(1).put(path, &[("x-gramme-context", &context)], b"merged")?.assert_status(204)?;
     for at in 0..dev.nodes() {
-        ensure!(values(&dev.http(at), path)? == set(&["merged"]), "through node {at}");
+        ensure!(values(&dev.http(at), path)? == set(&["merged"]), "unexpected values through node {at}");
     }
     Ok(())
 }
@@ -59,12 +60,12 @@ fn concurrent_writers_make_siblings(dev: &DevCluster) -> anyhow::Result<()> {
 fn old_context_does_not_supersede_unread_values(dev: &DevCluster) -> anyhow::Result<()> {
     let path = "/buckets/earlier/keys/k";
     let (a, b) = (dev.http(0), dev.http(1));
-    // The context of a writer's own put covers that put and nothing else.
+    // The context returned by a put covers only that put.
     let own = a.put(path, &[], b"first")?.assert_status(204)?.context()?.to_owned();
     b.put(path, &[], b"stranger")?.assert_status(204)?;
     a.put(path, &[("x-gramme-context", &own)], b"second")?.assert_status(204)?;
     ensure!(values(&b, path)? == set(&["second", "stranger"]), "{:?}", values(&b, path)?);
-    // The same context again covers neither of those two.
+    // The reused context covers neither of the two current values.
     b.put(path, &[("x-gramme-context", &own)], b"third")?.assert_status(204)?;
     ensure!(values(&a, path)? == set(&["second", "stranger", "third"]), "{:?}", values(&a, path)?);
     Ok(())
@@ -94,7 +95,7 @@ fn cart(programs: &Programs, dev: &DevCluster) -> anyhow::Result<()> {
     let output = output.context("cannot start the example")?;
     let printed = String::from_utf8_lossy(&output.stdout);
     ensure!(
-        output.status.success() && printed.contains("nothing is lost"),
+        output.status.success() && printed.contains("merged without losing an item"),
         "{printed}{}",
         String::from_utf8_lossy(&output.stderr)
     );

@@ -1,6 +1,8 @@
-//! A data directory is copied while its node runs, and the copy started: two processes with one identity.
+//! Tests duplicate node identity detection by starting a second process on a copy of a running node's
+//! directory.
 //!
-//! The older process continues to serve, the younger one is refused, and both report it.
+//! The older process must continue to serve, the newer one must be rejected, and both must report the
+//! conflict.
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
@@ -16,20 +18,26 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     let dev = DevCluster::bootstrap(&programs.gramme, 3)?;
     dev.wait_until_ready()?;
     write(&dev, "before")?;
-    // The node with the lowest id dials all the others, and so does its copy.
+    // The node with the lowest ID connects to all others, and so does its clone.
     let first = (0..dev.nodes()).min_by_key(|at| dev.node(*at)["id"].as_str().unwrap_or_default().to_owned());
-    let first = first.context("a node")?;
+    let first = first.context("the cluster has no nodes")?;
     let (copy, http) = start_clone(programs, &dev, first)?;
-    wait_for("the copy is told that it is one", || duplicate_identity(&http).is_some())?;
-    wait_for("the original hears of the copy", || duplicate_identity(&dev.http(first)).is_some())?;
-    // The original still serves, and so do the others.
+    wait_for("the clone reports the duplicate identity", || duplicate_identity(&http).is_some())?;
+    wait_for("the original reports the duplicate identity", || {
+        duplicate_identity(&dev.http(first)).is_some()
+    })?;
+    // The original and the other nodes still serve requests.
     write(&dev, "beside")?;
-    wait_for("the copy is not ready", || http.get("/readyz").is_ok_and(|response| response.status == 503))?;
+    wait_for("the clone reports that it is not ready", || {
+        http.get("/readyz").is_ok_and(|response| response.status == 503)
+    })?;
     let refused = http.put("/buckets/copies/keys/copy", &[], b"x")?;
-    ensure!(refused.status == 503, "the copy took a put: {}", refused.status);
+    ensure!(refused.status == 503, "the clone did not reject a put: {}", refused.status);
     drop(copy);
     write(&dev, "after")?;
-    wait_for("the original forgets the copy", || duplicate_identity(&dev.http(first)).is_none())
+    wait_for("the original stops reporting the duplicate identity", || {
+        duplicate_identity(&dev.http(first)).is_none()
+    })
 }
 
 fn duplicate_identity(http: &HttpClient) -> Option<String> {
@@ -50,7 +58,7 @@ fn write(dev: &DevCluster, key: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Copies a running node's directory, and starts the copy on other ports.
+/// Copies a running node's directory, and starts a second process from the copy on different ports.
 fn start_clone(
     programs: &Programs,
     dev: &DevCluster,
@@ -58,7 +66,7 @@ fn start_clone(
 ) -> anyhow::Result<(ClonedProcess, HttpClient)> {
     let (original, copied) = (dev.node_dir(at), dev.node_dir(at).with_file_name("copy"));
     let cp = succeeds("cp", &["-r", "-p", &text(&original), &text(&copied)]);
-    ensure!(cp, "the directory cannot be copied");
+    ensure!(cp, "cannot copy the node directory");
     let settings = copied.join("gramme.toml");
     let mut text = std::fs::read_to_string(&settings)?;
     let http = format!("127.0.0.1:{}", free_port()?);
@@ -67,13 +75,14 @@ fn start_clone(
         ("redis_addr", String::new()),
         ("quic_addr", format!("127.0.0.1:{}", free_port()?)),
     ] {
-        text = with_setting(&text, name, &address).with_context(|| format!("{name} in {text}"))?;
+        text = with_setting(&text, name, &address).with_context(|| format!("{name} is missing in {text}"))?;
     }
     std::fs::write(&settings, text)?;
     Ok((ClonedProcess(spawn(programs, &settings, &copied.join("copy.log"))?), HttpClient::new(&http)))
 }
 
-/// The configuration text with another value for a setting.
+/// Returns the configuration `text` with the setting `name` changed to `value`, or `None` if the setting is
+/// absent.
 fn with_setting(text: &str, name: &str, value: &str) -> Option<String> {
     let line = text.lines().find(|line| line.split('=').next().is_some_and(|left| left.trim() == name))?;
     Some(text.replace(line, &format!("{name} = \"{value}\"")))
@@ -83,10 +92,10 @@ fn spawn(programs: &Programs, settings: &Path, log: &Path) -> anyhow::Result<Chi
     let log = std::fs::File::create(log)?;
     let mut command = Command::new(&programs.gramme);
     command.args(["node", "--config"]).arg(settings).stdin(Stdio::null());
-    command.stdout(log.try_clone()?).stderr(log).spawn().context("cannot start the copy")
+    command.stdout(log.try_clone()?).stderr(log).spawn().context("cannot start the clone")
 }
 
-/// The copy's process, which is killed when the test ends.
+/// The process of a cloned node, which is killed on drop.
 struct ClonedProcess(Child);
 
 impl Drop for ClonedProcess {

@@ -1,4 +1,4 @@
-//! Tests of the command line: output, errors and exit codes.
+//! Tests the output, error messages and exit codes of the `gramme` CLI.
 
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
@@ -29,7 +29,7 @@ impl Shell<'_> {
             .stderr(Stdio::piped())
             .spawn()
             .context("cannot start gramme")?;
-        child.stdin.take().context("a pipe")?.write_all(input)?;
+        child.stdin.take().context("stdin is not piped")?.write_all(input)?;
         Ok(child.wait_with_output()?)
     }
 
@@ -44,7 +44,7 @@ impl Shell<'_> {
         let err = String::from_utf8_lossy(&output.stderr).into_owned();
         ensure!(
             output.status.code() == Some(code),
-            "gramme {}: {}, and {code} was expected\n{out}{err}",
+            "gramme {}: {}, expected exit code {code}\n{out}{err}",
             args.join(" "),
             output.status
         );
@@ -77,27 +77,33 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
 fn values(shell: &Shell<'_>) -> anyhow::Result<()> {
     shell.run(1, &["get", "fruit/apple"])?;
     shell.run(0, &["put", "fruit/apple", "red"])?;
-    ensure!(shell.run(0, &["get", "fruit/apple"])?.0 == "red", "the raw value, and nothing else");
+    ensure!(shell.run(0, &["get", "fruit/apple"])?.0 == "red", "get must print only the raw value");
     // `put` reads first, so this replaces the value.
     shell.run(0, &["put", "fruit/apple", "green"])?;
-    ensure!(shell.run(0, &["get", "fruit/apple"])?.0 == "green", "replaced");
+    ensure!(shell.run(0, &["get", "fruit/apple"])?.0 == "green", "put must replace the value");
     std::fs::write(shell.directory.join("pear"), b"\x00\xff\n")?;
     shell.run(0, &["put", "fruit/pear/with/slashes", "@pear", "--content-type", "image/x-pear"])?;
     let raw = shell.run_with(&["get", "fruit/pear/with/slashes"], b"", &[])?;
-    ensure!(raw.stdout == b"\x00\xff\n", "bytes as they are");
+    ensure!(raw.stdout == b"\x00\xff\n", "get must print binary values unchanged");
     shell.run_input(0, &["put", "fruit/plum", "-"], b"from standard input")?;
-    ensure!(shell.run(0, &["get", "fruit/plum"])?.0 == "from standard input", "standard input");
+    ensure!(
+        shell.run(0, &["get", "fruit/plum"])?.0 == "from standard input",
+        "put must read the value from stdin"
+    );
     let (_, stderr) = shell.run(0, &["put", "fruit/plum", "x", "--verbose", "--w", "all"])?;
     ensure!(stderr.contains("receipt: acks=3; primaries=3") && stderr.contains("context: "), "{stderr}");
     shell.run(0, &["delete", "fruit/plum"])?;
     let (out, err) = shell.run(1, &["get", "fruit/plum"])?;
     ensure!(out.is_empty() && err.contains("deleted"), "{out}{err}");
-    // A blind write beside a delete leaves one value.
+    // A blind write that is concurrent with a tombstone leaves one value.
     shell.run(0, &["put", "fruit/plum", "again", "--blind"])?;
-    ensure!(shell.run(0, &["get", "fruit/plum"])?.0 == "again", "one value to read");
+    ensure!(shell.run(0, &["get", "fruit/plum"])?.0 == "again", "expected a single value");
     shell.run(0, &["delete", "fruit/plum"])?;
     shell.run(0, &["put", "k/k", "x", "--type", "lww"])?;
-    ensure!(shell.run(0, &["get", "k/k", "--type", "lww", "--r", "all"])?.0 == "x", "another type");
+    ensure!(
+        shell.run(0, &["get", "k/k", "--type", "lww", "--r", "all"])?.0 == "x",
+        "expected the value from the lww bucket type"
+    );
     Ok(())
 }
 
@@ -111,13 +117,17 @@ fn keys(shell: &Shell<'_>) -> anyhow::Result<()> {
     let mut lines: Vec<_> = out.lines().collect();
     lines.sort_unstable();
     ensure!(lines == ["one", "with/slash"], "{out}");
-    ensure!(shell.run(0, &["keys", "listed", "--type", "lww"])?.0 == "other\n", "another type");
-    ensure!(shell.run(0, &["keys", "nothing-here"])?.0.is_empty(), "no keys");
+    ensure!(
+        shell.run(0, &["keys", "listed", "--type", "lww"])?.0 == "other\n",
+        "expected the key from the lww bucket type"
+    );
+    ensure!(shell.run(0, &["keys", "nothing-here"])?.0.is_empty(), "expected no keys");
     shell.run(2, &["keys", "listed", "--type", "none"])?;
     Ok(())
 }
 
-/// `put` reads first, from the frozen node and then from the next. The write must not go to the frozen one again.
+/// Checks that `gramme put` does not send its write to a paused node after its initial read from that node
+/// timed out.
 fn frozen_node_is_tried_once(shell: &Shell<'_>, dev: &DevCluster) -> anyhow::Result<()> {
     send(dev.node_pid(0), Signal::STOP)?;
     let put = shell.run(0, &["put", "frozen/k", "x", "--timeout", "2s"]);
@@ -148,9 +158,9 @@ fn siblings(shell: &Shell<'_>) -> anyhow::Result<()> {
     let json: serde_json::Value =
         serde_json::from_str(&shell.run(0, &["get", "s/k", "--output", "json"])?.0)?;
     ensure!(json["versions"].as_array().is_some_and(|versions| versions.len() == 2), "{json}");
-    let context = json["context"].as_str().context("a context")?;
+    let context = json["context"].as_str().context("the output has no context")?;
     shell.run(0, &["put", "s/k", "merged", "--context", context])?;
-    ensure!(shell.run(0, &["get", "s/k"])?.0 == "merged", "merged");
+    ensure!(shell.run(0, &["get", "s/k"])?.0 == "merged", "the siblings were not merged");
     shell.run(2, &["put", "s/other", "x", "--context", context])?;
     Ok(())
 }
@@ -181,28 +191,37 @@ fn usage(shell: &Shell<'_>) -> anyhow::Result<()> {
     );
     shell.run(0, &["--help"])?;
     shell.run(0, &["--version"])?;
-    ensure!(shell.run(0, &["completions", "bash"])?.0.contains("_gramme"), "a script");
+    ensure!(shell.run(0, &["completions", "bash"])?.0.contains("_gramme"), "expected a completion script");
     shell.run(0, &["put", "props/a1", "x"])?;
     shell.run(0, &["put", "props/b1", "x"])?;
-    ensure!(shell.run(0, &["keys", "props", "--prefix", "a"])?.0.trim() == "a1", "one key");
-    ensure!(shell.run(0, &["buckets"])?.0.lines().any(|bucket| bucket == "props"), "a bucket");
+    ensure!(
+        shell.run(0, &["keys", "props", "--prefix", "a"])?.0.trim() == "a1",
+        "expected only the key with the prefix"
+    );
+    ensure!(
+        shell.run(0, &["buckets"])?.0.lines().any(|bucket| bucket == "props"),
+        "the bucket is not listed"
+    );
     let (set, _) = shell.run(0, &["props", "props", "w=all", "ttl=1m", "sloppy=false"])?;
     let is_set = |line: &str| set.lines().any(|other| other == line);
     ensure!(is_set("w=all") && is_set("ttl=1m") && is_set("sloppy=false"), "{set}");
-    ensure!(shell.run(0, &["props", "props", "--reset"])?.0.contains("w=quorum"), "the defaults");
+    ensure!(
+        shell.run(0, &["props", "props", "--reset"])?.0.contains("w=quorum"),
+        "--reset must restore the defaults"
+    );
     shell.run(2, &["props", "props", "colour=1"])?;
     shell.run(2, &["put", "b/k", "@no-such-file"])?;
     Ok(())
 }
 
 fn endpoints(shell: &Shell<'_>, dev: &DevCluster) -> anyhow::Result<()> {
-    let address = dev.node(1)["http"].as_str().context("an address")?;
-    let id = dev.node(1)["id"].as_str().context("an id")?;
+    let address = dev.node(1)["http"].as_str().context("the node has no HTTP address")?;
+    let id = dev.node(1)["id"].as_str().context("the node has no ID")?;
     shell.run(0, &["status", "--wait"])?;
     let (by_flag, _) = shell.run(0, &["status", "--endpoint", address])?;
     let is_queried_node =
         |line: &str| line.contains("n2 ") && line.contains("(this node)") && line.contains(id);
-    ensure!(by_flag.starts_with("all is well") && by_flag.lines().any(is_queried_node), "{by_flag}");
+    ensure!(by_flag.starts_with("HEALTHY: ") && by_flag.lines().any(is_queried_node), "{by_flag}");
     shell.run(0, &["status", "--ready"])?;
     let by_environment = shell.run_with(&["status", "--json"], b"", &[("GRAMME_ENDPOINT", address)])?;
     let status: serde_json::Value = serde_json::from_slice(&by_environment.stdout)?;
@@ -211,14 +230,14 @@ fn endpoints(shell: &Shell<'_>, dev: &DevCluster) -> anyhow::Result<()> {
 }
 
 fn unreachable(shell: &Shell<'_>, dev: &mut DevCluster) -> anyhow::Result<()> {
-    // The first node is gone, so the command line tries the next.
+    // The first node is down, so the CLI tries the next one.
     dev.kill(0)?;
     shell.run(0, &["put", "late/k", "x"])?;
-    ensure!(shell.run(0, &["get", "late/k"])?.0 == "x", "through another node");
-    wait_for("the status shows a dead node", || {
+    ensure!(shell.run(0, &["get", "late/k"])?.0 == "x", "the read must fail over to another node");
+    wait_for("the status reports the node as down", || {
         shell
             .run(5, &["status"])
-            .is_ok_and(|(status, _)| status.starts_with("ERROR node-down: no answer from n1"))
+            .is_ok_and(|(status, _)| status.starts_with("ERROR node-down: cannot reach n1"))
     })?;
     // The read before the write fails, so nothing is written.
     shell.run(4, &["put", "late/k", "y", "--r", "all"])?;
@@ -226,7 +245,7 @@ fn unreachable(shell: &Shell<'_>, dev: &mut DevCluster) -> anyhow::Result<()> {
     shell.run(6, &["put", "late/k", "y", "--w", "all"])?;
     shell.run(6, &["delete", "late/other", "--blind", "--w", "all"])?;
     shell.run(6, &["props", "other", "w=1"])?;
-    // An import that rejects a line has changed something only if it wrote another line.
+    // An import that rejects a line reports a possible change only if it also wrote a line.
     shell.run_input(4, &["import"], b"invalid\n")?;
     shell.run_input(6, &["import"], b"invalid\n{\"bucket\":\"late\",\"key\":\"new\",\"value\":\"x\"}\n")?;
     let second = text(&dev.node_dir(1).join("gramme.toml"));

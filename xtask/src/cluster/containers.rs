@@ -1,5 +1,6 @@
-//! Unpacks the image for containers, and runs two nodes in which they see nothing else: one founds a cluster, and the other
-//! joins by itself.
+//! Tests the container image by running two nodes, each with the unpacked image as its root directory.
+//!
+//! One node bootstraps a cluster, and the other joins automatically.
 
 use std::fs;
 use std::path::Path;
@@ -16,7 +17,9 @@ use crate::run::{ChildGuard, output, succeeds, text};
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     if !succeeds("unshare", &["--map-root-user", "--root=/", "true"]) {
-        println!("this machine does not let a process have its own root directory: the image is not tested");
+        println!(
+            "skipping the image test because this machine does not allow changing a process's root directory"
+        );
         return Ok(());
     }
     let here = tempfile::tempdir()?;
@@ -24,29 +27,30 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     let container = |name| Container::new(&image, &programs.gramme, &here.path().join(name), name);
     let (first, second) = (container("n1")?, container("n2")?);
     let (_first, node) = (first.start()?, second.start()?);
-    // Both wait for a cluster.
+    // Both nodes wait until they belong to a cluster.
     first.run(&["init", "--cluster", "shop"])?;
-    wait_for("the first is ready", || first.run(&["status", "--ready"]).is_ok())
+    wait_for("the first node is ready", || first.run(&["status", "--ready"]).is_ok())
         .with_context(|| fs::read_to_string(first.root.clone() + "/log").unwrap_or_default())?;
     fs::write(second.root.clone() + "/join/token", first.run(&["token", "create", "--max-uses", "2"])?)?;
-    wait_for("the second is ready", || second.run(&["status", "--ready"]).is_ok())
+    wait_for("the second node is ready", || second.run(&["status", "--ready"]).is_ok())
         .with_context(|| fs::read_to_string(second.root.clone() + "/log").unwrap_or_default())?;
     first.run(&["plan", "add", "n2"])?;
     first.run(&["plan", "commit"])?;
     first.run(&["put", "fruit/apple", "red"])?;
     let apple = second.run(&["get", "fruit/apple"])?;
     ensure!(apple == "red", "{apple}");
-    // It begins with an empty store, since nobody is there to ask for that.
+    // After losing its data, the node starts with an empty store automatically, because no operator can pass
+    // `--lost-disk` to a container.
     drop(node);
     fs::remove_dir_all(second.root.clone() + "/data/data")?;
     let _node = second.start()?;
-    wait_for("the second is there again", || second.run(&["get", "fruit/apple"]).is_ok())
+    wait_for("the second node serves reads again", || second.run(&["get", "fruit/apple"]).is_ok())
 }
 
-/// A directory with the files of the image, which is everything that its program sees.
+/// A simulated container: an unpacked image that serves as the root directory of a process.
 struct Container {
     root: String,
-    /// What the image says about its program.
+    /// The image's runtime configuration, such as its entrypoint and environment.
     config: Value,
     environment: Vec<(String, String)>,
 }
@@ -60,20 +64,22 @@ impl Container {
             Ok(serde_json::from_slice(&fs::read(format!("{root}/{file}"))?)?)
         };
         let manifest = read("manifest.json")?;
-        let part = |part: &Value| part.as_str().map(str::to_owned).context("a part of the image");
+        let part =
+            |part: &Value| part.as_str().map(str::to_owned).context("the image manifest is incomplete");
         let config = read(&part(&manifest[0]["Config"])?)?["config"].take();
         let layer = format!("{root}/{}", part(&manifest[0]["Layers"][0])?);
         output("tar", &["--extract", "--no-same-owner", "--file", &layer, "--directory", &root])?;
-        // The program of the tests needs libraries, other than that of a release.
+        // Unlike the binary in a released image, the test binary is dynamically linked.
         for library in
             output("ldd", &[text(gramme)?])?.split_whitespace().filter(|word| word.starts_with('/'))
         {
             let at = format!("{root}{library}");
-            fs::create_dir_all(Path::new(&at).parent().context("a directory")?)?;
-            // A file that this process has open for writing, and another thread's child inherits, cannot be run.
+            fs::create_dir_all(Path::new(&at).parent().context("the library path has no parent")?)?;
+            // Copy in a subprocess. If this process had the file open for writing, a child forked by another
+            // thread could inherit the descriptor, and executing the file would fail.
             output("cp", &[library, &at])?;
         }
-        // As engines do.
+        // Container engines provide this file.
         fs::write(format!("{root}/etc/hosts"), "127.0.0.1 localhost\n")?;
         fs::create_dir(format!("{root}/join"))?;
         let mut environment: Vec<(String, String)> = config["Env"]
@@ -95,9 +101,11 @@ impl Container {
         Ok(Self { root, config, environment })
     }
 
-    /// The program with these arguments, as `docker exec` would run it.
+    /// Returns a command that runs the image's entrypoint with `arguments`, like `docker exec`.
     fn command(&self, arguments: &[&str]) -> anyhow::Result<Command> {
-        let text = |value: &Value| value.as_str().map(str::to_owned).context("the image's settings");
+        let text = |value: &Value| {
+            value.as_str().map(str::to_owned).context("the image configuration is incomplete")
+        };
         let mut command = Command::new("unshare");
         command
             .args(["--map-root-user", &format!("--root={}", self.root)])
@@ -113,7 +121,9 @@ impl Container {
     fn start(&self) -> anyhow::Result<ChildGuard> {
         let log = fs::File::create(self.root.clone() + "/log")?;
         Ok(ChildGuard(
-            self.command(&[self.config["Cmd"][0].as_str().context("a command")?])?.stderr(log).spawn()?,
+            self.command(&[self.config["Cmd"][0].as_str().context("the image has no Cmd")?])?
+                .stderr(log)
+                .spawn()?,
         ))
     }
 

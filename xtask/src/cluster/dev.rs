@@ -1,4 +1,4 @@
-//! A `gramme dev` cluster, whose nodes can be killed, stopped and restarted.
+//! A test harness for a `gramme dev` cluster whose nodes can be killed, stopped and restarted.
 
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -14,26 +14,26 @@ use tempfile::TempDir;
 use super::http::HttpClient;
 use super::ports;
 
-/// How long to wait for a condition before the test fails.
+/// The maximum time that a test waits for a condition.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Lines of a node's log in error messages.
+/// The number of lines from the end of a node's log to include in error messages.
 const LOG_TAIL_LINES: usize = 12;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A running cluster. All its processes are stopped on drop.
+/// A running `gramme dev` cluster. All its processes are stopped on drop.
 pub(crate) struct DevCluster {
     child: Child,
     directory: PathBuf,
     _temporary: Option<TempDir>,
     cluster: Value,
-    /// Nodes that were restarted here, and not by `gramme dev`.
+    /// The processes of nodes that this harness restarted, by node index. `gramme dev` does not manage them.
     restarted: Vec<Option<Child>>,
-    /// State directory of this cluster's commands, apart from the user's own.
+    /// The `XDG_STATE_HOME` for this cluster's commands, which keeps them separate from the user's own state.
     pub(crate) state: TempDir,
 }
 
 impl DevCluster {
-    /// Founds a cluster in a temporary directory.
+    /// Bootstraps a cluster in a temporary directory.
     pub(crate) fn bootstrap(gramme: &Path, nodes: usize) -> anyhow::Result<Self> {
         Self::bootstrap_with(gramme, &["--nodes", &nodes.to_string()])
     }
@@ -46,7 +46,7 @@ impl DevCluster {
         Ok(dev)
     }
 
-    /// Starts `gramme dev --dir DIRECTORY` and waits until it says that it is ready.
+    /// Starts `gramme dev --dir DIRECTORY` and waits until it prints `ready`.
     pub(crate) fn start(gramme: &Path, directory: &Path, args: &[&str]) -> anyhow::Result<Self> {
         let state = tempfile::tempdir()?;
         let nodes = args.iter().skip_while(|arg| **arg != "--nodes").nth(1).unwrap_or(&"3").parse()?;
@@ -60,16 +60,16 @@ impl DevCluster {
             .stdout(Stdio::piped())
             .spawn()
             .context("cannot start gramme dev")?;
-        let out = child.stdout.take().context("a pipe")?;
+        let out = child.stdout.take().context("stdout is not piped")?;
         let mut lines = BufReader::new(out).lines();
         loop {
             match lines.next() {
                 Some(Ok(line)) if line == "ready" => break,
                 Some(Ok(_)) => {}
-                _ => bail!("gramme dev ended before it was ready: {:?}", child.wait()?),
+                _ => bail!("gramme dev exited before it was ready: {:?}", child.wait()?),
             }
         }
-        // Read on, or the pipe would fill up and block it.
+        // Keep draining the pipe so that `gramme dev` does not block on output.
         std::thread::spawn(move || lines.for_each(drop));
         let mut dev = Self {
             child,
@@ -85,7 +85,7 @@ impl DevCluster {
             ensure!(started_at.elapsed() < WAIT_TIMEOUT, "cluster.json was not written");
             let described = std::fs::read(dev.cluster_json()).ok();
             let described = described.and_then(|text| serde_json::from_slice::<Value>(&text).ok());
-            // The file of an earlier start names processes that are gone.
+            // A file left by an earlier run lists processes that have exited.
             let current =
                 described.filter(|cluster| cluster["nodes"][0]["pid"].as_u64().is_some_and(is_alive));
             dev.cluster = current.unwrap_or_default();
@@ -99,7 +99,7 @@ impl DevCluster {
         self.directory.join("cluster.json")
     }
 
-    /// Reads `cluster.json` again after nodes were added or removed.
+    /// Reloads `cluster.json` after nodes were added or removed.
     pub(crate) fn refresh(&mut self) -> anyhow::Result<()> {
         let before: Vec<Value> = self.cluster["nodes"].as_array().cloned().unwrap_or_default();
         let mut restarted: Vec<_> =
@@ -109,7 +109,7 @@ impl DevCluster {
             let of_it = restarted.iter().position(|(id, _)| *id == self.node(at)["id"]);
             self.restarted.push(of_it.and_then(|at| restarted.swap_remove(at).1));
         }
-        // Removed nodes have ended by themselves.
+        // Removed nodes exit automatically. Reap their processes.
         restarted
             .into_iter()
             .filter_map(|(_, child)| child)
@@ -125,12 +125,12 @@ impl DevCluster {
         &self.cluster["nodes"][at]
     }
 
-    /// The pid of `gramme dev` itself.
+    /// Returns the process ID of `gramme dev`.
     pub(crate) fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// The pid of a node.
+    /// Returns the process ID of the node at index `at`.
     pub(crate) fn node_pid(&self, at: usize) -> u32 {
         match &self.restarted[at] {
             Some(child) => child.id(),
@@ -150,19 +150,19 @@ impl DevCluster {
         self.node(at)["redis"].as_str().unwrap_or_default()
     }
 
-    /// Kills a node with SIGKILL, and waits until the process is gone.
+    /// Kills a node with SIGKILL and waits for its process to exit.
     pub(crate) fn kill(&mut self, at: usize) -> anyhow::Result<()> {
         self.stop(at, Signal::KILL)
     }
 
-    /// Ends a node with a signal, and waits until the process is gone.
+    /// Sends `signal` to a node and waits for its process to exit.
     pub(crate) fn stop(&mut self, at: usize, signal: Signal) -> anyhow::Result<()> {
         let pid = self.node_pid(at);
         send(pid, signal)?;
         if let Some(mut child) = self.restarted[at].take() {
             child.wait()?;
         }
-        wait_for("the node is gone", || has_exited(pid))
+        wait_for("the node exits", || has_exited(pid))
     }
 
     /// Restarts a killed node with the command in `cluster.json`.
@@ -172,11 +172,14 @@ impl DevCluster {
 
     /// Restarts a node with additional arguments.
     pub(crate) fn restart_with(&mut self, at: usize, more: &[&str]) -> anyhow::Result<()> {
-        let program = self.node(at)["command"][0].as_str().context("a command")?.to_owned();
+        let program = self.node(at)["command"][0]
+            .as_str()
+            .context("cluster.json has no command for the node")?
+            .to_owned();
         self.restart_as(at, Path::new(&program), more)
     }
 
-    /// Restarts a node with another program.
+    /// Restarts a node with a different `gramme` binary and additional arguments.
     pub(crate) fn restart_as(&mut self, at: usize, program: &Path, more: &[&str]) -> anyhow::Result<()> {
         let command = self.node(at)["command"].as_array().cloned().unwrap_or_default();
         let args = command.iter().skip(1).filter_map(Value::as_str);
@@ -193,20 +196,22 @@ impl DevCluster {
         Ok(())
     }
 
-    /// Waits until every node sees all others, and all copies count.
+    /// Waits until every node sees all nodes as alive and quorum-eligible.
     pub(crate) fn wait_until_ready(&self) -> anyhow::Result<()> {
         let logs = (0..self.nodes()).map(|at| self.node_dir(at).join("node.log"));
         (0..self.nodes()).try_for_each(|at| wait_until_ready(&self.http(at))).with_context(|| log_tails(logs))
     }
 
-    /// Ends `gramme dev` with a signal, and waits for it.
+    /// Sends `signal` to `gramme dev` and waits for it to exit.
     pub(crate) fn shutdown(&mut self, signal: Signal) -> anyhow::Result<std::process::ExitStatus> {
         send(self.child.id(), signal)?;
         Ok(self.child.wait()?)
     }
 }
 
-/// Another number of lanes at each start of a node: that may change at any time.
+/// Returns the worker thread count for the next node start.
+///
+/// The count cycles through 1, 2 and 4, to test that it can change on any restart.
 pub(super) fn next_shard_count() -> String {
     static STARTS: AtomicU32 = AtomicU32::new(0);
     (1 << (STARTS.fetch_add(1, Ordering::Relaxed) % 3)).to_string()
@@ -218,7 +223,7 @@ impl Drop for DevCluster {
             let _ = child.kill();
             let _ = child.wait();
         }
-        // The pid of one that was collected may be another's by now.
+        // The PID of a reaped process may have been reused.
         if matches!(self.child.try_wait(), Ok(None)) {
             let _ = send(self.child.id(), Signal::TERM);
         }
@@ -227,11 +232,11 @@ impl Drop for DevCluster {
 }
 
 pub(crate) fn send(pid: u32, signal: Signal) -> anyhow::Result<()> {
-    let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).context("a process")?;
+    let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).context("invalid process ID")?;
     Ok(kill_process(pid, signal)?)
 }
 
-/// The memory that a process has, in bytes.
+/// Returns the resident memory of a process, in bytes.
 pub(crate) fn rss_bytes(pid: u32) -> anyhow::Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let used = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
@@ -244,40 +249,43 @@ fn is_alive(pid: u64) -> bool {
     pid.is_some_and(|pid| test_kill_process(pid).is_ok())
 }
 
-/// Whether a process has ended, even if its parent has not collected it yet. Some of its threads may still be ending. The
-/// same happens when a supervisor restarts a node, so the next start waits for them.
+/// Returns `true` if a process has exited, even if its parent has not reaped it yet.
+///
+/// Some of its threads may still be exiting. The same happens when a supervisor restarts a node, so a
+/// starting node waits for them.
 pub(crate) fn has_exited(pid: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit_once(')').is_none_or(|(_, rest)| rest.trim_start().starts_with('Z'))
 }
 
-/// Waits until a node is ready, and sees that all others are alive and count. On failure, the error has its last status.
+/// Waits until a node is ready and sees all nodes as alive and quorum-eligible. On timeout, the error
+/// includes the node's last status.
 pub(crate) fn wait_until_ready(http: &HttpClient) -> anyhow::Result<()> {
     let mut seen = Value::Null;
-    wait_for("every node sees every other", || {
+    wait_for("the node sees all nodes as alive and quorum-eligible", || {
         seen = http.get("/admin/status").and_then(|response| response.json()).unwrap_or_default();
         let is_eligible = |node: &Value| node["state"] == "alive" && node["quorum_eligible"] == true;
         seen["ready"] == true && seen["nodes"].as_array().is_some_and(|nodes| nodes.iter().all(is_eligible))
     })
-    .with_context(|| format!("the node's status: {seen}"))
+    .with_context(|| format!("last status: {seen}"))
 }
 
-/// The last lines of logs, for error messages.
+/// Returns the last lines of each log file, for use in error messages.
 pub(crate) fn log_tails(logs: impl Iterator<Item = PathBuf>) -> String {
     let end = |path: PathBuf| {
         let log = std::fs::read_to_string(&path).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();
         let end = &lines[lines.len().saturating_sub(LOG_TAIL_LINES)..];
-        format!("the end of {}:\n{}\n", path.display(), end.join("\n"))
+        format!("last lines of {}:\n{}\n", path.display(), end.join("\n"))
     };
     logs.map(end).collect()
 }
 
-/// Waits until a condition holds, and fails after [`WAIT_TIMEOUT`].
+/// Polls `condition` until it returns `true`. Fails after [`WAIT_TIMEOUT`].
 pub(crate) fn wait_for(description: &str, mut condition: impl FnMut() -> bool) -> anyhow::Result<()> {
     let started_at = Instant::now();
     while !condition() {
-        ensure!(started_at.elapsed() < WAIT_TIMEOUT, "timed out waiting: {description}");
+        ensure!(started_at.elapsed() < WAIT_TIMEOUT, "timed out waiting for condition: {description}");
         std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())

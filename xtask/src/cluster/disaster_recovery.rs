@@ -1,5 +1,7 @@
-//! Machines that never come back, lost disks and changed addresses: the documented commands always lead back to a settled ring,
-//! and every key that a living node holds can be read and written on the way.
+//! Tests recovery from permanently lost machines, lost disks and changed addresses.
+//!
+//! The documented commands must always lead back to a stable layout. Every key that a surviving node stores
+//! must remain readable and writable.
 
 use std::path::Path;
 use std::process::Command;
@@ -19,21 +21,21 @@ fn path(key: usize) -> String {
 }
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    single_node_with_lost_disk(programs).context("the only node with a new disk")?;
+    single_node_with_lost_disk(programs).context("single node with a lost disk")?;
     let mut dev = DevCluster::bootstrap(&programs.gramme, 5)?;
     dev.wait_until_ready()?;
     for key in 0..KEYS {
         dev.http(0).put(&path(key), &[], b"v")?.assert_status(204)?;
     }
-    force_remove_two_nodes(&mut dev).context("two dead machines of five")?;
-    removed_node_cannot_restart(programs, &mut dev).context("a removed node without its data")?;
+    force_remove_two_nodes(&mut dev).context("two of five nodes permanently lost")?;
+    removed_node_cannot_restart(programs, &mut dev).context("removed node without its data")?;
     initial_member_with_lost_disk_serves_nothing(&mut dev)
-        .context("a founder with a new disk, and nobody else")?;
-    two_new_disks(&mut dev).context("two new disks of three")?;
-    rolling_disk_replacement(programs, &mut dev).context("new disks everywhere, one after the other")?;
-    commit_in_minority_fails(&mut dev).context("a commit in a minority")?;
-    restore_after_losing_all_disks(programs, &mut dev).context("new disks everywhere at once")?;
-    new_addresses(&mut dev).context("new addresses everywhere")
+        .context("initial member with a lost disk and all peers down")?;
+    two_new_disks(&mut dev).context("two of three disks lost")?;
+    rolling_disk_replacement(programs, &mut dev).context("rolling disk replacement")?;
+    commit_in_minority_fails(&mut dev).context("commit without a majority")?;
+    restore_after_losing_all_disks(programs, &mut dev).context("all disks lost at the same time")?;
+    new_addresses(&mut dev).context("all addresses changed")
 }
 
 fn stage(node: &HttpClient, change: &Value) -> anyhow::Result<super::http::HttpResponse> {
@@ -49,7 +51,7 @@ fn ring(node: &HttpClient) -> anyhow::Result<Value> {
 }
 
 fn wait_until_stable(node: &HttpClient, members: usize) -> anyhow::Result<()> {
-    wait_for("the ring is settled", || {
+    wait_for("the layout is stable", || {
         let Ok(ring) = ring(node) else { return false };
         let at = node.get("/admin/transfers").and_then(|response| response.json()).unwrap_or_default();
         let is_draining =
@@ -70,23 +72,30 @@ fn read_all(node: &HttpClient) -> anyhow::Result<()> {
     })
 }
 
-/// Nobody can tell it whether there were users, so it serves nobody but its operator, who accepts that they are lost.
+/// Checks that a single node that lost its disk serves only its operator until `gramme accept-data-loss` is
+/// run.
+///
+/// Without a peer, the node cannot determine whether the cluster had users.
 fn single_node_with_lost_disk(programs: &Programs) -> anyhow::Result<()> {
     let mut dev = DevCluster::bootstrap(&programs.gramme, 1)?;
     dev.kill(0)?;
     std::fs::remove_dir_all(dev.node_dir(0).join("data"))?;
     dev.restart_with(0, &["--lost-disk"])?;
     let node = dev.http(0);
-    wait_for("it answers", || node.get("/livez").is_ok_and(|response| response.status == 200))?;
+    wait_for("the node responds", || node.get("/livez").is_ok_and(|response| response.status == 200))?;
     node.get(&path(1))?.assert_error(503, "not-ready")?;
     let config = dev.node_dir(0).join("gramme.toml");
     let accepted =
         Command::new(&programs.gramme).args(["accept-data-loss", "--config"]).arg(config).status()?;
-    ensure!(accepted.success(), "its operator was refused");
-    wait_for("it serves again", || node.put(&path(1), &[], b"v").is_ok_and(|response| response.status == 204))
+    ensure!(accepted.success(), "gramme accept-data-loss failed");
+    wait_for("the node accepts writes again", || {
+        node.put(&path(1), &[], b"v").is_ok_and(|response| response.status == 204)
+    })
 }
 
-/// Both own some partitions together, so that one owner is left. They cannot be removed like living nodes.
+/// Checks that two dead nodes can be force-removed, but not removed normally.
+///
+/// The two nodes share some partitions, which are left with a single owner.
 fn force_remove_two_nodes(dev: &mut DevCluster) -> anyhow::Result<()> {
     let node = dev.http(0);
     let dead: Vec<Value> = (3..5).map(|at| dev.node(at)["id"].clone()).collect();
@@ -94,7 +103,7 @@ fn force_remove_two_nodes(dev: &mut DevCluster) -> anyhow::Result<()> {
     (3..5).try_for_each(|at| dev.kill(at))?;
     for id in &dead {
         let force_remove = json!({ "force_remove": { "node": id } });
-        wait_for("it is missed", || {
+        wait_for("the node is detected as down", || {
             stage(&node, &force_remove).is_ok_and(|response| response.status == 200)
         })?;
     }
@@ -110,19 +119,20 @@ fn force_remove_two_nodes(dev: &mut DevCluster) -> anyhow::Result<()> {
     read_all(&node)
 }
 
-/// Its data directory may be deleted, and then it must not pass for a member that lost its disk. It joins anew.
+/// Checks that a removed node cannot restart as a member that lost its disk, but can be backed up in rescue
+/// mode and rejoin as a new node.
 fn removed_node_cannot_restart(programs: &Programs, dev: &mut DevCluster) -> anyhow::Result<()> {
     dev.restart(3)?;
     let pid = dev.node_pid(3);
-    wait_for("it learns that it was removed, and ends", || has_exited(pid))?;
+    wait_for("the removed node exits", || has_exited(pid))?;
     let config = dev.node_dir(3).join("gramme.toml");
-    // What only it has can still be saved.
+    // Data that only the removed node stores can still be backed up.
     dev.restart_with(3, &["--rescue"])?;
     let saved = tempfile::tempdir()?;
-    wait_for("its data is saved", || {
+    wait_for("the partial backup finishes", || {
         let mut backup = Command::new(&programs.gramme);
         backup.args(["backup", "--partial"]).arg(saved.path().join("rest")).arg("--config").arg(&config);
-        // The others do not answer it.
+        // The backup is incomplete because the other nodes do not respond to a removed node.
         backup.output().is_ok_and(|output| output.status.code() == Some(5))
     })?;
     let health_checks = &dev.http(3).get("/admin/status")?.json()?["checks"];
@@ -141,36 +151,43 @@ fn removed_node_cannot_restart(programs: &Programs, dev: &mut DevCluster) -> any
     let (is_started, printed) = gramme(&["node", "--lost-disk"], &config)?;
     ensure!(!is_started && printed.contains("gramme join"), "{printed}");
     let (_, printed) = gramme(&["node", "--rescue"], &dev.node_dir(0).join("gramme.toml"))?;
-    ensure!(printed.contains("start this one without it"), "{printed}");
+    ensure!(printed.contains("start this node without --rescue"), "{printed}");
     let (_, token) = gramme(&["token", "create"], &dev.node_dir(0).join("gramme.toml"))?;
     let (has_joined, printed) = gramme(&["join", token.trim()], &config)?;
     ensure!(has_joined && printed.contains("removed-1"), "{printed}");
     dev.restart(3)?;
-    wait_for("it has joined", || {
+    wait_for("the node has joined", || {
         ring(&dev.http(0))
             .is_ok_and(|ring| ring["unassigned_nodes"].as_array().is_some_and(|joined| joined.len() == 1))
     })?;
     dev.kill(3)
 }
 
-/// It was a cluster of its own once.
+/// Checks that the node that bootstrapped the cluster serves no requests after losing its disk while its
+/// peers are down.
+///
+/// That node's first layout was a single-node cluster, which it must not fall back to.
 fn initial_member_with_lost_disk_serves_nothing(dev: &mut DevCluster) -> anyhow::Result<()> {
     (0..3).try_for_each(|at| dev.kill(at))?;
     std::fs::remove_dir_all(dev.node_dir(0).join("data"))?;
     dev.restart_with(0, &["--lost-disk"])?;
     let node = dev.http(0);
-    wait_for("it answers", || node.get("/livez").is_ok_and(|response| response.status == 200))?;
+    wait_for("the node responds", || node.get("/livez").is_ok_and(|response| response.status == 200))?;
     for _ in 0..10 {
         let status = node.get(&path(1))?.status;
-        ensure!(status == 503, "a node without a memory answered with {status}");
-        ensure!(node.put(&path(1), &[], b"lost")?.status >= 500, "it took a write");
+        ensure!(status == 503, "a node that lost its data responded with {status}");
+        ensure!(
+            node.put(&path(1), &[], b"lost")?.status >= 500,
+            "a node that lost its data accepted a write"
+        );
     }
     (1..3).try_for_each(|at| dev.restart(at))?;
     (0..3).try_for_each(|at| super::dev::wait_until_ready(&dev.http(at)))?;
     read_all(&node)
 }
 
-/// The first one has just got a new disk. After the second, the ring can still be changed.
+/// Checks that the layout can still be changed after a second node loses its disk. The first node lost its
+/// disk in the previous step.
 fn two_new_disks(dev: &mut DevCluster) -> anyhow::Result<()> {
     dev.kill(1)?;
     std::fs::remove_dir_all(dev.node_dir(1).join("data"))?;
@@ -184,14 +201,15 @@ fn two_new_disks(dev: &mut DevCluster) -> anyhow::Result<()> {
     wait_until_stable(&node, 3)
 }
 
-/// "All is well" means that the next node may be taken away.
+/// Checks that no data is lost when every disk is replaced in turn, each as soon as `gramme status --wait`
+/// reports a healthy cluster.
 fn rolling_disk_replacement(programs: &Programs, dev: &mut DevCluster) -> anyhow::Result<()> {
     for at in 0..3 {
-        // Whichever is asked.
+        // The guarantee holds regardless of which node reports the status.
         let address = dev.node((at + 1) % 3)["http"].as_str().unwrap_or_default().to_owned();
         let waited =
             Command::new(&programs.gramme).args(["status", "--wait", "--endpoint", &address]).status()?;
-        ensure!(waited.success(), "it did not wait");
+        ensure!(waited.success(), "gramme status --wait failed");
         dev.kill(at)?;
         std::fs::remove_dir_all(dev.node_dir(at).join("data"))?;
         dev.restart_with(at, &["--lost-disk"])?;
@@ -199,7 +217,7 @@ fn rolling_disk_replacement(programs: &Programs, dev: &mut DevCluster) -> anyhow
     read_all(&dev.http(1))
 }
 
-/// What the operator was told is true afterwards.
+/// Checks that a plan whose commit failed without a majority, and that was then aborted, never takes effect.
 fn commit_in_minority_fails(dev: &mut DevCluster) -> anyhow::Result<()> {
     let (node, id) = (dev.http(0), dev.node(1)["id"].clone());
     let before = ring(&node)?;
@@ -209,7 +227,7 @@ fn commit_in_minority_fails(dev: &mut DevCluster) -> anyhow::Result<()> {
     node.send("DELETE", "/admin/plan", JSON, b"")?.assert_status(200)?;
     (1..3).try_for_each(|at| dev.restart(at))?;
     (0..3).try_for_each(|at| super::dev::wait_until_ready(&dev.http(at)))?;
-    // Another change takes the place that the aborted one would have had.
+    // Another change gets the layout version that the aborted plan would have had.
     wait_for("another plan is committed", || {
         let change = json!({ "set_weight": { "node": id, "weight": 100 } });
         stage(&node, &change).is_ok() && commit(&node).is_ok_and(|response| response.status == 200)
@@ -219,7 +237,7 @@ fn commit_in_minority_fails(dev: &mut DevCluster) -> anyhow::Result<()> {
     let is_seventy = |member: &Value| member["weight"] == 70;
     ensure!(
         !after["members"].as_array().into_iter().flatten().any(is_seventy),
-        "it was carried out: {after}"
+        "the aborted plan took effect: {after}"
     );
     wait_until_stable(&node, 3)
 }
@@ -235,7 +253,8 @@ fn new_addresses(dev: &mut DevCluster) -> anyhow::Result<()> {
     read_all(&dev.http(1))
 }
 
-/// Nobody can tell the others anything. The documented steps lead to an empty cluster, which takes a backup.
+/// Checks that the documented recovery steps turn a cluster that lost all disks into an empty cluster that
+/// can restore a backup.
 fn restore_after_losing_all_disks(programs: &Programs, dev: &mut DevCluster) -> anyhow::Result<()> {
     let saved = tempfile::tempdir()?;
     let address = |at: usize| dev.node(at)["http"].as_str().unwrap_or_default().to_owned();
@@ -252,7 +271,9 @@ fn restore_after_losing_all_disks(programs: &Programs, dev: &mut DevCluster) -> 
         dev.restart_with(at, &["--lost-disk"])?;
     }
     let config = |at: usize| dev.node_dir(at).join("gramme.toml").display().to_string();
-    wait_for("they have met", || gramme(&["plan", "unsafe-recover", "--config", &config(0)]).is_ok())?;
+    wait_for("the nodes are connected", || {
+        gramme(&["plan", "unsafe-recover", "--config", &config(0)]).is_ok()
+    })?;
     (0..3).try_for_each(|at| gramme(&["accept-data-loss", "--config", &config(at)]))?;
     gramme(&["plan", "unsafe-recover", "--accept-data-loss", "--config", &config(0)])?;
     gramme(&["status", "--wait", "--config", &config(1)])?;

@@ -1,7 +1,9 @@
-//! Failing disks. If a node's writes or syncs fail, or its disk is full, it reports that, and ends or refuses writes. The
-//! other nodes continue meanwhile, and everything that it acknowledged is there when its disk works again.
+//! Tests a node's behavior when writes or syncs fail, or its disk is full.
 //!
-//! This is tested with every engine. A shim in front of the C library makes the disk fail: `xtask/shims/disk.c`.
+//! The node must report the fault, and exit or reject writes. The other nodes must keep serving, and all
+//! acknowledged writes must be present once the disk works again.
+//!
+//! The test runs with every storage engine. The `LD_PRELOAD` shim in `xtask/shims/disk.c` injects the faults.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -14,7 +16,7 @@ use super::processes::ProxiedCluster;
 use super::programs::{Programs, text};
 use crate::run::root;
 
-/// Keys written in each phase.
+/// The number of keys written in each phase.
 const KEYS: usize = 30;
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
@@ -31,7 +33,7 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
 
 struct Shim {
     library: PathBuf,
-    /// While this file exists, the shim causes the fault that it names.
+    /// The control file. While it exists, the shim injects the fault named in it.
     switch: PathBuf,
     _temporary: TempDir,
 }
@@ -43,7 +45,7 @@ impl Shim {
         let source = root().join("xtask/shims/disk.c");
         let mut cc = Command::new("cc");
         cc.args(["-shared", "-fPIC", "-O1", "-o"]).arg(&library).arg(source).arg("-ldl");
-        ensure!(cc.status().context("cannot start cc")?.success(), "the shim does not compile");
+        ensure!(cc.status().context("cannot start cc")?.success(), "cannot compile the shim");
         Ok(Self { library, switch, _temporary: temporary })
     }
 
@@ -52,7 +54,7 @@ impl Shim {
     }
 
     fn repair_disk(&self) {
-        // The file may be gone already.
+        // The file may not exist.
         let _ = std::fs::remove_file(&self.switch);
     }
 }
@@ -73,26 +75,26 @@ fn node_survives_disk_fault(
     cluster.wait_until_ready()?;
     write(&cluster, 0, "before", "w=3")?;
     shim.break_disk(fault)?;
-    // Writes that reach the node make it fail. The other two are a quorum.
+    // Writes that reach the faulty node make it fail. The other two nodes form a quorum.
     for number in 0..KEYS {
         let path = format!("/buckets/disks/keys/during-{number}");
         cluster.http(number % 2 * 2).put(&path, &[], b"during")?.assert_status(204)?;
     }
     if fault == "full" {
-        // The node waits for room, unless its engine cannot.
+        // The node waits for free disk space if its engine supports that.
         cluster.kill(1)?;
     } else {
         let code = cluster
             .wait_for_exit(1)
             .with_context(|| std::fs::read_to_string(cluster.log(1)).unwrap_or_default())?;
-        ensure!(code.is_some_and(|code| code != 0), "the node ended with {code:?}");
+        ensure!(code.is_some_and(|code| code != 0), "expected a failure exit code, got {code:?}");
     }
     let log = std::fs::read_to_string(cluster.log(1))?;
-    // The log is on the full disk as well.
+    // The log file is on the full disk too, so it may lack the message.
     let is_logged = log.contains("a commit failed") || log.contains("checkpoint failed") || fault == "full";
-    ensure!(is_logged, "the log does not report it: {log}");
-    ensure!(!log.contains("panicked"), "it panicked: {log}");
-    // On a broken disk the node does not start, or takes no writes. Either way it says why.
+    ensure!(is_logged, "the log does not report the fault: {log}");
+    ensure!(!log.contains("panicked"), "the node panicked: {log}");
+    // On a failing disk, the node either does not start or rejects writes. In both cases it logs the reason.
     cluster.restart(1, &environment)?;
     check_start_on_failing_disk(&mut cluster, fault)?;
     shim.repair_disk();
@@ -107,17 +109,20 @@ fn node_survives_disk_fault(
     read(&cluster, 2, "after")
 }
 
-/// A node that starts on a broken disk ends with a message, or runs and acknowledges nothing.
+/// Checks that a node started on a failing disk either runs or exits with a message, and does not panic.
 fn check_start_on_failing_disk(cluster: &mut ProxiedCluster, fault: &str) -> anyhow::Result<()> {
     let http = cluster.http(1);
     let mut is_up = false;
-    wait_for("the node is up, or has ended", || {
+    wait_for("the node starts or exits", || {
         is_up = http.get("/ping").is_ok_and(|response| response.status == 200);
         is_up || cluster.has_exited(1)
     })?;
     let log = std::fs::read_to_string(cluster.log(1))?;
-    ensure!(!log.contains("panicked"), "it panicked: {log}");
-    ensure!(is_up || fault == "full" || last_line(&log).len() > 20, "it ended without a message: {log}");
+    ensure!(!log.contains("panicked"), "the node panicked: {log}");
+    ensure!(
+        is_up || fault == "full" || last_line(&log).len() > 20,
+        "the node exited without a message: {log}"
+    );
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! Causes the errors of the table in `docs/http-api.md`, and checks the answers.
+//! Triggers the errors listed in `docs/http-api.md` and checks the responses.
 
 use std::time::{Duration, Instant};
 
@@ -71,7 +71,7 @@ fn contexts(a: &HttpClient) -> anyhow::Result<()> {
     with(path, "AAAA")?.assert_error(400, "context-malformed")?;
     with("/buckets/contexts/keys/other", &context)?.assert_error(400, "context-invalid")?;
     with("/types/lww/buckets/contexts/keys/k", &context)?.assert_error(400, "context-invalid")?;
-    // The second byte names another secret, which this cluster no longer knows.
+    // The second byte identifies the signing secret. Set it to one that this cluster does not have.
     let mut bytes = base64_decode(&context)?;
     bytes[1] = 99;
     with(path, &base64_encode(&bytes))?.assert_error(400, "context-expired")?;
@@ -97,7 +97,10 @@ fn base64_encode(bytes: &[u8]) -> String {
 
 fn not_found(a: &HttpClient) -> anyhow::Result<()> {
     let missing = a.get("/buckets/b/keys/missing")?.assert_error(404, "not-found")?;
-    ensure!(missing.header("x-riak-deleted").is_none(), "it was never there");
+    ensure!(
+        missing.header("x-riak-deleted").is_none(),
+        "a key that never existed must not be marked as deleted"
+    );
     a.get("/nothing")?.assert_error(404, "no-such-resource")?;
     Ok(())
 }
@@ -172,16 +175,17 @@ fn unavailable(dev: &mut DevCluster) -> anyhow::Result<()> {
     a.get(path)?.assert_error(503, "unavailable")?;
     a.get(&format!("{path}?r=1"))?.assert_status(200)?;
     a.put(path, &[], b"x")?.assert_error(503, "unavailable")?;
-    super::dev::wait_for("the node is not ready without a quorum", || {
+    super::dev::wait_for("the node reports that it is not ready", || {
         a.get("/readyz").and_then(|response| response.assert_error(503, "not-ready")).is_ok()
     })?;
     a.get("/livez")?.assert_status(200)?;
     status_in_time(&a)
 }
 
-/// In any state of the cluster, a node's status comes in under a second, and says which nodes are down since when.
+/// Checks that a node in a degraded cluster returns its status within one second, including which nodes are
+/// down and when they were last seen.
 fn status_in_time(a: &HttpClient) -> anyhow::Result<()> {
-    super::dev::wait_for("the status shows a dead node", || {
+    super::dev::wait_for("the status reports a node as down", || {
         let started_at = Instant::now();
         let status = a.get("/admin/status").and_then(|response| response.assert_status(200)?.json());
         let in_time = started_at.elapsed() < Duration::from_secs(1);

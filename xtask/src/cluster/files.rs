@@ -1,5 +1,6 @@
-//! Stores real files through HTTP and the native client while nodes are killed. Afterwards every acknowledged file must be
-//! readable through each node, byte for byte.
+//! Stores real files through HTTP and the native client while nodes are killed.
+//!
+//! Afterward, every acknowledged file must be readable through each node, byte for byte.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -14,7 +15,7 @@ use super::http::HttpClient;
 use super::programs::{Programs, text};
 use crate::run::{output, root};
 
-/// Sizes from 0 bytes to the limit, with the boundaries of chunks and frames.
+/// File sizes from 0 bytes to the value size limit, including chunk and frame boundaries.
 const SIZES: [usize; 14] = [
     0,
     1,
@@ -31,17 +32,18 @@ const SIZES: [usize; 14] = [
     (1 << 20) - 1,
     1 << 20,
 ];
-/// Attempts to write a file while the cluster refuses.
+/// The maximum number of attempts to write a file while the cluster is unavailable.
 const MAX_WRITE_ATTEMPTS: usize = 50;
 
-/// Files by their names.
+/// The paths of the files to store.
 struct Files {
     names: Vec<PathBuf>,
     _sizes: TempDir,
 }
 
 impl Files {
-    /// Every file of this repository but the inputs of fuzzers, and one of each size.
+    /// Lists every file in this repository except the fuzz corpora, and generates one file for each of
+    /// `SIZES`.
     fn collect() -> anyhow::Result<Self> {
         let listed =
             output("git", &["ls-files", "--cached", "--others", "--exclude-standard", ":!*/corpus/*"])?;
@@ -60,7 +62,7 @@ impl Files {
     }
 }
 
-/// The next byte of a xorshift generator.
+/// Returns the next byte of a xorshift generator.
 fn next(state: &mut u64) -> u8 {
     *state ^= *state << 13;
     *state ^= *state >> 7;
@@ -84,7 +86,7 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
 
     let mut stored = BTreeMap::new();
     store(&dev, first, &mut stored)?;
-    // A node dies in the middle of writing.
+    // Kill a node while writes are in progress.
     let native = NativeStore::spawn(programs, &dev, &files.names)?;
     native.wait_for(files.names.len() / 4);
     dev.kill(1)?;
@@ -95,14 +97,14 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     dev.wait_until_ready()?;
     store(&dev, last, &mut stored)?;
 
-    // Kill all nodes at once.
+    // Kill all nodes before restarting any of them.
     (0..3).try_for_each(|at| dev.kill(at))?;
     (0..3).try_for_each(|at| dev.restart(at))?;
     dev.wait_until_ready()?;
     ensure!(stored.len() == files.names.len(), "not every file was stored");
     check(&[dev.http(0), dev.http(1), dev.http(2)], &stored)?;
     check_native(programs, &dev, &files.names)?;
-    println!("{} files are back, byte for byte, through each node and the native client", stored.len());
+    println!("read back {} files unchanged through each node and the native client", stored.len());
     Ok(())
 }
 
@@ -141,14 +143,14 @@ fn check(nodes: &[HttpClient], stored: &BTreeMap<PathBuf, Vec<u8>>) -> anyhow::R
             let read = http
                 .get(&object_path(file))?
                 .assert_status(200)
-                .with_context(|| format!("{} through node {at}", text(file)))?;
-            ensure!(read.body == *bytes, "{} through node {at} differs", text(file));
+                .with_context(|| format!("reading {} through node {at}", text(file)))?;
+            ensure!(read.body == *bytes, "{} has different contents through node {at}", text(file));
         }
     }
     Ok(())
 }
 
-/// The native client's example, which stores every file in the background.
+/// A background process of the native client's `files` example, which stores the test files.
 struct NativeStore {
     child: std::process::Child,
     acked: std::sync::mpsc::Receiver<String>,
@@ -163,16 +165,16 @@ impl NativeStore {
             .stdout(Stdio::piped())
             .spawn()
             .context("cannot start the example")?;
-        let mut input = child.stdin.take().context("a pipe")?;
+        let mut input = child.stdin.take().context("stdin is not piped")?;
         let list: String = files.iter().map(|file| text(file) + "\n").collect();
         std::thread::spawn(move || input.write_all(list.as_bytes()));
-        let lines = BufReader::new(child.stdout.take().context("a pipe")?).lines();
+        let lines = BufReader::new(child.stdout.take().context("stdout is not piped")?).lines();
         let (sender, acked) = std::sync::mpsc::channel();
         std::thread::spawn(move || lines.map_while(Result::ok).try_for_each(|line| sender.send(line)));
         Ok(Self { child, acked, wanted: files.len() })
     }
 
-    /// Waits for a number of acknowledgements, or until there will be no more.
+    /// Waits for `count` acknowledgments, or until the process closes its output.
     fn wait_for(&self, count: usize) {
         self.acked.iter().take(count).for_each(drop);
     }
@@ -191,7 +193,7 @@ fn check_native(programs: &Programs, dev: &DevCluster, files: &[PathBuf]) -> any
         .spawn()
         .context("cannot start the example")?;
     let list: String = files.iter().map(|file| text(file) + "\n").collect();
-    child.stdin.take().context("a pipe")?.write_all(list.as_bytes())?;
-    ensure!(child.wait()?.success(), "what the native client stored is not there");
+    child.stdin.take().context("stdin is not piped")?.write_all(list.as_bytes())?;
+    ensure!(child.wait()?.success(), "files stored by the native client are missing or differ");
     Ok(())
 }

@@ -1,4 +1,7 @@
-//! A group of many pages stays whole and in order: while an owner is away, after all its owners were replaced, and in a backup.
+//! Tests that range queries on a large key group return all keys in order.
+//!
+//! The group is checked while an owner is down, after every owner's disk was replaced, and after a backup and
+//! restore.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -16,7 +19,8 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     let mut keys: BTreeSet<String> = (0..1_500).map(|number| format!("ann/{number:04}")).collect();
     let others = ["ann", "ann0/1", "bob/1", "cem/1 2%", "cem/2"].map(str::to_owned);
     import(&programs.gramme, &dev, keys.iter().chain(&others))?;
-    // A start finds its rows in the engine, and later ones in memory. This node lacks them until it is repaired.
+    // After a restart, existing rows are in the engine and newer rows are in memory. This node misses the
+    // deletes until it is repaired.
     dev.stop(2, rustix::process::Signal::TERM)?;
     for key in keys.extract_if(.., |key| key.starts_with("ann/07") || key.ends_with("99")) {
         dev.http(0)
@@ -41,7 +45,7 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     edges(&dev)
 }
 
-/// Writes these keys of the bucket `orders`, each with a value of 100 bytes.
+/// Imports `keys` into the grouped bucket `orders`, each with a 100-byte value.
 pub(crate) fn import(
     program: &Path,
     dev: &DevCluster,
@@ -70,8 +74,11 @@ fn check(program: &Path, dev: &DevCluster, at: usize, keys: &BTreeSet<String>) -
         )
     };
     let expected = keys.iter().rev().map(|key| format!("{key}\t{key:100}"));
-    ensure!(list(&["--reverse", "--values"])?.lines().eq(expected), "node {at} pages other keys or values");
-    ensure!(list(&[])?.lines().eq(keys), "node {at} lists other keys");
+    ensure!(
+        list(&["--reverse", "--values"])?.lines().eq(expected),
+        "the range query on node {at} returned unexpected keys or values"
+    );
+    ensure!(list(&[])?.lines().eq(keys), "the listing on node {at} returned unexpected keys");
     Ok(())
 }
 
@@ -103,7 +110,7 @@ fn edges(dev: &DevCluster) -> anyhow::Result<()> {
     }
     http.send("POST", &format!("{KEYS}?prefix=ann"), &[("content-type", "text/plain")], b"")?
         .assert_error(400, "bad-key")?;
-    // An item's context replaces its siblings.
+    // A write with an item's context replaces all its siblings.
     let (path, page) = (format!("{KEYS}/bob%2F1"), || http.get(&format!("{KEYS}?prefix=bob/"))?.json());
     http.put(&path, &[], b"\xff")?.assert_status(204)?;
     let item = page()?["items"][0].clone();

@@ -1,4 +1,5 @@
-//! Writes continue while nodes are away, and reach all replicas once they are back, without any reads.
+//! Tests that writes succeed while nodes are unavailable, and that replicas converge afterward without read
+//! repair.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,11 +15,11 @@ use super::programs::Programs;
 use super::proxy::PathFaults;
 
 const NODES: usize = 5;
-/// N, with five nodes.
+/// The replication factor N.
 const REPLICAS: usize = 3;
-/// How long a process is paused.
+/// How long the pause test keeps a node stopped with SIGSTOP.
 const PAUSE_DURATION: Duration = Duration::from_secs(30);
-/// Concurrent clients.
+/// The number of concurrent clients.
 const CLIENTS: usize = 8;
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
@@ -30,7 +31,9 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     replicas_converge_after_network_partition(programs)
 }
 
-/// Three of ten keys lose two owners, one of ten loses none.
+/// Checks hinted handoff with two of five nodes down.
+///
+/// On average, three in ten keys lose two owners, and one in ten loses none.
 fn hints_are_delivered_after_two_nodes_restart(programs: &Programs) -> anyhow::Result<()> {
     const KEYS: usize = 10_000;
     let mut dev = DevCluster::bootstrap(&programs.gramme, NODES)?;
@@ -38,18 +41,19 @@ fn hints_are_delivered_after_two_nodes_restart(programs: &Programs) -> anyhow::R
     let nodes: Vec<HttpClient> = (0..NODES).map(|at| dev.http(at)).collect();
     dev.kill(0)?;
     dev.kill(1)?;
-    // Wait first: a put that is forwarded to a dying node has an unknown outcome.
+    // Wait for failure detection first, because a put forwarded to a failed node has an unknown outcome.
     nodes[2..].iter().try_for_each(|node| wait_until_peers_down(node, 2))?;
     write_all(&nodes[2..], "away", KEYS)?;
     let (_, hints) = keys_and_hints(&nodes[2..])?;
-    ensure!(hints > KEYS / 2, "only {hints} copies are kept for those that are away");
+    ensure!(hints > KEYS / 2, "only {hints} hints are stored for the nodes that are down");
     dev.restart(0)?;
     dev.restart(1)?;
     dev.wait_until_ready()?;
     wait_until_converged(&nodes, REPLICAS * KEYS)
 }
 
-/// A node that comes back with an empty disk gets its data back by itself, and then counts.
+/// Checks that a node restarted with an empty disk recovers its data automatically and becomes
+/// quorum-eligible.
 fn wiped_node_recovers(programs: &Programs) -> anyhow::Result<()> {
     const KEYS: usize = 1_000;
     let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
@@ -60,18 +64,21 @@ fn wiped_node_recovers(programs: &Programs) -> anyhow::Result<()> {
     dev.kill(2)?;
     std::fs::remove_dir_all(dev.node_dir(2).join("data"))?;
     dev.restart_with(2, &["--lost-disk"])?;
-    // Amnesia can be over between two looks at it.
-    wait_for("the loss is noticed", || {
+    // Poll a counter, because recovery can start and finish between two polls of the status.
+    wait_for("the node detects its data loss", || {
         nodes[2].stat("data_loss_events_total").is_ok_and(|events| events > 0)
     })?;
     wait_until_converged(&nodes, REPLICAS * KEYS)?;
-    wait_for("the node counts again", || recovering_partitions(&nodes[2]) == Some(0))?;
+    wait_for("the node finishes recovery", || recovering_partitions(&nodes[2]) == Some(0))?;
     dev.wait_until_ready()?;
     nodes[2].get(&format!("{}?r=3&pr=3", path("wiped", 7)))?.assert_status(200).map(drop)
 }
 
-/// A running node finds rows that it cannot read, and begins anew in the same process. One whose engine does not even open
-/// starts with an empty one. Both get back what they lack, and nobody has to do anything.
+/// Checks that a node recovers from corrupt engine files without operator action.
+///
+/// A running node that finds unreadable rows reopens its store in the same process. A node whose engine
+/// cannot be opened starts with an empty engine. In both cases, the missing data is recovered from other
+/// replicas.
 fn corrupt_files_are_repaired(programs: &Programs) -> anyhow::Result<()> {
     const KEYS: usize = 3_000;
     let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
@@ -89,25 +96,28 @@ fn corrupt_files_are_repaired(programs: &Programs) -> anyhow::Result<()> {
         });
         if is_open {
             let size = |path: &PathBuf| std::fs::metadata(path).map_or(0, |file| file.len());
-            let largest = tables.into_iter().max_by_key(size).context("no files")?;
+            let largest = tables.into_iter().max_by_key(size).context("the engine has no files")?;
             let mut bytes = std::fs::read(&largest)?;
             let middle = bytes.len() / 2;
             bytes[middle] ^= 1;
             std::fs::write(&largest, bytes)?;
         } else {
-            // Another format is no damage: then the node refuses to start.
+            // Keep the version file. An unknown format is not treated as corruption, and would prevent the
+            // node from starting.
             tables.retain(|path| path.file_name().is_none_or(|name| name != "version"));
             tables.iter().try_for_each(|path| std::fs::write(path, b"nothing"))?;
         }
         dev.restart(2)?;
-        wait_for("the damage is found", || corrupt_partitions().is_some_and(|partitions| partitions > 0))?;
+        wait_for("the node detects the corruption", || {
+            corrupt_partitions().is_some_and(|partitions| partitions > 0)
+        })?;
         wait_until_converged(&nodes, REPLICAS * KEYS)?;
-        wait_for("the node counts again", || recovering_partitions(&nodes[2]) == Some(0))?;
+        wait_for("the node finishes recovery", || recovering_partitions(&nodes[2]) == Some(0))?;
         dev.wait_until_ready()?;
     }
     let log = std::fs::read_to_string(dev.node_dir(2).join("node.log"))?;
-    for expected in ["the node must begin anew", "an empty one takes its place"] {
-        ensure!(log.contains(expected), "its log does not say '{expected}': {log}");
+    for expected in ["reopening the store", "replacing it with an empty engine"] {
+        ensure!(log.contains(expected), "the log does not contain '{expected}': {log}");
     }
     Ok(())
 }
@@ -120,19 +130,20 @@ fn files_below(directory: &Path, files: &mut Vec<PathBuf>) -> anyhow::Result<()>
     Ok(())
 }
 
-/// The number of partitions that may lack acknowledged writes.
+/// Returns the number of partitions on a node that may be missing acknowledged writes.
 fn recovering_partitions(node: &HttpClient) -> Option<u64> {
     node.get("/admin/status").ok()?.json().ok()?["partitions_recovering"].as_u64()
 }
 
-/// A process that is paused for half a minute, with open connections, delays nobody, and catches up.
+/// Checks that a node paused for 30 seconds with open connections does not block writes, and catches up
+/// afterward.
 fn paused_node_catches_up(programs: &Programs) -> anyhow::Result<()> {
     const KEYS: usize = 2_000;
     let cluster = ProxiedCluster::start(&programs.gramme, NODES)?;
     let nodes: Vec<HttpClient> = (0..NODES).map(|at| cluster.http(at)).collect();
     cluster.signal(0, Signal::STOP)?;
     let stopped = Instant::now();
-    // Wait first: a put that was forwarded to it before the others noticed has an unknown outcome.
+    // Wait for failure detection first, because a put forwarded to the paused node has an unknown outcome.
     nodes[1..].iter().try_for_each(|node| wait_until_peers_down(node, 1))?;
     write_all(&nodes[1..], "still", KEYS)?;
     while let Some(left) = PAUSE_DURATION.checked_sub(stopped.elapsed()) {
@@ -143,7 +154,7 @@ fn paused_node_catches_up(programs: &Programs) -> anyhow::Result<()> {
     wait_until_converged(&nodes, REPLICAS * KEYS)
 }
 
-/// Every tenth datagram is lost in each direction.
+/// Checks that replicas converge with 10% packet loss in each direction.
 fn replicas_converge_despite_packet_loss(programs: &Programs) -> anyhow::Result<()> {
     const KEYS: usize = 2_000;
     let cluster = ProxiedCluster::start(&programs.gramme, NODES)?;
@@ -153,11 +164,12 @@ fn replicas_converge_despite_packet_loss(programs: &Programs) -> anyhow::Result<
         cluster.proxy.set(one, other, lossy);
     }
     write_all(&nodes, "lossy", KEYS)?;
-    // The loss continues; replicas must become equal all the same.
+    // Replicas must converge while the packet loss continues.
     wait_until_converged(&nodes, REPLICAS * KEYS)
 }
 
-/// Both sides accept writes, also to the same keys, which then have siblings.
+/// Checks that both sides of a network partition accept writes, and that keys written on both sides have
+/// siblings afterward.
 fn replicas_converge_after_network_partition(programs: &Programs) -> anyhow::Result<()> {
     const KEYS: usize = 200;
     let cluster = ProxiedCluster::start(&programs.gramme, NODES)?;
@@ -188,7 +200,7 @@ fn path(bucket: &str, key: usize) -> String {
     format!("/buckets/{bucket}/keys/{key}")
 }
 
-/// Writes a number of keys to a bucket through the nodes in turn. Each write must be acknowledged at W = 2.
+/// Writes `keys` keys to a bucket, round-robin through `nodes`. Each write must be acknowledged with W = 2.
 fn write_all(nodes: &[HttpClient], bucket: &str, keys: usize) -> anyhow::Result<()> {
     let next = AtomicUsize::new(0);
     let client = || {
@@ -213,16 +225,16 @@ fn write_all(nodes: &[HttpClient], bucket: &str, keys: usize) -> anyhow::Result<
     })
 }
 
-/// Waits until a node sees that a number of others do not answer.
+/// Waits until a node sees exactly `others` peers as not alive.
 fn wait_until_peers_down(node: &HttpClient, others: usize) -> anyhow::Result<()> {
-    wait_for("a node misses those that are away", || {
+    wait_for("the node detects the unreachable peers", || {
         let Ok(status) = node.get("/admin/status").and_then(|response| response.json()) else { return false };
         let is_down = |node: &&serde_json::Value| node["state"] != "alive";
         status["nodes"].as_array().is_some_and(|nodes| nodes.iter().filter(is_down).count() == others)
     })
 }
 
-/// The number of keys that the nodes store, and of hints that they keep.
+/// Returns the total number of keys and the total number of hints stored on `nodes`.
 fn keys_and_hints(nodes: &[HttpClient]) -> anyhow::Result<(usize, usize)> {
     let mut all = (0, 0);
     for node in nodes {
@@ -231,12 +243,12 @@ fn keys_and_hints(nodes: &[HttpClient]) -> anyhow::Result<(usize, usize)> {
     Ok(all)
 }
 
-/// Waits until the nodes store a number of copies, and no hints are left.
+/// Waits until `nodes` store `replicas` key replicas in total and no hints remain.
 fn wait_until_converged(nodes: &[HttpClient], replicas: usize) -> anyhow::Result<()> {
     let mut last = None;
-    wait_for("all replicas are equal", || {
+    wait_for("the replicas converge", || {
         last = keys_and_hints(nodes).ok();
         last == Some((replicas, 0))
     })
-    .with_context(|| format!("copies and hinted copies: {last:?}, and {replicas} are wanted"))
+    .with_context(|| format!("replicas and hints: {last:?}; expected {replicas} replicas"))
 }

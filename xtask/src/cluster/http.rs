@@ -1,4 +1,4 @@
-//! A small HTTP client, with assertions on its responses.
+//! A small HTTP client for tests, with assertions on responses.
 
 use std::time::Duration;
 
@@ -7,16 +7,16 @@ use serde_json::Value;
 
 use super::openapi::Openapi;
 
-/// A client of one node.
+/// An HTTP client for one node.
 #[derive(Clone)]
 pub(crate) struct HttpClient {
     base: String,
     agent: ureq::Agent,
-    /// What each answer must agree with.
+    /// The OpenAPI specification that every response is validated against, if set.
     openapi: Option<Openapi>,
 }
 
-/// A complete response.
+/// An HTTP response with its complete body.
 #[derive(Debug)]
 pub(crate) struct HttpResponse {
     pub(crate) status: u16,
@@ -26,7 +26,7 @@ pub(crate) struct HttpResponse {
 
 pub(crate) type Headers<'a> = &'a [(&'a str, &'a str)];
 
-/// The content type that requests below `/admin/` need.
+/// The `Content-Type` header required by requests under `/admin/`.
 pub(crate) const JSON: Headers<'static> = &[("content-type", "application/json")];
 
 impl HttpClient {
@@ -42,12 +42,12 @@ impl HttpClient {
         Self { base: format!("http://{address}"), agent, openapi: None }
     }
 
-    /// Where a browser finds a path.
+    /// Returns the full URL of `path` on this node.
     pub(crate) fn address(&self, path: &str) -> String {
         format!("{}{path}", self.base)
     }
 
-    /// Checks each answer against what a node says of its interface.
+    /// Returns a client that validates every response against the OpenAPI specification.
     pub(crate) fn with_openapi(self, openapi: &Openapi) -> Self {
         Self { openapi: Some(openapi.clone()), ..self }
     }
@@ -74,7 +74,8 @@ impl HttpClient {
         if let Some(openapi) = &self.openapi {
             let kind = response.header("content-type").unwrap_or_default();
             let checked = openapi.check(method, path, response.status, kind, &response.body);
-            checked.with_context(|| format!("{method} {path} is not as /openapi.yaml says"))?;
+            checked
+                .with_context(|| format!("the response to {method} {path} does not match /openapi.yaml"))?;
         }
         Ok(response)
     }
@@ -104,7 +105,7 @@ impl HttpClient {
         value.with_context(|| format!("/stats has no integer {name}"))
     }
 
-    /// Puts a text value, with additional headers.
+    /// Sends a `PUT` request with a `text/plain` body and additional headers.
     pub(crate) fn put(&self, path: &str, headers: Headers<'_>, body: &[u8]) -> anyhow::Result<HttpResponse> {
         let mut all = vec![("content-type", "text/plain")];
         all.extend_from_slice(headers);
@@ -117,47 +118,55 @@ impl HttpResponse {
         self.headers.get(name)?.to_str().ok()
     }
 
-    /// The response's context.
+    /// Returns the causal context from the `x-gramme-context` header. Fails if the header is missing.
     pub(crate) fn context(&self) -> anyhow::Result<&str> {
-        self.header("x-gramme-context").with_context(|| format!("no context came: {self:?}"))
+        self.header("x-gramme-context").with_context(|| format!("the response has no context: {self:?}"))
     }
 
     pub(crate) fn json(&self) -> anyhow::Result<Value> {
         serde_json::from_slice(&self.body).with_context(|| String::from_utf8_lossy(&self.body).into_owned())
     }
 
-    /// Checks the status.
+    /// Checks that the response has the given HTTP status code.
     pub(crate) fn assert_status(self, status: u16) -> anyhow::Result<Self> {
         ensure!(
             self.status == status,
-            "{status} was expected, and {} came: {}",
+            "expected status {status}, got {}: {}",
             self.status,
             String::from_utf8_lossy(&self.body)
         );
         Ok(self)
     }
 
-    /// Checks that the response is this error, with a message and without a context.
+    /// Checks that the response is an error with the given status and code, a message and details.
+    ///
+    /// Only the response for a deleted key may carry a context.
     pub(crate) fn assert_error(self, status: u16, code: &str) -> anyhow::Result<Self> {
         let response = self.assert_status(status)?;
         let body = response.json()?;
-        ensure!(body["error"] == code, "{code} was expected: {body}");
-        ensure!(body["message"].as_str().is_some_and(|message| !message.is_empty()), "no message: {body}");
-        ensure!(body["detail"].is_object(), "no detail: {body}");
+        ensure!(body["error"] == code, "expected error {code}: {body}");
+        ensure!(
+            body["message"].as_str().is_some_and(|message| !message.is_empty()),
+            "the error has no message: {body}"
+        );
+        ensure!(body["detail"].is_object(), "the error has no detail: {body}");
         let is_tombstone = response.header("x-riak-deleted").is_some();
-        ensure!(is_tombstone || response.header("x-gramme-context").is_none(), "an error carries a context");
+        ensure!(
+            is_tombstone || response.header("x-gramme-context").is_none(),
+            "an error response must not have a context"
+        );
         Ok(response)
     }
 
     pub(crate) fn assert_body(self, body: &[u8]) -> anyhow::Result<Self> {
-        ensure!(self.body == body, "another body: {:?}", String::from_utf8_lossy(&self.body));
+        ensure!(self.body == body, "unexpected body: {:?}", String::from_utf8_lossy(&self.body));
         Ok(self)
     }
 
     pub(crate) fn assert_header(self, name: &str, value: &str) -> anyhow::Result<Self> {
         ensure!(
             self.header(name) == Some(value),
-            "{name}: {:?}, and {value} was expected",
+            "header {name} is {:?}, expected {value}",
             self.header(name)
         );
         Ok(self)

@@ -1,4 +1,4 @@
-//! Tests of every request in `docs/http-api.md`.
+//! Tests every request in `docs/http-api.md`.
 
 use anyhow::{Context, ensure};
 
@@ -29,7 +29,7 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The requests of the interface that no test above has sent.
+/// Sends the API requests that the other tests in this module do not cover, and checks their status codes.
 fn all_others(a: &HttpClient) -> anyhow::Result<()> {
     let (typed, partition) = ("/types/default/buckets/typed", "partition=0&partition_count=400");
     for (method, path, body, status) in [
@@ -79,13 +79,13 @@ fn all_others(a: &HttpClient) -> anyhow::Result<()> {
         .map(drop)
 }
 
-/// A browser gets a page, in which nothing that others have written is markup.
+/// Checks that browsers receive the console page, and that user input in it is HTML-escaped.
 fn console(a: &HttpClient) -> anyhow::Result<()> {
     let path = "/?key=%3Cb%3E%2F%3Ci%3Ek";
     let page = a.send("GET", path, &[("accept", "text/html,*/*;q=0.8")], b"")?.assert_status(200)?;
     let page = page.assert_header("content-type", "text/html; charset=utf-8")?;
     let text = String::from_utf8_lossy(&page.body);
-    for part in ["All is well", "&lt;b&gt;/&lt;i&gt;k", "1\u{202f}024 partitions have all their copies"] {
+    for part in ["✓ Healthy", "&lt;b&gt;/&lt;i&gt;k", "1\u{202f}024 partitions are fully replicated"] {
         ensure!(text.contains(part), "{part} is not in {text}");
     }
     ensure!(!text.contains("<i>"), "{text}");
@@ -98,22 +98,28 @@ fn console(a: &HttpClient) -> anyhow::Result<()> {
 fn objects(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
     let path = "/buckets/objects/keys/first";
     let written = a.put(path, &[], b"one")?.assert_status(204)?;
-    let receipt = written.header("x-gramme-receipt").context("a receipt")?.to_owned();
+    let receipt = written.header("x-gramme-receipt").context("the response has no receipt")?.to_owned();
     ensure!(receipt.ends_with("fallbacks=0; zones=1; synced=2") || receipt.contains("acks=3"), "{receipt}");
-    ensure!(written.header("x-riak-vclock") == written.header("x-gramme-context"), "two names, one context");
+    ensure!(
+        written.header("x-riak-vclock") == written.header("x-gramme-context"),
+        "both context headers must have the same value"
+    );
     let read =
         b.get(path)?.assert_status(200)?.assert_body(b"one")?.assert_header("content-type", "text/plain")?;
     ensure!(
         read.header("etag").is_some_and(|tag| tag.starts_with('"') && tag.ends_with('"')),
-        "an etag in quotes"
+        "the ETag must be quoted"
     );
-    ensure!(read.header("last-modified").is_some_and(|date| date.ends_with("GMT")), "a date");
+    ensure!(
+        read.header("last-modified").is_some_and(|date| date.ends_with("GMT")),
+        "Last-Modified must be an HTTP date"
+    );
     let head = b
         .send("HEAD", path, &[], b"")?
         .assert_status(200)?
         .assert_body(b"")?
         .assert_header("content-length", "3")?;
-    ensure!(head.header("etag") == read.header("etag"), "HEAD is GET without a body");
+    ensure!(head.header("etag") == read.header("etag"), "HEAD and GET must return the same ETag");
 
     // Riak's header for the context works too.
     let context = read.context()?.to_owned();
@@ -126,9 +132,12 @@ fn objects(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
     a.send("POST", path, &post, b"three")?.assert_status(204)?;
     b.get(path)?.assert_status(200)?.assert_body(b"three")?;
     let picked = a.send("POST", "/buckets/objects/keys", &post[..1], b"four")?.assert_status(201)?;
-    let location = picked.header("location").context("a location")?;
+    let location = picked.header("location").context("the response has no Location header")?;
     ensure!(location.starts_with("/buckets/objects/keys/"), "{location}");
-    ensure!(picked.context().is_ok() && picked.header("x-gramme-receipt").is_some(), "a write's headers");
+    ensure!(
+        picked.context().is_ok() && picked.header("x-gramme-receipt").is_some(),
+        "a write must return a context and a receipt"
+    );
     b.get(location)?.assert_status(200)?.assert_body(b"four")?;
 
     // With `returnbody`.
@@ -138,10 +147,10 @@ fn objects(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
         .assert_body(b"five")?;
     ensure!(
         returned.header("x-gramme-receipt").is_some() && returned.header("etag").is_some(),
-        "both sets of headers"
+        "returnbody must return both a receipt and an ETag"
     );
     let twice = b.put("/buckets/objects/keys/returned?returnbody=true", &[], b"six")?.assert_status(300)?;
-    ensure!(twice.header("x-gramme-receipt").is_some(), "a write's headers");
+    ensure!(twice.header("x-gramme-receipt").is_some(), "a write must return a receipt");
     Ok(())
 }
 
@@ -191,18 +200,21 @@ fn siblings(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
     ensure!(lines.next() == Some("Siblings:"), "{text}");
     let tags: Vec<&str> = lines.collect();
     ensure!(tags.len() == 2, "{text}");
-    ensure!(list.header("etag").is_some() && list.header("vary") == Some("accept"), "an etag of the whole");
+    ensure!(
+        list.header("etag").is_some() && list.header("vary") == Some("accept"),
+        "a sibling list must have an ETag and Vary: accept"
+    );
     let json = a.send("GET", path, &[("accept", "application/json")], b"")?.assert_status(300)?.json()?;
     ensure!(json["context"] == list.context()? && json["siblings"][1]["value"].is_string(), "{json}");
 
-    // Each sibling by its tag.
+    // Fetch each sibling by its vtag.
     let mut values = Vec::new();
     for tag in &tags {
         let one = b
             .get(&format!("{path}?vtag={tag}"))?
             .assert_status(200)?
             .assert_header("etag", &format!("\"{tag}\""))?;
-        ensure!(one.context()? == list.context()?, "the context of all that was read");
+        ensure!(one.context()? == list.context()?, "a sibling must have the context of the whole read");
         values.push(one.body);
     }
     values.sort();
@@ -213,12 +225,12 @@ fn siblings(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
     let all = a.send("GET", path, &[("accept", "multipart/mixed")], b"")?.assert_status(300)?;
     let boundary =
         all.header("content-type").and_then(|kind| kind.strip_prefix("multipart/mixed; boundary="));
-    let boundary = boundary.context("a boundary")?.to_owned();
+    let boundary = boundary.context("the response has no multipart boundary")?.to_owned();
     let text = String::from_utf8(all.body)?;
     ensure!(text.matches(&format!("--{boundary}\r\n")).count() == 2, "{text}");
     ensure!(text.trim_end().ends_with(&format!("--{boundary}--")), "{text}");
     for part in ["x-riak-meta-side: left", "content-type: text/plain", "\r\n\r\nleft", "\r\n\r\nright"] {
-        ensure!(text.contains(part), "no {part} in {text}");
+        ensure!(text.contains(part), "{part} is missing in {text}");
     }
     Ok(())
 }
@@ -228,7 +240,8 @@ fn conditions(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
     a.put(path, &[("if-none-match", "*")], b"one")?.assert_status(204)?;
     a.put(path, &[("if-none-match", "*")], b"two")?.assert_error(412, "precondition-failed")?;
     let read = b.get(path)?.assert_status(200)?.assert_body(b"one")?;
-    let (tag, context) = (read.header("etag").context("an etag")?.to_owned(), read.context()?.to_owned());
+    let (tag, context) =
+        (read.header("etag").context("the response has no ETag")?.to_owned(), read.context()?.to_owned());
     b.send("GET", path, &[("if-none-match", &tag)], b"")?
         .assert_status(304)?
         .assert_body(b"")?
@@ -246,12 +259,13 @@ fn conditions(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
 fn tombstones(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
     let path = "/buckets/tombstones/keys/k";
     a.put(path, &[], b"one")?.assert_status(204)?;
-    // Without a context, a delete covers what a read finds. A second delete gives 204 again.
+    // A delete without a context reads the key first and deletes the versions it finds. A second delete also
+    // returns 204.
     for http in [b, a] {
         let deleted = http.send("DELETE", path, &[], b"")?.assert_status(204)?;
         ensure!(
             deleted.context().is_ok() && deleted.header("x-gramme-receipt").is_some(),
-            "a write's headers"
+            "a delete must return a context and a receipt"
         );
     }
     let gone = b.get(path)?.assert_error(404, "not-found")?;
@@ -265,19 +279,22 @@ fn tombstones(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
     a.put(path, &[("x-gramme-context", &context)], b"newer")?.assert_status(204)?;
     // A delete with an older context deletes only what that context covers.
     b.send("DELETE", path, &[("x-gramme-context", &context)], b"")?.assert_status(204)?;
-    // One value is left beside a delete. A write with the read's context replaces both.
+    // One value remains, concurrent with a tombstone. A write with the read's context replaces both.
     let beside =
         a.get(path)?.assert_status(200)?.assert_body(b"newer")?.assert_header("x-gramme-tombstones", "1")?;
     let context = beside.context()?.to_owned();
-    // Two values are siblings, and the delete is a separate part.
+    // With two sibling values, the tombstone is a separate part of the multipart response.
     a.put(path, &[], b"newest")?.assert_status(204)?;
     let all = a.send("GET", path, &[("accept", "multipart/mixed")], b"")?.assert_status(300)?;
     let text = String::from_utf8(all.body)?;
     ensure!(text.contains("\r\n\r\nnewer") && text.contains("x-riak-deleted: true"), "{text}");
     b.put(path, &[("x-gramme-context", &context)], b"merged")?.assert_status(204)?;
     let all = a.get(path)?.assert_status(300)?;
-    ensure!(all.body.iter().filter(|byte| **byte == b'\n').count() == 3, "newest and merged: {all:?}");
-    // A blind put after a delete can be read at once.
+    ensure!(
+        all.body.iter().filter(|byte| **byte == b'\n').count() == 3,
+        "expected the siblings newest and merged: {all:?}"
+    );
+    // A blind put after a delete is immediately readable.
     let again = "/buckets/tombstones/keys/again";
     a.put(again, &[], b"one")?.assert_status(204)?;
     b.send("DELETE", again, &[], b"")?.assert_status(204)?;
@@ -305,7 +322,12 @@ fn expiry(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
     let path = "/buckets/expiry/keys/k";
     let expires = |when| [("x-gramme-expires", when)];
     a.put(path, &expires("3600"), b"here")?.assert_status(204)?;
-    let date = b.get(path)?.assert_status(200)?.header("x-gramme-expires").context("a date")?.to_owned();
+    let date = b
+        .get(path)?
+        .assert_status(200)?
+        .header("x-gramme-expires")
+        .context("the response has no expiry date")?
+        .to_owned();
     ensure!(date.ends_with("GMT"), "{date}");
     for when in ["2100-01-01T00:00:00Z", "Fri, 01 Jan 2100 00:00:00 GMT"] {
         let context = b.get(path)?.context()?.to_owned();
@@ -325,8 +347,8 @@ fn expiry(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
     a.send("PUT", touch, &expires("never"), b"")?.assert_status(204)?;
     let touched =
         b.get(path)?.assert_status(200)?.assert_body(b"here")?.assert_header("content-type", "text/plain")?;
-    ensure!(touched.header("x-gramme-expires").is_none(), "it never expires");
-    let tag = touched.header("etag").context("a tag")?.to_owned();
+    ensure!(touched.header("x-gramme-expires").is_none(), "the touch must remove the expiry");
+    let tag = touched.header("etag").context("the response has no ETag")?.to_owned();
     a.send("PUT", touch, &[("x-gramme-expires", "60"), ("if-match", "\"other\"")], b"")?
         .assert_error(412, "precondition-failed")?;
     a.send("PUT", touch, &[("x-gramme-expires", "1"), ("if-match", &tag)], b"")?.assert_status(204)?;
@@ -334,7 +356,10 @@ fn expiry(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
     a.send("PUT", touch, &[], b"")?.assert_error(400, "bad-touch")?;
     wait_for("the value expires", || b.get(path).is_ok_and(|read| read.status == 404))?;
     let gone = a.get(path)?.assert_error(404, "not-found")?;
-    ensure!(gone.header("x-riak-deleted").is_some() && gone.context().is_ok(), "as a delete");
+    ensure!(
+        gone.header("x-riak-deleted").is_some() && gone.context().is_ok(),
+        "an expired key must look like a deleted key"
+    );
     a.send("PUT", touch, &expires("60"), b"")?.assert_error(404, "not-found")?;
     a.put(path, &[("if-none-match", "*")], b"anew")?.assert_status(204)?;
     b.put(path, &[], b"beside")?.assert_status(204)?;
@@ -343,12 +368,15 @@ fn expiry(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
     // The bucket's `ttl` applies unless the write sets an expiry.
     let json = [("content-type", "application/json")];
     a.send("PUT", "/buckets/short/props", &json, br#"{"props":{"ttl":1}}"#)?.assert_status(204)?;
-    ensure!(b.get("/buckets/short/props")?.json()?["props"]["ttl"] == 1, "the property");
+    ensure!(b.get("/buckets/short/props")?.json()?["props"]["ttl"] == 1, "the ttl property was not set");
     b.put("/buckets/short/keys/kept", &expires("never"), b"x")?.assert_status(204)?;
     b.put("/buckets/short/keys/k", &[], b"x")?.assert_status(204)?;
     wait_for("the value expires", || a.get("/buckets/short/keys/k").is_ok_and(|read| read.status == 404))?;
     a.get("/buckets/short/keys/kept")?.assert_status(200)?;
-    ensure!(a.get("/buckets/short/keys?keys=true")?.json()?["keys"] == serde_json::json!(["kept"]), "listed");
+    ensure!(
+        a.get("/buckets/short/keys?keys=true")?.json()?["keys"] == serde_json::json!(["kept"]),
+        "expired keys must not be listed"
+    );
     Ok(())
 }
 
@@ -369,14 +397,17 @@ fn properties(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
     }
     let change = br#"{"props":{"r":1,"w":"all","durability":"one-of-n","max_siblings":7}}"#;
     a.send("PUT", path, &[("content-type", "application/json")], change)?.assert_status(204)?;
-    // When the change is answered, every node has it.
+    // Once the change is acknowledged, every node has it.
     let changed = b.get(path)?.assert_status(200)?.json()?["props"].clone();
     ensure!(changed["r"] == 1 && changed["w"] == "all" && changed["max_siblings"] == 7, "{changed}");
-    ensure!(b.get("/buckets/other/props")?.json()?["props"]["max_siblings"] == 100, "one bucket was changed");
+    ensure!(
+        b.get("/buckets/other/props")?.json()?["props"]["max_siblings"] == 100,
+        "other buckets must be unchanged"
+    );
     b.put("/buckets/props-test/keys/k", &[], b"x")?.assert_status(204)?;
     ensure!(
         b.get("/types/lww/buckets/x/props")?.json()?["props"]["allow_mult"] == false,
-        "lww keeps no siblings"
+        "lww buckets must not allow siblings"
     );
     Ok(())
 }
@@ -392,8 +423,8 @@ fn quorums(a: &HttpClient) -> anyhow::Result<()> {
         let put =
             a.put(&format!("/buckets/buffered/keys/{dw}?w=all&dw={dw}"), &[], b"x")?.assert_status(204)?;
         let synced = put.header("x-gramme-receipt").and_then(|receipt| receipt.rsplit_once("synced="));
-        let synced: i32 = synced.context("a receipt")?.1.parse()?;
-        ensure!(synced >= dw, "dw={dw}, and {synced} synced");
+        let synced: i32 = synced.context("the response has no receipt")?.1.parse()?;
+        ensure!(synced >= dw, "dw={dw}, but only {synced} replicas synced");
     }
     let all = a.put(&format!("{path}?w=all"), &[], b"x")?.assert_status(204)?;
     ensure!(
@@ -417,13 +448,13 @@ fn quorums(a: &HttpClient) -> anyhow::Result<()> {
 
 fn administration(a: &HttpClient) -> anyhow::Result<()> {
     a.get("/ping")?.assert_status(200)?.assert_body(b"OK")?;
-    // Counters are published a few times a second.
-    wait_for("the counters count", || a.stat("puts_coordinated_total").is_ok_and(|puts| puts > 0))?;
+    // Counters are published a few times per second.
+    wait_for("the put counter increases", || a.stat("puts_coordinated_total").is_ok_and(|puts| puts > 0))?;
     // `gramme dev` reads this gauge, and skips a node that does not report it.
     a.stat("partitions_unverified")?;
     ensure!(
         a.get("/")?.assert_status(200)?.json()?.as_object().is_some_and(|resources| !resources.is_empty()),
-        "resources"
+        "/ must list the resources"
     );
     let status = a.get("/admin/status")?.assert_status(200)?.json()?;
     ensure!(status["n"] == 3 && status["nodes"].as_array().is_some_and(|nodes| nodes.len() == 3), "{status}");

@@ -1,4 +1,4 @@
-//! Starting, stopping, permissions, and damaged stores.
+//! Tests node startup and shutdown, certificate reloads, file permissions and corrupt stores.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -29,16 +29,16 @@ fn named_directory_persists_cluster(programs: &Programs) -> anyhow::Result<()> {
     dev.http(0).put("/buckets/kept/keys/k", &[], b"kept")?.assert_status(204)?;
     let pids: Vec<u32> = (0..3).map(|at| dev.node_pid(at)).collect();
     let status = dev.shutdown(Signal::TERM)?;
-    ensure!(status.success(), "gramme dev ended with {status}");
-    ensure!(pids.iter().all(|&pid| has_exited(pid)), "a node outlived its dev");
+    ensure!(status.success(), "gramme dev exited with {status}");
+    ensure!(pids.iter().all(|&pid| has_exited(pid)), "a node outlived gramme dev");
     drop(dev);
-    ensure!(directory.is_dir(), "a named directory is never removed");
+    ensure!(directory.is_dir(), "a directory given with --dir must not be removed");
 
-    // The others start without one whose directory is gone.
+    // The cluster starts even if one node's directory is missing.
     std::fs::remove_dir_all(directory.join("n3"))?;
     let mut dev = DevCluster::start(&programs.gramme, &directory, &[])?;
     let again: Vec<_> = (0..2).map(|at| dev.node(at)["http"].clone()).collect();
-    ensure!(addresses[..2] == again, "the ports are kept");
+    ensure!(addresses[..2] == again, "the ports changed after the restart");
     dev.http(1).get("/buckets/kept/keys/k")?.assert_status(200)?.assert_body(b"kept")?;
     dev.shutdown(Signal::INT)?;
     drop(dev);
@@ -49,11 +49,12 @@ fn named_directory_persists_cluster(programs: &Programs) -> anyhow::Result<()> {
         ensure!(refused.status.code() == Some(2), "{args:?}: {refused:?}");
     }
     let refused = Command::new(&programs.gramme).args(["dev", "--dir"]).arg("/usr").output()?;
-    ensure!(!refused.status.success(), "a directory with something else in it is left alone");
+    ensure!(!refused.status.success(), "gramme dev must reject a directory with unrelated files");
     Ok(())
 }
 
-/// During a rolling restart, clients that come back at once are not refused.
+/// Checks that a restarted node serves the first request that it accepts, as clients expect during a rolling
+/// restart.
 fn first_request_after_restart_succeeds(programs: &Programs) -> anyhow::Result<()> {
     let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
     let http = dev.http(0);
@@ -67,7 +68,7 @@ fn first_request_after_restart_succeeds(programs: &Programs) -> anyhow::Result<(
             first.is_some()
         })?;
         first
-            .context("an answer")?
+            .context("no response was received")?
             .assert_status(200)
             .with_context(|| format!("round {round}"))?
             .assert_body(b"there")?;
@@ -80,12 +81,15 @@ fn nodes_exit_with_dev_process(programs: &Programs) -> anyhow::Result<()> {
     let pids: Vec<u32> = (0..3).map(|at| dev.node_pid(at)).collect();
     // `gramme dev` keeps running when a node dies.
     dev.kill(0)?;
-    ensure!(!has_exited(dev.pid()), "gramme dev goes on when a child dies");
+    ensure!(!has_exited(dev.pid()), "gramme dev must keep running when a node is killed");
     dev.shutdown(Signal::KILL)?;
-    wait_for("the nodes end by themselves", || pids.iter().all(|&pid| has_exited(pid)))
+    wait_for("the nodes exit", || pids.iter().all(|&pid| has_exited(pid)))
 }
 
-/// `gramme dev start` works while a node's directory is away, and when it is back. It says that a lone node does not count.
+/// Checks that `gramme dev start` works while another node's directory is missing and after it is restored.
+///
+/// The command must warn if the started node is the only one running, because that node is not
+/// quorum-eligible.
 fn dev_start_restarts_nodes(programs: &Programs) -> anyhow::Result<()> {
     let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
     (0..3).try_for_each(|at| dev.kill(at))?;
@@ -104,7 +108,9 @@ fn dev_start_restarts_nodes(programs: &Programs) -> anyhow::Result<()> {
     start("n1", true)
 }
 
-/// A cut holds until it is healed or its `gramme dev` ends. What it refuses changes nothing.
+/// Checks that both zones accept writes during `gramme dev isolate`.
+///
+/// The network partition lasts until it is healed or `gramme dev` exits. Rejected commands change nothing.
 fn zones_stay_available_during_network_partition(programs: &Programs) -> anyhow::Result<()> {
     let parent = tempfile::tempdir()?;
     let (directory, args) = (parent.path().join("kept"), ["--nodes", "2", "--zones", "a,b"]);
@@ -133,7 +139,8 @@ fn zones_stay_available_during_network_partition(programs: &Programs) -> anyhow:
     Ok(())
 }
 
-/// On SIGHUP, a node ignores certificates that it cannot use, and continues to serve.
+/// Checks that a node reloads its certificates on SIGHUP, and keeps serving with the old ones if the new ones
+/// are invalid.
 fn certificates_reload_on_sighup(programs: &Programs) -> anyhow::Result<()> {
     let dev = DevCluster::bootstrap(&programs.gramme, 3)?;
     let certificate = dev.node_dir(0).join("node.pem");
@@ -175,7 +182,7 @@ fn permissions(programs: &Programs) -> anyhow::Result<()> {
         let set = |mode| std::fs::set_permissions(node.join(name), std::fs::Permissions::from_mode(mode));
         set(wrong)?;
         let refused = start_node(programs, &node, &[])?;
-        ensure!(refused.contains("make it 0"), "{name}: {refused}");
+        ensure!(refused.contains("its mode to 0"), "{name}: {refused}");
         set(right)?;
     }
     Ok(())
@@ -189,11 +196,11 @@ fn start_node(programs: &Programs, node: &Path, more: &[&str]) -> anyhow::Result
         .args(more)
         .output()
         .context("cannot start gramme node")?;
-    ensure!(!output.status.success(), "it ran");
+    ensure!(!output.status.success(), "the node started, but should have failed");
     Ok(String::from_utf8_lossy(&output.stderr).into_owned() + &String::from_utf8_lossy(&output.stdout))
 }
 
-/// A node refuses to serve if it cannot prove that it holds all it acknowledged.
+/// Checks that a node does not start if missing store files mean that it may have lost acknowledged writes.
 fn corrupt_store_prevents_startup(programs: &Programs) -> anyhow::Result<()> {
     let parent = tempfile::tempdir()?;
     let directory = parent.path().join("damaged");
@@ -209,13 +216,13 @@ fn corrupt_store_prevents_startup(programs: &Programs) -> anyhow::Result<()> {
         std::fs::rename(data.join(part), &moved)?;
         let refused = start_node(programs, &node, &[])?;
         ensure!(refused.contains(words), "{part}: {refused}");
-        // The remains of a store are not taken for a lost disk, since they may be the only copy.
+        // `--lost-disk` must not overwrite an incomplete store, which may hold the only replica of some data.
         let refused = start_node(programs, &node, &["--lost-disk"])?;
         let words = if part == "IDENTITY" { "not empty" } else { "contains a store" };
         ensure!(refused.contains(words), "{part}: {refused}");
         std::fs::rename(&moved, data.join(part))?;
     }
-    // If the whole directory is missing, the disk may be lost; the node does not start as a new one.
+    // If the whole directory is missing, the disk may be lost, so the node must not start with a new store.
     std::fs::rename(&data, &moved)?;
     let refused = start_node(programs, &node, &[])?;
     ensure!(refused.contains("holds no store"), "{refused}");

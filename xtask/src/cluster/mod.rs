@@ -1,5 +1,6 @@
-//! Tests with real processes: clusters must behave as the documentation says, while their nodes are killed, cut off and
-//! restarted.
+//! `cargo xtask cluster`: end-to-end tests with real node processes.
+//!
+//! The tests check that clusters behave as documented while nodes are killed, isolated and restarted.
 
 mod address_change;
 mod auth;
@@ -54,35 +55,37 @@ pub(crate) struct Args {
     /// Test optimized builds (the `dist` profile)
     #[arg(long)]
     release: bool,
-    /// Run only tests with this in their name
+    /// Run only tests whose name contains NAME
     #[arg(long, value_name = "NAME")]
     only: Option<String>,
     /// Print the names of the tests
     #[arg(long)]
     list: bool,
-    /// Only record a history of clients while nodes are killed, paused and cut off, and judge it
+    /// Run only the Jepsen-style test, which records and checks a client history while nodes are killed,
+    /// paused and isolated
     #[arg(long, conflicts_with = "only")]
     jepsen: bool,
-    /// How long the clients run. From an hour on, no node is killed in the second half, and the nodes' memory and disk
-    /// space must not grow any more
+    /// Duration of the run, in seconds. In runs of an hour or more, no node is killed in the second half, and
+    /// memory and disk usage must stop growing
     #[arg(long, requires = "jepsen", default_value_t = 60)]
     seconds: u64,
-    /// How many nodes there are
+    /// Number of nodes
     #[arg(long, requires = "jepsen", default_value_t = 5)]
     nodes: usize,
-    /// The nodes' storage engine
+    /// Storage engine of the nodes
     #[arg(long, requires = "jepsen", default_value = "fjall")]
     engine: String,
-    /// How many requests a second the clients send and record
+    /// Number of recorded client requests per second
     #[arg(long, requires = "jepsen", default_value_t = 200)]
     rate: u32,
-    /// Save the history to this file
+    /// File to save the history to
     #[arg(long, requires = "jepsen")]
     history: Option<std::path::PathBuf>,
-    /// Only run the recipes, with Flask, Django and Express (needs Python, Node.js, their registries, and redis-cli)
+    /// Run only the recipes for Flask, Django and Express (needs Python, Node.js, their package registries,
+    /// and redis-cli)
     #[arg(long, conflicts_with_all = ["only", "jepsen"])]
     recipes: bool,
-    /// Only test an upgrade from this tag or commit, node by node, while clients write and read
+    /// Run only a rolling upgrade from this tag or commit, under client load
     #[arg(long, value_name = "REVISION", conflicts_with_all = ["only", "jepsen"])]
     upgrade_from: Option<String>,
 }
@@ -131,7 +134,8 @@ const TESTS: &[(&str, Test)] = &[
     ("jepsen", jepsen::short),
 ];
 
-/// These mostly wait for timeouts, and run beside the others.
+/// Tests that spend most of their time waiting for timeouts. They run on a second thread, in parallel with
+/// the other tests.
 const MOSTLY_IDLE_TESTS: [&str; 6] =
     ["protocol", "tombstone-gc", "unsafe-recovery", "disaster-recovery", "split-brain", "disks"];
 
@@ -139,7 +143,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let is_wanted = |name: &str| args.only.as_ref().is_none_or(|only| name.contains(only.as_str()));
     let tests: Vec<_> = TESTS.iter().copied().filter(|(name, _)| is_wanted(name)).collect();
     let names = |tests: &[(&'static str, Test)]| tests.iter().map(|(name, _)| *name).collect::<Vec<_>>();
-    ensure!(!tests.is_empty(), "no test has this name; there are: {}", names(TESTS).join(", "));
+    ensure!(!tests.is_empty(), "--only matches no test; available tests: {}", names(TESTS).join(", "));
     if args.list {
         println!("{}", names(&tests).join("\n"));
         return Ok(());

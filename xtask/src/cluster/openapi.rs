@@ -1,4 +1,5 @@
-//! Checks answers against the description that nodes serve at `/openapi.yaml`, and that the description has nothing more.
+//! Validates HTTP responses against the specification that nodes serve at `/openapi.yaml`, and finds
+//! operations that no test uses.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -6,11 +7,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use anyhow::{Context, ensure};
 use serde_json::Value;
 
-/// What a node says of its interface.
+/// A node's OpenAPI specification, with a record of which operations were tested.
 #[derive(Clone, Debug)]
 pub(crate) struct Openapi {
     spec: Arc<Value>,
-    /// The operations that were answered, by method and path.
+    /// The method and path template of each operation whose response was checked.
     used: Arc<Mutex<BTreeSet<(String, String)>>>,
 }
 
@@ -20,7 +21,8 @@ impl Openapi {
         Ok(Self { spec: Arc::new(spec), used: Arc::default() })
     }
 
-    /// Fails unless this is an answer that the description allows.
+    /// Checks that the specification allows a response's status, content type and body, and marks the
+    /// operation as used.
     pub(crate) fn check(
         &self,
         method: &str,
@@ -31,33 +33,34 @@ impl Openapi {
     ) -> anyhow::Result<()> {
         let method = if method == "HEAD" { "get".to_owned() } else { method.to_lowercase() };
         let Some((template, operation)) = self.operation(&method, path) else {
-            ensure!((400..500).contains(&status), "it succeeds, and is not described");
+            ensure!((400..500).contains(&status), "an undocumented operation must return a 4xx status");
             return Ok(());
         };
         self.used.lock().unwrap_or_else(PoisonError::into_inner).insert((method, template));
         let responses = &operation["responses"];
         let response = responses.get(status.to_string()).or_else(|| responses.get("default"));
         let response =
-            self.resolve_ref(response.with_context(|| format!("the status {status} is not described"))?);
+            self.resolve_ref(response.with_context(|| format!("status {status} is not documented"))?);
         if body.is_empty() {
             return Ok(());
         }
         let kind = kind.split(';').next().unwrap_or_default();
         let content = response["content"].get(kind).or_else(|| response["content"].get("*/*"));
-        let content = content.with_context(|| format!("a body of the type '{kind}' is not described"))?;
+        let content = content.with_context(|| format!("content type '{kind}' is not documented"))?;
         let Some(schema) = content.get("schema").filter(|_| kind == "application/json") else {
             return Ok(());
         };
         self.validate(schema, &serde_json::from_slice(body)?)
     }
 
-    /// What a part of the description stands for, if it only refers to another.
+    /// Returns the target of `part` if it is a `$ref`, and otherwise `part` itself.
     fn resolve_ref<'a>(&'a self, part: &'a Value) -> &'a Value {
         let pointer = part["$ref"].as_str().map(|pointer| pointer.trim_start_matches('#'));
         pointer.and_then(|pointer| self.spec.pointer(pointer)).unwrap_or(part)
     }
 
-    /// Checks a value by what the description uses of JSON Schema: a whole library for that takes a minute to build.
+    /// Validates a value against the subset of JSON Schema that the specification uses. A full validator
+    /// library would add a minute of build time.
     fn validate(&self, schema: &Value, value: &Value) -> anyhow::Result<()> {
         let schema = self.resolve_ref(schema);
         let kind = match value {
@@ -72,12 +75,12 @@ impl Openapi {
             |allowed: &Value, it: &Value| allowed.as_array().map_or(allowed == it, |all| all.contains(it));
         ensure!(
             schema["type"].is_null() || is_one(&schema["type"], &kind.into()),
-            "{value} is no {}",
+            "{value} is not of type {}",
             schema["type"]
         );
         ensure!(
             schema["enum"].is_null() || is_one(&schema["enum"], value),
-            "{value} is none of {}",
+            "{value} is not one of {}",
             schema["enum"]
         );
         for name in schema["required"].as_array().into_iter().flatten().filter_map(Value::as_str) {
@@ -89,7 +92,7 @@ impl Openapi {
         value.as_array().into_iter().flatten().try_for_each(|item| self.validate(&schema["items"], item))
     }
 
-    /// The operation that a request is, and its path in the description.
+    /// Returns the path template and the operation in the specification that match a request.
     fn operation(&self, method: &str, path: &str) -> Option<(String, &Value)> {
         let path: Vec<&str> = path.split('?').next()?.split('/').collect();
         let fits = |template: &&String| {
@@ -102,7 +105,7 @@ impl Openapi {
         };
         let mut paths =
             self.spec["paths"].as_object()?.iter().filter(|(_, operations)| operations.get(method).is_some());
-        // Fixed paths come before those with names in them.
+        // Literal paths take precedence over templates with parameters.
         let (template, operations) = paths
             .clone()
             .find(|(known, _)| **known == path.join("/"))
@@ -110,7 +113,7 @@ impl Openapi {
         Some((template.clone(), operations.get(method)?))
     }
 
-    /// The operations that were never used.
+    /// Returns the documented operations for which no response was checked.
     pub(crate) fn unused(&self) -> Vec<String> {
         let used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
         let paths = self.spec["paths"].as_object().into_iter().flatten();

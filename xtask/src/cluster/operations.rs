@@ -1,7 +1,7 @@
-//! Runs the commands of a page of `docs/` in order, and compares their output with the page.
+//! Runs the console examples of a documentation page in order, and compares their output with the page.
 //!
-//! A line `…` stands for any number of lines, and `…` within a line for any text. A command that ends with `&` runs in the
-//! background until the end of the page.
+//! In the expected output, a line `…` matches any number of lines, and `…` within a line matches any text. A
+//! command that ends with `&` runs in the background until the end of the page.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -55,15 +55,19 @@ fn run_page(programs: &Programs, page: &str) -> anyhow::Result<()> {
     run_page_text(programs, &std::fs::read_to_string(root().join(page))?, Vec::new())
 }
 
-/// The same for the text of a page, with environment variables. The page's ports from 6379 and 8098 on become those of the nodes, and those from 5001
-/// on free ones.
+/// Starts the `gramme dev` cluster that a page describes, and runs the page's commands with the `exported`
+/// environment variables.
+///
+/// Ports in the page that count up from 6379 and 8098 are replaced with the nodes' Redis and HTTP ports.
+/// Ports that count up from 5001 are replaced with free ports.
 pub(super) fn run_page_text(
     programs: &Programs,
     text: &str,
     mut exported: Vec<(String, String)>,
 ) -> anyhow::Result<()> {
     let bootstrap_step = steps(text).into_iter().find(|step| step.command.starts_with(BOOTSTRAP_COMMAND));
-    let words: Vec<_> = bootstrap_step.context("the page starts a cluster")?.command.split(' ').collect();
+    let words: Vec<_> =
+        bootstrap_step.context("the page does not start a cluster")?.command.split(' ').collect();
     let topology = words.windows(2).filter(|option| ["--nodes", "--zones"].contains(&option[0]));
     let dev = DevCluster::bootstrap_with(&programs.gramme, &topology.flatten().copied().collect::<Vec<_>>())?;
     exported.extend(environment(2).map(|(name, ports)| (name.to_owned(), ports)));
@@ -83,9 +87,9 @@ pub(super) fn run_page_text(
     let text: String =
         pieces.map(|piece| ports.get(&*piece).cloned().unwrap_or_else(|| piece.into_owned())).collect();
     std::os::unix::fs::symlink(root().join("examples"), dev.state.path().join("examples"))?;
-    let directory = dev.cluster_json().parent().context("a file lies in a directory")?.to_owned();
+    let directory = dev.cluster_json().parent().context("cluster.json has no parent directory")?.to_owned();
     std::os::unix::fs::symlink(directory, dev.state.path().join("demo"))?;
-    // The cluster is running already, so leave out the command that founds it.
+    // The cluster is already running, so skip the command that starts it.
     let commands: Vec<_> =
         steps(&text).into_iter().filter(|step| !step.command.starts_with(BOOTSTRAP_COMMAND)).collect();
     DocTestRunner { programs, work_dir: dev.state.path(), exported, background: Vec::new() }
@@ -101,7 +105,7 @@ pub(crate) fn access(programs: &Programs) -> anyhow::Result<()> {
     run_bootstrap_page(programs, "docs/security.md")
 }
 
-/// Runs a page that founds a cluster, with its ports replaced by free ones.
+/// Runs a page whose commands bootstrap their own cluster, with its ports replaced by free ones.
 fn run_bootstrap_page(programs: &Programs, page: &str) -> anyhow::Result<()> {
     let mut text = std::fs::read_to_string(root().join(page))?;
     for node in 1..=3 {
@@ -113,12 +117,12 @@ fn run_bootstrap_page(programs: &Programs, page: &str) -> anyhow::Result<()> {
     DocTestRunner::new(programs, work_dir.path()).run_steps(&steps(&text))
 }
 
-/// Runs the commands of a page.
+/// A shell session that runs the commands of a documentation page and checks their output.
 struct DocTestRunner<'a> {
     programs: &'a Programs,
-    /// The working directory, and the state directory of the commands.
+    /// The working directory of the commands, which is also their `XDG_STATE_HOME`.
     work_dir: &'a Path,
-    /// Variables set by `export`.
+    /// The environment variables set with `export`.
     exported: Vec<(String, String)>,
     background: Vec<Child>,
 }
@@ -158,13 +162,13 @@ impl<'a> DocTestRunner<'a> {
     }
 
     fn run_steps(&mut self, commands: &[Step<'_>]) -> anyhow::Result<()> {
-        ensure!(commands.len() > 5, "the page has its commands in console blocks");
+        ensure!(commands.len() > 5, "the page has too few commands in console blocks");
         for Step { command, expected } in commands {
             let printed = self.run_command(command)?;
             let lines: Vec<&str> = printed.lines().map(str::trim_end).collect();
             ensure!(
                 matches(expected, &lines),
-                "$ {command}\n{printed}\nis not as documented:\n{expected:#?}"
+                "$ {command}\n{printed}\ndoes not match the documented output:\n{expected:#?}"
             );
         }
         Ok(())
@@ -172,7 +176,7 @@ impl<'a> DocTestRunner<'a> {
 
     /// Runs a command and returns its output.
     fn run_command(&mut self, command: &str) -> anyhow::Result<String> {
-        let directory = self.programs.gramme.parent().context("a program lies in a directory")?;
+        let directory = self.programs.gramme.parent().context("the gramme binary has no parent directory")?;
         let path = std::env::var("PATH").unwrap_or_default();
         let shell = |command: &str| {
             let mut shell = Command::new("sh");
@@ -205,7 +209,7 @@ fn matches(expected: &[&str], lines: &[&str]) -> bool {
     }
 }
 
-/// Whether a line is as expected, where `…` stands for any text.
+/// Returns `true` if `line` matches the pattern `expected`, in which `…` matches any text.
 fn is_like(expected: &str, line: &str) -> bool {
     match expected.split_once('…') {
         None => expected == line,

@@ -1,14 +1,16 @@
-//! One key is overwritten again and again. The size of its context must depend on the number of concurrent writers, and not
-//! on the number or size of writes.
+//! Tests that a key's causal context stays small when the key is overwritten repeatedly.
+//!
+//! The context size must depend on the number of concurrent writers, not on the number or size of writes.
 
 use anyhow::{Context, ensure};
 
 use super::dev::DevCluster;
 use super::programs::Programs;
 
-/// The largest context: a few hundred bytes, with an entry for each node.
+/// The maximum allowed context size. A context with one entry per node takes a few hundred bytes.
 const MAX_CONTEXT_BYTES: usize = 1_024;
-/// So many writes that sixteen more bytes with each would exceed that limit many times.
+/// The number of writes, chosen so that a growth of 16 bytes per write would exceed `MAX_CONTEXT_BYTES` many
+/// times over.
 const WRITES: usize = 600;
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
@@ -19,7 +21,8 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A client that chains writes, each with the context of the last answer, and never reads.
+/// Overwrites a key repeatedly without reading it, passing each response's context to the next write, and
+/// checks the context size.
 fn chained(dev: &DevCluster, key: &str, size: usize) -> anyhow::Result<()> {
     let path = format!("/buckets/overwritten/keys/{key}");
     let mut context = String::new();

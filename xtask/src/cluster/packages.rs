@@ -1,4 +1,4 @@
-//! Unpacks the Debian package, and runs three nodes in the way that its unit says.
+//! Tests the Debian package by unpacking it and running three nodes with the command in its systemd unit.
 
 use std::fs;
 use std::process::{Command, Stdio};
@@ -13,7 +13,7 @@ use crate::run::{ChildGuard, output, succeeds, text};
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     if !succeeds("dpkg-deb", &["--version"]) {
-        println!("dpkg-deb is not installed: there is no package to test");
+        println!("skipping the package test because dpkg-deb is not installed");
         return Ok(());
     }
     let here = tempfile::tempdir()?;
@@ -25,7 +25,10 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     }
     let gramme = text(&installed.join("usr/bin/gramme"))?.to_owned();
     let unit = fs::read_to_string(installed.join("usr/lib/systemd/system/gramme.service"))?;
-    let start = unit.lines().find_map(|line| line.strip_prefix("ExecStart=")).context("a command")?;
+    let start = unit
+        .lines()
+        .find_map(|line| line.strip_prefix("ExecStart="))
+        .context("the systemd unit has no ExecStart")?;
     let mut nodes = Vec::new();
     let mut first: Option<(String, String)> = None;
     for number in 1..=3 {
@@ -47,8 +50,8 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
         };
         let start = start.replace("/usr/bin/gramme", &gramme).replace("/var/lib/gramme", &state);
         let mut words = start.split(' ');
-        let mut command = Command::new(words.next().context("a program")?);
-        // A service has no terminal, and nobody's environment.
+        let mut command = Command::new(words.next().context("ExecStart is empty")?);
+        // A service runs without a terminal or a user's environment.
         command
             .args(words)
             .env_clear()
@@ -56,9 +59,9 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
             .stderr(fs::File::create(format!("{state}/log"))?);
         nodes.push(ChildGuard(command.spawn()?));
         first.get_or_insert((http.clone(), config));
-        wait_for("it is there", || succeeds(&gramme, &["status", "--ready", "--endpoint", &http]))?;
+        wait_for("the node is ready", || succeeds(&gramme, &["status", "--ready", "--endpoint", &http]))?;
     }
-    let (address, _) = first.context("a node")?;
+    let (address, _) = first.context("no node was started")?;
     let plan = |args: &[&str]| output(&gramme, &[&["plan"], args, &["--endpoint", &address]].concat());
     plan(&["add", "n2"])?;
     plan(&["add", "n3"])?;

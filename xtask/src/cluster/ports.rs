@@ -1,4 +1,7 @@
-//! Free ports. The port of a stopped node looks free, so they are handed out in turn, and none twice in a run of all tests.
+//! Allocates ports for tests.
+//!
+//! The port of a stopped node appears to be free, so ports are allocated sequentially, and none is used twice
+//! in a run of all tests.
 
 use std::net::{TcpListener, UdpSocket};
 use std::ops::Range;
@@ -6,12 +9,15 @@ use std::sync::{LazyLock, Mutex, PoisonError};
 
 use anyhow::Context;
 
-/// Below the ports that Linux gives to client connections: one of those could take a port before its node starts.
+/// The range of ports to allocate from.
+///
+/// It is below Linux's ephemeral port range, because an outgoing connection could otherwise take a port
+/// before its node starts.
 const PORTS: Range<u16> = 10_000..32_768;
-/// It begins anywhere, so that runs at the same time seldom meet.
+/// The next port to allocate. It starts at a random value so that concurrent test runs rarely collide.
 static NEXT: LazyLock<Mutex<u16>> = LazyLock::new(|| Mutex::new(rand::random_range(PORTS)));
 
-/// The first of so many ports in a row.
+/// Reserves `count` consecutive ports and returns the first one.
 fn take(count: u16) -> u16 {
     let mut next = NEXT.lock().unwrap_or_else(PoisonError::into_inner);
     let first = if *next + count > PORTS.end { PORTS.start } else { *next };
@@ -19,14 +25,15 @@ fn take(count: u16) -> u16 {
     first
 }
 
-/// Gives a `gramme dev` ports for so many nodes, and some to spare for those that are in use.
+/// Returns the `GRAMME_DEV_PORTS` variable that gives `gramme dev` enough ports for `nodes` nodes, plus
+/// spares for ports that are in use.
 pub(crate) fn environment(nodes: u16) -> [(&'static str, String); 1] {
     let count = 4 * nodes + 16;
     let first = take(count);
     [("GRAMME_DEV_PORTS", format!("{first}-{}", first + count - 1))]
 }
 
-/// A port that is free for TCP and UDP.
+/// Returns a port that is free for both TCP and UDP.
 pub(crate) fn free_port() -> anyhow::Result<u16> {
     let is_free = |port: &u16| {
         let address = ("127.0.0.1", *port);

@@ -1,4 +1,4 @@
-//! A cluster of node processes with a proxy between them.
+//! A test cluster whose node processes communicate through a fault-injecting UDP proxy.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -25,12 +25,13 @@ pub(crate) struct ProxiedCluster {
 }
 
 impl ProxiedCluster {
-    /// Founds a cluster, starts the proxy on the addresses in its ring, and the nodes on others.
+    /// Bootstraps a cluster with the sled engine. The proxy listens on the addresses in the ring, and the
+    /// nodes listen on other ports.
     pub(crate) fn start(gramme: &Path, nodes: usize) -> anyhow::Result<Self> {
         Self::start_with(gramme, nodes, "sled")
     }
 
-    /// Starts a cluster with another engine.
+    /// Bootstraps a proxied cluster with the given storage engine.
     pub(crate) fn start_with(gramme: &Path, nodes: usize, engine: &str) -> anyhow::Result<Self> {
         let temporary = tempfile::tempdir()?;
         let directory = temporary.path().join("cluster");
@@ -72,14 +73,14 @@ impl ProxiedCluster {
     }
 
     pub(crate) fn pid(&self, at: usize) -> anyhow::Result<u32> {
-        Ok(self.children[at].as_ref().context("a running node")?.id())
+        Ok(self.children[at].as_ref().context("the node is not running")?.id())
     }
 
     pub(crate) fn directory(&self, at: usize) -> &Path {
         &self.directories[at]
     }
 
-    /// The path of a node's log.
+    /// Returns the path of a node's log file.
     pub(crate) fn log(&self, at: usize) -> PathBuf {
         self.directories[at].join("processes.log")
     }
@@ -101,14 +102,14 @@ impl ProxiedCluster {
         self.restart_with(at, environment, &[])
     }
 
-    /// The same with additional arguments.
+    /// Starts a node that is not running, with additional environment variables and arguments.
     pub(crate) fn restart_with(
         &mut self,
         at: usize,
         environment: &[(&str, &str)],
         more: &[&str],
     ) -> anyhow::Result<()> {
-        ensure!(self.children[at].is_none(), "node {at} runs");
+        ensure!(self.children[at].is_none(), "node {at} is already running");
         let log = std::fs::File::options().create(true).append(true).open(self.log(at))?;
         let child = Command::new(&self.gramme)
             .args(["node", "--config"])
@@ -124,17 +125,17 @@ impl ProxiedCluster {
         Ok(())
     }
 
-    /// Whether a node's process has ended by itself.
+    /// Returns `true` if a node's process is not running.
     pub(crate) fn has_exited(&mut self, at: usize) -> bool {
         let child = self.children[at].as_mut();
         child.is_none_or(|child| child.try_wait().is_ok_and(|status| status.is_some()))
     }
 
-    /// Waits until a node's process has ended by itself, and returns its exit code.
+    /// Waits for a node's process to exit without signaling it, and returns its exit code.
     pub(crate) fn wait_for_exit(&mut self, at: usize) -> anyhow::Result<Option<i32>> {
         let mut code = None;
-        let child = self.children[at].as_mut().context("a running node")?;
-        wait_for("the node ends", || {
+        let child = self.children[at].as_mut().context("the node is not running")?;
+        wait_for("the node exits", || {
             code = child.try_wait().ok().flatten();
             code.is_some()
         })?;
@@ -142,17 +143,18 @@ impl ProxiedCluster {
         Ok(code.and_then(|status| status.code()))
     }
 
-    /// Waits until every node sees all others, and all copies count.
+    /// Waits until every node sees all nodes as alive and quorum-eligible.
     pub(crate) fn wait_until_ready(&self) -> anyhow::Result<()> {
         let nodes = 0..self.children.len();
         let logs = nodes.clone().map(|at| self.log(at));
         nodes.clone().try_for_each(|at| wait_until_ready(&self.http(at))).with_context(|| log_tails(logs))
     }
 
-    /// Waits until a node sees that another is down. Requests that it forwards before would be lost.
+    /// Waits until the node at index `at` detects that a peer is down. Until then, requests that it forwards
+    /// to that peer are lost.
     pub(crate) fn wait_until_peer_down(&self, at: usize) -> anyhow::Result<()> {
         let http = self.http(at);
-        wait_for("a node misses another", || {
+        wait_for("the node detects that a peer is down", || {
             let Ok(status) = http.get("/admin/status").and_then(|response| response.json()) else {
                 return false;
             };
@@ -170,11 +172,12 @@ impl Drop for ProxiedCluster {
     }
 }
 
-/// Lets a node listen on another port than the ring says, but advertise the old one. Returns both addresses.
+/// Configures a node to listen on a new port while it advertises its address in the ring. Returns the
+/// advertised address and the listen address.
 fn move_node(directory: &Path, named: &str) -> anyhow::Result<(SocketAddr, SocketAddr)> {
     let settings = directory.join("gramme.toml");
     let text = std::fs::read_to_string(&settings)?;
-    ensure!(text.contains(named), "{named} in gramme.toml");
+    ensure!(text.contains(named), "{named} is missing in gramme.toml");
     let listens = SocketAddr::from(([127, 0, 0, 1], free_port()?));
     let moved = text.replace(named, &listens.to_string());
     std::fs::write(settings, format!("{moved}advertise_addr = \"{named}\"\n"))?;

@@ -1,18 +1,18 @@
-//! The programs under test.
+//! The binaries that the cluster tests run.
 
 use std::path::{Path, PathBuf};
 
-/// The programs under test.
+/// The paths of the binaries under test.
 pub(crate) struct Programs {
     pub(crate) gramme: PathBuf,
     pub(crate) files: PathBuf,
     pub(crate) cart: PathBuf,
     pub(crate) sim: PathBuf,
-    /// Whether tests were selected with `--only`, and may take longer.
+    /// Whether tests were selected with `--only`, which allows them to run longer variants.
     pub(crate) is_filtered: bool,
 }
 
-/// A path as text, for arguments.
+/// Converts a path to a string for use as a command-line argument.
 pub(crate) fn text(path: &Path) -> String {
     path.display().to_string()
 }

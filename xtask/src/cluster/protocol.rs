@@ -1,4 +1,4 @@
-//! Edge cases of HTTP/1.1: malformed requests, and slow or silent clients.
+//! Tests HTTP/1.1 edge cases: malformed requests, conditional requests, and slow or idle clients.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -11,14 +11,15 @@ use super::dev::{DevCluster, wait_for};
 use super::http::HttpClient;
 use super::programs::Programs;
 
-/// A timeout longer than a node waits for a client that reads nothing.
+/// The socket read timeout, which is longer than a node's timeout for a client that does not read.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     let dev = DevCluster::bootstrap(&programs.gramme, 3)?;
-    let address = dev.node(0)["http"].as_str().context("an address")?.to_owned();
+    let address = dev.node(0)["http"].as_str().context("the node has no HTTP address")?.to_owned();
     let non_reading = std::thread::spawn({
-        let (http, address) = (dev.http(1), dev.node(1)["http"].as_str().context("an address")?.to_owned());
+        let (http, address) =
+            (dev.http(1), dev.node(1)["http"].as_str().context("the node has no HTTP address")?.to_owned());
         move || non_reading_client_is_disconnected(&http, &address)
     });
     bad_headers(&address)?;
@@ -26,7 +27,10 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     oversized_body_gets_no_100_continue(&address)?;
     oversized_upload_receives_error_response(&address)?;
     conditions(&dev)?;
-    idle_connections_are_evicted(&dev.http(2), dev.node(2)["http"].as_str().context("an address")?)?;
+    idle_connections_are_evicted(
+        &dev.http(2),
+        dev.node(2)["http"].as_str().context("the node has no HTTP address")?,
+    )?;
     non_reading.join().map_err(|_| anyhow::anyhow!("a test panicked"))?
 }
 
@@ -43,7 +47,7 @@ impl RawConnection {
         Ok(self.0.write_all(bytes)?)
     }
 
-    /// Everything until the node closes the connection.
+    /// Reads until the node closes the connection, and returns the received text.
     fn rest(&mut self) -> anyhow::Result<String> {
         let mut rest = Vec::new();
         self.0.read_to_end(&mut rest)?;
@@ -55,19 +59,19 @@ const PUT: &str = "PUT /buckets/b/keys/k HTTP/1.1\r\nConnection: close\r\nConten
 
 fn bad_headers(address: &str) -> anyhow::Result<()> {
     for (rest, reason) in [
-        ("Content-Length: 1\r\n\r\nx", "no host"),
-        ("Host: localhost\r\nHost: b\r\nContent-Length: 1\r\n\r\nx", "two hosts"),
+        ("Content-Length: 1\r\n\r\nx", "missing Host header"),
+        ("Host: localhost\r\nHost: b\r\nContent-Length: 1\r\n\r\nx", "duplicate Host header"),
         (
             "Host: localhost\r\nTransfer-Encoding: gzip, chunked\r\n\r\n1\r\nx\r\n0\r\n\r\n",
-            "an unknown coding",
+            "unsupported transfer coding",
         ),
         (
             "Host: localhost\r\nContent-Length: 1\r\nX-Riak-Meta-A: 1\r\nX-Gramme-Meta-A: 2\r\n\r\nx",
-            "a name twice",
+            "duplicate metadata name",
         ),
         (
             "Host: localhost\r\nContent-Length: 1\r\nX-Riak-Meta-A: 1\r\nX-Riak-Meta-A: 2\r\n\r\nx",
-            "a name twice",
+            "duplicate metadata name",
         ),
     ] {
         let mut raw = RawConnection::open(address)?;
@@ -78,7 +82,8 @@ fn bad_headers(address: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// If a request has two lengths, the chunks count, and the rest is not taken for a second request.
+/// Checks that a request with both `Content-Length` and `Transfer-Encoding` is read as chunked, and cannot
+/// smuggle a second request.
 fn conflicting_lengths_close_connection(address: &str) -> anyhow::Result<()> {
     let head = PUT.replace("Connection: close\r\n", "");
     let body = "1\r\nx\r\n0\r\n\r\nGET /smuggled HTTP/1.1\r\nHost: localhost\r\n\r\n";
@@ -111,7 +116,8 @@ fn oversized_body_gets_no_100_continue(address: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A client that sends the whole body before it reads.
+/// Checks that a client receives the 413 response even if it sends an oversized body completely before
+/// reading.
 fn oversized_upload_receives_error_response(address: &str) -> anyhow::Result<()> {
     const BODY_BYTES: usize = 64 << 20;
     let mut raw = RawConnection::open(address)?;
@@ -125,19 +131,23 @@ fn oversized_upload_receives_error_response(address: &str) -> anyhow::Result<()>
     Ok(())
 }
 
-/// A client that requests more data than all buffers can hold, and does not read it.
+/// Checks that a node disconnects a client that requests more data than the buffers can hold and never reads
+/// it.
 fn non_reading_client_is_disconnected(http: &HttpClient, address: &str) -> anyhow::Result<()> {
     http.put("/buckets/deaf/keys/k", &[], &vec![7; 1 << 20])?.assert_status(204)?;
     let mut raw = RawConnection::open(address)?;
     let request = b"GET /buckets/deaf/keys/k HTTP/1.1\r\nHost: localhost\r\n\r\n";
     raw.send(&request.repeat(64))?;
     let count = || http.stat("open_connections/http");
-    // Two connections, since the one that asks counts too.
-    wait_for("the connection is there", || count().is_ok_and(|open| open == 2))?;
+    // The connection that requests the statistic is included in the count.
+    wait_for("the connection is open", || count().is_ok_and(|open| open == 2))?;
     wait_for("the connection is closed", || count().is_ok_and(|open| open == 1))
 }
 
-/// A client opens more connections than it may, and begins a request on the first. Health checks are answered all the same.
+/// Checks that a node evicts its oldest idle connection and still serves health checks when a client exceeds
+/// the connection limit.
+///
+/// The evicted connection has sent an incomplete request.
 fn idle_connections_are_evicted(http: &HttpClient, address: &str) -> anyhow::Result<()> {
     let files = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: files, maximum: files })?;
@@ -162,18 +172,18 @@ fn conditions(dev: &DevCluster) -> anyhow::Result<()> {
     // If a condition holds, the write replaces the versions that it was checked against, with or without a context.
     for round in 1..10 {
         let read = b.get(path)?.assert_status(200)?;
-        let tag = read.header("etag").context("an etag")?.to_owned();
+        let tag = read.header("etag").context("the response has no ETag")?.to_owned();
         a.put(path, &[("if-match", &format!("\"other\", {tag}"))], round.to_string().as_bytes())?
             .assert_status(204)?;
     }
     let read = b.get(path)?.assert_status(200)?.assert_body(b"9")?;
-    let tag = read.header("etag").context("an etag")?.to_owned();
+    let tag = read.header("etag").context("the response has no ETag")?.to_owned();
     // Repeated headers form one list.
     let lines = [("if-match", "\"other\""), ("if-match", tag.as_str())];
     a.put(path, &lines, b"ten")?.assert_status(204)?;
     let read = b.get(path)?.assert_status(200)?.assert_body(b"ten")?;
-    let tag = read.header("etag").context("an etag")?.to_owned();
-    let date = read.header("last-modified").context("a date")?.to_owned();
+    let tag = read.header("etag").context("the response has no ETag")?.to_owned();
+    let date = read.header("last-modified").context("the response has no Last-Modified header")?.to_owned();
     // Weak tags match in `If-None-Match`, but never in `If-Match`.
     let weak = format!("W/{tag}");
     b.send("GET", path, &[("if-none-match", &weak)], b"")?.assert_status(304)?;
@@ -186,16 +196,19 @@ fn conditions(dev: &DevCluster) -> anyhow::Result<()> {
     a.put(path, &[("if-unmodified-since", LONG_AGO)], b"x")?.assert_error(412, "precondition-failed")?;
     a.put(path, &[("if-unmodified-since", &date)], b"eleven")?.assert_status(204)?;
     b.get(path)?.assert_status(200)?.assert_body(b"eleven")?;
-    // `Accept` with weights.
+    // `Accept` with quality values.
     a.put(path, &[], b"beside")?.assert_status(204)?;
     let kind = |accept: &str| -> anyhow::Result<bool> {
         let response = b.send("GET", path, &[("accept", accept)], b"")?.assert_status(300)?;
         Ok(response.header("content-type").is_some_and(|kind| kind.starts_with("multipart/mixed")))
     };
-    ensure!(kind("multipart/mixed")? && kind("text/plain;q=0.5, multipart/mixed")?, "as parts");
+    ensure!(
+        kind("multipart/mixed")? && kind("text/plain;q=0.5, multipart/mixed")?,
+        "expected a multipart response"
+    );
     ensure!(
         !kind("*/*")? && !kind("multipart/mixed;q=0")? && !kind("text/plain, multipart/mixed;q=0.5")?,
-        "as text"
+        "expected a plain text response"
     );
     Ok(())
 }

@@ -1,9 +1,10 @@
-//! A proxy for datagrams between the nodes of a cluster. It can drop and delay them, or cut off one direction, and needs no
-//! root rights.
+//! A UDP proxy that injects network faults between the nodes of a test cluster.
 //!
-//! The ring names the proxy's ports, while the nodes listen on others. So a node that dials another reaches the proxy. The
-//! proxy recognises the sender by its port, and forwards its datagrams from a socket of that pair of nodes, so that answers
-//! come back through it.
+//! It can drop or delay datagrams, or block one direction, and does not need root privileges.
+//!
+//! The ring contains the proxy's addresses, while the nodes listen on other ports, so all connections between
+//! nodes go through the proxy. The proxy identifies the sender by its source port. It forwards datagrams from
+//! a separate socket for each pair of nodes, so that replies also pass through the proxy.
 
 use std::collections::BinaryHeap;
 use std::net::{SocketAddr, UdpSocket};
@@ -13,20 +14,20 @@ use std::time::{Duration, Instant};
 
 use rand::RngExt;
 
-/// Read timeout of a socket, after which it checks whether to stop.
+/// The socket read timeout, after which a proxy thread checks whether it should stop.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The faults in one direction between two nodes.
+/// The network faults applied to traffic in one direction between two nodes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PathFaults {
     pub(crate) is_blocked: bool,
-    /// Percentage of datagrams that are lost.
+    /// The percentage of datagrams to drop.
     pub(crate) loss: u32,
     /// Maximum delay of a datagram, in milliseconds.
     pub(crate) delay: u64,
 }
 
-/// Faults by direction, from one node to another.
+/// The network faults for every ordered pair of nodes, indexed by sender and then by receiver.
 type FaultMatrix = Mutex<Vec<Vec<PathFaults>>>;
 
 pub(crate) struct Proxy {
@@ -34,7 +35,7 @@ pub(crate) struct Proxy {
     stop: Arc<AtomicBool>,
 }
 
-/// A delayed datagram.
+/// A datagram that is queued for delayed delivery.
 struct DelayedDatagram {
     due: Instant,
     socket: Arc<UdpSocket>,
@@ -43,7 +44,7 @@ struct DelayedDatagram {
 }
 
 impl Proxy {
-    /// For each node, the address in the ring and the one where it listens.
+    /// Starts the proxy. `nodes` contains each node's address in the ring and its listen address.
     pub(crate) fn start(nodes: &[(SocketAddr, SocketAddr)]) -> anyhow::Result<Self> {
         let faults = Arc::new(Mutex::new(vec![vec![PathFaults::default(); nodes.len()]; nodes.len()]));
         let stop = Arc::new(AtomicBool::new(false));
@@ -57,7 +58,7 @@ impl Proxy {
             for (from, connector) in listen.iter().copied().enumerate() {
                 let back = Arc::new(UdpSocket::bind(("127.0.0.1", 0))?);
                 back.set_read_timeout(Some(POLL_INTERVAL))?;
-                // Answers go to the sender, from the address that it dialled.
+                // Replies go to the connecting node, from the address that it connected to.
                 let forwarder =
                     Forwarder { faults: Arc::clone(&faults), from: to, to: from, delayed: late.clone() };
                 let (receiver, sender) = (Arc::clone(&back), Arc::clone(&front));
@@ -81,7 +82,7 @@ impl Proxy {
         Ok(Self { faults, stop })
     }
 
-    /// Sets the faults of a direction.
+    /// Sets the faults for traffic from node `from` to node `to`.
     pub(crate) fn set(&self, from: usize, to: usize, path: PathFaults) {
         self.faults.lock().unwrap_or_else(PoisonError::into_inner)[from][to] = path;
     }
@@ -99,7 +100,7 @@ impl Drop for Proxy {
     }
 }
 
-/// Forwards the datagrams of one direction.
+/// The sender of datagrams in one direction between two nodes, which applies that direction's faults.
 struct Forwarder {
     faults: Arc<FaultMatrix>,
     from: usize,
@@ -121,7 +122,7 @@ impl Forwarder {
         }
         let due = Instant::now() + Duration::from_millis(rng.random_range(0..=path.delay));
         let late = DelayedDatagram { due, socket: Arc::clone(socket), to, bytes: bytes.to_vec() };
-        // The thread for delayed datagrams ends with the last sender.
+        // The delivery thread exits only after the last sender is dropped.
         let _ = self.delayed.send(late);
     }
 }
@@ -135,7 +136,7 @@ fn pump(socket: &UdpSocket, stop: &AtomicBool, mut on_datagram: impl FnMut(Socke
     }
 }
 
-/// Sends delayed datagrams when they are due, until all senders are gone.
+/// Sends delayed datagrams when they are due, until all channel senders are dropped.
 fn deliver(waiting: &mpsc::Receiver<DelayedDatagram>) {
     let mut queue: BinaryHeap<DelayedDatagram> = BinaryHeap::new();
     loop {
@@ -155,7 +156,7 @@ fn deliver(waiting: &mpsc::Receiver<DelayedDatagram>) {
 }
 
 impl Ord for DelayedDatagram {
-    /// Reversed order, so that the heap returns the earliest first.
+    /// Orders datagrams by descending due time, so that the max-heap returns the earliest first.
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         other.due.cmp(&self.due)
     }

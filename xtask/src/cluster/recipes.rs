@@ -1,5 +1,6 @@
-//! Types the pages that use other people's Redis clients and web frameworks. These come from PyPI and npm, so this is not among
-//! the tests that every change must pass.
+//! Runs the examples in the documentation pages that use third-party Redis clients and web frameworks.
+//!
+//! These dependencies come from PyPI and npm, so this test is not required for every change.
 
 use super::dev::DevCluster;
 use super::operations::run_page_text;
@@ -30,12 +31,12 @@ pub(super) fn run(programs: &Programs) -> anyhow::Result<()> {
     let variables = variables.map(|(name, value)| (name.to_owned(), value));
     for page in ["docs/redis-clients.md", "docs/recipes.md", "docs/network-partition-tutorial.md"] {
         run_page_text(programs, &std::fs::read_to_string(root().join(page))?, variables.to_vec())?;
-        println!("{page} is as it says");
+        println!("the examples in {page} passed");
     }
     shop_in_rust(programs, at)
 }
 
-/// Types the shop's page once more, with the program in Rust.
+/// Runs the network partition tutorial with the Rust implementation of the shop instead of the Python one.
 fn shop_in_rust(programs: &Programs, packages: &str) -> anyhow::Result<()> {
     output(
         "cargo",
@@ -45,15 +46,16 @@ fn shop_in_rust(programs: &Programs, packages: &str) -> anyhow::Result<()> {
         .replace("python examples/recipes/shop.py", &format!("'{packages}/debug/shop'"))
         .replace("redis://127.0.0.1:6379", "demo/cluster.json north")
         .replace("redis://127.0.0.1:6381", "demo/cluster.json south")
-        // Flask ends JSON with a new line, and axum does not.
+        // Flask appends a newline to JSON responses, and axum does not.
         .replace("curl -s ", r"curl -s -w '\n' ")
         .replace("/logout", "/logout -w ''");
     run_page_text(programs, &page, Vec::new())?;
-    println!("the shop in Rust does the same");
+    println!("the tutorial passed with the Rust shop");
     Ok(())
 }
 
-/// Generates clients from `/openapi.yaml`, and has each put, merge, get, delete and page.
+/// Generates Python and TypeScript clients from `/openapi.yaml`, and tests put, merge, get, delete and range
+/// queries with each.
 fn generated_clients(programs: &Programs, packages: &str) -> anyhow::Result<()> {
     const SCRIPT: &str = r#"cp examples/recipes/generated.* "$0"; cd "$0"; PATH="$0/bin:$0/node_modules/.bin:$PATH"
         openapi-python-client generate --url $1/openapi.yaml --meta none --overwrite --fail-on-warning >&2

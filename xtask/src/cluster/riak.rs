@@ -1,4 +1,5 @@
-//! Requests that Riak's own clients make apart from objects: discovery, types, listings, `If-Not-Modified`.
+//! Tests the requests that Riak clients send besides object reads and writes: discovery, bucket types,
+//! listings and `If-Not-Modified`.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +21,7 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
 
 fn discovery(a: &HttpClient) -> anyhow::Result<()> {
     // Clients parse the version as numbers separated by dots.
-    wait_for("the figures are there", || a.get("/stats").is_ok_and(|response| response.status == 200))?;
+    wait_for("/stats is available", || a.get("/stats").is_ok_and(|response| response.status == 200))?;
     let stats = a.get("/stats")?.json()?;
     let version = stats["riak_kv_version"].as_str().context("riak_kv_version")?;
     ensure!(version.split('.').all(|part| part.parse::<u32>().is_ok()), "{version}");
@@ -45,12 +46,18 @@ fn properties(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
     let (of_type, of_bucket) = ("/types/lww/props", "/types/lww/buckets/b/props");
     ensure!(
         a.get(of_type)?.assert_status(200)?.json()?["props"]["allow_mult"] == false,
-        "lww keeps no siblings"
+        "lww buckets must not allow siblings"
     );
     a.send("PUT", of_bucket, &[], br#"{"props":{"max_siblings":5}}"#)?.assert_status(204)?;
     a.send("PUT", of_type, &[], br#"{"props":{"max_siblings":50}}"#)?.assert_status(204)?;
-    ensure!(limit_of(b, of_type)? == 50 && limit_of(b, of_bucket)? == 5, "a bucket's own come first");
-    ensure!(limit_of(b, "/types/lww/buckets/other/props")? == 50, "the others follow their type");
+    ensure!(
+        limit_of(b, of_type)? == 50 && limit_of(b, of_bucket)? == 5,
+        "bucket properties must override type properties"
+    );
+    ensure!(
+        limit_of(b, "/types/lww/buckets/other/props")? == 50,
+        "other buckets must inherit the type's properties"
+    );
     // Reset the bucket to the defaults of its type.
     b.send("DELETE", of_bucket, &[], b"")?.assert_status(204)?;
     b.send("DELETE", of_bucket, &[], b"")?.assert_status(204)?;
@@ -78,29 +85,32 @@ fn listings(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {
         .assert_status(200)?
         .assert_header("content-type", "application/json")?;
     let listed = names(&all.json()?["keys"])?;
-    ensure!(listed.len() == expected.len(), "each key is listed once: {}", listed.len());
-    ensure!(listed.into_iter().collect::<BTreeSet<_>>() == expected, "other keys than were written");
+    ensure!(listed.len() == expected.len(), "expected each key once, got {} keys", listed.len());
+    ensure!(
+        listed.into_iter().collect::<BTreeSet<_>>() == expected,
+        "the listed keys differ from the written keys"
+    );
     let stream = b.get("/buckets/listed/keys?keys=stream")?.assert_status(200)?;
     let mut streamed = BTreeSet::new();
     for object in serde_json::Deserializer::from_slice(&stream.body).into_iter::<Value>() {
         streamed.extend(names(&object?["keys"])?);
     }
-    ensure!(streamed == expected, "another listing as a stream");
+    ensure!(streamed == expected, "the streamed listing differs from the written keys");
     let none = b.get("/buckets/empty/keys?keys=true")?.assert_status(200)?.json()?;
     ensure!(none == serde_json::json!({ "keys": [] }), "{none}");
     let buckets = names(&b.get("/buckets?buckets=true")?.assert_status(200)?.json()?["buckets"])?;
     ensure!(buckets == ["listed", "other/"], "{buckets:?}");
     let typed = names(&b.get("/types/lww/buckets?buckets=true")?.assert_status(200)?.json()?["buckets"])?;
     ensure!(typed.is_empty(), "{typed:?}");
-    // A listing reads everything, so it must be requested explicitly.
+    // A listing scans all keys, so it must be requested explicitly.
     b.get("/buckets/listed/keys")?.assert_error(400, "bad-parameter")?;
     b.get("/buckets")?.assert_error(400, "bad-parameter")?;
     Ok(())
 }
 
 fn names(list: &Value) -> anyhow::Result<Vec<String>> {
-    let list = list.as_array().with_context(|| format!("a list, not {list}"))?;
-    list.iter().map(|name| Ok(name.as_str().context("a name")?.to_owned())).collect()
+    let list = list.as_array().with_context(|| format!("expected a list, got {list}"))?;
+    list.iter().map(|name| Ok(name.as_str().context("a listed name is not a string")?.to_owned())).collect()
 }
 
 fn not_modified(a: &HttpClient, b: &HttpClient) -> anyhow::Result<()> {

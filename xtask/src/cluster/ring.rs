@@ -1,6 +1,8 @@
-//! A cluster grows from one node to eight, has its partitions split, and shrinks to four, under steady load and while nodes
-//! are killed. No acknowledged write may be lost, and only requests under way at a killed node may fail. When all tests run,
-//! it grows to five nodes only.
+//! Tests membership changes under steady load while nodes are killed.
+//!
+//! The cluster grows from one node to eight, splits its partitions, and shrinks to four nodes. No
+//! acknowledged write may be lost, and requests may fail only shortly after a node is killed. Without
+//! `--only`, the cluster grows to only five nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Child, Command, Stdio};
@@ -18,11 +20,11 @@ use super::http::{HttpClient, HttpResponse, JSON};
 use super::programs::Programs;
 
 const WORKERS: usize = 4;
-/// Keys of each worker, which only this worker writes.
+/// The number of keys per worker. Each key is written by only one worker.
 const KEYS: usize = 40;
-/// How long after the kill of a node requests may fail.
+/// How long requests may fail after a node is killed.
 const FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(6);
-/// The number of successful requests after which clients count as served again.
+/// The number of successful requests that show that the cluster is serving clients again.
 const MIN_SUCCESSFUL_REQUESTS: u64 = 1_000;
 /// The pause between two requests of a worker.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(4);
@@ -52,13 +54,17 @@ fn grow_and_shrink(programs: &Programs, dev: &mut DevCluster, load: &Load) -> an
     plan(programs, dev, &["commit"])?;
     while dev.nodes() < if programs.is_filtered { 8 } else { 5 } {
         let mut adding = dev_ring(programs, dev, &["add"])?;
-        // Kill a node that hands over data.
+        // Kill a node that is transferring data.
         kill_and_restart(dev, load, &mut adding, dev.nodes() - 1)?;
         adding.wait_for(dev, load)?;
     }
     while dev.nodes() > 4 {
         let name = dev.node_dir(1);
-        let name = name.file_name().and_then(|name| name.to_str()).context("a name")?.to_owned();
+        let name = name
+            .file_name()
+            .and_then(|name| name.to_str())
+            .context("the node directory has no name")?
+            .to_owned();
         load.remove_node(dev.node(1)["http"].as_str().unwrap_or_default());
         let mut removing = dev_ring(programs, dev, &["remove", &name])?;
         kill_and_restart(dev, load, &mut removing, 2)?;
@@ -72,23 +78,24 @@ fn pause_transfers(node: &HttpClient, is_paused: bool) -> anyhow::Result<()> {
     node.send("POST", "/admin/transfers", JSON, body.as_bytes())?.assert_status(200).map(drop)
 }
 
-/// Checks that copying is paused, although it would take almost no time.
+/// Checks that no data is transferred while transfers are paused. Otherwise the transfer would finish almost
+/// immediately.
 fn assert_transfers_paused(dev: &DevCluster) -> anyhow::Result<()> {
     let transfers =
         || dev.http(0).get("/admin/transfers").and_then(|response| response.json()).unwrap_or_default();
-    wait_for("something is to move", || transfers()["write_both_read_old"].as_u64() > Some(0))?;
+    wait_for("a transfer is pending", || transfers()["write_both_read_old"].as_u64() > Some(0))?;
     std::thread::sleep(Duration::from_secs(2));
     let seen = transfers();
     let nodes = || seen["nodes"].as_array().into_iter().flatten();
     let arrived: u64 = nodes().filter_map(|node| node["inbound_complete"].as_u64()).sum();
     ensure!(
         seen["paused"] == true && seen["write_both_read_old"].as_u64() > Some(0) && arrived == 0,
-        "it moves: {seen}"
+        "a paused transfer made progress: {seen}"
     );
     Ok(())
 }
 
-/// A command that changes the ring while other things happen.
+/// A `gramme dev` command that changes the ring and runs in the background.
 pub(super) struct RingCommand(Child);
 
 impl RingCommand {
@@ -125,10 +132,10 @@ fn plan(programs: &Programs, dev: &DevCluster, args: &[&str]) -> anyhow::Result<
     Ok(())
 }
 
-/// Waits until no partition moves, and no node has data to hand over.
+/// Waits until no partition is being transferred, and no node is leaving or has a pending handoff.
 pub(super) fn wait_until_stable(dev: &DevCluster) -> anyhow::Result<()> {
     let mut seen = Value::Null;
-    wait_for("nothing moves", || {
+    wait_for("all transfers finish", || {
         seen = dev.http(0).get("/admin/transfers").and_then(|response| response.json()).unwrap_or_default();
         let is_idle = |node: &Value| node["pending_handoff"] == false && node["leaving"] == false;
         let nodes = seen["nodes"].as_array();
@@ -139,7 +146,7 @@ pub(super) fn wait_until_stable(dev: &DevCluster) -> anyhow::Result<()> {
     .with_context(|| seen.to_string())
 }
 
-/// Kills a node while the command runs, and restarts it.
+/// Waits for a ring change to start its transfers, and then kills and restarts a node.
 fn kill_and_restart(
     dev: &mut DevCluster,
     load: &Load,
@@ -152,7 +159,7 @@ fn kill_and_restart(
         seen["write_both_read_old"].as_u64().unwrap_or_default() > 0
     };
     // If the command has failed, waiting for it returns the error.
-    wait_for("something moves", || moving(dev) || matches!(changing.0.try_wait(), Ok(Some(_))))?;
+    wait_for("a transfer starts", || moving(dev) || matches!(changing.0.try_wait(), Ok(Some(_))))?;
     load.record_kill();
     dev.kill(at)?;
     dev.restart(at)?;
@@ -160,7 +167,7 @@ fn kill_and_restart(
     Ok(())
 }
 
-/// Checks that each member owns its share, and that every key has three copies.
+/// Checks that partitions are spread evenly over the members, and that every key has exactly three replicas.
 fn placement_is_as_planned(dev: &DevCluster, members: u64) -> anyhow::Result<()> {
     dev.wait_until_ready()?;
     let ring = dev.http(0).get("/admin/ring")?.assert_status(200)?.json()?;
@@ -169,9 +176,9 @@ fn placement_is_as_planned(dev: &DevCluster, members: u64) -> anyhow::Result<()>
     let replicas = 3 * ring["partitions"].as_u64().context("partitions")?;
     ensure!(owned.len() as u64 == members && owned.iter().sum::<u64>() == replicas, "{ring}");
     let even = |owned: &u64| owned.abs_diff(replicas / members) <= 1;
-    ensure!(owned.iter().all(even), "each owns its share: {ring}");
+    ensure!(owned.iter().all(even), "the partitions are not evenly distributed: {ring}");
     let mut seen = Value::Null;
-    wait_for("each key is there three times, and nowhere else", || {
+    wait_for("every key has exactly three replicas", || {
         seen = dev.http(0).get("/admin/status").and_then(|response| response.json()).unwrap_or_default();
         let keys = |node: &Value| node["keys"].as_u64().unwrap_or_default();
         let sum: u64 = seen["nodes"].as_array().map_or(0, |nodes| nodes.iter().map(keys).sum());
@@ -180,7 +187,7 @@ fn placement_is_as_planned(dev: &DevCluster, members: u64) -> anyhow::Result<()>
     .with_context(|| seen.to_string())
 }
 
-/// Clients that write and read all the time.
+/// A background load of clients that continuously write, read and verify keys.
 pub(super) struct Load {
     shared: Arc<Shared>,
     workers: Vec<JoinHandle<anyhow::Result<()>>>,
@@ -222,7 +229,7 @@ impl Load {
     /// Stops sending requests to a node that will be removed.
     pub(super) fn remove_node(&self, http: &str) {
         self.shared.nodes.lock().unwrap_or_else(PoisonError::into_inner).retain(|node| node != http);
-        // Requests that it already has may fail.
+        // Requests in flight to that node may fail.
         self.record_kill();
     }
 
@@ -230,12 +237,15 @@ impl Load {
         *self.shared.last_kill.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
     }
 
-    /// Waits until requests may no longer fail, and a number of them have succeeded.
+    /// Waits for the failure grace period to pass, and then for `MIN_SUCCESSFUL_REQUESTS` further requests to
+    /// succeed.
     pub(super) fn wait_for_progress(&self) -> anyhow::Result<()> {
         std::thread::sleep(FAILURE_GRACE_PERIOD);
         let target = self.shared.requests.load(Ordering::Relaxed) + MIN_SUCCESSFUL_REQUESTS;
         let is_done = || self.workers.iter().any(JoinHandle::is_finished);
-        wait_for("clients go on", || self.shared.requests.load(Ordering::Relaxed) > target || is_done())
+        wait_for("the clients make progress", || {
+            self.shared.requests.load(Ordering::Relaxed) > target || is_done()
+        })
     }
 
     pub(super) fn stop(self) -> anyhow::Result<String> {
@@ -245,18 +255,20 @@ impl Load {
         }
         let (requests, excused) = (&self.shared.requests, &self.shared.excused);
         Ok(format!(
-            "{} requests, {} of them failed just after a node had been killed",
+            "{} requests, of which {} failed shortly after a node was killed",
             requests.load(Ordering::Relaxed),
             excused.load(Ordering::Relaxed)
         ))
     }
 }
 
-/// A worker's knowledge of one of its keys. The outcome of a failed write is unknown: it may appear at any time, as a
-/// sibling of the last acknowledged write or instead of it.
+/// The expected state of one key, as tracked by the worker that writes it.
+///
+/// The outcome of a failed write is unknown. Its value may appear at any time, as a sibling of the last
+/// acknowledged write or in its place.
 #[derive(Clone, Default)]
 struct KeyModel {
-    /// The last write that was acknowledged.
+    /// The value of the last acknowledged write.
     acked: Option<u64>,
     /// Writes with unknown outcome, and whether each would replace the last acknowledged one.
     unknown: BTreeMap<u64, bool>,
@@ -272,14 +284,14 @@ impl KeyModel {
         let is_known = |value: &u64| self.acked == Some(*value) || self.unknown.contains_key(value);
         ensure!(
             is_there && returned.iter().all(is_known),
-            "{returned:?} is shown, but {:?} was acknowledged; unknown outcomes: {:?}",
+            "a read returned {returned:?}, but {:?} was acknowledged; unknown outcomes: {:?}",
             self.acked,
             self.unknown
         );
         Ok(())
     }
 
-    /// Notes that a write was acknowledged, and which values it replaced.
+    /// Records that the write of `value` was acknowledged and superseded the values in `replaced`.
     fn acknowledge(&mut self, value: u64, replaced: &BTreeSet<u64>) {
         self.acked = Some(value);
         self.unknown.retain(|unknown, _| !replaced.contains(unknown));
@@ -299,7 +311,8 @@ impl Worker {
         Self { number, shared, keys: vec![KeyModel::default(); KEYS], next: 0 }
     }
 
-    /// Writes and reads until told to stop, and writes each key at least once. At the end it reads all keys.
+    /// Writes and reads random keys until the load is stopped and every key was written at least once. Then
+    /// reads all keys.
     fn run(&mut self) -> anyhow::Result<()> {
         while !self.shared.stop.load(Ordering::Relaxed) || self.keys.iter().any(|key| !key.is_written) {
             let key = rand::rng().random_range(0..KEYS);
@@ -312,7 +325,8 @@ impl Worker {
         (0..KEYS).try_for_each(|key| self.read(key))
     }
 
-    /// The path excludes fallbacks. If they counted, reads and writes need not overlap while a node is down.
+    /// Returns the URL path of a key, with a strict quorum. With sloppy quorums, reads and writes might not
+    /// overlap while a node is down.
     fn path(&self, key: usize) -> String {
         format!("/buckets/ring/keys/{}-{key}?sloppy=false", self.number)
     }
@@ -360,7 +374,8 @@ impl Worker {
         Ok(())
     }
 
-    /// The answer, or nothing if the request failed and was allowed to.
+    /// Returns the response if its status is in `good`, or `None` if the request failed within the grace
+    /// period after a kill. Any other failure is an error.
     fn check_response(
         &self,
         response: anyhow::Result<HttpResponse>,

@@ -1,4 +1,4 @@
-//! Nodes that cannot hear each other for good, and two histories of one cluster that meet.
+//! Tests permanent connectivity failures, and split brain between two diverged layouts of one cluster.
 
 use std::path::Path;
 use std::process::Command;
@@ -18,9 +18,11 @@ use crate::run::output;
 const KEYS: usize = 40;
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
-    one_broken_path(programs).context("a broken path between two nodes")?;
-    stale_initial_member_layout_is_rejected(programs).context("an old copy of the founder, changed alone")?;
-    split_brain_is_reported_and_merged(programs).context("a cut that two operators took for a loss")
+    one_broken_path(programs).context("broken network path between two nodes")?;
+    stale_initial_member_layout_is_rejected(programs)
+        .context("stale copy of the initial member with a diverged layout")?;
+    split_brain_is_reported_and_merged(programs)
+        .context("network partition in which each side removed the other")
 }
 
 fn path(key: usize) -> String {
@@ -37,11 +39,15 @@ fn status(node: &HttpClient) -> Value {
     node.get("/admin/status").and_then(|response| response.json()).unwrap_or_default()
 }
 
-/// The two that do not hear each other have the lowest ids, which are asked first.
+/// Checks that a node can be removed while two other nodes cannot reach each other.
+///
+/// The two disconnected nodes have the lowest IDs, because those nodes are contacted first.
 fn one_broken_path(programs: &Programs) -> anyhow::Result<()> {
     let nodes = ProxiedCluster::start(&programs.gramme, 4)?;
     let ids: Vec<String> = (0..4)
-        .map(|at| status(&nodes.http(at))["node"].as_str().map(str::to_owned).context("an id"))
+        .map(|at| {
+            status(&nodes.http(at))["node"].as_str().map(str::to_owned).context("the status has no node ID")
+        })
         .collect::<anyhow::Result<_>>()?;
     let mut order: Vec<usize> = (0..4).collect();
     order.sort_unstable_by_key(|at| &ids[*at]);
@@ -55,17 +61,20 @@ fn one_broken_path(programs: &Programs) -> anyhow::Result<()> {
         let mut others = seen["nodes"].as_array().into_iter().flatten();
         others.any(|node| node["id"] == ids[order[other]].as_str() && node["state"] != "alive")
     };
-    wait_for("the two miss each other", || sees_down(0, 1) && sees_down(1, 0))?;
+    wait_for("the two nodes see each other as down", || sees_down(0, 1) && sees_down(1, 0))?;
     commit(&connected_node, &json!({ "remove": { "node": leaves } }))?;
-    wait_for("the removed node is empty, and gone", || {
+    wait_for("the removed node is drained and has left", || {
         let ring = connected_node.get("/admin/ring").and_then(|response| response.json()).unwrap_or_default();
         ring["partitions_transferring"] == 0 && ring["members"].as_array().map_or(0, Vec::len) == 3
     })?;
     (0..KEYS).try_for_each(|key| connected_node.get(&path(key))?.assert_status(200).map(drop))
 }
 
-/// An old copy of a cluster's only node cannot know that there are others now. Its changes give it the later layout, which the
-/// others must not take.
+/// Checks that members reject the layout of a node that was started from a copy made when it was the only
+/// member.
+///
+/// The stale node's layout does not contain the newer members. Its own changes give it a higher layout
+/// version, which those members must not adopt.
 fn stale_initial_member_layout_is_rejected(programs: &Programs) -> anyhow::Result<()> {
     let mut dev = DevCluster::bootstrap(&programs.gramme, 1)?;
     let old = tempfile::tempdir()?;
@@ -97,12 +106,14 @@ fn stale_initial_member_layout_is_rejected(programs: &Programs) -> anyhow::Resul
         }
     }
     (1..3).try_for_each(|at| dev.restart(at))?;
-    wait_for("they report it", || (1..3).all(|at| status(&dev.http(at))["identity_conflict"].is_string()))
-        .with_context(|| log_tails((0..3).map(|at| dev.node_dir(at).join("node.log"))))?;
-    ensure!(version(&dev.http(1)) == real, "it took the other's layout");
+    wait_for("the other nodes report the conflict", || {
+        (1..3).all(|at| status(&dev.http(at))["identity_conflict"].is_string())
+    })
+    .with_context(|| log_tails((0..3).map(|at| dev.node_dir(at).join("node.log"))))?;
+    ensure!(version(&dev.http(1)) == real, "a member adopted the stale node's layout");
     (0..KEYS).try_for_each(|key| dev.http(1).get(&path(key))?.assert_status(200).map(drop))?;
 
-    // The way out: the old copy is as good as a lost disk.
+    // To recover, replace the stale copy with the node's current directory.
     dev.kill(0)?;
     std::fs::remove_dir_all(&now)?;
     std::fs::rename(&lost, &now)?;
@@ -111,8 +122,9 @@ fn stale_initial_member_layout_is_rejected(programs: &Programs) -> anyhow::Resul
     (0..KEYS).try_for_each(|key| dev.http(0).get(&path(key))?.assert_status(200).map(drop))
 }
 
-/// Each gives the nodes of the other side up. When the sides meet again, all nodes say what has happened, and the documented way
-/// back brings the writes of both together.
+/// Checks that all nodes report split brain after each side of a network partition has removed the other.
+///
+/// The documented recovery procedure must then merge the writes of both sides.
 fn split_brain_is_reported_and_merged(programs: &Programs) -> anyhow::Result<()> {
     let mut nodes = ProxiedCluster::start(&programs.gramme, 5)?;
     let ids: Vec<Value> = (0..5).map(|at| status(&nodes.http(at))["node"].clone()).collect();
@@ -125,19 +137,19 @@ fn split_brain_is_reported_and_merged(programs: &Programs) -> anyhow::Result<()>
     set(&nodes, true);
     let (minority, majority) = (nodes.http(0), nodes.http(2));
     let force = json!({ "lost": ids[2..], "accept_data_loss": true }).to_string();
-    wait_for("the smaller side gives the others up", || {
+    wait_for("the minority removes the other nodes", || {
         let forced = minority.send("POST", "/admin/plan/unsafe-recover", JSON, force.as_bytes());
         forced.is_ok_and(|response| response.status == 200)
     })?;
     let force_remove = json!({ "changes": [{ "force_remove": { "node": ids[0] } }, { "force_remove": { "node": ids[1] } }] });
-    wait_for("so does the larger side", || {
+    wait_for("the majority can force-remove the other nodes", || {
         let staged = majority.send("POST", "/admin/plan", JSON, force_remove.to_string().as_bytes());
         staged.is_ok_and(|response| response.status == 200)
     })?;
     majority.send("POST", "/admin/plan/commit", JSON, b"")?.assert_status(200)?;
-    // At first, some of the new owners have not heard yet that they are.
+    // At first, some of the new owners have not received the new layout.
     let put = |side: &HttpClient, key: usize| {
-        wait_for("a write is taken", || {
+        wait_for("a write is accepted", || {
             side.put(&path(key), &[], b"v").is_ok_and(|response| response.status == 204)
         })
     };
@@ -149,7 +161,7 @@ fn split_brain_is_reported_and_merged(programs: &Programs) -> anyhow::Result<()>
         let status = status(&nodes.http(at));
         status["healthy"] == false && status["checks"][0]["code"] == "split-brain"
     };
-    wait_for("all nodes tell it", || (0..5).all(reports_split_brain))
+    wait_for("all nodes report split brain", || (0..5).all(reports_split_brain))
         .with_context(|| log_tails((0..5).map(|at| nodes.log(at))))?;
 
     let saved = tempfile::tempdir()?;
@@ -167,7 +179,7 @@ fn split_brain_is_reported_and_merged(programs: &Programs) -> anyhow::Result<()>
     gramme("restore", 2)?;
     (0..2).try_for_each(|at| nodes.kill(at))?;
     (0..2 * KEYS).try_for_each(|key| majority.get(&path(key))?.assert_status(200).map(drop))?;
-    wait_for("all is well", || status(&majority)["healthy"] == true)
+    wait_for("the cluster is healthy", || status(&majority)["healthy"] == true)
 }
 
 fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {

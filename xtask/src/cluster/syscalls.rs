@@ -1,5 +1,7 @@
-//! Checks a trace of system calls: every file with an acknowledged value must be synced, and the log must be synced before
-//! each acknowledgement is sent.
+//! Verifies durability from a node's system call trace.
+//!
+//! Every data file must be synced after its last write, and the commit log must be synced before each
+//! acknowledgment is sent.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -23,7 +25,7 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     let mut dev = DevCluster::start(&programs.gramme, &directory, &["--nodes", "1"])?;
     let node = dev.node_dir(0);
     let http = dev.http(0);
-    let address = dev.node(0)["http"].as_str().context("an address")?.to_owned();
+    let address = dev.node(0)["http"].as_str().context("the node has no HTTP address")?.to_owned();
     dev.shutdown(Signal::TERM)?;
     drop(dev);
 
@@ -38,7 +40,9 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
         .stderr(Stdio::null())
         .spawn()
         .context("cannot start strace")?;
-    wait_for("the traced node answers", || http.get("/readyz").is_ok_and(|response| response.status == 200))?;
+    wait_for("the traced node is ready", || {
+        http.get("/readyz").is_ok_and(|response| response.status == 200)
+    })?;
     for number in 0..PUTS {
         let value = format!("traced-value-{number:04}");
         http.put(&format!("/buckets/traced/keys/{number}"), &[], value.as_bytes())?.assert_status(204)?;
@@ -53,18 +57,24 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
 
 fn child_of(parent: u32) -> anyhow::Result<u32> {
     let children = std::fs::read_to_string(format!("/proc/{parent}/task/{parent}/children"))?;
-    children.split_whitespace().next().and_then(|pid| pid.parse().ok()).context("the traced process")
+    children
+        .split_whitespace()
+        .next()
+        .and_then(|pid| pid.parse().ok())
+        .context("cannot find the traced process")
 }
 
-/// A system call that has returned. Calls are in the order of their return.
+/// A completed system call in the trace. Calls are ordered by completion.
 struct Call<'a> {
     name: &'a str,
-    /// The file of the call, if it has one.
+    /// The path of the file that the call operates on, or an empty string.
     path: &'a str,
     line: &'a str,
 }
 
-/// The calls of a trace. If another thread interrupts a call, it takes two lines, and counts at the second.
+/// Parses strace output into system calls.
+///
+/// A call that is interrupted by another thread spans two lines, and takes the position of the second.
 fn calls(text: &str) -> Vec<Call<'_>> {
     let mut unfinished: BTreeMap<&str, &str> = BTreeMap::new();
     let mut calls = Vec::new();
@@ -105,20 +115,21 @@ fn check(text: &str, data: &Path, address: &str) -> anyhow::Result<()> {
             dirty.remove(call.path);
             log_syncs += usize::from(call.path.contains("/log/"));
         }
-        // An acknowledgement is sent, so the whole log must be synced.
+        // The whole commit log must be synced when an acknowledgment is sent.
         if call.line.contains("HTTP/1.1 204") {
             responses += 1;
             let unsynced: Vec<_> = dirty.keys().filter(|path| path.contains("/log/")).collect();
             ensure!(
                 unsynced.is_empty(),
-                "answered at {address} while {unsynced:?} was not synced: {}",
+                "{address} acknowledged a write while {unsynced:?} was not synced: {}",
                 call.line
             );
         }
     }
     ensure!(
         responses == PUTS && log_writes >= PUTS && log_syncs >= PUTS,
-        "{responses} answers, {log_writes} writes and {log_syncs} syncs of the log were seen"
+        "unexpected counts in the trace: {responses} responses, {log_writes} log writes and \
+         {log_syncs} log syncs"
     );
     let engine = files.iter().filter(|path| path.contains("/engine/")).count();
     ensure!(engine > 0, "the last checkpoint wrote nothing to the engine: {files:?}");

@@ -1,4 +1,5 @@
-//! Tombstones are removed, but not while an owner is away. Sessions read their own writes.
+//! Tests that tombstones are garbage-collected, but not while an owner is down, and that sessions read their
+//! own writes.
 
 use anyhow::{Context, ensure};
 
@@ -22,7 +23,8 @@ fn path(bucket: &str, key: usize) -> String {
     format!("/buckets/{bucket}/keys/{key}")
 }
 
-/// Expired values leave nothing either.
+/// Writes values with a short TTL and waits for them to expire. The next test step checks that they are also
+/// garbage-collected.
 fn values_expire(nodes: &[HttpClient]) -> anyhow::Result<()> {
     const KEYS: usize = 500;
     for key in 0..KEYS {
@@ -30,7 +32,7 @@ fn values_expire(nodes: &[HttpClient]) -> anyhow::Result<()> {
             .put(&path("short", key), &[("x-gramme-expires", "1")], b"some value")?
             .assert_status(204)?;
     }
-    wait_for("all have expired", || {
+    wait_for("all values expire", || {
         nodes[0].get(&path("short", KEYS - 1)).is_ok_and(|read| read.status == 404)
     })
 }
@@ -45,7 +47,7 @@ fn deleted_keys_are_collected(nodes: &[HttpClient]) -> anyhow::Result<()> {
     wait_until_empty(nodes)
 }
 
-/// Tombstones are kept while an owner is away, and the nodes report it.
+/// Checks that tombstones are kept while an owner is down, and that the status names that owner.
 fn down_owner_blocks_gc(dev: &mut DevCluster, nodes: &[HttpClient]) -> anyhow::Result<()> {
     const KEYS: usize = 100;
     for key in 0..KEYS {
@@ -55,7 +57,7 @@ fn down_owner_blocks_gc(dev: &mut DevCluster, nodes: &[HttpClient]) -> anyhow::R
     for key in 0..KEYS {
         nodes[0].send("DELETE", &path("away", key), &[], &[])?.assert_status(204)?;
     }
-    wait_for("the node that is away is named", || {
+    wait_for("the status names the node that blocks tombstone GC", || {
         let status = nodes[0].get("/admin/status").and_then(|response| response.json());
         status.is_ok_and(|status| {
             status["gc_blocked_by"].as_array().is_some_and(|nodes| nodes.len() == 1)
@@ -72,24 +74,24 @@ fn down_owner_blocks_gc(dev: &mut DevCluster, nodes: &[HttpClient]) -> anyhow::R
 
 fn wait_until_empty(nodes: &[HttpClient]) -> anyhow::Result<()> {
     let mut last = Vec::new();
-    wait_for("nothing is left of what was deleted", || {
+    wait_for("all tombstones are collected", || {
         last = nodes.iter().filter_map(|node| stored_keys_and_bytes(node).ok()).collect();
         last == vec![(0, 0); nodes.len()]
     })
     .with_context(|| format!("keys and bytes: {last:?}"))
 }
 
-/// The numbers of keys and bytes that a node stores.
+/// Returns the number of keys and the number of object bytes that a node stores.
 fn stored_keys_and_bytes(node: &HttpClient) -> anyhow::Result<(u64, u64)> {
     Ok((node.stat("keys")?, node.stat("object_bytes")?))
 }
 
-/// Uses R = W = 1, where only sessions guarantee that a read shows the last write.
+/// Checks that a session reads its own writes with R = W = 1, where quorums alone do not guarantee that.
 fn session_reads_own_writes(nodes: &[HttpClient]) -> anyhow::Result<()> {
     for key in 0..500 {
         let path = format!("{}?w=1&r=1", path("session", key));
         let put = nodes[key % NODES].put(&path, &[], b"mine")?.assert_status(204)?;
-        let context = put.header("x-gramme-context").context("a context")?.to_owned();
+        let context = put.header("x-gramme-context").context("the response has no context")?.to_owned();
         let get = nodes[(key + 1) % NODES].send("GET", &path, &[("x-gramme-session", &context)], &[])?;
         ensure!(get.body == b"mine", "key {key}: {}", get.status);
     }

@@ -1,5 +1,6 @@
-//! Upgrades a cluster node by node, while clients write and read. Nodes of both versions must understand each other, and a
-//! node that goes back to the old version must find all its data.
+//! Tests a rolling upgrade and downgrade under client load.
+//!
+//! Nodes of both versions must interoperate, and a downgraded node must still have all its data.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -14,7 +15,8 @@ use crate::run::{cargo, output, root};
 
 const NODES: usize = 3;
 
-/// Builds `gramme` from a tag or commit in a separate directory, since builds of both versions in one directory would mix.
+/// Builds `gramme` from a tag or commit and returns the binary's path. It uses a separate target directory so
+/// that the artifacts of the two versions do not mix.
 pub(super) fn build_previous(revision: &str) -> anyhow::Result<PathBuf> {
     let directory = root().join("target/upgrade");
     let (source, target, known) =
@@ -40,12 +42,13 @@ fn extract(commit: &str, directory: &Path, source: &Path) -> anyhow::Result<()> 
     std::fs::create_dir_all(source)?;
     let archive = text(&directory.join("source.tar"));
     output("git", &["archive", "--output", &archive, commit.trim()])?;
-    // Set the files' times to now, so that cargo does not reuse the build of another version.
+    // Set the modification times to the current time, so that cargo does not reuse the build of another
+    // version.
     output("tar", &["--touch", "-xf", &archive, "-C", &text(source)]).map(drop)
 }
 
 pub(super) fn run(previous: &Path, gramme: &Path) -> anyhow::Result<()> {
-    println!("from {} to {}", version(previous)?, version(gramme)?);
+    println!("upgrading from {} to {}", version(previous)?, version(gramme)?);
     let mut dev = DevCluster::bootstrap(previous, NODES)?;
     dev.wait_until_ready()?;
     let load = Load::start(&dev)?;
@@ -57,9 +60,9 @@ pub(super) fn run(previous: &Path, gramme: &Path) -> anyhow::Result<()> {
 }
 
 fn upgrade(dev: &mut DevCluster, load: &Load, previous: &Path, gramme: &Path) -> anyhow::Result<()> {
-    replace(dev, load, 0, gramme).context("the first node is upgraded")?;
-    replace(dev, load, 0, previous).context("it goes back")?;
-    for (program, action) in [(gramme, "is upgraded"), (previous, "goes back")] {
+    replace(dev, load, 0, gramme).context("upgrading the first node")?;
+    replace(dev, load, 0, previous).context("downgrading the first node")?;
+    for (program, action) in [(gramme, "during the upgrade"), (previous, "during the downgrade")] {
         (0..NODES).try_for_each(|at| {
             replace(dev, load, at, program).with_context(|| format!("node {} of {NODES} {action}", at + 1))
         })?;
@@ -67,7 +70,7 @@ fn upgrade(dev: &mut DevCluster, load: &Load, previous: &Path, gramme: &Path) ->
     Ok(())
 }
 
-/// Stops a node, starts another program on its data, and waits until clients have been served for a while.
+/// Restarts a node with a different binary on the same data, and waits until clients make progress again.
 fn replace(dev: &mut DevCluster, load: &Load, at: usize, program: &Path) -> anyhow::Result<()> {
     load.remove_node(dev.node(at)["http"].as_str().unwrap_or_default());
     dev.stop(at, Signal::TERM)?;

@@ -1,4 +1,5 @@
-//! `cargo xtask figures`: draws the pictures of the documentation from what the programs really do.
+//! `cargo xtask figures`: regenerates the documentation's figures and the Dynamo paper results from real
+//! measurements.
 
 mod efficiency;
 mod running;

@@ -1,5 +1,7 @@
-//! The paper's measurements of running systems, repeated on clusters of this machine: table 2, figure 5 and section 6.3. What
-//! can be compared is how the rows of a table relate to each other.
+//! Repeats the Dynamo paper's measurements of running systems (table 2, figure 5 and section 6.3) on local
+//! clusters.
+//!
+//! Only the ratios between the rows of a table are comparable with the paper.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,18 +16,19 @@ use crate::cluster::processes::ProxiedCluster;
 use crate::cluster::proxy::PathFaults;
 use crate::run::{build, markdown};
 
-/// Each figure is the median of so many runs, which alternate with those of the other rows.
+/// The number of runs per table cell, of which the median is reported. Runs for different rows alternate.
 const ROUNDS: usize = 3;
-/// Few requests at a time: latencies then show the way of a request, and no queue.
+/// The `gramme bench` options. Concurrency is low so that latencies reflect the request path and not
+/// queueing.
 const LOAD: [&str; 6] = ["--concurrency", "4", "--keys", "1000", "--duration", "3s"];
 const WORKLOADS: [&str; 2] = ["get", "put"];
-/// A cluster, and the nodes that are cut off from the others for a while.
+/// The cluster size. `ISOLATED_NODES` lists the nodes on the minority side of the network partition.
 const NODES: usize = 5;
 const ISOLATED_NODES: [usize; 2] = [0, 1];
 const CARTS: u64 = 500;
 const CLIENTS: u64 = 16;
 
-/// The tables, as the page shows them.
+/// Runs the measurements and returns their Markdown sections for `docs/dynamo-paper-results.md`.
 pub(super) fn run() -> anyhow::Result<String> {
     let gramme = build("gramme-node", &["--bin", "gramme"], true)?;
     let cluster = DevCluster::bootstrap(&gramme, NODES)?;
@@ -33,12 +36,8 @@ pub(super) fn run() -> anyhow::Result<String> {
         &gramme,
         &cluster,
         [
-            ("by any node", &["--interface", "http"], &["68.9", "3.9", "68.5", "4.02"]),
-            (
-                "by a client that knows the owners",
-                &["--interface", "native"],
-                &["30.4", "1.55", "30.4", "1.9"],
-            ),
+            ("server-driven", &["--interface", "http"], &["68.9", "3.9", "68.5", "4.02"]),
+            ("client-driven", &["--interface", "native"], &["30.4", "1.55", "30.4", "1.9"]),
         ],
     )?;
     let written = latencies(
@@ -49,21 +48,24 @@ pub(super) fn run() -> anyhow::Result<String> {
     drop(cluster);
     let versions = versions(&gramme)?;
     Ok(format!(
-        "## Table 2: who coordinates\n\n\
-         Latencies in milliseconds with {} requests at a time, over {NODES} nodes on one machine. There a\n\
-         further hop costs little, and puts wait for the disk most of the time.\n\n{driven}\n\n\
+        "## Table 2: server-driven and client-driven coordination\n\n\
+         Latencies are in milliseconds, with {} requests in flight and {NODES} nodes on one machine. In this setup, an extra\n\
+         network hop is cheap, and puts spend most of their time waiting for the disk.\n\n\
+         {driven}\n\n\
          ## Figure 5: buffered and synced writes\n\n\
-         The same, by the `durability` of the bucket. In the paper's figure, buffered writes take\n\
-         a half to a third of the time.\n\n{written}\n\n\
-         ## Section 6.3: how many versions a read sees\n\n\
-         {CLIENTS} clients change {CARTS} carts at any node for ten seconds, and for two of these {} of the {NODES} nodes are cut \
-         off.\n\n{versions}\n",
+         Latencies are in milliseconds, in the same setup, for each bucket `durability`. In the paper's figure, buffered\n\
+         writes take between a third and a half of the time of unbuffered writes.\n\n\
+         {written}\n\n\
+         ## Section 6.3: divergent versions\n\n\
+         {CLIENTS} clients update {CARTS} shopping carts through any node for ten seconds. For two of these seconds, a network\n\
+         partition isolates {} of the {NODES} nodes. The table counts reads by the number of versions that they returned.\n\n\
+         {versions}\n",
         LOAD[1],
         ISOLATED_NODES.len()
     ))
 }
 
-/// A row's name, the options of its requests, and the paper's figures for it.
+/// A row of a latency table: its name, its `gramme bench` options, and the paper's results for comparison.
 type Row<'a> = (&'a str, &'a [&'a str], &'a [&'a str]);
 
 fn latencies(gramme: &Path, cluster: &DevCluster, rows: [Row<'_>; 2]) -> anyhow::Result<Table> {
@@ -93,7 +95,8 @@ fn latencies(gramme: &Path, cluster: &DevCluster, rows: [Row<'_>; 2]) -> anyhow:
     Ok(table)
 }
 
-/// How many versions the reads of a shop have seen, with a cut in the run.
+/// Runs a shopping cart workload with a temporary network partition, and returns a table of reads by the
+/// number of versions returned.
 fn versions(gramme: &Path) -> anyhow::Result<Table> {
     let cluster = ProxiedCluster::start(gramme, NODES)?;
     let is_done = AtomicBool::new(false);
@@ -133,7 +136,8 @@ fn versions(gramme: &Path) -> anyhow::Result<Table> {
     Ok(table)
 }
 
-/// Reads carts and changes them, at any node. What fails during the cut is left.
+/// Reads and updates random carts through random nodes until `is_done` is set. Failed requests are not
+/// retried.
 fn shop(cluster: &ProxiedCluster, is_done: &AtomicBool) {
     while !is_done.load(Ordering::Relaxed) {
         let node = cluster.http(rand::random_range(0..NODES));

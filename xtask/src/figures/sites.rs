@@ -1,5 +1,7 @@
-//! What happens to a shopping cart when two sites are cut off from each other, and meet again: a real cluster, and what its
-//! nodes answered.
+//! Generates `docs/two-sites.svg`, a timeline of a shopping cart during and after a network partition between
+//! two sites.
+//!
+//! The timeline shows the responses of a real cluster.
 
 use std::fmt::Write;
 
@@ -12,10 +14,10 @@ use crate::cluster::proxy::PathFaults;
 use crate::run::{build, root};
 
 const CART: &str = "/buckets/carts/keys/ann";
-/// The nodes of each site.
+/// The node indexes of each site.
 const SITES: [[usize; 2]; 2] = [[0, 1], [2, 3]];
 
-/// What one site did, and what came of it.
+/// One request on the timeline, with its site and its result.
 struct Step {
     at: f64,
     site: usize,
@@ -34,7 +36,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
     let initial = site(0).put(CART, &[], b"milk")?.assert_status(204)?;
     record(0.0, 0, "put milk", receipt(&initial));
     let context = initial.context()?.to_owned();
-    wait_for("the other site has it", || site(1).get(CART).is_ok_and(|found| found.body == b"milk"))?;
+    wait_for("the second site has the cart", || site(1).get(CART).is_ok_and(|found| found.body == b"milk"))?;
     record(0.0, 1, "get", "milk".to_owned());
 
     let set_partitioned = |is_blocked| {
@@ -49,7 +51,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
         let nodes = status["nodes"].as_array().map_or(&[][..], Vec::as_slice);
         nodes.iter().filter(|node| node["state"] != "alive").count() == SITES[1 - at].len()
     };
-    wait_for("both sites miss each other", || sees_other_site_down(0) && sees_other_site_down(1))?;
+    wait_for("each site sees the other as down", || sees_other_site_down(0) && sees_other_site_down(1))?;
     for (at, cart) in [(0, "milk, bread"), (1, "milk, eggs")] {
         let written =
             site(at).put(CART, &[("x-gramme-context", &context)], cart.as_bytes())?.assert_status(204)?;
@@ -61,7 +63,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
     set_partitioned(false);
     let siblings = |at: usize| site(at).get(CART).is_ok_and(|response| response.status == 300);
     wait_for("both sites have both carts", || siblings(0) && siblings(1))?;
-    // As long as the sites still miss each other, a write may stay at one of them.
+    // Wait for full connectivity. Until then, a write may reach only one site.
     nodes.wait_until_ready()?;
     let both = site(0).send("GET", CART, &[("accept", "multipart/mixed")], b"")?.assert_status(300)?;
     let text = String::from_utf8_lossy(&both.body);
@@ -75,23 +77,23 @@ pub(crate) fn run() -> anyhow::Result<()> {
     record(4.0, 0, "get", String::from_utf8(last.body)?);
     let file = root().join("docs/two-sites.svg");
     std::fs::write(&file, draw(&steps))?;
-    println!("written: {}", file.display());
+    println!("wrote {}", file.display());
     Ok(())
 }
 
-/// How many replicas have acknowledged a write.
+/// Returns a label with the number of replicas that acknowledged a write.
 fn receipt(response: &HttpResponse) -> String {
     let acknowledged = response.header("x-gramme-receipt").and_then(|receipt| receipt.split(';').next());
-    format!("stored: {}", acknowledged.unwrap_or_default().replace("acks=", "") + " copies")
+    format!("stored: {}", acknowledged.unwrap_or_default().replace("acks=", "") + " replicas")
 }
 
 const WIDTH: f64 = 900.0;
 const HEIGHT: f64 = 260.0;
-/// The height of each site's line.
+/// The y-coordinate of each site's timeline.
 const LINES: [f64; 2] = [90.0, 170.0];
 const COLORS: [&str; 2] = ["#2471a3", "#b9770e"];
 
-/// Where a moment is on the lines.
+/// Returns the x-coordinate of a point in time.
 const fn x_position(at: f64) -> f64 {
     150.0 + 165.0 * at
 }
@@ -99,13 +101,12 @@ const fn x_position(at: f64) -> f64 {
 fn draw(steps: &[Step]) -> String {
     let (from, to) = (x_position(0.5), x_position(2.5));
     let mut svg = format!(
-        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {HEIGHT}\" font-family=\"sans-serif\" \
-         font-size=\"12\" text-anchor=\"middle\">\n\
-         <title>Two sites are cut off from each other, both take writes, and nothing is lost</title>\n\
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {HEIGHT}\" font-family=\"sans-serif\" font-size=\"12\" text-anchor=\"middle\">\n\
+         <title>Two sites accept writes during a network partition, and both writes are kept</title>\n\
          <rect width=\"{WIDTH}\" height=\"{HEIGHT}\" fill=\"white\"/>\n\
          <rect x=\"{from}\" y=\"20\" width=\"{}\" height=\"220\" fill=\"#fdedec\"/>\n\
-         <text x=\"{}\" y=\"134\" fill=\"#c0392b\">the sites cannot reach each other</text>\n\
-         <text x=\"{}\" y=\"134\">nothing is lost</text>\n",
+         <text x=\"{}\" y=\"134\" fill=\"#c0392b\">network partition between the sites</text>\n\
+         <text x=\"{}\" y=\"134\">both writes are kept as siblings</text>\n",
         to - from,
         x_position(1.5),
         x_position(3.0),
@@ -122,7 +123,7 @@ fn draw(steps: &[Step]) -> String {
     }
     for Step { at, site, action, result } in steps {
         let (x, y, color) = (x_position(*at), LINES[*site], COLORS[*site]);
-        // What was done stands outside of what came of it, away from the other site.
+        // Place the action above its result, on the side of the timeline that faces away from the other site.
         let [first, second] = if *site == 0 { [y - 32.0, y - 16.0] } else { [y + 24.0, y + 40.0] };
         let _ = writeln!(svg, "<circle cx=\"{x}\" cy=\"{y}\" r=\"5\" fill=\"{color}\"/>");
         let _ = writeln!(svg, "<text x=\"{x}\" y=\"{first}\" font-weight=\"bold\">{action}</text>");

@@ -1,4 +1,4 @@
-//! A package for Debian and Ubuntu, with a systemd unit, completions and man pages.
+//! Builds the package for Debian and Ubuntu, with a systemd unit, shell completions and man pages.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 use super::files::{VERSION, architecture, put, put_program};
 use crate::run::{output, root, text};
 
-/// Makes a package of this program in a directory. Needs dpkg-deb.
+/// Builds a `.deb` package of the `gramme` binary in the directory `into`, and returns its path. Requires
+/// `dpkg-deb`.
 pub(crate) fn make(gramme: &Path, into: &Path) -> anyhow::Result<PathBuf> {
     let tree = into.join("tree");
-    // The remains of the last time.
+    // Remove the output of the previous run.
     let _ = fs::remove_dir_all(&tree);
     let (program, put) = (text(gramme)?, |at: &str, text: &[u8], mode| put(&tree.join(at), text, mode));
     put_program(gramme, &tree.join("usr/bin/gramme"))?;

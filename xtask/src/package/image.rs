@@ -1,7 +1,8 @@
-//! An image for containers: one program, and a directory for its data.
+//! Builds the container image, which contains the `gramme` binary and a data directory.
 //!
-//! It is written as a file that `docker load`, `podman load` and registries' tools read, so no engine for containers is needed
-//! to make it. The file has the layout of the Open Container Initiative, and a `manifest.json` for older engines.
+//! The image is written directly as an archive for `docker load`, `podman load` and registry tools, so
+//! building it needs no container engine. The archive has the OCI image layout, plus a `manifest.json` for
+//! older engines.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -13,13 +14,14 @@ use serde_json::{Value, json};
 use super::files::{VERSION, architecture, put, put_program};
 use crate::run::{output, text};
 
-/// Who runs the program in the container, and owns its data.
+/// The user and group ID that runs the node in the container and owns its data directory.
 const USER: &str = "65532";
 
-/// Makes an image of a program that needs no libraries.
+/// Builds an image of a statically linked `gramme` binary in the directory `into`, and returns the archive's
+/// path.
 pub(crate) fn make(gramme: &Path, into: &Path) -> anyhow::Result<PathBuf> {
     let (files, layout) = (into.join("files"), into.join("image"));
-    // The remains of the last time.
+    // Remove the output of the previous run.
     [&files, &layout].iter().for_each(|old| drop(fs::remove_dir_all(old)));
     put_program(gramme, &files.join("usr/bin/gramme"))?;
     put(&files.join("etc/passwd"), format!("gramme:x:{USER}:{USER}::/data:/\n").as_bytes(), 0o644)?;
@@ -28,7 +30,7 @@ pub(crate) fn make(gramme: &Path, into: &Path) -> anyhow::Result<PathBuf> {
     fs::create_dir_all(&blobs)?;
     let layer = blobs.join("layer");
     pack("--create", &layer, &files, &["usr", "etc"], "0")?;
-    // A new volume takes over the owner of the directory that it is mounted at.
+    // A new volume inherits the owner of its mount point.
     fs::set_permissions(files.join("data"), Permissions::from_mode(0o700))?;
     pack("--append", &layer, &files, &["data"], USER)?;
     let layer = Blob::from_file(&layer)?;
@@ -62,7 +64,7 @@ fn name() -> String {
     format!("gramme:{VERSION}")
 }
 
-/// What the engine must know to run the program.
+/// Returns the OCI image configuration, including the entrypoint, environment, volumes and ports.
 fn config(layer: &Blob) -> Value {
     let environment = [
         "PATH=/usr/bin",
@@ -86,7 +88,8 @@ fn config(layer: &Blob) -> Value {
     })
 }
 
-/// Makes an archive (`--create`), or adds to one (`--append`). It is the same for the same files.
+/// Creates (`--create`) or extends (`--append`) a tar archive. The same files always produce the same
+/// archive.
 fn pack(mode: &str, archive: &Path, directory: &Path, names: &[&str], owner: &str) -> anyhow::Result<()> {
     let owners = [format!("--owner={owner}"), format!("--group={owner}")];
     let how = [
@@ -104,17 +107,17 @@ fn pack(mode: &str, archive: &Path, directory: &Path, names: &[&str], owner: &st
     output("tar", &[&how[..], names].concat()).map(drop)
 }
 
-/// A file that is named by its digest.
+/// A content-addressed file in the image, named by its SHA-256 digest.
 struct Blob {
     digest: String,
     size: u64,
 }
 
 impl Blob {
-    /// Gives a file the name of its digest.
+    /// Renames a file to its SHA-256 digest and returns it as a blob.
     fn from_file(path: &Path) -> anyhow::Result<Self> {
         let printed = output("sha256sum", &[text(path)?])?;
-        let digest = printed.split(' ').next().context("a digest")?.to_owned();
+        let digest = printed.split(' ').next().context("sha256sum printed no digest")?.to_owned();
         let size = fs::metadata(path)?.len();
         fs::rename(path, path.with_file_name(&digest))?;
         Ok(Self { digest, size })

@@ -1,5 +1,5 @@
-//! `cargo xtask package`: makes everything that people install: a package for Debian and Ubuntu, an image for containers with a
-//! compose file, and a chart for Kubernetes.
+//! `cargo xtask package`: builds the Debian package, the container image with its Compose file, and the Helm
+//! chart.
 
 pub(crate) mod deb;
 mod files;
@@ -16,7 +16,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
     let into = root().join("target/package");
     fs::create_dir_all(&into)?;
     let gramme = ["rustc", "--locked", "--profile", "dist", "--package", "gramme-node", "--bin", "gramme"];
-    // An image has no libraries.
+    // Link statically, because the image contains no shared libraries.
     cargo(&[&gramme[..], &["--", "-C", "target-feature=+crt-static"]].concat())?;
     let image = image::make(&root().join("target/dist/gramme"), &into)?;
     let dynamic = build("gramme-node", &["--bin", "gramme"], true)?;
@@ -25,10 +25,10 @@ pub(crate) fn run() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Makes an archive that `helm install` takes.
+/// Builds the Helm chart archive and returns its path.
 fn chart(into: &Path) -> anyhow::Result<PathBuf> {
     let tree = into.join("chart");
-    // The remains of the last time.
+    // Remove the output of the previous run.
     let _ = fs::remove_dir_all(&tree);
     let files: [(&str, &str); 6] = [
         ("Chart.yaml", include_str!("../../package/chart/Chart.yaml")),

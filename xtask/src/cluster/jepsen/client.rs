@@ -1,4 +1,4 @@
-//! A client of real processes, and what it understands of their answers.
+//! The HTTP client of the Jepsen-style test, which sends random operations and records their outcomes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use serde_json::json;
 use super::history::{HistoryRecorder, KEYS};
 use crate::cluster::http::{HttpClient, HttpResponse};
 
-/// A client that records what it does.
+/// A client that records its operations in the shared history.
 pub(super) struct Client {
     number: usize,
     nodes: Vec<HttpClient>,
@@ -26,7 +26,7 @@ impl Client {
         Self { number, nodes, history, rng, contexts: BTreeMap::new() }
     }
 
-    /// Reads, writes or deletes a key.
+    /// Performs one random read, write or delete on a random node.
     pub(super) fn run_op(&mut self) {
         let key = self.history.key(self.rng.random_range(0..KEYS));
         let node = self.nodes[self.rng.random_range(0..self.nodes.len())].clone();
@@ -61,10 +61,10 @@ impl Client {
         self.contexts.insert(key, (context, values));
     }
 
-    /// Writes a value, which may expire after some seconds, or deletes it.
+    /// Writes a value or deletes the key, and records the outcome. `expires` is the value's TTL in seconds.
     fn write(&mut self, node: &HttpClient, key: usize, is_delete: bool, expires: Option<u64>) {
         let (context, read) = self.contexts.get(&key).cloned().unwrap_or_default();
-        // Without a context, a delete would read first, and delete values that we have not seen.
+        // Without a context, the node would read first and delete values that this client has not seen.
         if is_delete && context.is_none() {
             return;
         }
@@ -101,14 +101,14 @@ pub(super) fn path(key: usize, query: &str) -> String {
     format!("/buckets/jepsen/keys/key-{key}?{query}")
 }
 
-/// A number in the receipt, or 0 if it is missing.
+/// Returns the numeric field `name` of a write receipt, or 0 if it is missing.
 fn receipt(response: &HttpResponse, name: &str) -> u8 {
     let fields = response.header("x-gramme-receipt").unwrap_or_default().split("; ");
     let field = fields.filter_map(|field| field.split_once('=')).find(|(found, _)| *found == name);
     field.and_then(|(_, number)| number.parse().ok()).unwrap_or(0)
 }
 
-/// The values and the context of a response; nothing if it failed.
+/// Returns the values and the context of a read response, or `None` if the read failed.
 pub(super) fn parse_values(response: &HttpResponse) -> Option<(BTreeSet<u64>, Option<String>)> {
     let context = response.header("x-gramme-context").map(str::to_owned);
     let number = |bytes: &[u8]| std::str::from_utf8(bytes).ok()?.parse::<u64>().ok();

@@ -1,4 +1,4 @@
-//! A steady load of values that expire, and how much memory and disk space the nodes use meanwhile.
+//! Detects memory and disk leaks in long runs by tracking usage under a steady load of expiring values.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -15,12 +15,16 @@ use crate::cluster::dev::rss_bytes;
 use crate::cluster::http::HttpClient;
 use crate::cluster::processes::ProxiedCluster;
 
-/// By how much the last quarter may be above the one before.
+/// The maximum ratio of peak usage in the last quarter of the measurement to peak usage in the third quarter.
 const MAX_GROWTH_FACTOR: f64 = 1.2;
-/// The log fills a segment and deletes it, which takes longer than a quarter. That is no growth, so it counts as a full one.
+/// The size of a commit log segment.
+///
+/// Filling and deleting a segment takes longer than a quarter of the measurement. To avoid mistaking that for
+/// growth, the log is counted as at least one full segment.
 const SEGMENT_BYTES: u64 = 32 << 20;
 
-/// Writes values that live for a minute, overwrites some of them, and deletes others. Nobody checks them.
+/// Spawns a thread that writes, overwrites and deletes values with a one-minute TTL. The results are not
+/// checked.
 pub(super) fn load(nodes: Vec<HttpClient>, interval: Duration, stop: Arc<AtomicBool>) -> JoinHandle<()> {
     std::thread::spawn(move || {
         let mut rng = StdRng::seed_from_u64(0);
@@ -28,7 +32,7 @@ pub(super) fn load(nodes: Vec<HttpClient>, interval: Duration, stop: Arc<AtomicB
         while !stop.load(Ordering::Relaxed) {
             let path = format!("/buckets/load/keys/{}", rng.random_range(0..50_000));
             let node = &nodes[rng.random_range(0..nodes.len())];
-            // Many fail, since nodes are killed.
+            // Many requests fail because nodes are killed.
             let _ = match rng.random_range(0..10) {
                 0 => node.send("DELETE", &path, &[], b""),
                 _ => node.put(&path, &[("x-gramme-expires", "60")], &value),
@@ -38,12 +42,13 @@ pub(super) fn load(nodes: Vec<HttpClient>, interval: Duration, stop: Arc<AtomicB
     })
 }
 
-/// The most memory and disk space that all nodes together have used in each quarter, in bytes.
+/// The peak memory and disk usage of the whole cluster in each quarter of the measurement, in bytes.
 #[derive(Default)]
 pub(super) struct Growth([(u64, u64); 4]);
 
 impl Growth {
-    /// Measures, when this part of the time is over.
+    /// Samples the cluster's memory and disk usage. `part` is the elapsed fraction of the measurement, from 0
+    /// to 1.
     pub(super) fn record(&mut self, cluster: &ProxiedCluster, part: f64) -> anyhow::Result<()> {
         let peak = &mut self.0[((part * 4.0) as usize).min(3)];
         let (mut memory, mut disk) = (0, 0);
@@ -56,18 +61,25 @@ impl Growth {
         Ok(())
     }
 
-    /// Fails if the last quarter needed much more than the one before.
+    /// Returns a summary of the peak usage. Fails if memory or disk usage grew by more than
+    /// `MAX_GROWTH_FACTOR` in the last quarter.
     pub(super) fn check(&self) -> anyhow::Result<String> {
         let text = self.0.map(|(memory, disk)| format!("{} and {}", memory / 1_000_000, disk / 1_000_000));
-        let text = format!("MB of memory and of disk space in each quarter: {}", text.join(", "));
+        let text = format!("peak memory and disk usage in each quarter, in MB: {}", text.join(", "));
         let [.., third, last] = self.0;
         let is_flat = |third: u64, last: u64| last as f64 <= third as f64 * MAX_GROWTH_FACTOR;
-        ensure!(is_flat(third.0, last.0) && is_flat(third.1, last.1), "it grows; {text}");
+        ensure!(
+            is_flat(third.0, last.0) && is_flat(third.1, last.1),
+            "resource usage is still growing; {text}"
+        );
         Ok(text)
     }
 }
 
-/// The space that all files take. That is not their length: fjall's journal is a long file of holes. Some may vanish meanwhile.
+/// Returns the disk space allocated to all files under `directory`, in bytes.
+///
+/// File lengths would be misleading because fjall's journal is a large sparse file. Files that are deleted
+/// during the scan are ignored.
 fn disk_usage(directory: &Path) -> u64 {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let size = |entry: std::fs::DirEntry| match entry.metadata() {

@@ -1,4 +1,4 @@
-//! The history that all clients of real processes write together, and its judgement by the simulator's checkers.
+//! Records the operation history of the Jepsen-style test, and verifies it with the simulator's checkers.
 
 use std::fs::File;
 use std::io::Write;
@@ -12,12 +12,12 @@ use serde_json::{Value, json};
 
 use crate::cluster::programs::Programs;
 
-/// The keys that clients use at the same time.
+/// The number of keys in use at any time.
 pub(super) const KEYS: usize = 6;
-/// How long they use the same keys. A longer history of one key would take too long to judge.
+/// How long clients use one set of keys. A longer history for one key would take too long to check.
 const KEY_ROTATION_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The common history of all clients.
+/// The history of reads and writes, shared by all clients.
 pub(super) struct HistoryRecorder {
     started_at: Instant,
     writes: Mutex<Vec<Value>>,
@@ -35,7 +35,7 @@ impl HistoryRecorder {
         self.started_at.elapsed().as_micros() as u64
     }
 
-    /// The number of one of the keys that are in use now.
+    /// Maps an index below `KEYS` to the number of a key that is currently in use.
     pub(super) fn key(&self, number: usize) -> usize {
         (self.started_at.elapsed().as_secs() / KEY_ROTATION_INTERVAL.as_secs()) as usize * KEYS + number
     }
@@ -45,7 +45,7 @@ impl HistoryRecorder {
         let mut writes = self.writes.lock().unwrap_or_else(PoisonError::into_inner);
         let sent = self.now();
         if let Some(ttl) = write["expires"].as_u64() {
-            // Instants have milliseconds.
+            // Expiry times have millisecond precision.
             write["expires"] = (sent + ttl - 1_000).into();
         }
         (write["sent"], write["outcome"]) = (sent.into(), "unknown".into());
@@ -88,7 +88,7 @@ pub(super) fn check_history(
     println!("{acked} of {} writes acknowledged", writes.len());
     let status = Command::new(&programs.sim).arg("--check").arg(&path).status()?;
     if !status.success() {
-        bail!("the history breaks a promise: {status}");
+        bail!("the history violates an invariant: {status}");
     }
     Ok(())
 }

@@ -1,8 +1,10 @@
-//! Clients of real processes record their requests and the answers, while nodes are killed and paused, and the network
-//! between them is cut. The simulator's checkers judge this history.
+//! A Jepsen-style test of real node processes.
 //!
-//! Beside them runs a load of values that expire, at a steady rate. In the second half of a long run no process is killed, so
-//! that memory and disk space can be watched: they must not grow any more.
+//! Clients record their requests and responses while nodes are killed, paused and isolated by network
+//! partitions. The simulator's checkers then verify the history.
+//!
+//! A steady load of expiring values runs at the same time. In the second half of a long run, no process is
+//! killed, and memory and disk usage must stop growing.
 
 mod client;
 mod growth;
@@ -27,15 +29,16 @@ use growth::Growth;
 use history::{HistoryRecorder, KEYS, check_history};
 
 const CLIENTS: usize = 8;
-/// From this length on, a run has a quiet second half. In a shorter one, caches are still filling.
+/// The minimum duration of a run that checks resource growth in its second half. In shorter runs, caches are
+/// still filling.
 const LONG_RUN_DURATION: Duration = Duration::from_secs(3_600);
 
-/// The short run among the cluster tests.
+/// Runs the 15-second variant that is part of the regular cluster tests.
 pub(crate) fn short(programs: &Programs) -> anyhow::Result<()> {
     run(programs, 3, "sled", Duration::from_secs(15), 1_000, None)
 }
 
-/// Runs with this many requests a second, and saves the history if a file is given.
+/// Runs the test at `rate` requests per second, and saves the history to `keep` if it is set.
 pub(crate) fn run(
     programs: &Programs,
     nodes: usize,
@@ -83,7 +86,7 @@ pub(crate) fn run(
     println!("{}", disturbed?);
     cluster.wait_until_ready()?;
     last_reads(&cluster, &history)?;
-    // The history first: it has taken long to make.
+    // Check the history first, so that a failed growth check does not waste a long run.
     check_history(programs, &history, keep)?;
     if duration >= LONG_RUN_DURATION {
         println!("{}", growth.check()?);
@@ -91,7 +94,8 @@ pub(crate) fn run(
     Ok(())
 }
 
-/// After a read that repairs, reads every key from all its replicas through each node.
+/// Records a final read of every key from all its replicas, through each of the first three nodes. An
+/// unrecorded first pass triggers read repair.
 fn last_reads(cluster: &ProxiedCluster, history: &HistoryRecorder) -> anyhow::Result<()> {
     for (pass, at) in [0, 0, 1, 2].into_iter().enumerate() {
         for key in 0..history.key(KEYS) {
@@ -104,7 +108,7 @@ fn last_reads(cluster: &ProxiedCluster, history: &HistoryRecorder) -> anyhow::Re
                 b"",
             )?;
             let (values, _) = parse_values(&response)
-                .with_context(|| format!("the last read of key {key}: {response:?}"))?;
+                .with_context(|| format!("the final read of key {key} failed: {response:?}"))?;
             if pass > 0 {
                 let responded_at = history.now();
                 let read = json!({ "client": at, "key": key, "r": 3, "values": values, "sent": sent, "responded": responded_at });

@@ -1,4 +1,4 @@
-//! Kills and pauses nodes, and cuts the network between them.
+//! Fault injection for the Jepsen-style test: node kills, pauses, network partitions, packet loss and delay.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,9 @@ use super::growth::Growth;
 use crate::cluster::processes::ProxiedCluster;
 use crate::cluster::proxy::PathFaults;
 
-/// Causes a fault every few seconds, and heals it before the next. Processes end only if it `kills`.
+/// Injects a random fault every few seconds for `duration`, and returns a summary of the faults.
+///
+/// Each fault is healed before the next one. Processes are killed only if `kills` is `true`.
 pub(super) fn inject_faults(
     cluster: &mut ProxiedCluster,
     duration: Duration,
@@ -35,7 +37,7 @@ pub(super) fn inject_faults(
                 cluster.restart(victim, &[])?;
             }
             1 => {
-                // Kill all at once, like a power failure, except that data in the kernel survives.
+                // Kill all nodes, like a power failure, except that data in the page cache survives.
                 (0..nodes).try_for_each(|at| cluster.kill(at))?;
                 (0..nodes).try_for_each(|at| cluster.restart(at, &[]))?;
             }
@@ -69,7 +71,7 @@ pub(super) fn inject_faults(
     }
     let [kills, all, pauses, one_way, isolations, rough] = counts;
     Ok(format!(
-        "{kills} kills, {all} of all nodes at once, {pauses} pauses, {one_way} one-way cuts, {isolations} nodes cut off, \
-         {rough} times of loss and delay"
+        "{kills} single-node kills, {all} whole-cluster kills, {pauses} pauses, {one_way} one-way \
+         network partitions, {isolations} node isolations, {rough} periods of packet loss and delay"
     ))
 }

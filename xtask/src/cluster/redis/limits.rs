@@ -1,4 +1,5 @@
-//! Redis clients that send too much, read too late, or may not do what they ask for.
+//! Tests the Redis interface with oversized requests, clients that read late, missing permissions and lost
+//! quorums.
 
 use std::io::Write;
 use std::net::TcpStream;
@@ -14,7 +15,7 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     let mut dev = DevCluster::bootstrap(&programs.gramme, 3)?;
     sizes(&dev)?;
     let mut client = users(programs, &dev)?;
-    // Only what has changed nothing may be repeated by a client.
+    // `TRYAGAIN` is allowed only if nothing was changed, so that a retry is safe.
     (1..3).try_for_each(|at| dev.kill(at))?;
     client.expect("GET k", "-TRYAGAIN ")?;
     client.expect("DEL k", "-TRYAGAIN ")?;
@@ -24,13 +25,22 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
 
 fn sizes(dev: &DevCluster) -> anyhow::Result<()> {
     let (mut client, half) = (RawClient::connect(dev.redis(0))?, "x".repeat(1 << 19));
-    client.expect(&format!("SET k {half}{half}x\nPING"), "-ERR a value has at most 1048576 bytes|+PONG|")?;
-    client
-        .expect(&format!("SET {half:.1025} v\nSET k {half}{half}"), "-ERR a key has 1 to 1024 bytes|+OK|")?;
+    client.expect(
+        &format!("SET k {half}{half}x\nPING"),
+        "-ERR a value must have at most 1048576 bytes|+PONG|",
+    )?;
+    client.expect(
+        &format!("SET {half:.1025} v\nSET k {half}{half}"),
+        "-ERR a key must have 1 to 1024 bytes|+OK|",
+    )?;
     client.expect(&format!("HSET h f {half}"), ":1|")?;
-    client.expect(&format!("HSET h g {half}"), "-ERR a hash or a set has at most 1048576 bytes")?;
+    client.expect(
+        &format!("HSET h g {half}"),
+        "-ERR the hash or set would exceed the limit of 1048576 bytes",
+    )?;
     client.expect(&format!("HMGET h{}", " f".repeat(1_000)), "-TRYAGAIN ")?;
-    // Only the write that is too large fails, and all of its MULTI, however many writes came before that.
+    // Only the oversized write fails, together with the rest of its MULTI, regardless of how many writes
+    // precede it.
     client.expect(&format!("HSET t f {}", "x".repeat(1_047_288)), ":1|")?;
     client.expect(&format!("HSET t a 1\nHSET t g {half:.2000}"), ":1|-ERR ")?;
     client.query(&format!("{}MULTI\nHSET t b 1\nHSET t g {half:.2000}\nEXEC", "HSET t a 1\n".repeat(63)))?;
@@ -43,7 +53,7 @@ fn sizes(dev: &DevCluster) -> anyhow::Result<()> {
     }
     client.expect(&format!("HSET full f {}", "x".repeat(1_048_525)), ":1|")?;
     client.expect("RENAME full moved", "+OK|")?;
-    // More than all buffers of the system hold, in both directions, before anything is read.
+    // Send more data than the socket buffers in both directions can hold before reading any reply.
     let replies = client.query(&format!("ECHO {half}\n").repeat(40))?;
     ensure!(replies.len() > 40 << 19, "{replies:.200}");
     let mut browser = TcpStream::connect(dev.redis(0))?;
@@ -52,14 +62,18 @@ fn sizes(dev: &DevCluster) -> anyhow::Result<()> {
     client.expect("EXISTS h", ":1|")
 }
 
-/// Returns a client that is logged in.
+/// Tests authentication and per-bucket permissions, and returns a client that is authenticated as an admin.
 fn users(programs: &Programs, dev: &DevCluster) -> anyhow::Result<RawClient> {
     let config = dev.node_dir(0).join("gramme.toml");
     let user = |args: &[&str]| {
         output(text(&programs.gramme)?, &[&["user"], args, &["--config", text(&config)?]].concat())
     };
     let add = |args: &[&str]| {
-        user(&[&["add"], args].concat())?.lines().next().map(str::to_owned).context("a secret")
+        user(&[&["add"], args].concat())?
+            .lines()
+            .next()
+            .map(str::to_owned)
+            .context("gramme user add printed no secret")
     };
     let mut client = RawClient::connect(dev.redis(0))?;
     client.expect("PING", "+PONG|")?;
@@ -71,7 +85,7 @@ fn users(programs: &Programs, dev: &DevCluster) -> anyhow::Result<RawClient> {
     client.expect("SELECT 1\nSET k v\nFLUSHALL", "+OK|+OK|-NOPERM ")?;
     client.expect("MULTI\nSELECT 0\nDEL h\nEXEC", "+OK|+QUEUED|+QUEUED|*2|+OK|-NOPERM ")?;
     client.expect("MULTI\nSELECT 1\nSET k w\nEXEC", "+OK|+QUEUED|+QUEUED|*2|+OK|+OK|")?;
-    // What Spring Session and ASP.NET's distributed cache send for a session, from its first request to its end.
+    // The commands that Spring Session and ASP.NET's distributed cache send over the lifetime of a session.
     client.expect(
         "HMSET s creationTime 1 lastAccessedTime 1\nPEXPIREAT s 99999999999999\nEXISTS s",
         "+OK|:1|:1|",

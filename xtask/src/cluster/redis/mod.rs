@@ -1,4 +1,4 @@
-//! The Redis interface: its replies, its limits, and what nodes answer after a cut.
+//! Tests of the Redis interface: reply compatibility, limits, and behavior during network partitions.
 
 pub(super) mod limits;
 pub(super) mod network_partitions;

@@ -1,5 +1,8 @@
-//! The histories of `crates/sim/histories/network-partitions.txt` with the client redis-rs, real processes and a real cut. All are played at
-//! once, each on a key of its own. Their ends must also hold while a node is dead, and after it is back with an old or an empty disk.
+//! Replays the scenarios in `crates/sim/histories/network-partitions.txt` against real processes, using
+//! redis-rs and a real network partition.
+//!
+//! All scenarios run concurrently, each on its own key. Their final assertions must also hold while a node is
+//! down, and after it restarts with a stale or empty disk.
 
 use std::time::Duration;
 
@@ -52,7 +55,8 @@ pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A connection counts on, while the only node that has its last increments is dead. It must not begin anew at another one.
+/// Checks that a connection's counters do not restart from zero when the only node that stores its last
+/// increments is down.
 pub(crate) fn own_writes(programs: &Programs) -> anyhow::Result<()> {
     let mut cluster = ProxiedCluster::start_with(&programs.gramme, 4, "fjall")?;
     let props =
@@ -61,7 +65,7 @@ pub(crate) fn own_writes(programs: &Programs) -> anyhow::Result<()> {
     for (from, to) in [(1, 2), (1, 3), (2, 1), (3, 1)] {
         cluster.proxy.set(from, to, PathFaults { is_blocked: true, ..PathFaults::default() });
     }
-    // A connection remembers 64 writes. Node 1 coordinates about a twelfth of the keys.
+    // A connection tracks its last 64 writes. Node 1 coordinates about one twelfth of the keys.
     let count = |client: usize| (0..60).map(|key| format!("INCR {client}-{key}\n")).collect::<String>();
     let mut clients =
         (0..3).map(|_| RawClient::connect(cluster.redis(0))).collect::<anyhow::Result<Vec<_>>>()?;
@@ -79,7 +83,7 @@ pub(crate) fn own_writes(programs: &Programs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Plays some steps of all histories.
+/// Runs all scenarios concurrently, executing only the steps for which `is_due(side, step)` returns `true`.
 fn play(clients: &[Client], is_due: fn(&str, &str) -> bool) -> anyhow::Result<()> {
     let one = |number: usize, line: &'static str| {
         let mut steps = line
@@ -95,11 +99,14 @@ fn play(clients: &[Client], is_due: fn(&str, &str) -> bool) -> anyhow::Result<()
     std::thread::scope(|scope| {
         let lines = LINES.lines().filter(|line| !line.starts_with('#')).enumerate();
         let threads: Vec<_> = lines.map(|(number, line)| scope.spawn(move || one(number, line))).collect();
-        threads.into_iter().try_for_each(|thread| thread.join().ok().context("a history has panicked")?)
+        threads.into_iter().try_for_each(|thread| thread.join().ok().context("a scenario panicked")?)
     })
 }
 
-/// A read, and what it must answer: `None` for a number above 0.
+/// Parses an assertion step into its read command and expected reply. Returns `None` if the step is not an
+/// assertion.
+///
+/// An expected reply of `None` means any positive number.
 fn assertion(step: &str) -> Option<(&str, Option<&str>)> {
     let equal = step.split_once(" = ").map(|(read, expected)| (read, Some(expected)));
     equal.or_else(|| Some((step.strip_suffix(" > 0")?, None)))
@@ -116,18 +123,21 @@ fn run_step(clients: &[Client], side: &str, step: &str) -> anyhow::Result<()> {
             )
         };
         let mut replies = Vec::new();
-        // At W = 1, the last write may still be on its way.
-        let agreed = wait_for("all nodes answer alike", || {
+        // With W = 1, the last write may still be in flight.
+        let agreed = wait_for("all nodes return the same reply", || {
             replies = clients
                 .iter()
                 .map(|client| query(client, read).unwrap_or_else(|error| error.to_string()))
                 .collect();
             replies.iter().all(|one| *one == replies[0] && !one.contains("TryAgain"))
         });
-        ensure!(agreed.is_ok() && replies.iter().all(is_right), "{step}, but the nodes answer {replies:?}");
+        ensure!(
+            agreed.is_ok() && replies.iter().all(is_right),
+            "expected {step}, but the nodes returned {replies:?}"
+        );
     } else {
         query(&clients[usize::from(side == "B")], step)?;
-        // The next step is later, also by a stamp's milliseconds.
+        // Give the next step a later timestamp, which has millisecond precision.
         std::thread::sleep(Duration::from_millis(2));
     }
     Ok(())

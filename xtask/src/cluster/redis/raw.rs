@@ -1,4 +1,4 @@
-//! A Redis client that shows replies as they are, with `|` for line ends.
+//! A minimal Redis client that returns raw RESP replies, with `|` in place of each CRLF.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -17,7 +17,8 @@ impl RawClient {
         Ok(Self(BufReader::new(stream)))
     }
 
-    /// Sends commands, one a line, with one write. `_SP_` is a space within a word.
+    /// Sends one command per line of `commands`, in a single write. `_SP_` stands for a space within an
+    /// argument.
     pub(super) fn send(&mut self, commands: &str) -> anyhow::Result<()> {
         let mut out = String::new();
         for command in commands.lines() {
@@ -51,10 +52,13 @@ impl RawClient {
         commands.lines().map(|_| self.reply()).collect()
     }
 
-    /// Demands that the replies begin with this.
+    /// Sends commands and checks that their concatenated replies start with `expected`.
     pub(super) fn expect(&mut self, commands: &str, expected: &str) -> anyhow::Result<()> {
         let replies = self.query(commands)?;
-        ensure!(replies.starts_with(expected), "{commands:.200}: {replies:.400}, and not {expected:.200}");
+        ensure!(
+            replies.starts_with(expected),
+            "{commands:.200}: got {replies:.400}, expected {expected:.200}"
+        );
         Ok(())
     }
 }

@@ -1,5 +1,8 @@
-//! Commands are answered as Redis 7.0.15 answered them (`replies.txt`, with RESP3 after `[3]`), and the same keys are there over
-//! HTTP, in exports and in backups.
+//! Tests that Gramme's replies match those of Redis 7.0.15, and that Redis keys are accessible over HTTP, in
+//! exports and in backups.
+//!
+//! `replies.txt` contains the recorded replies. A RESP3 reply follows `[3]` if it differs from the RESP2
+//! reply.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +15,8 @@ use crate::cluster::programs::Programs;
 use crate::run::{output, text};
 
 const UNSUPPORTED: &str = "is not supported by Gramme";
-/// Commands that are answered otherwise, with a part of the reply. `docs/redis-clients.md` names them.
+/// The commands whose replies differ from Redis, each with a substring of the expected reply.
+/// `docs/redis-clients.md` lists the differences.
 const DIFFERENT_REPLIES: [(&str, &str); 16] = [
     ("CLIENT ID", ":"),
     ("CLIENT INFO", " name=a "),
@@ -31,7 +35,7 @@ const DIFFERENT_REPLIES: [(&str, &str); 16] = [
     ("DEBUG", UNSUPPORTED),
     ("WAIT", UNSUPPORTED),
 ];
-/// Redis promises no order in the replies of these.
+/// The commands for which Redis does not guarantee the order of the reply's elements.
 const UNORDERED: [&str; 4] = ["KEYS", "SCAN", "SMEMBERS", "HSCAN"];
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
@@ -54,7 +58,7 @@ fn as_redis(dev: &DevCluster, version: u8) -> anyhow::Result<()> {
         let (expected, mut reply) = (if version == 2 { two } else { three }, client.query(command)?);
         match command {
             "QUIT" => reply += &client.reply()?,
-            // What a subscriber is answered.
+            // Skip the recorded replies in subscriber mode.
             "SUBSCRIBE ch" => drop(lines.find(|line| line.starts_with("UNSUBSCRIBE"))),
             _ => {}
         }
@@ -63,11 +67,11 @@ fn as_redis(dev: &DevCluster, version: u8) -> anyhow::Result<()> {
             None if UNORDERED.iter().any(|name| command.starts_with(name)) => {
                 sorted(&reply) == sorted(expected)
             }
-            // Time has passed.
+            // The TTL may have decreased since it was set.
             None if expected == ":100|" => (1..=100).any(|left| reply == format!(":{left}|")),
             None => reply == expected,
         };
-        ensure!(is_right, "RESP{version} {command}: {reply}, and not {expected}");
+        ensure!(is_right, "RESP{version} {command}: got {reply}, expected {expected}");
     }
     Ok(())
 }
@@ -92,7 +96,7 @@ fn pipelines(dev: &DevCluster) -> anyhow::Result<()> {
     client.expect(&"INCR n\n".repeat(1_000), &(1..=1_000).map(|sum| format!(":{sum}|")).collect::<String>())
 }
 
-/// A cursor holds at every node, and each key comes once.
+/// Checks that a `SCAN` cursor is valid on every node, and that a scan returns each key exactly once.
 fn scans(dev: &DevCluster) -> anyhow::Result<()> {
     let all = br#"{"props": {"w": "all"}}"#;
     dev.http(0)
@@ -107,9 +111,9 @@ fn scans(dev: &DevCluster) -> anyhow::Result<()> {
             .query(&format!("SELECT 2\nSCAN {cursor} COUNT 50 TYPE string"))?;
         ensure!(
             reply.split('|').filter(|line| line.starts_with('k')).all(|key| seen.insert(key.to_owned())),
-            "a key comes twice"
+            "SCAN returned a key twice"
         );
-        reply.split('|').nth(3).context("a cursor")?.clone_into(&mut cursor);
+        reply.split('|').nth(3).context("the reply has no cursor")?.clone_into(&mut cursor);
         if cursor == "0" {
             ensure!(seen.len() == 500 && page > 3, "{} keys in {page} pages", seen.len());
             break;
@@ -154,9 +158,9 @@ fn over_http(dev: &DevCluster) -> anyhow::Result<()> {
     client.expect("EXISTS plain", ":0|")
 }
 
-/// Values and deadlines come back from a backup, and from an export.
+/// Checks that values and expiry times are restored from a backup and from an export.
 fn backup_and_export(programs: &Programs, dev: &DevCluster) -> anyhow::Result<()> {
-    let node = dev.node(0)["http"].as_str().context("an address")?;
+    let node = dev.node(0)["http"].as_str().context("the node has no HTTP address")?;
     let gramme = |args: &[&str]| output(text(&programs.gramme)?, &[args, &["--endpoint", node]].concat());
     let (backup, export) = (dev.state.path().join("backup"), dev.state.path().join("export"));
     gramme(&["backup", text(&backup)?])?;
