@@ -338,7 +338,7 @@ impl GlobalStep<'_> {
             | ClientRequest::Explain { .. }
             | ClientRequest::Leaves { .. }
             | ClientRequest::ExportRange { .. } => {
-                debug_assert!(false, "shard request reached a global step")
+                debug_assert!(false, "shard request reached a global step");
             }
         }
     }

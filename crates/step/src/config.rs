@@ -18,7 +18,7 @@ pub struct Config {
     pub partitioner: Partitioner,
     /// The number of shards.
     ///
-    /// It is rounded down to a power of two, and capped at [`MAX_SHARDS`](crate::MAX_SHARDS) and at the
+    /// It is rounded down to a power of two, and capped at [`MAX_SHARDS`](gramme_api::MAX_SHARDS) and at the
     /// cluster's initial partition count.
     pub shard_count: u8,
     /// The keys used to sign and verify client contexts.

@@ -15,6 +15,9 @@ use super::programs::Programs;
 use crate::run::root;
 
 const BOOTSTRAP_COMMAND: &str = "gramme dev --nodes";
+const COMMAND_TIMEOUT_SECS: u32 = 300;
+/// The exit code with which `timeout` reports that it stopped the command.
+const TIMEOUT_EXIT_CODE: i32 = 124;
 
 pub(crate) fn run(programs: &Programs) -> anyhow::Result<()> {
     run_page(programs, "docs/add-and-remove-nodes.md")
@@ -194,7 +197,10 @@ impl<'a> DocTestRunner<'a> {
             self.background.push(shell(&format!("exec {command}")).spawn()?);
             return Ok(String::new());
         }
-        let output = shell(&format!("({command}) 2>&1")).output()?;
+        // Pages wait with `until` loops, which never end if the awaited output has changed.
+        let mut bounded = shell(&format!("timeout {COMMAND_TIMEOUT_SECS} sh -c \"$PAGE_COMMAND\" 2>&1"));
+        let output = bounded.env("PAGE_COMMAND", command).output()?;
+        ensure!(output.status.code() != Some(TIMEOUT_EXIT_CODE), "$ {command}\ndid not finish in time");
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 }
