@@ -2,7 +2,7 @@
 import sys
 
 from gramme_client import Client
-from gramme_client.api.objects import append_to_group, delete_value, get_page, get_value, put_value
+from gramme_client.api.objects import append_to_group, delete_value, get_value, put_value, query_range
 from gramme_client.types import File
 
 client = Client(sys.argv[1], headers={"Accept": "application/json"})
@@ -19,6 +19,6 @@ print(get_value.sync("carts", "ann", client=client).error)
 
 for order in [b"first", b"second"]:
     append_to_group.sync("orders", client=client, prefix="ann/", body=File(order))
-newest = get_page.sync("orders", client=client, prefix="ann/", reverse=True, limit=1)
-older = get_page.sync("orders", client=client, prefix="ann/", reverse=True, after=newest.next_)
+newest = query_range.sync("orders", client=client, prefix="ann/", reverse=True, limit=1)
+older = query_range.sync("orders", client=client, prefix="ann/", reverse=True, after=newest.next_)
 print(*[item.value for item in newest.items + older.items])
